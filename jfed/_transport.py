@@ -118,8 +118,7 @@ class Line(Connection):
     def answer_all(self, answer: Callable[[Message], tuple[int, float, bytes]]) -> Message:
         """Answers the server's requests until a message of another kind comes, which it returns.
 
-        Args:
-          answer: `request -> (number, value, payload)`. If the server has ended the work meanwhile, it is not sent.
+        `answer` is `request -> (number, value, payload)`. If the server has ended the work meanwhile, it is not sent.
         """
         message = self.receive()
         while message.kind == REQUEST:
@@ -259,7 +258,7 @@ class Members:
         line.close()
 
     def shut(self) -> None:
-        """Lets nobody else join."""
+        """Lets no other process join."""
         with self.changed:
             door, self._door = self._door, None
         if door is not None:

@@ -71,11 +71,8 @@ def sign_flip(scale: float = 1.0) -> Attack:
 def ipm(epsilon: float) -> Attack:
     """Inner product manipulation: sends `-epsilon` times the honest mean (Xie et al. 2019, arXiv:1903.03936).
 
-    A small epsilon hides among the honest messages and misleads robust rules; a large one misleads the mean.
-    Without an honest client it sends zeros.
-
-    Args:
-      epsilon: 0.1 against median and Krum, above (n - f) / f against the mean.
+    A small epsilon, such as 0.1, hides among the honest messages and misleads median and Krum; one above (n - f) / f
+    misleads the mean. Without an honest client it sends zeros.
 
     >>> ids = jnp.arange(3)
     >>> print(ipm(0.5)(jnp.array([1.0, 3.0, 9.0]), ids == 2, ids != 2, ids, None))
@@ -95,10 +92,7 @@ def alie(z: float) -> Attack:
 
     In each coordinate, all malicious clients send `mean - z * std` of the honest messages; std is that of the
     population (divided by their number). This lies within the spread of honest messages, so it is hard to
-    detect, yet biases the aggregate. Without an honest client it sends zeros.
-
-    Args:
-      z: the paper takes `alie_z(n, f)`.
+    detect, yet biases the aggregate. Without an honest client it sends zeros. The paper takes `z = alie_z(n, f)`.
 
     >>> ids = jnp.arange(3)
     >>> print(alie(1.5)(jnp.array([1.0, 3.0, 9.0]), ids == 2, ids != 2, ids, None))
@@ -120,11 +114,7 @@ def alie_z(clients: int, byzantine: int) -> float:
     """The z that the paper of `alie` takes, z_max: the largest that makes malicious clients look like a majority.
 
     They need `s = floor(n / 2 + 1) - f` honest clients farther from the mean than themselves, so the
-    normal distribution function at z_max is `(n - f - s) / (n - f)`.
-
-    Args:
-      clients: n, malicious ones included.
-      byzantine: f.
+    normal distribution function at z_max is `(n - f - s) / (n - f)`. The n `clients` include the f `byzantine` ones.
 
     >>> print(round(alie_z(25, 5), 3), round(alie_z(50, 24), 2))
     0.253 1.43

@@ -21,7 +21,7 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
     Guarantees:
       * f malicious clients spoil at most f buckets: `aggregator` must tolerate f of ceil(m / size), so its
         bound on f requires `size < m / (2 f)`.
-      * The buckets depend on the key and the ids, not on the order of slots.
+      * The buckets depend on the ids and the `key`, which `update` needs, not on the order of slots.
       * Every client present counts once, in a bucket of `size` or in the last, which may be smaller.
       * `size=1` is the aggregator itself, with equal weights.
 
@@ -29,9 +29,6 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
       aggregator: receives means [B, ...] with weight 1, or 0 for an empty bucket; its ids are the numbers of the
         buckets. Both have the same state.
       size: s, clients a bucket; 2 is the paper's choice.
-
-    Returns:
-      An aggregator whose `update` needs a `key`.
 
     >>> from jfed.aggregate import median
     >>> agg = bucketing(median(), size=2)

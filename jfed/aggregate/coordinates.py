@@ -45,14 +45,11 @@ def trimmed_mean(trim: float) -> optax.GradientTransformationExtraArgs:
     """Trimmed mean: the coordinate-wise mean without the extremes (Yin et al. 2018, arXiv:1803.01498, Definition 2).
 
     In each coordinate the `k = floor(trim * m)` largest and smallest of the m values are dropped, the
-    others averaged.
+    others averaged. `trim`, in [0, 0.5), is the largest fraction of malicious clients.
 
     Guarantees:
       * With f <= k malicious clients every coordinate lies between two honest ones.
       * `trim=0` is the unweighted mean; all weights above 0 count the same.
-
-    Args:
-      trim: fraction dropped at each end, in [0, 0.5); the largest fraction of malicious clients.
 
     >>> agg = trimmed_mean(0.25)
     >>> aggregate, _ = agg.update(jnp.array([0.0, 1.0, 3.0, 99.0]), agg.init(0.0), weights=jnp.ones(4))

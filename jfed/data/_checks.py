@@ -32,12 +32,8 @@ def check(
 ) -> None:
     """Checks a population that was built by hand.
 
-    The builders of `jfed.data` make the same checks. With `num_classes`, the leaf `label` must hold labels in
-    [0, num_classes).
-
-    Raises:
-      ValueError: if leaves differ in length, a client is empty or reaches past the rows, a floating
-        leaf holds a NaN or an infinity, or a label is out of range.
+    As in the builders of `jfed.data`, leaves must have one length and be finite, and each client must have rows, all
+    of which exist. With `num_classes`, the leaf `label` must hold labels in [0, num_classes).
 
     >>> from jfed.data import population
     >>> check(population({"y": np.array([0, 1, 2])}, [1, 2]), num_classes=2)  # doctest: +ELLIPSIS
@@ -54,23 +50,16 @@ def check(
 
 
 def check_labels(y: Any, num_classes: int) -> None:
-    """Checks that labels can index `num_classes` logits.
+    """Checks that integer labels, [E] or [E, ...], can index `num_classes` logits.
 
     The rule is that of the losses: -100 marks a missing label. Where each position of a sequence has a label, -1 marks
     padding; elsewhere it is refused, since it may be a class.
-
-    Args:
-      y: integers, [E], or [E, ...] with one label per position.
-      num_classes: number of classes, one logit for each.
     """
     check_labels_of("check_labels", y, num_classes)
 
 
 def check_labels_of(where: str, y: Any, num_classes: int, number: np.ndarray | None = None) -> None:
-    """Checks labels like `check_labels`, with errors that name `where`.
-
-    `number` [E] gives the rows' numbers for errors, by default 0 to E - 1.
-    """
+    """Checks labels like `check_labels`; errors name `where`, and the rows by `number` [E] if it is given."""
     y = np.asarray(y)
     _validate.at_least_one(where, "num_classes", num_classes, "count the model's logits")
     if not y.ndim or not np.issubdtype(y.dtype, np.integer):
@@ -252,10 +241,7 @@ def native(array: np.ndarray) -> np.ndarray:
 
 
 def unmasked(what: str, array: np.ndarray, number: np.ndarray | None = None) -> np.ndarray:
-    """Returns the data of a masked array.
-
-    `number` [E] gives the rows' numbers for errors, by default 0 to E - 1.
-    """
+    """Returns the data of a masked array; `number` as in `check_labels_of`."""
     if not isinstance(array, np.ma.MaskedArray):
         return array
     if np.ma.is_masked(array):

@@ -29,9 +29,8 @@ CIFAR_100_FILES = ("train", "test")
 def read_cifar(folder: str | os.PathLike) -> tuple[Split, Split]:
     """Reads the Python version of CIFAR-10 or CIFAR-100 from a folder.
 
-    Args:
-      folder: holds `data_batch_1` to `data_batch_5` and `test_batch` (CIFAR-10), or `train` and `test`
-        (CIFAR-100). If it holds both, CIFAR-10 is read.
+    CIFAR-10 is `data_batch_1` to `data_batch_5` and `test_batch`, CIFAR-100 `train` and `test`. If the folder holds
+    both, CIFAR-10 is read.
 
     Returns:
       `(train, test)`, dicts of `x` uint8 [E, 32, 32, 3], 0 to 255, and `y` int32 [E]; in CIFAR-100 `y` is

@@ -43,23 +43,14 @@ class Codec(NamedTuple):
 def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None = None) -> Codec:
     """Makes a codec that stores each image as a PNG, JPEG or WebP file.
 
-    Images are uint8, or floats in [0, 1], which are rounded to 256 levels. The images of jfed's data sets have such
-    levels and stay unchanged.
+    Images are [n, rows, columns] or [n, rows, columns, channels], with 1, 3 or (not in JPEG) 4 channels: uint8, or
+    floats in [0, 1], which are rounded to 256 levels. Those of jfed's data sets have such levels and stay unchanged.
 
     Guarantees:
       * PNG, and WebP without `quality`, give every pixel back.
-      * A damaged PNG raises an error; the other formats have no checksum.
+      * A damaged PNG raises a `ValueError`; the other formats have no checksum.
 
-    Args:
-      format: `"png"`, `"jpeg"` or `"webp"`.
-      quality: quality of lossy compression, 1 to 100; 75 is usual. None is lossless, which JPEG does not support.
-
-    Returns:
-      A `Codec` of images [n, rows, columns] or [n, rows, columns, channels], with 1, 3 or (not in JPEG) 4 channels.
-
-    Raises:
-      ValueError: if an argument is out of range; from `encode`, if the images have another shape or range; from
-        `decode`, if a file is damaged or its image has another shape than the images of `like`.
+    `quality` is that of lossy compression, 1 to 100; 75 is usual. None is lossless, which JPEG does not support.
 
     >>> codec = image_codec("png")
     >>> images = np.zeros((2, 28, 28, 1), np.float32)
@@ -116,15 +107,8 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
 def token_codec(compressor: Literal["lzma", "zlib", "bz2"] = "lzma") -> Codec:
     """Makes a lossless codec that compresses all integers of a client as one stream, [n, ...].
 
-    Each integer takes the fewest whole bytes that hold them all; then the stream is compressed.
-
-    Args:
-      compressor: module of the standard library. lzma compresses best from some kilobytes on; zlib has the least
-        overhead on a few bytes.
-
-    Raises:
-      ValueError: if there is no such compressor; from `encode`, if the examples are not integers; from `decode`, if the
-        stream is damaged, does not hold whole rows of `like` or holds numbers beyond its dtype, or there are several.
+    Each integer takes the fewest whole bytes that hold them all; then the stream is compressed. lzma compresses best
+    from some kilobytes on; zlib has the least overhead on a few bytes. A damaged stream raises a `ValueError`.
 
     >>> codec = token_codec("zlib")
     >>> text = np.tile(np.array([[7, 300, 2, -1]], np.int32), (50, 1))
@@ -172,19 +156,11 @@ def token_codec(compressor: Literal["lzma", "zlib", "bz2"] = "lzma") -> Codec:
 
 
 def upload_bytes(codec: Codec, population: Population, *, leaf: str = "x") -> np.ndarray:
-    """Counts the bytes that each client would send if it uploaded all its examples.
+    """Counts the bytes that each client would send if it uploaded all its examples, [N] int64.
 
-    `codec` encodes the leaf `leaf`. Labels and all other leaves count too: integers as one stream per leaf by
-    `token_codec("zlib")`, floats uncompressed. A client without examples sends 0 bytes. Leave labels that follow from
-    other leaves, such as the next characters of a text, out of the population first.
-
-    Args:
-      codec: a codec of images or tokens.
-      population: N clients.
-      leaf: name of the leaf that `codec` encodes; not used if the examples are a single array.
-
-    Returns:
-      [N] int64.
+    `codec` encodes the leaf `leaf`, or the examples if they are a single array. All other leaves count too: integers as
+    one stream per leaf by `token_codec("zlib")`, floats uncompressed. A client without examples sends 0 bytes. Leave
+    labels that follow from other leaves, such as the next characters of a text, out of the population first.
 
     >>> from jfed.data import population
     >>> two = population({"x": np.zeros((5, 8, 8), np.uint8), "y": np.arange(5)}, [2, 3])

@@ -102,11 +102,8 @@ def fetch_members(source: Source, folder: Path, wanted: Callable[[str], bool]) -
     """Downloads a tar or zip archive and keeps the wanted members, each under its bare file name.
 
     No path from inside the archive is used, so that none can lead out of `folder`, which is created with its parents.
-    Its other files stay. `wanted(name)` tells whether to keep a member.
-
-    Raises:
-      ValueError: if the checksum is wrong or the archive is damaged.
-      OSError: if the address cannot be reached or the folder cannot be written.
+    Its other files stay. `wanted(name)` tells whether to keep a member. Errors are those of `fetch`, and a
+    `ValueError` for a damaged archive.
     """
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".fetch-", dir=folder) as temporary:

@@ -128,13 +128,9 @@ def _leaf_users(file: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
 def read_h5(path: str | os.PathLike, *, features: Sequence[str] | None = None) -> tuple[Population, list[str]]:
     """Reads a federated data set in the HDF5 format of TensorFlow Federated.
 
-    The file has a group `examples` with one group per client, and in it one dataset per feature.
-
-    Values stay unchanged: in FEMNIST white is 1 and ink 0, the inverse of `emnist`.
-
-    Args:
-      path: the file, compressed or not.
-      features: features to read; by default all.
+    The file has a group `examples` with one group per client, and in it one dataset per feature; it may be
+    compressed. By default all `features` are read. Values stay unchanged: in FEMNIST white is 1 and ink 0, the inverse
+    of `emnist`.
 
     Returns:
       `(population, names)`, clients with examples in sorted order; `align` the training and the test part.

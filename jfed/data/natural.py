@@ -3,7 +3,7 @@
 Each client's rows are split by rule and not at random, so that every run on every machine trains and
 tests on the same rows.
 
-Notation: E examples, N clients.
+Notation: E examples.
 """
 
 import csv

@@ -2,8 +2,7 @@
 
 A population has one array per leaf with the clients' rows one after another, and two integers per client
 for the position and the number of its rows. It is built once on the host, in numpy; the result holds JAX
-arrays. Mistakes that would later show as a NaN, a silent wrap-around or a wrong mean raise errors
-here. The layout is that of segmented (ragged) arrays; it has no source of its own.
+arrays. Mistakes that would later show as a NaN, a silent wrap-around or a wrong mean raise errors here.
 
 Notation: N clients, E examples.
 """
@@ -146,15 +145,12 @@ def by_owner(
 
 
 def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[Population, Population]:
-    """Splits each client's rows at random into a training part and a test part.
+    """Splits each client's rows at random into `(train, test)`, two populations of the same N clients.
 
     `fraction`, in (0, 1), is the share of each client's rows to TRAIN on; 0.9 is usual. A client of `size` rows keeps
     `max(1, floor(fraction * size))` for training, and at least one row for testing if it has two or more. A client with
     one row has none to test on: its size in the test population is 0, and evaluation leaves it out. Rows keep their
     order.
-
-    Returns:
-      `(train, test)`, each of the same N clients.
 
     >>> whole = population({"y": np.arange(11)}, [10, 1])
     >>> train, test = split(whole, 0.8, key=jax.random.key(0))
@@ -199,10 +195,7 @@ def client(population: Population, i: int) -> Tree:
 
 
 def owner(population: Population) -> np.ndarray:
-    """Returns the client that owns each row, the inverse of `by_owner`; -1 for a row without an owner.
-
-    Returns:
-      [E] int32, on the host.
+    """Returns the client that owns each row, [E] int32 on the host, or -1: the inverse of `by_owner`.
 
     >>> owner(population({"y": np.arange(5)}, [2, 3])).tolist()
     [0, 0, 1, 1, 1]

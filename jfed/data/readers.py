@@ -31,8 +31,7 @@ _IDX_TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0
 def read_idx(path: str | os.PathLike) -> np.ndarray:
     """Reads an IDX file, compressed or not, as MNIST, Fashion-MNIST, EMNIST and QMNIST have them.
 
-    Args:
-      path: the file; gzip, bzip2 and xz are recognised by their first bytes, not by the name.
+    gzip, bzip2 and xz are recognised by their first bytes, not by the name.
 
     Returns:
       The array, in the machine's byte order; images are uint8 [E, rows, columns], labels uint8 [E]. Divide images

@@ -118,9 +118,6 @@ def fashion_mnist(*, embedded: bool = False, download: bool = False) -> tuple[Sp
 
     Returns:
       `(train, test)`: `x` float32 [60000, 28, 28, 1] and [10000, 28, 28, 1], `y` int32.
-
-    Raises:
-      FileNotFoundError: if no copy is found.
     """
     return fashion_small() if embedded else _idx_set(_FASHION, download)
 
@@ -128,16 +125,10 @@ def fashion_mnist(*, embedded: bool = False, download: bool = False) -> tuple[Sp
 def mnist(*, download: bool = False) -> tuple[Split, Split]:
     """Loads MNIST: 60,000 training and 10,000 test images of handwritten digits.
 
-    Source: LeCun, Bottou, Bengio and Haffner 1998.
-
-    Args:
-      download: download the set if no copy is found (12 MB).
+    Source: LeCun, Bottou, Bengio and Haffner 1998. The download has 12 MB.
 
     Returns:
       `(train, test)`: `x` float32 [60000, 28, 28, 1] and [10000, 28, 28, 1], `y` int32.
-
-    Raises:
-      FileNotFoundError: if no copy is found.
     """
     return _idx_set(_MNIST, download)
 
@@ -171,9 +162,6 @@ def emnist(split: str = "balanced", *, download: bool = False) -> tuple[Split, S
 
     Returns:
       `(train, test)`: `x` float32 [E, 28, 28, 1], `y` int32 [E].
-
-    Raises:
-      FileNotFoundError: if no copy is found.
     """
     if split not in _EMNIST_SPLITS:
         raise ValueError(f"emnist(split={split!r}): split must be one of {', '.join(_EMNIST_SPLITS)}.")
@@ -197,16 +185,10 @@ def emnist(split: str = "balanced", *, download: bool = False) -> tuple[Split, S
 def cifar10(*, download: bool = False) -> tuple[Split, Split]:
     """Loads CIFAR-10: 50,000 training and 10,000 test colour images of 10 classes.
 
-    Source: Krizhevsky 2009, "Learning multiple layers of features from tiny images".
-
-    Args:
-      download: download the set if no copy is found (170 MB).
+    Source: Krizhevsky 2009, "Learning multiple layers of features from tiny images". The download has 170 MB.
 
     Returns:
       `(train, test)`: `x` float32 [50000, 32, 32, 3] and [10000, 32, 32, 3], `y` int32.
-
-    Raises:
-      FileNotFoundError: if no copy is found.
     """
     return _cifar_set("cifar10", "cifar-10-batches-py", download)
 
@@ -214,17 +196,10 @@ def cifar10(*, download: bool = False) -> tuple[Split, Split]:
 def cifar100(*, download: bool = False) -> tuple[Split, Split]:
     """Loads CIFAR-100: 50,000 training and 10,000 test colour images of 100 classes.
 
-    `read_cifar` returns the 20 superclasses too. Source: Krizhevsky 2009, "Learning multiple layers of features from
-    tiny images".
-
-    Args:
-      download: download the set if no copy is found (169 MB).
+    `read_cifar` returns the 20 superclasses too. The source is that of `cifar10`; the download has 169 MB.
 
     Returns:
       `(train, test)`: `x` float32 [50000, 32, 32, 3] and [10000, 32, 32, 3], `y` int32, the fine label.
-
-    Raises:
-      FileNotFoundError: if no copy is found.
     """
     return _cifar_set("cifar100", "cifar-100-python", download)
 

@@ -37,10 +37,7 @@ def skew(population: Population, *, num_classes: int, label: str = "y") -> Skew:
     variation, and up to a factor the earth mover's distance if moving a label costs the same between any
     two classes. An empty client has entropy and distance 0, and no weight in the means.
 
-    Args:
-      population: N clients; clients without rows are allowed.
-      num_classes: K. Memory is O(N K).
-      label: name of the leaf of integer labels, [E], or [E, ...] with -1 as padding, which is not counted.
+    The leaf `label` holds integers, [E], or [E, ...] with -1 as padding, which is not counted. Memory is O(N K).
 
     >>> import jax.numpy as jnp
     >>> two = Population({"y": jnp.array([0, 0, 0, 1])}, jnp.array([0, 2]), jnp.array([2, 2]))

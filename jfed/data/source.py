@@ -1,8 +1,7 @@
 """Populations that stay in host memory, in files or behind a loader function.
 
 A `Source` knows how many rows each client has, and loads the rows of one client at a time. With it,
-`jfed.run.stream` trains on more clients than fit on the device, or on the host. It has no source in the
-literature.
+`jfed.run.stream` trains on more clients than fit on the device, or on the host.
 
 Notation: N clients, E examples.
 """
@@ -96,10 +95,6 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
       folder: created if it does not exist; must be empty.
       clients: trees of numpy arrays [n_i, ...] that differ only in n_i: a single array, or arrays in a
         dict, nested or not. A generator works too.
-
-    Raises:
-      ValueError: if the folder is not empty, there is no client, a client differs from the first
-        in structure, shape or dtype of its rows, or examples are not arrays in dicts.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:

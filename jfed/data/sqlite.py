@@ -41,8 +41,7 @@ def read_sqlite(
 ) -> tuple[Population, list[str]]:
     """Reads a federated SQLite database of TensorFlow Federated or FedJAX.
 
-    TFF's databases have a table `examples` of `tf.Example` records, FedJAX's a table `federated_data`. Views are not
-    read, since a file can make them endless.
+    TFF's databases have a table `examples` of `tf.Example` records, FedJAX's a table `federated_data`.
 
     Args:
       path: the database; one compressed by gzip, bzip2, xz or lzma is unpacked to a temporary file first.
@@ -195,13 +194,7 @@ def _restored(where: str, value: Any) -> np.ndarray:
 
 
 def _parse_example(record: bytes) -> dict[str, np.ndarray | list[bytes]]:
-    """Parses one serialized `tf.train.Example`, a map from a feature's name to a list of bytes, floats or integers.
-
-    Returns:
-      For each feature float32 [n], int64 [n], or a list of n byte strings.
-
-    Raises:
-      ValueError: if the record is cut short or is not an Example.
+    """Parses one serialized `tf.train.Example`: for each feature float32 [n], int64 [n], or n byte strings.
 
     >>> _parse_example(bytes.fromhex("0a0c 0a0a 0a0179 1205 1a03 0a0105"))
     {'y': array([5])}

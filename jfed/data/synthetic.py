@@ -29,7 +29,7 @@ def synthetic(
 ) -> tuple[Population, Population]:
     """Generates FedProx's Synthetic(alpha, beta) classification data, as its published code does.
 
-    Client k: `n_k = int(lognormal(4, size_sigma)) + 50`, `u_k ~ N(0, alpha^2)`, `B_k ~ N(0, beta^2)`,
+    Client k: `n_k = size_factor (int(lognormal(4, size_sigma)) + 50)`, `u_k ~ N(0, alpha^2)`, `B_k ~ N(0, beta^2)`,
     `v_k[j] ~ N(B_k, 1)`, `W_k [60, 10]` and `b_k [10] ~ N(u_k, 1)`; its rows are `x ~ N(v_k, diag(j^-1.2))`,
     `y = argmax(x W_k + b_k)`.
 
@@ -47,14 +47,6 @@ def synthetic(
     The published q-FedAvg code (arXiv:1905.10497) has these sizes too, with which a few clients hold most of the rows.
     The accuracies of its paper fit better to the sizes of `num_clients=100, size_sigma=0.8`, about 127 rows on
     average (`experiments/fairness_qfedavg.py`).
-
-    Args:
-      key: random key.
-      alpha: standard deviation, over clients, of the mean of a client's model, at least 0; without effect, see above.
-      beta: standard deviation, over clients, of the mean of a client's rows; at least 0.
-      num_clients: N.
-      size_factor: multiplies all n_k.
-      size_sigma: standard deviation of the logarithm of the sizes, without the 50 rows that are added.
 
     Returns:
       `(train, test)`: `int(0.9 n_k)` random rows of each client, and its other rows; leaves `x` [E, 60] float32 and

@@ -84,10 +84,10 @@ def nodes(grid: Any, *, wait_for: int = 1, timeout: float = 600.0) -> "FlowerNod
     while True:
         known = len(found.clients)
         found.exchange({}, max(deadline - time.monotonic(), 1.0))
-        told = [client for client in list(found.clients.values())[known:] if client is not None]
-        if len(set(told)) < len(told):  # both are alive, so none of them is the other started again
+        numbers = [client for client in list(found.clients.values())[known:] if client is not None]
+        if len(set(numbers)) < len(numbers):  # both are alive, so none of them is the other started again
             raise ValueError(
-                f"nodes(): {len(told)} nodes have the clients {sorted(set(told))}; give each a number of its own."
+                f"nodes(): {len(numbers)} nodes have the clients {sorted(set(numbers))}; give each a number of its own."
             )
         if len(found.rows()) >= wait_for:
             return found
@@ -167,12 +167,12 @@ class FlowerNodes:
         errors = {reply.metadata.src_node_id: reply.error for reply in replies if reply.has_error()}
         return good, {node: error.reason for node, error in errors.items() if error.code not in _AWAY}
 
-    def _meet(self, node: int, told: Mapping[str, Any]) -> None:
+    def _meet(self, node: int, reply: Mapping[str, Any]) -> None:
         """Notes which client a node is, by its answer to a query."""
-        client = int(told["client"])
+        client = int(reply["client"])
         if client in self._ids:
             tell(f"node {client} has started again; if it has not, two nodes have this number")
-        self.clients[node], self._ids[client], self._rows[client] = client, node, int(told["rows"])
+        self.clients[node], self._ids[client], self._rows[client] = client, node, int(reply["rows"])
 
 
 def _record(flwr: Any, arrays: Sequence[np.ndarray]) -> Any:

@@ -64,14 +64,8 @@ def run_node(
 ) -> None:
     """Connects a node to a server and answers its requests until the server ends.
 
-    If the server dies, the node waits for it to start again.
-
-    Args:
-      node: the client.
-      address: the server's host and port.
-      authkey: the server's secret.
-      timeout: seconds to wait for a server that has not started yet, or not again.
-      memory: a file to keep `node.memory` in, so that the node can be killed and started again too.
+    `address` and `authkey` are those of `listen`. The node waits `timeout` seconds for a server that has not started
+    yet, or has died. `memory` is a file to keep `node.memory` in, so that the node can be killed and started again too.
 
     Raises:
       ValueError: if there is no server, it has another key, its method has other shapes or settings, or another process

@@ -51,9 +51,6 @@ def vafl(
       examples: all that are trained on, leaves [E, ...], or their shapes; only these matter.
       seconds: how long each party takes for a batch: a number, or a function of a key that draws it. The label holder
         may be left out; it then steps only when another party finishes. The first draws are the same in every run.
-
-    Raises:
-      ValueError: at `init`, if a party that sends has none, or a name is no party's.
     """
     for name, value in seconds.items():
         if not callable(value):

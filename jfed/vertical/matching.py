@@ -104,9 +104,6 @@ def join_tables(
       A batch for `vertical.split`: each party's rows, zeros for people whom it does not know; "y"; and "present",
       `{party: [E] bool}`.
 
-    Raises:
-      ValueError: if an id or a label is missing, an id occurs twice, or none of a party's ids has a label.
-
     >>> table = join_tables({"bank": (["ada", "eve"], np.array([[1.0], [2.0]]))}, (["eve", "joe"], np.array([0, 1])))
     >>> table["bank"].ravel().tolist(), table["present"]["bank"].tolist()
     ([2.0, 0.0], [True, False])

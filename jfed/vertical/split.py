@@ -130,9 +130,6 @@ def split(
       absence: share of the examples that each other party does not know, in training. The head then learns to do
         without it: `net.apply(params, x, present={party: False})`, with any numbers as its columns.
 
-    Raises:
-      ValueError: when traced, if a party returns another shape than [B, H], or `present` names none of them.
-
     >>> from jfed import models
     >>> net = split({"left": models.mlp(3, 4), "right": models.mlp(2, 4)}, models.mlp(8, 2), holder="right")
     >>> batch = {"left": jnp.ones((5, 3)), "right": jnp.ones((5, 2)), "y": jnp.zeros(5, int)}
@@ -174,8 +171,8 @@ def split(
         for name in parties:
             found[name] = real & jnp.asarray(batch.get("present", {}).get(name, True))
             if absence and name != holder:
-                there = jax.random.fold_in(key, places[name] + 3)
-                found[name] &= jax.random.bernoulli(there, 1.0 - absence, real.shape)
+                absence_key = jax.random.fold_in(key, places[name] + 3)
+                found[name] &= jax.random.bernoulli(absence_key, 1.0 - absence, real.shape)
         return found
 
     def apply_fn(
@@ -190,12 +187,12 @@ def split(
         if key is None:  # evaluation
             return criterion(apply_fn(params, batch, None, batch.get("present")), batch["y"])
         real = jnp.ones(batch["y"].shape[0], bool) if real is None else real
-        there = known(batch, key, real)
-        values = {name: lower(name, params["parties"][name], batch[name], key, there[name]) for name in parties}
+        knows = known(batch, key, real)
+        values = {name: lower(name, params["parties"][name], batch[name], key, knows[name]) for name in parties}
         for name in values:
             if name != holder:
-                values[name] = cross(rules, values[name], batch["y"], there[name], border_key(name, key))
-        return criterion(upper(params["head"], masked(values, there), key, real), batch["y"])
+                values[name] = cross(rules, values[name], batch["y"], knows[name], border_key(name, key))
+        return criterion(upper(params["head"], masked(values, knows), key, real), batch["y"])
 
     def send_fn(name: str, own: Tree, x: Tree, key: jax.Array) -> Tree:
         return rules.up(lower(name, own, x, key), jax.random.split(border_key(name, key))[0])
@@ -205,18 +202,18 @@ def split(
     ) -> tuple[jax.Array, Tree, dict]:
         own = {"head": params["head"], "parties": {} if holder is None else {holder: params["parties"][holder]}}
         received = {name: compress.decode(message) for name, message in messages.items()}
-        there = known(batch, key, jnp.ones(batch["y"].shape[0], bool))
+        knows = known(batch, key, jnp.ones(batch["y"].shape[0], bool))
 
         def total(parts: tuple[Tree, dict[str, jax.Array]]) -> tuple[jax.Array, jax.Array, jax.Array]:
             own, received = parts
             values = received | {name: lower(name, part, batch[name], key) for name, part in own["parties"].items()}
-            losses = criterion(upper(own["head"], masked(values, there), key), batch["y"])
+            losses = criterion(upper(own["head"], masked(values, knows), key), batch["y"])
             return jnp.sum(losses, dtype=float), jnp.asarray(losses.size, float), losses
 
         (_, _, losses), (gradient, slopes) = tree.sum_and_gradient(total)((own, received))
         slopes = jax.tree.map(lambda slope, x: slope.astype(x.dtype), slopes, received)
         down = {
-            name: rules.down(slope, batch["y"], there[name], jax.random.split(border_key(name, key))[1])
+            name: rules.down(slope, batch["y"], knows[name], jax.random.split(border_key(name, key))[1])
             for name, slope in slopes.items()
         }
         return losses, gradient, down
@@ -254,8 +251,8 @@ def flat_outputs(where: str, values: jax.Array) -> jax.Array:
 
 def masked(values: Mapping[str, jax.Array], present: Mapping[str, Any] | None) -> dict[str, jax.Array]:
     """Zeros in place of the values of parties that do not know an example; True or False stand for all examples."""
-    there = {name: jnp.reshape(flags, (-1, 1)) for name, flags in (present or {}).items()}
-    return {name: jnp.where(there[name], x, 0.0) if name in there else x for name, x in values.items()}
+    knows = {name: jnp.reshape(flags, (-1, 1)) for name, flags in (present or {}).items()}
+    return {name: jnp.where(knows[name], x, 0.0) if name in knows else x for name, x in values.items()}
 
 
 def taylor(predictions: jax.Array, y: jax.Array) -> jax.Array:
