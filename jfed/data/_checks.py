@@ -245,9 +245,9 @@ def unmasked(what: str, array: np.ndarray, number: np.ndarray | None = None) -> 
     if not isinstance(array, np.ma.MaskedArray):
         return array
     if np.ma.is_masked(array):
-        row = int(np.argwhere(np.ma.getmaskarray(array))[0][0])
+        row = _number(np.argwhere(np.ma.getmaskarray(array))[0][0], number)
         raise ValueError(
-            f"{what} has masked entries, first in row {row if number is None else number[row]}; fill them with "
+            f"{what} has masked entries, first in row {row}; fill them with "
             "array.filled(value), or leave the row out (owner -1 in by_owner)."
         )
     return array.data
@@ -257,9 +257,9 @@ def _stacked(what: str, values: Any) -> np.ndarray:
     try:
         return np.asarray(values)
     except ValueError as error:
-        told = str(error)
+        reason = str(error)
         with contextlib.suppress(ValueError):  # a row may itself be ragged
             shapes = [list(np.shape(row)) for row in values]
             if at := next((i for i, shape in enumerate(shapes) if shape != shapes[0]), 0):
-                told = f"row 0 has {shapes[0]}, row {at} has {shapes[at]}; give all rows one shape"
-        raise ValueError(f"{what}: rows differ in shape ({told}).") from error
+                reason = f"row 0 has {shapes[0]}, row {at} has {shapes[at]}; give all rows one shape"
+        raise ValueError(f"{what}: rows differ in shape ({reason}).") from error

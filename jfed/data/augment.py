@@ -16,7 +16,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _validate, tree
 
 Augment = Callable[[jax.Array, jax.Array], jax.Array]
 """`(key, x [B, ...]) -> x [B, ...]`."""
@@ -83,7 +83,7 @@ def flip() -> Augment:
 
     def augmented(key: jax.Array, x: jax.Array) -> jax.Array:
         _sides("flip", x)
-        return jnp.where(_of_each(jax.random.bernoulli(key, 0.5, x.shape[:1]), x), x[:, :, ::-1], x)
+        return tree.select(jax.random.bernoulli(key, 0.5, x.shape[:1]), x[:, :, ::-1], x)
 
     return augmented
 
@@ -108,7 +108,7 @@ def brighten(strength: float) -> Augment:
 
     def augmented(key: jax.Array, x: jax.Array) -> jax.Array:
         factor = 1 + strength * jax.random.uniform(key, x.shape[:1], minval=-1.0)
-        bright = x * _of_each(factor, x)
+        bright = x * jnp.expand_dims(factor, range(1, x.ndim))
         if jnp.issubdtype(x.dtype, jnp.integer):
             bright = jnp.minimum(bright, jnp.iinfo(x.dtype).max)
         return bright.astype(x.dtype)
@@ -140,8 +140,3 @@ def _sides(where: str, x: jax.Array) -> tuple[int, int, int]:
     if x.ndim not in (3, 4):
         raise ValueError(f"{where}(x of shape {x.shape}): images are [B, H, W] or [B, H, W, channels]; reshape them.")
     return x.shape[0], x.shape[1], x.shape[2]
-
-
-def _of_each(values: jax.Array, x: jax.Array) -> jax.Array:
-    """Numbers [B] in a shape that multiplies each example."""
-    return values.reshape(values.shape + (1,) * (x.ndim - 1))

@@ -40,11 +40,9 @@ def adult() -> tuple[dict[str, np.ndarray], dict[str, np.ndarray], dict[str, lis
     >>> print(train["person"].shape, test["work"].shape, round(float(train["y"].mean()), 3), names["work"][:2])
     (30162, 62) (15060, 25) 0.249 ['work class=Federal-gov', 'work class=Local-gov']
     """
-    first, second = lzma.open(_FILE, "rt", encoding="ascii").read().split("|1x3 Cross validator\n")
-    parts = [
-        [row for row in csv.reader(part.splitlines(), skipinitialspace=True) if row and "?" not in row]
-        for part in (first, second)
-    ]
+    texts = lzma.decompress(_FILE.read_bytes()).decode("ascii").split("|1x3 Cross validator\n")
+    readers = [csv.reader(text.splitlines(), skipinitialspace=True) for text in texts]
+    parts = [[row for row in reader if row and "?" not in row] for reader in readers]
     tables = [dict(zip(_COLUMNS, map(np.array, zip(*rows, strict=True)), strict=True)) for rows in parts]
     train, test = ({"y": np.char.startswith(table["income"], ">").astype(np.int32)} for table in tables)
     names = {}

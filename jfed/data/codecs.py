@@ -58,11 +58,11 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
     >>> len(files), codec.decode(files, images).shape
     (2, (2, 28, 28, 1))
     """
+    from PIL import Image
+
     options = _image_options(format, quality)
 
     def encode(examples: Any) -> list[bytes]:
-        from PIL import Image
-
         files = []
         for pixels in _pixels(np.asarray(examples), format):
             file = io.BytesIO()
@@ -71,8 +71,6 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
         return files
 
     def decode(files: Sequence[bytes], like: Any) -> np.ndarray:
-        from PIL import Image
-
         row, dtype = tuple(like.shape[1:]), np.dtype(like.dtype)
         if len(row) not in (2, 3) or (len(row) == 3 and row[2] not in _CHANNELS[format]):
             raise ValueError(

@@ -8,6 +8,7 @@ progress. Members of an archive appear once all of them are unpacked.
 import hashlib
 import http.client
 import os
+import shutil
 import sys
 import tarfile
 import tempfile
@@ -59,12 +60,7 @@ def _fetch(source: Source, target: Path) -> None:
         with os.fdopen(handle, "wb") as file:
             for block in _blocks(source.url):
                 file.write(block)
-                try:
-                    digest.update(inflate.decompress(block) if inflate else block)
-                except zlib.error as error:
-                    raise ValueError(
-                        f"{source.url}: the download is not a gzip file ({error}); try again later."
-                    ) from error
+                digest.update(inflate.decompress(block) if inflate else block)
         if digest.hexdigest() != source.checksum:
             raise ValueError(
                 f"{source.url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}; "
@@ -72,6 +68,8 @@ def _fetch(source: Source, target: Path) -> None:
             )
         os.chmod(name, 0o644)
         os.replace(name, target)
+    except zlib.error as error:
+        raise ValueError(f"{source.url}: the download is not a gzip file ({error}); try again later.") from error
     finally:
         Path(name).unlink(missing_ok=True)
 
@@ -83,17 +81,14 @@ def _blocks(url: str) -> Iterator[bytes]:
             total = int(reply.headers.get("Content-Length") or 0)
             print(f"Fetching {url}" + (f", {total / 1e6:.1f} MB" if total else ""), file=sys.stderr, flush=True)
             done, start = 0, time.monotonic()
-            told = start
+            reported = start
             while block := reply.read(_BLOCK):
                 yield block
                 done, now = done + len(block), time.monotonic()
-                if now - told >= SECONDS_BETWEEN_LINES:
-                    told, left = now, (total - done) * (now - start) / done
-                    print(
-                        f"  {done / 1e6:.1f} MB" + (f", {left:.0f} s left" if total else ""),
-                        file=sys.stderr,
-                        flush=True,
-                    )
+                if now - reported >= SECONDS_BETWEEN_LINES:
+                    reported, left = now, (total - done) * (now - start) / done
+                    line = f"  {done / 1e6:.1f} MB" + (f", {left:.0f} s left" if total else "")
+                    print(line, file=sys.stderr, flush=True)
     except (OSError, http.client.HTTPException) as error:  # URLError and timeouts are OSErrors
         raise ConnectionError(f"{url}: cannot be fetched ({error}); try again later, or fetch it by hand.") from error
 
@@ -112,11 +107,9 @@ def fetch_members(source: Source, folder: Path, wanted: Callable[[str], bool]) -
         unpacked.mkdir()
         try:
             for name, open_member in _members(archive):
-                if not wanted(name):
-                    continue
-                with open_member() as member, open(unpacked / name, "wb") as file:
-                    while block := member.read(_BLOCK):
-                        file.write(block)
+                if wanted(name):
+                    with open_member() as member, open(unpacked / name, "wb") as file:
+                        shutil.copyfileobj(member, file)
         except (tarfile.TarError, zipfile.BadZipFile, EOFError, zlib.error) as error:
             raise ValueError(f"{source.url}: the archive is damaged ({error}).") from error
         for path in unpacked.iterdir():

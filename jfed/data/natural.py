@@ -19,7 +19,7 @@ import numpy as np
 from jfed import _validate
 from jfed.core import Population
 from jfed.data import partition, sets
-from jfed.data.population import by_owner, population
+from jfed.data.population import by_owner, from_clients
 
 _EMBEDDED = Path(__file__).parent / "embedded"
 
@@ -71,11 +71,7 @@ def shakespeare(
             part.append(_windows(number[np.frombuffer(text, np.uint8)], window))
     if not parts[0]:
         raise ValueError(f"shakespeare(min_speeches={min_speeches}): no role has so many; 2 keeps 1,125 roles.")
-    built = []
-    for part in parts:
-        examples = {key: np.concatenate([client[key] for client in part]) for key in ("x", "y")}
-        built.append(population(examples, [len(client["x"]) for client in part]))
-    return built[0], built[1], vocabulary
+    return from_clients(parts[0]), from_clients(parts[1]), vocabulary
 
 
 def _windows(text: np.ndarray, window: int) -> dict[str, np.ndarray]:
@@ -160,11 +156,8 @@ def heart() -> tuple[Population, Population, list[str]]:
         columns += [[row[name] == value for row in rows] for value in values]
     columns += [[row[name] == "" for row in rows] for name in _MAY_BE_MISSING]
     x = np.array(columns, np.float32).T
-
-    def part(chosen: np.ndarray) -> Population:
-        return population({"x": x[chosen], "y": y[chosen]}, np.bincount(hospital[chosen]))
-
-    return part(~test), part(test), list(HOSPITALS)
+    parts = [by_owner({"x": x, "y": y}, np.where(chosen, hospital, -1)) for chosen in (~test, test)]
+    return parts[0], parts[1], list(HOSPITALS)
 
 
 def mnist_by_writer(*, embedded: bool = False, download: bool = False) -> tuple[Any, Any, Population]:

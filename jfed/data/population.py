@@ -16,20 +16,7 @@ import numpy as np
 
 from jfed import _labels, _validate
 from jfed.core import Population, Tree
-from jfed.data._checks import (
-    arrays,
-    as_array,
-    as_jax,
-    check_finite,
-    check_labels_of,
-    leaf_named,
-    numpy_generator,
-    owned_rows,
-    rows_of,
-    sizes,
-    stored,
-    unmasked,
-)
+from jfed.data import _checks
 from jfed.data.partition import natural
 
 
@@ -77,8 +64,8 @@ def from_clients(
                 f"{structure}; give every client the same leaves."
             )
         where = f"from_clients(clients[{i}])"
-        leaves = arrays(where, tree)
-        size.append(rows_of(where, leaves))
+        leaves = _checks.arrays(where, tree)
+        size.append(_checks.rows_of(where, leaves))
         for (name, leaf), (_, first) in zip(leaves, columns[0] if columns else leaves, strict=True):
             if leaf.shape[1:] != first.shape[1:] or leaf.dtype != first.dtype:
                 raise ValueError(
@@ -110,15 +97,15 @@ def by_owner(
     >>> print(by_owner({"y": np.array([10, 11, 12, 13])}, [1, 0, -1, 1]).examples["y"])
     [11 10 13]
     """
-    leaves = stored("by_owner", examples)
-    rows = rows_of("by_owner", leaves)
-    owner = as_array("by_owner(owner)", owner)
+    leaves = _checks.stored("by_owner", examples)
+    rows = _checks.rows_of("by_owner", leaves)
+    owner = _checks.as_array("by_owner(owner)", owner)
     if owner.shape != (rows,) or not np.issubdtype(owner.dtype, np.integer):
         raise ValueError(
             f"by_owner(owner={owner.dtype}{list(owner.shape)}): owner must be integers of shape [{rows}], one a row; "
             "take it from a partitioner, or from partition.natural for ids of other kinds."
         )
-    owner = unmasked("by_owner(owner)", owner)
+    owner = _checks.unmasked("by_owner(owner)", owner)
     # Signed, since -1 has a meaning; numbers that only uint64 can hold become the largest int64, which is out of range.
     owner = (np.minimum(owner, 2**63 - 1) if owner.dtype.itemsize == 8 else owner).astype(np.int64)
     if num_clients is None:
@@ -161,7 +148,7 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
         raise ValueError(
             f"split(fraction={fraction}): fraction must lie in (0, 1); it is the share to train on, 0.9 is usual."
         )
-    who, rows = owned_rows("split", population)
+    who, rows = _checks.owned_rows("split", population)
     start, size = np.asarray(population.start), np.asarray(population.size, np.int64)
     if not np.any(size >= 2):
         raise ValueError("split(population): no client has two rows to split; split the rows before assigning them.")
@@ -169,7 +156,7 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
     kept = np.clip(np.floor(fraction * size + 1e-9), 1, np.maximum(size - 1, 1)).astype(np.int64)
     kept = np.minimum(kept, size)  # a client that was empty stays so
     place = rows - start[who]  # of a row within its client
-    shuffled = np.lexsort((numpy_generator("split", key).random(who.size), who))
+    shuffled = np.lexsort((_checks.numpy_generator("split", key).random(who.size), who))
     to_train = np.empty(who.size, bool)
     to_train[shuffled] = place < kept[who]
 
@@ -200,7 +187,7 @@ def owner(population: Population) -> np.ndarray:
     >>> owner(population({"y": np.arange(5)}, [2, 3])).tolist()
     [0, 0, 1, 1, 1]
     """
-    who, rows = owned_rows("owner", population)
+    who, rows = _checks.owned_rows("owner", population)
     out = np.full(jax.tree.leaves(population.examples)[0].shape[0], -1, np.int32)
     out[rows] = who
     if np.any(lost := out[rows] != who):
@@ -285,19 +272,16 @@ def _build(
     number: np.ndarray | None = None,
 ) -> Population:
     """Checks all parts and converts them to JAX; `number` [E] gives the rows' numbers for errors."""
-    leaves = arrays(where, examples, number)
+    leaves = _checks.arrays(where, examples, number)
     examples = jax.tree.unflatten(jax.tree.structure(examples), [leaf for _, leaf in leaves])
-    rows = rows_of(where, leaves)
-    size = sizes(where, size, allow_empty)
+    rows = _checks.rows_of(where, leaves)
+    size = _checks.sizes(where, size, allow_empty)
     if size.sum() != rows:
         raise ValueError(f"{where}(size): sizes sum to {size.sum()} but there are {rows} rows; they must agree.")
-    check_finite(where, leaves, number)
+    _checks.check_finite(where, leaves, number)
     if num_classes is not None:
-        check_labels_of(where, leaf_named(f"{where}(label={label!r})", examples, label), num_classes, number)
+        y = _checks.leaf_named(f"{where}(label={label!r})", examples, label)
+        _checks.check_labels_of(where, y, num_classes, number)
     start = np.cumsum(size) - size
-    on_device = [as_jax(where, name, leaf) for name, leaf in leaves]
-    return Population(
-        jax.tree.unflatten(jax.tree.structure(examples), on_device),
-        jnp.asarray(start.astype(np.int32)),
-        jnp.asarray(size.astype(np.int32)),
-    )
+    on_device = jax.tree.structure(examples).unflatten(_checks.as_jax(where, name, leaf) for name, leaf in leaves)
+    return Population(on_device, jnp.asarray(start.astype(np.int32)), jnp.asarray(size.astype(np.int32)))

@@ -107,11 +107,10 @@ def from_hugging_face(
         raise ValueError("from_hugging_face(columns=[]): there must be a column to take.")
     arrays = dataset.with_format("numpy")
     # A newer `datasets` returns a lazy column, which a slice converts to an array.
-    read = {name: arrays[name][:] for name in {*columns, *([] if client is None else [client])}}
-    examples = {name: column(f"from_hugging_face: column {name!r}", _stacked(read[name])) for name in columns}
+    examples = {name: column(f"from_hugging_face: column {name!r}", arrays[name][:]) for name in columns}
     if client is None:
         return examples
-    who = as_array(f"from_hugging_face: column {client!r}", read[client])
+    who = as_array(f"from_hugging_face: column {client!r}", arrays[client][:])
     if who.ndim != 1 or who.dtype == object or _labels.gaps(who).any():
         raise ValueError(
             f"from_hugging_face(client={client!r}): some rows have no id, or one that is neither number nor text; "
@@ -119,11 +118,3 @@ def from_hugging_face(
         )
     ids, owner = np.unique(who, return_inverse=True)
     return by_owner(examples, owner.astype(np.int32)), [str(name) for name in _labels.ids("from_hugging_face", ids)]
-
-
-def _stacked(values: Any) -> Any:
-    """Stacks rows that came as an array of arrays, if their shapes agree."""
-    rows = values if isinstance(values, np.ndarray) else list(values)
-    if len(rows) and isinstance(rows[0], np.ndarray) and len({np.shape(row) for row in rows}) == 1:
-        return np.stack(list(rows))
-    return rows

@@ -21,17 +21,14 @@ import numpy as np
 
 from jfed import _files, _machine, _validate
 from jfed.data import download as _download
-from jfed.data.cifar import CIFAR_10_FILES, CIFAR_100_FILES, read_cifar_10, read_cifar_100
+from jfed.data.cifar import CIFAR_10_FILES, CIFAR_100_FILES, Split, read_cifar_10, read_cifar_100
 from jfed.data.readers import read_idx
 
-Split = dict[str, np.ndarray]
 Raw = list[np.ndarray]
 """Train images, train labels, test images and test labels, with the values of the files."""
 
 SMALL_TRAIN, SMALL_TEST = 1000, 200  # images of each class in `fashion_small`
 _EMBEDDED = Path(__file__).parent / "embedded"
-
-
 _IDX_STEMS = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
 
 

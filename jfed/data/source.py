@@ -6,6 +6,7 @@ A `Source` knows how many rows each client has, and loads the rows of one client
 Notation: N clients, E examples.
 """
 
+import contextlib
 import json
 import os
 from collections.abc import Callable, Iterable
@@ -108,13 +109,13 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
         raise ValueError(f"save_memory_mapped({folder}): the folder holds {held[0]}; choose an empty or a new one.")
     size: list[int] = []
     row, files = None, []
-    try:
+    with contextlib.ExitStack() as stack:
         for i, tree in enumerate(clients):
             if row is None:
                 row = row_of(f"save_memory_mapped(client {i})", tree)
                 names = _names(row)
                 # The array starts without rows and grows; numpy leaves room in the header for its length.
-                files = [open(folder / f"leaf_{k}.npy", "wb+") for k in range(len(names))]
+                files = [stack.enter_context(open(folder / f"leaf_{k}.npy", "wb+")) for k in range(len(names))]
                 for file, one in zip(files, jax.tree.leaves(row), strict=True):
                     _write_header(file, one, 0)
             size.append(check_rows(f"save_memory_mapped(client {i})", tree, row))
@@ -125,9 +126,6 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
         rows = sum(size)
         for file, one in zip(files, jax.tree.leaves(row), strict=True):
             _write_header(file, one, rows)
-    finally:
-        for file in files:
-            file.close()
     np.save(folder / "size.npy", _sizes("save_memory_mapped", size))
     leaves = [
         {"path": name, "row": list(one.shape), "dtype": one.dtype.name}

@@ -17,7 +17,7 @@ import numpy as np
 from jfed import _validate
 from jfed.core import Population, Tree
 from jfed.data._checks import numpy_generator
-from jfed.data.population import population
+from jfed.data.population import from_clients, population
 
 FEATURES, CLASSES = 60, 10
 _TRAIN = 0.9
@@ -59,9 +59,8 @@ def synthetic(
     _validate.at_least_zero("synthetic", "alpha", alpha, "0, 0.5 and 1 are the paper's")
     _validate.at_least_zero("synthetic", "beta", beta, "0, 0.5 and 1 are the paper's")
     _validate.at_least_zero("synthetic", "size_sigma", size_sigma, "2 is FedProx's, 0 gives all clients the same size")
-    _check("synthetic", num_clients, size_factor)
     rng = numpy_generator("synthetic", key)
-    size = _sizes(rng, num_clients, size_factor, size_sigma)
+    size = _sizes("synthetic", rng, num_clients, size_factor, size_sigma)
     u, b = float(alpha) * rng.standard_normal(num_clients), float(beta) * rng.standard_normal(num_clients)
     v = b[:, None] + rng.standard_normal((num_clients, FEATURES))
     return _labelled(rng, size, v, lambda k: _model(rng, u[k]))
@@ -72,9 +71,8 @@ def synthetic_iid(key: jax.Array, *, num_clients: int = 30, size_factor: int = 1
 
     The model is `W, b ~ N(0, 1)` and the mean of the rows is 0; all else is as in `synthetic`.
     """
-    _check("synthetic_iid", num_clients, size_factor)
     rng = numpy_generator("synthetic_iid", key)
-    size = _sizes(rng, num_clients, size_factor)
+    size = _sizes("synthetic_iid", rng, num_clients, size_factor)
     model = _model(rng, 0.0)
     return _labelled(rng, size, np.zeros((num_clients, FEATURES)), lambda k: model)
 
@@ -167,12 +165,9 @@ def quadratic_loss(params: jax.Array, batch: Tree, key: Any) -> jax.Array:
     return jnp.einsum("ei,eij,ej->e", away, batch["A"], away, precision=jax.lax.Precision.HIGHEST) / 2
 
 
-def _check(where: str, num_clients: int, size_factor: int) -> None:
+def _sizes(where: str, rng: np.random.Generator, num_clients: int, size_factor: int, sigma: float = 2.0) -> np.ndarray:
     _validate.at_least_one(where, "num_clients", num_clients, "30 is FedProx's, 100 pFedMe's")
     _validate.at_least_one(where, "size_factor", size_factor, "1 is FedProx's, 5 pFedMe's")
-
-
-def _sizes(rng: np.random.Generator, num_clients: int, size_factor: int, sigma: float = 2.0) -> np.ndarray:
     return (rng.lognormal(4.0, sigma, num_clients).astype(np.int64) + 50) * size_factor
 
 
@@ -192,13 +187,8 @@ def _labelled(rng: np.random.Generator, size: np.ndarray, v: np.ndarray, model: 
         y = np.argmax(x @ w + b, axis=1)
         cut = int(_TRAIN * n)
         for part, rows in zip(parts, (slice(None, cut), slice(cut, None)), strict=True):
-            part.append((x[rows].astype(np.float32), y[rows].astype(np.int32)))
-
-    def joined(part: list) -> Population:
-        x, y = (np.concatenate(column) for column in zip(*part, strict=True))
-        return population({"x": x, "y": y}, [len(own) for _, own in part], num_classes=CLASSES)
-
-    return joined(parts[0]), joined(parts[1])
+            part.append({"x": x[rows].astype(np.float32), "y": y[rows].astype(np.int32)})
+    return from_clients(parts[0]), from_clients(parts[1])
 
 
 def _rotated(rng: np.random.Generator, spectrum: np.ndarray, count: int) -> np.ndarray:
