@@ -131,18 +131,18 @@ class Line(Connection):
 
     def turn_away(self, why: str) -> bool:
         """Tells the other process why, and closes the connection; False if the process is gone already."""
-        there = self._sending.acquire(blocking=False)  # else a message has been stuck
-        if there:
+        alive = self._sending.acquire(blocking=False)  # else a message has been stuck
+        if alive:
             try:
                 with self._plug() as plug, contextlib.suppress(BlockingIOError):
-                    there = plug.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) != b""
+                    alive = plug.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) != b""
                 self.send_bytes(_HEADER.pack(REFUSED, 0, 0.0) + why.encode())
             except (*LOST, TypeError):  # closed meanwhile
-                there = False
+                alive = False
             finally:
                 self._sending.release()
         self.close()
-        return there
+        return alive
 
     @contextlib.contextmanager
     def compiling(self) -> Iterator[None]:

@@ -16,10 +16,10 @@ from jfed.tree import wide
 
 
 def stateless(rule: Callable[..., Tree]) -> optax.GradientTransformationExtraArgs:
-    """The aggregator without state that applies `rule(stack, weights, ids) -> aggregate`."""
+    """The aggregator without state that applies `rule(stack, weights, ids) -> aggregate`, cast like the stack."""
 
     def update_fn(stack, state, params=None, *, weights, ids=None, **extra_args):
-        return rule(stack, weights, slots(weights) if ids is None else ids), state
+        return narrow(rule(stack, weights, slots(weights) if ids is None else ids), stack), state
 
     return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
 
@@ -69,11 +69,6 @@ def distances(stack: Tree, centre: Tree) -> jax.Array:
         return jnp.sum(jnp.square(x - c[None]), axis=tuple(range(1, x.ndim)))
 
     return jnp.sqrt(sum(jax.tree.leaves(jax.tree.map(one, wide(stack), centre))))
-
-
-def check_byzantine(where: str, value: int) -> None:
-    """Raises a `ValueError` unless `byzantine` is a whole number of at least 0."""
-    _validate.whole_number(where, "byzantine", value, "it is the number of Byzantine clients in a round")
 
 
 def check_number(where: str, name: str, value: float, cure: str) -> None:

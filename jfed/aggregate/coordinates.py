@@ -20,7 +20,7 @@ import optax
 
 from jfed import _validate
 from jfed._xla_cpu import on_cpu
-from jfed.aggregate._rows import narrow, slots, stateless, wide
+from jfed.aggregate._rows import slots, stateless, wide
 from jfed.core import Tree
 
 _ONE_PASS = 32  # slots; above about 40 XLA no longer fuses the network
@@ -84,7 +84,7 @@ def _middle(dropped: Callable[[jax.Array], jax.Array]) -> optax.GradientTransfor
             total = on_cpu(absent_last, kept, cpu=fast, default=_by_sort)
             return (total / left).reshape(x.shape[1:])
 
-        return narrow(jax.tree.map(one, wide(stack)), stack)
+        return jax.tree.map(one, wide(stack))
 
     return stateless(rule)
 

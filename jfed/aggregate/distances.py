@@ -26,11 +26,7 @@ def mean() -> optax.GradientTransformationExtraArgs:
     >>> print(aggregate)
     2.0
     """
-
-    def rule(stack: Tree, weights: jax.Array, ids: jax.Array) -> Tree:
-        return narrow(combine(stack, shares(weights)), stack)
-
-    return stateless(rule)
+    return stateless(lambda stack, weights, ids: combine(stack, shares(weights)))
 
 
 def geometric_median(*, iterations: int = 8, smoothing: float = 1e-6) -> optax.GradientTransformationExtraArgs:
@@ -69,7 +65,7 @@ def geometric_median(*, iterations: int = 8, smoothing: float = 1e-6) -> optax.G
             eta = alpha / jnp.maximum(smoothing, distances(stack, v))
             return combine(stack, shares(eta))
 
-        return narrow(jax.lax.fori_loop(0, iterations, iteration, combine(stack, alpha)), stack)
+        return jax.lax.fori_loop(0, iterations, iteration, combine(stack, alpha))
 
     return stateless(rule)
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, tree
-from jfed.aggregate._rows import alike, check_byzantine, combine, narrow, stateless, wide
+from jfed.aggregate._rows import alike, combine, stateless, wide
 from jfed.core import Tree
 
 _FAR = 1e13  # honest values are smaller, and squares of their differences stay finite
@@ -35,8 +35,7 @@ def krum(byzantine: int) -> optax.GradientTransformationExtraArgs:
     >>> print(aggregate)
     2.0
     """
-    check_byzantine("krum", byzantine)
-    return _nearest(byzantine, 1)
+    return _nearest("krum", byzantine, 1)
 
 
 def multi_krum(byzantine: int, keep: int) -> optax.GradientTransformationExtraArgs:
@@ -55,18 +54,19 @@ def multi_krum(byzantine: int, keep: int) -> optax.GradientTransformationExtraAr
     >>> print(aggregate)
     2.25
     """
-    check_byzantine("multi_krum", byzantine)
-    _validate.at_least_one("multi_krum", "keep", keep, "a good start is the number of honest clients")
-    return _nearest(byzantine, keep)
+    return _nearest("multi_krum", byzantine, keep)
 
 
-def _nearest(byzantine: int, keep: int) -> optax.GradientTransformationExtraArgs:
+def _nearest(where: str, byzantine: int, keep: int) -> optax.GradientTransformationExtraArgs:
+    _validate.whole_number(where, "byzantine", byzantine, "it is the number of Byzantine clients in a round")
+    _validate.at_least_one(where, "keep", keep, "a good start is the number of honest clients")
+
     def rule(stack: Tree, weights: jax.Array, ids: jax.Array) -> Tree:
         present = weights > 0
         scores = _scores(stack, present, ids, byzantine)
         order = jnp.lexsort((ids, scores, ~present))
         kept = jnp.zeros(present.shape, bool).at[order[:keep]].set(True) & present
-        return narrow(combine(stack, alike(kept)), stack)
+        return combine(stack, alike(kept))
 
     return stateless(rule)
 
@@ -84,24 +84,18 @@ def _scores(stack: Tree, present: jax.Array, ids: jax.Array, byzantine: int) -> 
     neighbours = jnp.maximum(jnp.sum(present, dtype=jnp.int32) - byzantine - 2, 1)
 
     def scores_from(centre: jax.Array) -> jax.Array:
-        gram = sum(_gram(x - tree.take(x, centre)[None]) for x in rows)
+        centred = (x - tree.take(x, centre)[None] for x in rows)
+        gram = sum(jnp.matmul(x, x.T, precision=jax.lax.Precision.HIGHEST) for x in centred)
         norms = jnp.diagonal(gram)
         squares = jnp.maximum(norms[:, None] + norms[None] - (gram + gram.T), 0.0)
         nearest = jnp.sort(jnp.where(others, squares, jnp.inf), axis=1)
         counts = jnp.arange(present.shape[0])[None] < neighbours
         return jnp.sum(jnp.where(counts, nearest, 0.0), axis=1)
 
-    def first_of(scores: jax.Array) -> jax.Array:
-        return jnp.lexsort((ids, scores, ~present))[0]
-
     def look(found: tuple) -> tuple:
         _, centre, _, looks = found
         scores = scores_from(centre)
-        return centre, first_of(scores), scores, looks + 1
+        return centre, jnp.lexsort((ids, scores, ~present))[0], scores, looks + 1
 
     found = look((0, jnp.argmax(present), 0, 0))
     return jax.lax.while_loop(lambda f: (f[0] != f[1]) & (f[3] < byzantine + 2), look, found)[2]
-
-
-def _gram(x: jax.Array) -> jax.Array:
-    return jnp.matmul(x, x.T, precision=jax.lax.Precision.HIGHEST)

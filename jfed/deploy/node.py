@@ -186,32 +186,25 @@ class Node:
         return flat(sent), memory if one.work.send is None else flat(after)
 
 
-class _Built(NamedTuple):
-    """The parts of a method that a node needs, found by a round without training."""
-
-    works: dict[str, Asked]
-    remembered: Tree  # shapes of the memory of a client
-    memory: list[np.ndarray]  # its first values
-
-
-def _built(make: Make, params: Tree, examples: Tree, client: int, rows: int) -> _Built:
-    found = _Built({}, {}, [])
+def _built(make: Make, params: Tree, examples: Tree, client: int, rows: int) -> tuple[dict[str, Asked], Tree, list]:
+    """A method's works, and the shapes and first values of a client's memory, found by a round without training."""
+    works, remembered, memory = dict[str, Asked](), dict[str, Tree](), list[np.ndarray]()
 
     def look(work: ClientWork, shared: Shared, cohort: Cohort) -> tuple[Tree, Tree]:
         one = asked(work, shared, cohort)
-        if one.name[:_SHAPES] in [name[:_SHAPES] for name in found.works]:
+        if one.name[:_SHAPES] in [name[:_SHAPES] for name in works]:
             raise ValueError("Node(make): the method has two kinds of work of the same shapes, which nodes confuse.")
-        found.works[one.name] = one
+        works[one.name] = one
         results = jax.eval_shape(functools.partial(clients.vectorised(), work), shared, cohort)
         nothing = jnp.zeros(())
         if work.send is not None:
             held = {name: jax.tree.map(lambda x: x[0], cohort.state[name]) for name in KEPT}
-            found.remembered.update(shapes(held))
+            remembered.update(shapes(held))
             (nothing,) = _cores.on_host(store, [shapes(nothing)], nothing, *flat(held))
         return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype) + nothing.astype(x.dtype), results)
 
     def store(nothing: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
-        found.memory[:] = [np.array(x) for x in arrays]
+        memory[:] = [np.array(x) for x in arrays]
         return [nothing]
 
     method = make(client_map=look)
@@ -224,9 +217,8 @@ def _built(make: Make, params: Tree, examples: Tree, client: int, rows: int) -> 
     whole = {"ids": (client, _keys.NO_CLIENT), "start": (0, 0), "size": (rows, 0), "steps": (0, 0)}
     slots: dict[str, Any] = {name: jnp.array([one] + [none] * 63, jnp.int32) for name, (one, none) in whole.items()}
     cohort = Cohort(**slots, weight=jnp.zeros(64).at[0].set(1.0), examples=examples)
-    key = travelling(Shared((), (), jax.random.key(0), jnp.int32(0))).key
-    jax.block_until_ready(_cores.jit(one_round)(params, cohort, key))
-    return found
+    jax.block_until_ready(_cores.jit(one_round)(params, cohort, jax.random.key(0)))
+    return works, remembered, memory
 
 
 def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:

@@ -82,8 +82,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
                 before = {name: clients.state[name] for name in kept["remembered"]}
                 kept = kept | {"remembered": tree.select(answered, kept["remembered"], before)}
         else:
-            there = clients._replace(weight=jnp.where(answered, clients.weight, 0.0))
-            kept, added = jax.vmap(work.receive, in_axes=(None, 0, 0))(shared, there, received)
+            weighted = clients._replace(weight=jnp.where(answered, clients.weight, 0.0))
+            kept, added = jax.vmap(work.receive, in_axes=(None, 0, 0))(shared, weighted, received)
         added = tree.select(answered, added, jax.tree.map(jnp.zeros_like, added))
         return kept, tree.total(added)
 
@@ -138,8 +138,7 @@ def population(nodes: Nodes, examples: Tree) -> Population:
     if not rows:
         raise ValueError("population(nodes): no node is connected; start the nodes first.")
     size = np.zeros(max(rows) + 1, np.int32)
-    for client, number in rows.items():
-        size[client] = number
+    size[list(rows)] = list(rows.values())
     none = jax.tree.map(lambda x: jnp.zeros((1, *np.shape(x)[1:]), jnp.asarray(x).dtype), examples)
     return Population(none, jnp.zeros(size.shape, jnp.int32), jnp.asarray(size))
 

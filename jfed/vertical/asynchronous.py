@@ -90,7 +90,7 @@ def vafl(
             gradient["parties"][name] = net.learn(name, own, batch[name], down[name], key)
 
         gradients, params, inner = parts(gradient), parts(state.params), dict(state.optimizer)
-        stepping = {"head": jnp.array(True)} | {f"party {name}": there for name, there in finished.items()}
+        stepping = {"head": jnp.array(True)} | {f"party {name}": sends for name, sends in finished.items()}
         for name, steps in stepping.items():
             mean = jax.tree.map(lambda g, p: (g / losses.shape[0]).astype(p.dtype), gradients[name], params[name])
             updates, after = optimizer.update(mean, inner[name], params[name])

@@ -86,8 +86,8 @@ def common(order: Sequence[int], own: Sequence[bytes], others: Iterable[bytes]) 
       own: that message, raised to both secrets.
       others: the other party's message, raised to both secrets.
     """
-    there = set(others)
-    return [row for value, row in sorted(zip(own, order, strict=True)) if value in there]
+    theirs = set(others)
+    return [row for value, row in sorted(zip(own, order, strict=True)) if value in theirs]
 
 
 def join_tables(
@@ -125,16 +125,15 @@ def join_tables(
     table: dict[str, Any] = {"y": np.asarray(labels[1]), "present": {}}
     for name, (ids, rows) in parties.items():
         place = places(name, ids, rows)
-        there = np.array([one in place for one in people])
-        if people and place and not there.any():
+        present = np.array([one in place for one in people])
+        if people and place and not present.any():
             raise ValueError(
                 f"join_tables({name}): none of its ids, such as {next(iter(place))!r}, has a label, as {people[0]!r} "
                 "has; write ids alike, or leave the party out."
             )
-        row = np.array([place.get(one, 0) for one in people])
         own = np.zeros((len(people), *np.shape(rows)[1:]), np.asarray(rows).dtype)
-        own[there] = np.asarray(rows)[row[there]]
-        table[name], table["present"][name] = own, there
+        own[present] = np.asarray(rows)[[place[one] for one in people if one in place]]
+        table[name], table["present"][name] = own, present
     return table
 
 

@@ -30,14 +30,6 @@ class Trees(NamedTuple):
     value: jax.Array  # [T, 2^D] float32, what a leaf adds to the logit
 
 
-class _Split(NamedTuple):
-    """The best split of each node [nodes]."""
-
-    gain: jax.Array
-    column: jax.Array
-    bin: jax.Array
-
-
 def edges(x: np.ndarray, *, bins: int = 64) -> np.ndarray:
     """Limits between the bins of each column, [F, K - 1], at equal shares of its values, or at each if they are few."""
     _validate.at_least_one("edges", "bins", bins, "64 is usual")
@@ -96,11 +88,9 @@ def boost(
         node, chosen = jnp.zeros(len(y), jnp.int32), []
         for level in range(depth):
             best = [_best(x, node, slope, 2**level, regularisation, least_weight) for x in _ordered(parties)]
-            gain = jnp.stack([split.gain for split in best])
+            gain, columns, limits = map(jnp.stack, zip(*best, strict=True))
             party = jnp.argmax(gain, axis=0).astype(jnp.int32)  # the first party, if equal
-            column, limit = (
-                jnp.take_along_axis(jnp.stack([split[i] for split in best]), party[None], 0)[0] for i in (1, 2)
-            )
+            column, limit = (jnp.take_along_axis(x, party[None], 0)[0] for x in (columns, limits))
             chosen.append((party, column, limit))
             node = 2 * node + _right(parties, node, party, column, limit)
         sums = jax.ops.segment_sum(slope, node, 2**depth)
@@ -131,8 +121,8 @@ def _ordered(parties: Mapping[str, Any]) -> list[Any]:
 
 def _best(
     x: jax.Array, node: jax.Array, slope: jax.Array, nodes: int, regularisation: float, least_weight: float
-) -> _Split:
-    """A party's best split of each node, from sums over its own columns."""
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """A party's best split of each node, from sums over its own columns: gain, column and bin, [nodes] each."""
 
     def sums_of(column: jax.Array) -> jax.Array:
         return jax.ops.segment_sum(slope, node * 256 + column, nodes * 256).reshape(nodes, 256, 2)
@@ -150,7 +140,7 @@ def _best(
     flat = jnp.moveaxis(gain, 1, 0).reshape(nodes, -1)  # by column, then by bin
     place = jnp.argmax(flat, axis=1)
     gain = jnp.max(flat, axis=1)
-    return _Split(gain, place // 256, jnp.where(gain > 0, place % 256, 255))  # 255: all examples stay on the left
+    return gain, place // 256, jnp.where(gain > 0, place % 256, 255)  # 255: all examples stay on the left
 
 
 def _right(
