@@ -38,13 +38,9 @@ class Cost(NamedTuple):
 
 
 def of(all_reduce: Callable, devices: int, numbers: int, *, itemsize: int = 4) -> Cost:
-    """Returns the cost of one all-reduce of a vector.
+    """Returns the cost of one all-reduce of a vector of `numbers` elements with `itemsize` bytes each.
 
-    Args:
-      all_reduce: one of `THEORY`, or a `functools.partial` that sets its options.
-      devices: n, including servers without data.
-      numbers: d.
-      itemsize: bytes of a number.
+    `all_reduce` is one of `THEORY`, or a `functools.partial` that sets its options. `devices` counts servers too.
 
     >>> of(ring_all_reduce, 4, 1000).sent, of(one_shot_all_reduce, 4, 1000).total
     (6000, 48000)
@@ -70,11 +66,6 @@ def on_a_switch(cost: Cost, *, alpha: float, beta: float) -> float:
 
     A device sends one message after another, and receives one after another. A message takes alpha seconds and beta
     seconds a byte.
-
-    Args:
-      cost: from `of`.
-      alpha: seconds a message.
-      beta: seconds a byte.
 
     >>> print(on_a_switch(of(ring_all_reduce, 4, 1000), alpha=1.0, beta=0.001))
     12.0

@@ -144,11 +144,7 @@ def _among_workers(n: int, servers: int) -> list[dict[int, tuple[int, int]]]:
 def _served(v: jax.Array, axis_name: Axis, turns: list[dict[int, tuple[int, int]]], servers: int) -> jax.Array:
     """Sends each chunk of all workers to its server, and the sums back.
 
-    Args:
-      v: [d].
-      axis_name: axis of all devices.
-      turns: each maps workers to `(chunk, device of its server)`; a server may be a worker.
-      servers: s, the number of chunks.
+    `v` is [d]. Each turn maps workers to `(chunk, device of its server)`; a server may be a worker.
     """
     me, chunks = lax.axis_index(axis_name), cut(v, servers)
     total, whole = jnp.zeros_like(chunks[0]), jnp.zeros_like(v, shape=(servers + 1, chunks.shape[1]))

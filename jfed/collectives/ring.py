@@ -96,18 +96,8 @@ def gathered(
 def ring_reduce_scatter(x: Tree, axis_name: Axis, *, send: Send = plainly) -> Tree:
     """Gives device i the sum of the i-th rows, as `lax.psum_scatter`, in n - 1 hops around a ring.
 
-    Each device sends (n - 1) / n of the bytes of `x`.
-
-    Args:
-      x: leaves [n, ...].
-      axis_name: axis of the n devices.
-      send: sends a partial sum to the next device; `compressed.composed` passes one that compresses.
-
-    Returns:
-      Leaves [...].
-
-    Raises:
-      ValueError: when traced, if a leaf does not have n rows.
+    Leaves [n, ...] become [...]. Each device sends (n - 1) / n of the bytes of `x`. `send` takes a partial sum to the
+    next device; `compressed.composed` passes one that compresses.
 
     >>> jax.vmap(lambda x: ring_reduce_scatter(x, "devices"), axis_name="devices")(jnp.array([[1, 2], [30, 40]]))
     Array([31, 42], dtype=int32)
@@ -124,15 +114,8 @@ def ring_reduce_scatter(x: Tree, axis_name: Axis, *, send: Send = plainly) -> Tr
 def ring_all_gather(x: Tree, axis_name: Axis, *, send: Send = plainly) -> Tree:
     """Gives every device the arrays of all devices, as `lax.all_gather`, in n - 1 hops around a ring.
 
-    Each device sends n - 1 times the bytes of `x`.
-
-    Args:
-      x: leaves [...].
-      axis_name: axis of the n devices.
-      send: sends an array to the next device, for example a function that also records it.
-
-    Returns:
-      Leaves [n, ...], the same on all devices.
+    Leaves [...] become [n, ...]. Each device sends n - 1 times the bytes of `x`. `send` takes an array to the next
+    device, and may for example record it.
 
     >>> jax.vmap(lambda x: ring_all_gather(x, "devices"), axis_name="devices")(jnp.array([1, 2]))
     Array([[1, 2],
@@ -152,12 +135,8 @@ def ring_all_reduce(x: Tree, axis_name: Axis) -> Tree:
 
     Each device sends 2 k (n - 1) / n bytes, in 2 (n - 1) rounds.
 
-    Args:
-      x: a tree of any shapes and dtypes; leaves of one dtype are sent as one vector.
-      axis_name: axis of the n devices.
-
-    Returns:
-      A tree of the same shapes and dtypes, with the same bits on all devices. Sums of bools are int32.
+    `x` is a tree of any shapes and dtypes; leaves of one dtype are sent as one vector. The result has the same shapes
+    and dtypes, and the same bits on all devices. Sums of bools are int32.
 
     >>> jax.vmap(lambda x: ring_all_reduce(x, "devices"), axis_name="devices")(jnp.array([1, 2, 4]))
     Array([7, 7, 7], dtype=int32)

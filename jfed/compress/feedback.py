@@ -35,12 +35,8 @@ def error_feedback(
       * Telescoping: the sum of all decoded messages plus the residual is the sum of all inputs.
       * An input that is not finite is sent, and does not change the residual.
 
-    The compressor may be an `optax.chain` of several. With `refuse=False` it may also be no contraction; the residual
-    may then grow without bound.
-
-    Raises:
-      ValueError: at `update`, when traced, if the compressor compresses nothing, or if it is no contraction and
-        `refuse` is True.
+    The compressor, which may be an `optax.chain` of several, must be a contraction, or `update` raises a `ValueError`.
+    `refuse=False` allows others; the residual may then grow without bound.
 
     >>> from jfed import compress
     >>> half = error_feedback(compress.top_k(0.5))

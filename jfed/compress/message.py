@@ -112,11 +112,7 @@ def decoded() -> optax.GradientTransformation:
 
 
 def undecoded() -> optax.GradientTransformation:
-    """Keeps only the payload of linear messages, as the last link of an uplink whose messages are summed undecoded.
-
-    Raises:
-      ValueError: at `update`, if a message is not linear, or holds arrays that cannot be summed.
-    """
+    """Keeps only the payload of linear messages that hold nothing else: the last link of an uplink summed undecoded."""
 
     def bare(node):
         if is_running(node):
@@ -193,14 +189,11 @@ def operator(
 
 
 def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-    """Compresses the whole tree as one vector, of float32 or, if a leaf is, float64.
+    """Compresses a whole tree of floating arrays as one vector, of float32 or, if a leaf is, float64.
 
     `over_tree(top_k(0.01))` keeps the largest hundredth of the model's numbers, in whichever leaves they are;
     `over_tree(scaled_sign())` has one scale for the model. The message is a single node instead of a tree, so
     `optax.masked` must be inside of `over_tree`, not around it.
-
-    Raises:
-      ValueError: at `update`, if a leaf is not floating.
 
     >>> from jfed import compress
     >>> largest = over_tree(compress.top_k(0.25))

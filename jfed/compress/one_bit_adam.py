@@ -51,7 +51,7 @@ def one_bit_adam(
     """Runs Adam for `warmup` steps, then freezes its variance and sends only compressed momentum (1-bit Adam).
 
     Every worker calls `init` and `update`, inside `jfed.mesh.shard_map` or `vmap(axis_name=)`. Each passes its own
-    gradient, and all get the same update.
+    gradient, and all get the same update. The model must have no running statistics.
 
     Guarantees:
       * The first `warmup` steps are those of `optax.adam` with the mean gradient.
@@ -74,10 +74,6 @@ def one_bit_adam(
       compressor: a contraction, by default `scaled_sign()`. One that draws random numbers needs `key=` at `update`,
         equal on all workers and new in each step. The scale of `scaled_sign` is |m|_1 / d; the paper's,
         |m|_2 / sqrt(d), is no contraction.
-
-    Raises:
-      ValueError: at `init`, if there is no such axis or the model has running statistics; at `update`, as
-        `error_feedback`.
 
     >>> adam = one_bit_adam(0.1, warmup=1, axis_name="workers")
     >>> def step(gradient):
@@ -171,7 +167,6 @@ def _varying(stage: Callable, axis_name: str | None) -> Callable:
 
 
 def _workers(axis_name: str | None) -> int:
-    """Returns the number of workers."""
     try:
         return 1 if axis_name is None else lax.axis_size(axis_name)
     except NameError:

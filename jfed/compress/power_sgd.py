@@ -31,10 +31,8 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
 
     On the wire: 32 r (n + m) bits a matrix.
 
-    Without `axis_name` each sender has a message of its own. `seed` is that of the first Q.
-
-    Raises:
-      ValueError: at `update`, if it comes after another compressor.
+    It must be the first compressor of a chain. Without `axis_name` each sender has a message of its own. `seed` is that
+    of the first Q.
 
     >>> thin = power_sgd(1)
     >>> m = jnp.outer(jnp.arange(1.0, 9.0), jnp.arange(1.0, 9.0))

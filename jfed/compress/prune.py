@@ -136,11 +136,7 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
 
     On the wire: the numbers that are not zero, and their positions. An array without zeros is sent unchanged.
 
-    Of `params`, the pruned model, only the numbers of nonzeros are kept. `which` selects the pruned leaves, as in
-    `prune`.
-
-    Raises:
-      ValueError: at `update`, if the tree has another structure than `params`.
+    Of `params`, the pruned model, only the structure and the numbers of nonzeros are kept. `which` is that of `prune`.
 
     >>> from jfed.compress import decode
     >>> link = nonzeros({"w": jnp.array([[0.0, 2.0], [0.0, 0.0]])})

@@ -76,8 +76,8 @@ def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
                 raise ValueError(f"joining: rounds of shape {value.shape} for {n} peers; give one, or [{n}].")
             return jnp.take(value, cohort.ids, mode="clip") if value.ndim else value
 
-        there = t >= of(first)
-        return only(cohort, there if last is None else there & (t <= of(last)))
+        present = t >= of(first)
+        return only(cohort, present if last is None else present & (t <= of(last)))
 
     return sample
 

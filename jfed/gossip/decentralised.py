@@ -314,9 +314,7 @@ def untrained(params: Tree, present: jax.Array) -> tuple[tuple, dict]:
 def consensus_distance(params: Tree, *, average: Callable[[Tree], Tree] | None = None) -> jax.Array:
     """How far apart the models of peers are: the root mean square distance to their average, [] float32.
 
-    Args:
-      params: leaves [n, ...].
-      average: computes the mean over peers; by default a sum with `tree.total`.
+    `params` has leaves [n, ...]; `average` computes their mean over peers, by default with `tree.total`.
 
     >>> print(consensus_distance(jnp.array([[1.0, 0.0], [3.0, 0.0]])))
     1.0

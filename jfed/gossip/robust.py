@@ -128,14 +128,11 @@ def _no_single_messages(sent: Tree, slot: int, round: jax.Array) -> Tree:
 def clipped(radius: float) -> Rule:
     """ClippedGossip with a fixed radius: `x_i + sum_j W_ij (x_j - x_i) min(1, tau / |x_j - x_i|)`.
 
-    The norm is over the whole model. A message that is not finite counts as no difference.
+    The norm is over the whole model, and `radius` is tau. A message that is not finite counts as no difference.
 
     Guarantees:
       * A peer moves by no more than the radius times the total weight of its messages, whatever they contain.
       * An infinite radius is plain gossip; with a radius of 0 peers do not communicate.
-
-    Args:
-      radius: tau, in units of the norm of a model's difference from another; may be infinite.
     """
     _validate.within("clipped", "radius", radius, 0, np.inf, "a good start is the distance of honest models")
     return _clipping(lambda received, distance, sound: radius)
@@ -173,10 +170,7 @@ def from_aggregator(aggregator: optax.GradientTransformation) -> Rule:
     """Any aggregator of `jfed.aggregate`, such as `median()`, over a peer's own model and the messages it received.
 
     Weights are those of the mixing; rules that weigh all clients equally count the peer itself once. A message that is
-    not finite is left out, and so is the peer's own model if its weight is 0.
-
-    Args:
-      aggregator: without state between rounds.
+    not finite is left out, and so is the peer's own model if its weight is 0. The aggregator must have no state.
     """
     aggregator = optax.with_extra_args_support(aggregator)
     if jax.tree.leaves(aggregator.init(jnp.zeros(()))):

@@ -74,14 +74,9 @@ def encode(message: Tree, *, levels: Literal["entropy", "elias"] = "entropy") ->
 
 
 def decode(data: bytes, like: Tree) -> Tree:
-    """Decodes the bytes of `encode` to the message.
+    """Decodes the bytes of `encode` to the message, with jax arrays, or numpy arrays if jax has no such dtype.
 
-    Args:
-      data: from `encode`.
-      like: a message of the same compressor for the same model; its arrays may be shapes from `jax.eval_shape`.
-
-    Returns:
-      The message, with jax arrays, or numpy arrays if jax has no such dtype.
+    `like` is a message of the same compressor for the same model; its arrays may be shapes from `jax.eval_shape`.
 
     Raises:
       ValueError: if the checksum is wrong: the data are damaged or truncated, or `like` has another structure.

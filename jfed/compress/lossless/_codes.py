@@ -35,11 +35,7 @@ def golomb(positions: Any, d: int) -> bytes:
 
 
 def golomb_decode(data: bytes, count: int, d: int) -> np.ndarray:
-    """Decodes the bytes of `golomb` to [count] int64 positions.
-
-    Raises:
-      ValueError: if the data are truncated.
-    """
+    """Decodes the bytes of `golomb` to [count] int64 positions; truncated data raise a `ValueError`."""
     return read_golomb(data, count, d)[0]
 
 
@@ -77,11 +73,7 @@ def elias_gamma(values: Any) -> bytes:
 
 
 def elias_gamma_decode(data: bytes, count: int) -> np.ndarray:
-    """Decodes the bytes of `elias_gamma` to [count] int64.
-
-    Raises:
-      ValueError: if the data are truncated.
-    """
+    """Decodes the bytes of `elias_gamma` to [count] int64; truncated data raise a `ValueError`."""
     return read_elias_gamma(data, count)[0]
 
 
@@ -114,11 +106,7 @@ def elias_omega(values: Any) -> bytes:
 
 
 def elias_omega_decode(data: bytes | memoryview, count: int) -> np.ndarray:
-    """Decodes the bytes of `elias_omega` to [count] int64.
-
-    Raises:
-      ValueError: if the data are truncated.
-    """
+    """Decodes the bytes of `elias_omega` to [count] int64; truncated data raise a `ValueError`."""
     bits, window = _windows(data)
     # Decodes a word from every bit on; the bits where words really begin are found afterwards.
     value, end = np.ones(bits.size, np.int64), np.arange(bits.size)

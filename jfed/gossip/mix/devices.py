@@ -28,11 +28,7 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
 
     A device receives each row once, however many of its peers need it; with one peer a device, a slot is one permute.
     Messages of `jfed.compress` are sent packed and decoded at the receiver. For a topology that changes, the program
-    contains the permutes of all its rounds, and one branch of them runs.
-
-    Args:
-      mesh: from `jfed.mesh.make`; may span processes.
-      axis: name of the mesh axis.
+    contains the permutes of all its rounds, and one branch of them runs. The mesh may span processes.
     """
     m = meshes.devices_along("on_mesh", mesh, axis)
 
@@ -151,11 +147,7 @@ class Blocks(NamedTuple):
 
 
 def blocks_of(source: np.ndarray, devices: int) -> Blocks:
-    """The transfers of one round.
-
-    Args:
-      source: [S, n] int, the peer that each peer receives from in a slot; itself if there is none.
-      devices: m, which divides n.
+    """The transfers of one round, from its `Topology.source` [S, n]; the number of devices must divide n.
 
     >>> ring = (np.arange(6)[None] + np.array([[1], [-1]])) % 6
     >>> [transfer.pairs for transfer in blocks_of(ring, 3).transfers]

@@ -68,10 +68,8 @@ def matrices(topology: Topology) -> np.ndarray:
 def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
     """A topology from any mixing matrix, or from one matrix for each round.
 
-    Args:
-      matrix: [n, n], or [P, n, n] for one that changes; rows or columns must add up to 1, within 1e-6. For large graphs
-        with few edges, a sparse array of scipy, or a list of P.
-      name: for reports.
+    `matrix` is [n, n] or [P, n, n]; rows or columns must add up to 1, within 1e-6. For large graphs with few edges,
+    give a sparse array of scipy, or a list of P.
     """
     if hasattr(matrix, "tocoo"):
         rounds = [matrix]
@@ -124,11 +122,8 @@ def of_slots(
 ) -> Topology:
     """A topology from slots; rounds with fewer slots are padded with empty ones.
 
-    Args:
-      name: for reports.
-      own: [P, n].
-      source: for each round, [S_t, n]; a peer itself if it receives from none.
-      weight: for each round, [S_t, n] or an array that broadcasts to it; ignored where a peer receives from none.
+    `own` is [P, n]. `source` and `weight` have an array [S_t, n] for each round, as in `Topology`; weights are
+    broadcast, and ignored where a peer receives from none.
     """
     own = np.asarray(own, np.float64)
     rounds, n = own.shape
@@ -154,14 +149,8 @@ def slots_of(n: int, receiver: np.ndarray, sender: np.ndarray) -> np.ndarray:
     Each edge takes the first slot that is free at both of its ends. If there is none, a path of edges that alternate
     between a slot free at one end and a slot free at the other is flipped.
 
-    Args:
-      n: peers.
-      receiver: [E] int, of each edge; the order of edges decides which slots they take.
-      sender: [E] int.
-
-    Returns:
-      [S, n] int32, the peer from which each peer receives in each slot, itself if there is none. S is the largest
-      number of senders or receivers of any peer.
+    `receiver` and `sender` are [E] int; the order of edges decides which slots they take. The result is one round of
+    `Topology.source`, [S, n] int32, with S the largest number of senders or receivers of any peer.
     """
     slots = int(max(np.bincount(ends, minlength=n).max() for ends in (receiver, sender)))
     source, target = (np.full((n, slots), -1) for _ in range(2))  # of receivers by slot, of senders by slot

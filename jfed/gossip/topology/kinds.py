@@ -46,11 +46,8 @@ ATTEMPTS = 100
 def from_graph(heard: Any, *, weights: Weights = metropolis, name: str = "graph") -> Topology:
     """A topology from the adjacency matrix of any graph.
 
-    Args:
-      heard: [n, n] of 0 and 1; `heard[i, j]` is 1 if i receives from j. The diagonal is ignored. For large graphs with
-        few edges, a sparse array of scipy.
-      weights: computes the mixing matrix from the graph.
-      name: for reports.
+    `heard`, [n, n] of 0 and 1, is 1 at [i, j] if i receives from j; the diagonal is ignored. For large graphs with few
+    edges, give a sparse array of scipy.
 
     >>> print(from_graph([[0, 1, 1], [1, 0, 1], [1, 1, 0]]).own)
     [[0.33333333 0.33333333 0.33333333]]

@@ -138,8 +138,7 @@ def mixing_time(topology: Topology, epsilon: float = 1e-3) -> int | float:
 def diameter(topology: Topology) -> int | float:
     """Diameter: the largest number of edges on a shortest path between two peers, over the edges of all rounds.
 
-    Returns:
-      Edges, 0 for a single peer; `math.inf` if some peer cannot reach another.
+    It is 0 for a single peer, and `math.inf` if some peer cannot reach another.
 
     >>> from jfed.gossip import topology
     >>> print(diameter(topology.ring(9)), diameter(topology.star(9)), diameter(topology.directed_ring(9)))
