@@ -72,6 +72,7 @@ class Line(Connection):
         super().__init__(plug.detach())
         self._sending = threading.Lock()
         self.unanswered = 0  # requests sent that have no answer yet
+        self.too_late: Callable[[int], None] = lambda number: None  # called when the other end's `give_up` is read
         self.be_patient(patience)
 
     def be_patient(self, seconds: float) -> None:
@@ -101,6 +102,10 @@ class Line(Connection):
         self.unanswered += kind == REQUEST
         with self._sending:
             self.send_bytes(_HEADER.pack(kind, number, value) + payload)
+
+    def give_up(self, number: int) -> None:
+        """Tells a member that its answer to this request, above 0, will not count; it is still to be sent."""
+        self.post(_ALIVE, number)
 
     def receive(self) -> Message:
         """Waits for a message; raises one of `LOST`."""
@@ -168,12 +173,13 @@ class Line(Connection):
         if len(data) < _HEADER.size:
             raise Nonsense("a message without a header")
         kind, number, value = _HEADER.unpack_from(data)
-        message = Message(kind, number, value, memoryview(data)[_HEADER.size :])
-        if message.kind == ANSWER:
+        if kind == _ALIVE and number:
+            self.too_late(number)
+        if kind == ANSWER:
             if not self.unanswered:
                 raise Nonsense("an answer to no request")
             self.unanswered -= 1
-        return message
+        return Message(kind, number, value, memoryview(data)[_HEADER.size :])
 
 
 def join(where: str, address: tuple[str, int], authkey: bytes, timeout: float, hello: tuple[int, float, bytes]) -> Line:

@@ -150,6 +150,11 @@ class Node:
         self._memories = [*memories, (request.number, [np.asarray(x) for x in after])][-_MEMORIES:]
         return [np.asarray(x) for x in sent]
 
+    def forget(self, number: int) -> None:
+        """Takes back what the last answer added to the memory, if it was to this request."""
+        if len(self._memories) > 1 and self._memories[-1][0] == number:
+            self._memories = self._memories[:-1]
+
     def _own_name(self, work: str) -> str:
         """This node's name of a server's work, which differs if they have other versions of JAX or kinds of device."""
         if work in self._works:

@@ -91,6 +91,12 @@ def run_node(
             save(node, file)  # before the server may count the answer
         return message.number, 0.0, _transport.packed(reply)
 
+    def forget(number: int) -> None:
+        if isinstance(node, Node):  # a stand-in needs only `answer`
+            node.forget(number)
+            if file is not None:
+                save(node, file)
+
     @contextlib.contextmanager
     def compiling() -> Iterator[None]:
         say("compiles")
@@ -109,7 +115,7 @@ def run_node(
             if served:
                 raise ConnectionError(f"node {node.client}: the server did not start again ({error}).") from error
             raise ValueError(str(error)) from error
-        served = True
+        served, line.too_late = True, forget
         with line:
             say("is connected")
             try:
@@ -225,6 +231,7 @@ class Processes:
             line.post(_transport.REQUEST, request.number, payload=header + _transport.packed(request.arrays))
             message = reply()
             if message is None:
+                line.give_up(request.number)  # at once: a server that starts again does not know who was late
                 return None
             if message.kind == _transport.REFUSED:
                 self._members.drop(client, line)

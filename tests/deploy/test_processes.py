@@ -103,6 +103,36 @@ def test_a_late_answer_does_not_count_in_a_later_round_and_who_is_gone_does_not_
     assert exchange(5, 30) == {0: 100.0}
 
 
+class Counts(deploy.Node):
+    """A node that remembers how many of its answers have counted, without JAX."""
+
+    def __init__(self, may_answer):
+        def program(arrays, memory, examples):
+            may_answer.wait(30)
+            return [memory[0] + 1], [memory[0] + 1]
+
+        work = asked(1, 0).work
+        self.client, self.rows, self._examples, self._first = 0, 1, (), [np.array(0)]
+        self._works, self._programs, self._memories = {work: None}, {(work,): program}, [(0, self._first)]
+
+
+@pytest.mark.parametrize("answered", [False, True])
+def test_a_late_answer_is_forgotten_even_if_the_server_dies_before_its_next_request(answered, tmp_path):
+    (port,), may_answer, file = nodes.free_ports(1), threading.Event(), tmp_path / "memory"
+    node = beside(deploy.run_node, Counts(may_answer), ("127.0.0.1", port), authkey=nodes.AUTHKEY, memory=file)
+    with pytest.raises(SystemExit), listening(1, port) as others:
+        assert others.exchange({0: asked(1, 0)}, 0.01) == {}
+        if answered:
+            may_answer.set()
+            assert others._members.lines[0].poll(30)
+        raise SystemExit
+    may_answer.set()
+    with listening(1, port) as others:
+        assert _transport.unpacked(file.read_bytes())[0].tolist() == [0]
+        assert others.exchange({0: asked(65, 0)._replace(used=-65)}, 30) == {0: [1]}
+    node.join(30)
+
+
 def refused(words, node, address, authkey=nodes.AUTHKEY):
     """Runs a node beside the test; returns what waits until it ends, and whether its error has these words."""
     errors = []
