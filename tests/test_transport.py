@@ -50,6 +50,12 @@ def beside(f, *args):
     return result
 
 
+def work(line, answer):
+    """Answers requests and then leaves, which a server that ends waits for."""
+    with line:
+        return line.answer_all(answer)
+
+
 def doubled(message):
     time.sleep(0.02)  # for signs of life that come before the answer
     return message.number, 2 * message.value, bytes(message.payload) * 2
@@ -57,7 +63,7 @@ def doubled(message):
 
 def test_a_member_joins_answers_every_request_and_leaves_with_its_number():
     with Server(beat=0.01) as server, server.join(7) as end:
-        worker = beside(end.answer_all, doubled)
+        worker = beside(work, end, doubled)
         line = server.line_of(7)
         for number in range(3):
             line.post(_transport.REQUEST, number, 1e300, b"ab")
@@ -68,7 +74,8 @@ def test_a_member_joins_answers_every_request_and_leaves_with_its_number():
         assert worker().kind == _transport.DONE and worker().number == 3
 
 
-def test_an_answer_that_the_end_overtakes_is_not_sent():
+def test_an_answer_that_the_end_overtakes_is_not_sent(monkeypatch):
+    monkeypatch.setattr(_transport, "_GOODBYE", 0.05)  # the member is still at work, and cannot leave
     calls = []
     with Server() as server, server.join() as end:
 

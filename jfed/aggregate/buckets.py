@@ -33,7 +33,7 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
     >>> from jfed.aggregate import median
     >>> agg = bucketing(median(), size=2)
     >>> stack, key = jnp.array([1.0, 1.0, 1.0, 1.0, 1.0, 99.0]), jax.random.key(0)
-    >>> print(agg.update(stack, agg.init(0.0), weights=jnp.ones(6), key=key)[0])
+    >>> print(jax.jit(agg.update)(stack, agg.init(0.0), weights=jnp.ones(6), key=key)[0])
     1.0
     """
     _validate.at_least_one("bucketing", "size", size, "2 is usual, 1 keeps clients apart")

@@ -31,7 +31,7 @@ def krum(byzantine: int) -> optax.GradientTransformationExtraArgs:
       byzantine: f, the largest number of malicious clients in a round.
 
     >>> agg = krum(byzantine=1)
-    >>> aggregate, _ = agg.update(jnp.array([1.0, 2.0, 2.5, 4.0, -99.0]), agg.init(0.0), weights=jnp.ones(5))
+    >>> aggregate, _ = jax.jit(agg.update)(jnp.array([1.0, 2.0, 2.5, 4.0, -99.0]), agg.init(0.0), weights=jnp.ones(5))
     >>> print(aggregate)
     2.0
     """
@@ -50,7 +50,7 @@ def multi_krum(byzantine: int, keep: int) -> optax.GradientTransformationExtraAr
       keep: the number of messages averaged; at most m - f, to exclude f malicious ones.
 
     >>> agg = multi_krum(byzantine=1, keep=2)
-    >>> aggregate, _ = agg.update(jnp.array([1.0, 2.0, 2.5, 4.0, -99.0]), agg.init(0.0), weights=jnp.ones(5))
+    >>> aggregate, _ = jax.jit(agg.update)(jnp.array([1.0, 2.0, 2.5, 4.0, -99.0]), agg.init(0.0), weights=jnp.ones(5))
     >>> print(aggregate)
     2.25
     """

@@ -1,4 +1,6 @@
-"""Bucketing deals everybody present once, at random, by key and id."""
+"""Bucketing assigns every client present once, at random, by key and id."""
+
+import functools
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +14,8 @@ from jfed import aggregate
 KEY = jax.random.key(5)
 
 
-def deal(size, weights, key=KEY, ids=None):
+@functools.partial(jax.jit, static_argnums=0)
+def assign(size, weights, key=KEY, ids=None):
     """Shares [B, C] of clients in buckets, and the buckets' weights."""
 
     def hand_out(stack, state, params=None, *, weights, **extra_args):
@@ -31,7 +34,7 @@ def deal(size, weights, key=KEY, ids=None):
 def test_everybody_present_is_in_one_bucket_and_all_but_the_last_are_full(size, absent):
     weights = np.ones(9)
     weights[list(absent)] = 0
-    shares, bucket_weights = map(np.asarray, deal(size, weights))
+    shares, bucket_weights = map(np.asarray, assign(size, weights))
     m, buckets = int(weights.sum()), -(-9 // size)
     members = np.array([min(size, max(m - size * b, 0)) for b in range(buckets)])
     np.testing.assert_array_equal((shares > 0).sum(0), weights)
@@ -43,18 +46,18 @@ def test_everybody_present_is_in_one_bucket_and_all_but_the_last_are_full(size, 
 def test_who_shares_a_bucket_follows_from_ids_and_not_from_slots():
     ids = np.array([4, 0, 7, 2, 11, 5, 1, 9])
     order = np.random.default_rng(0).permutation(8)
-    one, _ = deal(2, np.ones(8), ids=ids)
-    other, _ = deal(2, np.ones(8), ids=ids[order])
+    one, _ = assign(2, np.ones(8), ids=ids)
+    other, _ = assign(2, np.ones(8), ids=ids[order])
     np.testing.assert_array_equal(one[:, order], other)
 
 
 def test_every_pair_meets_in_a_bucket_equally_often():
-    deals = 1000
-    together = np.asarray(jax.vmap(lambda key: deal(2, np.ones(6), key)[0])(jax.random.split(KEY, deals))) > 0
+    draws = 1000
+    together = np.asarray(jax.vmap(lambda key: assign(2, np.ones(6), key)[0])(jax.random.split(KEY, draws))) > 0
     met = np.einsum("dbi,dbj->ij", together.astype(int), together.astype(int))
     pairs = met[np.triu_indices(6, 1)]
-    expected = deals / 5  # each client meets one of five others
-    deviation = np.sqrt(deals * 0.2 * 0.8)
+    expected = draws / 5  # each client meets one of five others
+    deviation = np.sqrt(draws * 0.2 * 0.8)
     assert np.all(np.abs(pairs - expected) < 4.5 * deviation)
     assert pairs.std() > deviation / 3  # nor is it dealt in turn
 

@@ -60,7 +60,7 @@ def shape_of(stack):
 
 
 def rows(stack, index):
-    return jax.tree.map(lambda x: x[np.asarray(index)], stack)
+    return jax.tree.map(lambda x: jnp.asarray(np.asarray(x)[index]), stack)
 
 
 @functools.cache
@@ -202,7 +202,7 @@ def test_one_client_alone_is_the_aggregate(name):
 )
 def test_an_aggregator_needs_neither_ids_nor_params(name):
     agg = AGGREGATORS[name]()
-    bare, _ = agg.update(make_stack(), agg.init(shape_of(make_stack())), weights=jnp.asarray(WEIGHTS), key=KEY)
+    bare, _ = jax.jit(agg.update)(make_stack(), agg.init(shape_of(make_stack())), weights=jnp.asarray(WEIGHTS), key=KEY)
     close(bare, combined(name, make_stack(), ids=np.arange(SLOTS)))
 
 

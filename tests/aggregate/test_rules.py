@@ -1,5 +1,6 @@
 """Each rule against its definition, written plainly in float64, and what it reduces to."""
 
+import functools
 import itertools
 import math
 from fractions import Fraction
@@ -14,11 +15,15 @@ from jfed import aggregate
 from jfed.aggregate.coordinates import network
 
 
-def combined(agg, x, weights=None, state=None):
-    x = jnp.asarray(x, jnp.float32)
-    weights = jnp.ones(len(x)) if weights is None else jnp.asarray(weights, jnp.float32)
-    state = agg.init(jnp.zeros(x.shape[1:])) if state is None else state
+@functools.partial(jax.jit, static_argnums=0)
+def first_round(agg, x, weights, state):
+    state = agg.init(x[0]) if state is None else state
     return agg.update(x, state, weights=weights, key=jax.random.key(0))[0]
+
+
+def combined(agg, x, weights=None, state=None):
+    weights = np.ones(len(x)) if weights is None else weights
+    return first_round(agg, np.asarray(x, np.float32), np.asarray(weights, np.float32), state)
 
 
 def messages(clients, numbers=6, seed=0):
@@ -159,7 +164,7 @@ def test_centred_clipping_is_its_definition_over_two_rounds(clients, radius, ite
     state, v = agg.init(jnp.zeros(6)), np.zeros(6)
     for seed in range(2):
         x = messages(clients, seed=seed)
-        got, state = agg.update(jnp.asarray(x, jnp.float32), state, weights=jnp.ones(clients))
+        got, state = jax.jit(agg.update)(x.astype(np.float32), state, weights=jnp.ones(clients))
         v = numpy_clipping(x, v, radius, iterations)
         close(got, v)
         close(state.centre, v)
@@ -180,7 +185,7 @@ def test_centred_clipping_with_a_huge_radius_is_the_mean_whatever_came_before():
 def test_centred_clipping_keeps_its_centre_in_single_precision():
     agg = aggregate.centred_clipping(1.0)
     stack = jnp.asarray(messages(9), jnp.bfloat16)
-    got, state = agg.update(stack, agg.init(stack[0]), weights=jnp.ones(9))
+    got, state = jax.eval_shape(lambda: agg.update(stack, agg.init(stack[0]), weights=jnp.ones(9)))
     assert got.dtype == jnp.bfloat16 and state.centre.dtype == jnp.float32
 
 

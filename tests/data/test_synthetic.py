@@ -1,5 +1,7 @@
 """Generated problems have the distributions and the constants they promise."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -15,7 +17,11 @@ SETS = {
     "synthetic_iid": lambda key, **options: synthetic_iid(key, **options),
 }
 sets = pytest.mark.parametrize("name", SETS)
-MANY = {alpha_beta: synthetic(jax.random.key(1), *alpha_beta, num_clients=300)[0] for alpha_beta in ((0, 0), (0.5, 2))}
+
+
+@functools.cache
+def many(alpha, beta):
+    return synthetic(jax.random.key(1), alpha, beta, num_clients=300)[0]
 
 
 def means_of(population):
@@ -58,9 +64,9 @@ def test_pfedmes_sizes_are_five_times_as_large():
     np.testing.assert_array_equal(five.size + rest.size, 5 * (train.size + test.size))
 
 
-@pytest.mark.parametrize("alpha_beta", MANY)
+@pytest.mark.parametrize("alpha_beta", [(0, 0), (0.5, 2)])
 def test_rows_vary_as_j_to_the_minus_1_2_around_their_clients_mean(alpha_beta):
-    population = MANY[alpha_beta]
+    population = many(*alpha_beta)
     x = np.asarray(population.examples["x"], np.float64)
     who = data.owner(population)
     variance = ((x - means_of(population)[who]) ** 2).sum(0) / (len(x) - len(population.size))
@@ -72,7 +78,7 @@ def test_rows_vary_as_j_to_the_minus_1_2_around_their_clients_mean(alpha_beta):
 
 @pytest.mark.parametrize(("alpha_beta", "beta"), [((0, 0), 0.0), ((0.5, 2), 2.0)])
 def test_beta_is_the_standard_deviation_of_clients_means_and_no_variance(alpha_beta, beta):
-    centre = means_of(MANY[alpha_beta]).mean(1)  # B_k and the mean of 60 numbers N(0, 1)
+    centre = means_of(many(*alpha_beta)).mean(1)  # B_k and the mean of 60 numbers N(0, 1)
     variance = beta**2 + 1 / 60
     found = centre.var(ddof=1)
     error = variance * np.sqrt(2 / 299)
@@ -81,9 +87,9 @@ def test_beta_is_the_standard_deviation_of_clients_means_and_no_variance(alpha_b
 
 
 def test_coordinates_of_a_clients_mean_have_variance_one_around_it():
-    means = means_of(MANY[0, 0])
+    means = means_of(many(0, 0))
     within = means.var(axis=1, ddof=1).mean()
-    noise = (np.arange(1, 61) ** -1.2).mean() * (1 / np.asarray(MANY[0, 0].size)).mean()
+    noise = (np.arange(1, 61) ** -1.2).mean() * (1 / np.asarray(many(0, 0).size)).mean()
     assert abs(within - 1 - noise) < 4 * np.sqrt(2 / (300 * 59))
 
 

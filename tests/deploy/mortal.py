@@ -16,7 +16,7 @@ from jfed.algorithms import federated
 AUTHKEY = b"a key of the tests"
 KEY = jax.random.key(2)
 PAUSE = 0.25  # seconds after each round, so that there are moments to be killed in
-PARAMS = {"w": jnp.zeros(4)}
+PARAMS = {"w": np.zeros(4, np.float32)}
 ROWS = [np.random.default_rng(i).normal(i, 1, (8 + i, 4)).astype(np.float32) for i in range(3)]
 
 

@@ -88,7 +88,7 @@ def test_messages_of_flower_carry_models_and_memory(kind):
     @functools.cache
     def compiled(client):
         rows = data.client(nodes.CLIENTS, client)
-        return deploy.Node(functools.partial(nodes.make, kind), nodes.PARAMS, rows, client=client)
+        return deploy.Node(functools.partial(nodes.make, kind), nodes.params(), rows, client=client)
 
     # Each message finds a node without memory, like a process that Flower has just started.
     grid = Loop(lambda client: copy.copy(compiled(client)))

@@ -16,10 +16,14 @@ from jfed import algorithms, compress, data, deploy, local, models, run, samplin
 
 AUTHKEY = b"a key of the tests"
 MODEL = models.mlp(60, 300, 10)
-PARAMS = MODEL.init(jax.random.key(0))
 CLIENTS, _ = data.synthetic(jax.random.key(1), 0.5, 0.5, num_clients=3)
 WORK = local.sgd(models.cross_entropy(MODEL), optax.sgd(0.05), batch_size=10)
 SAMPLER = sampling.full(steps=WORK.steps)
+
+
+@functools.cache
+def params():
+    return MODEL.init(jax.random.key(0))
 
 
 def make(kind, client_map):
@@ -42,7 +46,7 @@ def free_ports(count):
 
 def trained(kind, client_map=None, population=CLIENTS, sampler=SAMPLER):
     method = make(kind, client_map)
-    state = method.init(PARAMS)
+    state = method.init(params())
     state, log = run.scan_rounds(method, sampler, population, state, jax.random.key(2), rounds=3)
     return method.params(state), log
 
@@ -54,7 +58,7 @@ def check_same(found, expected):
     the quantizer may thus be sent as either, and the model's then differs by a step of that client's message: 1/255 of
     its range, which is less than the model has moved.
     """
-    for a, b, start in zip(*map(jax.tree.leaves, (found, expected, PARAMS)), strict=True):
+    for a, b, start in zip(*map(jax.tree.leaves, (found, expected, params())), strict=True):
         apart, step = np.abs(a - b), np.abs(b - start).max() / 255
         assert np.sum(apart > 1e-6) <= a.size / 1000 and apart.max() <= max(step, 1e-6)
 
@@ -74,7 +78,7 @@ class Counted:
 
 
 def node(kind, client):
-    return deploy.Node(functools.partial(make, kind), PARAMS, data.client(CLIENTS, client), client=client)
+    return deploy.Node(functools.partial(make, kind), params(), data.client(CLIENTS, client), client=client)
 
 
 def main(client, servers):

@@ -47,7 +47,7 @@ def passive(net, own, x, line):
             learn = compiled(
                 lambda own, x, sent, key: net.learn("shop", own, x, sent, key), own, x, gradient, key, inputs=inputs
             )
-        own = jax.tree.map(lambda p, g: p - 0.1 * g, own, learn(own, x, gradient, key))
+        own = jax.tree.map(lambda p, g: p - 0.1 * np.asarray(g), own, learn(own, x, gradient, key))
     return own, inputs
 
 

@@ -1,7 +1,6 @@
 """What gradients say about labels."""
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -9,8 +8,8 @@ from jfed import vertical
 from jfed.vertical.labels import _best_noise
 
 KEY = jax.random.key(0)
-Y = (jnp.arange(4000) % 4 == 0).astype(int)
-REAL = jnp.ones(4000, bool)
+Y = (np.arange(4000) % 4 == 0).astype(np.int32)
+REAL = np.ones(4000, bool)
 DEFENCES = {"max_norm": vertical.max_norm(), "isotropic": vertical.isotropic(4.0), "marvell": vertical.marvell(4.0)}
 DEFENCES = {name: jax.jit(defence) for name, defence in DEFENCES.items()}
 
@@ -22,15 +21,15 @@ def gradients():
     return slope[:, None] * jax.random.normal(jax.random.key(1), (16,))[None]
 
 
-def leaks(down):
+@jax.jit
+def leaks(sent):
     """How well norm and cosine tell the labels: .5 is chance."""
-    sent = down(gradients(), Y, REAL, KEY)
     both = vertical.by_norm(sent), vertical.by_cosine(sent, sent[0])
-    return [abs(float(vertical.auc(score, Y)) - 0.5) + 0.5 for score in both]
+    return [abs(vertical.auc(score, Y) - 0.5) + 0.5 for score in both]
 
 
 def test_plain_gradients_give_the_labels_away():
-    norm, cosine = leaks(lambda g, *_: g)
+    norm, cosine = map(float, leaks(gradients()))
     assert norm > 0.8 and cosine == 1.0
 
 
@@ -38,16 +37,16 @@ def test_plain_gradients_give_the_labels_away():
     ("name", "most"), {"max_norm": (0.55, 0.8), "isotropic": (0.6, 0.7), "marvell": (0.6, 0.7)}.items()
 )
 def test_defences_hide_them(name, most):
-    norm, cosine = leaks(DEFENCES[name])
+    norm, cosine = map(float, leaks(DEFENCES[name](gradients(), Y, REAL, KEY)))
     assert norm < most[0] and cosine < most[1]
 
 
 def test_marvells_noise_has_its_power_and_keeps_the_mean():
-    plain, found = gradients(), DEFENCES["marvell"](gradients(), Y, REAL, KEY)
-    apart = jnp.mean(plain[Y == 1], 0) - jnp.mean(plain[Y == 0], 0)
-    power = jnp.mean(jnp.sum((found - plain) ** 2, 1)) / jnp.sum(apart**2)
+    plain, found = np.asarray(gradients()), np.asarray(DEFENCES["marvell"](gradients(), Y, REAL, KEY))
+    apart = np.mean(plain[Y == 1], 0) - np.mean(plain[Y == 0], 0)
+    power = np.mean(np.sum((found - plain) ** 2, 1)) / np.sum(apart**2)
     np.testing.assert_allclose(power, 4.0, rtol=0.1)
-    assert jnp.linalg.norm(jnp.mean(found - plain, 0)) < 0.1 * jnp.linalg.norm(apart)
+    assert np.linalg.norm(np.mean(found - plain, 0)) < 0.1 * np.linalg.norm(apart)
 
 
 def divergence(noise, v, u):
@@ -59,7 +58,7 @@ def divergence(noise, v, u):
 def test_no_noise_of_the_same_power_hides_the_classes_better_than_marvells():
     # power, spreads of class 1 and class 0, share of class 1
     cases = np.array([[10, 0.066, 0.00058, 0.25], [1, 1e-4, 0.3, 0.02], [4, 0.02, 0.02, 0.5], [0.1, 0.0, 2.0, 0.7]])
-    found = jax.vmap(lambda power, v, u, p: _best_noise(power, v, u, p, 128, 10))(*jnp.asarray(cases, float).T)
+    found = jax.jit(jax.vmap(lambda power, v, u, p: _best_noise(power, v, u, p, 128, 10)))(*cases.T)
     rng = np.random.default_rng(0)
     for (power, v, u, p), noise in zip(cases, np.asarray(found, float), strict=True):
         costs = np.array([p, 1 - p, 127 * p, 127 * (1 - p)])
@@ -71,8 +70,8 @@ def test_no_noise_of_the_same_power_hides_the_classes_better_than_marvells():
 
 
 def test_rows_that_fill_a_batch_are_sent_nothing_and_change_nothing():
-    real = jnp.arange(4000) < 3999
-    filled = gradients().at[3999].set(100.0)
+    real = np.arange(4000) < 3999
+    filled = np.where(real[:, None], gradients(), np.float32(100))
     for defence in DEFENCES.values():
         one, other = defence(gradients(), Y, real, KEY), defence(filled, Y, real, KEY)
         np.testing.assert_allclose(one, other, rtol=1e-5)

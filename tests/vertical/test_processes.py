@@ -1,5 +1,6 @@
 """Two parties, which have nothing in common but a line."""
 
+import functools
 import json
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 from jfed import vertical
@@ -22,17 +22,21 @@ sys.path.insert(0, str(HERE))
 import party  # noqa: E402
 
 NET, TABLE = vertical.split(party.PARTIES, party.HEAD, holder="bank"), party.table()
-PARAMS = jax.jit(NET.init)(party.KEY)
+
+
+@functools.cache
+def first():
+    return jax.device_get(jax.jit(NET.init)(party.KEY))
 
 
 def active(line):
     """The parameters of the party with the labels, after it has trained with the other over the line."""
-    own = {"head": PARAMS["head"], "parties": {"bank": PARAMS["parties"]["bank"]}}
+    own = {"head": first()["head"], "parties": {"bank": first()["parties"]["bank"]}}
     bank, answer = {"bank": TABLE["bank"], "y": TABLE["y"]}, jax.jit(NET.answer)
     for t in range(party.STEPS):
         _, gradient, back = answer(own, bank, {"shop": line.recv()}, jax.random.fold_in(party.KEY, t))
         line.send(np.asarray(back["shop"]))
-        own = optax.apply_updates(own, jax.tree.map(lambda g: -0.1 * g, gradient))
+        own = jax.tree.map(lambda p, g: p - 0.1 * np.asarray(g), own, gradient)
     return own
 
 
@@ -42,10 +46,10 @@ def check(shop, own, inputs):
     send, learn = inputs
     assert send == sorted([*weights, "f32[5]", "f32[11,3]"])
     assert learn == sorted([*weights, "f32[11,3]", "f32[11,5]"])
-    params, whole = PARAMS, jax.jit(jax.grad(lambda params, key: jnp.sum(NET.loss(params, TABLE, key))))
+    params, whole = first(), jax.jit(jax.grad(lambda params, key: jnp.sum(NET.loss(params, TABLE, key))))
     for t in range(party.STEPS):
         gradient = whole(params, jax.random.fold_in(party.KEY, t))
-        params = jax.tree.map(lambda p, g: p - 0.1 * g, params, gradient)
+        params = jax.tree.map(lambda p, g: p - 0.1 * np.asarray(g), params, gradient)
     expected = [params["parties"]["shop"], params["head"], params["parties"]["bank"]]
     found = [shop, own["head"], own["parties"]["bank"]]
     for a, b in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
@@ -53,11 +57,11 @@ def check(shop, own, inputs):
 
 
 def test_a_party_reads_its_rows_its_parameters_and_the_gradient_that_it_was_sent():
-    line, other = Pipe()
+    (line, other), start = Pipe(), first()["parties"]["shop"]
 
     def passive():
         with other:
-            return party.passive(NET, PARAMS["parties"]["shop"], TABLE["shop"], other)
+            return party.passive(NET, start, TABLE["shop"], other)
 
     with ThreadPoolExecutor(1) as threads, line:
         shop = threads.submit(passive)

@@ -23,6 +23,12 @@ ROWS = {
 }
 
 
+@functools.cache
+def first():
+    """The first parameters of any network of PARTIES and HEAD, in numpy."""
+    return jax.device_get(jax.jit(vertical.split(PARTIES, HEAD).init)(KEY))
+
+
 def trained(loss, params, method=algorithms.centralised, clients=1, rounds=3):
     work = local.sgd(loss, optax.sgd(0.05, momentum=0.5), batch_size=5)
     algorithm = method(work, client_map=lanes(1))
@@ -42,7 +48,7 @@ def whole(params, batch, key):
 
 def test_the_gradient_is_that_of_the_network_in_one_place():
     net = vertical.split(PARTIES, HEAD)
-    params = jax.jit(net.init)(KEY)
+    params = first()
     one, other = (
         jax.jit(jax.grad(lambda params, loss=loss: jnp.sum(loss(params, ROWS, KEY))))(params)
         for loss in (net.loss, whole)
@@ -54,7 +60,7 @@ def test_the_gradient_is_that_of_the_network_in_one_place():
 @pytest.mark.parametrize("method", [algorithms.centralised, algorithms.fedavg])
 def test_parties_train_the_network_that_one_place_does(method):
     net = vertical.split(PARTIES, HEAD)
-    params = jax.jit(net.init)(KEY)
+    params = first()
     clients = 1 if method is algorithms.centralised else 4  # with many clients it is SplitFed V1
     one, other = (trained(loss, params, method, clients) for loss in (net.loss, whole))
     jax.tree.map(np.testing.assert_array_equal, one, other)
@@ -64,7 +70,7 @@ def test_codes_cross_in_both_directions_and_are_counted():
     rule = vertical.coded(compress.quantize(4))
     net = vertical.split(PARTIES, HEAD, crossing=vertical.Crossing(up=rule, down=rule))
     plain = vertical.split(PARTIES, HEAD)
-    params = jax.jit(net.init)(KEY)
+    params = first()
     assert vertical.nbytes(plain, params, ROWS)["right"] == {"up": 4 * 48 * 5, "down": 4 * 48 * 5}
     assert vertical.nbytes(net, params, ROWS)["right"] == {"up": 48 * 5 // 2 + 8, "down": 48 * 5 // 2 + 8}
 
@@ -84,7 +90,7 @@ def test_what_cannot_work_is_refused_in_one_line():
         ({"left": 1, "right": 1, "head": 1}, "the parties are"),
     ):
         with pytest.raises(ValueError, match=message):
-            vertical.vafl(net, optax.sgd(0.1), examples=ROWS, seconds=seconds).init(jax.jit(net.init)(KEY))
+            vertical.vafl(net, optax.sgd(0.1), examples=ROWS, seconds=seconds).init(first())
     with pytest.raises(ValueError, match="columns of this name"):
         vertical.matching.join_tables({"y": (["a"], np.ones((1, 2)))}, (["a"], np.zeros(1)))
 
@@ -172,11 +178,11 @@ def exchanged(steps, rounds=1):
 
 def test_one_local_step_an_exchange_and_parties_that_take_the_same_time_train_plainly():
     net, sgd, seconds = vertical.split(PARTIES, HEAD), optax.sgd(0.1), {"right": 1.0, "left": 1.0}
-    params = jax.jit(net.init)(KEY)
+    params = first()
     gradient = jax.jit(jax.grad(lambda params: jnp.mean(net.loss(params, ROWS, KEY))))(params)
-    expected = jax.tree.map(lambda p, g: p - 0.1 * g, params, gradient)
+    expected = jax.tree.map(lambda p, g: p - 0.1 * np.asarray(g), params, gradient)
     for method in (vertical.fedbcd(net, sgd, steps=1), vertical.vafl(net, sgd, examples=ROWS, seconds=seconds)):
-        state, _ = jax.jit(method.round)(method.init(params), ROWS | {"row": np.arange(48)}, KEY)
+        state, _ = jax.jit(method.round)(jax.jit(method.init)(params), ROWS | {"row": np.arange(48)}, KEY)
         jax.tree.map(
             lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), method.params(state), expected
         )
@@ -184,10 +190,11 @@ def test_one_local_step_an_exchange_and_parties_that_take_the_same_time_train_pl
 
 def test_methods_for_split_networks_return_the_parameters_to_evaluate():
     net, free = vertical.split(PARTIES, HEAD), optax.contrib.schedule_free_sgd(0.1, b1=0.5)
-    params, seconds = jax.jit(net.init)(KEY), {"right": 1.0, "left": 2.0}
+    params, seconds = first(), {"right": 1.0, "left": 2.0}
     for method in (vertical.fedbcd(net, free), vertical.vafl(net, free, examples=ROWS, seconds=seconds)):
-        moved = method.init(params)._replace(params=jax.tree.map(lambda y: y + 1, params))  # half way to them
-        jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y + 2, atol=1e-5), method.params(moved), params)
+        moved = jax.tree.map(lambda y: y + 1, params)  # half way to them
+        found = jax.jit(method.params)(jax.jit(method.init)(params)._replace(params=moved))
+        jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y + 2, atol=1e-5), found, params)
 
 
 @pytest.mark.slow
@@ -226,9 +233,9 @@ def test_a_head_that_trained_without_a_party_now_and_then_does_without_it():
 def test_the_label_holder_sends_itself_nothing():
     rule = vertical.Crossing(up=lambda x, key: 0 * x, down=lambda g, *rest: 0 * g)
     net = vertical.split(PARTIES, HEAD, holder="left", crossing=rule)
-    params = jax.jit(net.init)(KEY)
+    params = first()
     gradient = jax.jit(jax.grad(lambda params: jnp.mean(net.loss(params, ROWS, KEY))))(params)["parties"]
-    moved = {name: any(np.any(x) for x in jax.tree.leaves(own)) for name, own in gradient.items()}
+    moved = {name: any(np.asarray(x).any() for x in jax.tree.leaves(own)) for name, own in gradient.items()}
     assert moved == {"left": True, "right": False} and list(vertical.nbytes(net, params, ROWS)) == ["right"]
 
 
@@ -238,16 +245,16 @@ def test_networks_are_told_which_rows_fill_a_batch():
 
     network = models.Model(lambda key: jnp.ones((3, 2)), apply)
     net = vertical.split({"right": network}, models.from_pair(lambda key: (), lambda params, x: x))
-    real = jnp.arange(48) < 40
-    one = net.loss(net.init(KEY), ROWS, KEY, real)
-    other = net.loss(net.init(KEY), ROWS | {"right": ROWS["right"] + 100 * ~np.asarray(real)[:, None]}, KEY, real)
+    real = np.arange(48) < 40
+    loss = jax.jit(lambda right: net.loss(net.init(KEY), ROWS | {"right": right}, KEY, real))
+    one, other = (np.asarray(loss(ROWS["right"] + np.float32(by) * ~real[:, None])) for by in (0, 100))
     np.testing.assert_allclose(one[:40], other[:40], rtol=1e-6)
 
 
 def test_the_programs_of_the_parties_give_the_gradient_of_the_whole():
     noisy = vertical.Crossing(up=vertical.coded(compress.quantize(8)), down=vertical.isotropic(0.1))
     net = vertical.split(PARTIES, HEAD, holder="left", crossing=noisy, absence=0.2)
-    params = jax.jit(net.init)(KEY)
+    params = first()
 
     @jax.jit
     def apart(params):
@@ -265,7 +272,7 @@ def test_the_programs_of_the_parties_give_the_gradient_of_the_whole():
 def test_a_row_that_a_party_lacks_says_nothing_to_it(down):
     """Codes of 0 need not be 0."""
     net = vertical.split(PARTIES, HEAD, crossing=vertical.Crossing(down=down))
-    params, there = net.init(KEY), np.arange(48) % 3 > 0
+    params, there = first(), np.arange(48) % 3 > 0
 
     @jax.jit
     def gradient(right):
@@ -274,7 +281,7 @@ def test_a_row_that_a_party_lacks_says_nothing_to_it(down):
 
     jax.tree.map(np.testing.assert_array_equal, gradient(ROWS["right"]), gradient(ROWS["right"] * there[:, None]))
     apply = jax.jit(lambda there: net.apply(params, ROWS, None, {"right": there}))
-    np.testing.assert_array_equal(apply(there)[~there], apply(np.zeros(48, bool))[~there])
+    np.testing.assert_array_equal(*(np.asarray(apply(flags))[~there] for flags in (there, np.zeros(48, bool))))
 
 
 def test_tables_are_joined_by_person():
@@ -315,7 +322,7 @@ def test_alike_parties_equal_parties_by_name(devices):
     found = jax.jit(jax.grad(lambda p: jnp.sum(net.loss(p, ALIKE_ROWS, KEY))))(params)
     expected = jax.jit(jax.grad(lambda p: jnp.sum(apart.loss(p, rows, KEY))))(others)
     for i in range(4):
-        one = jax.tree.map(lambda x, i=i: x[i], found["parties"])
+        one = jax.tree.map(lambda x, i=i: np.asarray(x)[i], found["parties"])
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), one, expected["parties"][str(i)])
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found["head"], expected["head"])
     assert vertical.nbytes(net, params, ALIKE_ROWS) == vertical.nbytes(apart, others, rows)
@@ -339,7 +346,7 @@ def exchanges(seconds, count=12):
 @pytest.mark.slow
 def test_parties_that_take_the_same_time_train_plainly():
     net, optimizer = vertical.split(PARTIES, HEAD, holder="left"), optax.adam(0.01)
-    params = jax.jit(net.init)(KEY)
+    params = first()
     inner = optimizer.init(params)
 
     @jax.jit
@@ -360,10 +367,10 @@ def test_a_slow_party_is_not_waited_for():
     shapes = jax.eval_shape(lambda: ROWS)
     method = vertical.vafl(net, optax.sgd(0.1), examples=shapes, seconds={"left": 1.0, "right": 2.5})
     rows = jax.tree.map(jnp.asarray, ROWS | {"row": np.arange(48)})
-    states, said = [method.init(net.init(KEY))], []
+    states, said = [jax.jit(method.init)(first())], []
     for _ in range(7):
         state, metrics = jax.jit(method.round)(states[-1], rows, KEY)
-        states.append(state)
+        states.append(jax.device_get(state))
         said.append((float(metrics["seconds"]), int(metrics["parties"])))
     assert said == [(1.0, 1), (1.0, 1), (0.5, 1), (0.5, 1), (1.0, 1), (1.0, 2), (1.0, 1)]
     moved = [

@@ -15,9 +15,9 @@ FIT = jax.jit(trees.boost, static_argnames=("trees", "depth"))
 
 
 def test_parties_grow_the_trees_of_one_place():
-    whole = FIT({"all": BINS}, Y, trees=3, depth=2)
+    whole = jax.device_get(FIT({"all": BINS}, Y, trees=3, depth=2))
     apart = {"c": BINS[:, 6:], "a": BINS[:, :2], "b": BINS[:, 2:6]}  # in any order
-    split = FIT(apart, Y, trees=3, depth=2)
+    split = jax.device_get(FIT(apart, Y, trees=3, depth=2))
     np.testing.assert_array_equal(split.value, whole.value)
     first = np.array([0, 2, 6])
     for depth in range(2):

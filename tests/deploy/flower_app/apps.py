@@ -20,7 +20,7 @@ from jfed.deploy import flower
 def node_of(context):
     client = int(context.node_config["partition-id"])
     make = functools.partial(nodes.make, context.run_config["kind"])
-    return deploy.Node(make, nodes.PARAMS, data.client(nodes.CLIENTS, client), client=client)
+    return deploy.Node(make, nodes.params(), data.client(nodes.CLIENTS, client), client=client)
 
 
 client = flower.client_app(node_of)
