@@ -10,7 +10,6 @@ of gradients, one after another in that order.
 Notation: n peers, K gradients of a round, x_i the model of peer i.
 """
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -26,12 +25,14 @@ from jfed.gossip.decentralised import (
     by_peer,
     consensus_distance,
     evaluated,
-    mean_loss,
     minus,
+    of_each_peer,
     of_peers,
     optimizer_of,
     plus,
+    training_metrics,
 )
+from jfed.gossip.mix.weights import average
 from jfed.gossip.topology import graph
 
 
@@ -94,9 +95,7 @@ def ad_psgd(
     client_map = vectorised() if client_map is None else client_map
 
     def init_fn(params: Tree) -> PairsState:
-        params = jax.tree.map(lambda x: jnp.asarray(x, jnp.result_type(x)), params)
-        models = jax.tree.map(lambda x: jnp.broadcast_to(x, (n, *x.shape)), params)
-        inner = _optimizer.strongly_typed(jax.vmap(optimizer.init)(models))
+        models, inner = of_each_peer(params, optimizer, n)
         zeros = jnp.zeros(n, jnp.int32)
         undrawn = jnp.full(n, jnp.nan, float)  # a second round then needs no program of its own
         read = jax.tree.map(jnp.array, models)  # a copy, so that a state may be donated
@@ -120,15 +119,17 @@ def ad_psgd(
         def event(now: PairsState, number: jax.Array) -> tuple[PairsState, _Event]:
             event_key = jax.random.fold_in(key, number)
             pair_key, clock_key = jax.random.split(jax.random.fold_in(event_key, _keys.CLOCK))
-            i, neighbour, sent, averaged = _draw_pair(pair_key, now.due, trains, chance, both_arrive)
+            i, _ = _clock.next_to_finish(now.due, trains)
+            chances = chance(i)
+            neighbour = jax.random.categorical(pair_key, jnp.log(chances))
+            sent = trains[i] & jnp.any(chances > 0)
+            averaged = sent if both_arrive is None else sent & both_arrive[i, neighbour]
             j = jnp.where(averaged, neighbour, i)
 
             client = jax.tree.map(lambda leaf: leaf[i][None], clients)._replace(state=tree.take(now.read, i[None]))
             shared = Shared((), cohort.examples, event_key, state.round)
             found, added = client_map(of_peers(work), shared, client)
-            x, mean, own, inner = _average_then_descend(
-                optimizer, now, i, j, tree.take(found, 0), state.round, event_key
-            )
+            x, mean, own, inner = _average_then_descend(optimizer, now, i, j, tree.take(found, 0), event_key)
 
             pair, staleness, seconds = jnp.stack([i, neighbour]), now.changed[i], now.due[i]
             next_one = jnp.where(trains[i], duration(clock_key, client)[0], 0.0)
@@ -146,48 +147,20 @@ def ad_psgd(
         metrics = _metrics(clients, present, now.params, events) | {"seconds": elapsed}
         return now._replace(due=due, round=state.round + 1), metrics
 
-    def params_fn(state: PairsState) -> Tree:
-        models = evaluated(state.params, state.optimizer)
-        return jax.tree.map(lambda x, s: (s / n).astype(x.dtype), models, tree.total(models))
-
     return Algorithm(
         init_fn,
         round_fn,
-        params_fn,
+        lambda state: average(evaluated(state.params, state.optimizer)),
         lambda state, i: _optimizer.evaluated(*tree.take((state.params, state.optimizer), i)),
     )
 
 
-def _draw_pair(
-    key: jax.Array, due: jax.Array, trains: jax.Array, chance: Callable, both_arrive: jax.Array | None
-) -> tuple[jax.Array, jax.Array, jax.Array, jax.Array]:
-    """The peer whose gradient is ready next, a neighbour drawn for it, whether they send, and whether they average."""
-    i, _ = _clock.next_to_finish(due, trains)
-    chances = chance(i)
-    neighbour = jax.random.categorical(key, jnp.log(chances))
-    sent = trains[i] & jnp.any(chances > 0)
-    return i, neighbour, sent, sent if both_arrive is None else sent & both_arrive[i, neighbour]
-
-
 def _average_then_descend(
-    optimizer: optax.GradientTransformationExtraArgs,
-    now: PairsState,
-    i: jax.Array,
-    j: jax.Array,
-    found: tuple[Tree, jax.Array, jax.Array],
-    round: jax.Array,
-    key: jax.Array,
+    optimizer: optax.GradientTransformation, now: PairsState, i: jax.Array, j: jax.Array, found: tuple, key: jax.Array
 ) -> tuple[Tree, Tree, Tree, Tree]:
     """Averages the models of peers i and j, then descends the gradient of i from their mean.
 
-    Args:
-      optimizer: of each peer.
-      now: all peers.
-      i: the peer whose gradient is ready.
-      j: its partner; i itself if it averages with no peer.
-      found: the gradient, whether it is finite, and the mean loss.
-      round: rounds completed.
-      key: of this gradient.
+    A peer without a partner has j = i. `found` is the result of `of_peers` for i.
 
     Returns:
       All models with the running statistics that i measured, the mean, the new model of i, and its optimizer state.
@@ -199,7 +172,7 @@ def _average_then_descend(
         x, g = tree.put(x, jnp.where(sound, i, now.due.shape[0]), measured), tree.without_running(g)
     mean = jax.tree.map(lambda x: ((x[i] + x[j]) / 2).astype(x.dtype), x)
     own_state = _keys.with_own_keys(tree.take(inner, i), key)
-    updates, after = optimizer.update(g, own_state, mean, round=round, value=loss)
+    updates, after = optimizer.update(g, own_state, mean, round=now.round, value=loss)
     own, after = tree.select(sound, (plus(mean, updates), after), (mean, tree.take(inner, i)))
     return x, mean, own, after
 
@@ -214,10 +187,7 @@ def _metrics(clients: Cohort, present: jax.Array, params: Tree, events: _Event) 
         one = tree.number_of_bytes(tree.nbytes(params) // n * 2 * gradients) // (2 * gradients)
         return jnp.zeros(n, one.dtype).at[events.pair].add(jnp.where(flags[:, None], one, 0 * one))
 
-    return {
-        "loss": mean_loss(added),
-        "reports": jnp.sum(present, dtype=jnp.int32),
-        "dropped": added["dropped"],
+    return training_metrics(clients, present, added) | {
         "steps": jnp.sum(jnp.where(events.real, clients.steps[events.pair[:, 0]], 0)),
         "consensus": consensus_distance(params),
         "traffic": Traffic(clients.ids, bytes_of(events.sent), bytes_of(events.averaged)),

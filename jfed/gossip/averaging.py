@@ -5,7 +5,7 @@ Xiao and Boyd 2004 (Fast linear iterations for distributed averaging).
 """
 
 from jfed.core import Algorithm
-from jfed.gossip.decentralised import adapt_then_mix, allowed, decentralised
+from jfed.gossip.decentralised import adapt_then_mix, with_options
 from jfed.gossip.topology import graph
 
 
@@ -30,5 +30,4 @@ def averaging(topology: graph.Topology, **options) -> Algorithm:
     [3. 3. 3. 3.] 0.0
     """
     graph.check_rows("averaging", topology)
-
-    return decentralised("averaging", None, topology, step=adapt_then_mix, **allowed("averaging", options))
+    return with_options("averaging", None, topology, options, step=adapt_then_mix)

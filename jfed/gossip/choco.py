@@ -20,17 +20,12 @@ import optax
 from jfed import _keys, _optimizer, _validate, compress, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
-from jfed.gossip.decentralised import allowed, decentralised, minus, plus
+from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph, measures
 
 
 def choco(
-    work: ClientWork,
-    topology: graph.Topology,
-    *,
-    compressor: optax.GradientTransformation,
-    step_size: float,
-    **options,
+    work: ClientWork, topology: graph.Topology, *, compressor: optax.GradientTransformation, step_size: float, **options
 ) -> Algorithm:
     """CHOCO-SGD (Algorithm 2): peers descend their gradients, then average by compressed differences.
 
@@ -118,6 +113,4 @@ def _choco(where, work, topology, compressor, step_size, options) -> Algorithm:
         x = jax.tree.map(lambda x, d: (x + step_size * d).astype(x.dtype), x, pull)
         return x, optimizer, {"public": public, "pull": pull, "compressor": state}
 
-    return decentralised(
-        where, work, topology, step=step, memory=memory, lost=mix.nothing, **allowed(where, options, without=("lost",))
-    )
+    return with_options(where, work, topology, options, step=step, memory=memory, lost=mix.nothing)

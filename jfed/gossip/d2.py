@@ -15,7 +15,7 @@ Notation: W the mixing matrix, x a peer's model, u its update, c its correction.
 
 from jfed import tree
 from jfed.core import Algorithm, ClientWork
-from jfed.gossip.decentralised import allowed, decentralised, minus, plus
+from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph, measures
 
 
@@ -39,6 +39,9 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
             "take topology.lazy(topology)."
         )
 
+    def memory(params):
+        return tree.zeros({"correction": params, "update": params})
+
     def step(net, x, g, optimizer, memory):
         updates, optimizer = net.descend(g)
         u = tree.select(net.trained, updates, memory["update"])
@@ -48,11 +51,4 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         # Running statistics are measured and mixed, and need no correction.
         return new, optimizer, tree.without_running({"correction": correction, "update": u})
 
-    return decentralised(
-        "d2",
-        work,
-        topology,
-        step=step,
-        memory=lambda params: {"correction": tree.zeros(params), "update": tree.zeros(params)},
-        **allowed("d2", options),
-    )
+    return with_options("d2", work, topology, options, step=step, memory=memory)

@@ -118,14 +118,8 @@ def decentralised(
     model = (lambda x, memory: x) if model is None else model
 
     def init_fn(params: Tree) -> PeersState:
-        params = jax.tree.map(lambda x: jnp.asarray(x, jnp.result_type(x)), params)
-        models = jax.tree.map(lambda x: jnp.broadcast_to(x, (n, *x.shape)), params)
-        state = PeersState(
-            params=models,
-            optimizer=_optimizer.strongly_typed(jax.vmap(optimizer.init)(models)),
-            memory=() if memory is None else memory(models),
-            round=jnp.zeros((), jnp.int32),
-        )
+        models, inner = of_each_peer(params, optimizer, n)
+        state = PeersState(models, inner, () if memory is None else memory(models), jnp.zeros((), jnp.int32))
         return mixer.place(state)
 
     def weigh(key: jax.Array, round: jax.Array, present: jax.Array, arrives: jax.Array | None) -> mix.Weights:
@@ -155,7 +149,6 @@ def decentralised(
         after = mixer.apart(tree.select(present, after, (state.params, state.optimizer, state.memory)))
         new = PeersState(*after, round=state.round + 1)
 
-        # Metrics.
         traffic = traffic_of(topology, weights, sent_bytes())
         metrics = training_metrics(clients, present, added)
         metrics["consensus"] = consensus_distance(model(new.params, new.memory), average=mixer.average)
@@ -218,6 +211,12 @@ def optimizer_of(where: str, optimizer: Any) -> optax.GradientTransformationExtr
     return statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
 
 
+def of_each_peer(params: Tree, optimizer: optax.GradientTransformation, n: int) -> tuple[Tree, Tree]:
+    """The first models and optimizer states of n peers, leaves [n, ...]."""
+    models = jax.tree.map(lambda x: jnp.broadcast_to(jnp.asarray(x, jnp.result_type(x)), (n, *jnp.shape(x))), params)
+    return models, _optimizer.strongly_typed(jax.vmap(optimizer.init)(models))
+
+
 evaluated = jax.vmap(_optimizer.evaluated)
 """The parameters at which each peer's model is evaluated, of leaves [n, ...]."""
 
@@ -238,6 +237,11 @@ def allowed(where: str, options: dict, *, without: tuple[str, ...] = ()) -> dict
             choices = ", ".join(sorted(_OPTIONS - {*without}))
             raise ValueError(f"{where}({name}=...): it takes {choices}, and sets the rest itself; leave it out.")
     return options
+
+
+def with_options(where: str, work: ClientWork | None, topology: graph.Topology, options: dict, **own: Any) -> Algorithm:
+    """`decentralised` with a method's own arguments, and the options of its caller, which may not replace them."""
+    return decentralised(where, work, topology, **own, **allowed(where, options, without=tuple(own)))
 
 
 def plus(x: Tree, *changes: Tree) -> Tree:
@@ -262,8 +266,9 @@ def by_peer(where: str, cohort: Cohort, n: int) -> tuple[Cohort, jax.Array | Non
     fields = cohort._replace(ids=(), examples=(), state=())  # type: ignore[arg-type]
     one = tree.take(fields, 0)  # type: ignore[arg-type]
     clients = tree.put(tree.zeros(one, (n,)), cohort.ids, fields)
-    clients = clients._replace(ids=jnp.arange(n, dtype=jnp.int32), examples=(), state=())
-    clients = clients._replace(steps=jnp.where(clients.weight != 0, clients.steps, 0))
+    clients = clients._replace(
+        ids=jnp.arange(n, dtype=jnp.int32), steps=jnp.where(clients.weight != 0, clients.steps, 0)
+    )
     if not jax.tree.leaves(cohort.state):
         return clients, None
     shapes = [(x.shape, x.dtype) for x in jax.tree.leaves(cohort.state)]
@@ -328,15 +333,10 @@ def consensus_distance(params: Tree, *, average: Callable[[Tree], Tree] | None =
     return jnp.sqrt(sum(jax.tree.leaves(jax.tree.map(squared, params, means))) / n)
 
 
-def mean_loss(added: dict[str, jax.Array]) -> jax.Array:
-    """The mean loss over examples trained on, [] float32; NaN if there were none."""
-    return jnp.where(added["examples"] > 0, tree.ratio(added["loss"], added["examples"]), jnp.nan)
-
-
 def training_metrics(clients: Cohort, present: jax.Array, added: dict[str, jax.Array]) -> dict:
     """`"loss"`, `"reports"`, `"dropped"` and `"steps"` of a round, from sums over peers and the peers present [n]."""
     return {
-        "loss": mean_loss(added),
+        "loss": jnp.where(added["examples"] > 0, tree.ratio(added["loss"], added["examples"]), jnp.nan),
         "reports": jnp.sum(present, dtype=jnp.int32),
         "dropped": added["dropped"],
         "steps": jnp.sum(jnp.where(present, clients.steps, 0)),

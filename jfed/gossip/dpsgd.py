@@ -13,7 +13,7 @@ Notation: W the mixing matrix, x_i a peer's model, g_i its gradient, eta the lea
 
 from jfed import tree
 from jfed.core import Algorithm, ClientWork
-from jfed.gossip.decentralised import adapt_then_mix, allowed, decentralised, plus
+from jfed.gossip.decentralised import adapt_then_mix, plus, with_options
 from jfed.gossip.topology import graph
 
 
@@ -50,7 +50,7 @@ def dpsgd(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         mixed = net.mix(tree.with_running(x, plus(x, updates)))
         return tree.with_running(plus(mixed, updates), mixed), optimizer, memory
 
-    return decentralised("dpsgd", work, topology, step=step, **allowed("dpsgd", options))
+    return with_options("dpsgd", work, topology, options, step=step)
 
 
 def adapt_then_combine(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
@@ -62,10 +62,7 @@ def adapt_then_combine(work: ClientWork, topology: graph.Topology, **options) ->
     The arguments are those of `dpsgd`.
     """
     graph.check_rows("adapt_then_combine", topology)
-
-    return decentralised(
-        "adapt_then_combine", work, topology, step=adapt_then_mix, **allowed("adapt_then_combine", options)
-    )
+    return with_options("adapt_then_combine", work, topology, options, step=adapt_then_mix)
 
 
 def combine_then_adapt(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
@@ -83,6 +80,4 @@ def combine_then_adapt(work: ClientWork, topology: graph.Topology, **options) ->
         x = net.mix(x)
         return x, x
 
-    return decentralised(
-        "combine_then_adapt", work, topology, before=before, step=step, **allowed("combine_then_adapt", options)
-    )
+    return with_options("combine_then_adapt", work, topology, options, before=before, step=step)

@@ -12,8 +12,7 @@ import jax.numpy as jnp
 from jfed import _validate
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
-from jfed.gossip.decentralised import adapt_then_mix, allowed, decentralised
-from jfed.gossip.topology.graph import Topology
+from jfed.gossip.decentralised import adapt_then_mix, with_options
 from jfed.gossip.topology.kinds import complete
 
 
@@ -59,14 +58,4 @@ def _epidemic(where, work, peers, fanout, links, options) -> Algorithm:
     _validate.at_least_one(where, "fanout", fanout, "the paper takes about log2 of the peers")
     if fanout >= peers:
         raise ValueError(f"{where}(peers={peers}, fanout={fanout}): it must be below peers; lower it, or add peers.")
-    all_links: Topology = complete(peers)
-
-    return decentralised(
-        where,
-        work,
-        all_links,
-        step=adapt_then_mix,
-        lost=mix.renormalised,
-        links=links,
-        **allowed(where, options, without=("lost",)),
-    )
+    return with_options(where, work, complete(peers), options, step=adapt_then_mix, lost=mix.renormalised, links=links)

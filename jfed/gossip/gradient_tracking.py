@@ -11,7 +11,7 @@ Notation: W the mixing matrix, x a peer's model, y its estimate of the mean grad
 
 from jfed import tree
 from jfed.core import Algorithm, ClientWork
-from jfed.gossip.decentralised import allowed, decentralised, minus, plus
+from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph
 
 
@@ -27,6 +27,9 @@ def gradient_tracking(work: ClientWork, topology: graph.Topology, **options) -> 
     graph.check_rows("gradient_tracking", topology)
     graph.check_columns("gradient_tracking", topology)
 
+    def memory(params):
+        return tree.zeros({"mixed": params, "gradient": params})
+
     def step(net, x, g, optimizer, memory):
         g = tree.select(net.trained, g, memory["gradient"])
         y = tree.with_running(plus(memory["mixed"], minus(g, memory["gradient"])), g)
@@ -34,11 +37,4 @@ def gradient_tracking(work: ClientWork, topology: graph.Topology, **options) -> 
         sent = net.mix({"model": plus(x, updates), "gradient": y})
         return sent["model"], optimizer, tree.without_running({"mixed": sent["gradient"], "gradient": g})
 
-    return decentralised(
-        "gradient_tracking",
-        work,
-        topology,
-        step=step,
-        memory=lambda params: {"mixed": tree.zeros(params), "gradient": tree.zeros(params)},
-        **allowed("gradient_tracking", options),
-    )
+    return with_options("gradient_tracking", work, topology, options, step=step, memory=memory)

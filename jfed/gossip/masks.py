@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _noise, _validate
+from jfed import _axis, _noise, _validate
 from jfed.core import Tree
 from jfed.gossip import mix
 from jfed.gossip.topology import graph
@@ -68,12 +68,16 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
         def combine(own: Tree, sent: Tree, weights: mix.Weights, key: jax.Array) -> Tree:
             if sent is not own:
                 raise ValueError("masked: this method sends codes or changes, and masks are for models; take another.")
-            now, models = _of_round(plan, weights.round), _flat(own)
-            total = jnp.zeros(models.shape, jnp.uint32)
-            for s in range(topology.source.shape[1]):
-                message = mixer.receive(_message(now, s, models, bound, scale, key), s, weights.round)
-                total += jnp.where(now.receives[s][:, None], message, jnp.uint32(0))
-            neighbours = _unflat(lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale, own)
+            now = _of_round(plan, weights.round)
+
+            def weighted_sum(models: jax.Array) -> jax.Array:
+                total = jnp.zeros(models.shape, jnp.uint32)
+                for s in range(topology.source.shape[1]):
+                    message = mixer.receive(_message(now, s, models, bound, scale, key), s, weights.round)
+                    total += jnp.where(now.receives[s][:, None], message, jnp.uint32(0))
+                return lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
+
+            neighbours = _axis.joined(weighted_sum, _floats(own), lead=1)
             complete = jnp.all(weights.came | ~now.receives, axis=0)
 
             def one(x, h):
@@ -96,7 +100,8 @@ def masked_messages(
     sum.
     """
     scale = _scale("masked_messages", bound)
-    now, models = _of_round(_plan_of("masked_messages", topology), jnp.asarray(round)), _flat(params)
+    now = _of_round(_plan_of("masked_messages", topology), jnp.asarray(round))
+    models = jnp.concatenate([x.reshape(x.shape[0], -1) for x in jax.tree.leaves(_floats(params))], axis=1)
 
     def received(s):
         source = jnp.asarray(topology.source[:, s])[round % graph.period(topology)]
@@ -169,21 +174,12 @@ def _scale(where: str, bound: float) -> float:
     return 2.0 ** (30 - math.ceil(math.log2(bound)))
 
 
-def _flat(params: Tree) -> jax.Array:
-    """Models [n, ...] as rows [n, D] of JAX's default float."""
-    leaves = jax.tree.leaves(params)
-    for x in leaves:
+def _floats(params: Tree) -> Tree:
+    """Models in JAX's default float."""
+    for x in jax.tree.leaves(params):
         if not jnp.issubdtype(x.dtype, jnp.floating):
             raise ValueError(f"masked: a leaf of {x.dtype} cannot be masked; models must be of floats.")
-    return jnp.concatenate([x.reshape(x.shape[0], -1).astype(float) for x in leaves], axis=1)
-
-
-def _unflat(rows: jax.Array, like: Tree) -> Tree:
-    """Rows [n, D] as a tree of leaves [n, ...]."""
-    leaves, structure = jax.tree.flatten(like)
-    ends = np.cumsum([math.prod(x.shape[1:]) for x in leaves])[:-1].tolist()
-    parts = jnp.split(rows, ends, axis=1)
-    return jax.tree.unflatten(structure, [part.reshape(x.shape) for part, x in zip(parts, leaves, strict=True)])
+    return jax.tree.map(lambda x: x.astype(float), params)
 
 
 def _no_single_messages(sent: Tree, slot: int, round: jax.Array) -> Tree:

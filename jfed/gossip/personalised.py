@@ -10,7 +10,7 @@ import jax
 
 from jfed import tree
 from jfed.core import Algorithm, ClientWork, Tree
-from jfed.gossip.decentralised import allowed, decentralised, plus
+from jfed.gossip.decentralised import plus, with_options
 from jfed.gossip.topology import graph
 
 
@@ -39,7 +39,7 @@ def personalised(
         leaves = [leaf if local else next(mixed) for leaf, local in zip(leaves, flags, strict=True)]
         return jax.tree.unflatten(structure, leaves), optimizer, memory
 
-    algorithm = decentralised("personalised", work, topology, step=step, **allowed("personalised", options))
+    algorithm = with_options("personalised", work, topology, options, step=step)
 
     def init_fn(params: Tree):
         flags = local_leaves(params)

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jfed import tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
-from jfed.gossip.decentralised import adapt_then_mix, allowed, decentralised, plus
+from jfed.gossip.decentralised import adapt_then_mix, plus, with_options
 from jfed.gossip.mix import column
 from jfed.gossip.topology import graph
 
@@ -39,6 +39,9 @@ def push_sum(work: ClientWork | None, topology: graph.Topology, **options) -> Al
     graph.check_columns("push_sum", topology)
     graph.check_keeps("push_sum", topology)
 
+    def memory(params):
+        return jnp.ones(graph.peers(topology))
+
     def before(net, x, memory):
         return x, _quotient(x, memory)
 
@@ -49,17 +52,8 @@ def push_sum(work: ClientWork | None, topology: graph.Topology, **options) -> Al
         sent = net.mix({"model": plus(x, updates), "weight": w})
         return sent["model"], optimizer, sent["weight"]
 
-    options = {"lost": mix.mass_replaced} | allowed("push_sum", options)
-    return decentralised(
-        "push_sum",
-        work,
-        topology,
-        before=before,
-        step=step,
-        memory=lambda params: jnp.ones(graph.peers(topology)),
-        model=_quotient,
-        **options,
-    )
+    options = {"lost": mix.mass_replaced} | options
+    return with_options("push_sum", work, topology, options, before=before, step=step, memory=memory, model=_quotient)
 
 
 def biased_push(work: ClientWork | None, topology: graph.Topology, **options) -> Algorithm:
@@ -68,14 +62,7 @@ def biased_push(work: ClientWork | None, topology: graph.Topology, **options) ->
     The arguments are those of `push_sum`.
     """
     graph.check_columns("biased_push", topology)
-
-    return decentralised(
-        "biased_push",
-        work,
-        topology,
-        step=adapt_then_mix,
-        **({"lost": mix.mass_replaced} | allowed("biased_push", options)),
-    )
+    return with_options("biased_push", work, topology, {"lost": mix.mass_replaced} | options, step=adapt_then_mix)
 
 
 def _quotient(x, w):

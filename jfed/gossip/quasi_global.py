@@ -16,7 +16,7 @@ import jax.numpy as jnp
 
 from jfed import _validate, tree
 from jfed.core import Algorithm, ClientWork
-from jfed.gossip.decentralised import allowed, decentralised
+from jfed.gossip.decentralised import with_options
 from jfed.gossip.topology import graph
 
 
@@ -65,6 +65,4 @@ def quasi_global(
         m = jax.tree.map(lambda m, x, n: (mu * m + (1 - mu) * (x - n) / eta).astype(m.dtype), m, x, new)
         return new, optimizer, tree.without_running(m)
 
-    return decentralised(
-        where, work, topology, step=step, memory=tree.zeros, **allowed(where, options, without=("optimizer",))
-    )
+    return with_options(where, work, topology, options, step=step, memory=tree.zeros, optimizer=None)

@@ -19,8 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed.core import Algorithm, ClientWork
-from jfed.gossip.decentralised import allowed, decentralised, plus
-from jfed.gossip.mix import column
+from jfed.gossip.decentralised import plus, with_options
+from jfed.gossip.mix import column, own_instead
 from jfed.gossip.topology import graph, measures
 from jfed.tree import wide_dtype
 
@@ -47,10 +47,9 @@ def relay(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         for s in range(slots):
             # The sum for a neighbour leaves out what that neighbour sent.
             back = jnp.asarray(reverse[s])
-            mine = jnp.take_along_axis(counted, back[:, None], 1)[:, 0]
             less = jax.tree.map(lambda m, back=back: _row(m, back), received)
             out = jax.tree.map(lambda h, a, m: h + (a - m), half, all_received, less)
-            got, number = net.receive((out, 1.0 + all_counted - mine), s)
+            got, number = net.receive((out, 1.0 + all_counted - _row(counted, back)), s)
             came = net.weights.came[s]
             arrived.append(jax.tree.map(lambda m, came=came: jnp.where(column(came, m), m, 0).astype(m.dtype), got))
             numbers.append(jnp.where(came, number, 0.0))
@@ -68,15 +67,12 @@ def relay(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         received = jax.tree.map(lambda x: jnp.zeros((n, slots, *x.shape[1:]), wide_dtype(x)), params)
         return {"said": received, "count": jnp.zeros((n, slots))}
 
-    return decentralised(
-        "relay", work, topology, step=step, memory=memory, **allowed("relay", options, without=("lost",))
-    )
+    return with_options("relay", work, topology, options, step=step, memory=memory, lost=own_instead)
 
 
 def _row(m: jax.Array, slot: jax.Array) -> jax.Array:
     """[n, S, ...] at a slot of each peer, [n, ...]."""
-    index = slot.reshape(slot.shape + (1,) * (m.ndim - 1))
-    return jnp.take_along_axis(m, index, 1)[:, 0]
+    return jnp.take_along_axis(m, column(slot, m), 1)[:, 0]
 
 
 def _reverse(topology: graph.Topology) -> np.ndarray:

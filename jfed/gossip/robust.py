@@ -160,7 +160,7 @@ def clipped_adaptive(byzantine_weight: float) -> Rule:
         trusted = sound & (received.own_weight + jnp.cumsum(weight) <= 1 - byzantine_weight + graph.TOLERANCE)
         # Scaled by the largest distance, so that squares do not overflow.
         unit = jnp.max(jnp.where(trusted, distance, 0.0))
-        parts = jnp.where(trusted, weight * jnp.square(distance / jnp.where(unit > 0, unit, 1.0)), 0.0)
+        parts = jnp.where(trusted, weight * jnp.square(tree.ratio(distance, unit)), 0.0)
         return unit * jnp.sqrt(jnp.sum(parts) / byzantine_weight)
 
     return _clipping(radius)
@@ -180,8 +180,7 @@ def from_aggregator(aggregator: optax.GradientTransformation) -> Rule:
 
     def rule(received: Received, key: jax.Array) -> Tree:
         sound = received.came & jax.vmap(tree.all_finite)(received.heard)
-        heard = tree.select(sound, received.heard, tree.zeros(received.heard))
-        stack = jax.tree.map(lambda x, h: jnp.concatenate([x[None], h]), received.own, heard)
+        stack = jax.tree.map(lambda x, h: jnp.concatenate([x[None], h]), received.own, only(sound, received.heard))
         weights = jnp.concatenate([received.own_weight[None], jnp.where(sound, received.weight, 0.0)])
         update, _ = aggregator.update(stack, aggregator.init(received.own), received.own, weights=weights, key=key)
         return tree.select(jnp.any(weights > 0), update, received.own)
@@ -228,8 +227,7 @@ def dissensus(epsilon: float) -> Attack:
     def attack(received: Received, byzantine: jax.Array, key: jax.Array) -> Tree:
         del key
         honest = jnp.where(byzantine, 0.0, received.weight)
-        total = jnp.sum(jnp.where(byzantine, received.weight, 0.0))
-        scale = epsilon / jnp.where(total > 0, total, 1.0)
+        scale = tree.ratio(epsilon, jnp.sum(jnp.where(byzantine, received.weight, 0.0)))
 
         def one(x: jax.Array, h: jax.Array) -> jax.Array:
             pull = jnp.tensordot(honest, h - x[None], axes=1, precision=jax.lax.Precision.HIGHEST)
@@ -249,11 +247,9 @@ def gaussian(scale: float) -> Attack:
     _validate.positive("gaussian", "scale", scale, "several times the norm of a number in the model")
 
     def attack(received: Received, byzantine: jax.Array, key: jax.Array) -> Tree:
-        leaves, structure = jax.tree.flatten(received.heard)
-        keys = jax.random.split(key, len(leaves))
-        noisy = [(x + scale * jax.random.normal(k, x.shape, x.dtype)).astype(x.dtype)
-                 for x, k in zip(leaves, keys, strict=True)]  # fmt: skip
-        return tree.select(byzantine, jax.tree.unflatten(structure, noisy), received.heard)
+        keys = optax.tree.split_key_like(key, received.heard)
+        noise = jax.tree.map(lambda x, k: scale * jax.random.normal(k, x.shape, x.dtype), received.heard, keys)
+        return tree.select(byzantine, optax.apply_updates(received.heard, noise), received.heard)
 
     return attack
 

@@ -6,6 +6,7 @@ devices, each carrying as many rows as its busiest pair needs.
 Notation: n peers, S slots, m devices, b = n / m peers of each.
 """
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -46,20 +47,17 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
                 mesh=mesh, in_specs=(split, split, split, PartitionSpec(None, axis), alike), out_specs=split
             )
             def on_each(own, sent, whole, received, t):
-                def of(blocks):
-                    return lambda sent: _mixed(blocks, own, sent, whole, received, axis)
-
-                return _branch(t, [of(blocks) for blocks in rounds], sent)
+                return _branch(t, rounds, lambda blocks, sent: _mixed(blocks, own, sent, whole, received, axis), sent)
 
             return on_each(own, sent, weights.total, weights.heard, weights.round)
 
         def hear(tree: Tree, slot: int, round: jax.Array) -> Tree:
             @meshes.shard_map(mesh=mesh, in_specs=(split, alike), out_specs=split)
             def on_each(tree, t):
-                def of(blocks):
-                    return lambda tree: _at(_table(blocks, tree, axis), _mine(blocks.place, axis)[0])
+                def receive(blocks, tree):
+                    return _at(_table(blocks, tree, axis), _mine(blocks.place, axis)[0])
 
-                return _branch(t, [of(blocks_of(source[slot : slot + 1], m)) for source in topology.source], tree)
+                return _branch(t, [blocks_of(source[slot : slot + 1], m) for source in topology.source], receive, tree)
 
             return on_each(tree, round)
 
@@ -89,9 +87,9 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
     return mixing
 
 
-def _branch(t: jax.Array, branches: list[Callable], x: Tree) -> Tree:
-    """The branch of round t; all devices take the same one, so that the permutes in it match."""
-    return branches[0](x) if len(branches) == 1 else lax.switch(t % len(branches), branches, x)
+def _branch(t: jax.Array, rounds: list["Blocks"], f: Callable, x: Tree) -> Tree:
+    """`f(blocks, x)` for round t; all devices take the same branch, so that the permutes in it match."""
+    return lax.switch(t % len(rounds), [functools.partial(f, blocks) for blocks in rounds], x)
 
 
 def _mine(table: np.ndarray, axis: str) -> jax.Array:

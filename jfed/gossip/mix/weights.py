@@ -141,7 +141,8 @@ def _unchanged(tree: Tree) -> Tree:
     return tree
 
 
-def _average(tree: Tree) -> Tree:
+def average(tree: Tree) -> Tree:
+    """The mean over peers of leaves [n, ...], in their dtypes."""
     return jax.tree.map(lambda x, s: (s / x.shape[0]).astype(x.dtype), tree, total(tree))
 
 
@@ -155,7 +156,7 @@ class Mixer(NamedTuple):
     alike: Callable = _unchanged  # small tree -> the same, replicated on all devices, in a program
     apart: Callable = _unchanged  # leaves [n, ...] -> the same, rows on the devices of their peers, in a program
     nbytes: Callable = nbytes  # messages of all peers, leaves [n, ...] -> their bytes when sent
-    average: Callable = _average  # leaves [n, ...] -> their mean, leaves [...]
+    average: Callable = average  # leaves [n, ...] -> their mean, leaves [...]
 
     @property
     def receive(self) -> Callable:

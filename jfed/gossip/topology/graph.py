@@ -306,11 +306,7 @@ def check_rows(where: str, topology: Topology) -> None:
     """Raises an error unless every row adds up to 1, so that a peer's new model is a weighted mean."""
     check(where, topology)
     sums = topology.own + topology.weight.sum(1)
-    if _off(sums):
-        raise ValueError(
-            _complaint(f"{where}(topology={topology.name!r})", "row", sums)
-            + "; take weights such as topology.metropolis, or push_sum, which only needs columns."
-        )
+    _check_sums(where, topology, "row", sums, "push_sum, which only needs columns")
 
 
 def check_columns(where: str, topology: Topology) -> None:
@@ -319,11 +315,7 @@ def check_columns(where: str, topology: Topology) -> None:
     sums = topology.own.copy()
     for t, slots in enumerate(topology.source):
         np.add.at(sums[t], slots, topology.weight[t])
-    if _off(sums):
-        raise ValueError(
-            _complaint(f"{where}(topology={topology.name!r})", "column", sums)
-            + "; take weights such as topology.metropolis, or topology.push for directed graphs."
-        )
+    _check_sums(where, topology, "column", sums, "topology.push for directed graphs")
 
 
 def check_keeps(where: str, topology: Topology) -> None:
@@ -363,6 +355,12 @@ def check_static(where: str, topology: Topology) -> None:
             f"{where}(topology={topology.name!r}): it changes, with a period of {period(topology)} rounds, and this "
             "method remembers messages of fixed neighbours; take one that does not change."
         )
+
+
+def _check_sums(where: str, topology: Topology, what: str, sums: np.ndarray, cure: str) -> None:
+    if _off(sums):
+        complaint = _complaint(f"{where}(topology={topology.name!r})", what, sums)
+        raise ValueError(f"{complaint}; take weights such as topology.metropolis, or {cure}.")
 
 
 def _off(sums: np.ndarray) -> bool:

@@ -20,21 +20,8 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
-from jfed.gossip.topology.graph import (
-    LARGE,
-    Topology,
-    adjacency,
-    by_degree,
-    check_columns,
-    check_rows,
-    from_matrix,
-    metropolis,
-    of_slots,
-    push,
-    reaches_all,
-    slots_of,
-    uniform,
-)
+from jfed.gossip.topology import graph
+from jfed.gossip.topology.graph import LARGE, Topology, metropolis, push, uniform
 
 Weights = Callable[[np.ndarray], np.ndarray]
 """`adjacency [n, n] bool -> W [n, n] float64`; entry [i, j] tells whether i receives from j."""
@@ -54,7 +41,7 @@ def from_graph(heard: Any, *, weights: Weights = metropolis, name: str = "graph"
     """
     if hasattr(heard, "tocoo") and heard.shape[0] == heard.shape[1] and np.isin(heard.tocoo().data, (0, 1)).all():
         return _of_edges(name, heard.shape[0], *heard.nonzero(), weights)
-    return from_matrix(weights(adjacency("from_graph", heard)), name=name)
+    return graph.from_matrix(weights(graph.adjacency("from_graph", heard)), name=name)
 
 
 def ring(n: int, *, weights: Weights = metropolis) -> Topology:
@@ -150,7 +137,7 @@ def complete(n: int) -> Topology:
     """
     _whole("complete", n=n)
     sources = (np.arange(n) + np.arange(1, n)[:, None]) % n
-    return of_slots("complete", np.full((1, n), 1 / n), [sources], [1 / n])
+    return graph.of_slots("complete", np.full((1, n), 1 / n), [sources], [1 / n])
 
 
 def star(n: int, *, weights: Weights = metropolis) -> Topology:
@@ -323,7 +310,7 @@ def _of_edges(name: str, n: int, receiver: np.ndarray, sender: np.ndarray, weigh
         return from_graph(heard, weights=weights, name=name)
     edges = np.unique(receiver.astype(np.int64) * n + sender)
     receiver, sender = np.divmod(edges[edges // n != edges % n], n)
-    return by_degree(name, slots_of(n, receiver, sender), weights)
+    return graph.by_degree(name, graph.slots_of(n, receiver, sender), weights)
 
 
 def _from_degrees(n: int, weights: Weights) -> bool:
@@ -340,15 +327,15 @@ def _of_sources(where: str, name: str, sources: Sequence[np.ndarray], weights: W
             slots.append(source)
     source = np.array(slots[1:], np.int32).reshape(-1, n)
     if _from_degrees(n, weights):
-        return by_degree(name, source, weights)
+        return graph.by_degree(name, source, weights)
     adjacent = np.zeros((n, n), bool)
     adjacent[np.arange(n), source] = True
     w = np.asarray(weights(adjacent), np.float64)
-    topology = of_slots(name, np.diag(w)[None], [source], [w[np.arange(n), source]])
+    topology = graph.of_slots(name, np.diag(w)[None], [source], [w[np.arange(n), source]])
     try:
-        check_columns(where, topology)
+        graph.check_columns(where, topology)
     except ValueError:
-        check_rows(where, topology)
+        graph.check_rows(where, topology)
     return topology
 
 
@@ -403,6 +390,6 @@ def _connected(
     for _ in range(ATTEMPTS):
         drawn = draw(rng)
         one, other = pairs_of(drawn)
-        if reaches_all(n, np.concatenate([one, other]), np.concatenate([other, one])):
+        if graph.reaches_all(n, np.concatenate([one, other]), np.concatenate([other, one])):
             return drawn
     raise ValueError(f"{given}: none of {ATTEMPTS} graphs drawn is connected; {cure}.")

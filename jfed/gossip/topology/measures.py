@@ -17,18 +17,8 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
-from jfed.gossip.topology.graph import (
-    LARGE,
-    Topology,
-    check_columns,
-    check_rows,
-    check_static,
-    check_symmetric,
-    matrices,
-    peers,
-    period,
-    reaches_all,
-)
+from jfed.gossip.topology import graph
+from jfed.gossip.topology.graph import LARGE, Topology, matrices, peers, period, reaches_all
 
 ROUNDING = 1e-12
 """A distance shrunk to less than this fraction counts as 0: the mean is exact."""
@@ -50,7 +40,7 @@ def spectral_gap(topology: Topology) -> float:
     if peers(topology) == 1:
         return 1.0
     if period(topology) > 1:
-        check_rows("spectral_gap", topology)
+        graph.check_rows("spectral_gap", topology)
         return 1 - contraction(topology)
     w = _matrix(topology, 0)
     if peers(topology) <= LARGE:
@@ -76,7 +66,7 @@ def contraction(topology: Topology) -> float:
     >>> print(round(contraction(topology.ring(3)), 6), round(contraction(topology.ring(4)), 6))
     0.0 0.333333
     """
-    check_rows("contraction", topology)
+    graph.check_rows("contraction", topology)
     if peers(topology) > LARGE:
         return _contraction_by_edges(topology)
     x, logarithm = np.eye(peers(topology)) - 1 / peers(topology), 0.0
@@ -106,8 +96,8 @@ def mixing_time(topology: Topology, epsilon: float = 1e-3) -> int | float:
     133 4
     """
     _validate.within("mixing_time", "epsilon", epsilon, 1e-12, 1, "a good start is 1e-3")
-    check_rows("mixing_time", topology)
-    check_columns("mixing_time", topology)
+    graph.check_rows("mixing_time", topology)
+    graph.check_columns("mixing_time", topology)
     n, rounds = peers(topology), period(topology)
     if n == 1 or epsilon == 1:
         return 0
@@ -183,8 +173,8 @@ def smallest_eigenvalue(topology: Topology) -> float:
     >>> print(smallest_eigenvalue(graph), smallest_eigenvalue(topology.lazy(graph, 0.25)))
     -1.0 0.5
     """
-    check_static("smallest_eigenvalue", topology)
-    check_symmetric("smallest_eigenvalue", topology)
+    graph.check_static("smallest_eigenvalue", topology)
+    graph.check_symmetric("smallest_eigenvalue", topology)
     w = _matrix(topology, 0)
     if peers(topology) <= LARGE:
         return float(np.linalg.eigvalsh(w)[0])
