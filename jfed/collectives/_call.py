@@ -52,12 +52,16 @@ def collective(f: Collective) -> Collective:
 def over_vectors(sum_vector: Callable, x: Tree, axis_name: Axis) -> Tree:
     """Applies an all-reduce of vectors, `(vector [d], n) -> [d]`, to a tree: one vector a dtype, bools as int32."""
     n = lax.axis_size(axis_name)
-    x = jax.tree.map(lambda leaf: leaf.astype(jnp.int32) if leaf.dtype == bool else leaf, jax.tree.map(jnp.asarray, x))
 
     def one(vector: jax.Array) -> jax.Array:
         return sum_vector(vector, n) if n > 1 and vector.size else vector
 
-    return joined(one, vary(x, axis_name))
+    return joined(one, vary(countable(x), axis_name))
+
+
+def countable(tree: Tree) -> Tree:
+    """Converts leaves to arrays, and bools to int32."""
+    return jax.tree.map(lambda x: x.astype(jnp.int32) if x.dtype == bool else x, jax.tree.map(jnp.asarray, tree))
 
 
 def divisor(where: str, name: str, value: int, n: int) -> int:

@@ -113,7 +113,7 @@ def _doubled(part: jax.Array, axis_name: Axis, m: int) -> jax.Array:
 
 
 def _distances(m: int) -> list[int]:
-    return [1 << i for i in range(m.bit_length() - 1)]
+    return [1 << i for i in range((m - 1).bit_length())]
 
 
 def _partners(m: int, distance: int) -> list[tuple[int, int]]:
@@ -138,8 +138,7 @@ def tree_all_reduce(x: Tree, axis_name: Axis) -> Tree:
     """
 
     def sum_vector(v, n):
-        rounds = [[(i, i - step) for i in range(step, n, 2 * step)] for step in (1 << t for t in range(n.bit_length()))]
-        rounds = [pairs for pairs in rounds if pairs]
+        rounds = [[(i, i - step) for i in range(step, n, 2 * step)] for step in _distances(n)]
         for pairs in rounds:
             v = v + permute(v, axis_name, pairs)
         for pairs in reversed(rounds):

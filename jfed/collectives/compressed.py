@@ -25,11 +25,11 @@ from typing import Protocol
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from jax import lax
 
-from jfed._axis import cut, permute, uncut
+from jfed._axis import cut, joined, permute, uncut
+from jfed.collectives._call import countable
 from jfed.collectives.ring import ring_all_gather, ring_reduce_scatter
 from jfed.compress._wire import added, exchange, gather, hop_key, hop_round, moved, own_key
 from jfed.compress.message import decode, is_encoded, nodes
@@ -59,14 +59,14 @@ def gathered(compressor: optax.GradientTransformation) -> AllReduce:
 
     >>> from jfed import compress
     >>> total = gathered(compress.scaled_sign())
-    >>> jax.vmap(lambda x: total(x, "devices"), axis_name="devices")(jnp.array([[1.0, -3.0], [1.0, 1.0]]))
+    >>> jax.jit(jax.vmap(lambda x: total(x, "devices"), axis_name="devices"))(jnp.array([[1.0, -3.0], [1.0, 1.0]]))
     Array([[ 3., -1.],
            [ 3., -1.]], dtype=float32)
     """
     encode = _encoder("gathered", compressor)
 
     def all_reduce(tree, axis_name, *, key=None, round=None):
-        tree = _counted(tree)
+        tree = countable(tree)
         message = encode(tree, own_key(key, axis_name), round)
         return _as(tree, added(gather(message, axis_name), axis_name))
 
@@ -192,13 +192,12 @@ def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
     [2. 3.]
     """
 
-    def update_fn(message, state, params=None):
-        del params
+    def average(message, params):
         n = lax.axis_size(axis_name)
         mean = jax.tree.map(lambda s: s / n, added(gather(message, axis_name), axis_name))
-        return _as(jax.eval_shape(decode, message), mean), state
+        return _as(jax.eval_shape(decode, message), mean)
 
-    return optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn)
+    return optax.stateless(average)
 
 
 def _encoder(where: str, compressor: optax.GradientTransformation) -> Callable:
@@ -224,25 +223,15 @@ def _over_vector(sum_vector: Callable) -> AllReduce:
 
     def all_reduce(tree, axis_name, *, key=None, round=None):
         leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
-        floats = [i for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating) and x.size]
-        totals = [x if i in floats else lax.psum(x, axis_name) for i, x in enumerate(leaves)]
+        floats = {i: x for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating) and x.size}
+        totals = {i: x if i in floats else lax.psum(x, axis_name) for i, x in enumerate(leaves)}
         if floats:
-            wide = jnp.promote_types(jnp.float32, jnp.result_type(*(leaves[i] for i in floats)))
-            flat = jnp.concatenate([leaves[i].reshape(-1).astype(wide) for i in floats])
-            flat = sum_vector(flat, axis_name, own_key(key, axis_name), round)
-            parts = jnp.split(flat, np.cumsum([leaves[i].size for i in floats])[:-1].tolist())
-            for i, part in zip(floats, parts, strict=True):
-                totals[i] = part.reshape(leaves[i].shape)
-        return _as(tree, jax.tree.unflatten(structure, totals))
+            wide = jnp.promote_types(jnp.float32, jnp.result_type(*floats.values()))
+            own = own_key(key, axis_name)
+            totals |= joined(lambda x: sum_vector(x, axis_name, own, round), optax.tree.cast(floats, wide))
+        return _as(tree, jax.tree.unflatten(structure, totals.values()))
 
     return all_reduce
-
-
-def _counted(tree: Tree) -> Tree:
-    """Converts leaves to arrays, and bools to int32."""
-    return jax.tree.map(
-        lambda x: jnp.asarray(x, jnp.int32 if jnp.issubdtype(jnp.result_type(x), jnp.bool_) else None), tree
-    )
 
 
 def _as(like: Tree, tree: Tree) -> Tree:

@@ -12,17 +12,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from jfed import _validate
+from jfed.collectives import butterfly, direct, grid
 from jfed.collectives._call import divisor
-from jfed.collectives.butterfly import doubling_all_reduce, halving_doubling_all_reduce, tree_all_reduce
-from jfed.collectives.direct import (
-    at_most,
-    dedicated_servers_all_reduce,
-    one_shot_all_reduce,
-    parameter_server_all_reduce,
-    sharded_servers_all_reduce,
-    two_shot_all_reduce,
-)
-from jfed.collectives.grid import hierarchical_all_reduce, nearly_square, torus_all_reduce
 from jfed.collectives.ring import bidirectional_ring_all_reduce, ring_all_reduce
 
 
@@ -42,7 +33,7 @@ def of(all_reduce: Callable, devices: int, numbers: int, *, itemsize: int = 4) -
 
     `all_reduce` is one of `THEORY`, or a `functools.partial` that sets its options. `devices` counts servers too.
 
-    >>> of(ring_all_reduce, 4, 1000).sent, of(one_shot_all_reduce, 4, 1000).total
+    >>> of(ring_all_reduce, 4, 1000).sent, of(direct.one_shot_all_reduce, 4, 1000).total
     (6000, 48000)
     """
     for name, value in (("devices", devices), ("numbers", numbers), ("itemsize", itemsize)):
@@ -75,40 +66,34 @@ def on_a_switch(cost: Cost, *, alpha: float, beta: float) -> float:
     return alpha * cost.messages + beta * cost.in_turn
 
 
-def _even(n: int, each: int, rounds: int, parts: int = 1) -> Cost:
-    """Returns the cost if every device sends and receives `each` numbers in all, in `parts` messages a round."""
-    return Cost(each, each, n * each, rounds, each, parts * rounds)
-
-
-def _ring(n: int, d: int) -> Cost:
-    return _even(n, 2 * (n - 1) * _chunk(d, n), 2 * (n - 1))
-
-
-def _both_ways(n: int, d: int) -> Cost:
-    return _even(n, 2 * (n - 1) * _chunk(d, n), 2 * (n - 1), _halves(n, d))
+def _rings(n: int, d: int, side: int = 1, parts: int = 1) -> Cost:
+    """Returns the cost of rings along both sides of a grid, `side` x n / `side`, with chunks split into `parts`."""
+    each, rounds = 2 * (n - 1) * _chunk(d, n), 2 * (side - 1) + 2 * (n // side - 1)
+    return Cost(each, each, n * each, rounds, each, min(parts, _chunk(d, n)) * rounds)
 
 
 def _one_shot(n: int, d: int) -> Cost:
-    return _even(n, (n - 1) * d, 1)._replace(messages=n - 1)
+    each = (n - 1) * d
+    return Cost(each, each, n * each, 1, each, n - 1)
 
 
 def _servers(n: int, d: int, servers: int | None = None) -> Cost:
     servers = min(2, n) if servers is None else servers
-    at_most("of", servers, n, f"there are {n} devices")
+    direct.at_most("of", servers, n, f"there are {n} devices")
     c = _chunk(d, servers)
     both = (n + servers - 2) * c  # from workers, and as a worker from the other servers
     return Cost(both, both, 2 * servers * (n - 1) * c, 2, 2 * (n - 1) * c, 2 * (n - 1))
 
 
 def _dedicated(n: int, d: int, servers: int = 1) -> Cost:
-    at_most("of", servers, n // 2, f"of {n} devices as many must be workers")
+    direct.at_most("of", servers, n // 2, f"of {n} devices as many must be workers")
     workers, c = n - servers, _chunk(d, servers)
     return Cost(workers * c, workers * c, 2 * workers * servers * c, 2, 2 * workers * c, 2 * workers)
 
 
 def _butterfly(n: int, d: int, each: Callable[[int], int], times: int) -> Cost:
     """Returns the cost if each of m devices sends `each(m)` numbers, in `times` log2 m rounds."""
-    m = _power_below(n)
+    m = 1 << _log2(n)
     outside = n - m
     fold = d if outside else 0
     rounds = times * _log2(m) + (2 if outside else 0)
@@ -122,26 +107,17 @@ def _tree(n: int, d: int) -> Cost:
 
 
 def _hierarchical(n: int, d: int, group: int | None = None) -> Cost:
-    group = nearly_square(n)[1] if group is None else divisor("of", "group", group, n)
-    return _even(n, 2 * (n - 1) * _chunk(d, n), 2 * (n // group - 1) + 2 * (group - 1))
+    group = grid.nearly_square(n)[1] if group is None else divisor("of", "group", group, n)
+    return _rings(n, d, group)
 
 
 def _torus(n: int, d: int, rows: int | None = None) -> Cost:
-    rows = nearly_square(n)[0] if rows is None else divisor("of", "rows", rows, n)
-    return _even(n, 2 * (n - 1) * _chunk(d, n), 2 * (rows - 1) + 2 * (n // rows - 1), _halves(n, d))
-
-
-def _halves(n: int, d: int) -> int:
-    """Returns the number of parts that a chunk is split into: 2, or 1 if it is a single number."""
-    return min(2, _chunk(d, n))
+    rows = grid.nearly_square(n)[0] if rows is None else divisor("of", "rows", rows, n)
+    return _rings(n, d, rows, parts=2)
 
 
 def _chunk(d: int, n: int) -> int:
     return -(-d // n)
-
-
-def _power_below(n: int) -> int:
-    return 1 << _log2(n)
 
 
 def _log2(n: int) -> int:
@@ -149,17 +125,17 @@ def _log2(n: int) -> int:
 
 
 THEORY: dict[Callable, Callable[..., Cost]] = {
-    one_shot_all_reduce: _one_shot,
-    parameter_server_all_reduce: lambda n, d: _servers(n, d, 1),
-    sharded_servers_all_reduce: _servers,
-    dedicated_servers_all_reduce: _dedicated,
-    two_shot_all_reduce: lambda n, d: _servers(n, d, n),
-    ring_all_reduce: _ring,
-    bidirectional_ring_all_reduce: _both_ways,
-    halving_doubling_all_reduce: lambda n, d: _butterfly(n, d, lambda m: 2 * (m - 1) * _chunk(d, m), 2),
-    doubling_all_reduce: lambda n, d: _butterfly(n, d, lambda m: _log2(m) * d, 1),
-    tree_all_reduce: _tree,
-    hierarchical_all_reduce: _hierarchical,
-    torus_all_reduce: _torus,
+    direct.one_shot_all_reduce: _one_shot,
+    direct.parameter_server_all_reduce: lambda n, d: _servers(n, d, 1),
+    direct.sharded_servers_all_reduce: _servers,
+    direct.dedicated_servers_all_reduce: _dedicated,
+    direct.two_shot_all_reduce: lambda n, d: _servers(n, d, n),
+    ring_all_reduce: lambda n, d: _rings(n, d),
+    bidirectional_ring_all_reduce: lambda n, d: _rings(n, d, parts=2),
+    butterfly.halving_doubling_all_reduce: lambda n, d: _butterfly(n, d, lambda m: 2 * (m - 1) * _chunk(d, m), 2),
+    butterfly.doubling_all_reduce: lambda n, d: _butterfly(n, d, lambda m: _log2(m) * d, 1),
+    butterfly.tree_all_reduce: _tree,
+    grid.hierarchical_all_reduce: _hierarchical,
+    grid.torus_all_reduce: _torus,
 }
 """Formulas `(n, d, **options) -> Cost`, in numbers rather than bytes, of each all-reduce."""

@@ -17,7 +17,7 @@ from jax import lax
 
 from jfed._axis import cut, uncut
 from jfed.collectives._call import Axis, collective, divisor, over_vectors
-from jfed.collectives.ring import Ring, gathered, scattered
+from jfed.collectives.ring import Ring, around
 from jfed.core import Tree
 
 
@@ -37,10 +37,7 @@ def hierarchical_all_reduce(x: Tree, axis_name: Axis, *, group: int | None = Non
     def sum_vector(v, n):
         within, across = _rings(n // group, group)
         chunks = cut(v, n).reshape(group, n // group, -1)
-        (part,) = scattered([chunks], axis_name, within)
-        (part,) = gathered(scattered([part], axis_name, across), axis_name, across)
-        (whole,) = gathered([part], axis_name, within)
-        return uncut(whole.reshape(n, -1), v.size)
+        return uncut(around([chunks], axis_name, within, across)[0].reshape(n, -1), v.size)
 
     divisor("hierarchical_all_reduce", "group", group, lax.axis_size(axis_name))
     return over_vectors(sum_vector, x, axis_name)
@@ -61,11 +58,7 @@ def torus_all_reduce(x: Tree, axis_name: Axis, *, rows: int | None = None) -> Tr
     def half(chunks, first, second):
         # Unrolled, so that the compiler sees that the halves are independent.
         parts = [chunks.reshape(first.size, second.size, -1)]
-        for ring in (first, second):
-            parts = scattered(parts, axis_name, ring, unroll=True)
-        for ring in (second, first):
-            parts = gathered(parts, axis_name, ring, unroll=True)
-        return parts[0].reshape(chunks.shape)
+        return around(parts, axis_name, first, second, unroll=True)[0].reshape(chunks.shape)
 
     def sum_vector(v, n):
         along_row, along_column = _rings(rows, n // rows)

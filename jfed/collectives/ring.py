@@ -141,7 +141,7 @@ def ring_all_reduce(x: Tree, axis_name: Axis) -> Tree:
     >>> jax.vmap(lambda x: ring_all_reduce(x, "devices"), axis_name="devices")(jnp.array([1, 2, 4]))
     Array([7, 7, 7], dtype=int32)
     """
-    return over_vectors(lambda v, n: uncut(_around([cut(v, n)], axis_name, n)[0], v.size), x, axis_name)
+    return over_vectors(lambda v, n: uncut(around([cut(v, n)], axis_name, whole_ring(n))[0], v.size), x, axis_name)
 
 
 @collective
@@ -153,14 +153,19 @@ def bidirectional_ring_all_reduce(x: Tree, axis_name: Axis) -> Tree:
 
     def sum_vector(v, n):
         chunks = cut(v, n)
-        halves = _around(jnp.split(chunks, [(chunks.shape[1] + 1) // 2], axis=1), axis_name, n)
+        halves = around(jnp.split(chunks, [(chunks.shape[1] + 1) // 2], axis=1), axis_name, whole_ring(n))
         return uncut(jnp.concatenate(halves, axis=1), v.size)
 
     return over_vectors(sum_vector, x, axis_name)
 
 
-def _around(parts, axis_name, n):
-    return gathered(scattered(parts, axis_name, whole_ring(n)), axis_name, whole_ring(n))
+def around(parts: Sequence[jax.Array], axis_name: Axis, *rings: Ring, unroll: bool = False) -> Sequence[jax.Array]:
+    """Sums one or two vectors of chunks, [*sizes, ...] each: reduce-scatters on each ring, then all-gathers back."""
+    for ring in rings:
+        parts = scattered(parts, axis_name, ring, unroll=unroll)
+    for ring in reversed(rings):
+        parts = gathered(parts, axis_name, ring, unroll=unroll)
+    return parts
 
 
 def whole_ring(n: int) -> Ring:
