@@ -47,8 +47,8 @@ def group(width: int) -> int:
     return 8 // math.gcd(8, width)
 
 
-def nbytes(count: int, width: int) -> int:
-    """Returns the bytes of `count` packed codes; the last group is padded.
+def nbytes(count: Any, width: int) -> Any:
+    """Returns the bytes of `count` packed codes, which may be traced; the last group is padded.
 
     >>> nbytes(800, 1), nbytes(9, 3)
     (100, 6)
@@ -190,8 +190,7 @@ def decode(
         # With more than two codes in a byte, XLA computes it again for each of them if the program also encodes.
         codes, parts = codes[nbytes:], [row.reshape(-1) for row in rows]
     if pieces:
-        left = sum(math.prod(piece) for _, piece in pieces)
-        flat, first = unpack(codes, width)[:left], 0
+        flat, first = unpack(codes, width), 0
         for _, piece in pieces:
             here = flat[first : first + math.prod(piece)].reshape(piece)
             parts.append(value(here, of(piece[:-1])).reshape(-1))
@@ -223,5 +222,4 @@ def _pieces(shape: tuple[int, ...], per: Per, g: int) -> list[tuple[int, tuple[i
 
 
 def _joined(parts: list[jax.Array]) -> jax.Array:
-    parts = [p.reshape(-1) for p in parts]
-    return parts[0] if len(parts) == 1 else jnp.concatenate(parts)
+    return jnp.concatenate([p.reshape(-1) for p in parts])

@@ -83,8 +83,7 @@ def natural() -> optax.GradientTransformationExtraArgs:
 
 def _scale(flat: jax.Array, x: jax.Array, per: Per, top: float) -> jax.Array:
     b = _groups.size(x, per)
-    short = -flat.size % b
-    padded = jnp.pad(jnp.abs(flat), (0, short)) if short else jnp.abs(flat)
+    padded = jnp.pad(jnp.abs(flat), (0, -flat.size % b))
     largest = jnp.max(padded.reshape(-1, b), axis=1)
     # A subnormal scale may be flushed to 0, and nothing would be finite after a division by it.
     return jnp.where(largest == 0, 1, jnp.maximum(largest / top, jnp.finfo(jnp.float32).tiny))
@@ -105,8 +104,7 @@ def _float(payload, rest, shape, dtype, per, kind):
 
 def _power(payload, rest, shape, dtype):
     flat = lax.bitcast_convert_type(rest["exponents"].astype(jnp.uint32) << 23, jnp.float32)
-    like = jax.ShapeDtypeStruct(flat.shape, jnp.float32)
     signs = _groups.decode(
-        {"codes": rest["signs"]}, lambda c, s: 1 - 2 * c.astype(jnp.float32), like.shape, "float32", None, 1
+        {"codes": rest["signs"]}, lambda c, s: 1 - 2 * c.astype(jnp.float32), flat.shape, "float32", None, 1
     )
     return (flat * signs).reshape(shape).astype(dtype)

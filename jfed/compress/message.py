@@ -106,9 +106,7 @@ def decoded() -> optax.GradientTransformation:
     >>> print(update)
     [-2.  2.]
     """
-    return optax.GradientTransformation(
-        lambda params: optax.EmptyState(), lambda message, state, params=None: (decode(message), state)
-    )
+    return optax.stateless(lambda message, params: decode(message))
 
 
 def undecoded() -> optax.GradientTransformation:
@@ -125,12 +123,9 @@ def undecoded() -> optax.GradientTransformation:
             raise ValueError(
                 f"undecoded(): messages of {node.decoder.name} hold {', '.join(node.rest)} besides; decode them."
             )
-        return undecoded_tree(node.payload)
+        return jax.tree.map(bare, node.payload, is_leaf=_as_one)
 
-    def undecoded_tree(message):
-        return jax.tree.map(bare, message, is_leaf=_as_one)
-
-    return optax.stateless(lambda message, params: undecoded_tree(message))
+    return optax.stateless(lambda message, params: jax.tree.map(bare, message, is_leaf=_as_one))
 
 
 def operator(
@@ -201,7 +196,7 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
     >>> print(decode(largest.update(update, largest.init(update))[0])["a"])
     [ 0. -9.]
     """
-    chain = optax.with_extra_args_support(optax.chain(*links))
+    chain = optax.chain(*links)
 
     def vector(updates):
         leaves = [x for x in jax.tree.leaves(updates, is_leaf=_as_one) if not is_running(x)]

@@ -78,7 +78,7 @@ def one_bit_adam(
     >>> adam = one_bit_adam(0.1, warmup=1, axis_name="workers")
     >>> def step(gradient):
     ...     return adam.update(gradient, adam.init(jnp.zeros(2)))[0]
-    >>> jax.vmap(step, axis_name="workers")(jnp.array([[1.0, -3.0], [3.0, 1.0]])).round(3)
+    >>> jax.jit(jax.vmap(step, axis_name="workers"))(jnp.array([[1.0, -3.0], [3.0, 1.0]])).round(3)
     Array([[-0.1,  0.1],
            [-0.1,  0.1]], dtype=float32)
     """

@@ -35,8 +35,8 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
     of the first Q.
 
     >>> thin = power_sgd(1)
-    >>> m = jnp.outer(jnp.arange(1.0, 9.0), jnp.arange(1.0, 9.0))
-    >>> message, _ = thin.update(m, thin.init(m))
+    >>> m = jnp.ones((8, 8))
+    >>> message, _ = jax.jit(thin.update)(m, thin.init(m))
     >>> print({name: x.shape for name, x in message.payload.items()})
     {'p': (8, 1), 'q': (8, 1)}
     """
@@ -128,7 +128,7 @@ def _orthonormal(p: jax.Array) -> jax.Array:
                 c = c - b * jnp.sum(b * c)
         length = jnp.sqrt(jnp.sum(c * c))
         # If others span a column, its remainder is rounding error and not a direction.
-        columns.append(jnp.where(length > 1e-6 * size, c / jnp.where(length > 0, length, 1), c * 0))
+        columns.append(jnp.where(length > 1e-6 * size, tree.ratio(c, length), c * 0))
     return jnp.stack(columns, axis=1)
 
 

@@ -7,12 +7,13 @@
 Source: Zhu and Gupta 2017 (arXiv:1710.01878); magnitudes as in Han et al. 2015 (arXiv:1506.02626).
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from jax.flatten_util import ravel_pytree
 
 from jfed import _validate, tree
 from jfed.compress import _select
@@ -66,7 +67,7 @@ def prune(
 
     >>> half = prune(0.5)
     >>> w = jnp.array([[1.0, -3.0], [2.0, 0.5]])
-    >>> update, _ = half.update(jnp.zeros((2, 2)), half.init(w), w)
+    >>> update, _ = jax.jit(half.update)(jnp.zeros((2, 2)), half.init(w), w)
     >>> print(w + update)
     [[ 0. -3.]
      [ 2.  0.]]
@@ -83,30 +84,23 @@ def prune(
 
     def update_fn(updates, state, params=None):
         _with_params("prune", params)
-        chosen = which(params)
+        chosen = jax.tree.leaves(which(params))
         after = jax.tree.map(lambda w, u, kept: jnp.where(kept, w + u, 0), params, updates, state.kept)
-        leaves, structure = jax.tree.flatten(after)
-        leaves = [x for x, yes in zip(leaves, jax.tree.leaves(chosen), strict=True) if yes]
-        weights = jnp.concatenate([x.reshape(-1) for x in leaves])
+        weights, _ = ravel_pytree([x for x, yes in zip(jax.tree.leaves(after), chosen, strict=True) if yes])
 
         def anew(kept):
             zeros = jnp.floor(share(state.count) * weights.size + 0.5).astype(jnp.int32)
             stay = _select.among_largest(weights, jnp.maximum(weights.size - zeros, 1))
-            return jax.tree.unflatten(structure, list(_cut(stay, jax.tree.leaves(kept), jax.tree.leaves(chosen))))
+            masks, structure = jax.tree.flatten(kept)
+            before, unravel = ravel_pytree({i: mask for i, mask in enumerate(masks) if chosen[i]})
+            new = unravel(before & stay)
+            return jax.tree.unflatten(structure, [new.get(i, mask) for i, mask in enumerate(masks)])
 
         kept = jax.lax.cond(state.count % every == 0, anew, lambda kept: kept, state.kept)
         updates = jax.tree.map(lambda w, u, k: jnp.where(k, u, -w).astype(u.dtype), params, updates, kept)
         return updates, PruneState(state.count + 1, kept)
 
     return optax.GradientTransformation(init_fn, update_fn)
-
-
-def _cut(stay: jax.Array, kept: list[jax.Array], chosen: list[bool]) -> Iterator[jax.Array]:
-    """Yields the new mask of each leaf; `stay` has a flag for each number of the selected leaves, concatenated."""
-    first = 0
-    for k, yes in zip(kept, chosen, strict=True):
-        yield k & stay[first : first + k.size].reshape(k.shape) if yes else k
-        first += k.size if yes else 0
 
 
 def frozen_zeros(*, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTransformation:
@@ -118,11 +112,11 @@ def frozen_zeros(*, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTr
     def one(g, w, yes):
         return jnp.where(w == 0, 0, g).astype(g.dtype) if yes else g
 
-    def update_fn(updates, state, params=None):
+    def update_fn(updates, params):
         _with_params("frozen_zeros", params)
-        return jax.tree.map(one, updates, params, which(params)), state
+        return jax.tree.map(one, updates, params, which(params))
 
-    return optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn)
+    return optax.stateless(update_fn)
 
 
 def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTransformation:
@@ -146,26 +140,21 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
     [0.5] [0.  0.5]
     """
     leaves, structure = jax.tree.flatten(params)
-    rooms = [
-        int(jnp.count_nonzero(x)) if yes else x.size
-        for x, yes in zip(leaves, jax.tree.leaves(which(params)), strict=True)
-    ]
-    links = [
-        optax.identity() if room == x.size else threshold(0.0, capacity=max(room, 1) / x.size)
-        for x, room in zip(leaves, rooms, strict=True)
-    ]
+    links = []
+    for x, yes in zip(leaves, jax.tree.leaves(which(params)), strict=True):
+        room = int(jnp.count_nonzero(x)) if yes else x.size
+        links.append(optax.identity() if room == x.size else threshold(0.0, capacity=max(room, 1) / x.size))
 
-    def update_fn(updates, state, params=None):
-        del params
+    def update_fn(updates, params):
         if jax.tree.structure(updates) != structure:
             raise ValueError(
                 f"nonzeros(params).update({jax.tree.structure(updates)}): it was made for {structure}; make it of the "
                 "model that is sent."
             )
         found = [link.update(x, optax.EmptyState())[0] for link, x in zip(links, jax.tree.leaves(updates), strict=True)]
-        return jax.tree.unflatten(structure, found), state
+        return jax.tree.unflatten(structure, found)
 
-    return optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn)
+    return optax.stateless(update_fn)
 
 
 def _with_params(where: str, params: Tree) -> None:

@@ -10,6 +10,7 @@ Notation of the papers: d numbers, b bits, s levels above zero, omega of E|Q(x) 
 
 import functools
 import math
+from itertools import pairwise
 from statistics import NormalDist
 from typing import Literal
 
@@ -175,16 +176,13 @@ def lloyd_max(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
     _bits("lloyd_max", bits)
     _groups.check("lloyd_max", per)
     centroids = _centroids(bits)
-    bounds = [(a + b) / 2 for a, b in zip(centroids, centroids[1:], strict=False)]
+    bounds = [(a + b) / 2 for a, b in pairwise(centroids)]
 
     def nearest(y, norm):
         z = y * (1 / jnp.maximum(norm, _TINY))
         if bits > 4:
             return jnp.searchsorted(np.asarray(bounds, np.float32), z, method="scan_unrolled").astype(jnp.uint8)
-        code = jnp.zeros(y.shape, jnp.uint8)
-        for bound in bounds:
-            code += (z > bound).astype(jnp.uint8)
-        return code
+        return sum((z > bound).astype(jnp.uint8) for bound in bounds)
 
     def statistics(y):
         norm = jnp.sqrt(jnp.mean(y * y, -1, keepdims=True))
@@ -250,18 +248,11 @@ def _centroids(bits: int) -> tuple[float, ...]:
     It starts from the levels that are optimal in the limit of many: quantiles of the cube root of the density, which is
     normal with variance 3 (Panter and Dite 1951).
     """
-
-    def density(t):
-        return math.exp(-t * t / 2) / math.sqrt(2 * math.pi)
-
-    def below(t):
-        return (1 + math.erf(t / math.sqrt(2))) / 2
-
-    n = 2**bits
+    n, density, below = 2**bits, NormalDist().pdf, NormalDist().cdf
     c = [NormalDist(sigma=math.sqrt(3)).inv_cdf((i + 0.5) / n) for i in range(n)]
     for _ in range(1000):
-        edges = [-math.inf, *((a + b) / 2 for a, b in zip(c, c[1:], strict=False)), math.inf]
-        new = [(density(a) - density(b)) / (below(b) - below(a)) for a, b in zip(edges, edges[1:], strict=False)]
+        edges = [-math.inf, *((a + b) / 2 for a, b in pairwise(c)), math.inf]
+        new = [(density(a) - density(b)) / (below(b) - below(a)) for a, b in pairwise(edges)]
         moved = max(abs(a - b) for a, b in zip(c, new, strict=True))
         c = new
         if moved < 1e-7:

@@ -103,7 +103,7 @@ def eden(bits: int, *, block: int | None = 4096) -> optax.GradientTransformation
 def _back(payload, rest, shape, dtype, block):
     d = math.prod(shape)
     parts = [_hadamard(payload[str(b)]).reshape(-1) for _, _, b in _blocks(d, block)]
-    flat = jnp.concatenate(parts) if len(parts) > 1 else parts[0]
+    flat = jnp.concatenate(parts)
     return (flat * _noise.signs(rest["seed"], d)).reshape(shape).astype(dtype)
 
 
@@ -111,14 +111,8 @@ def _blocks(d: int, block: int | None) -> list[tuple[int, int, int]]:
     """Returns `(first index, count, length)` of the blocks of each length, longest first."""
     b = 1 << (d.bit_length() - 1)
     b = b if block is None else min(b, block)
-    found, first = [], 0
-    while first < d:
-        n = (d - first) // b
-        if n:
-            found.append((first, n, b))
-            first += n * b
-        b //= 2
-    return found
+    rest = [1 << bit for bit in reversed(range(b.bit_length())) if (d % b) & (1 << bit)]  # the binary digits of d mod b
+    return [(0, d // b, b)] + [(d - d % (2 * length), 1, length) for length in rest]
 
 
 def _hadamard(y: jax.Array) -> jax.Array:

@@ -68,11 +68,7 @@ def top_k(
 
         rows = jnp.pad(x.reshape(-1), (0, -d % b)).reshape(-1, b)
         values, positions = of_block(rows[0]) if len(rows) == 1 else jax.vmap(of_block)(rows)
-        settings = (x.shape, jnp.dtype(x.dtype).name, b, k)
-        packed = (("positions", _groups.Places(len(rows), b, k)),)
-        exact = method == "exact" or b < 2 * _SAMPLE
-        decoder = Decoder("top_k", _scatter, settings, contraction=exact, linear=False, packed=packed)
-        return Encoded({"values": values}, {"positions": positions}, decoder)
+        return _message("top_k", x, values, positions, b, contraction=method == "exact" or b < 2 * _SAMPLE)
 
     return operator("top_k", encode)
 
@@ -97,10 +93,7 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
         row = x.reshape(-1)
         over = _select.bitmap(~(jnp.abs(row) <= least))  # a NaN is over it
         values, positions = _sparse(row, _select.largest(row, k) & over, k)
-        settings = (x.shape, jnp.dtype(x.dtype).name, d, k)
-        packed = (("positions", _groups.Places(1, d, k)),)
-        decoder = Decoder("threshold", _scatter, settings, contraction=False, linear=False, packed=packed)
-        return Encoded({"values": values}, {"positions": positions}, decoder)
+        return _message("threshold", x, values, positions, d, contraction=False)
 
     return operator("threshold", encode)
 
@@ -164,6 +157,13 @@ def _sparse(row: jax.Array, words: jax.Array, k: int) -> tuple[jax.Array, jax.Ar
         marks = jnp.zeros(d, bool).at[positions].set(True, mode="drop", unique_indices=True, indices_are_sorted=True)
         return values, lax.bitcast_convert_type(_select.bitmap(marks), jnp.uint8).reshape(-1)[: -(-d // 8)]
     return values, _groups.pack(positions.astype(jnp.uint32), width(d))
+
+
+def _message(name: str, x: jax.Array, values: jax.Array, positions: jax.Array, b: int, *, contraction: bool) -> Encoded:
+    places = _groups.Places(-(-x.size // b), b, values.shape[-1])
+    settings = (x.shape, jnp.dtype(x.dtype).name, b, places.k)
+    decoder = Decoder(name, _scatter, settings, contraction, linear=False, packed=(("positions", places),))
+    return Encoded({"values": values}, {"positions": positions}, decoder)
 
 
 def _scatter(payload, rest, shape, dtype, b, k):

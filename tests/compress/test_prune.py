@@ -15,12 +15,12 @@ MODEL = {"w": KERNEL, "b": jnp.array([0.0, 0.001, 5.0])}
 
 
 def zeros(params):
-    return float(jnp.mean(params["w"] == 0))
+    return np.mean(np.asarray(params["w"]) == 0)
 
 
 def test_the_smallest_weights_go_and_biases_stay():
     half = compress.prune(0.5)
-    update, state = half.update(jax.tree.map(jnp.zeros_like, MODEL), half.init(MODEL), MODEL)
+    update, state = jax.jit(half.update)(jax.tree.map(jnp.zeros_like, MODEL), half.init(MODEL), MODEL)
     after = optax.apply_updates(MODEL, update)
     order = np.argsort(np.abs(np.asarray(KERNEL)).ravel())
     np.testing.assert_array_equal(np.asarray(after["w"]).ravel()[order[:20]], 0)
@@ -29,15 +29,21 @@ def test_the_smallest_weights_go_and_biases_stay():
     assert bool(jnp.all(state.kept["b"]))
 
 
+def test_all_selected_leaves_are_ranked_together():
+    half, params = compress.prune(0.5), [np.float32([[1, 5, 2, 3]]), np.float32([0.1]), np.float32([[6], [4]])]
+    kept = jax.jit(lambda w: half.update(w, half.init(w), w)[1].kept)(params)
+    assert [mask.tolist() for mask in kept] == [[[False, True, False, False]], [True], [[True], [True]]]
+
+
 def test_a_pruned_weight_stays_zero_however_it_is_pushed():
     half = compress.prune(0.5, every=100)
     params, state = MODEL, half.init(MODEL)
     for step in range(3):
         push = jax.tree.map(jnp.ones_like, params)
-        update, state = half.update(push, state, params)
+        update, state = jax.jit(half.update)(push, state, params)
         params = optax.apply_updates(params, update)
-        gone = ~state.kept["w"]
-        assert bool(jnp.all(params["w"][gone] == 0))
+        gone = ~np.asarray(state.kept["w"])
+        assert not np.asarray(params["w"])[gone].any()
         assert int(gone.sum()) == 20, step
 
 

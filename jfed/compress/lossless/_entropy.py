@@ -10,14 +10,7 @@ from typing import Any
 import numpy as np
 
 from jfed.compress import _groups
-from jfed.compress.lossless._codes import (
-    elias_gamma,
-    elias_omega,
-    elias_omega_decode,
-    golomb,
-    read_elias_gamma,
-    read_golomb,
-)
+from jfed.compress.lossless import _codes
 
 _PER_STATE = 600  # bytes written for each state of the entropy coder, whose overhead is 3 bytes
 _CHUNK = 256  # steps whose frequencies are looked up together
@@ -39,7 +32,7 @@ def shorten(codes: np.ndarray, width: int, *, split: bool = True) -> bytes:
     usual = int(np.argmax(counts))
     if split and 16 * counts[usual] > 15 * n:
         others = np.flatnonzero(codes != usual)
-        head = bytes([_SPLIT, usual]) + varint(others.size) + golomb(others, n)
+        head = bytes([_SPLIT, usual]) + varint(others.size) + _codes.golomb(others, n)
         return min(head + shorten(codes[others], width, split=False), raw, key=len)
     if entropy_nbytes(counts) + 1 > len(raw):
         return raw
@@ -51,7 +44,7 @@ def shorten_levels(codes: np.ndarray, levels: int) -> bytes:
     signed = codes.astype(np.int64) - levels
     places = np.flatnonzero(signed)
     words = np.stack([np.diff(places, prepend=-1), np.abs(signed[places])], 1).reshape(-1)
-    signs, words = np.packbits(signed[places] < 0).tobytes(), elias_omega(words)
+    signs, words = np.packbits(signed[places] < 0).tobytes(), _codes.elias_omega(words)
     return bytes([_ELIAS]) + varint(places.size) + varint(len(words)) + signs + words
 
 
@@ -67,7 +60,7 @@ def lengthen(data: bytes | memoryview, count: int, width: int, levels: int = 0) 
     if kind == _SPLIT:
         codes = np.full(count, data[at], np.uint8)
         k, at = read_varint(data, at + 1)
-        others, used = read_golomb(data[at:], k, count)
+        others, used = _codes.read_golomb(data[at:], k, count)
         at += used
         codes[others], used = lengthen(data[at:], k, width)
         return codes, at + used
@@ -75,7 +68,7 @@ def lengthen(data: bytes | memoryview, count: int, width: int, levels: int = 0) 
     size, at = read_varint(data, at)
     begin = at + (k + 7) // 8
     negative = np.unpackbits(np.frombuffer(data[at:begin], np.uint8), count=k)
-    words = elias_omega_decode(data[begin : begin + size], 2 * k)
+    words = _codes.elias_omega_decode(data[begin : begin + size], 2 * k)
     signed = np.zeros(count, np.int64)
     signed[np.cumsum(words[::2]) - 1] = np.where(negative, -words[1::2], words[1::2])
     return (signed + levels).astype(np.uint8), begin + size
@@ -130,13 +123,13 @@ def _entropy(symbols: np.ndarray, counts: np.ndarray) -> bytes:
             words_t[:] = x  # the lowest bits
             x >>= shed_t.astype(np.uint64) << np.uint64(4)
             x += x // f_t * rest_t + begin_t  # = x // f 2^scale + x % f + begin
-    head = varint(lanes) + elias_gamma(frequency + 1)
+    head = varint(lanes) + _codes.elias_gamma(frequency + 1)
     return head + x.astype("<u4").tobytes() + words[shed].astype("<u2").tobytes()
 
 
 def _read_entropy(data: bytes | memoryview, count: int, width: int) -> tuple[np.ndarray, int]:
     lanes, begin = read_varint(data, 0)
-    table, used = read_elias_gamma(data[begin : begin + 4 * 2**width], 2**width)
+    table, used = _codes.read_elias_gamma(data[begin : begin + 4 * 2**width], 2**width)
     at, frequency = begin + used, table - 1
     symbol = np.repeat(np.arange(2**width, dtype=np.uint8), frequency)
     if symbol.size != 2**_SCALE:

@@ -61,8 +61,7 @@ def _nbytes(packing: Codes | Places) -> int:
         _, b, k = packing
         each = -(-b // 8) if sparse.as_bitmap(b, k) else _groups.nbytes(k, sparse.width(b))
         return packing.blocks * each
-    left = packing.count - packing.main
-    return packing.main * packing.width // 8 + (_groups.nbytes(left, packing.width) if left else 0)
+    return _groups.nbytes(packing.count, packing.width)
 
 
 def unpacked(array: Any, packing: Codes, xp: Any) -> Any:
@@ -226,7 +225,7 @@ def _array(x: np.ndarray) -> Any:
 
 
 def estimator(sizes: list[Any]) -> Coder:
-    """Returns a coder that appends to `sizes` the number of bytes that `_format.writer` would write."""
+    """Returns a coder that appends to `sizes` the number of bytes that `writer` would write."""
 
     def kept(rows: jax.Array, live: jax.Array | None) -> jax.Array | None:
         """Returns flags of the rows [n, bytes] that are written, or None for all."""
@@ -278,15 +277,13 @@ def _shortened(codes: jax.Array, width: int, mask: jax.Array | None) -> jax.Arra
     n, usual = jnp.sum(counts), jnp.argmax(counts)
 
     def either(counts: jax.Array) -> jax.Array:
-        n = jnp.sum(counts)
-        whole = jnp.ceil(n / _groups.group(width)) * (_groups.group(width) * width // 8)
-        return 1 + jnp.minimum(whole, _entropy.entropy_nbytes(counts, jnp))
+        return 1 + jnp.minimum(_groups.nbytes(jnp.sum(counts), width), _entropy.entropy_nbytes(counts, jnp))
 
     others = mask & (codes != usual)
     k = jnp.sum(others)
     place = jnp.cumsum(mask) - 1
     split = 2 + _varint(k) + _golomb(place, others, n) + either(counts.at[usual].set(0))
-    raw = 1 + jnp.ceil(n / _groups.group(width)) * (_groups.group(width) * width // 8)
+    raw = 1 + _groups.nbytes(n, width)
     return jnp.where(counts[usual] > 15 / 16 * n, jnp.minimum(split, raw), either(counts))
 
 
