@@ -44,17 +44,17 @@ def trees(n, seed=0):
     draw = np.random.default_rng(seed)
 
     def floats(*shape):
-        return jnp.asarray(draw.normal(size=(n, *shape)), jnp.float32)
+        return np.asarray(draw.normal(size=(n, *shape)), jnp.float32)
 
     return {
         "matrix": floats(17, 5),
         "one": floats(),
         "none": floats(0, 3),
         "half": floats(9).astype(jnp.bfloat16),
-        "int": jnp.asarray(draw.integers(-(2**31), 2**31, (n, 3)), jnp.int32),
-        "words": jnp.asarray(draw.integers(0, 2**32, (n, 4)), jnp.uint32),
-        "flags": jnp.asarray(draw.integers(0, 2, (n, 2)), bool),
-        "bytes": jnp.asarray(draw.integers(-100, 100, (n, 5)), jnp.int8),
+        "int": np.asarray(draw.integers(-(2**31), 2**31, (n, 3)), jnp.int32),
+        "words": np.asarray(draw.integers(0, 2**32, (n, 4)), jnp.uint32),
+        "flags": np.asarray(draw.integers(0, 2, (n, 2)), bool),
+        "bytes": np.asarray(draw.integers(-100, 100, (n, 5)), jnp.int8),
         "complex": floats(2) + 1j * floats(2),
     }
 

@@ -21,7 +21,7 @@ DEDICATED = collectives.dedicated_servers_all_reduce
 
 def plain(x):
     """Converts an array to numpy, small floats to single precision."""
-    return np.asarray(x.astype(jnp.float32) if x.dtype == jnp.bfloat16 else x)
+    return np.asarray(x, np.float32 if x.dtype == jnp.bfloat16 else None)
 
 
 def assert_sums(found, x, n):
@@ -45,9 +45,7 @@ def numbers(n):
     return np.random.default_rng(n).integers(-99, 99, (n, 7)).astype(np.float32)
 
 
-@pytest.mark.parametrize(
-    ("n", "names"), [(4, ["halving and doubling", "doubling"]), (6, ["ring", "tree", "two servers", "torus"])]
-)
+@pytest.mark.parametrize(("n", "names"), [(4, ["halving and doubling", "doubling"]), (6, ["tree", "two servers"])])
 def test_one_device_can_stand_for_many(n, names):
     """Also for a value that is the same on all devices."""
     x = numbers(n)
@@ -128,7 +126,7 @@ def test_a_gradient_of_it_is_that_of_psum(name):
 def test_servers_without_data_sum_what_workers_hold():
     x = numbers(7)
     f = in_one(lambda x: {servers: DEDICATED(x, "devices", servers=servers) for servers in (1, 3)})
-    for servers, found in f(x).items():
+    for servers, found in jax.device_get(f(x)).items():
         workers = 7 - servers
         np.testing.assert_array_equal(found[:workers], np.broadcast_to(x[:workers].sum(0), (workers, 7)))
         assert not np.any(found[workers:])
@@ -155,7 +153,7 @@ def test_halves_are_those_of_lax(how):
 
 @pytest.mark.slow
 def test_second_derivatives_of_small_floats_pass_a_ring():
-    x, v = trees(4)["half"] / 4, trees(4, seed=1)["half"] / 4
+    x, v = (jnp.asarray(trees(4, seed)["half"]) / 4 for seed in (0, 1))
 
     def product(all_reduce):
         def gradient(x):

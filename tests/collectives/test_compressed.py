@@ -48,8 +48,8 @@ def trees(n, seed=0):
     """One tree of odd sizes for each of n devices."""
     shapes = {"a": (17, 59), "b": (7,), "c": ()}
     draw = np.random.default_rng(seed)
-    floats = {name: jnp.asarray(draw.normal(size=(n, *shape)), jnp.float32) for name, shape in shapes.items()}
-    return floats | {"i": jnp.arange(2 * n, dtype=jnp.int32).reshape(n, 2)}
+    floats = {name: np.asarray(draw.normal(size=(n, *shape)), jnp.float32) for name, shape in shapes.items()}
+    return floats | {"i": np.arange(2 * n, dtype=jnp.int32).reshape(n, 2)}
 
 
 def simulated(f):
@@ -103,7 +103,7 @@ def test_it_is_the_sum_up_to_the_error_of_its_encodings():
     ways = {name: make(compress.quantize(8)) for name, make in KINDS.items()}
     ways["butterfly"] = BUTTERFLY(optax.identity())
     program = simulated(lambda x: {name: reducer(f)(x) for name, f in ways.items()})
-    for way, totals in program(x).items():
+    for way, totals in jax.device_get(program(x)).items():
         assert_same_on_all(totals)
         np.testing.assert_array_equal(totals["i"][0], x["i"].sum(0))
         error, whole = (
@@ -228,18 +228,16 @@ def test_one_device_and_fewer_numbers_than_devices_are_no_special_cases(kind, n,
 
 
 def test_chunks_are_of_equal_length_and_padded_by_at_most_one():
-    for d, n in [(1003, 8)]:
-        x = jnp.arange(1, d + 1)
-        chunks = cut(x, n)
-        assert chunks.shape == (n, -(-d // n))
-        assert int((chunks == 0).sum(1).max()) <= 1
-        np.testing.assert_array_equal(uncut(chunks, d), x)
+    x = np.arange(1, 1004)
+    chunks, back = jax.device_get(jax.jit(lambda x: (cut(x, 8), uncut(cut(x, 8), x.size)))(x))
+    assert chunks.shape == (8, 126) and (chunks == 0).sum(1).max() <= 1
+    np.testing.assert_array_equal(back, x)
 
 
 def test_two_shots_of_eight_bits_have_the_published_error():
-    x = jax.random.normal(KEY, (4, 2**15))
+    x = np.random.default_rng(0).normal(size=(4, 2**15))
     totals = simulated(reducer(compressed.two_shot(compress.quantize(8, rounding="nearest"))))(x)
-    nmse = jnp.sum((totals[0] - x.sum(0)) ** 2) / jnp.sum(x.sum(0) ** 2)
+    nmse = np.sum((np.asarray(totals)[0] - x.sum(0)) ** 2) / np.sum(x.sum(0) ** 2)
     assert 1.4e-4 < nmse < 1.9e-4  # 1.6e-4 in the source
 
 
@@ -252,13 +250,13 @@ DRAWS = [*itertools.product(["ring", *HALVES], ["key", "round"]), ("gathered", "
 def test_it_is_unbiased_if_the_compressor_is(kind, draws):
     """In `round` it fails if a sum is encoded by what its parts were drawn from."""
     compressor = compress.quantize(1) if draws == "key" else compress.random_k(0.5)
-    x = jax.random.normal(KEY, (4 if kind == "butterfly" else 3, 12))
+    x = np.random.default_rng(0).normal(size=(4 if kind == "butterfly" else 3, 12))
     all_reduce = (KINDS | HALVES)[kind](compressor)
 
     def once(i):
         return jax.vmap(lambda x: all_reduce(x, "devices", key=jax.random.key(i), round=i), axis_name="devices")(x)[0]
 
-    sums = np.asarray(jax.jit(jax.vmap(once))(jnp.arange(2000)), np.float64)
+    sums = np.asarray(jax.jit(jax.vmap(once))(np.arange(2000)), np.float64)
     standard_error = sums.std(0) / np.sqrt(len(sums))
     assert (standard_error > 0).any()
     assert (np.abs(sums.mean(0) - x.sum(0)) < 5 * standard_error + 1e-5).all()
@@ -302,10 +300,10 @@ LINEAR = {
 def test_linear_messages_are_summed_as_if_one_device_had_the_sum(name):
     x = {"a": trees(4)["a"]}
     f = reducer(compressed.summed(LINEAR[name]))
-    totals = simulated(f)(x)
+    totals = jax.device_get(simulated(f)(x))
     assert_same_on_all(totals)
-    message, _ = jax.jit(lambda x: LINEAR[name].update(x, LINEAR[name].init(x), round=5))(exact(x))
-    assert_close(jax.tree.map(lambda t: t[0], totals), compress.decode(message), 1e-4)
+    alone = jax.jit(lambda x: compress.decode(LINEAR[name].update(x, LINEAR[name].init(x), round=5)[0]))
+    assert_close(jax.tree.map(lambda t: t[0], totals), alone(exact(x)), 1e-4)
 
 
 @pytest.mark.parametrize(

@@ -342,7 +342,7 @@ def make_inputs():
 INPUTS = {name: np.asarray(x, np.float32) for name, x in make_inputs().items()}
 ORDINARY = ["normal", "heavy-tailed", "sparse", "one-hot"]
 STACK = np.stack([x.reshape(SHAPE) for x in INPUTS.values()])
-KEYS, ROUNDS = jax.random.split(jax.random.key(1), DRAWS), np.arange(DRAWS)
+KEY = jax.random.key(1)
 
 # Compositions, settings that share all code with another row, and compressors with such tests in a file of their own.
 FURTHER = {
@@ -368,10 +368,11 @@ def those(claim):
     return pytest.mark.parametrize("name", [row for row in rows if claim(COMPRESSORS[row.values[0]])])
 
 
+keys = jax.jit(jax.vmap(lambda draw: jax.random.fold_in(KEY, draw)))
 made = functools.cache(lambda name: COMPRESSORS[name].make())
 
 
-def sent(compressor, x, key=KEYS[0], round=0):
+def sent(compressor, x, key=KEY, round=0):
     return compressor.update(x, compressor.init(x), key=key, round=round)[0]
 
 
@@ -382,7 +383,7 @@ def drawn(name):
     counts = [n if kind in ORDINARY else min(n, 20) for kind in INPUTS]
     which, draw = np.repeat(np.arange(len(counts)), counts), np.concatenate([np.arange(count) for count in counts])
     one = jax.jit(jax.vmap(lambda x, key, round: compress.decode(sent(made(name), x, key, round))))
-    decoded = np.asarray(one(STACK[which], KEYS[draw], ROUNDS[draw]), np.float64).reshape(-1, D)
+    decoded = np.asarray(one(STACK[which], keys(draw), draw), np.float64).reshape(-1, D)
     return dict(zip(INPUTS, np.split(decoded, np.cumsum(counts)[:-1]), strict=True))
 
 
@@ -472,9 +473,9 @@ def test_the_size_of_codes_is_the_formula_for_every_width(family, bits):
         assert compress.nbytes(message) == row.size(shape)
 
 
-@pytest.mark.parametrize("name", cases("top_k, bitmap", further=["quantize, 4 bits", "random_k"]))
+@pytest.mark.parametrize("name", cases("random_k", further=["quantize, 4 bits", "top_k, bitmap"]))
 def test_a_client_alone_decodes_to_the_same_as_among_others(name):
-    message = sent(made(name), jnp.asarray(STACK[0]), KEYS[3], 3)
+    message = sent(made(name), jnp.asarray(STACK[0]), jax.random.fold_in(KEY, 3), 3)
     draws = drawn(name)["normal"]
     np.testing.assert_allclose(compress.decode(message).reshape(-1), draws[3 % len(draws)], rtol=1e-5, atol=1e-6)
 
@@ -521,7 +522,7 @@ def test_the_payload_of_a_sum_is_the_sum_of_payloads_and_decodes_to_the_sum(name
 @those(lambda row: row.needs)
 def test_what_draws_says_what_it_draws_from(name):
     for missing in COMPRESSORS[name].needs:
-        given = {"key": KEYS[0], "round": 0} | {missing: None}
+        given = {"key": KEY, "round": 0} | {missing: None}
         with pytest.raises(ValueError, match=f"pass {missing}="):
             made(name).update(STACK[0], made(name).init(STACK[0]), **given)
 
@@ -535,7 +536,7 @@ def test_what_devices_gather_is_the_packed_message(name):
 
     spec = PartitionSpec("clients")
     gather = mesh.shard_map(mesh=devices, in_specs=(spec, spec), out_specs=PartitionSpec())(one_device)
-    program = jax.jit(gather).lower(jnp.ones((2, d)), KEYS[:2]).compile().as_text()
+    program = jax.jit(gather).lower(jnp.ones((2, d)), jax.random.split(KEY)).compile().as_text()
     gathered = re.findall(r"= (.*) all-gather(?:-start)?\(", program)
     found = sorted(re.findall(r"(\w+)\[([\d,]*)\]", " ".join(gathered)))
     message = jax.eval_shape(lambda x: sent(made(name), x), jnp.ones(d))

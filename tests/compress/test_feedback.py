@@ -85,7 +85,7 @@ def test_ef21_reaches_the_optimum_of_workers_that_disagree():
 
 
 def test_the_server_of_ef21_holds_the_mean_of_what_it_knows_of_each():
-    link, server = compress.ef21(compress.top_k(0.2)), compress.ef21_server()
+    link, server = compress.ef21(compress.scaled_sign()), compress.ef21_server()
     gradients = np.random.default_rng(1).normal(size=(7, 5, 30)).astype(np.float32)
     states, held = jax.vmap(lambda _: link.init(jnp.zeros(30)))(jnp.arange(5)), server.init(jnp.zeros(30))
 
@@ -96,7 +96,7 @@ def test_the_server_of_ef21_holds_the_mean_of_what_it_knows_of_each():
 
     for g in gradients:
         states, update, held = step(g, states, held)
-        np.testing.assert_allclose(held, jnp.mean(states.known, axis=0), atol=1e-5)
+        np.testing.assert_allclose(held, np.asarray(states.known).mean(0), atol=1e-5)
         np.testing.assert_array_equal(update, held)
 
 
@@ -193,7 +193,7 @@ def test_a_residual_around_a_contraction_stays_bounded_and_around_plain_signs_gr
     assert left["scaled"] < 1000 and 8000 < left["plain"]
 
 
-@pytest.mark.parametrize("link", [compress.top_k(0.2), compress.quantize(4), compress.power_sgd(1)])
+@pytest.mark.parametrize("link", cases(compress.quantize(4), further=[compress.top_k(0.2), compress.power_sgd(1)]))
 def test_what_was_sent_and_what_is_left_are_the_sum_of_inputs(link):
     feedback, xs = compress.error_feedback(link), np.random.default_rng(6).normal(size=(4, 7, 9)).astype(np.float32)
     state, total = feedback.init(xs[0]), 0.0
@@ -309,7 +309,7 @@ def test_the_servers_side_says_which_weight_it_wants():
 def test_a_chain_in_an_order_that_leaves_a_link_nothing_is_refused():
     wrong = optax.chain(compress.quantize(8, rounding="nearest"), compress.top_k(0.1))
     with pytest.raises(ValueError, match=r"top_k\(...\): quantize, before it, leaves no numbers to compress"):
-        wrong.update(jnp.ones(10), wrong.init(jnp.ones(10)))
+        jax.eval_shape(wrong.update, jnp.ones(10), wrong.init(jnp.ones(10)))
     with pytest.raises(ValueError, match="compresses nothing"):
         nothing = compress.error_feedback(compress.over_tree(optax.identity()))
         nothing.update(jnp.ones(10), nothing.init(jnp.ones(10)))
@@ -318,4 +318,4 @@ def test_a_chain_in_an_order_that_leaves_a_link_nothing_is_refused():
 def test_what_needs_more_than_its_payload_cannot_be_sent_undecoded():
     link = optax.chain(compress.random_k(0.5), compress.undecoded())
     with pytest.raises(ValueError, match="hold seed besides"):
-        link.update(jnp.ones(10), link.init(jnp.ones(10)), round=0)
+        jax.eval_shape(link.update, jnp.ones(10), link.init(jnp.ones(10)), round=0)

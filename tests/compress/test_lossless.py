@@ -74,7 +74,7 @@ def updates(kind, name):
         "nan": lambda shape: np.where(draw.random(shape) < 0.01, np.nan, draw.normal(size=shape)),
     }[kind]
     floats = {"w": of((17, 59)), "b": of((7,)), "none": of((0, 3))}
-    floats = {leaf: jnp.asarray(x, jnp.float32) for leaf, x in floats.items()}
+    floats = {leaf: np.float32(x) for leaf, x in floats.items()}
     if name in ("top_k", "threshold", "power_sgd"):
         floats["h"] = jnp.asarray(of((9,)), jnp.bfloat16)
     return (
@@ -333,13 +333,13 @@ def test_the_estimate_is_mapped_over_clients():
 
 
 def test_damaged_data_are_refused():
-    send = sender("top_k quantize")
-    message = send(jnp.arange(-100.0, 111.0))
+    update = updates("normal", "qsgd 7")
+    message = sender("qsgd 7")(update)
     data = lossless.encode(message)
     for damaged in (b"", data[:3], data[:-1], data + b"\0", data[:9] + bytes([data[9] ^ 4]) + data[10:]):
         with pytest.raises(ValueError, match="checksum is wrong"):
             lossless.decode(damaged, message)
-    others = [jax.eval_shape(sender(name), jnp.arange(n)) for name, n in (("top_k quantize", 212.0), ("top_k", 211.0))]
+    others = [jax.eval_shape(sender("qsgd 7"), update | {"b": np.ones(8)}), jax.eval_shape(sender("sign"), update)]
     others.append({"a": message})
     for other in others:
         with pytest.raises(ValueError, match="no message of the compressor and model"):
@@ -347,8 +347,9 @@ def test_damaged_data_are_refused():
 
 
 def test_levels_of_another_number_are_refused():
-    x = jnp.arange(-10.0, 11.0)
-    a, b = (compress.qsgd(s).update(x, optax.EmptyState(), key=jax.random.key(0))[0] for s in (4, 7))
+    x = np.arange(-10.0, 11.0)
+    a = compress.qsgd(4).update(x, optax.EmptyState(), key=jax.random.key(0))[0]
+    b = jax.eval_shape(compress.qsgd(7).update, x, optax.EmptyState(), key=jax.random.key(0))[0]
     assert jax.tree.map(jnp.shape, a.rest) == jax.tree.map(jnp.shape, b.rest)
     with pytest.raises(ValueError, match="checksum is wrong"):
         lossless.decode(lossless.encode(a), b)

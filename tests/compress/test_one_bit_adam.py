@@ -17,17 +17,19 @@ from jfed._axis import uncut
 from jfed.compress.one_bit_adam import one_bit_adam
 
 WORKERS = 4
+UNCHANGED = compress.Decoder("exact", lambda payload, rest: payload["x"], (), contraction=True, linear=True)
+EXACT = compress.operator("exact", lambda x, source: compress.Encoded({"x": x}, {}, UNCHANGED))
 
 
 def gradients(steps, seed=0):
     """Leaves [steps, workers, ...]: 23 numbers, which four workers cut into chunks of 6."""
     draw = np.random.default_rng(seed)
     mean = {"w": draw.normal(size=(1, 1, 3, 7)), "b": draw.normal(size=(1, 1, 2))}
-    return jax.tree.map(lambda m: jnp.asarray(m + draw.normal(size=(steps, WORKERS, *m.shape[2:])), jnp.float32), mean)
+    return jax.tree.map(lambda m: np.asarray(m + draw.normal(size=(steps, WORKERS, *m.shape[2:])), jnp.float32), mean)
 
 
 def zeros(g):
-    return jax.tree.map(lambda g: jnp.zeros(g.shape[2:]), g)
+    return jax.tree.map(lambda g: np.zeros(g.shape[2:], np.float32), g)
 
 
 def updates_of(optimizer, g, params, **extra_args):
@@ -40,7 +42,7 @@ def updates_of(optimizer, g, params, **extra_args):
 
         return lax.scan(step, optimizer.init(params), g)[1]
 
-    return jax.jit(jax.vmap(worker, axis_name="workers", in_axes=1, out_axes=1))(g)
+    return jax.device_get(jax.jit(jax.vmap(worker, axis_name="workers", in_axes=1, out_axes=1))(g))
 
 
 def close(a, b, tolerance=1e-6):
@@ -78,7 +80,7 @@ def flat(tree):
 @pytest.mark.parametrize("axis_name", cases(None, further=["workers"]))
 def test_with_exact_messages_it_is_adam_with_frozen_variance(axis_name):
     g = gradients(9)
-    exact = one_bit_adam(0.1, warmup=4, axis_name=axis_name, compressor=compress.top_k(1.0))
+    exact = one_bit_adam(0.1, warmup=4, axis_name=axis_name, compressor=EXACT)
     updates, _ = updates_of(exact, g, zeros(g))
     first = jax.tree.map(lambda u: u[:, 0], updates)
     mean = jax.tree.map(lambda g: g.mean(1) if axis_name else g[:, 0], g)
@@ -97,7 +99,7 @@ def test_both_errors_telescope():
     not_sent = states.worker.residual[-1].mean(0) + states.server.residual[-1]  # chunk by chunk: worker i serves i
     not_sent = uncut(not_sent, 23)
     np.testing.assert_allclose(mu[warmup:].sum(0) + not_sent, wanted.sum(0), rtol=1e-4, atol=1e-5)
-    assert jnp.abs(states.server.residual[-1]).max() > 1e-3 and jnp.abs(states.worker.residual[-1]).max() > 1e-3
+    assert np.abs(states.server.residual[-1]).max() > 1e-3 and np.abs(states.worker.residual[-1]).max() > 1e-3
 
 
 @pytest.mark.slow
@@ -114,7 +116,7 @@ def test_variance_is_frozen_and_all_workers_have_one_model():
 
 @pytest.mark.slow
 def test_a_number_without_a_gradient_stays():
-    g = jax.tree.map(lambda g: g.at[..., 0].set(0), gradients(12))
+    g = jax.tree.map(lambda g: jnp.asarray(g).at[..., 0].set(0), gradients(12))
     updates, _ = updates_of(one_bit_adam(0.1, warmup=5, axis_name="workers"), g, zeros(g))
     jax.tree.map(lambda u: np.testing.assert_array_equal(u[..., 0], jnp.zeros_like(u[..., 0])), updates)
     assert all(jnp.all(u[..., 1:] != 0) for u in jax.tree.leaves(updates))
@@ -254,4 +256,4 @@ def test_a_bad_setting_is_said_at_once():
         one_bit_adam(0.1, warmup=1, axis_name="workers").init(jnp.zeros(3))
     with pytest.raises(ValueError, match="no contraction"):
         signs = one_bit_adam(0.1, warmup=1, compressor=compress.sign())
-        signs.update(jnp.ones(3), signs.init(jnp.ones(3)))
+        jax.eval_shape(lambda x: signs.update(x, signs.init(x)), np.ones(3))

@@ -15,11 +15,15 @@ from jfed import compress
 N, M = 20, 13  # rows and columns of most matrices
 
 
+of_rank = functools.cache(compress.power_sgd)  # so that tests share programs
+
+
 def matrix(rank, seed=0):
     rng = np.random.default_rng(seed)
     return (rng.normal(size=(N, rank)) @ rng.normal(size=(rank, M))).astype(np.float32)
 
 
+@functools.cache
 def stepper(link):
     """A compiled step: a matrix and a state to what it decodes to and the next state."""
 
@@ -33,7 +37,7 @@ def stepper(link):
 
 @pytest.mark.parametrize("rank", cases(2, further=[1, 4]))
 def test_a_matrix_of_that_rank_or_less_comes_back(rank):
-    link = compress.power_sgd(rank)
+    link = of_rank(rank)
     for own_rank in range(1, rank + 1):
         m = matrix(own_rank)
         np.testing.assert_allclose(stepper(link)(m, link.init(m))[0], m, atol=1e-4)
@@ -84,7 +88,7 @@ def test_steps_with_error_feedback_are_those_of_the_paper(rank):
 @pytest.mark.parametrize("rank", cases(3, further=[1]))
 def test_what_is_sent_is_a_projection(rank):
     """It and what is left out are at right angles."""
-    link, m = compress.power_sgd(rank), np.random.default_rng(1).normal(size=(N, M)).astype(np.float32)
+    link, m = of_rank(rank), np.random.default_rng(1).normal(size=(N, M)).astype(np.float32)
     got = np.asarray(stepper(link)(m, link.init(m))[0], np.float64)
     np.testing.assert_allclose((got**2).sum() + ((m - got) ** 2).sum(), (m**2).sum(), rtol=1e-5)
     assert np.linalg.matrix_rank(got, tol=1e-3) == rank
@@ -97,7 +101,7 @@ def test_from_one_step_to_the_next_it_finds_the_best_matrix_of_its_rank():
     u, v = np.linalg.qr(rng.normal(size=(N, N)))[0][:, :M], np.linalg.qr(rng.normal(size=(M, M)))[0]
     values = 2.0 ** -np.arange(M)
     m = ((u * values) @ v).astype(np.float32)
-    link = compress.power_sgd(2)
+    link = of_rank(2)
     state, step = link.init(m), stepper(link)
     for _ in range(20):
         got, state = step(m, state)
@@ -107,12 +111,12 @@ def test_from_one_step_to_the_next_it_finds_the_best_matrix_of_its_rank():
 @pytest.mark.slow
 def test_a_convolution_is_a_matrix_of_its_last_axis():
     kernel = matrix(2).reshape(2, 2, 5, M)
-    link = compress.power_sgd(2)
+    link = of_rank(2)
     np.testing.assert_allclose(stepper(link)(kernel, link.init(kernel))[0], kernel, atol=1e-4)
 
 
 def test_zeros_leave_the_start_as_it_was():
-    link, m = compress.power_sgd(2), matrix(2)
+    link, m = of_rank(2), matrix(2)
     step, state = stepper(link), link.init(m)
     got, after = step(np.zeros((N, M), np.float32), state)
     assert not got.any()
@@ -121,7 +125,7 @@ def test_zeros_leave_the_start_as_it_was():
 
 
 def test_a_nan_does_not_spoil_what_comes_after():
-    link, m = compress.power_sgd(2), matrix(2)
+    link, m = of_rank(2), matrix(2)
     step, bad = stepper(link), matrix(2)
     bad[0, 0] = np.nan
     got, state = step(bad, link.init(m))
@@ -130,10 +134,15 @@ def test_a_nan_does_not_spoil_what_comes_after():
 
 
 def test_vectors_and_matrices_that_would_not_get_smaller_are_sent_as_they_are():
-    tree = {"vector": jnp.arange(100.0), "small": jnp.ones((3, 3)), "large": jnp.ones((30, 30)), "count": jnp.arange(3)}
-    link = compress.power_sgd(2)  # 2 (3 + 3) numbers would be more than 9
-    message, _ = link.update(tree, link.init(tree))
-    assert all(message[name] is tree[name] for name in ("vector", "small", "count"))
+    tree = {"vector": np.arange(100.0), "small": np.ones((3, 3)), "large": np.ones((30, 30)), "count": np.arange(3)}
+    link = of_rank(2)  # 2 (3 + 3) numbers would be more than 9
+
+    def sent(tree):
+        message, _ = link.update(tree, link.init(tree))
+        assert all(message[name] is tree[name] for name in ("vector", "small", "count"))
+        return message
+
+    message = jax.eval_shape(sent, tree)
     assert message["large"].payload["p"].shape == message["large"].payload["q"].shape == (30, 2)
 
 
@@ -180,8 +189,8 @@ def test_with_an_axis_all_send_the_mean():
         message, state = link.update(tree, state)
         return compress.decode(message), state
 
-    got, after = together(tree, state)
-    alone, q = stepper(compress.power_sgd(2))(matrices.mean(0), state["matrix"])
+    got, after = jax.device_get(together(tree, state))
+    alone, q = stepper(of_rank(2))(matrices.mean(0), state["matrix"])
     for i in range(5):
         np.testing.assert_allclose(got["matrix"][i], alone, atol=1e-4)
         np.testing.assert_allclose(got["vector"][i], vectors.mean(0), atol=1e-6)
@@ -201,7 +210,7 @@ def test_error_feedback_and_momentum_are_those_of_algorithm_2():
         step, state = server.update(compress.decode(message), state, x)
         x = optax.apply_updates(x, step)
 
-    compressor = compress.power_sgd(2)
+    compressor = of_rank(2)
     compress_once = stepper(compressor)
     expected, e, m, q = start, 0 * start, 0 * start, compressor.init(start)
     for g in gradients:

@@ -14,27 +14,28 @@ from jfed import compress
 
 WIDTHS = pytest.mark.parametrize("bits", cases(3, further=[1, 2, 4, 5, 6, 7, 8]))
 DRAWS = 4000
-KEYS = jax.random.split(jax.random.key(0), DRAWS)
+KEY = jax.random.key(0)
+keys = functools.cache(lambda: jax.random.split(KEY, DRAWS))
 
 
-def sent(link, x, key=KEYS[0]):
+def sent(link, x, key=KEY):
     x = jax.tree.map(lambda x: jnp.asarray(x, jnp.float32), x)
     return link.update(x, link.init(x), key=key)[0]
 
 
 def claims_contraction(link, d):
-    message = jax.eval_shape(lambda x: sent(link, x), jnp.ones(d))
+    message = jax.eval_shape(lambda x: sent(link, x), np.ones(d))
     return all(node.decoder.contraction for node in compress.nodes(message))
 
 
-def decoded(link, x, key=KEYS[0]):
-    return np.asarray(jax.jit(lambda x, key: compress.decode(sent(link, x, key)))(jnp.asarray(x, jnp.float32), key))
+def decoded(link, x, key=KEY):
+    return np.asarray(jax.jit(lambda x, key: compress.decode(sent(link, x, key)))(np.float32(x), key))
 
 
 def drawn(link, x):
     """What x decodes to, [DRAWS, d]."""
-    x = jnp.asarray(x, jnp.float32)
-    return np.asarray(jax.jit(jax.vmap(lambda key: compress.decode(sent(link, x, key))))(KEYS), np.float64)
+    x = np.float32(x)
+    return np.asarray(jax.jit(jax.vmap(lambda key: compress.decode(sent(link, x, key))))(keys()), np.float64)
 
 
 def many_arrays():
@@ -111,7 +112,7 @@ def test_numbers_keys_and_leaves_are_rounded_apart_from_each_other():
     x = np.random.default_rng(3).normal(size=20).astype(np.float32)
     tree = {"a": x, "b": x}
     link = compress.quantize(2)
-    got = jax.jit(jax.vmap(lambda key: compress.decode(sent(link, tree, key))))(KEYS)
+    got = jax.jit(jax.vmap(lambda key: compress.decode(sent(link, tree, key))))(keys())
     off = np.concatenate([np.asarray(got[leaf], np.float64) - x for leaf in "ab"], axis=1)
     off = np.concatenate([off[:-1], off[1:]], axis=1)
     off = off[:, off.std(0) > 0]  # the least and the largest are levels themselves

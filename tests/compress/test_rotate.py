@@ -26,9 +26,9 @@ def flat(message):
 @pytest.mark.parametrize(("d", "block"), cases((1000, 256), further=[(1, None), (7, None), (1003, 4096), (5000, None)]))
 def test_a_rotation_keeps_lengths_and_angles_and_can_be_undone(d, block):
     link = compress.rotate(block=block)
-    x, y = jnp.asarray(np.random.default_rng(d).normal(size=(2, d)), jnp.float32)
-    turned = [jax.jit(functools.partial(sent, link))(v) for v in (x, y)]
-    a, b = (np.asarray(flat(message), np.float64) for message in turned)
+    x, y = np.asarray(np.random.default_rng(d).normal(size=(2, d)), jnp.float32)
+    turned = [sent(link, v) for v in (x, y)]
+    a, b = (np.asarray(jax.jit(flat)(message), np.float64) for message in turned)
     assert a.size == d
     np.testing.assert_allclose([a @ a, b @ b, a @ b], [x @ x, y @ y, x @ y], rtol=1e-5, atol=1e-3)
     np.testing.assert_allclose(compress.decode(turned[0]), x, atol=1e-5)
@@ -39,7 +39,7 @@ def test_columns_are_those_of_the_hadamard_matrix_but_for_signs(d):
     """Its first row is all ones, so a column's first number has its sign."""
     hadamard = scipy.linalg.hadamard(d, dtype=np.int8)
     columns = np.unique(np.random.default_rng(d).integers(0, d, 8))
-    units = jnp.zeros((len(columns), d)).at[np.arange(len(columns)), columns].set(1.0)
+    units = np.float32(columns[:, None] == np.arange(d))
     turned = np.asarray(jax.jit(jax.vmap(lambda x: flat(sent(compress.rotate(block=None), x))))(units))
     expected = hadamard[:, columns].T / math.sqrt(d)
     np.testing.assert_allclose(turned * np.sign(turned[:, :1]), expected, atol=1e-6)
@@ -53,7 +53,8 @@ def test_an_array_is_cut_into_whole_blocks_and_the_powers_of_two_that_are_left()
 
 def test_senders_of_a_round_share_a_rotation_and_the_next_round_has_another():
     x = jnp.ones(64)
-    one, other, later = (flat(sent(compress.rotate(), x, round)) for round in (3, 3, 4))
+    link = compress.rotate()
+    one, other, later = (flat(sent(link, x, round)) for round in (3, 3, 4))
     np.testing.assert_array_equal(one, other)
     assert np.any(one != later) and np.any(one != flat(sent(compress.rotate(seed=1), x, 3)))
 
@@ -168,7 +169,7 @@ def test_eden_of_one_bit_is_drive():
 @pytest.mark.parametrize("link", [compress.drive(), pytest.param(compress.eden(2), marks=pytest.mark.slow)])
 def test_the_mean_over_rotations_is_nearly_the_input(link):
     """What is left of |x|^2: a draw's error over the number of draws, and a bias below 1 %."""
-    x, draws = jnp.asarray(np.random.default_rng(0).lognormal(size=1024), jnp.float32), 1000
+    x, draws = np.asarray(np.random.default_rng(0).lognormal(size=1024), jnp.float32), 1000
     keys = jax.random.split(jax.random.key(0), draws)
     got = jax.jit(jax.vmap(lambda key: compress.decode(sent(link, x, key=key))))(keys)
     off = np.mean(np.asarray(got, np.float64), 0) - x

@@ -79,11 +79,12 @@ def test_the_mean_of_tables_is_the_table_of_the_mean():
 @pytest.mark.parametrize(("rows", "same"), cases((3, False), further=[(1, True)]))
 def test_sums_of_tables_decode_to_sums_with_one_row_only(rows, same):
     """The median of sums is not the sum of medians, so no other sketch may say that it decodes so."""
-    a, b = jnp.asarray(np.random.default_rng(4).normal(size=(2, 100)), jnp.float32)
-    one, other = (sent(compress.count_sketch(rows, 7), x) for x in (a, b))
+    a, b = np.asarray(np.random.default_rng(4).normal(size=(2, 100)), jnp.float32)
+    link = compress.count_sketch(rows, 7)
+    one, other = (sent(link, x) for x in (a, b))
     total = dataclasses.replace(one, payload=jax.tree.map(jnp.add, one.payload, other.payload))
     apart = compress.decode(one) + compress.decode(other)
-    assert bool(jnp.allclose(compress.decode(total), apart, atol=1e-4)) == same
+    assert np.allclose(compress.decode(total), apart, atol=1e-4) == same
 
 
 def test_arrays_no_larger_than_the_table_are_sent_as_they_are():
@@ -104,7 +105,7 @@ def test_fetch_sgd_takes_the_steps_of_the_authors_code():
     """`_server_helper_sketched` of kiddyboots216/CommEfficient, with the kit's hash functions as a matrix."""
     d, k, rate, momentum = 40, 4, 0.5, 0.9
     sketch = compress.count_sketch(3, 8)
-    hashes = np.asarray(jax.vmap(lambda x: sent(sketch, x).payload["table"])(jnp.eye(d)))  # [d, rows, columns]
+    hashes = np.asarray([sent(sketch, x).payload["table"] for x in np.eye(d, dtype=np.float32)])  # [d, rows, columns]
     gradients = np.random.default_rng(8).normal(size=(12, d))
 
     velocity, error, steps = np.zeros((3, 8)), np.zeros((3, 8)), []

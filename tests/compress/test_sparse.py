@@ -24,7 +24,7 @@ def both(link, x, round=0):
         message = sent(link, x, round)
         return message, compress.decode(message)
 
-    x = jnp.asarray(x, jnp.float32)
+    x = np.float32(x)
     return jax.jit(one if x.ndim == 1 else jax.vmap(one))(x)
 
 
@@ -73,8 +73,8 @@ KINDS = ["normal", "in order", "largest in front", "few kinds", "mostly zeros", 
 
 
 @functools.cache
-def values_kept(fraction):
-    return jax.jit(lambda x: sent(compress.top_k(fraction), x).payload["values"])
+def values_kept(fraction, method="exact"):
+    return jax.jit(lambda x: sent(compress.top_k(fraction, method=method), x).payload["values"])
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -88,7 +88,7 @@ def test_of_many_numbers_the_same_are_kept_whatever_a_sample_says(fraction, kind
 @pytest.mark.parametrize(("fraction", "d", "nbytes"), [(0.2, 1000, 125), (0.01, 1000, 15), (0.01, 10**6, 25000)])
 def test_positions_are_a_bitmap_or_indices_whichever_is_smaller(fraction, d, nbytes):
     """A bit for each of d, or for each of k a number up to d: 10 bits of 1000, 20 of a million."""
-    message = jax.eval_shape(lambda x: sent(compress.top_k(fraction), x), jnp.zeros(d))
+    message = jax.eval_shape(lambda x: sent(compress.top_k(fraction), x), np.zeros(d))
     assert message.rest["positions"].shape == (nbytes,)
     assert message.payload["values"].shape == (math.ceil(fraction * d),)
 
@@ -154,7 +154,7 @@ D, KEPT = 40, 12  # of the random coordinates
 def coordinates(rounds=5000):
     """Which numbers two senders of different updates send in each round, [rounds, 2, D]."""
     link = compress.random_k(KEPT / D, scale="none")
-    both = jnp.stack([jnp.ones(D), jnp.arange(1.0, D + 1)])
+    both = np.stack([np.ones(D), np.arange(1.0, D + 1)])
     one = jax.vmap(lambda x, t: compress.decode(sent(link, x, t)), (0, None))
     return np.asarray(jax.jit(jax.vmap(one, (None, 0)))(both, jnp.arange(rounds))) != 0
 
@@ -198,7 +198,7 @@ def test_a_sample_finds_nearly_the_largest(tail):
     """
     x = getattr(np.random.default_rng(0), tail)(size=LARGE).astype(np.float32)
     exact = np.sum(np.sort(x.astype(np.float64) ** 2)[-LARGE // 100 :])
-    near = np.sum(np.square(both(compress.top_k(0.01, method="sampled"), x)[0].payload["values"], dtype=np.float64))
+    near = np.sum(np.square(values_kept(0.01, "sampled")(x), dtype=np.float64))
     assert 0.9 * exact <= near <= exact * (1 + 1e-6)
 
 

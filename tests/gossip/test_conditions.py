@@ -11,7 +11,7 @@ from jfed.core import Population
 from jfed.gossip import conditions, topology
 
 N = 40
-PEOPLE = Population((), jnp.arange(N), jnp.ones(N, jnp.int32))
+PEOPLE = Population((), *jax.device_put((np.arange(N), np.ones(N, np.int32))))
 EVERYONE = sampling.full(steps=lambda size: size)
 
 
@@ -21,7 +21,7 @@ def drawn(sampler, t=0, seed=0):
 
 def arriving(sampler, rounds):
     """Which messages arrive in each round, [rounds, n, n]."""
-    return np.asarray(jax.jit(jax.vmap(lambda t: drawn(sampler, t).state))(jnp.arange(rounds)))
+    return np.asarray(jax.jit(jax.vmap(lambda t: drawn(sampler, t).state))(np.arange(rounds)))
 
 
 def test_messages_are_lost_at_the_rate_given_anew_in_every_round_each_way_by_itself():
@@ -61,15 +61,16 @@ def test_the_same_message_is_lost_whatever_the_order_of_the_cohort():
         cohort = EVERYONE(population, key, t)
         return jax.tree.map(lambda x: x[::-1], cohort._replace(examples=()))
 
-    a, b = (drawn(conditions.lost_messages(s, 0.5)).state for s in (EVERYONE, backwards))
+    a, b = (arriving(conditions.lost_messages(s, 0.5), 1)[0] for s in (EVERYONE, backwards))
     np.testing.assert_array_equal(a, b[::-1])
 
 
 def test_peers_are_there_from_their_first_round_to_their_last():
     sampler = conditions.joining(EVERYONE, first=np.arange(N) // 10, last=np.full(N, 2))
+    weight = jax.jit(lambda t: drawn(sampler, t).weight)
     for t in range(4):
         expected = (np.arange(N) // 10 <= t) & (t <= 2)
-        np.testing.assert_array_equal(drawn(sampler, t).weight > 0, expected)
+        np.testing.assert_array_equal(np.asarray(weight(t)) > 0, expected)
 
 
 @pytest.mark.slow
@@ -98,7 +99,7 @@ def test_a_record_is_replayed():
         (lambda: conditions.failed_links(EVERYONE, 0.1, rounds=0), "rounds must be a whole number"),
         (lambda: conditions.joining(EVERYONE, first=0.5), "rounds are whole numbers"),
         (lambda: conditions.recorded(EVERYONE, np.ones((2, 3, 3))), r"give \[T, n, n\] of bool"),
-        (lambda: drawn(conditions.recorded(EVERYONE, np.ones((2, 3, 3), bool))), "there are 40"),
+        (lambda: arriving(conditions.recorded(EVERYONE, np.ones((2, 3, 3), bool)), 1), "there are 40"),
     ],
 )
 def test_bad_input_is_refused(make, says):
@@ -108,6 +109,6 @@ def test_bad_input_is_refused(make, says):
 
 def test_a_round_refuses_flags_of_another_shape():
     algorithm = gossip.averaging(topology.ring(N))
-    cohort = drawn(EVERYONE)._replace(state=jnp.ones((N, 3), bool))
+    cohort = jax.eval_shape(lambda: drawn(EVERYONE))._replace(state=np.ones((N, 3), bool))
     with pytest.raises(ValueError, match=r"one array \[C, 40\] of bool"):
-        algorithm.round(algorithm.init(problem.PARAMS), cohort, jax.random.key(0))
+        jax.eval_shape(algorithm.round, jax.eval_shape(algorithm.init, problem.PARAMS), cohort, jax.random.key(0))

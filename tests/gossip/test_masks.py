@@ -11,7 +11,7 @@ import problem
 import pytest
 
 from jfed import compress, local, mesh
-from jfed.gossip import adapt_then_combine, choco_gossip, masks, mix, relay, robust, topology
+from jfed.gossip import adapt_then_combine, averaging, choco_gossip, masks, mix, relay, robust, topology
 
 N, BOUND = 12, 3.0
 TORUS = topology.torus(3, 4)
@@ -126,11 +126,13 @@ def test_masked_messages_are_those_that_are_sent():
 D = 4000
 
 
+look = jax.jit(lambda x, key: masks.masked_messages(TORUS, x, key, bound=BOUND))
+
+
 @functools.cache
 def seen(model=1.0, key=5):
     """[4, 12, D], of models that are one number."""
-    look = jax.jit(lambda x, key: masks.masked_messages(TORUS, x, key, bound=BOUND))
-    return np.asarray(look(jnp.full((N, D), model), jax.random.key(key)))
+    return np.asarray(look(np.full((N, D), model, np.float32), jax.random.key(key)))
 
 
 def chi_square(words):
@@ -157,11 +159,11 @@ def test_all_messages_but_one_are_uniform_together():
 
 
 def test_masks_do_not_depend_on_models():
-    difference = (seen(1.0) - seen(-0.5)).astype(np.int32)
+    difference = (seen() - seen(-0.5)).astype(np.int32)
     np.testing.assert_allclose(difference / 2**28, 0.2 * 1.5, atol=1e-6)
 
 
-def test_masks_are_of_one_hearer_pair_and_round():
+def test_masks_are_of_one_receiver_pair_and_round():
     """Messages of equal models would be equal, or their differences repeat, if any were used twice."""
     words = np.concatenate([seen().reshape(-1, D), seen(key=6).reshape(-1, D)])[:, :64]
     fixed = np.uint32(np.float32(0.2) * 2**28)  # the model, 1, weighted; masks of opposite signs leave twice that
@@ -204,8 +206,7 @@ def test_a_method_trains_with_it_in_one_program():
 
 
 def trace(method):
-    cohort = problem.cohort_of(np.arange(N), WORK)
-    return jax.eval_shape(lambda: method.round(method.init(problem.PARAMS), cohort, KEY))
+    return jax.eval_shape(lambda: method.round(method.init(0.0), problem.cohort_of(np.arange(N), WORK), KEY))
 
 
 HALF = compress.top_k(0.5)
@@ -227,7 +228,7 @@ BOTH = robust.robust(MASKED, robust.clipped(1.0))
             marks=pytest.mark.slow,
         ),
         (lambda: trace(relay(WORK, topology.chain(N), mixing=MASKED)), "peer 0 receives from peer 1 only"),
-        (lambda: trace(adapt_then_combine(WORK, TORUS, mixing=BOTH)), "single messages"),
+        (lambda: trace(averaging(TORUS, mixing=BOTH)), "single messages"),
     ],
 )
 def test_what_it_cannot_do_it_refuses(make, said):

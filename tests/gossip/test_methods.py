@@ -269,13 +269,18 @@ def lopsided(n):
 def pushed(method, x, rounds, sampler=None, **options):
     graph = topology.from_graph(lopsided(len(x)), weights=topology.push, name="lopsided")
     algorithm = method(None, graph, **options)
-    population = problem.POPULATION._replace(examples=(), start=jnp.arange(len(x)), size=jnp.ones(len(x), jnp.int32))
-    state = algorithm.init(jnp.zeros(x.shape[1:]))._replace(params=jnp.asarray(x, jnp.float32))
-    sampler = sampling.full(steps=lambda size: size) if sampler is None else sampler
-    one_round, cohort = jax.jit(algorithm.round), jax.jit(lambda t: sampler(population, jax.random.fold_in(KEY, t), t))
-    for t in range(rounds):
-        state, _ = one_round(state, cohort(t), KEY)
-    return np.asarray(jax.jit(jax.vmap(lambda i: algorithm.personal(state, i)))(jnp.arange(len(x)))), state
+    sampler, n = sampling.full(steps=lambda size: size) if sampler is None else sampler, len(x)
+
+    def one_round(t, state):
+        cohort = sampler(Population((), jnp.arange(n), jnp.ones(n, int)), jax.random.fold_in(KEY, t), t)
+        return algorithm.round(state, cohort, KEY)[0]
+
+    @jax.jit
+    def whole_run(x):
+        state = jax.lax.fori_loop(0, rounds, one_round, algorithm.init(x[0])._replace(params=x))
+        return jax.vmap(lambda i: algorithm.personal(state, i))(jnp.arange(n)), state
+
+    return jax.device_get(whole_run(x))
 
 
 def test_push_sum_agrees_on_the_mean_on_a_directed_graph_and_without_its_weights_does_not():
@@ -345,18 +350,15 @@ def test_a_round_of_epidemic_learning_brings_peers_as_near_to_their_mean_as_theo
     n, s, draws = 30, 4, 400
     algorithm = getattr(gossip, method)(None, n, fanout=s)
     x = np.random.default_rng(0).normal(size=(n, 8))
-    x = jnp.asarray(x - x.mean(0), jnp.float32)
-    population = problem.POPULATION._replace(examples=(), start=jnp.arange(n), size=jnp.ones(n, jnp.int32))
-    cohort = make_cohort(population, jnp.arange(n), steps=lambda size: size)
-    state = algorithm.init(jnp.zeros(8))._replace(params=x)
+    x = np.float32(x - x.mean(0))
 
     @jax.jit
-    @jax.vmap
-    def once(key):
-        after, metrics = algorithm.round(state, cohort, key)
-        return jnp.sum(after.params**2) / jnp.sum(x**2), metrics["traffic"].up
+    def once(seed):
+        cohort = make_cohort(Population((), jnp.arange(n), jnp.ones(n, int)), jnp.arange(n), steps=lambda size: size)
+        after, metrics = algorithm.round(algorithm.init(x[0])._replace(params=x), cohort, jax.random.key(seed))
+        return jnp.sum(after.params**2) / np.sum(x**2), metrics["traffic"].up
 
-    shares, up = once(jax.random.split(KEY, draws))
+    shares, up = map(np.array, zip(*map(once, range(draws)), strict=True))
     q = s / (n - 1)
     theory = {
         "epidemic": (1 - (1 - q) ** n) / s - 1 / (n - 1),
@@ -392,6 +394,7 @@ def test_a_round_on_a_large_ring_holds_no_array_of_peers_by_peers(method):
         return max(own + [largest(inner) for eqn in jaxpr.eqns for inner in _jaxpr.inner(eqn)], default=0)
 
     algorithm = method(work, topology.ring(n), client_map=vectorised())
-    cohort = make_cohort(Population(jnp.zeros(n), jnp.arange(n), jnp.ones(n, int)), jnp.arange(n), steps=work.steps)
+    ids = np.arange(n)
+    cohort = jax.eval_shape(functools.partial(make_cohort, steps=work.steps), Population(1.0 * ids, ids, ids), ids)
     state = jax.eval_shape(algorithm.init, jnp.zeros(()))
     assert n <= largest(jax.make_jaxpr(algorithm.round)(state, cohort, KEY).jaxpr) < 100 * n

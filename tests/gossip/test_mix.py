@@ -66,7 +66,7 @@ def test_every_mixer_is_a_product_with_the_matrix_of_the_round_and_a_slot_brings
         for how, (mixed, of_others, received) in of_round(X, t).items():
             problem.close(mixed, by_matrix(w))
             problem.close(of_others, by_matrix(2 * w - np.diag(np.diag(w))))
-            np.testing.assert_array_equal(received["a"], X["a"][source], err_msg=how)
+            np.testing.assert_array_equal(received["a"], np.asarray(X["a"])[source], err_msg=how)
 
 
 def test_peers_that_agree_keep_their_models_to_the_last_bit():
@@ -85,14 +85,16 @@ def test_messages_travel_packed_and_are_decoded_by_their_receivers():
     graph, link = topology.ring(8), compress.quantize(4, rounding="nearest")
     x = jnp.asarray(np.random.default_rng(4).normal(size=(8, 1000)), jnp.float32)
     message = jax.jit(jax.vmap(lambda x: link.update(x, link.init(x))[0]))(x)
-    w = weights(graph, present=ALL_PEERS[:8])
+    w = jax.jit(lambda: weights(graph, present=ALL_PEERS[:8]))()
     on_mesh, sparse = mix.on_mesh(mesh.make((8,), ("peers",)))(graph), mix.sparse()(graph)
     sent = count.traced(lambda x, m, w: on_mesh.combine(x, m, w, None), x, message, w).sent
-    np.testing.assert_array_equal(sent, [2 * tree.nbytes(tree.take(message, 0))] * 8)
+    np.testing.assert_array_equal(sent, [2 * tree.nbytes(message) // 8] * 8)
     assert sent[0] < 1100
     mixed, decoded = jax.jit(lambda x, m, w: (sparse.combine(x, m, w, None), mix.decoded(m)))(x, message, w)
     matrix = topology.matrices(graph)[0]
-    problem.close(mixed, np.diag(np.diag(matrix)) @ x + (matrix - np.diag(np.diag(matrix))) @ decoded)
+    problem.close(
+        mixed, np.diag(np.diag(matrix)) @ np.asarray(x) + (matrix - np.diag(np.diag(matrix))) @ np.asarray(decoded)
+    )
 
 
 # --- messages that do not arrive -------------------------------------------------------------------------------------
@@ -171,7 +173,7 @@ def on_mesh(graph, devices, x=X):
     mixer = mix.on_mesh(devices)(graph)
     x = jax.tree.map(lambda leaf: jax.device_put(leaf, NamedSharding(devices, PartitionSpec("peers"))), x)
     present = np.ones(topology.peers(graph), bool)
-    return lambda x, w: mixer.combine(x, x, w, None), x, weights(graph, present=present)
+    return lambda x, w: mixer.combine(x, x, w, None), x, jax.eval_shape(lambda: weights(graph, present=present))
 
 
 def test_a_ring_on_a_mesh_is_two_collective_permutes_and_nothing_else():

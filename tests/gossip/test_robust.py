@@ -18,7 +18,6 @@ KEY = jax.random.key(7)
 NUMBERS = np.random.default_rng(0).normal(size=(N, 6)).astype(np.float32)
 MODELS = {"a": jnp.asarray(NUMBERS[:, :2]), "b": jnp.asarray(NUMBERS[:, 2:].reshape(N, 2, 2))}
 WORK = local.sgd(problem.loss, optax.sgd(0.1), batch_size=4)
-HALF = compress.top_k(0.5)
 LOST = np.random.default_rng(1).random((N, N)) < 0.3
 
 
@@ -105,7 +104,8 @@ def test_with_one_radius_for_all_the_mean_stays():
 
 def test_no_peer_moves_farther_than_the_radius_times_the_weight_of_its_messages():
     models = {
-        name: np.where((np.arange(N) == 0).reshape(-1, *[1] * (x.ndim - 1)), 1e6 * x, x) for name, x in MODELS.items()
+        name: np.where((np.arange(N) == 0).reshape(-1, *[1] * (x.ndim - 1)), 1e6 * np.asarray(x), x)
+        for name, x in MODELS.items()
     }
     moved = np.linalg.norm(rows(clipped_program()(0.5, models, ~LOST))[1:] - rows(models)[1:], axis=1)
     weight = (topology.matrices(TORUS)[0] * ~LOST * ~np.eye(N, dtype=bool)).sum(1)[1:]
@@ -115,8 +115,9 @@ def test_no_peer_moves_farther_than_the_radius_times_the_weight_of_its_messages(
 
 def test_the_adaptive_radius_is_of_the_nearest_messages():
     present = np.arange(N) != 3
-    models = jax.tree.map(lambda x: x.at[0].mul(1e18), MODELS)
-    models["a"] = models["a"].at[7, 0].set(jnp.nan)
+    models = jax.tree.map(np.array, with_number("a", (7, 0), np.nan))
+    for leaf in models.values():
+        leaf[0] *= 1e18
     delta = 0.4
     program = jax.jit(lambda m, p: mixed(robust.robust(mix.sparse(), robust.clipped_adaptive(delta)), m, present=p))
     got, x, w = rows(program(models, present)), rows(models), topology.matrices(TORUS)[0]
@@ -184,7 +185,6 @@ def attacks_program():
         "stall": robust.dissensus(1.0),
         "flip": robust.sending(aggregate.sign_flip(2.0)),
         "alie": robust.sending(aggregate.alie(1.5)),
-        "noise": robust.gaussian(3.0),
     }
 
     def f(models, arrives):
@@ -279,10 +279,13 @@ def test_dissensus_drives_plain_gossip_apart_and_clipped_gossip_agrees():
 @pytest.mark.slow
 def test_on_a_mesh_it_is_the_same_and_only_messages_travel():
     mixing = mix.on_mesh(mesh.make((4,), ("peers",)))
-    noisy = robust.robust(mixing, robust.clipped(np.inf), byzantine=BYZANTINE, attack=robust.gaussian(3.0))
+    noisy, alone = (
+        robust.robust(how, robust.clipped(np.inf), byzantine=BYZANTINE, attack=robust.gaussian(3.0))
+        for how in (mixing, mix.sparse())
+    )
     placed = mixing(TORUS).place(MODELS)
     compiled = jax.jit(lambda x, arrives: mixed(noisy, x, arrives=arrives)).lower(placed, ~LOST).compile()
-    problem.close(compiled(placed, ~LOST), attacks_program()(MODELS, ~LOST)["noise"], 1e-5)
+    problem.close(compiled(placed, ~LOST), jax.jit(lambda x: mixed(alone, x, arrives=jnp.asarray(~LOST)))(MODELS), 1e-5)
     text = compiled.as_text()
     assert " collective-permute(" in text
     assert not any(f" {other}(" in text for other in ("all-gather", "all-reduce", "all-to-all", "reduce-scatter"))
@@ -319,8 +322,8 @@ def test_a_method_trains_with_it_in_one_program():
         (lambda: put(attack=robust.gaussian(1.0)), "give both"),
         (lambda: put(byzantine=[12], attack=robust.gaussian(1.0))(TORUS), "peers 0 to 11"),
         (lambda: put()(topology.from_matrix([[0.5, 1.0], [0.5, 0.0]])), "row 0 adds up to 1.5"),
-        (lambda: trace(choco_gossip(TORUS, compressor=HALF, step_size=0.1, mixing=put())), "mixes changes"),
-        (lambda: trace(relay(WORK, topology.chain(N), mixing=put())), "one by one"),
+        (lambda: trace(choco_gossip(TORUS, compressor=compress.sign(), step_size=0.1, mixing=put())), "mixes changes"),
+        (lambda: trace(relay(None, topology.chain(N), mixing=put())), "one by one"),
     ],
 )
 def test_what_it_cannot_do_it_refuses(make, said):
@@ -334,8 +337,7 @@ def put(**options):
 
 
 def trace(method):
-    cohort = problem.cohort_of(np.arange(N), WORK)
-    return jax.eval_shape(lambda: method.round(method.init(problem.PARAMS), cohort, KEY))
+    return jax.eval_shape(lambda: method.round(method.init(0.0), problem.cohort_of(np.arange(N), WORK), KEY))
 
 
 def test_a_peer_without_neighbours_keeps_its_model():

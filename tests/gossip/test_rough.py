@@ -9,6 +9,7 @@ import optax
 import problem
 import pytest
 import quadratic
+from cases import cases
 
 from jfed import compress, gossip, local
 from jfed.availability import per_step
@@ -26,7 +27,7 @@ ARRIVES = RNG.random((T, N, N)) < 0.8
 START = RNG.normal(size=(N, D))
 RING, LAZY, TREE = topology.ring(N), topology.lazy(topology.ring(N)), topology.binary_tree(N)
 PUSH = topology.directed_ring(N, weights=topology.push)
-KEYS = jax.random.split(jax.random.key(0), T)
+KEYS = [jax.random.key(t) for t in range(T)]
 SGD = {"optimizer": optax.sgd(ETA), "client_map": quadratic.at_once}
 
 
@@ -37,7 +38,13 @@ def found(algorithm, start=START):
     state = algorithm.init(jax.tree.map(lambda x: jnp.zeros(x.shape[1:]), start))
     leaves = jax.tree.leaves(state)
     assert len({x.unsafe_buffer_pointer() for x in leaves}) == len(leaves)  # so a state may be donated
-    state, one_round = state._replace(params=start), jax.jit(algorithm.round)
+    state = state._replace(params=start)
+
+    @jax.jit
+    def one_round(*args):  # without metrics that are not read, which take time to compile
+        state, metrics = algorithm.round(*args)
+        return state, {name: metrics[name] for name in ("steps", "reports")}
+
     for t in range(T):
         rough = everyone._replace(
             steps=jnp.asarray(STEPS[t], jnp.int32),
@@ -108,7 +115,7 @@ def test_personalised_mixes_what_is_shared_and_leaves_the_rest_to_each_peer():
         gossip.personalised(WORK, RING, is_local=lambda path: True).init(jnp.zeros(D))
 
 
-@pytest.mark.parametrize("nesterov", [True, False])
+@pytest.mark.parametrize("nesterov", cases(True, further=[False]))
 def test_quasi_global_momentum(nesterov):
     x, m = START.copy(), np.zeros((N, D))
     for t in range(T):
@@ -147,7 +154,7 @@ def test_d2():
 def test_choco_counts_messages_that_reach_all_receivers_and_no_others():
     w, gamma = topology.matrices(RING)[0], 0.5
     x, public = START.copy(), np.zeros((N, D))
-    state = found(gossip.choco(WORK, RING, compressor=compress.top_k(1.0), step_size=gamma, **SGD))
+    state = found(gossip.choco(WORK, RING, compressor=optax.identity(), step_size=gamma, **SGD))
     for t in range(T):
         here = column(PRESENT[t])
         half = np.where(column(STEPS[t]), x - ETA * gradient(x), x)
@@ -167,7 +174,7 @@ def test_choco_keeps_the_mean_whatever_is_lost_and_goes_on_to_agree():
         arrives = np.random.default_rng(t).random((N, N)) < 0.95
         state, metrics = one_round(state, everyone._replace(state=arrives), KEYS[0])
     assert float(metrics["consensus"]) < 1e-3
-    problem.close(state.params.mean(0), START.mean(0), 1e-4)
+    problem.close(np.asarray(state.params).mean(0), START.mean(0), 1e-4)
 
 
 def test_push_sum():
@@ -236,7 +243,7 @@ def pairs():
     def cohort(steps, weight):
         return everyone._replace(steps=np.int32(steps), weight=np.float32(weight))
 
-    return one_round, cohort
+    return lambda *args: jax.device_get(one_round(*args)), cohort
 
 
 def test_two_peers_that_never_wait_follow_the_paper_line_by_line():

@@ -29,7 +29,7 @@ METHODS = {
     ),
     "choco": (
         lambda **how: gossip.choco(WORK, topology.ring(N), compressor=QUANTIZED, step_size=0.5, **how),
-        2 * compress.nbytes(QUANTIZED.update(problem.PARAMS, QUANTIZED.init(problem.PARAMS))[0]),
+        2 * compress.nbytes(jax.eval_shape(QUANTIZED.update, problem.PARAMS, QUANTIZED.init(problem.PARAMS))[0]),
     ),
     "personalised": (
         lambda **how: gossip.personalised(WORK, topology.ring(N), is_local=lambda path: path == "b", **how),
@@ -56,7 +56,7 @@ def test_a_mesh_sends_what_the_method_says_to_the_byte(name):
         neighbours = np.bincount([i for _, _, i, _ in topology.edges(TREE)], minlength=N)
         expected = neighbours * (MODEL + 4)
     algorithm = make(**on_mesh())
-    cohort = EVERYONE(PEOPLE, jax.random.key(0), 0)
+    cohort = jax.eval_shape(EVERYONE, PEOPLE, jax.random.key(0), 0)
     counted = count.traced(algorithm.round, algorithm.init(problem.PARAMS), cohort, jax.random.key(0))
     sent = np.zeros(N, int)
     for step in counted.steps:  # without sums over devices, which are of metrics
@@ -101,7 +101,7 @@ def test_a_ledger_tells_links_apart():
             if when == t % 3:
                 expected[j, i] = expected.get((j, i), 0) + MODEL
     assert by_edge == expected
-    later = jax.tree.map(lambda x: x[3:], found)
+    later = jax.tree.map(lambda x: np.asarray(x)[3:], found)
     assert ledger.by_edge(graph, later, start=3) == {(j, i): MODEL for t, j, i, _ in topology.edges(graph) if t == 0}
     with pytest.raises(ValueError, match="does not tell links apart"):
         ledger.by_edge(graph, found._replace(edges=()))
