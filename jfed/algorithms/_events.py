@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _clock, _keys, tree
-from jfed.availability import Duration
+from jfed.availability import Duration, stragglers
 from jfed.core import Cohort
 
 
@@ -53,29 +53,12 @@ def no_places(concurrency: int) -> Places:
 
 
 def events(
-    places: Places,
-    cohort: Cohort,
-    key: jax.Array,
-    duration: Duration,
-    *,
-    buffer: int,
-    turn: jax.Array,
-    steps: jax.Array,
+    places: Places, cohort: Cohort, key: jax.Array, duration: Duration, buffer: int, turn: jax.Array, steps: jax.Array
 ) -> Events:
-    """Lets time pass until `buffer` clients have finished.
-
-    Args:
-      places: the clients in flight.
-      cohort: those that may start.
-      key: the round's.
-      duration: seconds a client takes.
-      buffer: K.
-      turn: clients started so far.
-      steps: of the server.
-    """
+    """Lets time pass until `buffer` clients have finished; so far `turn` have started, and the server took `steps`."""
     count, concurrency = cohort.ids.shape[0], places.due.shape[0]
     clock = jax.random.fold_in(_keys.portable(key), _keys.CLOCK)
-    present = (cohort.weight != 0) | (cohort.steps > 0)
+    present = stragglers.present(cohort)
     available = jnp.sum(present, dtype=jnp.int32)
     chance = _keys.of_each(jax.random.uniform, clock, cohort.ids)
     queue = jnp.argsort(jnp.where(present, chance, 2.0)).astype(jnp.int32)  # in random order; empty slots last

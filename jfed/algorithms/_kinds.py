@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _keys, _validate, statistics, tree
+from jfed.availability.stragglers import only
 from jfed.core import Algorithm, ClientWork, Cohort, Traffic, Tree
 
 
@@ -30,21 +31,14 @@ class ByKind(NamedTuple):
 
 def init_of(inner: list[Algorithm]) -> Callable:
     """`(a tuple of params, one for each kind) -> ByKind`."""
-
-    def init_fn(params: tuple) -> ByKind:
-        return ByKind(tuple(algorithm.init(p) for algorithm, p in zip(inner, params, strict=True)))
-
-    return init_fn
+    return lambda params: ByKind(tuple(algorithm.init(p) for algorithm, p in zip(inner, params, strict=True)))
 
 
-def only(cohort: Cohort, kind_of: np.ndarray, kind: int) -> Cohort:
-    """The cohort with all but one kind absent."""
-    here = jnp.take(jnp.asarray(kind_of), cohort.ids, mode="fill", fill_value=-1) == kind
-    return cohort._replace(
-        steps=jnp.where(here, cohort.steps, 0),
-        weight=jnp.where(here, cohort.weight, 0.0),
-        size=jnp.where(here, cohort.size, 0),
-    )
+def by_kind(cohort: Cohort, kind_of: np.ndarray) -> list[Cohort]:
+    """A cohort for each kind, in which clients of the others are empty slots."""
+    kind = jnp.take(jnp.asarray(kind_of), cohort.ids, mode="fill", fill_value=-1)
+    masks = [kind == k for k in range(kind_of.max() + 1)]
+    return [only(cohort, mask)._replace(size=jnp.where(mask, cohort.size, 0)) for mask in masks]
 
 
 def public_rows(key: jax.Array, public: jax.Array, count: int) -> jax.Array:

@@ -1,7 +1,7 @@
 """Changes that several methods make to the work of a client."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +10,7 @@ import optax
 from jfed import _optimizer, statistics, tree
 from jfed._influence import OwnNoise, check_examples
 from jfed.algorithms.federated import federated
-from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
+from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient
 
 _SMALL = 2.0**-10
@@ -47,6 +47,16 @@ def specialised(
         uplink = _optimizer.transform_of(where, "uplink", options["uplink"])
         options = options | {"uplink": _by_part(where, uplink, parts)}
     return federated(work, **own, **options)
+
+
+def personalised(where: str, work: ClientWork, options: dict[str, Any], **own: Any) -> Algorithm:
+    """`specialised`, for a method whose memory of a client is its personal model, at first the global one."""
+    method = specialised(where, work, options, memory=same, **own)
+    return method._replace(personal=lambda state, i: tree.take(state.memory, i))
+
+
+NO_MESSAGE = {"message": lambda params: (), "uplink": None, "aggregator": None, "summed_as": None, "normalise_by": None}
+"""Settings of `federated` for clients that send no update."""
 
 
 def server_of(where: str, server: Any) -> optax.GradientTransformationExtraArgs:
@@ -130,6 +140,12 @@ def corrected(where: str, work: ClientWork, term: Callable[[Shared, Cohort, Tree
     return remade(where, work, gradient=change)
 
 
+def summed(client_map: ClientMap, ask: Callable[[Shared, Cohort], Tree], shared: Shared, clients: Cohort) -> Tree:
+    """The sum of `ask(shared, client)` over clients, which take no local step."""
+    work = ClientWork(jnp.zeros_like, lambda *_: (), lambda *_: (), lambda shared, client, _: ((), ask(shared, client)))
+    return client_map(work, shared, clients._replace(steps=jnp.zeros_like(clients.steps)))[1]
+
+
 def equally_weighted(algorithm: Algorithm) -> Algorithm:
     """The same method, to which every client that is present weighs 1; a weight that is none stays and is dropped."""
 
@@ -139,15 +155,8 @@ def equally_weighted(algorithm: Algorithm) -> Algorithm:
     return algorithm._replace(round=round_fn)
 
 
-class Measured(NamedTuple):
-    """A work that also measures the path of its client."""
-
-    work: ClientWork  # keeps `(pseudo-gradient, lengths)`
-    lengths: Callable[[Tree], Tree]  # params -> zeros as lengths are: one number, or one for each array
-
-
-def measured(where: str, work: ClientWork) -> Measured:
-    """The same work, which keeps `(pseudo-gradient, length)`.
+def measured(where: str, work: ClientWork) -> tuple[ClientWork, Callable[[Tree], Tree]]:
+    """The same work, which keeps `(pseudo-gradient, length)`, and `params -> zeros` in the shapes of that length.
 
     The length is how far its optimizer would have gone along a constant gradient of 1. With plain SGD it
     is the learning rate times the local steps; with momentum, a decaying rate or a proximal term, the
@@ -179,17 +188,15 @@ def measured(where: str, work: ClientWork) -> Measured:
 
     # Apart, so that a link that looks at all of a tree, as clipping by its norm does, does not see the number.
     both = remade(where, work, gradient=change, optimizer=lambda o: side_by_side(model=o, length=o))
-
     both = seen_as(
-        both,
-        lambda shared, client: shared._replace(params={"model": shared.params, "length": lengths(shared.params)}),
+        both, lambda shared, client: shared._replace(params={"model": shared.params, "length": lengths(shared.params)})
     )
 
     def finish_fn(shared, client, carry):
         kept, added = both.finish(shared, client, carry)
         return (kept["model"], jax.tree.map(lambda x: x / unit(shared.params), kept["length"])), added
 
-    return Measured(both._replace(finish=finish_fn), lengths)
+    return both._replace(finish=finish_fn), lengths
 
 
 def per_array(lengths: Tree, like: Tree) -> Tree:

@@ -44,8 +44,7 @@ def afl(work: ClientWork, *, learning_rate: float, num_clients: int, **options) 
         return ({"delta": scaled(client.state, change), "share": client.state}, ascended), added
 
     def update_fn(mean, state, params=None, **extra_args):
-        share = jnp.where(mean["share"] > 0, mean["share"], 1.0)
-        return server.update(scaled(1.0 / share, mean["delta"]), state, params, **extra_args)
+        return server.update(scaled(tree.ratio(1.0, mean["share"]), mean["delta"]), state, params, **extra_args)
 
     inner = equally_weighted(
         specialised(

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, tree
-from jfed.algorithms._work import remade, seen_as, side_by_side, specialised
+from jfed.algorithms._work import remade, scaled, seen_as, side_by_side, specialised
 from jfed.core import Algorithm, ClientWork, Tree
 
 
@@ -30,34 +30,23 @@ def apfl(work: ClientWork, *, alpha: float, num_clients: int, alpha_learning_rat
     """
     _validate.within("apfl", "alpha", alpha, 0.0, 1.0, "0.5 is a good start")
     _validate.at_least_zero("apfl", "alpha_learning_rate", alpha_learning_rate, "0 keeps alpha fixed")
+    within_bounds = optax.stateless(lambda slope, alpha: clipped(alpha - alpha_learning_rate * slope) - alpha)
 
-    def update_alpha(slope, state, alpha=None):
-        return clipped(alpha - alpha_learning_rate * slope) - alpha, state
-
-    within_bounds = optax.GradientTransformation(lambda alpha: optax.EmptyState(), update_alpha)
-
-    def change_gradient(gradient):
+    def change(gradient):
         def gradient_fn(shared, client, params, batch):
             shared = shared._replace(params=shared.params["w"])
-            met = gradient(shared, client, params["w"], batch)
+            sums = gradient(shared, client, params["w"], batch)
             at_mixture = gradient(shared, client, mix(params["alpha"], params["v"], params["w"]), batch).gradient
             slopes = jax.tree.map(
                 lambda v, w, g: jnp.vdot(v - w, g), params["v"], params["w"], tree.without_running(at_mixture)
             )
             slope = sum(jax.tree.leaves(slopes)).astype(params["alpha"].dtype)
-            own = jax.tree.map(lambda g: (params["alpha"] * g).astype(g.dtype), at_mixture)
-            own = tree.with_running(own, at_mixture)
-            return met._replace(gradient={"w": met.gradient, "v": own, "alpha": slope})
+            own = tree.with_running(scaled(params["alpha"], at_mixture), at_mixture)
+            return sums._replace(gradient={"w": sums.gradient, "v": own, "alpha": slope})
 
         return gradient_fn
 
-    inner = remade(
-        "apfl",
-        work,
-        gradient=change_gradient,
-        optimizer=lambda optimizer: side_by_side(w=optimizer, v=optimizer, alpha=within_bounds),
-    )
-
+    inner = remade("apfl", work, gradient=change, optimizer=lambda o: side_by_side(w=o, v=o, alpha=within_bounds))
     inner = seen_as(inner, lambda shared, client: shared._replace(params={"w": shared.params, **client.state}))
 
     def finish_fn(shared, client, carry):

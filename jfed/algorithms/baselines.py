@@ -6,7 +6,7 @@ import numpy as np
 import optax
 
 from jfed import tree
-from jfed.algorithms._work import optimizer_of, remade, same, seen_as, specialised
+from jfed.algorithms._work import NO_MESSAGE, optimizer_of, personalised, remade, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Population, Traffic
 
 
@@ -25,27 +25,10 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
     def finish_fn(shared, client, carry):
         return ((), carry.params), alone.finish(shared, client, carry)[1]
 
-    def update_fn(mean, state, params):
-        return jax.tree.map(jnp.zeros_like, params), state
-
-    inner = specialised(
-        "local_only",
-        alone._replace(finish=finish_fn),
-        options,
-        uplink=None,
-        aggregator=None,
-        summed_as=None,
-        normalise_by=None,
-        server=optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn),
-        num_clients=num_clients,
-        memory=same,
-        message=lambda params: (),
-    )
-
-    return _without_traffic(inner)._replace(
-        params=lambda state: jax.tree.map(lambda x: jnp.mean(x, 0), state.memory),
-        personal=lambda state, i: tree.take(state.memory, i),
-    )
+    server = optax.stateless(lambda mean, params: optax.tree.zeros_like(params))
+    training = alone._replace(finish=finish_fn)
+    inner = personalised("local_only", training, options, server=server, num_clients=num_clients, **NO_MESSAGE)
+    return _without_traffic(inner)._replace(params=lambda state: jax.tree.map(lambda x: jnp.mean(x, 0), state.memory))
 
 
 def centralised(work: ClientWork, **options) -> Algorithm:
@@ -66,15 +49,8 @@ def centralised(work: ClientWork, **options) -> Algorithm:
     def start_fn(shared, client):
         return lasting.start(shared, client)._replace(optimizer=client.state)
 
-    return _without_traffic(
-        specialised(
-            "centralised",
-            lasting._replace(start=start_fn, finish=finish_fn),
-            options,
-            num_clients=1,
-            memory=optimizer_of("centralised", work).init,
-        )
-    )
+    training, memory = lasting._replace(start=start_fn, finish=finish_fn), optimizer_of("centralised", work).init
+    return _without_traffic(specialised("centralised", training, options, num_clients=1, memory=memory))
 
 
 def _lasting(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:

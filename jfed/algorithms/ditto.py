@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import optax
 
-from jfed import _validate, tree
-from jfed.algorithms._work import remade, same, specialised
+from jfed import _validate
+from jfed.algorithms._work import personalised, remade
 from jfed.core import Algorithm, ClientWork, Tree
 from jfed.local import proximal
 
@@ -48,11 +48,5 @@ def ditto(work: ClientWork, *, strength: float, num_clients: int, **options) -> 
         kept, added = work.finish(shared, client, carry.model)
         return (kept, carry.personal.params), added
 
-    inner = specialised(
-        "ditto",
-        work._replace(start=start_fn, step=step_fn, finish=finish_fn),
-        options,
-        num_clients=num_clients,
-        memory=same,
-    )
-    return inner._replace(personal=lambda state, i: tree.take(state.memory, i))
+    both = work._replace(start=start_fn, step=step_fn, finish=finish_fn)
+    return personalised("ditto", both, options, num_clients=num_clients)

@@ -71,17 +71,17 @@ def compressed_downlink(
         drawn = jax.random.fold_in(key, _keys.DOWNLINK)
         message, sender = follow.update(w, state.sender, w, key=drawn, round=t)
         sender = sender._replace(known=tree.with_running(sender.known, w))
-        here = cohort.ids < num_clients
-        cohort = cohort._replace(weight=jnp.where(here | (cohort.weight == 0), cohort.weight, jnp.nan))
+        in_range = cohort.ids < num_clients
+        cohort = cohort._replace(weight=jnp.where(in_range | (cohort.weight == 0), cohort.weight, jnp.nan))
         model, metrics = algorithm.round(state.model._replace(known=sender.known), cohort, key)
         _validate.no_auction("compressed_downlink", metrics)
 
         model_bytes = tree.number_of_bytes(tree.nbytes(w) if whole is None else _size(whole, w))
-        held = jnp.where(here, tree.take(state.held, cohort.ids), -1)
+        held = jnp.where(in_range, tree.take(state.held, cohort.ids), -1)
         missed = tree.bytes_of_changes(t + 1 - held, compress.nbytes(message), model_bytes)
-        there, traffic = cohort.size > 0, metrics["traffic"]
-        down = traffic.down + jnp.where(there, jnp.where(held >= 0, missed, model_bytes), 0)
-        row = jnp.where(there, cohort.ids, num_clients)
+        has_data, traffic = cohort.size > 0, metrics["traffic"]
+        down = traffic.down + jnp.where(has_data, jnp.where(held >= 0, missed, model_bytes), 0)
+        row = jnp.where(has_data, cohort.ids, num_clients)
         after = DownlinkState(model._replace(known=()), sender, tree.put(state.held, row, jnp.full_like(row, t + 1)))
         return after, metrics | {"traffic": traffic._replace(down=down)}
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jfed import _validate
@@ -37,11 +36,8 @@ def fedasync(
     _validate.positive("fedasync", "mixing", mixing, "0.6 is usual")
     _validate.within("fedasync", "mixing", mixing, 0.0, 1.0, "0.6 is usual")
 
-    def model_of(params, change):
-        return jax.tree.map(jnp.subtract, params, change)
-
     def share(age):  # rather than a rate of the server, which running statistics would not see
         return mixing * staleness(age)
 
-    server = optax.sgd(1.0)
-    return asynchronous("fedasync", work, concurrency, 1, duration, server, share, options, model_of, model_of)
+    minus = optax.tree.sub  # a change is kept as the model it leads to
+    return asynchronous("fedasync", work, concurrency, 1, duration, optax.sgd(1.0), share, options, minus, minus)

@@ -4,7 +4,7 @@ A fixed number of clients trains at any moment. The server steps when a few of t
 less, the more steps the server has made since its client started.
 
 Time is simulated, inside the compiled program: a round is one step of the server, and an event queue
-says which clients finish before it (`_events`). All clients that start in a round are trained in it, from one model, by
+says which clients finish before it. All clients that start in a round are trained in it, from one model, by
 any client map, and their messages are kept until they are due.
 
 Notation: M clients in flight (concurrency), K messages a step (buffer), C clients in a cohort.
@@ -22,6 +22,7 @@ from jfed.algorithms import _events
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration
+from jfed.availability.stragglers import only
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
 
 
@@ -133,8 +134,7 @@ def asynchronous(
 
     def round_fn(state: AsynchronousState, cohort: Cohort, key: jax.Array) -> tuple[AsynchronousState, dict]:
         now = _events.events(state.places, cohort, key, duration, buffer=buffer, turn=state.turn, steps=state.steps)
-        steps, size = (jnp.where(now.out, x, 0) for x in (cohort.steps, cohort.size))
-        starting = cohort._replace(steps=steps, size=size, weight=jnp.where(now.out, cohort.weight, 0.0))
+        starting = only(cohort, now.out)._replace(size=jnp.where(now.out, cohort.size, 0))
         held = state.model.aggregator
         new = jax.tree.map(lambda x: jnp.zeros((cohort.ids.shape[0], *x.shape[1:]), x.dtype), held)
         before = state.model._replace(aggregator=held | {"returns": now.returns, "new": new})

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _keys, _optimizer, tree
-from jfed.algorithms._kinds import ByKind, Kind, check, init_of, only, public_rows, together, train
+from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, public_rows, together, train
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, Cohort, Tree
 
@@ -56,7 +56,7 @@ def feddf(
     distill = _optimizer.transform_of("feddf", "distill", distill)
 
     def own(kind: Kind) -> Algorithm:
-        """FedAvg of one kind, whose server also keeps the mean of what the clients' models say."""
+        """FedAvg of one kind, whose server also keeps the clients' mean logits."""
 
         def decode(message, shared):
             model = jax.tree.map(jnp.subtract, shared.params, message)
@@ -73,22 +73,22 @@ def feddf(
 
     def agree(kind: Kind, params: Tree, key: jax.Array, x: jax.Array, target: jax.Array) -> Tree:
         def divergence(params, x, target):
-            said = jax.nn.log_softmax(kind.apply(params, x))
-            return jnp.mean(jnp.sum(jax.scipy.special.xlogy(target, target) - target * said, 1))
+            log_p = jax.nn.log_softmax(kind.apply(params, x))
+            return jnp.mean(jnp.sum(jax.scipy.special.xlogy(target, target) - target * log_p, 1))
 
         return train(divergence, distill, params, key, x, target, distill_epochs, distill_batch)
 
     inner = [own(kind) for kind in kinds]
 
     def round_fn(state: ByKind, cohort: Cohort, key: jax.Array) -> tuple[ByKind, dict]:
-        parts = [only(cohort, kind_of, k) for k in range(len(kinds))]
+        parts = by_kind(cohort, kind_of)
         rounds = [a.round(s, part, key) for a, s, part in zip(inner, state.kinds, parts, strict=True)]
         metrics = [m for _, m in rounds]
         # A kind without reports still holds what an earlier round left.
         weights = [jnp.where(m["reports"] > 0, s.server["weight"], 0.0) for s, m in rounds]
         total = sum(weights)
-        said = sum(w * tree.wide(s.server["scores"]) for w, (s, _) in zip(weights, rounds, strict=True))
-        target = jax.nn.softmax(said / jnp.where(total > 0, total, 1.0))
+        logits = sum(w * tree.wide(s.server["scores"]) for w, (s, _) in zip(weights, rounds, strict=True))
+        target = jax.nn.softmax(tree.ratio(logits, total))
         x = public[public_rows(key, public, public_size)]
         after = []
         for k, (kind, (s, _)) in enumerate(zip(kinds, rounds, strict=True)):

@@ -9,7 +9,6 @@ P_t cohort.
 """
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jfed import _validate, tree
@@ -49,11 +48,9 @@ def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options) -> Al
             "feddyn",
             inner._replace(finish=finish_fn),
             options,
-            server=optax.GradientTransformationExtraArgs(
-                lambda params: jax.tree.map(jnp.zeros_like, params), update_fn
-            ),
+            server=optax.GradientTransformationExtraArgs(optax.tree.zeros_like, update_fn),
             num_clients=num_clients,
-            memory=lambda params: jax.tree.map(jnp.zeros_like, params),
+            memory=optax.tree.zeros_like,
             normalise_by=None,  # the server needs the mean over the clients that report
         )
     )

@@ -19,11 +19,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from optax.tree import add, scale
 
 from jfed import _cores, _labels, _validate, tree
 from jfed._influence import check_examples
 from jfed.algorithms._stages import ReadByServer
-from jfed.algorithms._work import equally_weighted, remade, specialised
+from jfed.algorithms._work import equally_weighted, remade, scaled, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 
@@ -76,21 +77,23 @@ def fedmatch(
     probes = jnp.asarray(probes)
 
     def without_labels(
-        psi: Tree, sigma: Tree, others: Tree, there: jax.Array, x: jax.Array, key: jax.Array, known: jax.Array
+        psi: Tree, sigma: Tree, others: Tree, valid: jax.Array, x: jax.Array, key: jax.Array, known: jax.Array
     ) -> jax.Array:
         """The loss of psi over the examples of a batch that are real and have no label, `known` False."""
-        said = jax.nn.log_softmax(logits(_sum(sigma, psi), x))
-        if said.ndim != 2:
-            raise ValueError(f"fedmatch(logits of shape {said.shape}): they must be [B, K]; give one label an example.")
-        sure = ~known & (jnp.max(said, 1) >= jnp.log(confidence))
-        of_helpers = jax.vmap(lambda own: jax.nn.log_softmax(logits(_sum(sigma, own), x)))(others)  # [H, B, K]
+        log_p = jax.nn.log_softmax(logits(add(sigma, psi), x))
+        if log_p.ndim != 2:
+            raise ValueError(
+                f"fedmatch(logits of shape {log_p.shape}): they must be [B, K]; give one label an example."
+            )
+        sure = ~known & (jnp.max(log_p, 1) >= jnp.log(confidence))
+        of_helpers = jax.vmap(lambda own: jax.nn.log_softmax(logits(add(sigma, own), x)))(others)  # [H, B, K]
         of_helpers = jax.lax.stop_gradient(of_helpers)
-        votes = jax.nn.one_hot(jnp.argmax(of_helpers, -1), said.shape[1]) * there[:, None, None]
-        votes = jnp.sum(votes, 0) + 1.5 * jax.nn.one_hot(jnp.argmax(said, 1), said.shape[1])  # its own breaks ties
-        augmented = jax.nn.log_softmax(logits(_sum(sigma, psi), augment(key, x)))
+        votes = jax.nn.one_hot(jnp.argmax(of_helpers, -1), log_p.shape[1]) * valid[:, None, None]
+        votes = jnp.sum(votes, 0) + 1.5 * jax.nn.one_hot(jnp.argmax(log_p, 1), log_p.shape[1])  # its own breaks ties
+        augmented = jax.nn.log_softmax(logits(add(sigma, psi), augment(key, x)))
         agrees = -jnp.take_along_axis(augmented, jnp.argmax(votes, 1)[:, None], 1)[:, 0]
-        differs = jnp.sum(jnp.exp(of_helpers) * (of_helpers - said[None]), -1) * there[:, None]
-        each = agreement * agrees + consistency * jnp.sum(differs, 0) / jnp.maximum(jnp.sum(there), 1)
+        differs = jnp.sum(jnp.exp(of_helpers) * (of_helpers - log_p[None]), -1) * valid[:, None]
+        each = agreement * agrees + consistency * jnp.sum(differs, 0) / jnp.maximum(jnp.sum(valid), 1)
         total = jnp.sum(jnp.where(sure, each, 0.0)) / jnp.maximum(jnp.sum(sure), 1)
         penalties = jax.tree.map(
             lambda s, p: apart * jnp.sum(jnp.square(s - p)) + sparse * jnp.sum(jnp.abs(p)), sigma, psi
@@ -101,29 +104,29 @@ def fedmatch(
         def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
             sigma, psi = params["sigma"], params["psi"]
             examples, real, key = batch(0)
-            num_classes = jax.eval_shape(logits, _sum(sigma, psi), examples["x"]).shape[-1]
+            num_classes = jax.eval_shape(logits, add(sigma, psi), examples["x"]).shape[-1]
 
             def unlabelled(y: jax.Array) -> jax.Array:
                 return _labels.read("fedmatch", y, num_classes)[1]
 
             def with_labels(ahead: int) -> Batch:
-                rows, there, drawn = batch(ahead)
+                rows, valid, drawn = batch(ahead)
                 missing = unlabelled(rows["y"])
-                return Batch(rows | {"y": jnp.where(missing, 0, rows["y"])}, there & ~missing, drawn)
+                return Batch(rows | {"y": jnp.where(missing, 0, rows["y"])}, valid & ~missing, drawn)
 
-            both = shared._replace(params=_sum(shared.params["sigma"], shared.params["psi"]))
-            met = gradient(both, client, _sum(sigma, psi), with_labels)
-            others, there = client.state["helpers"], client.state["there"]
+            both = shared._replace(params=add(shared.params["sigma"], shared.params["psi"]))
+            sums = gradient(both, client, add(sigma, psi), with_labels)
+            others, valid = client.state["helpers"], client.state["there"]
             known = ~real | ~unlabelled(examples["y"])
             value, own = jax.value_and_grad(without_labels)(
-                psi, jax.lax.stop_gradient(sigma), others, there, examples["x"], jax.random.fold_in(key, 1), known
+                psi, jax.lax.stop_gradient(sigma), others, valid, examples["x"], jax.random.fold_in(key, 1), known
             )
             count = jnp.maximum(jnp.sum(real), 1).astype(float)
-            mean = mean_of(met)
+            mean = mean_of(sums)
             taught = tree.with_running(jax.tree.map(lambda g: labelled * g, mean), mean)
             own = tree.wide(tree.without_running(own))
-            moves = jax.tree.map(lambda g: (count * g).astype(g.dtype), {"sigma": taught, "psi": own})
-            return Sums(moves, count * (labelled * tree.ratio(met.loss, met.examples) + value), count)
+            moves = scaled(count, {"sigma": taught, "psi": own})
+            return Sums(moves, count * (labelled * tree.ratio(sums.loss, sums.examples) + value), count)
 
         return gradient_fn
 
@@ -132,28 +135,28 @@ def fedmatch(
     def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[Tree, Tree]:
         update, added = inner.finish(shared, client, carry)
         after = jax.tree.map(jnp.subtract, shared.params, update)
-        said = logits(_sum(after["sigma"], after["psi"]), probes)
-        now = {"psi": after["psi"], "says": said.astype(float), "known": jnp.ones((), bool)}
+        scores = logits(add(after["sigma"], after["psi"]), probes)
+        now = {"psi": after["psi"], "says": scores.astype(float), "known": jnp.ones((), bool)}
         return (update, client.state | now), added
 
     def memory(params: Tree) -> Tree:
-        said = jax.eval_shape(logits, params["sigma"], probes)
+        scores = jax.eval_shape(logits, params["sigma"], probes)
         none = {"helpers": tree.zeros(params["psi"], (helpers,)), "there": jnp.zeros(helpers, bool)}
-        return none | {"psi": params["psi"], "says": jnp.zeros(said.shape), "known": jnp.zeros((), bool)}
+        return none | {"psi": params["psi"], "says": jnp.zeros(scores.shape), "known": jnp.zeros((), bool)}
 
     def with_helpers(memory: Tree, cohort: Cohort, turn: jax.Array) -> tuple[Tree, jax.Array]:
         """The memory in which the clients of the round find their helpers, and how many each has, [C]."""
         held = tree.take(memory, cohort.ids)
-        known, said = held["known"] & (cohort.steps > 0), held["says"].reshape(cohort.ids.shape[0], -1)
-        far = jnp.sum(jnp.square(said[:, None] - said[None]), -1)
+        known, scores = held["known"] & (cohort.steps > 0), held["says"].reshape(cohort.ids.shape[0], -1)
+        far = jnp.sum(jnp.square(scores[:, None] - scores[None]), -1)
         usable = known[None] & known[:, None] & (cohort.ids[:, None] != cohort.ids[None])
         far = jnp.where(usable, far, jnp.inf)
         first = jnp.arange(helpers)
         nearest = jnp.argsort(far, 1)[:, first % far.shape[1]]
-        there = jnp.isfinite(jnp.take_along_axis(far, nearest, 1)) & (first < far.shape[1])[None] & turn
-        found = held | {"helpers": tree.take(held["psi"], nearest), "there": there}
+        valid = jnp.isfinite(jnp.take_along_axis(far, nearest, 1)) & (first < far.shape[1])[None] & turn
+        found = held | {"helpers": tree.take(held["psi"], nearest), "there": valid}
         row = jnp.where(cohort.steps > 0, cohort.ids, jnp.iinfo(jnp.int32).max)  # nothing is written past the last
-        return tree.put(memory, row, found), jnp.sum(there, 1)
+        return tree.put(memory, row, found), jnp.sum(valid, 1)
 
     method = equally_weighted(
         specialised(
@@ -168,8 +171,7 @@ def fedmatch(
     )
 
     def init_fn(params: Tree) -> Tree:
-        parts = {name: jax.tree.map(lambda w, s=s: s * w, params) for name, s in (("sigma", 0.8), ("psi", 0.2))}
-        return method.init(parts)
+        return method.init({"sigma": scale(0.8, params), "psi": scale(0.2, params)})
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         memory, count = with_helpers(state.memory, cohort, (state.round + 1) % every == 0)
@@ -182,9 +184,5 @@ def fedmatch(
     return method._replace(
         init=init_fn,
         round=_cores.jit(round_fn, inline=True),
-        params=lambda state: _sum(state.params["sigma"], state.params["psi"]),
+        params=lambda state: add(state.params["sigma"], state.params["psi"]),
     )
-
-
-def _sum(sigma: Tree, psi: Tree) -> Tree:
-    return jax.tree.map(jnp.add, sigma, psi)

@@ -7,7 +7,7 @@ Algorithm 1).
 Notation: N clients, K kinds of model, P public examples, S of them used in a round.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
@@ -15,11 +15,11 @@ import numpy as np
 import optax
 
 from jfed import _keys, _optimizer, tree
-from jfed.algorithms._kinds import ByKind, Kind, check, init_of, only, public_rows, together, train
+from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, public_rows, together, train
 from jfed.algorithms._stages import ReadByServer
-from jfed.algorithms._work import same, specialised
+from jfed.algorithms._work import NO_MESSAGE, same, specialised, summed
 from jfed.clients.cores import by_default
-from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
+from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
 
 
 def fedmd(
@@ -62,16 +62,19 @@ def fedmd(
     kind_of = check("fedmd", kinds, kind_of, public, public_size, digest_epochs, digest_batch)
     digest = _optimizer.transform_of("fedmd", "digest", digest)
     client_map = options["client_map"] = options.get("client_map") or by_default()
-    num_clients = len(kind_of)
 
     def own(kind: Kind) -> Algorithm:
         """Clients of one kind; the server's state is the target of this round's digest."""
 
+        def distance(params: Tree, x: jax.Array, target: jax.Array) -> jax.Array:
+            # Smooth within a tenth: where all predict the same, the slope of |.| would be that of rounding errors.
+            return jnp.mean(jnp.sum(jnp.sqrt((kind.apply(params, x) - target) ** 2 + 1e-2), 1))
+
         def start_fn(shared, client):
             key = jax.random.fold_in(jax.random.fold_in(shared.key, _keys.TEACH), client.ids)
             x, target = public[shared.extra["rows"]], shared.extra["scores"]
-            params = train(_distance(kind), digest, client.state, key, x, target, digest_epochs, digest_batch)
-            params = tree.select(shared.extra["said"], params, client.state)  # without any scores there is no target
+            params = train(distance, digest, client.state, key, x, target, digest_epochs, digest_batch)
+            params = tree.select(shared.extra["scored"], params, client.state)  # without scores there is no target
             return kind.work.start(shared._replace(params=params), client)
 
         def finish_fn(shared, client, carry):
@@ -84,29 +87,33 @@ def fedmd(
             "fedmd",
             kind.work._replace(start=start_fn, finish=finish_fn),
             options,
-            uplink=None,
-            aggregator=None,
-            summed_as=None,
-            normalise_by=None,
             server=optax.GradientTransformation(lambda params: (), update_fn),
-            num_clients=num_clients,
+            num_clients=len(kind_of),
             memory=ReadByServer(same),
-            message=lambda params: (),
             broadcast=lambda state, shared, clients: state,
+            **NO_MESSAGE,
         )
+
+    def scores(kind: Kind, memory: Tree, cohort: Cohort, rows: jax.Array) -> dict[str, jax.Array]:
+        """Weighted sum of the clients' scores on the public examples `rows`, and of their weights."""
+
+        def ask(shared, client):
+            logits = tree.wide(kind.apply(client.state, public[shared.extra]))
+            sound = tree.all_finite(logits) & (client.weight > 0)
+            weighted = {"scores": client.weight * logits, "weight": client.weight}
+            return jax.tree.map(lambda x: jnp.where(sound, x, 0.0), weighted)
+
+        clients = cohort._replace(examples=(), state=tree.take(memory, cohort.ids))
+        return summed(client_map, ask, Shared((), cohort.examples, jax.random.key(0), jnp.int32(0), rows), clients)
 
     inner = [own(kind) for kind in kinds]
 
     def round_fn(state: ByKind, cohort: Cohort, key: jax.Array) -> tuple[ByKind, dict]:
         rows = public_rows(key, public, public_size)
-        parts = [only(cohort, kind_of, k) for k in range(len(kinds))]
-        asked = [
-            _scores(kind, public, s.memory, part, rows, client_map)
-            for kind, s, part in zip(kinds, state.kinds, parts, strict=True)
-        ]
+        parts = by_kind(cohort, kind_of)
+        asked = [scores(kind, s.memory, part, rows) for kind, s, part in zip(kinds, state.kinds, parts, strict=True)]
         total = jax.tree.map(lambda *x: sum(x), *asked)
-        said = total["weight"] > 0
-        taught = {"rows": rows, "scores": total["scores"] / jnp.where(said, total["weight"], 1.0), "said": said}
+        taught = {"rows": rows, "scores": tree.ratio(total["scores"], total["weight"]), "scored": total["weight"] > 0}
         after, metrics = [], []
         for algorithm, s, part in zip(inner, state.kinds, parts, strict=True):
             s, m = algorithm.round(s._replace(server=taught), part, key)
@@ -125,34 +132,3 @@ def fedmd(
         return jax.tree.map(lambda x: jnp.mean(x[first], 0), state.kinds[0].memory)
 
     return Algorithm(init_of(inner), round_fn, params_fn, personal)
-
-
-def _distance(kind: Kind) -> Callable[[Tree, jax.Array, jax.Array], jax.Array]:
-    """How far a model's scores are from a target: the mean distance in the first norm, smoothed near 0."""
-
-    def distance(params: Tree, x: jax.Array, target: jax.Array) -> jax.Array:
-        apart = kind.apply(params, x) - target
-        # Smooth within a tenth: where all say the same, the slope of |.| would be that of rounding errors.
-        return jnp.mean(jnp.sum(jnp.sqrt(apart**2 + 1e-2), 1))
-
-    return distance
-
-
-def _scores(
-    kind: Kind, public: jax.Array, memory: Tree, cohort: Cohort, rows: jax.Array, client_map: ClientMap
-) -> dict[str, jax.Array]:
-    """Weighted sum of the clients' scores on the public examples `rows`, and of their weights."""
-
-    def finish_fn(shared, client, carry):
-        said = tree.wide(kind.apply(client.state, public[shared.extra]))
-        sound = tree.all_finite(said) & (client.weight > 0)
-        return (), {
-            "scores": jnp.where(sound, client.weight * said, 0.0),
-            "weight": jnp.where(sound, client.weight, 0.0),
-        }
-
-    ask = ClientWork(
-        kind.work.steps, start=lambda shared, client: (), step=lambda shared, client, carry, t: (), finish=finish_fn
-    )
-    clients = cohort._replace(examples=(), steps=jnp.zeros_like(cohort.steps), state=tree.take(memory, cohort.ids))
-    return client_map(ask, Shared((), cohort.examples, jax.random.key(0), jnp.int32(0), rows), clients)[1]

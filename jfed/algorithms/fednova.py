@@ -20,7 +20,7 @@ from jfed.core import Algorithm, ClientWork
 def fednova(work: ClientWork, *, server: optax.GradientTransformation | None = None, **options) -> Algorithm:
     """FedNova: FedAvg with normalised averaging; with equal local steps it is FedAvg.
 
-    `|a_i|_1`, times the local rate, is measured rather than set in a formula (`_work.measured`): it is right
+    `|a_i|_1`, times the local rate, is measured rather than set in a formula: it is right
     for SGD, momentum, decaying rates and, with `local.proximal` in the client optimizer, for FedProx.
 
     Args:
@@ -33,19 +33,13 @@ def fednova(work: ClientWork, *, server: optax.GradientTransformation | None = N
 
     def finish_fn(shared, client, carry):
         (change, length), added = inner.finish(shared, client, carry)
-        direction = jax.tree.map(
-            lambda d, a: scaled(1.0 / jnp.where(a > 0, a, 1.0), d), change, per_array(length, change)
-        )
-        moved = sum(jnp.sum(a) for a in jax.tree.leaves(length)) > 0
-        return {
-            "direction": tree.with_running(direction, change),
-            "length": length,
-            "moved": moved.astype(float),
-        }, added
+        direction = jax.tree.map(lambda d, a: scaled(tree.ratio(1.0, a), d), change, per_array(length, change))
+        moved = (sum(jnp.sum(a) for a in jax.tree.leaves(length)) > 0).astype(float)
+        return {"direction": tree.with_running(direction, change), "length": length, "moved": moved}, added
 
     def update_fn(mean, state, params=None, **extra_args):
         # Both are means over the clients that took a step; the others have no direction.
-        share = 1.0 / jnp.where(mean["moved"] > 0, mean["moved"], 1.0)
+        share = tree.ratio(1.0, mean["moved"])
         d = mean["direction"]
         step = jax.tree.map(lambda d, a: scaled(share**2 * a, d), d, per_array(mean["length"], d))
         return server.update(tree.with_running(step, d), state, params, **extra_args)

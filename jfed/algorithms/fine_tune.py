@@ -36,25 +36,17 @@ def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any
 
     def of_some(gradient: Gradient) -> Gradient:
         def gradient_fn(shared: Shared, client: Cohort, some: Tree, batch: Callable[[int], Batch]) -> Sums:
-            met = gradient(shared, client, whole(some, shared.extra), batch)
-            return met._replace(gradient=trained(met.gradient))
+            sums = gradient(shared, client, whole(some, shared.extra), batch)
+            return sums._replace(gradient=trained(sums.gradient))
 
         return gradient_fn
 
     def some_of(shared: Shared, client: Cohort) -> Shared:
         return shared._replace(params=trained(shared.params), extra=shared.params)
 
-    def update_fn(mean: Tree, state: Tree, params: Tree) -> tuple[Tree, Tree]:
-        zeros = jax.tree.map(jnp.zeros_like, params)
-        return whole(jax.tree.map(jnp.negative, mean), zeros), state
-
-    method = specialised(
-        "fine_tune",
-        seen_as(remade("fine_tune", work, gradient=of_some), some_of),
-        options,
-        server=optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn),
-        message=trained,
-    )
+    server = optax.stateless(lambda mean, params: whole(jax.tree.map(jnp.negative, mean), tree.zeros(params)))
+    training = seen_as(remade("fine_tune", work, gradient=of_some), some_of)
+    method = specialised("fine_tune", training, options, server=server, message=trained)
 
     def init_fn(params: Tree) -> FederatedState:
         if not jax.tree.leaves(trained(params)):

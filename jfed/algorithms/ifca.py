@@ -40,10 +40,7 @@ def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Alg
     whole = whole_of("ifca", work)
 
     def start_fn(shared, client):
-        def loss(j):
-            return whole(shared, client, tree.take(shared.params, j)).loss
-
-        losses = jax.lax.map(loss, jnp.arange(clusters))
+        losses = jax.lax.map(lambda j: whole(shared, client, tree.take(shared.params, j)).loss, jnp.arange(clusters))
         # No client chooses a model that has overflowed.
         cluster = jnp.argmin(jnp.where(jnp.isfinite(losses), losses, jnp.inf)).astype(jnp.int32)
         return cluster, work.start(of(shared, cluster), client)
@@ -67,10 +64,8 @@ def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Alg
             "share": taken,
         }
 
-    def update_fn(mean, state, params=None):
-        share = mean["share"]
-        each = 1.0 / jnp.where(share > 0, share, 1.0)  # a model no client took stays
-        return jax.vmap(scaled)(-each, mean["model"]), state
+    def updates(mean, params):
+        return jax.vmap(scaled)(-tree.ratio(1.0, mean["share"]), mean["model"])  # a model no client took stays
 
     inner = specialised(
         "ifca",
@@ -78,7 +73,7 @@ def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Alg
         options,
         parts=("model",),
         aggregator=None,
-        server=optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn),
+        server=optax.stateless(updates),
         num_clients=num_clients,
         memory=ReadByServer(lambda params: jnp.full((), -1, jnp.int32)),
         message=lambda params: {"model": tree.take(params, 0), "cluster": jnp.zeros(clusters)},

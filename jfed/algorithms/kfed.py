@@ -16,7 +16,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _keys, _validate
+from jfed import _keys, _validate, tree
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 from jfed.local.gradients import client_rows, num_batches
 
@@ -49,7 +49,7 @@ def kfed(
 
     Args:
       population: examples with a leaf of numbers, [E, ...].
-      key: random key.
+      key: draws the first centres.
       clusters: k.
       own: k', at most k; a client with fewer examples has empty ones.
       client_map: such as `clients.lanes(16)`.
@@ -102,14 +102,10 @@ def _centres(count: int, iterations: int) -> ClientWork:
             def chunk(carry: tuple, x: jax.Array, real: jax.Array, part: jax.Array) -> tuple:
                 far = jnp.min(jnp.where(jnp.arange(count)[None] < t, _squares(x, centres), jnp.inf), 1)
                 chance = jnp.where(t == 0, 1.0, far)
-                score = jnp.log(jnp.maximum(chance, 1e-30)) + jax.random.gumbel(
-                    jax.random.fold_in(key, part), far.shape
-                )
-                score = jnp.where(real, score, -jnp.inf)
+                noise = jax.random.gumbel(jax.random.fold_in(key, part), far.shape)
+                score = jnp.where(real, jnp.log(jnp.maximum(chance, 1e-30)) + noise, -jnp.inf)
                 best = jnp.argmax(score)
-                return jax.tree.map(
-                    lambda new, old: jnp.where(score[best] > carry[0], new, old), (score[best], x[best]), carry
-                )
+                return tree.select(score[best] > carry[0], (score[best], x[best]), carry)
 
             return centres.at[t].set(over_rows(shared, client, (-jnp.inf, centres[0]), chunk)[1])
 
@@ -132,7 +128,7 @@ def _centres(count: int, iterations: int) -> ClientWork:
 
 def _over_clients(own: jax.Array, sizes: jax.Array, clusters: int) -> tuple[jax.Array, jax.Array]:
     """The k centres, and the nearest of them to each client's centre."""
-    points, there = own.reshape(-1, own.shape[-1]), sizes.reshape(-1) > 0
+    points, filled = own.reshape(-1, own.shape[-1]), sizes.reshape(-1) > 0
     first = jnp.argmax(jnp.sum(sizes > 0, 1))  # a client with as many centres as any
     far = jnp.min(jnp.where(sizes[first][None] > 0, _squares(points, own[first]), jnp.inf), 1)
     taken = jnp.zeros((clusters, own.shape[-1])).at[: own.shape[1]].set(own[first])
@@ -140,12 +136,12 @@ def _over_clients(own: jax.Array, sizes: jax.Array, clusters: int) -> tuple[jax.
     def add(i: jax.Array, carry: tuple) -> tuple:
         taken, far = carry
         given = (i < own.shape[1]) & (sizes[first, jnp.minimum(i, own.shape[1] - 1)] > 0)  # by the first client
-        new = jnp.where(given, taken[i], points[jnp.argmax(jnp.where(there, far, -1.0))])
+        new = jnp.where(given, taken[i], points[jnp.argmax(jnp.where(filled, far, -1.0))])
         return taken.at[i].set(new), jnp.minimum(far, _squares(points, new[None])[:, 0])
 
     taken, _ = jax.lax.fori_loop(0, clusters, add, (taken, far))
     belongs = jnp.argmin(_squares(points, taken), 1)
-    mine = jax.nn.one_hot(belongs, clusters) * there[:, None]
+    mine = jax.nn.one_hot(belongs, clusters) * filled[:, None]
     count = jnp.sum(mine, 0)[:, None]
     return jnp.where(count > 0, mine.T @ points / jnp.maximum(count, 1), taken), belongs.reshape(sizes.shape)
 

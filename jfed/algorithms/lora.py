@@ -59,11 +59,7 @@ def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | No
         more axes is adapted as the matrix with the fewest rows and columns that has its numbers in their order.
       **options: those of `fedavg`, without `normalise_by`.
     """
-
-    def merge(now: Adapted, mean: dict, key: jax.Array) -> Adapted:
-        return now._replace(a=mean["a"], b=mean["b"])
-
-    return _lora("fedit", work, rank, adapts, merge, options, means=("a", "b"))
+    return _lora("fedit", work, rank, adapts, lambda now, mean, key: now._replace(**mean), options, means=("a", "b"))
 
 
 def ffa_lora(
@@ -73,11 +69,7 @@ def ffa_lora(
 
     Arguments are those of `fedit`.
     """
-
-    def merge(now: Adapted, mean: dict, key: jax.Array) -> Adapted:
-        return now._replace(b=mean["b"])
-
-    return _lora("ffa_lora", work, rank, adapts, merge, options, means=("b",))
+    return _lora("ffa_lora", work, rank, adapts, lambda now, mean, key: now._replace(**mean), options, means=("b",))
 
 
 def fedex_lora(
@@ -216,24 +208,24 @@ def _of_factors(gradient: Gradient, frozen: bool) -> Gradient:
     def gradient_fn(shared: Shared, client: Cohort, params: dict, batch: Callable[[int], Batch]) -> Sums:
         now: Adapted = shared.extra
         now = now._replace(**params)
-        met = gradient(shared, client, _merged(now), batch)
-
-        def matrix(a: jax.Array | None, b: jax.Array | None, g: jax.Array) -> jax.Array | None:
-            return None if a is None or b is None else g.reshape(a.shape[0], b.shape[1])
-
-        by_w = jax.tree.map(matrix, now.a, now.b, met.gradient, is_leaf=lambda x: x is None)
+        sums = gradient(shared, client, _merged(now), batch)
+        by_w = jax.tree.map(lambda a, g: g.reshape(a.shape[0], -1), now.a, _with_factors(now, sums.gradient))
         found = {"b": jax.tree.map(lambda a, g: a.T @ g, now.a, by_w)}
         if not frozen:
             found["a"] = jax.tree.map(lambda b, g: g @ b.T, now.b, by_w)
-        return met._replace(gradient=found)
+        return sums._replace(gradient=found)
 
     return gradient_fn
 
 
+def _with_factors(now: Adapted, like_model: Tree) -> Tree:
+    """The leaves that have factors, with None for the others."""
+    return jax.tree.map(lambda x, a: None if a is None else x, like_model, now.a)
+
+
 def _matrices(now: Adapted) -> np.number:
     """Bytes of the matrices that have factors."""
-    adapted = jax.tree.map(lambda a, w: None if a is None else w, now.a, now.model, is_leaf=lambda x: x is None)
-    return tree.number_of_bytes(tree.nbytes(adapted))
+    return tree.number_of_bytes(tree.nbytes(_with_factors(now, now.model)))
 
 
 def _caught_up(change: jax.Array, matrices: np.number, missed: Tree, cohort: Cohort) -> tuple[jax.Array, Tree]:
@@ -251,18 +243,12 @@ def _caught_up(change: jax.Array, matrices: np.number, missed: Tree, cohort: Coh
 
 def _merged(now: Adapted) -> Tree:
     """The model that an adapted one stands for."""
-    products = jax.tree.map(lambda a, b: None if a is None else a @ b, now.a, now.b, is_leaf=lambda x: x is None)
-    return _added(now.model, products)
+    return _added(now.model, jax.tree.map(jnp.matmul, now.a, now.b))
 
 
 def _added(model: Tree, changes: Tree) -> Tree:
     """A model plus changes of some of its leaves."""
-    return jax.tree.map(
-        lambda c, x: x if c is None else (x + c.reshape(x.shape)).astype(x.dtype),
-        changes,
-        model,
-        is_leaf=lambda x: x is None,
-    )
+    return jax.tree.map(lambda x, c: x if c is None else (x + c.reshape(x.shape)).astype(x.dtype), model, changes)
 
 
 def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:

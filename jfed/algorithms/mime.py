@@ -15,7 +15,7 @@ import optax
 
 from jfed import _keys, _optimizer, tree
 from jfed._influence import OwnNoise
-from jfed.algorithms._work import SENDS_MORE, optimizer_of, remade, scaled, specialised, whole_of
+from jfed.algorithms._work import SENDS_MORE, optimizer_of, remade, scaled, specialised, summed, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -67,33 +67,29 @@ def mime(work: ClientWork, **options) -> Algorithm:
 
     def change(gradient):
         def gradient_fn(shared, client, y, batch):
-            here = gradient(shared, client, y, batch)
-            there = gradient(shared, client, shared.params, batch)
+            at_y = gradient(shared, client, y, batch)
+            at_x = gradient(shared, client, shared.params, batch)
 
             def correct(g, g_x, c):
-                return (g - g_x + here.examples * c).astype(g.dtype)
+                return (g - g_x + at_y.examples * c).astype(g.dtype)
 
-            corrected = jax.tree.map(correct, here.gradient, there.gradient, shared.extra["c"])
-            return here._replace(gradient=tree.with_running(corrected, here.gradient))
+            corrected = jax.tree.map(correct, at_y.gradient, at_x.gradient, shared.extra["c"])
+            return at_y._replace(gradient=tree.with_running(corrected, at_y.gradient))
 
         return gradient_fn
 
     inner, base = _with_statistics("mime", remade("mime", work, gradient=change))
 
-    def finish_first(shared, client, carry):
+    def weighted_gradient(shared, client):
         sums = whole(shared, client, shared.params)
         sound = tree.all_finite(sums) & (client.weight > 0)
         weight = jnp.where(sound, client.weight, 0.0)
         gradient = jax.tree.map(lambda g: weight * g, _gradient(sums))
-        return (), {"c": tree.select(sound, gradient, jax.tree.map(jnp.zeros_like, gradient)), "weight": weight}
-
-    first = ClientWork(
-        work.steps, start=lambda shared, client: (), step=lambda shared, client, carry, t: (), finish=finish_first
-    )
+        return {"c": tree.select(sound, gradient, jax.tree.map(jnp.zeros_like, gradient)), "weight": weight}
 
     def broadcast(s, shared: Shared, clients: Cohort) -> dict:
-        _, added = client_map(first, shared, clients._replace(steps=jnp.zeros_like(clients.steps)))
-        share = 1.0 / jnp.where(added["weight"] > 0, added["weight"], 1.0)
+        added = summed(client_map, weighted_gradient, shared, clients)
+        share = tree.ratio(1.0, added["weight"])
         return {"s": s, "c": jax.tree.map(lambda c, p: (share * c).astype(p.dtype), added["c"], shared.params)}
 
     def update_fn(mean, s, x=None, *, extra, **extra_args):

@@ -11,7 +11,6 @@ one after the other:
 """
 
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -51,18 +50,12 @@ def partially_local(work: ClientWork, *, is_local: Mask, num_clients: int, **opt
 
 
 def _partially_local(
-    where: str,
-    work: ClientWork,
-    is_local: Mask,
-    num_clients: int,
-    options: dict[str, Any],
-    *,
-    statistics_are_local: bool = False,
+    where: str, work: ClientWork, is_local: Mask, num_clients: int, options: dict, *, local_statistics: bool = False
 ) -> Algorithm:
     def split(params: Tree) -> tuple[Tree, Tree]:
         """`(shared, local)`, each with None for the other's leaves."""
         local = jax.tree.map_with_path(lambda path, _: bool(is_local(tree.name_of(path))), params)
-        if statistics_are_local:
+        if local_statistics:
             local = tree.with_running(local, jax.tree.map(lambda _: True, params))
         return (
             jax.tree.map(lambda flag, x: None if flag else x, local, params),
@@ -75,13 +68,8 @@ def _partially_local(
         kept, added = merged.finish(shared, client, carry)
         return (split(kept)[0], split(carry.params)[1]), added
 
-    inner = specialised(
-        where,
-        merged._replace(finish=finish_fn),
-        options,
-        num_clients=num_clients,
-        memory=lambda params: (),  # set by init
-    )
+    # `init_fn` sets the memory.
+    inner = specialised(where, merged._replace(finish=finish_fn), options, num_clients=num_clients, memory=lambda _: ())
 
     def init_fn(params: Tree) -> FederatedState:
         shared, own = split(jax.tree.map(jnp.asarray, params))
@@ -123,7 +111,7 @@ def fedbn(work: ClientWork, *, num_clients: int, is_local: Mask = is_normalisati
     By default these are the leaves that have `norm` in their path; running statistics are always local. Arguments are
     those of `partially_local`.
     """
-    return _partially_local("fedbn", work, is_local, num_clients, options, statistics_are_local=True)
+    return _partially_local("fedbn", work, is_local, num_clients, options, local_statistics=True)
 
 
 def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: int, **options) -> Algorithm:

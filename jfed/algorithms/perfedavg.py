@@ -34,7 +34,6 @@ def perfedavg(work: ClientWork, *, alpha: float, **options) -> Algorithm:
       alpha: rate of the inner step.
       **options: those of `fedavg`, and `server`.
     """
-    _check("perfedavg", alpha)
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:
         # In reverse: jfed's convolutions have no forward derivative.
@@ -48,20 +47,14 @@ def perfedavg_fo(work: ClientWork, *, alpha: float, **options) -> Algorithm:
 
     Arguments are those of `perfedavg`.
     """
-    _check("perfedavg_fo", alpha)
     return _meta("perfedavg_fo", work, alpha, None, options)
 
 
 def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **options) -> Algorithm:
     """Hessian-free Per-FedAvg: the Hessian's product as a difference of two gradients.
 
-    Args:
-      work: as in `perfedavg`.
-      alpha: rate of the inner step.
-      delta: the two are taken delta times the direction on either side of the model.
-      **options: those of `fedavg`, and `server`.
+    They are taken `delta` times the direction on either side of the model. Other arguments are those of `perfedavg`.
     """
-    _check("perfedavg_hf", alpha)
     _validate.positive("perfedavg_hf", "delta", delta, "0.001 is usual")
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:
@@ -72,11 +65,8 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
     return _meta("perfedavg_hf", work, alpha, product, options)
 
 
-def _check(where: str, alpha: float) -> None:
-    _validate.positive(where, "alpha", alpha, "0.01 is usual")
-
-
 def _meta(where: str, work: ClientWork, alpha: float, product: Callable | None, options: dict) -> Algorithm:
+    _validate.positive(where, "alpha", alpha, "0.01 is usual")
     check_examples(where, work, "a step takes gradients of several batches")
 
     def change(gradient):
@@ -84,14 +74,14 @@ def _meta(where: str, work: ClientWork, alpha: float, product: Callable | None, 
             def at(params, ahead):
                 return mean_of(gradient(shared, client, params, lambda k: batch(ahead + k)))
 
-            met = gradient(shared, client, params, batch)  # D
-            inner = jax.tree.map(lambda w, g: w - (alpha * g).astype(w.dtype), params, mean_of(met))
+            sums = gradient(shared, client, params, batch)  # D
+            inner = jax.tree.map(lambda w, g: w - (alpha * g).astype(w.dtype), params, mean_of(sums))
             outer = at(inner, 1)  # D'
             if product is not None:
                 # Running statistics have no curvature.
                 curved = product(lambda params: at(params, 2), params, tree.without_running(outer))  # D''
                 outer = jax.tree.map(lambda g, h: g - (alpha * h).astype(g.dtype), outer, curved)
-            return met._replace(gradient=tree.with_running(scaled(met.examples, outer), met.gradient))
+            return sums._replace(gradient=tree.with_running(scaled(sums.examples, outer), sums.gradient))
 
         return gradient_fn
 

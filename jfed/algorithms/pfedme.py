@@ -13,7 +13,7 @@ import optax
 
 from jfed import _validate, tree
 from jfed._influence import check_examples
-from jfed.algorithms._work import remade, same, scaled, seen_as, side_by_side, specialised
+from jfed.algorithms._work import personalised, remade, scaled, seen_as, side_by_side
 from jfed.core import Algorithm, ClientWork
 from jfed.local.gradients import mean_of
 
@@ -53,7 +53,7 @@ def pfedme(
         def gradient_fn(shared, client, params, batch):
             shared = shared._replace(params=shared.params["w"])
             w, theta = params["w"], params["theta"]
-            met = gradient(shared, client, w, batch)
+            sums = gradient(shared, client, w, batch)
 
             def inner_step(_, theta):
                 slope = mean_of(gradient(shared, client, theta, batch))
@@ -66,19 +66,13 @@ def pfedme(
 
             new = jax.lax.fori_loop(0, inner_steps, inner_step, theta)
             envelope = jax.tree.map(lambda w, x: strength * (w - x), w, new)
-            towards = jax.tree.map(lambda old, new: old - new, theta, new)  # descended with a rate of 1
-            gradient_of = scaled(met.examples, tree.wide({"w": envelope, "theta": towards}))
-            return met._replace(gradient=gradient_of | {"w": tree.with_running(gradient_of["w"], met.gradient)})
+            towards = optax.tree.sub(theta, new)  # descended with a rate of 1
+            gradient_of = scaled(sums.examples, tree.wide({"w": envelope, "theta": towards}))
+            return sums._replace(gradient=gradient_of | {"w": tree.with_running(gradient_of["w"], sums.gradient)})
 
         return gradient_fn
 
-    inner = remade(
-        "pfedme",
-        work,
-        gradient=change,
-        optimizer=lambda optimizer: side_by_side(w=optimizer, theta=optax.sgd(1.0)),
-    )
-
+    inner = remade("pfedme", work, gradient=change, optimizer=lambda o: side_by_side(w=o, theta=optax.sgd(1.0)))
     # theta starts from w, as in the authors' code
     inner = seen_as(inner, lambda shared, client: shared._replace(params={"w": shared.params, "theta": shared.params}))
 
@@ -86,12 +80,5 @@ def pfedme(
         kept, added = inner.finish(shared, client, carry)
         return (kept["w"], carry.params["theta"]), added
 
-    whole_round = specialised(
-        "pfedme",
-        inner._replace(finish=finish_fn),
-        options,
-        server=optax.sgd(beta),
-        num_clients=num_clients,
-        memory=same,
-    )
-    return whole_round._replace(personal=lambda state, i: tree.take(state.memory, i))
+    training = inner._replace(finish=finish_fn)
+    return personalised("pfedme", training, options, server=optax.sgd(beta), num_clients=num_clients)

@@ -43,17 +43,17 @@ def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> A
         h = q * loss ** (q - 1) * (lipschitz**2 * square) + lipschitz * loss**q
         return {"delta": tree.with_running(scaled(loss**q * lipschitz, change), change), "h": h}, added
 
-    def update_fn(mean, state, params=None):
+    def update_fn(mean, params):
         # 0 only where all losses are, or their powers too small for a float: then no client counts.
-        updates = scaled(-1.0 / jnp.where(mean["h"] > 0, mean["h"], 1.0), mean["delta"])
-        return tree.with_running(updates, jax.tree.map(jnp.negative, mean["delta"])), state
+        updates = scaled(tree.ratio(-1.0, mean["h"]), mean["delta"])
+        return tree.with_running(updates, jax.tree.map(jnp.negative, mean["delta"]))
 
     return specialised(
         "qfedavg",
         work._replace(finish=finish_fn),
         options,
         parts=("delta",),
-        server=optax.GradientTransformation(lambda params: optax.EmptyState(), update_fn),
+        server=optax.stateless(update_fn),
         message=lambda params: {"delta": params, "h": jnp.zeros(())},
         normalise_by=None,  # it would cancel: the server divides one sum by another
     )

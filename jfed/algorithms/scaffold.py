@@ -21,7 +21,7 @@ def scaffold(
 ) -> Algorithm:
     """SCAFFOLD: FedAvg with control variates, `c_i <- c_i - c + (x - y_i) / (K eta_l)`.
 
-    `K eta_l` is measured (`_work.measured`), so clients may stop early and rates may decay; with momentum
+    `K eta_l` is measured, so clients may stop early and rates may decay; with momentum
     it is the length of the path. Clients send the change of c_i, not c_i, and weigh alike, whatever the
     cohort's weights, as in the paper: only so does c stay the mean of all c_i. A client drawn twice in a round would
     count twice in c and once in its own. Messages double in both directions.
@@ -33,10 +33,8 @@ def scaffold(
       **options: those of `fedavg`, without `normalise_by`.
     """
     server = server_of("scaffold", server)
-    inner, _ = measured(
-        "scaffold",
-        corrected("scaffold", work, lambda shared, client, y: jax.tree.map(jnp.subtract, shared.extra, client.state)),
-    )
+    controlled = corrected("scaffold", work, lambda shared, client, y: optax.tree.sub(shared.extra, client.state))
+    inner, _ = measured("scaffold", controlled)
 
     def finish_fn(shared, client, carry):
         (change, length), added = inner.finish(shared, client, carry)  # x - y_i, K eta_l
@@ -65,7 +63,7 @@ def scaffold(
             parts=("model", "control"),
             server=optax.GradientTransformationExtraArgs(init_fn, update_fn),
             num_clients=num_clients,
-            memory=lambda params: jax.tree.map(jnp.zeros_like, params),
+            memory=optax.tree.zeros_like,
             message=lambda params: {"model": params, "control": params},
             broadcast=lambda state, shared, clients: state["c"],
             normalise_by=None,  # the server needs the mean over the clients that report

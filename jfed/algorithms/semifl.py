@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _validate
+from jfed import _keys, _validate, tree
 from jfed._influence import check_examples
 from jfed.algorithms._work import remade, server_of, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -99,7 +99,7 @@ def trained_on(
             0, itself.steps, lambda t, carry: work.step(shared, itself, carry, t), work.start(shared, itself)
         )
         learnt, _ = work.finish(shared, itself, carry)
-        return jax.tree.map(lambda move, learn: move - learn, moved, learnt), state
+        return optax.tree.sub(moved, learnt), state
 
     return optax.GradientTransformationExtraArgs(server.init, update_fn)
 
@@ -118,18 +118,14 @@ def _with_thresholds(work: ClientWork, logits: Callable) -> ClientWork:
             guesses = jax.nn.softmax(logits(shared.params, shared.examples["x"][row])) * real[:, None]
             return jnp.sum(jnp.max(guesses, -1)), jnp.sum(guesses, 0)
 
-        nothing = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(chunk, jnp.int32(0)))
+        nothing = tree.zeros(jax.eval_shape(chunk, jnp.int32(0)))
         chunks = num_batches(client.size, _CHUNK)
         sure, often = jax.lax.fori_loop(0, chunks, lambda t, sums: jax.tree.map(jnp.add, sums, chunk(t)), nothing)
         mean = sure / jnp.maximum(client.size, 1)
         least = mean * (often / jnp.maximum(jnp.max(often), 1e-9))
         return _Carry(work.start(shared, client), least)
 
-    return ClientWork(
-        work.steps,
-        start_fn,
-        lambda shared, client, carry, t: carry._replace(
-            inner=work.step(shared, client._replace(state=carry.least), carry.inner, t)
-        ),
-        lambda shared, client, carry: work.finish(shared, client, carry.inner),
-    )
+    def step_fn(shared: Shared, client: Cohort, carry: _Carry, t: jax.Array) -> _Carry:
+        return carry._replace(inner=work.step(shared, client._replace(state=carry.least), carry.inner, t))
+
+    return ClientWork(work.steps, start_fn, step_fn, lambda shared, client, c: work.finish(shared, client, c.inner))

@@ -7,7 +7,6 @@ batches in turn.
 Source: Thapa et al. 2020 (arXiv:2004.12088), Algorithms 1 to 3. Notation: C clients of a round, B batch size.
 """
 
-from types import MethodType
 from typing import Any, NamedTuple
 
 import jax
@@ -64,9 +63,7 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
     Arguments are those of `splitfed_v1`, without options.
     """
     _check("splitfed_v2", net)
-    if isinstance(getattr(optimizer, "update", None), MethodType) and isinstance(
-        optimizer.update.__self__, optax.MultiSteps
-    ):
+    if isinstance(getattr(getattr(optimizer, "update", None), "__self__", None), optax.MultiSteps):
         raise ValueError("splitfed_v2(optimizer=optax.MultiSteps(...)): clients take turns; take larger batches.")
     optimizer = _optimizer.transform_of("splitfed_v2", "optimizer", optimizer)
     both = side_by_side(parties=optimizer, head=optimizer)
@@ -105,8 +102,7 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
         none = jnp.zeros(clients.ids.shape, bool)
         (head, _), carries, dropped = jax.lax.fori_loop(0, jnp.max(clients.steps), step, (upper, carries, none))
         weight = jnp.where(dropped, 0.0, clients.weight)
-        total = jnp.sum(weight)
-        share = weight / jnp.where(total > 0, total, 1.0)
+        share = tree.ratio(weight, jnp.sum(weight))
         lower = jax.tree.map(
             lambda old, new: old + jnp.tensordot(share, new - old[None], 1).astype(old.dtype),
             state.params["parties"],

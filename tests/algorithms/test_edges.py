@@ -31,7 +31,7 @@ WORK = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4, epochs=2)
 )
 @pytest.mark.parametrize("tau", [1, 5])
 def test_the_length_measured_is_the_papers_norm_of_a_i(optimizer, length, tau):
-    work = measured("test", local.sgd(problem.loss, optimizer, batch_size=3, epochs=2)).work
+    work, _ = measured("test", local.sgd(problem.loss, optimizer, batch_size=3, epochs=2))
     cohort = cohort_of([3], work)
     client = jax.tree.map(lambda x: x[0], cohort._replace(examples=()))
     shared = Shared(PARAMS, cohort.examples, KEY, jnp.int32(0))
@@ -43,7 +43,7 @@ def test_the_length_measured_is_the_papers_norm_of_a_i(optimizer, length, tau):
 
 
 def test_adam_is_measured_by_its_steps_whatever_the_size_of_gradients():
-    work = measured("test", local.sgd(problem.loss, optax.adam(0.1), batch_size=3, epochs=2)).work
+    work, _ = measured("test", local.sgd(problem.loss, optax.adam(0.1), batch_size=3, epochs=2))
     cohort = cohort_of([3], work)
     client = jax.tree.map(lambda x: x[0], cohort._replace(examples=()))
     shared = Shared(PARAMS, cohort.examples, KEY, jnp.int32(0))
