@@ -9,8 +9,7 @@ Notation: z noise multiplier, q probability that a client takes part in a round,
 import functools
 import logging
 import math
-from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -103,11 +102,11 @@ def _epsilon(noise: float, drawn: _Drawn, rounds: int, delta: float, accountant:
     dp = _optional.load("dp_accounting", "privacy")
     # Truncated sampling takes ten times as long. Its steps add less than .001, and never take from epsilon.
     steps = {"value_discretization_interval": 1e-3} if drawn.capacity else {}
-    made: dict[str, Callable[[], Any]] = {
-        "pld": lambda: _optional.load("dp_accounting.pld", "privacy").PLDAccountant(**steps),
-        "rdp": lambda: _optional.load("dp_accounting.rdp", "privacy").RdpAccountant(),
-    }
-    if accountant not in made:
+    if accountant == "pld":
+        accounts = _optional.load("dp_accounting.pld", "privacy").PLDAccountant(**steps)
+    elif accountant == "rdp":
+        accounts = _optional.load("dp_accounting.rdp", "privacy").RdpAccountant()
+    else:
         raise ValueError(f"epsilon(accountant={accountant!r}): it must be 'pld' or 'rdp'.")
     event = dp.PoissonSampledDpEvent(drawn.rate, dp.GaussianDpEvent(noise))
     if drawn.capacity:
@@ -117,7 +116,7 @@ def _epsilon(noise: float, drawn: _Drawn, rounds: int, delta: float, accountant:
     log.setLevel(logging.ERROR)
     try:
         with np.errstate(all="ignore"):
-            return float(made[accountant]().compose(dp.SelfComposedDpEvent(event, rounds)).get_epsilon(delta))
+            return float(accounts.compose(dp.SelfComposedDpEvent(event, rounds)).get_epsilon(delta))
     finally:
         log.setLevel(level)
 

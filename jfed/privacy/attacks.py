@@ -67,8 +67,8 @@ def imprinted(kernel: jax.Array, bias: jax.Array) -> jax.Array:
     A bin with several examples gives their weighted mean.
     """
     between = jnp.diff(kernel, axis=1, append=0.0).T, jnp.diff(bias, append=0.0)
-    there = jnp.abs(between[1]) > np.float32(1e-6) * jnp.max(jnp.abs(bias))
-    return jnp.where(there[:, None], between[0] / jnp.where(there, between[1], 1.0)[:, None], 0.0)
+    filled = jnp.abs(between[1]) > np.float32(1e-6) * jnp.max(jnp.abs(bias))
+    return jnp.where(filled[:, None], between[0] / jnp.where(filled, between[1], 1.0)[:, None], 0.0)
 
 
 def invert(

@@ -38,7 +38,6 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
     Raises:
       ValueError: when traced, if examples of a batch influence each other in the loss, as in `unlabelled.simclr`.
 
-    >>> import optax
     >>> from jfed import local
     >>> work = local.sgd(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1), batch_size=10)
     >>> private = private_examples(work, clip=1.0, noise=1.0, batch_size=10)
@@ -77,16 +76,16 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
                     row = jax.tree.map(lambda x: x[i][None], examples)
                     return Batch(row, real[i][None], jax.random.fold_in(key, i))
 
-                met = gradient(shared, client, params, alone)
-                clipped, _ = clip_to("private_examples", mean_of(met), clip)
-                return met._replace(gradient=jax.tree.map(lambda g: jnp.where(own.real[i], g, 0.0), clipped))
+                sums = gradient(shared, client, params, alone)
+                clipped, _ = clip_to("private_examples", mean_of(sums), clip)
+                return sums._replace(gradient=jax.tree.map(lambda g: jnp.where(own.real[i], g, 0.0), clipped))
 
             # One after another: a gradient for each example at once would leave a core's cache.
             nothing = tree.zeros(jax.eval_shape(one, jnp.int32(0)))
             total = lax.fori_loop(0, batch_size, lambda i, sums: jax.tree.map(jnp.add, sums, one(i)), nothing)
             drawn = normal(jax.random.fold_in(own.key, 2**31 - 1), total.gradient, noise * clip)
             # What counts may depend on the examples, so the mean divides by the batch size.
-            loss = batch_size * total.loss / jnp.where(total.examples > 0, total.examples, 1.0)
+            loss = tree.ratio(batch_size * total.loss, total.examples)
             noisy = jax.tree.map(jnp.add, total.gradient, drawn)
             return Sums(noisy, loss, jnp.full_like(total.examples, batch_size))
 

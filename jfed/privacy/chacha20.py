@@ -34,8 +34,8 @@ def expand(key: jax.Array, words: int) -> jax.Array:
 def _two_rounds(state: State) -> State:
     """A round on the columns of the 4 x 4 words, and one on their diagonals."""
     a, b, c, d = _quarters(*state)
-    a, b, c, d = _quarters(a, _turned(b, 1), _turned(c, 2), _turned(d, 3))
-    return a, _turned(b, 3), _turned(c, 2), _turned(d, 1)
+    a, b, c, d = _quarters(a, jnp.roll(b, -1, 0), jnp.roll(c, -2, 0), jnp.roll(d, -3, 0))
+    return a, jnp.roll(b, -3, 0), jnp.roll(c, -2, 0), jnp.roll(d, -1, 0)
 
 
 def _quarters(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> State:
@@ -46,10 +46,6 @@ def _quarters(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> State:
         c = c + d
         b = _rotated(b ^ c, left_b)
     return a, b, c, d
-
-
-def _turned(row: jax.Array, left: int) -> jax.Array:
-    return jnp.concatenate([row[left:], row[:left]])
 
 
 def _rotated(x: jax.Array, left: int) -> jax.Array:

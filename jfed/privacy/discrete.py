@@ -9,6 +9,7 @@ noise in steps of the integers that are sent.
 
 import decimal
 import functools
+import itertools
 import math
 
 import jax
@@ -126,14 +127,10 @@ def draw(key: jax.Array, shape: tuple[int, ...], *, sigma: float) -> jax.Array:
 def _distribution(sigma: float) -> tuple[np.ndarray, np.ndarray]:
     """P(X <= x) 2^64 for x from -n to n - 1, as the high and the low 32 bits."""
     n = math.ceil(_TAIL * sigma)
-    with decimal.localcontext() as context:
-        context.prec = 50
+    with decimal.localcontext(prec=50):
         variance = 2 * decimal.Decimal(sigma) ** 2
-        density = [(-decimal.Decimal(x * x) / variance).exp() for x in range(-n, n + 1)]
-        total, below, found = sum(density), decimal.Decimal(0), []
-        for one in density[:-1]:
-            below += one
-            found.append(min(int(below / total * 2**64), 2**64 - 1))
+        *below, total = itertools.accumulate((-decimal.Decimal(x * x) / variance).exp() for x in range(-n, n + 1))
+        found = [min(int(part / total * 2**64), 2**64 - 1) for part in below]
     words = np.array(found, np.uint64)
     return (words >> np.uint64(32)).astype(np.uint32), words.astype(np.uint32)
 
@@ -144,15 +141,7 @@ def _steps(most: float, numbers: int) -> float:
     Rounding adds at most d / 4 to the expected square of a length s in steps, and exceeds the square root of s^2 + d /
     4 + sqrt(2 log(1 / beta)) (s + sqrt(d) / 2) with probability beta, here exp(-1/2).
     """
-
-    def longest(s: float) -> float:
-        return math.sqrt(s * s + numbers / 4 + s + math.sqrt(numbers) / 2)
-
-    low, high = 0.0, most
-    for _ in range(60):
-        middle = (low + high) / 2
-        low, high = (middle, high) if longest(middle) <= most else (low, middle)
-    return low
+    return math.sqrt(max(most**2 - numbers / 4 - math.sqrt(numbers) / 2, 0.0) + 0.25) - 0.5
 
 
 def _rounded(message: Tree, key: jax.Array, longest: float) -> Tree:
@@ -161,9 +150,8 @@ def _rounded(message: Tree, key: jax.Array, longest: float) -> Tree:
     def attempt(key: jax.Array) -> Tree:
         leaves, structure = jax.tree.flatten(message)
         drawn = [jax.random.uniform(jax.random.fold_in(key, i), x.shape) for i, x in enumerate(leaves)]
-        return jax.tree.unflatten(
-            structure, [jnp.floor(x + u).astype(jnp.int32) for x, u in zip(leaves, drawn, strict=True)]
-        )
+        whole = [jnp.floor(x + u).astype(jnp.int32) for x, u in zip(leaves, drawn, strict=True)]
+        return jax.tree.unflatten(structure, whole)
 
     def too_long(state: tuple[jax.Array, Tree]) -> jax.Array:
         squares = [jnp.sum(jnp.square(x.astype(float))) for x in jax.tree.leaves(state[1])]

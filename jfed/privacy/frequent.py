@@ -49,7 +49,7 @@ def votes(num_users: int, *, epsilon: float, delta: float, length: int = 10) -> 
 def frequent_words(
     words: Sequence[str], *, epsilon: float, delta: float | None = None, length: int = 10, seed: int | None = None
 ) -> list[str]:
-    """Finds frequent words under differential privacy for users.
+    """Finds frequent words under differential privacy for users, and returns them sorted.
 
     A word is found if its share of users is above about `needed / asked` of `votes`: 1.7 % for 30,918 users and an
     epsilon of 4.
@@ -61,9 +61,6 @@ def frequent_words(
       length: letters of the longest word that is looked for, and rounds, L; longer ones are cut off.
       seed: of the users who vote; by default drawn by the operating system. The guarantee needs it to be secret, so
         give one in simulations only. Each further call on the same words spends epsilon again.
-
-    Returns:
-      The words, sorted.
     """
     asked, needed = votes(
         len(words), epsilon=epsilon, delta=max(len(words), 2) ** -2 if delta is None else delta, length=length

@@ -59,9 +59,9 @@ def chain(*parts: Summation) -> Summation:
         metrics: dict[str, jax.Array] = {}
         after = []
         for part, state, seen, row in zip(parts[::-1], states[::-1], seen_by(clients)[::-1], rows[::-1], strict=True):
-            total, state, told = part.decode(total, state, shared, seen, row)
+            total, state, more = part.decode(total, state, shared, seen, row)
             after.append(state)
-            metrics |= told
+            metrics |= more
         return total, tuple(after[::-1]), metrics
 
     return Summation(
@@ -82,9 +82,8 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
     hardly longer than one without either. The sum cannot overflow. Its resolution is 2^-31 times `largest` times the
     number of clients times the largest weight.
 
-    The metric `"saturated"` counts numbers beyond `largest`, which are sent as `largest`.
-
-    `largest` is the magnitude of a number in an update, before it is weighted.
+    `largest` is the magnitude of a number in an update, before it is weighted. The metric `"saturated"` counts numbers
+    beyond it, which are sent as `largest`.
 
     Raises:
       ValueError: when traced, if a message holds integers.
@@ -128,9 +127,6 @@ def secure_sum(*, largest: float = 10.0, corrupt: float = 0.05, dropout: float =
 
     Arguments are those of both. After `gaussian` or `correlated` take a `largest` of 1.0: coarse steps would add to the
     norm of a clipped update. With more clients take `fixed_point` alone, which ends in the same model.
-
-    Raises:
-      ValueError: when traced, if a round has more than 1000 clients.
     """
     return chain(fixed_point(largest=largest), masks(corrupt=corrupt, dropout=dropout))
 
@@ -168,41 +164,34 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
                 f"masks: the round has {count} clients, and secure aggregation is simulated for up to {_MOST}; sample "
                 "fewer, or leave out the masks, which change no bit of the model: fixed_point() for secure_sum()."
             )
-        most = sizes(max(count, 2)).neighbours + 1
-        shapes = {
-            "key": jax.ShapeDtypeStruct((count, most, 8), np.uint32),
-            "sign": jax.ShapeDtypeStruct((count, most), np.uint32),
-            "round": jax.ShapeDtypeStruct((), np.int32),
-        }
+        planned = sizes(max(count, 2))
+        shapes = _no_masks(count, planned.neighbours + 1) | {"round": np.int32(0)}
         # Runs side by side differ in params or key, and each needs keys of its own.
         run = [x.reshape(-1)[:1] for x in (*jax.tree.leaves(shared.params), jax.random.key_data(shared.key))]
-        found = io_callback(functools.partial(_begin, sizes(max(count, 2))), shapes, _who(clients), run)
+        found = io_callback(functools.partial(_begin, planned), shapes, _who(clients), run)
         return found | {"round": jnp.broadcast_to(found["round"], count)}
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: dict[str, jax.Array]) -> Tree:
-        flat, restore = ravel_pytree(message)
-
-        def add(i: jax.Array, total: jax.Array) -> jax.Array:
-            return total + row["sign"][i] * chacha20.expand(row["key"][i], flat.size)
-
-        return restore(lax.fori_loop(0, row["sign"].shape[0], add, flat))
+        return _masked(message, row["key"], row["sign"], row["sign"].shape[0])
 
     def decode(total: Tree, state: Tree, shared: Shared, clients: Cohort, rows: dict) -> tuple[Tree, Tree, dict]:
-        flat, restore = ravel_pytree(total)
         most = rows["sign"].size
-        shapes = {
-            "key": jax.ShapeDtypeStruct((most, 8), np.uint32),
-            "sign": jax.ShapeDtypeStruct((most,), np.uint32),
-            "count": jax.ShapeDtypeStruct((), np.int32),
-        }
+        shapes = _no_masks(most) | {"count": np.int32(0)}
         left = io_callback(functools.partial(_end, most), shapes, rows["round"][0], _who(clients))
-
-        def remove(i: jax.Array, total: jax.Array) -> jax.Array:
-            return total - left["sign"][i] * chacha20.expand(left["key"][i], flat.size)
-
-        return restore(lax.fori_loop(0, left["count"], remove, flat)), state, {}
+        return _masked(total, left["key"], -left["sign"], left["count"]), state, {}
 
     return Summation(lambda message: (), prepare, encode, decode, by_clients=True)
+
+
+def _no_masks(*shape: int) -> dict[str, Any]:
+    """Zeros for the keys and signs of masks."""
+    return {"key": np.zeros((*shape, 8), np.uint32), "sign": np.zeros(shape, np.uint32)}
+
+
+def _masked(codes: Tree, keys: jax.Array, signs: jax.Array, count: jax.Array | int) -> Tree:
+    """Adds the masks of the first `count` keys, each times its sign, modulo 2^32."""
+    flat, restore = ravel_pytree(codes)
+    return restore(lax.fori_loop(0, count, lambda i, x: x + signs[i] * chacha20.expand(keys[i], x.size), flat))
 
 
 def _who(clients: Cohort) -> jax.Array:
@@ -214,23 +203,21 @@ def _begin(sizes: Plan, who: Any, run: Any) -> dict[str, np.ndarray]:
     """Agrees on keys among the clients that are present."""
     who = np.asarray(who)
     slots = np.flatnonzero(who >= 0)
-    count, most = len(who), sizes.neighbours + 1
-    keys, signs = np.zeros((count, most, 8), np.uint32), np.zeros((count, most), np.uint32)
+    rows = _no_masks(len(who), sizes.neighbours + 1)
     number = next(_NUMBERS) % 2**31
     if len(slots):
         _check_several(who)
         k = min(sizes.neighbours, len(slots) - 1)
         here = Plan(k, min(k, max(k // 2 + 1, math.ceil(k * sizes.threshold / sizes.neighbours))))
         server, states, public = together.advertised(range(len(slots)), len(slots), here)
-        server, told = protocol.keys_for(server, public)
-        server, states, routed = together.shared(server, states, told)
+        server, keys = protocol.keys_for(server, public)
+        server, states, routed = together.shared(server, states, keys)
         states = {i: protocol.received(state, routed[i]) for i, state in states.items()}
         for i, state in states.items():
-            found = protocol.mask_keys(state)
-            keys[slots[i], : len(found)] = [np.frombuffer(key, "<u4") for key, _ in found]
-            signs[slots[i], : len(found)] = [sign % 2**32 for _, sign in found]
+            for j, (key, sign) in enumerate(protocol.mask_keys(state)):
+                rows["key"][slots[i], j], rows["sign"][slots[i], j] = np.frombuffer(key, "<u4"), sign % 2**32
         _IN_FLIGHT[number] = server, states, slots
-    return {"key": keys, "sign": signs, "round": np.array(number, np.int32)}
+    return rows | {"round": np.array(number, np.int32)}
 
 
 def _end(most: int, number: Any, who: Any) -> dict[str, np.ndarray]:
@@ -246,10 +233,10 @@ def _end(most: int, number: Any, who: Any) -> dict[str, np.ndarray]:
         reported = [i for i in states if who[slots[i]] >= 0]
         shares = {i: protocol.unmask(states[i], *together.asked(server, i, reported))[1] for i in reported}
         left = protocol.mask_keys_left(server, reported, shares)
-    keys, signs = np.zeros((most, 8), np.uint32), np.zeros(most, np.uint32)
+    rows = _no_masks(most)
     for i, (key, sign) in enumerate(left):
-        keys[i], signs[i] = np.frombuffer(key, "<u4"), sign % 2**32
-    return {"key": keys, "sign": signs, "count": np.array(len(left), np.int32)}
+        rows["key"][i], rows["sign"][i] = np.frombuffer(key, "<u4"), sign % 2**32
+    return rows | {"count": np.array(len(left), np.int32)}
 
 
 def _check_several(who: np.ndarray) -> None:

@@ -79,9 +79,16 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
     >>> fedavg = algorithms.fedavg(work, summed_as=gaussian(clip=0.3, noise=1.0, clients=100))
     >>> sampler = sampling.poisson(0.01, capacity=150, steps=work.steps)  # of 10,000 clients
     """
-    adaptive = _checked("gaussian", clip, noise, clients)
-    share_noise, on_updates = 0.0, noise
-    if adaptive is not None:
+    _validate.at_least_zero("gaussian", "noise", noise, "privacy.noise_for computes it from epsilon")
+    _validate.positive("gaussian", "clients", clients, "it is the expected number of clients in a round")
+    adaptive = clip if isinstance(clip, AdaptiveClip) else None
+    if adaptive is None:
+        _validate.positive("gaussian", "clip", clip, "privacy.AdaptiveClip() finds one")
+        share_noise, on_updates = 0.0, noise
+    else:
+        _validate.positive("AdaptiveClip", "start", adaptive.start, "0.1 is usual")
+        _validate.within("AdaptiveClip", "quantile", adaptive.quantile, 0.0, 1.0, "0.5 is usual")
+        _validate.positive("AdaptiveClip", "rate", adaptive.rate, "0.2 is usual")
         most = _share_noise(adaptive, noise, clients)
         share_noise, on_updates = most * (noise > 0), noise * (1 - (noise / (2 * most)) ** 2) ** -0.5
 
@@ -91,23 +98,21 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
         key = jax.random.fold_in(shared.key, _keys.NOISE)
         drawn = normal(jax.random.fold_in(key, 0), total["message"], on_updates * norms[0])
         message = jax.tree.map(jnp.add, total["message"], drawn)
-        told = {"noise": jnp.asarray(noise, float)}
+        metrics = {"noise": jnp.asarray(noise, float)}
         if adaptive is None:
-            return message, state, told
+            return message, state, metrics
         # Each client sends 1/2 or -1/2, which halves the sensitivity.
         count = total["unclipped"] + share_noise * jax.random.normal(jax.random.fold_in(key, 1))
         share = count / clients + 0.5
         after = state * jnp.exp(-adaptive.rate * (share - adaptive.quantile))
-        return message, after, told | {"clip": state, "unclipped": share}
+        return message, after, metrics | {"clip": state, "unclipped": share}
 
     def encode(message: Tree, shared: Shared, client: Cohort, norm: jax.Array) -> dict:
         clipped, length = clip_client("gaussian", message, client, norm)
         if adaptive is None:
             return {"message": clipped}
-        return {
-            "message": clipped,
-            "unclipped": jnp.where(client.weight > 0, jnp.where(length <= norm, 0.5, -0.5), 0.0),
-        }
+        vote = jnp.where(client.weight > 0, jnp.where(length <= norm, 0.5, -0.5), 0.0)
+        return {"message": clipped, "unclipped": vote}
 
     return Summation(
         init=lambda message: jnp.asarray(clip if adaptive is None else adaptive.start, float),
@@ -146,18 +151,6 @@ def clip_to(where: str, update: Tree, norm: jax.Array | float) -> tuple[Tree, ja
 def normal(key: jax.Array, like: Tree, scale: jax.Array | float) -> Tree:
     """Independent Gaussian noise of this standard deviation for every number of a tree."""
     return optax.tree.scale(scale, optax.tree.random_like(key, like, sampler=jax.random.normal))
-
-
-def _checked(where: str, clip: float | AdaptiveClip, noise: float, clients: float) -> AdaptiveClip | None:
-    _validate.at_least_zero(where, "noise", noise, "privacy.noise_for computes it from epsilon")
-    _validate.positive(where, "clients", clients, "it is the expected number of clients in a round")
-    if not isinstance(clip, AdaptiveClip):
-        _validate.positive(where, "clip", clip, "privacy.AdaptiveClip() finds one")
-        return None
-    _validate.positive("AdaptiveClip", "start", clip.start, "0.1 is usual")
-    _validate.within("AdaptiveClip", "quantile", clip.quantile, 0.0, 1.0, "0.5 is usual")
-    _validate.positive("AdaptiveClip", "rate", clip.rate, "0.2 is usual")
-    return clip
 
 
 def _share_noise(clip: AdaptiveClip, noise: float, clients: float) -> float:

@@ -162,11 +162,14 @@ def mask(client: Client, sealed: Mapping[int, bytes], values: np.ndarray) -> tup
       ValueError: if fewer neighbours than the threshold are left.
     """
     client = received(client, sealed)
-    masked = np.array(values, np.uint32)
-    for key, sign in mask_keys(client):
-        mask = secrets.expand(key, masked.size)
-        (np.add if sign > 0 else np.subtract)(masked, mask, out=masked)
-    return client, masked
+    return client, _add_masks(np.array(values, np.uint32), mask_keys(client))
+
+
+def _add_masks(values: np.ndarray, keys: Sequence[tuple[bytes, int]]) -> np.ndarray:
+    """Adds or subtracts the mask of each key, in place."""
+    for key, sign in keys:
+        (np.add if sign > 0 else np.subtract)(values, secrets.expand(key, values.size), out=values)
+    return values
 
 
 def received(client: Client, sealed: Mapping[int, bytes]) -> Client:
@@ -294,10 +297,10 @@ def mask_keys_left(
             )
         return secrets.join(dict(list(given.items())[: server.threshold]))
 
-    there = set(reported)
+    arrived = set(reported)
     left = [(secrets.derive(secret(n, "seed"), b"jfed own mask" + server.round), 1) for n in reported]
-    for number in sorted(server.sharing - there):
-        neighbours = [other for other in server.neighbours[number] if other in there]
+    for number in sorted(server.sharing - arrived):
+        neighbours = [other for other in server.neighbours[number] if other in arrived]
         if neighbours:
             masking = secret(number, "masking key")
             for other in neighbours:
@@ -309,12 +312,6 @@ def mask_keys_left(
 def unmasked(total: np.ndarray, left: Sequence[tuple[bytes, int]]) -> np.ndarray:
     """The sum of the values, [D] uint32, from that of the masked values and the keys of the masks left in it."""
     cores = _machine.usable_cores()
-
-    def masks(keys: Sequence[tuple[bytes, int]]) -> np.ndarray:
-        found = np.zeros(len(total), np.uint32)
-        for key, sign in keys:
-            (np.add if sign > 0 else np.subtract)(found, secrets.expand(key, found.size), out=found)
-        return found
-
     with ThreadPoolExecutor(cores) as threads:
-        return total - np.sum(list(threads.map(masks, (left[i::cores] for i in range(cores)))), axis=0, dtype=np.uint32)
+        parts = threads.map(lambda i: _add_masks(np.zeros(len(total), np.uint32), left[i::cores]), range(cores))
+        return total - np.sum(list(parts), axis=0, dtype=np.uint32)

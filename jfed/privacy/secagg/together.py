@@ -50,9 +50,8 @@ def secure_sum(
     [41 41 41] 9
     """
     sizes = plan(clients) if sizes is None else sizes
-    gone, clock, sent, received = [set(lost[0])], [time.perf_counter()], [0] * 4, [0] * 4
-    for more in lost[1:]:
-        gone.append(gone[-1] | set(more))
+    gone = [set().union(*lost[: i + 1]) for i in range(len(lost))]
+    clock, sent, received = [time.perf_counter()], [0] * 4, [0] * 4
 
     server, states, public = advertised([i for i in range(clients) if i not in gone[0]], clients, sizes)
     sent[0] = sum(map(len, public.values()))
@@ -111,5 +110,5 @@ def shared(
 
 def asked(server: Server, client: int, reported: Collection[int]) -> tuple[set[int], set[int]]:
     """The neighbours of a client that reported, and those that dropped out after they sent shares."""
-    neighbours, there = set(server.neighbours[client]) & server.sharing, set(reported)
-    return neighbours & there, neighbours - there
+    neighbours, arrived = set(server.neighbours[client]) & server.sharing, set(reported)
+    return neighbours & arrived, neighbours - arrived
