@@ -333,8 +333,8 @@ FAULTS = [
     Fault(
         "a client that is drawn twice bids twice",
         "jfed/incentives/auctions.py",
-        "there &= first == jnp.arange(first.shape[0])",
-        "there &= first >= 0",
+        "bidding &= first == jnp.arange(first.shape[0])",
+        "bidding &= first >= 0",
         "tests/incentives/test_auctions.py",
     ),
     Fault(

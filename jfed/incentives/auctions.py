@@ -20,6 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate, tree
+from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Tree
 
 
@@ -44,10 +45,10 @@ def proportional_share(budget: float) -> Auction:
     _validate.positive("proportional_share", "budget", budget, "it bounds the sum of payments")
 
     def auction(bids: jax.Array, values: jax.Array) -> Bought:
-        there = jnp.isfinite(bids) & (bids <= budget) & (values > 0)
-        price = jnp.where(there, bids / jnp.where(there, values, 1.0), jnp.inf)  # of a unit of value
+        bidding = jnp.isfinite(bids) & (bids <= budget) & (values > 0)
+        price = jnp.where(bidding, bids / jnp.where(bidding, values, 1.0), jnp.inf)  # of a unit of value
         order = jnp.argsort(price)
-        together = jnp.cumsum(jnp.where(there, values, 0.0)[order])
+        together = jnp.cumsum(jnp.where(bidding, values, 0.0)[order])
         count = jnp.sum(price[order] * together <= budget)  # both factors rise, so these are the first
         shared = budget / jnp.where(count > 0, together[jnp.maximum(count - 1, 0)], 1.0)
         following = jnp.append(price[order], jnp.inf)[count]
@@ -105,8 +106,7 @@ def contracts(types: Sequence[float], efforts: Sequence[float]) -> np.ndarray:
 def _first(gain: jax.Array, count: int) -> tuple[jax.Array, jax.Array]:
     """The clients with the highest gains above 0, [C] bool, and the highest gain among the others."""
     order = jnp.argsort(-gain)
-    rank = jnp.zeros(gain.shape, jnp.int32).at[order].set(jnp.arange(gain.shape[0]))
-    chosen = (rank < count) & (gain > 0)
+    chosen = jnp.zeros(gain.shape, bool).at[order[:count]].set(True) & (gain > 0)
     return chosen, jnp.max(jnp.where(chosen, -jnp.inf, gain))
 
 
@@ -141,11 +141,8 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
     Put it around `systems.clocked`, not inside, so that only clients that were bought take time and energy. Clients
     that come too late are paid.
 
-    Metrics, beside the method's: `"paid"`, [C]. `experiment.record` writes their sum since the run began. Arguments are
-    those of `buyer`.
-
-    Raises:
-      ValueError: as `buyer`.
+    Metrics, beside the method's: `"paid"`, [C]. `experiment.record` writes their sum since the run began. Arguments and
+    errors are those of `buyer`.
     """
     _check("paying", bids=bids, values=values)
 
@@ -169,9 +166,9 @@ def _check(where: str, **numbers: Numbers | None) -> None:
 def _bought(cohort: Cohort, auction: Auction, bids: Numbers, values: Numbers | None) -> Bought:
     """The outcome, the same in all slots of a client, which is paid in the first."""
     first = tree.first_slot(cohort.ids, cohort.ids)
-    there = (cohort.size > 0) & ((cohort.steps > 0) | (cohort.weight != 0))
-    there &= first == jnp.arange(first.shape[0])
-    asks = jnp.where(there, _of(cohort, bids, jnp.inf), jnp.inf)
+    bidding = (cohort.size > 0) & present(cohort)
+    bidding &= first == jnp.arange(first.shape[0])
+    asks = jnp.where(bidding, _of(cohort, bids, jnp.inf), jnp.inf)
     bought = auction(asks, cohort.size.astype(float) if values is None else _of(cohort, values, 0.0))
     return Bought(bought.chosen[first], bought.payments)
 
@@ -183,12 +180,5 @@ def _of(cohort: Cohort, numbers: Numbers, missing: float) -> jax.Array:
 
 
 def _only(cohort: Cohort, bought: Bought) -> Cohort:
-    def if_chosen(x: jax.Array) -> jax.Array:
-        return jnp.where(bought.chosen, x, jnp.zeros_like(x))
-
-    return cohort._replace(
-        size=if_chosen(cohort.size),
-        steps=if_chosen(cohort.steps),
-        weight=if_chosen(cohort.weight),
-        drawn=Drawn("auction: the bid of one client decides who else takes part", "leave out the auction"),
-    )
+    drawn = Drawn("auction: the bid of one client decides who else takes part", "leave out the auction")
+    return only(cohort, bought.chosen)._replace(size=jnp.where(bought.chosen, cohort.size, 0), drawn=drawn)

@@ -58,15 +58,12 @@ def shapley_by_round(
     Args:
       value: `params -> scalar`; higher is better.
       num_clients: N.
-      permutations: by default all coalitions of a round are evaluated, 2^C; else at most so many random orders, rounded
-        up to a multiple of C, since clients take turns to be first.
+      permutations: by default all coalitions of a round are evaluated, 2^C, for C up to ten; else at most so many
+        random orders, rounded up to a multiple of C, since clients take turns to be first.
       skip: a round that changes the value by less is left out.
       truncate: in a random order, once the value of the clients so far is this near to that of all clients, the
         remaining ones are credited with 0.
       tolerance: sampling ends when the last ten estimates differ by less, relative to their size, after 30 orders.
-
-    Raises:
-      ValueError: in a round, if it has more than ten clients and `permutations` is not given.
     """
     _validate.at_least_one("shapley_by_round", "num_clients", num_clients, "it is that of the population")
     if permutations is not None:

@@ -56,16 +56,12 @@ def free_riding(
     ) -> tuple[Tree, tuple]:
         ids = slots(weights) if ids is None else ids
         held, last = state
-        leaves, structure = jax.tree.flatten(stack)
-        drawn = [jnp.zeros(())] * len(leaves)
+        sent = jax.tree.map(lambda x: x[None], last if sends == "last" else tree.zeros(last))
         if noise:
             own, key = jax.random.split(key)
-            keys = jax.random.split(own, len(leaves))
-            drawn = [noise * jax.random.normal(k, x.shape) for k, x in zip(keys, leaves, strict=True)]
-        base = last if sends == "last" else tree.zeros(last)
-        sent = jax.tree.map(
-            lambda x, b, d: (b[None] + d).astype(x.dtype), stack, base, jax.tree.unflatten(structure, drawn)
-        )
+            keys = optax.tree.split_key_like(own, stack)
+            sent = jax.tree.map(lambda b, k, x: b + noise * jax.random.normal(k, x.shape), sent, keys, stack)
+        sent = optax.tree.cast_like(sent, stack)
         stack = tree.select(is_free_rider(ids) & (weights > 0), sent, stack)
         mean, held = inner.update(stack, held, params, weights=weights, ids=ids, key=key, **extra)
         return mean, (held, mean)

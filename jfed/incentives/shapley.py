@@ -101,8 +101,7 @@ def value_by_training(
 
     def one(mask: jax.Array) -> jax.Array:
         def members(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
-            if population.size.shape[0] != num_clients:
-                found = population.size.shape[0]
+            if (found := population.size.shape[0]) != num_clients:
                 raise ValueError(
                     f"value_by_training(num_clients={num_clients}): the population has {found}; give that."
                 )
