@@ -206,6 +206,16 @@ def as_masked_integers():
     return Summation(lambda message: (), lambda state, shared, clients: clients.ids, encode, decode)
 
 
+@functools.cache
+def cancelling(clip=0.5, noise=0.5):
+    """Correlated noise, whose bands take seconds to optimise: not at import."""
+    return privacy.correlated(clip=clip, noise=noise, clients=8, rounds=4, apart=2, bands=2)
+
+
+def summed_when_made(work, summed_as, **options):
+    return fedavg(work, summed_as=summed_as(), **options)
+
+
 def both_ways(work, **options):
     """Compressed up, with error feedback, and down."""
     up = compress.error_feedback(optax.chain(compress.top_k(0.5), compress.quantize(4, rounding="nearest")))
@@ -282,12 +292,7 @@ METHODS = {
         functools.partial(fedavg, summed_as=privacy.gaussian(clip=privacy.AdaptiveClip(), noise=0.5, clients=8)),
     ),
     "secure sum": (WORK, functools.partial(fedavg, summed_as=privacy.secure_sum())),
-    "noise that cancels": (
-        WORK,
-        functools.partial(
-            fedavg, summed_as=privacy.correlated(clip=0.5, noise=0.5, clients=8, rounds=4, apart=2, bands=2)
-        ),
-    ),
+    "noise that cancels": (WORK, functools.partial(summed_when_made, summed_as=cancelling)),
     "private examples": (privacy.private_examples(SGD, clip=1.0, noise=0.5, batch_size=4), fedavg),
     "noise at clients": (
         WORK,
@@ -312,8 +317,9 @@ def two_rounds(one_round, method, state, ids=IDS, place=lambda tree: tree):
     """
     first = cohort_of(ids, METHODS[method][0])
     slot = {client: row for row, client in enumerate(ids)}
-    steps = first.steps.at[slot[3]].min(2).at[slot[5]].set(0)
-    second = first._replace(steps=steps, weight=first.weight.at[slot[0]].set(0.0))
+    steps, weight = np.array(first.steps), np.array(first.weight)
+    steps[slot[3]], steps[slot[5]], weight[slot[0]] = min(steps[slot[3]], 2), 0, 0.0
+    second = first._replace(steps=jnp.asarray(steps), weight=jnp.asarray(weight))
     state, _ = one_round(place(state), place(first), place(jax.random.fold_in(KEY, 0)))
     state, metrics = one_round(state, place(second), place(jax.random.fold_in(KEY, 1)))
     here = Traffic(*(x.addressable_data(0) if isinstance(x, jax.Array) else x for x in metrics["traffic"]))

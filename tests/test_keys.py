@@ -31,8 +31,8 @@ def still(w, batch, key=None):
 
 
 TRAIN = functools.partial(local.full_batch, still, chunk_size=1)
-POPULATION = core.Population(jnp.ones((N, D)), jnp.arange(N), jnp.ones(N, jnp.int32))
-CLIENTS = core.make_cohort(POPULATION, jnp.arange(N), steps=jnp.ones_like)
+POPULATION = core.Population(np.ones((N, D), np.float32), np.arange(N), np.ones(N, np.int32))
+CLIENTS = core.Cohort(np.arange(N), POPULATION.start, POPULATION.size, POPULATION.size, np.ones(N), POPULATION.examples)
 OPTIONS = {"client_map": vectorised()}
 
 

@@ -7,12 +7,12 @@ and memory, and for a stack of messages.
 import functools
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import problem
 import pytest
 import together
 import two_process_methods
+from cases import cases
 from methods import IDS, KEY, METHODS, make, two_rounds
 from problem import PARAMS, POPULATION, cohort_of
 
@@ -76,7 +76,11 @@ def reference(method):
     return after_two_rounds(method, "vectorised")
 
 
-@pytest.mark.parametrize("method", METHODS)
+LIKE_OTHERS = {"fedavg, client momentum", "perfedavg_fo", "fedbn", *MECHANISMS}
+"""Their state is that of another row, or the next test counts their traces."""
+
+
+@pytest.mark.parametrize("method", cases(*(m for m in METHODS if m not in LIKE_OTHERS), further=sorted(LIKE_OTHERS)))
 def test_a_round_returns_a_state_like_the_first_so_that_it_compiles_once(method):
     algorithm = make(method, vectorised())
     state = jax.eval_shape(algorithm.init, PARAMS)
@@ -95,7 +99,7 @@ def test_lanes_and_the_order_of_clients_change_nothing_and_nothing_compiles_afte
     algorithm, one_round, traces = compiled(method, "lanes(3)")
     assert len(traces) == 1
     moved = jax.tree.leaves(algorithm.params(state))
-    assert max(float(jnp.abs(a - b).max()) for a, b in zip(moved, jax.tree.leaves(PARAMS), strict=True)) > 1e-3
+    assert max(np.abs(np.subtract(a, b)).max() for a, b in zip(moved, jax.tree.leaves(PARAMS), strict=True)) > 1e-3
     assert np.isfinite(metrics["loss"])
     if method != "secure sum":  # which refuses to sum one client alone
         for t, ids in enumerate(([3] * 9, [12] * 8 + [1], range(11, 2, -1))):

@@ -1,3 +1,5 @@
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -40,6 +42,12 @@ TWO = {"kind_of": KIND_OF, "public": PUBLIC, "public_size": 8, "client_map": vec
 ONE = TWO | {"kind_of": np.zeros(12, int)}
 
 
+@jax.jit
+def drawn(key):
+    """The public examples of a round."""
+    return PUBLIC[jax.random.choice(jax.random.fold_in(_keys.portable(key), _keys.PUBLIC), 16, (8,), replace=False)]
+
+
 def rounds(algorithm, models=MODELS, schedule=([3, 0, 5, 8], [3, 7, 2, 5])):
     state, advance = algorithm.init(models), jax.jit(algorithm.round)
     for t, ids in enumerate(schedule):
@@ -65,20 +73,19 @@ def test_feddf_trains_every_kind_to_agree_with_the_ensemble_of_the_clients_model
     )
     ids = [3, 0, 5, 8]
     state, metrics = rounds(algorithm, MODELS[:kinds], schedule=(ids,))
-    rows = jax.random.choice(
-        jax.random.fold_in(_keys.portable(jax.random.fold_in(KEY, 0)), _keys.PUBLIC), 16, (8,), replace=False
-    )
+    rows = drawn(jax.random.fold_in(KEY, 0))
     scores = 0.0
     for i in ids:
         own = MODELS[kind_of[i]]
         for _ in range(2):
             own = jax.tree.map(lambda w, g: w - 0.2 * g, own, GRADIENTS[kind_of[i]](own, problem.examples_of(i)))
-        scores = scores + problem.SIZES[i] * KINDS[kind_of[i]].apply(own, PUBLIC[rows])
+        scores = scores + problem.SIZES[i] * KINDS[kind_of[i]].apply(own, rows)
     target = jax.nn.softmax(scores / problem.SIZES[ids].sum())
 
+    @functools.partial(jax.jit, static_argnums=0)
     def divergence(k, params):
-        predicted = jax.nn.log_softmax(KINDS[k].apply(params, PUBLIC[rows]))
-        return float(jnp.mean(jnp.sum(target * (jnp.log(target) - predicted), 1)))
+        predicted = jax.nn.log_softmax(KINDS[k].apply(params, rows))
+        return jnp.mean(jnp.sum(target * (jnp.log(target) - predicted), 1))
 
     for k in range(kinds):
         assert divergence(k, state.kinds[k].params) < 0.05 * divergence(k, MODELS[k])
@@ -99,15 +106,16 @@ def test_fedmd_without_a_digest_lets_every_client_train_alone():
 def test_fedmd_brings_what_clients_predict_together():
     idle = local.full_batch(problem.loss, optax.sgd(0.0), chunk_size=16)
     algorithm = fedmd([FLAT._replace(work=idle)], digest=optax.adam(0.02), digest_epochs=100, digest_batch=8, **ONE)
-    state = algorithm.init((PARAMS,))
-    unlike = jax.tree.map(lambda x: x + jax.random.normal(KEY, x.shape), state.kinds[0].memory)
+    state, rng = algorithm.init((PARAMS,)), np.random.default_rng(0)
+    unlike = jax.tree.map(lambda x: np.asarray(x) + rng.standard_normal(x.shape, np.float32), state.kinds[0].memory)
     state = state._replace(kinds=(state.kinds[0]._replace(memory=unlike),))
     after, _ = jax.jit(algorithm.round)(state, cohort_of(list(range(12)), idle), KEY)
-    rows = jax.random.choice(jax.random.fold_in(_keys.portable(KEY), _keys.PUBLIC), 16, (8,), replace=False)
+    rows = drawn(KEY)
 
+    @jax.jit
     def disagreement(state):
-        scores = jax.vmap(lambda params: problem.logits(params, PUBLIC[rows]))(state.kinds[0].memory)
-        return float(jnp.mean(jnp.std(scores, 0)))
+        scores = jax.vmap(lambda params: problem.logits(params, rows))(state.kinds[0].memory)
+        return jnp.mean(jnp.std(scores, 0))
 
     assert disagreement(after) < 0.3 * disagreement(state)
 

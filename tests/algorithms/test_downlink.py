@@ -46,13 +46,13 @@ def test_what_is_left_out_is_sent_later():
     far = [jnp.inf]
     for t in range(4):
         state, _ = one_round(state, nobody, jax.random.fold_in(KEY, t))
-        far.append(optax.tree.norm(jax.tree.map(jnp.subtract, state.sender.known, moved)))
+        far.append(sum(np.sum(np.subtract(state.sender.known[name], moved[name]) ** 2) for name in moved))
         assert far[-1] < far[-2]
     assert far[-1] == 0.0
     problem.close(state.model.params, moved, tolerance=0)
 
 
-@pytest.mark.parametrize("trained", ["all", "w"])
+@pytest.mark.parametrize("trained", ["w", pytest.param("all", marks=pytest.mark.slow)])
 def test_a_client_that_stayed_away_is_sent_what_it_missed_or_the_model(trained):
     method = fedavg(SMALL, client_map=vectorised())
     if trained != "all":  # it sends only `w`, but this wrapper sends changes of the whole model

@@ -1,5 +1,7 @@
 """The round that most methods share."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -93,11 +95,17 @@ def test_a_client_drawn_twice_counts_twice_and_remembers_once():
     problem.close(after([3, 5, 3], weight=[1.0, 2.0, 1.0])[0], after([3, 5, 8], weight=[2.0, 2.0, 0.0])[0])
 
 
+@functools.cache
+def compiled(method, work, **options):
+    algorithm = method(work, client_map=vectorised(), **options)
+    return algorithm, jax.jit(algorithm.round)
+
+
 def moved(ids=(3, 5, 2), weight=(1.0, 2.0, 3.0), method=fedavg, work=SMALL, **options):
     """How far a round moves a model, from 0, and its metrics."""
-    algorithm = method(work, client_map=vectorised(), **options)
+    algorithm, one_round = compiled(method, work, **options)
     cohort = make_cohort(QUADRATICS, jnp.array(ids), steps=work.steps, weight=jnp.array(weight))
-    state, metrics = jax.jit(algorithm.round)(algorithm.init(jnp.zeros(3)), cohort, KEY)
+    state, metrics = one_round(algorithm.init(jnp.zeros(3)), cohort, KEY)
     return algorithm.params(state), metrics
 
 

@@ -13,20 +13,23 @@ from jfed.clients import vectorised
 KEY = jax.random.key(4)
 WORK = local.full_batch(problem.loss, optax.sgd(0.5), epochs=1)
 OPTIONS = {"logits": problem.logits, "augment": lambda key, x: x, "num_clients": 12, "client_map": vectorised()}
-OPTIONS["probes"] = jax.random.normal(KEY, (3, problem.FEATURES))
+OPTIONS["probes"] = np.random.default_rng(0).normal(size=(3, problem.FEATURES))
 NO_OTHER = {"agreement": 0.0, "consistency": 0.0, "apart": 0.0, "sparse": 0.0}
 
 
-def trained(method, population=problem.POPULATION, rounds=4, weighted=lambda sampler: sampler):
-    sampler = weighted(sampling.full(steps=WORK.steps))
-    return run.scan_rounds(method, sampler, population, method.init(problem.PARAMS), KEY, rounds=rounds)
+def trained(method, population=problem.POPULATION, rounds=4):
+    sampler = sampling.full(steps=WORK.steps)
+    return run.scan_rounds(method, sampler, population, jax.jit(method.init)(problem.PARAMS), KEY, rounds=rounds)
 
 
 def test_with_every_label_and_no_other_loss_it_is_fedavg_of_equal_clients():
     found, log = trained(algorithms.fedmatch(WORK, labelled=1.0, every=2, **NO_OTHER, **OPTIONS))
-    plain = algorithms.fedavg(WORK, client_map=vectorised())
-    expected, _ = trained(plain, weighted=sampling.equally_weighted)
-    problem.close(jax.tree.map(jnp.add, found.params["sigma"], found.params["psi"]), plain.params(expected))
+    expected, clients = jax.tree.map(np.asarray, problem.PARAMS), jax.tree.map(np.asarray, problem.POPULATION.examples)
+    xs, ys = (np.split(clients[name], np.cumsum(problem.SIZES)[:-1]) for name in "xy")
+    for _ in range(4):
+        gradients = [problem.numpy_gradient(expected, x, y) for x, y in zip(xs, ys, strict=True)]
+        expected = jax.tree.map(lambda w, *g: w - 0.5 * np.mean(g, 0), expected, *gradients)
+    problem.close(jax.tree.map(jnp.add, found.params["sigma"], found.params["psi"]), expected)
     size = 4 * (problem.FEATURES * problem.CLASSES + problem.CLASSES)  # sigma and psi, and in turn two helpers
     assert log["traffic"].down[:, 0].tolist() == [2 * size, 4 * size, 2 * size, 4 * size]
 

@@ -98,7 +98,7 @@ def afl(x, own, server, present):
     ascended = share.copy()
     for i, _ in present:
         ascended[i] += 0.1 * loss(i, x)
-    server["share"] = np.asarray(project(jnp.asarray(ascended)), np.float64)
+    server["share"] = np.asarray(jax.jit(project)(ascended), np.float64)
     return x + moved
 
 
@@ -312,7 +312,7 @@ SENT = {
 """Numbers that a client sends and receives in a round, where these are not the three of the model."""
 
 
-LIKE_OTHERS = {"fedadagrad", "fedyogi", "perfedavg_hf", "lg_fedavg", "fedema"}  # which are run
+LIKE_OTHERS = {"fedadagrad", "fedyogi", "perfedavg_hf", "lg_fedavg", "fedema", "fedavg", "fedper"}  # which are run
 
 
 @pytest.mark.parametrize(

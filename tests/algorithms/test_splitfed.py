@@ -21,6 +21,11 @@ WORK = local.sgd(NET.loss, OPTIMIZER, batch_size=6, epochs=2)
 
 
 @functools.cache
+def start():
+    return jax.tree.map(lambda x: RNG.standard_normal(x.shape, np.float32) / 2, jax.eval_shape(NET.init, KEY))
+
+
+@functools.cache
 def method_of(make):
     options = {"client_map": vectorised()} if make is algorithms.splitfed_v1 else {}
     method = make(NET, OPTIMIZER, batch_size=6, epochs=2, **options)
@@ -34,7 +39,7 @@ def after(make, ids, weight=None, examples=None):
     weight = POPULATION.size[np.minimum(ids, 2)] * (ids < 3) if weight is None else weight
     cohort = core.make_cohort(POPULATION, ids, steps=WORK.steps, weight=np.asarray(weight, np.float32))
     cohort = cohort if examples is None else cohort._replace(examples=examples)
-    state, metrics = one_round(method.init(NET.init(KEY)), cohort, KEY)
+    state, metrics = one_round(method.init(start()), cohort, KEY)
     return method.params(state), metrics
 
 
@@ -42,7 +47,7 @@ def after(make, ids, weight=None, examples=None):
 def test_version_1_is_fedavg_of_the_whole_network():
     method = algorithms.fedavg(WORK, client_map=vectorised())
     cohort = core.make_cohort(POPULATION, np.arange(4), steps=WORK.steps)
-    state, _ = jax.jit(method.round)(method.init(NET.init(KEY)), cohort, KEY)
+    state, _ = jax.jit(method.round)(method.init(start()), cohort, KEY)
     close(after(algorithms.splitfed_v1, [0, 1, 2])[0], method.params(state))
 
 
@@ -87,4 +92,4 @@ def test_clients_hold_one_lower_part():
     method = algorithms.splitfed_v2(two, OPTIMIZER, batch_size=6)
     cohort = core.make_cohort(data.population(rows, [60]), np.arange(1), steps=WORK.steps)
     with pytest.raises(ValueError, match="clients hold one lower part"):
-        jax.eval_shape(method.round, method.init(two.init(KEY)), cohort, KEY)
+        jax.eval_shape(method.round, jax.eval_shape(lambda: method.init(two.init(KEY))), cohort, KEY)

@@ -14,6 +14,7 @@ from jfed.core import Algorithm
 
 DRAWS, SIZE, FALSE_BIDS = 2000, 8, 7
 BUDGET = 3.0
+SHARES = jax.jit(incentives.proportional_share(BUDGET))
 SLACK = 1e-4  # float32
 
 
@@ -43,11 +44,8 @@ RULES = {
 def broken(auction):
     """Which promises an auction breaks, over many random draws of costs, values and false bids."""
 
-    def one(key):
-        keys = jax.random.split(key, 3)
-        costs = jax.random.uniform(keys[0], (SIZE,), minval=0.01, maxval=1.2)
-        values = jax.random.uniform(keys[1], (SIZE,), minval=0.2, maxval=2.0)
-        lies = costs[None] * jax.random.uniform(keys[2], (FALSE_BIDS, SIZE), minval=0.1, maxval=3.0)
+    def one(drawn):
+        costs, values, lies = drawn
         honest = auction(costs, values)
         gain = jnp.where(honest.chosen, honest.payments - costs, 0.0)
 
@@ -59,9 +57,10 @@ def broken(auction):
         return jnp.max(by_lying), jnp.min(gain), jnp.sum(honest.payments)
 
     draws = 100 if auction is greedy else DRAWS
-    more, least, paid = jax.jit(lambda keys: jax.lax.map(one, keys, batch_size=100))(
-        jax.random.split(jax.random.key(0), draws)
-    )
+    rng = np.random.default_rng(0)
+    costs, values = rng.uniform(0.01, 1.2, (draws, SIZE)), rng.uniform(0.2, 2.0, (draws, SIZE))
+    lies = costs[:, None] * rng.uniform(0.1, 3.0, (draws, FALSE_BIDS, SIZE))
+    more, least, paid = map(np.asarray, jax.jit(jax.vmap(one))((costs, values, lies)))
     slack = 0.03 if auction is greedy else SLACK  # its payments are found on a grid
     found = {
         "truthful": more.max() > slack,
@@ -79,7 +78,6 @@ def test_an_auction_keeps_its_promises_and_no_others(rule):
 
 def test_proportional_share_is_singers_rule():
     rng = np.random.default_rng(0)
-    auction = jax.jit(incentives.proportional_share(BUDGET))
     for _ in range(20):
         costs, values = rng.uniform(0.1, 2, 6), rng.uniform(0.5, 2, 6)
         order = np.argsort(costs / values)
@@ -88,7 +86,7 @@ def test_proportional_share_is_singers_rule():
             k += 1
         next_ = np.inf if k == 6 else costs[order[k]] / values[order[k]]
         price = min(BUDGET / values[order[:k]].sum(), next_)
-        found = auction(jnp.asarray(costs), jnp.asarray(values))
+        found = jax.device_get(SHARES(costs, values))
         assert set(np.flatnonzero(found.chosen)) == set(order[:k])
         np.testing.assert_allclose(found.payments[order[:k]], price * values[order[:k]], rtol=1e-5)
 
@@ -98,7 +96,7 @@ def test_proportional_share_is_singers_rule():
     [([1.5, 1.5, 1.5], [1.5, 1.5, 0]), ([0, 0], [1.5, 1.5]), ([np.inf, 1], [0, 3]), ([4, 5], [0, 0])],
 )
 def test_ties_gifts_and_impossible_bids(bids, payments):
-    found = incentives.proportional_share(3.0)(jnp.array(bids, float), jnp.ones(len(bids)))
+    found = SHARES(np.array(bids, float), np.ones(len(bids)))
     assert found.payments.tolist() == payments and found.chosen.tolist() == [x > 0 for x in payments]
 
 

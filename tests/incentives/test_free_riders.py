@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import problem
 import pytest
+from cases import cases
 
 from jfed import aggregate, algorithms, incentives, local
 from jfed.clients import vectorised
@@ -31,7 +32,7 @@ def test_free_riders_are_found_and_left_out(sends, noise):
     assert times[7] >= 10 and times.sum() - times[7] <= 6
 
 
-@pytest.mark.parametrize(("sends", "noise"), [("last", 0.0), ("last", 1e-3), ("random", 2.0)])
+@pytest.mark.parametrize(("sends", "noise"), cases(("last", 1e-3), ("random", 2.0), further=[("last", 0.0)]))
 def test_honest_clients_with_similar_data_are_kept(sends, noise):
     """Their updates have a cosine of about .98 with the last aggregate; client 3 has more data and goes further."""
     rule = incentives.free_riding(

@@ -13,7 +13,7 @@ import optax
 import problem
 import pytest
 from cases import cases
-from methods import KEY, METHODS, SGD
+from methods import KEY, METHODS, SGD, cancelling
 from problem import CLIENTS, PARAMS, SIZES, cohort_of
 
 from jfed import algorithms, availability, compress, incentives, local, privacy, sampling, systems
@@ -25,7 +25,6 @@ CLIP, Z, EXPECTED = 0.3, 1e-3, 8
 SUMS = {
     "gaussian": privacy.gaussian(clip=CLIP, noise=Z, clients=EXPECTED),
     "adaptive": privacy.gaussian(clip=privacy.AdaptiveClip(start=CLIP), noise=Z, clients=EXPECTED),
-    "correlated": privacy.correlated(clip=CLIP, noise=Z, clients=EXPECTED, rounds=4, apart=2, bands=2),
     "discrete": privacy.discrete_gaussian(clip=CLIP, noise=Z, fewest=2, clients=EXPECTED),
     "in integers": privacy.chain(
         privacy.gaussian(clip=CLIP, noise=Z, clients=EXPECTED), privacy.fixed_point(largest=1.0)
@@ -143,12 +142,12 @@ def test_noise_refuses_clients_that_decide_about_others(name):
 
 
 def test_correlated_noise_refuses_samplers_that_draw_a_client_again_too_soon():
-    assert SUMS["correlated"].apart == 2
+    assert cancelling(CLIP, Z).apart == 2
     in_turns = sampling.in_turns(5, steps=STEPS)  # each client in every third round
     for sampler, apart, holds in ((in_turns, 3, True), (in_turns, 4, False), (SOME, 2, False), (SOME, 1, True)):
         drawn = jax.eval_shape(sampler, problem.POPULATION, KEY, jnp.int32(0)).drawn
         with contextlib.nullcontext() if holds else pytest.raises(ValueError, match="take sampling.in_turns"):
-            drawn.check(SUMS["correlated"]._replace(apart=apart), SGD)
+            drawn.check(cancelling(CLIP, Z)._replace(apart=apart), SGD)
 
 
 @pytest.mark.slow
@@ -161,7 +160,7 @@ def all_sums():
     """All noisy sums side by side, told in the metrics and kept from the method, which is given zeros."""
 
     def of_each(call):
-        return {name: call(name, one) for name, one in SUMS.items()}
+        return {name: call(name, one) for name, one in (SUMS | {"correlated": cancelling(CLIP, Z)}).items()}
 
     def decode(total, state, shared, clients, rows):
         sums = of_each(lambda name, one: one.decode(total[name], state[name], shared, clients, rows[name])[0])
@@ -195,12 +194,12 @@ def test_methods_that_need_more_than_a_sum_refuse_noise(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "choices"), cases(("fedavg", ["poisson"]), further=[(n, CHOICES) for n in SUM if n not in NEED_MORE])
+    ("name", "choices"), cases(("fedavgm", ["poisson"]), further=[(n, CHOICES) for n in SUM if n not in NEED_MORE])
 )
 def test_one_client_moves_each_noisy_sum_by_its_clip_and_nothing_else(name, choices):
     work, make = METHODS[name]
     method = make(work, summed_as=all_sums(), client_map=lanes(1))
-    start, program = method.init(PARAMS), jax.jit(method.round)
+    start, program = jax.jit(method.init)(PARAMS), jax.jit(method.round)
 
     def after(cohort):
         state, metrics = program(start, cohort._replace(examples=problem.POPULATION.examples), KEY)
@@ -212,7 +211,7 @@ def test_one_client_moves_each_noisy_sum_by_its_clip_and_nothing_else(name, choi
         (learnt, sums), *neighbours = map(after, cohorts)
         for other, others in neighbours:
             jax.tree.map(np.testing.assert_array_equal, other, learnt)
-            for one in SUMS:
+            for one in sums:
                 assert optax.tree.norm(jax.tree.map(jnp.subtract, others[one], sums[one])) < 1.05 * CLIP
 
 
@@ -234,8 +233,8 @@ def test_methods_that_use_examples_otherwise_refuse_noise_for_them(name):
 def test_an_example_acts_by_its_clipped_gradients_alone(name):
     method = METHODS[name][1](TINY, client_map=lanes(1))
     cohort, start, program = cohort_of([3, 0, 5, 9, 1], TINY), method.init(PARAMS), jax.jit(method.round)
-    row = problem.POPULATION.start[3] + 1
-    other = {"x": cohort.examples["x"].at[row].set(-30.0), "y": cohort.examples["y"].at[row].add(1) % 3}
+    row, other = int(SIZES[:3].sum()) + 1, jax.tree.map(np.array, cohort.examples)
+    other["x"][row], other["y"][row] = -30.0, (other["y"][row] + 1) % 3
     states = [program(start, cohort._replace(examples=x), KEY)[0] for x in (cohort.examples, other)]
     problem.close(*states, tolerance=1e-3)
 

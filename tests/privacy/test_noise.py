@@ -19,15 +19,19 @@ from jfed.privacy import discrete
 KEY = jax.random.key(3)
 WORK = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4, epochs=2)
 MANY = 40_000  # numbers: their standard deviation is then known to .4 %
-NOTHING = jnp.zeros((4, MANY))
-ALL = jnp.ones(4)
+NOTHING = np.zeros((4, MANY), np.float32)
+ALL = np.ones(4, np.float32)
 
 
 AT_CLIENTS = privacy.discrete_gaussian(clip=0.3, noise=0.02, fewest=4, clients=4)
 
 
+def spread(x):
+    return np.asarray(x).std()
+
+
 def deviation(summation, messages=NOTHING, weight=ALL):
-    return float(jnp.std(summed(summation, messages, weight, KEY)[0]))
+    return float(spread(summed(summation, messages, weight, KEY)[0]))
 
 
 def test_clients_weigh_alike_and_none_moves_the_sum_by_more_than_the_clip():
@@ -39,9 +43,14 @@ def test_clients_weigh_alike_and_none_moves_the_sum_by_more_than_the_clip():
 
 
 def test_a_client_moves_the_model_by_the_clip_over_the_expected_clients_and_each_round_has_its_own_noise():
+    work = local.gradient(problem.loss, chunk_size=16)
+
+    @jax.jit
     def moved(noise, key):
-        method = algorithms.fedavg(WORK, summed_as=privacy.gaussian(clip=0.01, noise=noise, clients=4))
-        state, _ = jax.jit(method.round)(method.init(problem.PARAMS), problem.cohort_of([3], WORK), key)
+        method = algorithms.fedavg(
+            work, summed_as=privacy.gaussian(clip=0.01, noise=noise, clients=4), client_map=lanes(1)
+        )
+        state, _ = method.round(method.init(problem.PARAMS), problem.cohort_of([3], work), key)
         return jax.tree.map(jnp.subtract, state.params, problem.PARAMS)
 
     np.testing.assert_allclose(optax.tree.norm(moved(0.0, KEY)), 0.01 / 4, rtol=1e-4)
@@ -61,19 +70,22 @@ NOISES = {  # each adds noise of standard deviation 0.6
 }
 
 
-@pytest.mark.parametrize("name", cases(*[n for n in NOISES if n != "correlated"], further=["correlated"]))
+@pytest.mark.parametrize(
+    "name", cases("gaussian", "correlated, four times a client", further=["adaptive", "correlated"])
+)
 def test_noise_has_the_deviation_asked_for(name):
     np.testing.assert_allclose(deviation(NOISES[name](2.0)), 0.6, rtol=0.02)
 
 
 def test_a_sweep_may_trace_the_noise_beside_an_adaptive_clip():
-    messages = jnp.linspace(0.0, 1.0, 8).reshape(4, 2)
+    messages = np.linspace(0.0, 1.0, 8, dtype=np.float32).reshape(4, 2)
 
     def total(noise):
         return summed(privacy.gaussian(clip=privacy.AdaptiveClip(), noise=noise, clients=20), messages, ALL, KEY)[0]
 
     noises = [0.0, 1.0]
-    np.testing.assert_allclose(jax.vmap(total)(jnp.array(noises)), jnp.stack([total(x) for x in noises]), rtol=1e-5)
+    traced, concrete = jax.jit(lambda xs: (jax.vmap(total)(xs), [total(x) for x in noises]))(np.array(noises))
+    np.testing.assert_allclose(traced, concrete, rtol=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -106,16 +118,16 @@ def test_discrete_noise_has_the_variance_of_its_distribution(sigma, variance):
     assert abs(drawn.mean()) < 5 * sigma / np.sqrt(drawn.size)
 
 
-WITH_ABSENT = 0.002 * jax.random.normal(KEY, (5, MANY))  # of norm 0.4
+WITH_ABSENT = 0.002 * np.random.default_rng(0).standard_normal((5, MANY), np.float32)  # of norm 0.4
 
 
 def test_noise_at_the_clients_adds_up_to_that_of_a_server():
     """An absent client adds neither its update nor its noise."""
     total, _, metrics = summed(AT_CLIENTS, WITH_ABSENT, jnp.array([1.0, 5.0, 2.0, 3.0, 0.0]), KEY)
     clipped = WITH_ABSENT * np.minimum(1, 0.3 / np.linalg.norm(WITH_ABSENT, axis=1, keepdims=True))
-    added = total - clipped[:4].sum(0)
-    assert 1 <= jnp.std(added) / (0.02 * 0.3) < 1.05  # rounding takes a little, a fifth client's noise 12 %
-    assert abs(jnp.mean(added)) < 5 * 0.006 / np.sqrt(MANY)
+    added = np.asarray(total) - clipped[:4].sum(0)
+    assert 1 <= spread(added) / (0.02 * 0.3) < 1.05  # rounding takes a little, a fifth client's noise 12 %
+    assert abs(added.mean()) < 5 * 0.006 / np.sqrt(MANY)
     assert metrics["too_few"] == 0
 
 
@@ -133,10 +145,11 @@ def test_correlated_noise_cancels_over_rounds():
         return (carry[0] + total, state), None
 
     (total, _), _ = jax.lax.scan(one_round, (jnp.zeros(MANY), summation.init(jnp.zeros(MANY))), jnp.arange(16))
-    assert 1.8 < jnp.std(total) < 2.2
+    assert 1.8 < spread(total) < 2.2
 
 
-def private_gradient(rows, real=(True, True), loss=lambda w, x, key: x @ w, **private):
+@functools.partial(jax.jit, static_argnames=("loss", "clip", "noise"))
+def private_gradient(rows, real, loss=lambda w, x, key: x @ w, **private):
     """The mean gradient of x @ w over a batch, as local training would use it."""
     work = local.sgd(loss, optax.sgd(1.0), batch_size=2)
     found = []
@@ -147,12 +160,12 @@ def private_gradient(rows, real=(True, True), loss=lambda w, x, key: x @ w, **pr
 
 def test_private_examples_are_clipped_one_by_one_and_noise_is_added_once_a_step():
     rows = jnp.array([[3.0, 0], [0, 0.5]])
-    np.testing.assert_allclose(private_gradient(rows, clip=1.0, noise=0.0), [0.5, 0.25])
-    short = private_gradient(rows, real=(False, True), clip=1.0, noise=0.0)  # divided by 2 as well
+    np.testing.assert_allclose(private_gradient(rows, (True, True), clip=1.0, noise=0.0), [0.5, 0.25])
+    short = private_gradient(rows, (False, True), clip=1.0, noise=0.0)  # divided by 2 as well
     np.testing.assert_allclose(short, [0.0, 0.25])
     for real in ((True, True), (False, False)):  # whether an example counts may depend on it
         noisy = private_gradient(jnp.zeros((2, MANY)), real, clip=0.5, noise=2.0)
-        np.testing.assert_allclose(jnp.std(noisy), 2.0 * 0.5 / 2, rtol=0.02)
+        np.testing.assert_allclose(spread(noisy), 2.0 * 0.5 / 2, rtol=0.02)
 
 
 def test_private_examples_weigh_alike_however_many_tokens_they_have():
@@ -160,7 +173,7 @@ def test_private_examples_weigh_alike_however_many_tokens_they_have():
         return 4.0 * (x @ w), jnp.full(x.shape[0], 4.0)  # sums over four tokens, and how many there are
 
     rows = jnp.array([[3.0, 0], [0, 0.5]])
-    np.testing.assert_allclose(private_gradient(rows, loss=loss, clip=1.0, noise=0.0), [0.5, 0.25])
+    np.testing.assert_allclose(private_gradient(rows, (True, True), loss=loss, clip=1.0, noise=0.0), [0.5, 0.25])
 
 
 def test_the_optimizer_of_private_examples_is_not_told_the_loss():

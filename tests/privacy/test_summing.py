@@ -18,10 +18,10 @@ from jfed.privacy import summing as summing_of_rounds
 
 KEY = jax.random.key(3)
 WORK = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4, epochs=2)
-MESSAGES = {"a": jax.random.normal(KEY, (6, 30)), "b": jnp.full((6,), 0.7)}
-WEIGHT = jnp.array([3.0, 0.0, 1.0, 2.0, 5.0, 1.5])
+MESSAGES = {"a": np.random.default_rng(0).standard_normal((6, 30), np.float32), "b": np.full(6, 0.7, np.float32)}
+WEIGHT = np.array([3.0, 0.0, 1.0, 2.0, 5.0, 1.5], np.float32)
 FIXED, MASKED = privacy.fixed_point(largest=2.0), privacy.secure_sum(largest=2.0)
-NOBODY = jnp.zeros(6, bool)
+NOBODY = np.zeros(6, bool)
 
 
 def total_of(summation, weight=WEIGHT, lost=NOBODY):
@@ -31,7 +31,7 @@ def total_of(summation, weight=WEIGHT, lost=NOBODY):
 
 @pytest.mark.parametrize("lost", [[], [4]])
 def test_masks_leave_no_bit_in_the_sum_of_those_who_report(lost):
-    gone = NOBODY.at[jnp.array(lost, int)].set(True)
+    gone = np.isin(np.arange(6), lost)
     (fixed, metrics), (masked, _) = (total_of(sums, lost=gone) for sums in (FIXED, MASKED))
     jax.tree.map(np.testing.assert_array_equal, masked, fixed)
     kept = np.where(gone, 0, WEIGHT)
@@ -45,12 +45,12 @@ def test_one_client_alone_and_too_few_survivors_are_not_summed():
     with pytest.raises(jax.errors.JaxRuntimeError, match="one client alone"):
         jax.block_until_ready(total_of(MASKED, weight=jnp.array([0.0, 0, 0, 2, 0, 0])))
     with pytest.raises(jax.errors.JaxRuntimeError, match="too many clients dropped out"):
-        jax.block_until_ready(total_of(MASKED, lost=NOBODY.at[:3].set(True)))
+        jax.block_until_ready(total_of(MASKED, lost=np.arange(6) < 3))
 
 
 def test_more_clients_than_masks_are_meant_for_are_refused_at_once():
     with pytest.raises(ValueError, match=r"has 1001 clients, .* up to 1000; sample fewer, or .* fixed_point\(\)"):
-        MASKED.prepare(((), ()), None, cohort_of(np.arange(1001), WORK))
+        jax.eval_shape(lambda: MASKED.prepare(((), ()), None, cohort_of(np.arange(1001), WORK)))
 
 
 def test_a_client_drawn_twice_is_still_alone():
