@@ -70,6 +70,8 @@ def noise_for(
     _validate.at_least_one("noise_for", "rounds", rounds, "it is the number of rounds of the run")
     _validate.within("noise_for", "delta", delta, 1e-300, 1.0, "choose it below 1 / clients")
     drawn = _drawn(rate, clients, accountant)
+    if drawn.rate == 0:
+        raise ValueError("noise_for(rate=0): no client takes part, so any noise suffices; give a rate above 0.")
 
     def excess(log_noise: float, how: str) -> float:
         here = drawn if how == accountant else _Drawn(drawn.rate)

@@ -253,6 +253,7 @@ def test_clients_take_part_in_turns():
         (lambda: privacy.epsilon(noise=1.0, rounds=0, delta=1e-5), "rounds=0"),
         (lambda: privacy.epsilon(noise=1.0, rounds=1, delta=1e-5, rate=1.5), "rate=1.5"),
         (lambda: privacy.noise_for(0.0, rounds=1, delta=1e-5), "epsilon=0.0"),
+        (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-5, rate=0.0), "give a rate above 0"),
         (lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY), "before it"),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=50.0, fewest=1, clients=1)), "too much noise"),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=1.0, fewest=5, clients=5)), "4 places"),
