@@ -227,7 +227,8 @@ def dissensus(epsilon: float) -> Attack:
     def attack(received: Received, byzantine: jax.Array, key: jax.Array) -> Tree:
         del key
         honest = jnp.where(byzantine, 0.0, received.weight)
-        scale = tree.ratio(epsilon, jnp.sum(jnp.where(byzantine, received.weight, 0.0)))
+        total = jnp.sum(jnp.where(byzantine, received.weight, 0.0))
+        scale = epsilon / jnp.where(total > 0, total, 1.0)
 
         def one(x: jax.Array, h: jax.Array) -> jax.Array:
             pull = jnp.tensordot(honest, h - x[None], axes=1, precision=jax.lax.Precision.HIGHEST)
