@@ -86,8 +86,8 @@ def vafl(
             last[name] = last[name].at[batch["row"]].set(up[name])
         losses, gradient, down = net.answer(state.params, batch, up, key)
         for name in senders:
-            own = state.params["parties"][name]
-            gradient["parties"][name] = net.learn(name, own, batch[name], down[name], key)
+            own, present = state.params["parties"][name], batch.get("present", {}).get(name, True)
+            gradient["parties"][name] = net.learn(name, own, batch[name], down[name], key, present)
 
         gradients, params, inner = parts(gradient), parts(state.params), dict(state.optimizer)
         stepping = {"head": jnp.array(True)} | {f"party {name}": sends for name, sends in finished.items()}

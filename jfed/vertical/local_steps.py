@@ -42,8 +42,8 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
             params, inner = carry
             losses, gradient, _ = net.answer(params, batch, up, key)
             for name, messages in sent.items():
-                own = net.learn(name, params["parties"][name], batch[name], messages["down"], key)
-                gradient["parties"][name] = own
+                own, present = params["parties"][name], batch.get("present", {}).get(name, True)
+                gradient["parties"][name] = net.learn(name, own, batch[name], messages["down"], key, present)
             mean = jax.tree.map(lambda g, p: (g / losses.shape[0]).astype(p.dtype), gradient, params)
             updates, inner = optimizer.update(mean, inner, params)
             return (optax.apply_updates(params, updates), inner), jnp.mean(losses)

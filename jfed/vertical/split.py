@@ -86,7 +86,7 @@ class Split(NamedTuple):
     sent: Callable  # (params, batch, key) -> {party: {"up": message, "down": message}}, all that crosses in a step
     send: Callable  # a party's first: (party, its params, its x, key) -> message
     answer: Callable  # the holder's: (params, batch, {party: message}, key) -> (losses, gradient, {party: message})
-    learn: Callable  # a party's second: (party, its params, its x, message, key) -> gradient
+    learn: Callable  # a party's second: (party, its params, its x, message, key, its present [B]=True) -> gradient
     holder: str | None  # the party with the labels, if it has columns
 
 
@@ -218,8 +218,10 @@ def split(
         }
         return losses, gradient, down
 
-    def learn_fn(name: str, own: Tree, x: Tree, message: Tree, key: jax.Array) -> Tree:
+    def learn_fn(name: str, own: Tree, x: Tree, message: Tree, key: jax.Array, present: Any = True) -> Tree:
         slope = compress.decode(message)
+        knows = known({"present": {name: present}}, key, jnp.ones(slope.shape[0], bool))[name]
+        slope = jnp.where(knows[:, None], slope, 0.0)  # codes of 0 need not be 0
 
         def total(own: Tree) -> tuple[jax.Array, jax.Array]:
             return jnp.sum(tree.wide(lower(name, own, x, key)) * slope), jnp.asarray(slope.shape[0], float)

@@ -177,12 +177,14 @@ def exchanged(steps, rounds=1):
 
 
 def test_one_local_step_an_exchange_and_parties_that_take_the_same_time_train_plainly():
-    net, sgd, seconds = vertical.split(PARTIES, HEAD), optax.sgd(0.1), {"right": 1.0, "left": 1.0}
+    inexact = vertical.Crossing(down=lambda g, *rest: g + 0.1)  # as codes, also of rows that a party lacks
+    net, sgd = vertical.split(PARTIES, HEAD, crossing=inexact, absence=0.2), optax.sgd(0.1)
+    rows, seconds = ROWS | {"present": {"right": np.arange(48) % 3 > 0}}, {"right": 1.0, "left": 1.0}
     params = first()
-    gradient = jax.jit(jax.grad(lambda params: jnp.mean(net.loss(params, ROWS, KEY))))(params)
-    expected = jax.tree.map(lambda p, g: p - 0.1 * np.asarray(g), params, gradient)
+    gradient = jax.jit(jax.grad(lambda params: jnp.sum(net.loss(params, rows, KEY))))(params)
+    expected = jax.tree.map(lambda p, g: p - 0.1 * np.asarray(g) / 48, params, gradient)
     for method in (vertical.fedbcd(net, sgd, steps=1), vertical.vafl(net, sgd, examples=ROWS, seconds=seconds)):
-        state, _ = jax.jit(method.round)(jax.jit(method.init)(params), ROWS | {"row": np.arange(48)}, KEY)
+        state, _ = jax.jit(method.round)(jax.jit(method.init)(params), rows | {"row": np.arange(48)}, KEY)
         jax.tree.map(
             lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), method.params(state), expected
         )
