@@ -26,7 +26,7 @@ MAY_IMPORT = (
     | {room: GROUND | FIRST | {"analysis", "collectives", room} for room in ("gossip", "parallel")}
     | {room: GROUND | {room} for room in ("data", "models")}
     | {"privacy": GROUND | {"local", "privacy"}, "vertical": GROUND | {"compress", "_terminal", "vertical"}}
-    | {"systems": GROUND | {"analysis", "systems"}}
+    | {"systems": GROUND | {"analysis", "availability", "systems"}}
     | {"incentives": GROUND | FIRST | {"incentives"}}
     | {"algorithms": GROUND | FIRST | {"algorithms", "vertical"}}
     | {

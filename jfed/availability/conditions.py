@@ -52,14 +52,14 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
                 f"available(cohort_size={cohort_size}): the population has {n} clients; ask for at most {n}."
             )
         choice_key, condition_key = jax.random.split(key)
-        there = is_available(condition_key, jnp.arange(n, dtype=jnp.int32), t)
-        if jnp.shape(there) != (n,) or there.dtype != bool:
+        ready = is_available(condition_key, jnp.arange(n, dtype=jnp.int32), t)
+        if jnp.shape(ready) != (n,) or ready.dtype != bool:
             raise ValueError(
-                f"available(is_available): returned {jnp.shape(there)} for {n} clients; return a bool for each."
+                f"available(is_available): returned {jnp.shape(ready)} for {n} clients; return a bool for each."
             )
-        there &= population.size > 0
+        ready &= population.size > 0
         # The lowest draws are a uniform choice.
-        lowest, ids = jax.lax.top_k(jnp.where(there, -jax.random.uniform(choice_key, (n,)), -2.0), cohort_size)
+        lowest, ids = jax.lax.top_k(jnp.where(ready, -jax.random.uniform(choice_key, (n,)), -2.0), cohort_size)
         cohort = make_cohort(population, jnp.where(lowest > -2.0, ids, n), steps=steps)
         why = "available(...): a client without examples leaves its place to another"
         return cohort._replace(drawn=Drawn(why, "wrap sampling.poisson in availability.dropout"))
@@ -104,9 +104,8 @@ def periodic(period: int, share: Any, *, phase: Any = None) -> Condition:
     _check_phase("periodic", phase)
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
-        hours = (
-            _of_each("periodic", "share", share, ids) * period - 1e-4
-        )  # 0.6 of 25 hours are 15, though a float32 product is more
+        # 0.6 of 25 hours are 15, though a float32 product is more.
+        hours = _of_each("periodic", "share", share, ids) * period - 1e-4
         return _hour("periodic", period, phase, ids, t) < hours
 
     return condition

@@ -55,14 +55,7 @@ def dropout(sampler: Sampler, rate: float) -> Sampler:
     True
     """
     _validate.within("dropout", "rate", rate, 0.0, 1.0, "it is the probability that a client drops out")
-
-    def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
-        sampler_key, own_key = jax.random.split(key)
-        cohort = sampler(population, sampler_key, t)
-        stays = per_client(jax.random.uniform)(own_key, cohort) >= rate
-        return only(cohort, stays)
-
-    return sample
+    return _wrapped(sampler, lambda key, cohort: only(cohort, per_client(jax.random.uniform)(key, cohort) >= rate))
 
 
 def drop(sampler: Sampler, fraction: float) -> Sampler:
@@ -86,13 +79,11 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
     """
     _validate.within("drop", "fraction", fraction, 0.0, 1.0, "FedProx's paper has 0, 0.5 and 0.9")
 
-    def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
-        sampler_key, own_key = jax.random.split(key)
-        cohort = sampler(population, sampler_key, t)
-        late, _ = _stragglers(own_key, cohort, fraction)
+    def change(key: jax.Array, cohort: Cohort) -> Cohort:
+        late, _ = _stragglers(key, cohort, fraction)
         return only(_compared("drop", cohort, fraction), ~late)
 
-    return sample
+    return _wrapped(sampler, change)
 
 
 def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
@@ -122,17 +113,15 @@ def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
         "partial_work", "epochs", epochs, "it is the number of epochs of a client that finishes in time"
     )
 
-    def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
-        sampler_key, own_key = jax.random.split(key)
-        cohort = sampler(population, sampler_key, t)
-        late, work_key = _stragglers(own_key, cohort, fraction)
+    def change(key: jax.Array, cohort: Cohort) -> Cohort:
+        late, work_key = _stragglers(key, cohort, fraction)
         done = per_client(lambda k: jax.random.randint(k, (), 1, epochs + 1, jnp.int32))(work_key, cohort)
         each, over = cohort.steps // epochs, cohort.steps % epochs  # separately, so that no product overflows
         steps = jnp.maximum(done * each + done * over // epochs, 1)
         steps = jnp.where(late & (cohort.steps > 0), steps, cohort.steps)
         return _compared("partial_work", cohort, fraction)._replace(steps=steps)
 
-    return sample
+    return _wrapped(sampler, change)
 
 
 def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.Array]) -> Sampler:
@@ -153,10 +142,8 @@ def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.
     [1 2 4]
     """
 
-    def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
-        sampler_key, own_key = jax.random.split(key)
-        cohort = sampler(population, sampler_key, t)
-        share = draw(own_key, cohort)
+    def change(key: jax.Array, cohort: Cohort) -> Cohort:
+        share = draw(key, cohort)
         if jnp.shape(share) != cohort.ids.shape:
             raise ValueError(
                 f"distributed_steps(draw): returned shape {jnp.shape(share)} for a cohort of {cohort.ids.shape[0]}; "
@@ -166,7 +153,7 @@ def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.
         fewer = cohort._replace(steps=jnp.where(cohort.steps > 0, steps, 0))
         return only(fewer, share > 0)
 
-    return sample
+    return _wrapped(sampler, change)
 
 
 def only(cohort: Cohort, stays: jax.Array) -> Cohort:
@@ -177,6 +164,14 @@ def only(cohort: Cohort, stays: jax.Array) -> Cohort:
 def present(cohort: Cohort) -> jax.Array:
     """Which clients take part, [C] bool."""
     return (cohort.weight != 0) | (cohort.steps > 0)
+
+
+def _wrapped(sampler: Sampler, change: Callable[[jax.Array, Cohort], Cohort]) -> Sampler:
+    def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
+        sampler_key, own_key = jax.random.split(key)
+        return change(own_key, sampler(population, sampler_key, t))
+
+    return sample
 
 
 def _stragglers(key: jax.Array, cohort: Cohort, fraction: float) -> tuple[jax.Array, jax.Array]:

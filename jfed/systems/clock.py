@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cores, _keys, _validate, shuffle, tree
+from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Traffic, Tree
 from jfed.systems.energy import FIXED_LINE, Joules
 from jfed.systems.fleet import SLOT, Available, Fleet, of_device
@@ -92,6 +93,7 @@ def clocked(
     if unfinished not in ("lost", "sent"):
         raise ValueError(f'clocked(unfinished={unfinished!r}): choose "lost" or "sent".')
 
+    polls = selection is not None and selection.polls
     drawn = None  # as the sampler says
     if selection is not None and selection.compares:
         why = f"clocked(selection=...): clients are chosen by comparing their {selection.compares}"
@@ -110,31 +112,31 @@ def clocked(
         cohort = cohort if drawn is None else cohort._replace(drawn=drawn)
         key = _keys.portable(key)
         # Only the bytes of this first call are read, so its training is left out of the compiled program.
-        foreseen = algorithm.round(state.method, cohort, key)[1]
-        if "traffic" not in foreseen or "seconds" in foreseen:
+        predicted = algorithm.round(state.method, cohort, key)[1]
+        if "traffic" not in predicted or "seconds" in predicted:
             raise ValueError(
                 "clocked(algorithm): give a synchronous method; asynchronous ones take `systems.duration(fleet, ...)`."
             )
-        _validate.no_auction("clocked", foreseen)
-        _validate.new_metrics("clocked", foreseen, "late", "interrupted", "partial", "joules")
-        traffic, watch = _by_slot(foreseen["traffic"], cohort.ids), jax.random.fold_in(key, _keys.STOPWATCH)
+        _validate.no_auction("clocked", predicted)
+        _validate.new_metrics("clocked", predicted, "late", "interrupted", "partial", "joules")
+        traffic, watch = _by_slot(predicted["traffic"], cohort.ids), jax.random.fold_in(key, _keys.STOPWATCH)
         trip = _trip(fleet, cohort, traffic, batch_size, watch)
         needs = trip.receiving + trip.computing + trip.sending
-        present = (cohort.size > 0) & ((cohort.steps > 0) | (cohort.weight != 0))
-        there = present if available is None else present & available(cohort.ids, state.seconds)
-        asked, held, polled = there, state.selection, jnp.zeros(())
+        sampled = (cohort.size > 0) & present(cohort)
+        online = sampled if available is None else sampled & available(cohort.ids, state.seconds)
+        asked, held = online, state.selection
         if selection is not None:
             usual = _trip(fleet._replace(varies=jnp.zeros(())), cohort, traffic, batch_size, watch)
             params = algorithm.params(state.method)
             order = jnp.argsort(cohort.ids)  # neither draws nor ties may depend on the slots
-            listed, ready, trips = tree.take((cohort._replace(examples=()), there, usual), order)
+            listed, ready, trips = tree.take((cohort._replace(examples=()), online, usual), order)
             listed = listed._replace(examples=cohort.examples)
             offer = Offer(listed, ready, sum(trips[1:], trips[0]), params, state.method, key, trips)
             chosen, held = selection.choose(state.selection, offer)
-            asked = jnp.zeros_like(there).at[order].set(chosen)
-            if selection.polls:  # forward passes, a third of the time of training
+            asked = jnp.zeros_like(online).at[order].set(chosen)
+            if polls:  # forward passes, a third of the time of training
                 trial = trip.receiving + cohort.size * of_device(fleet.seconds, cohort.ids) / 3
-                polled = jnp.max(jnp.where(there, trial, 0.0))
+                polled = jnp.max(jnp.where(online, trial, 0.0))
                 needs = polled + needs - trip.receiving
         leaves = jnp.inf if available is None else _leaving(available, cohort.ids, state.seconds)
         begins_training = needs - trip.computing - trip.sending
@@ -149,21 +151,17 @@ def clocked(
         length = jnp.where(jnp.any(counts), end, jnp.where(jnp.any(asked), waits, SLOT))
         gone = asked & ~counts & (leaves <= length)
 
-        contacted = there if selection is not None and selection.polls else asked
-        taking_part = cohort._replace(
-            size=jnp.where(present & ~contacted, 0, cohort.size),
-            steps=jnp.where(counts, steps, 0),
-            weight=jnp.where(counts, cohort.weight, 0.0),
-        )
-        after, metrics = algorithm.round(state.method, taking_part, key)
+        contacted = online if polls else asked
+        size = jnp.where(sampled & ~contacted, 0, cohort.size)
+        after, metrics = algorithm.round(state.method, only(cohort._replace(size=size, steps=steps), counts), key)
         trip = Trip(
             jnp.where(contacted, trip.receiving, 0.0),
             jnp.where(asked, jnp.minimum(trip.computing, jnp.maximum(leaves - begins_training, 0.0)), 0.0),
             jnp.where(counts, trip.sending, 0.0),
         )
-        if selection is not None and selection.polls:
+        if polls:
             trial = jnp.minimum(trial - trip.receiving, jnp.maximum(leaves - trip.receiving, 0.0))
-            trip = trip._replace(computing=trip.computing + jnp.where(there, trial, 0.0))
+            trip = trip._replace(computing=trip.computing + jnp.where(online, trial, 0.0))
         sent = _by_slot(metrics["traffic"], cohort.ids)
         metrics |= {
             "seconds": length,
@@ -250,9 +248,7 @@ def _end(needs: jax.Array, first: int | None, deadline: float | None) -> jax.Arr
     count = jnp.sum(jnp.isfinite(needs))
     wanted = count if first is None else jnp.minimum(count, first)
     end = jnp.where(count > 0, back[jnp.maximum(wanted - 1, 0)], 0.0)
-    if deadline is None:
-        return end
-    return jnp.where(end <= deadline, end, deadline)
+    return end if deadline is None else jnp.minimum(end, deadline)
 
 
 def _leaving(available: Available, ids: jax.Array, now: jax.Array) -> jax.Array:

@@ -139,6 +139,10 @@ SLOT = 1800.0
 _DAY = 48  # slots
 
 
+def _slot(seconds: jax.Array) -> jax.Array:
+    return jnp.floor(jnp.asarray(seconds, jnp.float32) / SLOT).astype(jnp.int32)
+
+
 def charging(
     key: jax.Array,
     *,
@@ -178,7 +182,7 @@ def charging(
         )
 
     def available(ids: jax.Array, seconds: jax.Array) -> jax.Array:
-        slot = jnp.floor(jnp.asarray(seconds, jnp.float32) / SLOT).astype(jnp.int32)
+        slot = _slot(seconds)
 
         def one(own: jax.Array) -> jax.Array:
             habits = jax.random.uniform(own, (2,), jnp.float32)

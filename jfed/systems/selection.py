@@ -153,10 +153,10 @@ def tifl(
         now = jax.lax.cond(due, measured, lambda: held.losses)
         changes = due & (now[held.tier] >= held.losses[held.tier])
         shares = jnp.where(changes, jnp.sum(now[None] <= now[:, None], 1), held.shares)
-        there = jnp.any(members, 1)
-        left = there & (held.credits > 0)
+        offered = jnp.any(members, 1)
+        left = offered & (held.credits > 0)
         tier, chosen = _of_one_tier(offer, members, jnp.where(left | ~jnp.any(left), shares, 0), count)
-        spent = held.credits.at[tier].add(-there[tier].astype(jnp.int32))
+        spent = held.credits.at[tier].add(-offered[tier].astype(jnp.int32))
         return chosen, _Tiers(seconds, spent, shares, now, tier, held.round + 1)
 
     return Selection(init, choose)

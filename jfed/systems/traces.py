@@ -14,14 +14,12 @@ import pickle
 from collections.abc import Iterable
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jfed import _files
-from jfed.systems.fleet import SLOT, Available, Fleet, devices
+from jfed.systems.fleet import _DAY, SLOT, Available, Fleet, _slot, devices
 
-_DAY = 48  # half-hours
 _YEAR = 366 * _DAY
 _ON = {"battery_charged_on": "charging", "wifi": "wifi", "screen_lock": "locked"}
 _OFF = {"battery_charged_off": "charging", "screen_unlock": "locked"} | dict.fromkeys(
@@ -89,12 +87,7 @@ def replay(table: np.ndarray) -> Available:
     [ True False  True] [False False False]
     """
     held = jnp.asarray(table, bool)
-
-    def available(ids: jax.Array, seconds: jax.Array) -> jax.Array:
-        slot = jnp.floor(jnp.asarray(seconds, jnp.float32) / SLOT).astype(jnp.int32)
-        return held[ids % held.shape[0], slot % held.shape[1]]
-
-    return available
+    return lambda ids, seconds: held[ids % held.shape[0], _slot(seconds) % held.shape[1]]
 
 
 def fitted(table: np.ndarray) -> dict[str, float]:
