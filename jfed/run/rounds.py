@@ -121,6 +121,16 @@ def check_key(where: str, key: jax.Array) -> None:
         raise ValueError(f"{where}(key={key}): make a key of the seed, jax.random.key({key}).")
 
 
+def check_run(where: str, key: jax.Array, rounds: int, start: int, every: int) -> int:
+    """Checks the arguments of a run that yields `Moment`s, and returns `start` as a number."""
+    _validate.at_least_one(where, "rounds", rounds, "it is the length of the whole run")
+    _validate.at_least_one(where, "every", every, "1 yields after each round")
+    check_key(where, key)
+    if not 0 <= int(start) <= rounds:
+        raise ValueError(f"{where}(start={start}): start must lie in [0, {rounds}], the rounds of the whole run.")
+    return int(start)
+
+
 _scan = _cores.jit(_scan_rounds, static=6)
 _scan_in_place = _cores.jit(_scan_rounds, static=6, donate=7)
 
@@ -164,12 +174,7 @@ def iterate(
     Returns:
       An iterator of `Moment`s, one after every `every` rounds and one at the end.
     """
-    _validate.at_least_one("iterate", "rounds", rounds, "it is the length of the whole run")
-    _validate.at_least_one("iterate", "every", every, "1 yields after each round")
-    check_key("iterate", key)
-    start = int(start)
-    if not 0 <= start <= rounds:
-        raise ValueError(f"iterate(start={start}): start must lie in [0, {rounds}], the rounds of the whole run.")
+    start = check_run("iterate", key, rounds, start, every)
 
     def moments():
         # Without `onto`, the first round's result, on the mesh and strongly typed, would need a second program.

@@ -28,7 +28,7 @@ from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays
 from jfed.data.source import Source, check_rows, fetch, row_of
 from jfed.mesh import devices_along, onto
-from jfed.run.rounds import Moment, keys_of_round
+from jfed.run.rounds import Moment, check_key, check_run, keys_of_round
 
 _MOST_ROWS = 2**31 - 1  # `start` is int32
 
@@ -93,11 +93,7 @@ def stream(
     >>> print(moment.round, moment.metrics["reports"])
     3 [3]
     """
-    _validate.at_least_one("stream", "rounds", rounds, "it is the length of the whole run")
-    _validate.at_least_one("stream", "every", every, "1 yields after each round")
-    start = int(start)
-    if not 0 <= start <= rounds:
-        raise ValueError(f"stream(start={start}): start must lie in [0, {rounds}], the rounds of the whole run.")
+    start = check_run("stream", key, rounds, start, every)
     if not isinstance(source, Source):
         raise ValueError(
             f"stream(source={type(source).__name__}): must be a Source; make one with data.on_host, "
@@ -217,6 +213,7 @@ def stream_clients(
     _validate.at_least_one("stream_clients", "cohort_size", cohort_size, "a good start is 10")
     _validate.at_least_one("stream_clients", "capacity", capacity, "cohort_size times the largest client is enough")
     _validate.at_least_one("stream_clients", "every", every, "1 yields after each round")
+    check_key("stream_clients", key)
     if start < 0:
         raise ValueError(f"stream_clients(start={start}): start must be at least 0, the rounds run before.")
     clients, host, row = iter(clients), _machine.cpu(), None
