@@ -59,11 +59,8 @@ def _report(arguments: list[str]) -> int:
 
 def _scripts() -> dict[str, Path]:
     """Every experiment's name and file, in alphabetical order."""
-    found = {}
-    for module in pkgutil.iter_modules(experiments.__path__):
-        path = Path(module.module_finder.path) / f"{module.name}.py"  # type: ignore[union-attr]
-        found[module.name] = path
-    return dict(sorted(found.items()))
+    modules = sorted(pkgutil.iter_modules(experiments.__path__), key=lambda module: module.name)
+    return {m.name: Path(m.module_finder.path, f"{m.name}.py") for m in modules}  # type: ignore[union-attr]
 
 
 def _first_line(path: Path) -> str:

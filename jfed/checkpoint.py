@@ -67,7 +67,7 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
     _validate.at_least_one("save", "keep", keep, "2 leaves one in reserve")
     newest = latest(folder)
     floor = 0 if newest is None else newest + 1
-    if isinstance(step, bool) or not isinstance(step, int | np.integer) or step < floor:
+    if not _validate.is_whole(step, floor):
         raise ValueError(
             f"save(step={step!r}): step must be a whole number of at least {floor} in {folder}, where nothing is "
             "overwritten; restore the newest step first, or choose another folder."
@@ -243,27 +243,19 @@ def _steps(names: list[str]) -> list[int]:
     return sorted(int(match[1]) for name in names if (match := _STEP.fullmatch(name)))
 
 
-_quiet_for: list[str] = []  # threads that call Orbax
-
-
-def _drop(record: logging.LogRecord) -> bool:
-    return False
-
-
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
     """Hides Orbax's log lines and warnings, which are meant for its developers."""
-    logger, thread = logging.getLogger("absl"), threading.current_thread()
-    _quiet_for.append(thread.name)  # a thread may save while another reads
-    logger.addFilter(_drop)
+
+    def drop(record: logging.LogRecord) -> bool:  # a filter for each call: a thread may save while another reads
+        return False
+
+    logger = logging.getLogger("absl")
+    logger.addFilter(drop)
     # Warning filters hold for all threads, so only the main thread may change them for a while.
-    alone = thread is threading.main_thread()
+    main = threading.current_thread() is threading.main_thread()
     try:
-        with warnings.catch_warnings() if alone else contextlib.nullcontext():
-            if alone:
-                warnings.simplefilter("ignore")
+        with warnings.catch_warnings(action="ignore") if main else contextlib.nullcontext():
             yield
     finally:
-        _quiet_for.remove(thread.name)
-        if not _quiet_for:
-            logger.removeFilter(_drop)
+        logger.removeFilter(drop)

@@ -83,7 +83,7 @@ def _curves(name: str, folders: Sequence[Path]) -> list[Curve]:
     if not tables:
         return []
     common = sorted(set.intersection(*(set(table) for table in tables)))
-    shown = _thinned(common)
+    shown = [common[round(i)] for i in np.linspace(0, len(common) - 1, min(len(common), POINTS))]
 
     def mean(metric: str) -> list[float | None]:
         values: list[list[Any]] = [[table[t].get(metric) for table in tables] for t in shown]
@@ -98,12 +98,6 @@ def _curves(name: str, folders: Sequence[Path]) -> list[Curve]:
     metrics = {key for table in tables for row in table.values() for key, value in row.items() if _is_number(value)}
     found = [Curve(name, metric, x, mean(metric)) for metric in sorted(metrics - set(_COUNTED))]
     return [curve for curve in found if any(value is not None for value in curve.y)]
-
-
-def _thinned(values: list[int]) -> list[int]:
-    if len(values) <= POINTS:
-        return values
-    return [values[i] for i in np.unique(np.linspace(0, len(values) - 1, POINTS).round().astype(int))]
 
 
 def _clients(folders: Iterable[Path]) -> dict[str, list[float]]:

@@ -71,10 +71,8 @@ def _page(runs: Sequence[Contents]) -> str:
 def _data(names: Sequence[str], runs: Sequence[Contents]) -> dict[str, Any]:
     """What the script draws: charts with a curve for each run or cell."""
     lines = [curve for run in runs for curve in run.curves]
-    metrics = dict.fromkeys(line.metric for line in lines)
-    constant = [m for m in metrics if len({y for line in lines if line.metric == m for y in line.y}) == 1]
-    for metric in constant:  # nothing to see
-        del metrics[metric]
+    every = dict.fromkeys(line.metric for line in lines)
+    metrics = [m for m in every if len({y for line in lines if line.metric == m for y in line.y}) > 1]  # not constant
     first = [metric for metric in ("accuracy", "loss") if metric in metrics]
     charts = [
         {

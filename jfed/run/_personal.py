@@ -37,11 +37,8 @@ def _looked_up(jaxpr: Jaxpr, given: list[bool]) -> tuple[set[int], list[bool]]:
         if eqn.primitive.name in ("gather", "dynamic_slice"):
             table, *index = eqn.invars
             shape: tuple[int, ...] = getattr(table.aval, "shape", ())
-            if eqn.primitive.name == "gather":
-                by_row = is_id(index[0]) and eqn.params["dimension_numbers"].start_index_map[:1] == (0,)
-            else:
-                by_row = is_id(index[0])
-            if by_row and eqn.params["slice_sizes"][0] == 1:
+            by_row = eqn.primitive.name != "gather" or eqn.params["dimension_numbers"].start_index_map[:1] == (0,)
+            if by_row and is_id(index[0]) and eqn.params["slice_sizes"][0] == 1:
                 rows.add(shape[0])
             continue
         inner = eqn.params.get("jaxpr", eqn.params.get("call_jaxpr"))

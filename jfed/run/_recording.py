@@ -6,8 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -159,26 +158,18 @@ def record(
             yield row, algorithm.params(moment.state)
 
 
-class _Position(NamedTuple):
-    """Where a run starts or resumes."""
-
-    round: int  # rounds completed
-    state: Tree
-    sent: ledger.Ledger
-
-
-def _last_checkpoint(run: report.Run, state: Tree, key: jax.Array, num_clients: int) -> _Position:
-    """Restores the run's last checkpoint; without one, the run starts from `state`."""
+def _last_checkpoint(run: report.Run, state: Tree, key: jax.Array, num_clients: int) -> tuple[int, Tree, ledger.Ledger]:
+    """Returns rounds completed, state and ledger of the last checkpoint; without one, the run starts from `state`."""
     sent = ledger.empty(num_clients)
     if checkpoint.latest(run.checkpoints) is None:
-        return _Position(0, state, sent)
+        return 0, state, sent
     start, saved = checkpoint.restore(run.checkpoints, {"state": state, "key": key, "ledger": sent})
     if not np.array_equal(jax.random.key_data(saved["key"]), jax.random.key_data(key)):
         raise ValueError(
             f"record({run.folder}): its checkpoint was made with another key; resume with that key, "
             "or choose another folder."
         )
-    return _Position(start, saved["state"], saved["ledger"])
+    return start, saved["state"], saved["ledger"]
 
 
 def _accounts(moment: Moment, before: dict[str, Any], sent: ledger.Ledger, began: float) -> dict[str, Any]:
@@ -237,11 +228,8 @@ def _named_lost_process(run: report.Run) -> Iterator[None]:
 
 def _totals(metrics: dict) -> dict[str, Any]:
     """Sums the metrics of the rounds since the previous row, on the host."""
-    metrics = {name: np.asarray(metrics[name]) for name in ("loss", *_SUMMED) if name in metrics}
-    totals: dict[str, Any] = {}
-    if "loss" in metrics:
-        totals["train_loss"] = float(metrics.pop("loss")[-1])
-    return totals | {name: int(values.sum()) for name, values in metrics.items()}
+    last = {"train_loss": float(np.asarray(metrics["loss"])[-1])} if "loss" in metrics else {}
+    return last | {name: int(np.asarray(metrics[name]).sum()) for name in _SUMMED if name in metrics}
 
 
 class Saver:
@@ -260,7 +248,7 @@ class Saver:
     def __init__(self, folder: Path, every: int | None):
         self._folder, self._every = folder, every
         self._thread = ThreadPoolExecutor(1, "jfed-checkpoint")
-        self._writing: Future[float] | None = None
+        self._writing: Future[None] | None = None
         self._saved: int | None = None
         self._next = 0.0
         self._unsaved: tuple[int, Tree] | None = None
@@ -268,9 +256,7 @@ class Saver:
     def __enter__(self) -> "Saver":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             # With several processes the others may not have been interrupted, and would not take part in saving.
             left = kind in (GeneratorExit, KeyboardInterrupt) and jax.process_count() == 1
@@ -308,21 +294,19 @@ class Saver:
         if behind:
             self._writing = self._thread.submit(self._write, step, jax.tree.map(_on_host, tree))
         else:
-            self._done(self._write(step, tree))
+            self._write(step, tree)
 
-    def _write(self, step: int, tree: Tree) -> float:
+    def _write(self, step: int, tree: Tree) -> None:
         began = time.monotonic()
         checkpoint.save(self._folder, step, tree)
-        return time.monotonic() - began
+        now = time.monotonic()
+        self._next = now + max(_PAUSE, (now - began) / _SHARE)
 
     def _wait(self) -> None:
         if self._writing is not None:
             wait([self._writing])  # if this is interrupted, the last save waits for the same future
             writing, self._writing = self._writing, None
-            self._done(writing.result())
-
-    def _done(self, seconds: float) -> None:
-        self._next = time.monotonic() + max(_PAUSE, seconds / _SHARE)
+            writing.result()
 
 
 def _is_whole(leaf: jax.Array | np.ndarray) -> bool:

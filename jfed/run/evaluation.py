@@ -101,9 +101,6 @@ def _evaluate_clients(
     params: Tree,
     population: Population,
 ) -> dict[str, jax.Array]:
-    def of(shared: Shared, model: Tree) -> Tree:
-        return shared.params if personal is None else model
-
     def start_fn(shared: Shared, client: Cohort) -> tuple[Tree, dict]:
         model = () if personal is None else personal(shared.params, client.ids)
         return model, _first_sums("evaluate_clients", metrics)
@@ -111,7 +108,7 @@ def _evaluate_clients(
     def step_fn(shared: Shared, client: Cohort, carry: tuple[Tree, dict], t: jax.Array) -> tuple[Tree, dict]:
         model, sums = carry
         rows = client_rows(client, t, batch_size)
-        return model, _add(sums, metrics, of(shared, model), shared.examples, *rows)
+        return model, _add(sums, metrics, shared.params if personal is None else model, shared.examples, *rows)
 
     work = ClientWork(
         steps=lambda size: -(-size // batch_size),

@@ -14,7 +14,6 @@ import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -104,30 +103,7 @@ def stream(
     known = jax.device_put((source.size, np.asarray(jax.random.key_data(key))), _machine.cpu())
     draw = functools.partial(_draw, sampler, jax.random.key_impl(key), *known)
     cohort_size = jax.eval_shape(draw, np.int32(0)).ids.shape[0]
-    buffers = _buffers(source, cohort_size, capacity, devices, mesh, axis)
-
-    def make(t: int) -> Cohort | None:
-        return None if t == rounds else _place(jax.tree.map(np.asarray, draw(np.int32(t))), t, source, buffers)
-
-    return _moments(algorithm, make, state, key, start, every, mesh)
-
-
-class _Buffers(NamedTuple):
-    """The space for a cohort on each device."""
-
-    devices: int  # n
-    slots: int  # clients on each device
-    capacity: int  # rows on each device
-    enough: int  # the capacity that any cohort fits into
-    mesh: Mesh | None
-    axis: str
-
-
-def _buffers(
-    source: Source, cohort_size: int, capacity: int | None, devices: int, mesh: Mesh | None, axis: str
-) -> _Buffers:
-    """Sizes the buffers for cohorts of `cohort_size` clients; the errors are those of `stream`."""
-    slots = cohort_size if mesh is None else min(cohort_size, 2 * -(-cohort_size // devices))
+    slots = cohort_size if mesh is None else min(cohort_size, 2 * -(-cohort_size // devices))  # on each device
     enough = max(int(np.sort(source.size)[-slots:].sum(dtype=np.int64)), 1)
     capacity = enough if capacity is None else capacity
     _validate.at_least_one("stream", "capacity", capacity, f"{enough} is enough for any cohort")
@@ -136,29 +112,31 @@ def _buffers(
             f"stream(capacity={capacity}): {devices} buffers of that many rows are more than int32 can count; "
             "lower capacity, or draw smaller cohorts."
         )
-    return _Buffers(devices, slots, capacity, enough, mesh, axis)
 
+    def make(t: int) -> Cohort | None:
+        """Draws the cohort of round t, assigns it to devices, gathers its rows and sends them."""
+        if t == rounds:
+            return None
+        cohort = jax.tree.map(np.asarray, draw(np.int32(t)))
+        assignment = np.arange(slots)[None]
+        if mesh is not None:
+            options = {"devices": devices, "slots": slots, "capacity": capacity}
+            assignment = deal_on_host(cohort.steps, cohort.ids, source.size, **options)
+        cohort, owners = _lay_out(cohort, assignment, source.size, capacity)
+        needed = max(int(source.size[ids].sum(dtype=np.int64)) for ids in owners)
+        if needed > capacity:
+            raise ValueError(
+                f"stream(capacity={capacity}): the cohort of round {t} needs {needed} rows on one device; raise "
+                f"capacity to that, or leave it out for {enough}, enough for any cohort."
+            )
 
-def _place(cohort: Cohort, t: int, source: Source, buffers: _Buffers) -> Cohort:
-    """Assigns the cohort of round t to devices, gathers its rows and sends them."""
-    devices, slots, capacity, enough, mesh, axis = buffers
-    assignment = np.arange(slots)[None]
-    if mesh is not None:
-        options = {"devices": devices, "slots": slots, "capacity": capacity}
-        assignment = deal_on_host(cohort.steps, cohort.ids, source.size, **options)
-    cohort, owners = _lay_out(cohort, assignment, source.size, capacity)
-    needed = max(int(source.size[ids].sum(dtype=np.int64)) for ids in owners)
-    if needed > capacity:
-        raise ValueError(
-            f"stream(capacity={capacity}): the cohort of round {t} needs {needed} rows on one device; raise "
-            f"capacity to that, or leave it out for {enough}, enough for any cohort."
-        )
+        def block_of(d: int) -> list[np.ndarray]:
+            clients = ((f"client {i}", fetch(source, i)) for i in owners[d].tolist())
+            return _block("stream", source.row, capacity, clients)
 
-    def block_of(d: int) -> list[np.ndarray]:
-        clients = ((f"client {i}", fetch(source, i)) for i in owners[d].tolist())
-        return _block("stream", source.row, capacity, clients)
+        return _send(cohort, block_of, source.row, capacity, mesh, axis)
 
-    return _send(cohort, block_of, source.row, capacity, mesh, axis)
+    return _moments(algorithm, make, state, key, start, every, mesh)
 
 
 def stream_clients(
@@ -256,7 +234,7 @@ def _moments(
     Each cohort is made while the previous round trains.
     """
     state, key = onto(state, mesh), onto(key, mesh)
-    lies = None if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
+    shardings = None if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
     done, metrics, stretch = start, (), []
     device = jax.config.jax_default_device  # a context manager sets it for one thread
 
@@ -269,7 +247,7 @@ def _moments(
         while (cohort := ahead.result()) is not None:
             # Two cohorts are in memory now; a third is not started before the round of the first has finished.
             jax.block_until_ready(metrics)
-            state, metrics = _one_round(algorithm, lies, state, cohort, key, np.int32(done))
+            state, metrics = _one_round(algorithm, shardings, state, cohort, key, np.int32(done))
             del cohort
             done += 1
             ahead = thread.submit(made, done)
@@ -283,16 +261,16 @@ def _moments(
 
 @functools.partial(_cores.jit, static=2)
 def _one_round(
-    algorithm: Algorithm, lies: tuple | None, state: Tree, cohort: Cohort, key: jax.Array, t: jax.Array
+    algorithm: Algorithm, shardings: tuple | None, state: Tree, cohort: Cohort, key: jax.Array, t: jax.Array
 ) -> tuple[Tree, dict]:
-    """Runs a round as `scan_rounds` does; with a mesh, `lies` has the sharding of each leaf before and after."""
+    """Runs a round as `scan_rounds` does; with a mesh, `shardings` are those of the leaves before and after."""
     _, round_key = keys_of_round(key, t)
     state, metrics = algorithm.round(state, cohort, round_key)
-    if lies is not None:
+    if shardings is not None:
         # The compiler might return a leaf with another sharding, and the next round would need another program.
         leaves, structure = jax.tree.flatten(state)
-        state = jax.tree.unflatten(structure, map(jax.lax.with_sharding_constraint, leaves, lies))
-        metrics = jax.lax.with_sharding_constraint(metrics, NamedSharding(lies[0].mesh, P()))
+        state = jax.tree.unflatten(structure, map(jax.lax.with_sharding_constraint, leaves, shardings))
+        metrics = jax.lax.with_sharding_constraint(metrics, NamedSharding(shardings[0].mesh, P()))
     return state, metrics
 
 
@@ -337,7 +315,9 @@ def _lay_out(
 def _block(where: str, row: Tree, capacity: int, clients: Iterable[tuple[str, list[np.ndarray]]]) -> list[np.ndarray]:
     """Gathers the clients' rows one after another into leaves [capacity, ...], in the dtypes of the device."""
     # Zeros, because an idle lane still reads a row.
-    leaves = [np.zeros((capacity, *one.shape), _on_device(one).dtype) for one in jax.tree.leaves(row)]
+    leaves = [
+        np.zeros((capacity, *one.shape), jax.dtypes.canonicalize_dtype(one.dtype)) for one in jax.tree.leaves(row)
+    ]
     first = 0
     for name, rows in clients:
         for leaf, part in zip(leaves, rows, strict=True):
@@ -374,8 +354,3 @@ def _send(
     examples = [leaf(k, one) for k, one in enumerate(jax.tree.leaves(row))]
     cohort = jax.tree.map(lambda x: jax.make_array_from_callback(x.shape, sharding, x.__getitem__), cohort)
     return cohort._replace(examples=jax.tree.unflatten(structure, examples))
-
-
-def _on_device(one: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
-    """Returns the shape and dtype on the device: 64 bits become 32 unless `jax_enable_x64` is set."""
-    return jax.eval_shape(lambda x: x, np.zeros((0, *one.shape), one.dtype))

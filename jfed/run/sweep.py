@@ -134,7 +134,18 @@ def sweep(
     for setting in settings:
         make(**setting)
 
-    one_run = _one_run(make, init, sampler, evaluate, rounds=rounds, every=every, keep_params=keep_params)
+    def one_run(setting: dict, seed: jax.Array, population: Population) -> tuple[dict, Tree]:
+        init_key, run_key = jax.random.split(jax.random.key(seed))
+        algorithm = make(**setting)
+
+        def stretch(state: Tree, start: jax.Array) -> tuple[Tree, dict]:
+            state, _ = scan_rounds(algorithm, sampler, population, state, run_key, rounds=every, start=start)
+            return state, _scalars(evaluate(algorithm.params(state)))
+
+        state = algorithm.init(init(init_key))
+        state, curves = jax.lax.scan(stretch, state, jnp.arange(0, rounds, every))
+        return curves, algorithm.params(state) if keep_params else ()
+
     all_runs = _all_seeds(one_run, seeds, seeds_at_once)
     if mesh is not None:
         all_runs = shard_map(mesh=mesh, in_specs=(P(axis), P()), out_specs=P(None, axis))(all_runs)
@@ -152,33 +163,6 @@ def sweep(
     curves, params = _run_chunks(program(size), size, table, population, len(settings), progress)
     programs = -(-len(settings) // size)
     return Sweep(settings, np.arange(every, rounds + 1, every), curves, params, programs)
-
-
-def _one_run(
-    make: Callable[..., Algorithm],
-    init: Callable[[jax.Array], Tree],
-    sampler: Sampler,
-    evaluate: Evaluate,
-    *,
-    rounds: int,
-    every: int,
-    keep_params: bool,
-) -> Callable[[dict, jax.Array, Population], tuple[dict, Tree]]:
-    """Makes the function `(setting, seed, population) -> (curves, params)` of one run."""
-
-    def run(setting: dict, seed: jax.Array, population: Population) -> tuple[dict, Tree]:
-        init_key, run_key = jax.random.split(jax.random.key(seed))
-        algorithm = make(**setting)
-
-        def stretch(state: Tree, start: jax.Array) -> tuple[Tree, dict]:
-            state, _ = scan_rounds(algorithm, sampler, population, state, run_key, rounds=every, start=start)
-            return state, _scalars(evaluate(algorithm.params(state)))
-
-        state = algorithm.init(init(init_key))
-        state, curves = jax.lax.scan(stretch, state, jnp.arange(0, rounds, every))
-        return curves, algorithm.params(state) if keep_params else ()
-
-    return run
 
 
 def _all_seeds(one_run: Callable, seeds: int, at_once: int) -> Callable[[dict, Population], tuple[dict, Tree]]:
