@@ -58,8 +58,7 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
       keep: number of steps to keep, at least 1.
 
     Raises:
-      ValueError: if `keep` or `step` is out of bounds, a leaf is not an array, or `folder` cannot be
-        written or holds other files.
+      ValueError: if `folder` cannot be written, or holds other files or a step that is not earlier.
     """
     from orbax.checkpoint import v1 as ocp
 
@@ -104,13 +103,6 @@ def latest(folder: str | os.PathLike) -> int | None:
 
     Raises:
       ValueError: if `folder` is a file, or holds other files and no checkpoint.
-
-    >>> import tempfile
-    >>> import jax.numpy as jnp
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     save(folder, 3, {"w": jnp.arange(3.0), "key": jax.random.key(0)})
-    ...     print(latest(folder))
-    3
     """
     folder = _files.located(folder).absolute()
     if folder.exists() and not folder.is_dir():
@@ -139,10 +131,7 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     Args:
       folder: as given to `save`.
       like: a pytree of arrays or of `ShapeDtypeStruct`s, as from `jax.eval_shape`.
-      step: the step to restore; by default the newest.
-
-    Returns:
-      `(step, tree)`.
+      step: the step to restore, which is returned with the tree; by default the newest.
 
     Raises:
       ValueError: if there is no such step, it is damaged, or its leaves are not those of `like`. It never
@@ -153,7 +142,9 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     >>> tree = {"w": jnp.arange(3.0), "key": jax.random.key(0)}
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     save(folder, 3, tree)
+    ...     print(latest(folder))
     ...     step, tree = restore(folder, jax.eval_shape(lambda: tree))
+    3
     >>> print(step, tree["w"], jax.random.key_data(tree["key"]))
     3 [0. 1. 2.] [0 0]
     """

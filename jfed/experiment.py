@@ -148,11 +148,8 @@ def over_cells(
     A cell is, for example, a method in a setting, over all its seeds (`run.sweep`). Its result is saved, so that a run
     that was killed resumes with the next cell.
 
-    Args:
-      name: name of the experiment, and start of its default folder.
-      options: options of the experiment; a resumed run must agree in all but `out` and `resume`.
-      cells: a function for each cell, which returns numbers, words and lists of them. The cell's name is also its
-        folder's name.
+    `cells` has a function for each cell, which returns numbers, words and lists of them, under the name of its folder.
+    `name` and `options` are those of `over_seeds`, but a resumed run must agree in `seeds` too.
 
     Returns:
       `(run, results)`: the experiment's own folder, and the result of each cell.

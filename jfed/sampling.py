@@ -108,10 +108,7 @@ def poisson(rate: float, *, capacity: int, steps: Steps) -> Sampler:
 def in_turns(cohort_size: int, *, steps: Steps, seed: int = 0) -> Sampler:
     """Takes clients in turns, in one random order that repeats: each takes part once in ceil(N / C) rounds.
 
-    Args:
-      cohort_size: C.
-      steps: computes the local steps from a client's size.
-      seed: of the order.
+    The order depends on `seed`, not on the key.
     """
     _validate.at_least_one("in_turns", "cohort_size", cohort_size, "a good start is a tenth of the clients")
 
@@ -137,9 +134,7 @@ def full(*, steps: Steps) -> Sampler:
 def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
     """Replays given cohorts: row `t` in round `t`, starting again after the last.
 
-    Args:
-      ids: [T, C] integers; a number outside [0, N), such as -1, leaves its slot empty.
-      steps: computes the local steps from a client's size.
+    `ids` are integers [T, C]; a number outside [0, N), such as -1, leaves its slot empty.
     """
     ids = np.asarray(ids)
     if ids.ndim != 2 or ids.size == 0 or not np.issubdtype(ids.dtype, np.integer):
@@ -160,10 +155,8 @@ def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
 def equally_weighted(sampler: Sampler) -> Sampler:
     """Gives all clients of another sampler the same weight, 1.
 
-    The mean is then over clients, whatever their sizes. Empty slots keep a weight of 0, and NaN weights stay NaN.
-
-    Args:
-      sampler: draws the cohort, with the key given here.
+    The mean is then over clients, whatever their sizes. Empty slots keep a weight of 0, and NaN weights stay NaN. The
+    sampler gets the whole key.
 
     >>> population = Population((), jnp.array([0, 2, 5]), jnp.array([2, 3, 0]))
     >>> print(equally_weighted(full(steps=lambda size: size))(population, jax.random.key(0), 0).weight)

@@ -28,12 +28,8 @@ _GOLDEN = np.uint32(0x9E3779B9)  # 2**32 over the golden ratio
 def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax.Array], jax.Array]) -> Sampler:
     """Samples C different clients uniformly among those available; if there are fewer, the other slots are empty.
 
-    A client without examples is not available. If no client is available in a round, none reports.
-
-    Args:
-      cohort_size: C.
-      is_available: the condition, which tells the clients that can take part.
-      steps: local steps by size, usually `work.steps`.
+    A client without examples is not available. If no client is available in a round, none reports. `steps` is
+    usually `work.steps`.
 
     >>> from jfed import core
     >>> population = core.Population((), jnp.arange(10), jnp.ones(10, int))
@@ -70,8 +66,7 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
 def bernoulli(probability: Any) -> Condition:
     """Each client is available with its own probability, drawn in every round.
 
-    Args:
-      probability: one for all clients, or [N]; in [0, 1].
+    `probability` is one for all clients, or [N].
 
     >>> print(bernoulli([0.0, 1.0])(jax.random.key(0), jnp.arange(2), 0))
     [False  True]

@@ -5,7 +5,8 @@ the work that it has completed by then (Li et al. 2020, arXiv:1812.06127, sectio
 `partial_work` select the same stragglers, so that the two rules can be compared.
 
 A duration is a function `(key, cohort) -> [C]` of simulated seconds from the start of a client to the arrival of its
-result, for asynchronous methods and for the length of rounds.
+result, for asynchronous methods and for the length of rounds. Its scale, in seconds, is one number for all clients or
+[N]; a client with an id of N or above takes NaN.
 
 Notation: C clients in a cohort, N in the population, E epochs.
 """
@@ -43,10 +44,6 @@ def dropout(sampler: Sampler, rate: float) -> Sampler:
     It is then absent: its weight is 0, it does no work, and its memory stays. It still counts as having received the
     model, since the server did not know.
 
-    Args:
-      sampler: draws the cohort.
-      rate: probability, in [0, 1].
-
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(1000), jnp.ones(1000, int))
     >>> half = dropout(sampling.full(steps=lambda size: size), 0.5)
@@ -67,10 +64,6 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
       * With the same key and fraction, the stragglers are those of `partial_work`; a larger fraction adds
         further ones.
 
-    Args:
-      sampler: draws the cohort.
-      fraction: of the clients present, in [0, 1].
-
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(10), jnp.ones(10, int))
     >>> full = sampling.full(steps=lambda size: 20 * size)
@@ -89,17 +82,13 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
 def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
     """FedProx's rule for stragglers: they complete Uniform{1..E} epochs instead of E, and are averaged as usual.
 
-    The range is that of the paper; its published code never draws E.
+    The range is that of the paper; its published code never draws E. `epochs` is E, as given to the work and counted in
+    the sampler's `steps`.
 
     Guarantees:
       * With the same key and fraction, the stragglers are the clients that `drop` drops.
       * A straggler completes a whole number of epochs, at least one, and keeps its weight; the other clients do not
         change. (If `steps` are not E equal epochs, it completes that share of them, rounded down, but at least one.)
-
-    Args:
-      sampler: draws the cohort; its `steps` are those of E epochs.
-      fraction: of the clients present, in [0, 1].
-      epochs: E, as given to the work.
 
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(5), jnp.ones(5, int))
@@ -209,9 +198,6 @@ Duration = Callable[[jax.Array, Cohort], jax.Array]
 def per_step(seconds: Any) -> Duration:
     """A duration proportional to a client's local steps.
 
-    Args:
-      seconds: for each step, one number for all clients or [N]; a client with an id of N or above takes NaN.
-
     >>> from jfed import core
     >>> population = core.Population((), jnp.array([0, 2]), jnp.array([2, 3]))
     >>> cohort = core.make_cohort(population, jnp.array([1, 0, 9]), steps=lambda size: 10 * size)
@@ -223,11 +209,7 @@ def per_step(seconds: Any) -> Duration:
 
 
 def exponential(mean: Any) -> Duration:
-    """An exponentially distributed duration, whatever the client's work.
-
-    Args:
-      mean: seconds, one number for all clients or [N].
-    """
+    """An exponentially distributed duration, whatever the client's work."""
     check_each("exponential", "mean", mean, "1 makes it the unit of time", low=0, exclude_low=True)
     return _scaled(mean, per_client(lambda key: jax.random.exponential(key, dtype=jnp.float32)))
 
@@ -235,20 +217,14 @@ def exponential(mean: Any) -> Duration:
 def half_normal(scale: Any) -> Duration:
     """A half-normal duration, `|N(0, scale^2)|`, whatever the client's work (Nguyen et al. 2022, arXiv:2106.06639).
 
-    Args:
-      scale: seconds, one number for all clients or [N]; the mean is `sqrt(2 / pi)` times it.
+    Its mean is `sqrt(2 / pi) * scale`.
     """
     check_each("half_normal", "scale", scale, "1 makes it the unit of time", low=0, exclude_low=True)
     return _scaled(scale, per_client(lambda key: jnp.abs(jax.random.normal(key, dtype=jnp.float32))))
 
 
 def lognormal(median: Any, sigma: float) -> Duration:
-    """A log-normal duration, `median * exp(N(0, sigma^2))`, whatever the client's work: a few clients are very slow.
-
-    Args:
-      median: seconds, one number for all clients or [N].
-      sigma: standard deviation of the logarithm, at least 0; 0 is always the median.
-    """
+    """A log-normal duration, `median * exp(N(0, sigma^2))`, whatever the client's work: a few clients are very slow."""
     check_each("lognormal", "median", median, "1 makes it the unit of time", low=0, exclude_low=True)
     _validate.at_least_zero("lognormal", "sigma", sigma, "1 is heavy-tailed")
     return _scaled(median, per_client(lambda key: jnp.exp(sigma * jax.random.normal(key, dtype=jnp.float32))))
@@ -274,12 +250,7 @@ def timed(algorithm: Algorithm, duration: Duration) -> Algorithm:
     A round lasts as long as its slowest client, and 0 seconds if no client takes part. Clients dropped by the sampler
     do not prolong the round; one whose update turns out not to be finite does.
 
-    Args:
-      algorithm: a synchronous method.
-      duration: how long each client takes, drawn from a stream of the round's key that no client uses.
-
-    Returns:
-      An `Algorithm` with the same states, models and other metrics.
+    Durations are drawn from a stream of the round's key that no client uses. States, models and other metrics stay.
 
     Raises:
       ValueError: in a round, if the method's metrics already have `"seconds"`, as asynchronous ones do.

@@ -2,7 +2,8 @@
 
 The population holds all rows from the start. A view selects those that exist in round t, by other numbers in
 `start` and `size`. Nothing is copied and no shape changes, so one program serves all rounds. The rows of a
-client arrive in the order in which they are stored.
+client arrive in the order in which they are stored. Each argument of a view is one number for all clients, or [N].
+`per_round` is in rows, counted in float32: 0.1 is one row in ten rounds.
 
 Notation: N clients in the population.
 """
@@ -24,11 +25,7 @@ def over_time(sampler: Sampler, view: View) -> Sampler:
     """Applies a view before a sampler, so that it samples from the population of round t.
 
     Sizes, and with them weights, steps and the probabilities of `sampling.by_size`, count the rows of that round.
-    Views combine: `over_time(over_time(sampler, arriving(...)), growing(...))`.
-
-    Args:
-      sampler: draws the cohort, with the key given here.
-      view: selects the rows of round t.
+    Views combine: `over_time(over_time(sampler, arriving(...)), growing(...))`. The sampler gets the whole key.
 
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.array([0, 9]), jnp.array([9, 3]))
@@ -48,10 +45,6 @@ def over_time(sampler: Sampler, view: View) -> Sampler:
 
 def growing(first: Any, per_round: Any) -> View:
     """Growing data: a client has `min(size, first + floor(per_round * t))` of its rows in round t.
-
-    Args:
-      first: rows in round 0, one number for all clients or [N].
-      per_round: rows added in each round, likewise; 0.1 is one row in ten rounds. (Counted in float32.)
 
     >>> print(growing(0, 0.5)(Population((), jnp.array([0]), jnp.array([9])), 5).size)
     [2]
@@ -74,10 +67,6 @@ def sliding(window: Any, per_round: Any) -> View:
 
     In round t it has the rows `o + [0, min(size, window))`, `o = min(floor(per_round * t), size - window)`, so the
     window stops at the client's last rows.
-
-    Args:
-      window: the number of rows, one for all clients or [N].
-      per_round: rows that the window moves in each round, likewise; 0.1 is one row in ten rounds.
 
     >>> seen = sliding(4, 3)(Population(jnp.zeros(12), jnp.array([0, 9]), jnp.array([9, 3])), 1)
     >>> print(seen.start, seen.size)
@@ -102,9 +91,6 @@ def arriving(joined: Any) -> View:
 
     `available` draws only clients that have joined; the other samplers may draw others, and the round is then
     smaller.
-
-    Args:
-      joined: [N] whole rounds of at least 0.
 
     >>> print(arriving([0, 5])(Population((), jnp.array([0, 9]), jnp.array([9, 3])), 4).size)
     [9 0]

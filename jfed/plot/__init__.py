@@ -1,5 +1,7 @@
 """Plots of training curves, results by client, communication graphs, all-reduces and pipelines.
 
+Each function writes a PNG file to `path`, and creates its folder. A title has one line; labels of axes name the unit.
+
 The functions use matplotlib without its global state, so that they work in threads and without a screen. Titles,
 labels and names are drawn as they are written, and dollar signs make no formula. If no installed font has a letter, a
 warning names it. Arabic letters are joined by matplotlib 3.11 and newer.

@@ -23,16 +23,11 @@ def plot_curves(
 ) -> None:
     """Plots curves, each labelled at its end, with optional dashed reference lines.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      curves: `{name: (x, y)}`, two sequences of equal length; a y that is None or NaN leaves a gap.
-      xlabel: label of the x axis, with its unit.
-      ylabel: label of the y axis, with its unit.
-      title: title of the plot, one line.
-      reference: `{name: y}` of horizontal dashed lines, for example `{"centralised 85.2 %": 85.2}`.
-      expected: `{name of a curve: (x, y)}`, its expected values, dashed in the curve's colour.
-      log_x: whether the x axis is logarithmic.
-      log_y: whether the y axis is logarithmic; a y of 0 or less then leaves a gap.
+    `curves` are `{name: (x, y)}`, two sequences of equal length. A y that is None or NaN leaves a gap, as does one of 0
+    or less on a logarithmic axis, `log_y`.
+
+    `reference` is `{name: y}` of horizontal lines, for example `{"centralised 85.2 %": 85.2}`. Expected values,
+    `expected={name of a curve: (x, y)}`, are dashed in the curve's colour.
     """
     if not curves:
         raise ValueError("plot_curves(curves={}): needs at least one curve; check that the run logged any rows.")
@@ -82,13 +77,7 @@ def plot_points(
 ) -> None:
     """Plots named points, with a colour and a marker for each group.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      groups: `{group: {point: (x, y)}}`.
-      xlabel: label of the x axis, with its unit.
-      ylabel: label of the y axis, with its unit.
-      title: title of the plot, one line.
-      log_x: whether the x axis is logarithmic.
+    `groups` are `{group: {point: (x, y)}}`.
     """
     if not any(groups.values()):
         raise ValueError("plot_points(groups): needs at least one point; check that there are results.")
@@ -126,12 +115,8 @@ def plot_distribution(
 ) -> None:
     """Plots a histogram of one number per client, and marks the mean and the worst tenth.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      values: [C], for example each client's accuracy; higher is better; NaNs are left out.
-      xlabel: label of the values, with their unit.
-      title: title of the plot, one line.
-      bins: number of bars, or a rule of `numpy.histogram_bin_edges`.
+    `values` [C] are, for example, the clients' accuracies; higher is better, and NaNs are left out. `bins` is a number
+    of bars, or a rule of `numpy.histogram_bin_edges`.
     """
     values = np.asarray(values, float).ravel()
     values = values[np.isfinite(values)]
@@ -184,14 +169,8 @@ def plot_bars(
 ) -> None:
     """Plots a bar for each number, with the bars of a category side by side.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      groups: `{series: {category: value}}`; several values, such as those of seeds, make a bar of their mean with a
-        line of their standard deviation.
-      ylabel: label of the values, with their unit.
-      title: title of the plot, one line.
-      xlabel: label of the categories.
-      low: the value at which the axis begins; by default 0, or the lowest value if it is negative.
+    `groups` are `{series: {category: value}}`; several values, such as those of seeds, make a bar of their mean with a
+    line of their standard deviation. The axis begins at `low`: by default 0, or the lowest value if it is negative.
     """
     if not any(groups.values()):
         raise ValueError("plot_bars(groups): needs at least one value; check that there are results.")

@@ -34,13 +34,7 @@ def plot_graphs(path: str | os.PathLike, graphs: Mapping[str, Graph], *, title: 
     """Plots communication graphs, one per panel.
 
     A line joins two peers that receive from each other; an arrow points to a peer that only receives. An edge is bent
-    if it would cross another peer or cover an edge of an earlier round.
-
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      graphs: `{name: Graph}`.
-      title: title of the plot, one line.
-      across: panels per line.
+    if it would cross another peer or cover an edge of an earlier round. A row has `across` panels.
     """
     from matplotlib.lines import Line2D
 
@@ -119,10 +113,7 @@ class Chunks(NamedTuple):
 def plot_chunks(path: str | os.PathLike, phases: Mapping[str, Mapping[str, Chunks]], *, title: str) -> None:
     """Plots the chunks of an all-reduce on every device, with a panel for each step and an arrow for each message.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      phases: `{phase: {step: Chunks}}`, the chunks after each step; each phase starts a new line of panels.
-      title: title of the plot, one line.
+    `phases` are `{phase: {step: Chunks}}`, the chunks after each step; each phase starts a new line of panels.
     """
     titled = [[(f"{phase}: {name}", step) for name, step in named.items()] for phase, named in phases.items()]
     steps = [panel for panels in titled for panel in panels]
@@ -224,12 +215,8 @@ def plot_schedule(
 ) -> None:
     """Plots pipeline schedules: a panel for each schedule, a line for each device, and the microbatches as numbers.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      schedules: `{name: (op, chunk, microbatch)}`, each [ticks, devices]; op 0 is idle. Later chunks are paler.
-      title: title of the plot, one line.
-      names: names of the ops, by number.
-      lasts: duration of each op; a tick takes as long as its slowest op.
+    `schedules` are `{name: (op, chunk, microbatch)}`, each [ticks, devices]; op 0 is idle. Later chunks are paler.
+    `names` and `lasts` give the name and duration of each op, by number; a tick takes as long as its slowest op.
     """
     from matplotlib.patches import Patch
 
@@ -241,7 +228,7 @@ def plot_schedule(
     for name, three in tables.items():
         shapes = [table.shape for table in three]
         if len(three) != 3 or len(shapes[0]) != 2 or len(set(shapes)) > 1 or not three[0].size:
-            raise ValueError(f"plot_schedule({name!r}: shapes {shapes}): must be three tables of a shape; see Args.")
+            raise ValueError(f"plot_schedule({name!r}: shapes {shapes}): must be three tables of a shape; see help.")
         if three[0].min() < 0 or three[0].max() >= len(names):
             raise ValueError(f"plot_schedule({name!r}: op {three[0].max()}): must be 0 to {len(names) - 1}; name more.")
     durations = np.asarray(lasts, float)
@@ -290,11 +277,8 @@ def plot_images(
 ) -> None:
     """Plots rows of images, each with a name on its left and captions below its images.
 
-    Args:
-      path: the PNG file; its folder is created if it does not exist.
-      rows: `{name: images}`, [B, height, width] or [B, height, width, channels], with values in [0, 1].
-      title: title of the plot, one line.
-      captions: `{name of a row: a caption for each image}`.
+    `rows` are `{name: images}`, [B, height, width] or [B, height, width, channels], with values in [0, 1]. `captions`
+    are `{name of a row: a caption for each image}`.
     """
     if not rows:
         raise ValueError("plot_images(rows={}): needs at least one row; check that there are results.")

@@ -129,11 +129,7 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
     """Writes the summary of a run and prints it as one line of JSON, the last line of an experiment's output.
 
     For a run that has finished before, `finish(run, run.summary)` prints the same line again and writes nothing.
-
-    Args:
-      run: from `open_run`.
-      summary: numbers, strings, lists and dicts.
-      show: whether to print the summary; False for a run that is part of a larger one.
+    `summary` holds numbers, strings, lists and dicts; `show=False` suits a run that is part of a larger one.
 
     Returns:
       The summary as JSON has it, in every process.
@@ -163,9 +159,6 @@ def tensorboard(folder: str | os.PathLike) -> Callable[[Mapping[str, Any]], None
         track = report.tensorboard("boards/first")
         for row in report.rows("runs/first/seed_0"):
             track(row)
-
-    Raises:
-      ValueError: if tensorboardX is not installed.
     """
     board = _optional.load("tensorboardX", "tensorboard")
     # It writes in a thread, for which its `flush` does not wait.

@@ -26,16 +26,9 @@ def order_of(where: str, metric: str, order: Callable | None = None) -> Callable
 def rounds_to(rows: list[dict[str, Any]], name: str, target: float, *, order: Callable | None = None) -> float | None:
     """Computes the rounds until the best `name` so far reaches `target`, by linear interpolation between rows.
 
-    McMahan et al. 2017 (arXiv:1602.05629) read their curves in this way.
-
-    Args:
-      rows: the rows of a run, in order; None in the column `name` counts as no improvement.
-      name: a column.
-      target: the value to reach.
-      order: `max` if more is better, `min` if less is; by default `min` for losses, errors and perplexities.
-
-    Returns:
-      The rounds, or None if the target is never reached.
+    McMahan et al. 2017 (arXiv:1602.05629) read their curves in this way. None in a row counts as no improvement; the
+    result is None if the target is never reached. `order` is `max` if more is better, `min` if less is; by default
+    `min` for losses, errors and perplexities.
 
     >>> rounds_to([{"round": 1, "a": 0.5}, {"round": 2, "a": 0.3}, {"round": 3, "a": 0.9}], "a", 0.7)
     2.5
@@ -47,14 +40,8 @@ def rounds_to(rows: list[dict[str, Any]], name: str, target: float, *, order: Ca
 def reached(at: Sequence[float], values: Sequence[float], target: float, *, order: Callable = max) -> float | None:
     """Finds where the best of `values` so far reaches `target`, by linear interpolation between points.
 
-    Args:
-      at: rising rounds, seconds or bytes, one for each value.
-      values: a metric; NaN counts as no improvement.
-      target: the value to reach.
-      order: `max` if more is better, `min` if less is.
-
-    Returns:
-      The rounds, seconds or bytes, or None if the target is never reached.
+    `at` are rising rounds, seconds or bytes, one for each value. NaN counts as no improvement; the result is None if
+    the target is never reached. `order` is `max` if more is better, `min` if less is.
 
     >>> reached([10.0, 20.0, 30.0], [0.5, 0.3, 0.9], 0.7)
     25.0
@@ -75,11 +62,7 @@ def costs_to(
 ) -> dict[str, float | None]:
     """The costs of a run until the best value of a metric reaches `target`, interpolated as in `reached`.
 
-    Args:
-      rows: of a run that `experiment.record` wrote, from `rows(folder)`.
-      name: a metric, such as `"accuracy"`.
-      target: the value to reach.
-      order: as in `rounds_to`.
+    Arguments are those of `rounds_to`, for the rows that `experiment.record` wrote.
 
     Returns:
       `rounds_to_target`, `bytes_up_to_target` and, if the run has them, `simulated_seconds_to_target`,

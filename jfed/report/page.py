@@ -21,10 +21,7 @@ def write_page(folders: Sequence[str | os.PathLike], path: str | os.PathLike | N
 
     Args:
       folders: run folders, or those of experiments with seeds or cells.
-      path: the HTML file; by default `report.html` in the first folder.
-
-    Returns:
-      The path of the file.
+      path: the HTML file, which is returned; by default `report.html` in the first folder.
 
     Raises:
       ValueError: if there is no folder, one holds no run or a damaged file, or the page cannot be written.

@@ -21,9 +21,7 @@ def check_clients(where: str, personal: ClosedJaxpr, clients: int) -> None:
 def _looked_up(jaxpr: Jaxpr, given: list[bool]) -> tuple[set[int], list[bool]]:
     """Finds the lengths of the tables that are indexed by the client's id, and which results are still ids.
 
-    Args:
-      jaxpr: the function's program.
-      given: whether each argument is an id. Entries of a table are not ids.
+    `given` tells whether each argument is an id. Entries of a table are not ids.
     """
     ids = {v for v, is_id in zip(jaxpr.invars, given, strict=True) if is_id}
     rows: set[int] = set()

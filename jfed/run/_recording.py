@@ -233,16 +233,12 @@ def _totals(metrics: dict) -> dict[str, Any]:
 
 
 class Saver:
-    """Saves checkpoints while a run continues: the first state, required ones, and others by time or by rounds.
+    """Saves checkpoints during a run: the first state, required ones, and others by time or `every` rounds.
 
     The state is copied to the host, and a thread writes it while the next rounds train. A state that is sharded over
     several devices, or that several processes write together, is written before the run continues. Leaving its `with`
     block waits for the checkpoint in flight. A run that is interrupted, or left by its caller, first saves its last
     state.
-
-    Args:
-      folder: folder of the checkpoints.
-      every: rounds between checkpoints; None saves by time.
     """
 
     def __init__(self, folder: Path, every: int | None):

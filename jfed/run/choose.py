@@ -13,10 +13,7 @@ from jfed.run.sweep import Sweep
 def best_setting(result: Sweep, metric: str, *, order: Callable | None = None) -> dict[str, float]:
     """Returns the setting with the best final metric, averaged over seeds; settings that diverge are never best.
 
-    Args:
-      result: from `sweep`.
-      metric: name of an evaluated metric.
-      order: `max` if more is better, `min` if less is; by default `min` for losses, errors and perplexities.
+    `order` is `max` if more is better, `min` if less is; by default `min` for losses, errors and perplexities.
     """
     best = _best("best_setting", result, metric, order)
     if best is None:
@@ -40,12 +37,8 @@ def quickest_setting(
     A seed that does not reach the target counts with its whole length. If no seed of any setting reaches it, the
     setting with the best final metric is chosen.
 
-    Args:
-      result: from `sweep`.
-      metric: name of an evaluated metric.
-      target: its value to reach; between two points of a curve it is interpolated as in `report.reached`.
-      at: a rising metric, such as seconds, to use instead of rounds.
-      order: as in `best_setting`.
+    Curves are interpolated as in `report.reached`, over rounds or over a rising metric `at`, such as seconds. `order`
+    is that of `best_setting`.
 
     >>> curves = {"accuracy": np.array([[[0.25, 0.5]], [[0.5, 1.0]]])}
     >>> result = Sweep([{"mu": 0.0}, {"mu": 0.1}], np.array([10, 20]), curves, (), 1)
@@ -88,13 +81,8 @@ at_an_end = at_grid_edge
 def sweep_table(result: Sweep, metric: str, *, order: Callable | None = None, title: str = "Sweep") -> str:
     """Formats a sweep as a table: one row per setting, with the mean over seeds of every final metric.
 
-    With several seeds, `<name>_std` is the sample standard deviation. A star marks the best setting by `metric`.
-
-    Args:
-      result: from `sweep`.
-      metric: name of the metric that decides.
-      order: as in `best_setting`.
-      title: title of the table.
+    With several seeds, `<name>_std` is the sample standard deviation. A star marks the setting that
+    `best_setting(result, metric, order=order)` returns.
 
     >>> curves = {"accuracy": np.array([[[0.5], [0.7]], [[0.8], [0.9]]])}
     >>> result = Sweep([{"mu": 0.0}, {"mu": 0.1}], np.array([10]), curves, (), 1)

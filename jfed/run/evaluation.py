@@ -5,6 +5,8 @@ Metrics are `(params, batch) -> {name: (total, count)}`, see `jfed.models.metric
 sum of counts for any batch size: padding rows of the last batch do not count. If examples of a batch influence each
 other, metrics must take an argument `real`, [B] bool, False for these rows.
 
+`batch_size` is the number of examples at once. `client_map` decides how clients or peers run, by default `lanes(16)`.
+
 Each call traces the metrics, in milliseconds, and compiles only if they compute something new. So a threshold that they
 read counts as it is now, and metrics may be made in a loop.
 
@@ -32,14 +34,7 @@ Metrics = Callable[..., dict[str, tuple[jax.Array, jax.Array]]]
 def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int = 256) -> dict[str, jax.Array]:
     """Evaluates a model on a set of examples: the mean of each metric, exact for a short last batch too.
 
-    Args:
-      metrics: `(params, batch) -> {name: (total [B, ...], count [B, ...])}`, see `jfed.models.metrics`.
-      params: the model to evaluate.
-      examples: leaves [E, ...].
-      batch_size: examples at once; it does not change the result.
-
-    Returns:
-      `{name: sum of totals / sum of counts}`.
+    `metrics` are `(params, batch) -> {name: (total [B, ...], count [B, ...])}`; `examples` have leaves [E, ...].
 
     >>> examples = {"guess": jnp.array([[1, 0], [1, 1], [0, 0]]), "y": jnp.array([[1, 0], [1, 0], [1, 1]])}
     >>> def accuracy(params, batch):  # of positions, [B, T]
@@ -74,17 +69,11 @@ def evaluate_clients(
 ) -> dict[str, jax.Array]:
     """Evaluates one model, or each client's personal model, on each client's examples.
 
-    Args:
-      metrics: as in `evaluate`.
-      params: the model to evaluate, or the first argument of `personal`.
-      population: N clients; the metrics of a client without examples are NaN.
-      batch_size: examples at once; it does not change the result.
-      client_map: how clients run; by default `lanes(16)`.
-      personal: `(params, id) -> the model of client id`, such as `algorithm.personal`, whose `params` is the
-        algorithm's state.
+    `metrics` are those of `evaluate`. `personal` is `(params, id) -> the model of client id`, such as
+    `algorithm.personal`, whose `params` is the algorithm's state.
 
     Returns:
-      `{name: [N]}`.
+      `{name: [N]}`; NaN for a client without examples.
     """
     _validate.at_least_one("evaluate_clients", "batch_size", batch_size, "a good start is 32")
     model, personal = _model_of("evaluate_clients", personal, params, population.size.shape[0])
@@ -148,16 +137,7 @@ def evaluate_peers(
     better metrics; the difference shows the cost of the peers' disagreement. To evaluate each peer on its own examples,
     use `evaluate_clients` with `personal=algorithm.personal`.
 
-    Args:
-      metrics: as in `evaluate`.
-      algorithm: a method of `jfed.gossip`.
-      state: the algorithm's state.
-      examples: leaves [E, ...].
-      batch_size: examples at once; it does not change the result.
-      client_map: how many models are evaluated at once; by default `lanes(16)`.
-
-    Returns:
-      `{name: Scores}`.
+    `algorithm` is a method of `jfed.gossip`; `metrics` and `examples` are those of `evaluate`.
     """
     from jfed import gossip  # imported here, so that programs without peers start sooner
 
@@ -196,20 +176,9 @@ def evaluate_adapted(
     Per-FedAvg is evaluated in this way, after one local step, and so are models that each client fine-tunes. The
     training is always that of round 0: `local.scale_by_round` scales by `factor(0)`.
 
-    Args:
-      metrics: as in `evaluate`.
-      work: the clients' training; its carry has a field `params`.
-      params: the model from which clients start, or the first argument of `personal`.
-      train: N clients' examples to train on; a client without any is evaluated without training.
-      test: the same N clients' examples to evaluate on; the metrics of a client without any are NaN.
-      key: random key of the training.
-      steps: local steps; by default those of `work`.
-      batch_size: examples evaluated at once; it does not change the result.
-      client_map: how clients run; by default `lanes(16)`.
-      personal: as in `evaluate_clients`.
-
-    Returns:
-      `{name: [N]}`.
+    `train` and `test` hold the same N clients. Each trains for `steps` local steps, by default those of `work`, whose
+    carry must have a field `params`; a client without training examples is evaluated without training. The other
+    arguments and the result are those of `evaluate_clients`.
     """
     _validate.at_least_one("evaluate_adapted", "batch_size", batch_size, "a good start is 32")
     if steps is not None:

@@ -19,8 +19,8 @@ def linear_probe(
 ) -> float:
     """The accuracy of logistic regression on the codes of an encoder that does not change.
 
-    Compare it with that on the inputs themselves, `encode=lambda x: x`: an encoder that does worse has learnt nothing
-    that a linear classifier can use.
+    It lies between 0 and 1. Compare it with that on the inputs themselves, `encode=lambda x: x`: an encoder that does
+    worse has learnt nothing that a linear classifier can use.
 
     Args:
       encode: `x [E, ...] -> codes [E, ...]`.
@@ -29,9 +29,6 @@ def linear_probe(
       unseen: `{"x", "y"}` to evaluate on.
       num_classes: K.
       penalty: half of it times the squared norm of the weights is added to the mean loss.
-
-    Returns:
-      The accuracy, between 0 and 1.
 
     >>> blobs = {"x": jnp.array([[0.0], [0.1], [1.0], [0.9], [0.8]]), "y": jnp.array([0, 0, 1, 1, -100])}
     >>> linear_probe(lambda x: x, blobs, blobs, num_classes=2)

@@ -157,22 +157,11 @@ def iterate(
 ) -> Iterator[Moment]:
     """Runs an algorithm as an iterator, which yields the state after every `every` rounds.
 
-    The host runs ahead of the device by at most 16 programs of `every` rounds.
+    Arguments are those of `scan_rounds`, but `rounds` is the length of the whole run, including the `start` rounds that
+    are not repeated. `donate` also deletes the states of earlier moments.
 
-    Args:
-      algorithm: the method.
-      sampler: `(population, key, t) -> Cohort`.
-      population: the data of all clients.
-      state: from `algorithm.init(params)`, or the last state of an earlier run.
-      key: the run's key.
-      rounds: T, the length of the whole run.
-      start: rounds completed before, with the same key; they are not repeated.
-      every: rounds in one compiled program; a shorter last part is compiled separately.
-      donate: whether each state reuses the memory of the previous one: the state passed in, the params it
-        was made from, and the states of earlier moments are then deleted.
-
-    Returns:
-      An iterator of `Moment`s, one after every `every` rounds and one at the end.
+    One program runs `every` rounds; a shorter last part is compiled separately, and yielded too. The host runs ahead of
+    the device by at most 16 programs.
     """
     start = check_run("iterate", key, rounds, start, every)
 

@@ -56,32 +56,20 @@ def stream(
         `2 ceil(C / n)` of the cohort's C slots, enough to balance the local steps between devices;
         empty slots fill the rest.
 
-    With a mesh the algorithm's client map must be `clients.preassigned(mesh, ...)`. State on the mesh keeps its
-    sharding; other state is copied to all devices of the mesh.
+    Without a `mesh`, rounds run on the default device. A mesh, from `jfed.mesh.make`, may span processes; clients are
+    assigned along its `axis`, and the algorithm's client map must be `clients.preassigned(mesh, ...)`. State on the
+    mesh keeps its sharding; other state is copied to all devices of the mesh.
 
-    Errors in the thread, such as those of the source's `load`, are raised from the iterator.
+    `source` is from `jfed.data.on_host`, `memory_mapped` or `from_loader`. The sampler can use its sizes, but not
+    `examples`; a cohort's `start` counts from a client's first row.
 
-    Args:
-      algorithm: the method.
-      sampler: `(population, key, t) -> Cohort`; it can use sizes, but not `examples`; `start`
-        counts from a client's first row.
-      source: from `jfed.data.on_host`, `memory_mapped` or `from_loader`.
-      state: from `algorithm.init(params)`, or the last state of an earlier run.
-      key: the run's key.
-      rounds: T, the length of the whole run.
-      start: rounds completed before, with the same key; they are not repeated.
-      every: rounds between yields.
-      capacity: rows of the buffer on each device. By default enough for any cohort: those of the C
-        (with a mesh, `2 ceil(C / n)`) largest clients. Lower it if a few clients are far larger than
-        the others; a client drawn twice needs its rows once.
-      mesh: from `jfed.mesh.make`; may span processes. By default the default device.
-      axis: mesh axis that clients are assigned along.
-
-    Returns:
-      An iterator of `Moment`s, as from `iterate`.
+    `capacity` is the number of rows in the buffer on each device. By default it is enough for any cohort: the rows of
+    the C (with a mesh, `2 ceil(C / n)`) largest clients. Lower it if a few clients are far larger than the others; a
+    client drawn twice needs its rows once.
 
     Raises:
-      ValueError: from the iterator, if a cohort needs more rows than `capacity`.
+      ValueError: from the iterator, if a cohort needs more rows than `capacity`. Other errors in the thread, such as
+        those of the source's `load`, are raised there too.
 
     >>> from jfed import algorithms, data, local, sampling
     >>> work = local.gradient(lambda w, x, key: (w - x) ** 2)
@@ -170,9 +158,6 @@ def stream_clients(
       start: rounds completed before, with the same key; `clients` continues after their clients.
       every: rounds between yields.
 
-    Returns:
-      An iterator of `Moment`s, as from `iterate`.
-
     Raises:
       ValueError: from the iterator, if a cohort has more rows than `capacity`, or a client differs from the first in
         structure, shapes or dtypes.
@@ -229,10 +214,7 @@ def _moments(
     every: int,
     mesh: Mesh | None,
 ) -> Iterator[Moment]:
-    """Runs round t on the cohort `make(t)`, until that is None.
-
-    Each cohort is made while the previous round trains.
-    """
+    """Runs round t on the cohort `make(t)`, until that is None; each is made while the previous round trains."""
     state, key = onto(state, mesh), onto(key, mesh)
     shardings = None if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
     done, metrics, stretch = start, (), []

@@ -230,10 +230,7 @@ def _scalars(metrics: dict[str, jax.Array]) -> dict[str, jax.Array]:
 
 
 def _bytes(program: Callable, size: int) -> float:
-    """Returns the bytes that a program of `size` settings takes besides its arguments.
-
-    They are infinite if the compiler finds the program too large.
-    """
+    """The bytes of a program of `size` settings besides its arguments; infinite if too large for the compiler."""
     try:
         needed = program(size).memory_analysis()
     except jax.errors.JaxRuntimeError as error:
