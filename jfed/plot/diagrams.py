@@ -228,7 +228,7 @@ def plot_schedule(
     for name, three in tables.items():
         shapes = [table.shape for table in three]
         if len(three) != 3 or len(shapes[0]) != 2 or len(set(shapes)) > 1 or not three[0].size:
-            raise ValueError(f"plot_schedule({name!r}: shapes {shapes}): must be three tables of a shape; see help.")
+            raise ValueError(f"plot_schedule({name!r}: shapes {shapes}): give three tables of a shape [ticks, n].")
         if three[0].min() < 0 or three[0].max() >= len(names):
             raise ValueError(f"plot_schedule({name!r}: op {three[0].max()}): must be 0 to {len(names) - 1}; name more.")
     durations = np.asarray(lasts, float)
