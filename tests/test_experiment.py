@@ -361,11 +361,12 @@ def test_a_script_runs_without_the_cache_where_its_processes_would_hang_with_it(
     monkeypatch.setattr(sys, "argv", ["script.py"])
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
     monkeypatch.setattr(_program_cache.jax, "__version_info__", (0, 11, 1))
-    enabled = []
+    before, enabled = jax.config.jax_enable_compilation_cache, []
+    jax.config.update("jax_enable_compilation_cache", True)
     try:
         experiment.cli(lambda _: enabled.append(jax.config.jax_enable_compilation_cache), experiment.Options, smoke={})
     finally:
-        jax.config.update("jax_enable_compilation_cache", True)
+        jax.config.update("jax_enable_compilation_cache", before)
         compilation_cache.reset_cache()
     assert enabled == [False]
 
