@@ -436,7 +436,7 @@ def test_populations_that_change_stream_as_they_run_on_the_device(names):
 # durations
 
 
-COHORT = make_cohort(POPULATION, jnp.array([4, 0, 7, 12, 2]), steps=steps)
+COHORT = jax.jit(lambda: make_cohort(POPULATION, jnp.array([4, 0, 7, 12, 2]), steps=steps))()
 HALF = stats.halfnorm
 DURATIONS = {
     "exponential": (availability.exponential(3.0), stats.expon(scale=3.0).cdf, stats.expon(scale=3.6).cdf),
@@ -513,9 +513,9 @@ METHOD = Algorithm(
 
 
 def test_a_timed_method_is_the_method_and_waits_for_those_who_take_part():
-    cohort = make_cohort(POPULATION, jnp.array([4, 7, 2]), steps=steps)
-    without = cohort._replace(steps=cohort.steps.at[1].set(0), weight=cohort.weight.at[1].set(0))
-    nobody = cohort._replace(steps=jnp.zeros(3, jnp.int32), weight=jnp.zeros(3))
+    cohort = jax.tree.map(np.asarray, COHORT)
+    without = cohort._replace(steps=cohort.steps * (cohort.ids != 7), weight=cohort.weight * (cohort.ids != 7))
+    nobody = cohort._replace(steps=0 * cohort.steps, weight=0 * cohort.weight)
     timed = availability.timed(METHOD, lambda key, cohort: cohort.ids.astype(jnp.float32))
     for now, seconds in ((cohort, 7.0), (without, 4.0), (nobody, 0.0)):
         state, metrics = timed.round(5, now, KEYS[0])

@@ -28,19 +28,23 @@ class State(NamedTuple):
     extra: Any
 
 
-def make_state(seed=0):
-    k = jax.random.split(jax.random.key(seed), 3)
+@jax.jit
+def trained(seed):
     params = {
-        "w": jax.random.normal(k[0], (4, 3)),
-        "half": jax.random.normal(k[1], (5,), jnp.bfloat16),
+        "w": jnp.sin(seed + jnp.arange(12.0).reshape(4, 3)),
+        "half": jnp.cos(seed + jnp.arange(5, dtype=jnp.bfloat16)),
         "edges": jnp.array([-0.0, jnp.nan, jnp.inf, 1e-45]),
         "minus zero": -jnp.zeros(7),
     }
     grads = jax.tree.map(lambda x: jnp.ones_like(x) * seed, params)
     optimizer = optax.chain(optax.clip_by_global_norm(1.0), optax.adam(1e-3))
-    opt = optimizer.update(grads, optimizer.init(params), params)[1]
+    return params, optimizer.update(grads, optimizer.init(params), params)[1]
+
+
+def make_state(seed=0):
+    k = jax.random.split(jax.random.key(seed), 3)
     extra = (jnp.array([1, -2], jnp.int8), jnp.array(True), (), None, np.arange(3), np.int64(2**40), 7, 0.1)
-    return State(params, opt, {"typed": k, "rbg": jax.random.key(1, impl="rbg")}, extra)
+    return State(*trained(seed), {"typed": k, "rbg": jax.random.key(1, impl="rbg")}, extra)
 
 
 def words(tree):
@@ -155,9 +159,12 @@ def test_a_wrong_argument_is_named_and_nothing_is_written(tmp_path, kwargs, matc
 @pytest.mark.parametrize(
     ("like", "match"),
     [
-        ({"w": jnp.zeros((3, 2))}, r"has \['w'\] as float32\[2, 3\], the tree to restore has it as float32\[3, 2\]"),
-        ({"w": jnp.zeros((2, 3), jnp.bfloat16)}, r"as float32\[2, 3\], .* as bfloat16\[2, 3\]; .* another folder"),
-        ({"w": jnp.zeros((2, 3)), "b": jnp.zeros(1)}, r"has no leaf \['b'\]"),
+        (
+            {"w": np.zeros((3, 2), np.float32)},
+            r"has \['w'\] as float32\[2, 3\], the tree to restore has it as float32\[3, 2\]",
+        ),
+        ({"w": np.zeros((2, 3), jnp.bfloat16)}, r"as float32\[2, 3\], .* as bfloat16\[2, 3\]; .* another folder"),
+        ({"w": np.zeros((2, 3), np.float32), "b": np.zeros(1)}, r"has no leaf \['b'\]"),
         ({}, r"has a leaf \['w'\], which"),
         (jax.random.key(0), "has no leaf tree"),
     ],
@@ -242,7 +249,7 @@ def flip(path):
 
 @pytest.mark.parametrize("harm", [truncate, garble, flip, Path.unlink])
 def test_no_damage_to_any_file_goes_unnoticed_and_the_intact_step_is_named(tmp_path, harm):
-    values = {"w": jax.random.normal(jax.random.key(0), (40, 50)), "n": jnp.arange(3)}
+    values = {"w": np.random.default_rng(0).normal(size=(40, 50)), "n": jnp.arange(3)}
     checkpoint.save(tmp_path, 1, values)
     checkpoint.save(tmp_path, 2, values)
     for path in [p for p in (tmp_path / "step_00000002").rglob("*") if p.is_file() and p.stat().st_size]:

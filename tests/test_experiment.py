@@ -12,16 +12,26 @@ import pytest
 from jax.experimental.compilation_cache import compilation_cache
 from problem import PARAMS, POPULATION
 
-from jfed import _program_cache, checkpoint, data, experiment, local, privacy, report, run, sampling
-from jfed.algorithms import fedavg, fedavgm
+from jfed import _program_cache, checkpoint, data, experiment, local, privacy, report, run, sampling, tree
+from jfed.algorithms import fedavg
 from jfed.clients import vectorised
 from jfed.core import Algorithm, Traffic
 from jfed.run import _recording
 
 KEY = jax.random.key(2)
 WORK = local.gradient(problem.loss)
-METHOD = fedavgm(WORK, learning_rate=0.2, client_map=vectorised())
-SAMPLER = sampling.uniform(5, steps=WORK.steps)
+SAMPLER = sampling.schedule(np.arange(15).reshape(3, 5) % problem.CLIENTS, steps=WORK.steps)
+
+
+def drift(params, cohort, key):
+    """A round that depends on state, clients and key, and compiles in no time; test_resume.py records a real one."""
+    shift = jnp.mean(cohort.size) * (jax.random.key_data(key)[0] % 100) / 1000
+    sent = jnp.full(cohort.ids.shape, tree.nbytes(params), jnp.uint32)
+    metrics = {"loss": shift, "steps": jnp.sum(cohort.steps), "traffic": Traffic(cohort.ids, sent, sent)}
+    return jax.tree.map(lambda w: shift * w + 0.1, params), metrics
+
+
+METHOD = Algorithm(lambda params: {"params": params}, drift, lambda state: state["params"])
 
 
 def accuracy(params):
@@ -75,7 +85,7 @@ def without_seconds(rows):
 def test_a_recorded_run_equals_the_plain_one_and_leaves_its_rows(tmp_path):
     rows, params = recorded(tmp_path / "run", 5)
     *_, last = run.iterate(METHOD, SAMPLER, POPULATION, METHOD.init(PARAMS), KEY, rounds=5, every=2)
-    problem.close(params, last.state.params, tolerance=0)
+    problem.close(params, METHOD.params(last.state), tolerance=0)
     assert report.rows(tmp_path / "run") == rows
     assert [row["round"] for row in rows] == [2, 4, 5]
     numbers = 4 * 3 + 3
@@ -144,7 +154,7 @@ def test_rows_after_the_last_checkpoint_are_made_again(tmp_path):
 def test_quick_rows_are_not_all_saved_but_the_first_and_the_last_are(tmp_path, monkeypatch):
     steps = []
     save = checkpoint.save
-    monkeypatch.setattr(checkpoint, "save", lambda folder, step, tree: steps.append(step) or save(folder, step, tree))
+    monkeypatch.setattr(checkpoint, "save", lambda folder, step, state: steps.append(step) or save(folder, step, state))
     recorded(tmp_path / "run", 8)
     assert steps == [2, 8]
     recorded(tmp_path / "left", 8, stop_after=3)
@@ -152,7 +162,7 @@ def test_quick_rows_are_not_all_saved_but_the_first_and_the_last_are(tmp_path, m
 
 
 def test_what_fails_in_the_background_is_told(tmp_path, monkeypatch):
-    def fails(folder, step, tree):
+    def fails(folder, step, state):
         if step > 2:
             raise ValueError("disk full")
 
@@ -164,7 +174,7 @@ def test_what_fails_in_the_background_is_told(tmp_path, monkeypatch):
 def test_a_run_interrupted_while_it_waits_for_a_checkpoint_saves_its_last_after_that(tmp_path, monkeypatch):
     order, go_on, wait, waits = [], threading.Event(), _recording.wait, []
 
-    def save(folder, step, tree):
+    def save(folder, step, state):
         order.append(step)
         assert step != 2 or go_on.wait(10)
         order.append(step)

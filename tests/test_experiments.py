@@ -92,16 +92,21 @@ def test_scripts_take_the_options_of_documented_commands():
             assert options_of(name, *shlex.split(options)) != options_of(name)
 
 
+def make_small(monkeypatch):
+    """Fewer images, and as on a machine with one core, for which programs compile sooner."""
+    few = [{key: x[:500] for key, x in part.items()} for part in data.fashion_small()]
+    monkeypatch.setattr(data, "fashion_small", lambda: few)
+    monkeypatch.setattr(experiment, "over_devices", lambda client_map: (client_map, lambda tree: tree))
+
+
 @pytest.mark.parametrize(
     "name", [name if name == "quickstart" else pytest.param(name, marks=pytest.mark.slow) for name in SCRIPTS]
 )
 def test_a_smoke_run_ends_with_its_summary(name, tmp_path, monkeypatch):
     out = tmp_path / "run"
     options = ["--smoke", "--seeds", "1", "--out", str(out)]
-    if name == "quickstart":  # with fewer images, and as on a machine with one core, for which programs compile sooner
-        few = [{key: x[:500] for key, x in part.items()} for part in data.fashion_small()]
-        monkeypatch.setattr(data, "fashion_small", lambda: few)
-        monkeypatch.setattr(experiment, "over_devices", lambda client_map: (client_map, lambda tree: tree))
+    if name == "quickstart":
+        make_small(monkeypatch)
         options += "--num-clients 10 --cohort 4 --rounds 2".split()
     if name == "pipeline_schedules":  # it sets XLA flags, which only count before JAX starts
         done = run_script(name, *options)
@@ -139,14 +144,15 @@ def test_a_run_that_was_killed_goes_on_and_only_if_told_to(name, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--cohort", "2000"], "uniform(cohort_size=2000): the population has 50 clients"),
+        (["--cohort", "2000"], "uniform(cohort_size=2000): the population has 10 clients"),
         pytest.param(["--alpha", "0"], "dirichlet(alpha=0.0)", marks=pytest.mark.slow),
         pytest.param(["--batch-size", "0"], "sgd(batch_size=0)", marks=pytest.mark.slow),
         pytest.param(["--seeds", "0"], "quickstart(seeds=0)", marks=pytest.mark.slow),
     ],
 )
-def test_bad_settings_end_in_one_line_and_leave_no_folder(arguments, message, tmp_path):
-    said = fails_here("quickstart", "--smoke", *arguments, "--out", str(tmp_path / "run"))
+def test_bad_settings_end_in_one_line_and_leave_no_folder(arguments, message, tmp_path, monkeypatch):
+    make_small(monkeypatch)
+    said = fails_here("quickstart", "--smoke", "--num-clients", "10", *arguments, "--out", str(tmp_path / "run"))
     assert message in said and len(said.splitlines()) == 1
     assert not (tmp_path / "run").exists()
 

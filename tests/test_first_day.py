@@ -50,11 +50,11 @@ MISTAKES = {
     ),
     "a matrix for a metric": (lambda: run.evaluate(confusion, problem.PARAMS, ROWS), "give both one shape"),
     "another network's params": (
-        lambda: models.mlp(4, 5, 3).apply(models.mlp(4, 3).init(KEY), ROWS["x"]),
+        lambda: jax.eval_shape(lambda: models.mlp(4, 5, 3).apply(models.mlp(4, 3).init(KEY), ROWS["x"])),
         "make them with this model's init",
     ),
     "one logit for two classes": (
-        lambda: models.cross_entropy(models.mlp(4, 1))(models.mlp(4, 1).init(KEY), ROWS),
+        lambda: jax.eval_shape(lambda: models.cross_entropy(models.mlp(4, 1))(models.mlp(4, 1).init(KEY), ROWS)),
         "give two classes two logits",
     ),
     "a server for FedAvg": (lambda: algorithms.fedavg(WORK, server=optax.adam(0.1)), "use federated(work, ...)"),
@@ -82,8 +82,9 @@ def test_losses_of_the_kit_keep_double_precision():
     with jax.enable_x64(True) if hasattr(jax, "enable_x64") else jax.experimental.enable_x64():
         model = models.from_pair(lambda key: jnp.zeros((4, 3)), lambda w, x: x @ w)
         batch = {"x": np.random.default_rng(0).normal(size=(5, 4)), "y": np.arange(5) % 3}
-        assert models.cross_entropy(model)(jnp.ones((4, 3)), batch).dtype == jnp.float64
-        assert models.squared_error(model)(jnp.ones((4, 3)), batch | {"y": np.ones((5, 3))}).dtype == jnp.float64
+        assert jax.eval_shape(models.cross_entropy(model), np.ones((4, 3)), batch).dtype == jnp.float64
+        batch["y"] = np.ones((5, 3))
+        assert jax.eval_shape(models.squared_error(model), np.ones((4, 3)), batch).dtype == jnp.float64
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
     >>> from jfed import core
     >>> population = core.Population((), jnp.arange(10), jnp.ones(10, int))
     >>> charging_on_wifi = all_of(periodic(24, 0.4, phase=[0] * 5 + [12] * 5), bernoulli(0.8))
-    >>> sample = available(3, charging_on_wifi, steps=lambda size: size)
+    >>> sample = jax.jit(available(3, charging_on_wifi, steps=lambda size: size))
     >>> by_day, by_night = (sample(population, jax.random.key(0), t).ids for t in (0, 12))
     >>> bool(jnp.all(by_day < 5)), bool(jnp.all(by_night >= 5))
     (True, True)

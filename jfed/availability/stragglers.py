@@ -47,7 +47,7 @@ def dropout(sampler: Sampler, rate: float) -> Sampler:
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(1000), jnp.ones(1000, int))
     >>> half = dropout(sampling.full(steps=lambda size: size), 0.5)
-    >>> cohort = half(population, jax.random.key(0), 0)
+    >>> cohort = jax.jit(half)(population, jax.random.key(0), 0)
     >>> bool(450 < jnp.sum(cohort.weight > 0) < 550)
     True
     """
@@ -67,7 +67,7 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(10), jnp.ones(10, int))
     >>> full = sampling.full(steps=lambda size: 20 * size)
-    >>> print(jnp.sum(drop(full, 0.9)(population, jax.random.key(0), 0).weight))
+    >>> print(jnp.sum(jax.jit(drop(full, 0.9))(population, jax.random.key(0), 0).weight))
     1.0
     """
     _validate.within("drop", "fraction", fraction, 0.0, 1.0, "FedProx's paper has 0, 0.5 and 0.9")
@@ -93,7 +93,7 @@ def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(5), jnp.ones(5, int))
     >>> late = partial_work(sampling.full(steps=lambda size: 20 * size), 1.0, epochs=20)
-    >>> cohort = late(population, jax.random.key(0), 0)
+    >>> cohort = jax.jit(late)(population, jax.random.key(0), 0)
     >>> bool(jnp.all((cohort.steps >= 1) & (cohort.steps <= 20) & (cohort.weight == 1)))
     True
     """
@@ -127,7 +127,7 @@ def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(3), jnp.array([2, 4, 8]))
     >>> half = distributed_steps(sampling.full(steps=lambda size: size), lambda key, cohort: 0.5 * jnp.ones(3))
-    >>> print(half(population, jax.random.key(0), 0).steps)
+    >>> print(jax.jit(half)(population, jax.random.key(0), 0).steps)
     [1 2 4]
     """
 

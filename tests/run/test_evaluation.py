@@ -14,9 +14,9 @@ from jfed.clients import lanes, sharded, vectorised
 from jfed.core import Algorithm
 from jfed.run import evaluation
 
-HOLLOW = POPULATION._replace(size=POPULATION.size.at[3].set(0))  # client 3 has no examples
+HOLLOW = POPULATION._replace(size=jnp.asarray(problem.SIZES * (np.arange(12) != 3)))  # client 3 is empty
 # Client i is tested on the examples of its neighbour.
-NEIGHBOURS = POPULATION._replace(start=jnp.roll(POPULATION.start, 1), size=jnp.roll(POPULATION.size, 1))
+NEIGHBOURS = POPULATION._replace(start=np.roll(POPULATION.start, 1), size=np.roll(POPULATION.size, 1))
 ADAPT = local.full_batch(problem.loss, optax.sgd(0.3), epochs=2, chunk_size=16)
 
 
@@ -28,7 +28,7 @@ def loss_of(params, i=None):
 
 
 def scaled(factor):
-    return jax.tree.map(lambda p: p * factor, PARAMS)
+    return jax.tree.map(lambda p: np.asarray(p) * factor, PARAMS)
 
 
 @pytest.mark.parametrize("batch_size", [7, 256])
@@ -76,8 +76,8 @@ def test_a_client_adapts_to_its_training_examples_if_it_has_any_and_is_evaluated
 
 def test_all_peers_models_and_their_average_are_evaluated_on_the_same_examples():
     algorithm = gossip.averaging(gossip.topology.ring(5))
-    peers = jax.tree.map(lambda p: jnp.stack([i * p for i in range(5)]), PARAMS)
-    state = algorithm.init(PARAMS)._replace(params=peers)
+    peers = jax.tree.map(lambda p: np.stack([i * np.asarray(p) for i in range(5)]), PARAMS)
+    state = jax.jit(algorithm.init)(PARAMS)._replace(params=peers)
     options = {"batch_size": 7, "client_map": vectorised()}
     found = run.evaluate_peers(problem.metrics, algorithm, state, POPULATION.examples, **options)["loss"]
     each = [loss_of(scaled(i)) for i in range(5)]
@@ -91,7 +91,7 @@ def test_all_peers_models_and_their_average_are_evaluated_on_the_same_examples()
 def test_methods_whose_clients_have_no_models_of_their_own_are_refused():
     algorithm = fedavg(local.gradient(problem.loss))
     with pytest.raises(ValueError, match="peers are those of jfed.gossip; use run.evaluate"):
-        run.evaluate_peers(problem.metrics, algorithm, algorithm.init(PARAMS), POPULATION.examples)
+        run.evaluate_peers(problem.metrics, algorithm, jax.eval_shape(algorithm.init, PARAMS), POPULATION.examples)
 
 
 def test_metrics_of_one_model_compile_one_program_wherever_they_are_made():

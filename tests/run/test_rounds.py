@@ -8,20 +8,25 @@ import problem
 import pytest
 from problem import PARAMS, POPULATION, close
 
-from jfed import local, mesh, run, sampling, tree
+from jfed import local, mesh, run, tree
 from jfed.algorithms import fedavg
 from jfed.clients import lanes, on_cores, vectorised
-from jfed.core import Algorithm, ClientWork
+from jfed.core import Algorithm, ClientWork, make_cohort
 from jfed.run import rounds
 
 KEY = jax.random.key(2)
 START = jnp.zeros(3)
-SAMPLER = sampling.with_replacement(5, steps=lambda size: 2 * size)
+
+
+def by_key(population, key, t):
+    """Five clients that depend on the key, by less code than a draw."""
+    ids = jax.random.key_data(key)[0] // np.uint32([1, 12, 12**2, 12**3, 12**4]) % 12
+    return make_cohort(population, ids.astype(int), steps=lambda size: 2 * size)
 
 
 def chase(w, cohort, key):
     """A round that goes half of the way to the cohort's mean size, with noise."""
-    target = jnp.mean(cohort.size) + jax.random.uniform(key, w.shape)
+    target = jnp.mean(cohort.size) + jax.random.key_data(key)[0] / 2.0**32
     w = w + 0.5 * (target - w)
     return w, {"loss": jnp.sum(w), "steps": jnp.sum(cohort.steps)}
 
@@ -30,11 +35,11 @@ METHOD = Algorithm(lambda params: params, chase, lambda w: w)
 
 
 def scan(rounds, *, start=0, state=START, **options):
-    return run.scan_rounds(METHOD, SAMPLER, POPULATION, state, KEY, rounds=rounds, start=start, **options)
+    return run.scan_rounds(METHOD, by_key, POPULATION, state, KEY, rounds=rounds, start=start, **options)
 
 
 def iterate(state=START, method=METHOD, **options):
-    return run.iterate(method, SAMPLER, POPULATION, state, KEY, **options)
+    return run.iterate(method, by_key, POPULATION, state, KEY, **options)
 
 
 def one_by_one(rounds):
@@ -43,7 +48,7 @@ def one_by_one(rounds):
     @jax.jit
     def one(state, t):
         sample_key, round_key = jax.random.split(jax.random.fold_in(KEY, t))
-        return METHOD.round(state, SAMPLER(POPULATION, sample_key, t), round_key)
+        return METHOD.round(state, by_key(POPULATION, sample_key, t), round_key)
 
     found = [(START, None)]
     for t in range(rounds):
@@ -74,7 +79,7 @@ def test_iterate_yields_the_same_run_in_stretches(every):
 
 
 def test_iterate_takes_up_a_run_at_the_same_boundaries():
-    assert [m.round for m in iterate(rounds=8, start=3, every=4)] == [4, 8]
+    assert [m.round for m in iterate(rounds=8, start=2, every=4)] == [4, 8]
 
 
 def test_iterate_is_never_far_ahead_of_the_device(monkeypatch):
@@ -103,9 +108,9 @@ def test_a_run_is_traced_and_compiled_once_wherever_its_state_lies_at_first(over
     method = METHOD._replace(round=lambda *given: (traces.append(1), METHOD.round(*given))[1])
     population, state = (POPULATION, 0.0) if over == "weak types" else mesh.replicate((POPULATION, START), mesh.make())
     before = rounds._scan._cache_size()
-    *_, last = run.iterate(method, SAMPLER, population, state, KEY, rounds=6, every=2)
+    *_, last = run.iterate(method, by_key, population, state, KEY, rounds=6, every=2)
     half = population._replace(size=jnp.maximum(population.size // 2, 1))
-    run.scan_rounds(method, SAMPLER, half, last.state, KEY, rounds=2, start=5)
+    run.scan_rounds(method, by_key, half, last.state, KEY, rounds=2, start=5)
     assert len(traces) == 1 and rounds._scan._cache_size() == before + 1
 
 
@@ -161,7 +166,7 @@ def test_learning_rates_run_side_by_side_as_they_run_alone():
     def whole_run(learning_rate):
         work = local.sgd(problem.loss, optax.sgd(learning_rate), batch_size=4)
         method = fedavg(work, client_map=vectorised())
-        return run.scan_rounds(method, SAMPLER, POPULATION, method.init(PARAMS), KEY, rounds=2)[0].params
+        return run.scan_rounds(method, by_key, POPULATION, method.init(PARAMS), KEY, rounds=2)[0].params
 
     rates = jnp.array([0.05, 0.2])
     together = jax.jit(jax.vmap(whole_run))(rates)

@@ -31,7 +31,7 @@ def add_up(w, cohort, key):
     place = jnp.arange(12)[None]  # no client has more examples
     x = tree.take(cohort.examples["x"], cohort.start[:, None] + place)  # [C, 12, D]
     total = jnp.sum(jnp.where((place < cohort.size[:, None])[..., None], x, 0))
-    w = 0.5 * w + total + jax.random.uniform(key, w.shape)
+    w = 0.5 * w + total + jax.random.key_data(key)[0] / 2.0**32
     return w, {"total": total, "reports": jnp.sum(cohort.weight > 0)}
 
 

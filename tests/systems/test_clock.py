@@ -35,10 +35,15 @@ def noted(state, cohort, key):
 METHOD = Algorithm(lambda params: (params, jnp.zeros(problem.CLIENTS, int)), noted, lambda state: state[0])
 
 
+def stepwise(method, ids=IDS):
+    """A first round without `jit`, so that clocks of all options share the programs of their operations."""
+    return method.round.__wrapped__(method.init(problem.PARAMS), problem.cohort_of(ids, WORK), KEY)
+
+
 def one_round(fleet, ids=IDS, begins=0.0, **options):
     """The steps of each client that counted, the metrics, and the clock."""
     method = systems.clocked(METHOD, fleet, batch_size=4, begins=begins, **options)
-    state, metrics = method.round(method.init(problem.PARAMS), problem.cohort_of(ids, WORK), KEY)
+    state, metrics = stepwise(method, ids)
     return state.method[1], metrics, state.seconds
 
 
@@ -110,7 +115,7 @@ def test_each_client_sends_its_own_bytes_in_whatever_order_a_method_lists_them()
 
     fleet = systems.devices(up=10.0, sending=2.0)  # client i sends for i seconds
     method = systems.clocked(METHOD._replace(round=by_id), fleet, batch_size=4, first=3)
-    _, metrics = method.round(method.init(problem.PARAMS), problem.cohort_of(IDS, WORK), KEY)
+    _, metrics = stepwise(method)
     assert metrics["seconds"] == 5 and metrics["joules"].radio.tolist() == [6, 0, 10, 0]
 
 
@@ -237,6 +242,13 @@ def test_a_round_without_anyone_lasts_half_an_hour_and_one_of_late_clients_until
     fleet = systems.devices(seconds=1e4)
     assert one_round(fleet, available=lambda ids, seconds: ids < 0, deadline=60.0)[1]["seconds"] == 1800
     assert one_round(fleet, deadline=7200.0)[1]["seconds"] == 7200
+
+
+def test_a_clock_with_all_options_can_be_traced():
+    options = {"first": 2, "deadline": 9.0, "available": lambda ids, seconds: ids < seconds, "unfinished": "sent"}
+    method = systems.clocked(METHOD, systems.devices(), batch_size=4, selection=systems.fedcs(2.5), **options)
+    _, metrics = jax.eval_shape(method.round, method.init(problem.PARAMS), problem.cohort_of(IDS, WORK), KEY)
+    assert metrics["seconds"].shape == ()
 
 
 def test_clients_train_once():

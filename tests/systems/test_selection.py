@@ -1,5 +1,7 @@
 """Which of the clients offered take part."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -17,30 +19,36 @@ LOSSES = systems.losses_of(WORK)
 EVERYONE = np.ones(12, bool)
 
 
+@functools.cache
+def all_clients():
+    return jax.jit(lambda: problem.cohort_of(range(12), WORK))()
+
+
 def offer(seconds=0.0, key=KEY, there=EVERYONE, params=problem.PARAMS, trip=()):
     """An offer of all twelve clients."""
-    seconds = jnp.broadcast_to(jnp.asarray(seconds, float), 12)
-    return Offer(problem.cohort_of(range(12), WORK), jnp.asarray(there), seconds, params, (), key, trip)
+    seconds = np.broadcast_to(np.float32(seconds), 12)
+    return Offer(all_clients(), there, seconds, params, (), key, trip)
 
 
-def chosen(selection, seconds, rounds=1, memory=None, **others):
+def chosen(selection, seconds, rounds=1, **others):
     """The ids that are chosen in each round among all clients."""
-    choose = jax.jit(lambda memory, key: selection.choose(memory, offer(seconds, key, **others)))
-    memory, found = selection.init() if memory is None else memory, []
+    choose = jax.jit(selection.choose)
+    memory, found = jax.tree.map(np.asarray, selection.init()), []  # weak types would need a second program
     for t in range(rounds):
-        taken, memory = choose(memory, jax.random.fold_in(KEY, t))
+        taken, memory = choose(memory, offer(seconds, jax.random.fold_in(KEY, t), **others))
         found.append(set(np.flatnonzero(taken).tolist()))
     return found
 
 
 def often(selection, memory, seconds, draws=4000, **others):
     """How often each client is chosen, over many keys."""
-    choose = jax.vmap(lambda key: selection.choose(memory, offer(seconds, key, **others))[0])
+    offered = offer(seconds, **others)
+    choose = jax.vmap(lambda key: selection.choose(memory, offered._replace(key=key))[0])
     return np.asarray(jax.jit(choose)(jax.random.split(KEY, draws))).sum(0)
 
 
 def test_clients_are_chosen_by_loss_and_speed():
-    every = np.asarray(problem.loss(problem.PARAMS, problem.POPULATION.examples, None))
+    every = np.asarray(jax.jit(problem.loss)(problem.PARAMS, problem.POPULATION.examples, None))
     mean = [own.mean() for own in np.split(every, np.cumsum(problem.SIZES)[:-1])]
     time = 2 * problem.SIZES * 0.01
     assert chosen(systems.power_of_choice(4, LOSSES), time) == [set(np.argsort(mean)[-4:].tolist())]
@@ -57,7 +65,7 @@ def by_tier(params, cohort, key):
 
 def test_tifl_keeps_the_tiers_of_the_population_and_prefers_inaccurate_ones_once_the_last_stops_improving():
     tifl, order = systems.tifl(3, by_tier, num_clients=12, speeds=4, credits=9, every=1), np.arange(12)
-    choose, memory = jax.jit(tifl.choose), tifl.init()
+    choose, memory = jax.jit(tifl.choose), jax.tree.map(np.asarray, tifl.init())
     for loss, shares in ((2.0, [1, 1, 1, 1]), (1.0, [1, 1, 1, 1]), (1.0, [1, 2, 3, 4])):
         _, memory = choose(memory, offer(order, params=loss))
         assert memory.shares.tolist() == shares
@@ -102,11 +110,12 @@ def two_kinds(params, cohort, key):
     return jnp.where(cohort.ids < 6, 10.0, 1.0) / jnp.maximum(cohort.size, 1)
 
 
+FIVE = systems.oort(5, two_kinds, num_clients=12)
+
+
 def test_oort_takes_none_of_low_utility_while_others_have_more():
-    everyone = systems.oort(12, two_kinds, num_clients=12)
-    _, known = jax.jit(everyone.choose)(everyone.init(), offer())
-    rounds = chosen(systems.oort(3, two_kinds, num_clients=12), 0.0, rounds=20, memory=known)
-    assert {len(ids) for ids in rounds} == {3} and set().union(*rounds) == set(range(6))
+    rounds = chosen(FIVE, 0.0, rounds=23)[3:]  # three rounds try all clients
+    assert {len(ids) for ids in rounds} == {5} and set().union(*rounds) == set(range(6))
 
 
 def test_oort_draws_unknown_clients_by_size_and_speed_and_a_fifth_of_them_in_the_end():
@@ -116,9 +125,9 @@ def test_oort_draws_unknown_clients_by_size_and_speed_and_a_fifth_of_them_in_the
     counts = often(oort, oort.init(), np.where(np.arange(12) == 3, 2.0, 1.0))
     assert np.all((counts > 0) == (worth > 0))
     assert stats.chisquare(counts[worth > 0], 4000 * worth[worth > 0] / worth.sum()).pvalue > 1e-3
-    late = oort.init()._replace(utility=jnp.where(jnp.arange(12) < 8, 1.0, jnp.nan), round=jnp.int32(500))
-    taken, _ = jax.jit(systems.oort(5, two_kinds, num_clients=12).choose)(late, offer())
-    assert int(jnp.sum(taken)) == 5 and int(jnp.sum(taken[8:])) == 1
+    late = oort.init()._replace(utility=np.where(np.arange(12) < 8, 1.0, np.nan), round=jnp.int32(500))
+    taken, _ = jax.jit(FIVE.choose)(late, offer())
+    assert sum(taken.tolist()) == 5 and sum(taken.tolist()[8:]) == 1
 
 
 def test_oort_prefers_useful_clients_that_are_fast():
