@@ -95,10 +95,6 @@ def lean(f: Callable) -> Callable:
     In a loop over layers with sharded parameters, the gathered parameters are thus not kept.
     """
 
-    @jax.custom_vjp
-    def lean_fn(params, h):
-        return f(params, h)
-
     def forward(params, h):
         y, kept = phases(f, params, h, recompute=False).forward(params, h)
         return y, (params, kept, h)
@@ -107,6 +103,7 @@ def lean(f: Callable) -> Callable:
         params, kept, h = residuals
         return phases(f, params, h, recompute=False).backward(params, kept, dy)
 
+    lean_fn = jax.custom_vjp(lambda params, h: f(params, h))
     lean_fn.defvjp(forward, backward)
     return lean_fn
 
@@ -175,11 +172,8 @@ class _Program:
 
 def _cut(values: list, lengths: list[int]) -> list[list]:
     """Splits `values` into lists of such lengths, and the rest."""
-    parts, begin = [], 0
-    for length in lengths:
-        parts.append(list(values[begin : begin + length]))
-        begin += length
-    return [*parts, list(values[begin:])]
+    rest = iter(values)
+    return [*([next(rest) for _ in range(length)] for length in lengths), list(rest)]
 
 
 def _nbytes(v: Any) -> int:

@@ -24,8 +24,8 @@ from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._split_backward import Phases, phases
 from jfed.parallel.pipeline.weights import Gradient, Weights, assigned, read, written
-from jfed.parallel.replicated._workers import wide
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
+from jfed.tree import wide_dtype
 
 
 def run(
@@ -64,7 +64,9 @@ def run(
     def program(given: Any, batch: Tree, scale: float) -> tuple[jax.Array, Any]:
         rank = lax.axis_index(axis_name)
         state = weights.init(given, slots.counts[1] + 1)
-        device = _device(functions, weights, state, batch, scale, schedule, recompute=recompute, fill=fill)
+        parts = weights.forward(state, 0)[0]
+        h, phase, loss_dtype = _traced(functions, parts, read(batch, 0), p, recompute)
+        device = _Device(functions, weights, phase, batch, scale, _filled(h, fill))
 
         def tick_fn(carry: _Carry, row: list) -> tuple[_Carry, None]:
             numbers = [jnp.take(x, rank) for x in row]
@@ -79,7 +81,10 @@ def run(
             gradients = written(carry.gradients, tick.got_gradient, _sent(carry.back, axis_name, back))
             return carry._replace(inputs=inputs, gradients=gradients), None
 
-        end, _ = lax.scan(tick_fn, _start(device, state, slots.counts, fill), tables)
+        kinds = zip((h, phase.kept, h, phase.waiting), slots.counts, strict=True)
+        buffers = [_filled(shapes, fill, count + 1) for shapes, count in kinds]  # one slot is spare
+        start = _Carry._make([*buffers, state, jnp.zeros((), loss_dtype), device.silence, device.silence])
+        end, _ = lax.scan(tick_fn, start, tables)
         return end.loss, weights.result(end.weights)
 
     return program
@@ -93,14 +98,7 @@ class _Device(NamedTuple):
     phases: Phases  # of a chunk, whose parameters are a list of l trees
     batch: Tree  # leaves [m, b, ...]
     scale: float
-    chunks: int  # v
-    sample: Tree  # jax.ShapeDtypeStructs of the activations that pass between stages
-    loss_dtype: Any  # that losses are added up in
     silence: Tree  # a message that no device reads
-
-    def examples(self, microbatch: jax.Array | int) -> Tree:
-        """A microbatch, leaves [b, ...]."""
-        return _examples(self.batch, microbatch)
 
 
 class _Tick(NamedTuple):
@@ -137,10 +135,10 @@ def _forward(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     now, state = device.weights.forward(carry.weights, tick.kept)
     h = lax.cond(
         tick.first,
-        lambda: device.functions.enter(now.enter, device.examples(tick.microbatch)),
+        lambda: device.functions.enter(now.enter, read(device.batch, tick.microbatch)),
         lambda: read(carry.inputs, tick.input),
     )
-    y, keep = device.phases.forward(_chunk(now, tick.chunk, device.chunks), h)
+    y, keep = device.phases.forward(_chunk(now, tick.chunk), h)
     # The last stage's output is kept in its gradient's buffer until its backward tick.
     gradients = _once(tick.last, lambda buffers: written(buffers, tick.gradient, y), carry.gradients)
     kept = written(carry.kept, tick.kept, keep)
@@ -151,8 +149,7 @@ def _backward(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Computes both gradients of a stage."""
     then = device.weights.backward(carry.weights, tick.kept)
     dy, carry = _output_gradient(device, tick, carry, then)
-    chunk = _chunk(then, tick.chunk, device.chunks)
-    found, dh = device.phases.backward(chunk, read(carry.kept, tick.kept), dy)
+    found, dh = device.phases.backward(_chunk(then, tick.chunk), read(carry.kept, tick.kept), dy)
     return _learned(device, tick, _sent_back(device, tick, carry, then, dh), found)
 
 
@@ -160,8 +157,7 @@ def _input_gradient(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Computes the gradient of a stage's input, which the stage before waits for."""
     then = device.weights.backward(carry.weights, tick.kept)
     dy, carry = _output_gradient(device, tick, carry, then)
-    chunk = _chunk(then, tick.chunk, device.chunks)
-    dh, wait = device.phases.input_gradient(chunk, read(carry.kept, tick.kept), dy)
+    dh, wait = device.phases.input_gradient(_chunk(then, tick.chunk), read(carry.kept, tick.kept), dy)
     carry = _sent_back(device, tick, carry, then, dh)
     return carry._replace(waiting=written(carry.waiting, tick.waiting, wait))
 
@@ -171,8 +167,7 @@ def _weight_gradient(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     then = device.weights.backward(carry.weights, tick.kept)
     kept, waiting = read(carry.kept, tick.kept), read(carry.waiting, tick.waiting)
     silent = carry._replace(onward=device.silence, back=device.silence)
-    chunk = _chunk(then, tick.chunk, device.chunks)
-    return _learned(device, tick, silent, device.phases.weight_gradient(chunk, kept, waiting))
+    return _learned(device, tick, silent, device.phases.weight_gradient(_chunk(then, tick.chunk), kept, waiting))
 
 
 def _output_gradient(device: _Device, tick: _Tick, carry: _Carry, then: Parts) -> tuple[Tree, _Carry]:
@@ -182,7 +177,7 @@ def _output_gradient(device: _Device, tick: _Tick, carry: _Carry, then: Parts) -
         y, state, loss = found
 
         def total(leave: Tree, y: Tree) -> jax.Array:
-            losses = device.functions.leave(leave, y, device.examples(tick.microbatch))
+            losses = device.functions.leave(leave, y, read(device.batch, tick.microbatch))
             return jnp.sum(losses.astype(loss.dtype)) * device.scale
 
         value, (of_leave, dy) = jax.value_and_grad(total, (0, 1))(then.leave, y)
@@ -197,7 +192,7 @@ def _sent_back(device: _Device, tick: _Tick, carry: _Carry, then: Parts, dh: Tre
     """Sends the input's gradient to the stage before; the first stage updates the embedding by it."""
 
     def entered(state: Any) -> Any:
-        _, pull = jax.vjp(lambda enter: device.functions.enter(enter, device.examples(tick.microbatch)), then.enter)
+        _, pull = jax.vjp(lambda enter: device.functions.enter(enter, read(device.batch, tick.microbatch)), then.enter)
         return device.weights.learn(state, Gradient(enter=pull(dh)[0]))
 
     state = _once(tick.first, entered, carry.weights)
@@ -209,56 +204,29 @@ def _learned(device: _Device, tick: _Tick, carry: _Carry, found: list) -> _Carry
     return carry._replace(weights=device.weights.learn(carry.weights, Gradient(blocks=found, chunk=tick.chunk)))
 
 
-def _device(
-    functions: Functions,
-    weights: Weights,
-    state: Any,
-    batch: Tree,
-    scale: float,
-    schedule: Schedule,
-    *,
-    recompute: bool,
-    fill: float,
-) -> _Device:
-    """Traces the model's parts once, to learn the shapes of messages and buffers."""
-    parts, v = weights.forward(state, 0)[0], schedule.chunks
+def _traced(functions: Functions, parts: Parts, batch: Tree, devices: int, recompute: bool) -> tuple[Tree, Phases, Any]:
+    """Returns the shapes of activations between stages, the phases of a chunk, and the dtype to add losses up in."""
 
     def stage(blocks: list, h: Tree) -> Tree:
         for block in blocks:
             h = functions.block(block, h)
         return h
 
-    sample = jax.eval_shape(lambda: functions.enter(parts.enter, _examples(batch, 0)))
+    sample = jax.eval_shape(lambda: functions.enter(parts.enter, batch))
     if any(not jnp.issubdtype(x.dtype, jnp.floating) for x in jax.tree.leaves(sample)):
         raise ValueError(f"pipeline: {sample} passes between blocks; it has gradients, so all of it must be floating.")
-    phase = phases(stage, jax.eval_shape(lambda: _chunk(parts, 0, v)), sample, recompute=recompute)
-    if schedule.op.shape[1] > 1:
-        _refuse_permutes(functions.enter, parts.enter, _examples(batch, 0))
-        _refuse_permutes(stage, _chunk(parts, 0, v), sample)
-        _refuse_permutes(functions.leave, parts.leave, sample, _examples(batch, 0))
-    silence = _filled(sample, fill)
-    losses = jax.eval_shape(lambda h: functions.leave(parts.leave, h, _examples(batch, 0)), sample)
-    return _Device(functions, weights, phase, batch, scale, v, sample, wide(losses.dtype), silence)
+    chunk = jax.eval_shape(lambda: _chunk(parts, 0))
+    if devices > 1:
+        _refuse_permutes(functions.enter, parts.enter, batch)
+        _refuse_permutes(stage, chunk, sample)
+        _refuse_permutes(functions.leave, parts.leave, sample, batch)
+    losses = jax.eval_shape(lambda h: functions.leave(parts.leave, h, batch), sample)
+    return sample, phases(stage, chunk, sample, recompute=recompute), wide_dtype(losses)
 
 
-def _start(device: _Device, state: Any, counts: tuple[int, ...], fill: float) -> _Carry:
-    """A device before the first tick, with so many buffers of each kind, and one that is spare."""
-    shapes = device.sample, device.phases.kept, device.sample, device.phases.waiting
-    inputs, kept, gradients, waiting = (
-        _filled(jax.tree.map(lambda x, n=n: jax.ShapeDtypeStruct((n + 1, *x.shape), x.dtype), kind), fill)
-        for n, kind in zip(counts, shapes, strict=True)
-    )
-    loss = jnp.zeros((), device.loss_dtype)
-    return _Carry(inputs, kept, gradients, waiting, state, loss, device.silence, device.silence)
-
-
-def _examples(batch: Tree, microbatch: jax.Array | int) -> Tree:
-    return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, microbatch, keepdims=False), batch)
-
-
-def _chunk(parts: Parts, chunk: jax.Array | int, chunks: int) -> list:
+def _chunk(parts: Parts, chunk: jax.Array | int) -> list:
     """Parameters of the l blocks of one of a device's v chunks, from leaves [v, l, ...]."""
-    count = jax.tree.leaves(parts.blocks)[0].shape[1]
+    chunks, count = jax.tree.leaves(parts.blocks)[0].shape[:2]
     own = jax.tree.map(lambda x: x[0] if chunks == 1 else x[chunk], parts.blocks)
     return [jax.tree.map(lambda x, j=j: x[j], own) for j in range(count)]
 
@@ -284,8 +252,8 @@ def _sent(tree: Tree, axis_name: str, pairs: list) -> Tree:
     return jax.tree.map(lambda x: permute(x, axis_name, pairs), tree)
 
 
-def _filled(shapes: Tree, fill: float) -> Tree:
+def _filled(shapes: Tree, fill: float, *slots: int) -> Tree:
     def one(x: jax.ShapeDtypeStruct) -> jax.Array:
-        return jnp.full(x.shape, fill if jnp.issubdtype(x.dtype, jnp.floating) else 0, x.dtype)
+        return jnp.full((*slots, *x.shape), fill if jnp.issubdtype(x.dtype, jnp.floating) else 0, x.dtype)
 
     return jax.tree.map(one, shapes)

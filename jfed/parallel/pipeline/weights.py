@@ -17,7 +17,7 @@ Buffers keep arrays for later ticks, and a schedule determines their slots:
 Notation: p devices, v chunks a device, m microbatches.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -28,8 +28,8 @@ from jax import lax
 
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Parts
-from jfed.parallel.replicated._workers import wide
-from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
+from jfed.parallel.schedules.table import DOES, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
+from jfed.tree import wide, zeros
 
 
 class Weights(NamedTuple):
@@ -56,7 +56,7 @@ def accumulated() -> Weights:
 
     def init_fn(parts: Parts, slots: int) -> tuple[Parts, Parts]:
         del slots
-        return parts, jax.tree.map(lambda x: jnp.zeros(x.shape, wide(x.dtype)), parts)
+        return parts, wide(zeros(parts))
 
     def learn_fn(state: tuple[Parts, Parts], gradient: Gradient) -> tuple[Parts, Parts]:
         parts, total = state
@@ -86,7 +86,7 @@ def stashed(optimizer: optax.GradientTransformation, summed: Callable) -> Weight
     def init_fn(given: tuple[Parts, Parts], slots: int) -> tuple:
         parts, states = given
         seen = (parts.enter, parts.blocks)  # a head's forward and backward passes are of one tick
-        return parts, states, jax.tree.map(lambda x: jnp.zeros((slots, *x.shape), x.dtype), seen)
+        return parts, states, zeros(seen, (slots,))
 
     def forward_fn(state: tuple, slot: jax.Array) -> tuple[Parts, tuple]:
         parts, states, stash = state
@@ -124,7 +124,7 @@ class Slots(NamedTuple):
     counts: tuple[int, ...]  # slots that a device has of inputs, kept, gradients, waiting; one more is spare
 
 
-def read(buffers: Tree, slot: jax.Array) -> Tree:
+def read(buffers: Tree, slot: jax.Array | int) -> Tree:
     """The contents of a slot, from leaves [slots, ...]."""
     return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, slot, keepdims=False), buffers)
 
@@ -136,61 +136,35 @@ def written(buffers: Tree, slot: jax.Array, values: Tree) -> Tree:
 
 def assigned(schedule: Schedule) -> Slots:
     """Assigns the fewest slots that a schedule can run with."""
-    ticks, p = schedule.op.shape
-    last = p * schedule.chunks - 1
-    when = _when(schedule)
-    intervals: dict[str, list] = {name: [[] for _ in range(p)] for name in ("input", "kept", "gradient", "waiting")}
-    for (stage, i), (forward, backward, weight) in when.items():
-        device, key = stage % p, (stage, i)
-        if stage:
-            intervals["input"][device].append((when[stage - 1, i][0], forward, key))
-        intervals["kept"][device].append((forward, weight, key))
-        arrives = forward if stage == last else when[stage + 1, i][1]
-        intervals["gradient"][device].append((arrives, backward, key))
-        if weight > backward:
-            intervals["waiting"][device].append((backward, weight, key))
-    slot, counts = {}, []
-    for name, devices in intervals.items():
-        coloured = [_coloured(rows) for rows in devices]
-        counts.append(max(n for _, n in coloured))
-        slot[name] = {key: number for numbers, _ in coloured for key, number in numbers.items()}
-    tables = {name: np.full((ticks, p), n, np.int32) for name, n in zip(intervals, counts, strict=True)}
-    got = {name: np.full((ticks, p), tables[name][0, 0], np.int32) for name in ("input", "gradient")}
-    for (stage, i), (forward, backward, weight) in when.items():
-        device, key = stage % p, (stage, i)
-        tables["kept"][[forward, backward, weight], device] = slot["kept"][key]
-        tables["gradient"][backward, device] = slot["gradient"][key]
-        if weight > backward:
-            tables["waiting"][[backward, weight], device] = slot["waiting"][key]
-        if stage:
-            tables["input"][forward, device] = slot["input"][key]
-            got["gradient"][backward, (stage - 1) % p] = slot["gradient"][stage - 1, i]
-        if stage == last:
-            tables["gradient"][forward, device] = slot["gradient"][key]
-        else:
-            got["input"][forward, (stage + 1) % p] = slot["input"][stage + 1, i]
-    inputs, kept, gradients, waiting = (tables[name] for name in ("input", "kept", "gradient", "waiting"))
-    return Slots(inputs, kept, gradients, waiting, got["input"], got["gradient"], tuple(counts))
-
-
-def _when(schedule: Schedule) -> dict[tuple[int, int], tuple[int, int, int]]:
-    """Ticks of the forward, the input gradient and the weight gradient of every (stage, microbatch)."""
-    p, columns = schedule.op.shape[1], {FORWARD: (0,), BACKWARD: (1, 2), INPUT_GRADIENT: (1,), WEIGHT_GRADIENT: (2,)}
-    when: dict = {}
-    for tick, device in np.argwhere(schedule.op):
-        stage = int(schedule.chunk[tick, device]) * p + int(device)
-        row = when.setdefault((stage, int(schedule.microbatch[tick, device])), [0, 0, 0])
-        for column in columns[int(schedule.op[tick, device])]:
-            row[column] = int(tick)
-    return {key: tuple(row) for key, row in when.items()}
-
-
-def _coloured(rows: list[tuple[int, int, tuple]]) -> tuple[dict, int]:
-    """A slot for each (begin, end, key), as few as possible; a slot is free again at the end of its last tick."""
-    numbers: dict[tuple, int] = {}
-    ends: list[int] = []
-    for begin, end, key in sorted(rows):
+    tables = {name: np.full(schedule.op.shape, -1, np.int32) for name in Slots._fields[:-1]}
+    last_ticks: dict[tuple[str, int], list[int]] = {}  # of each slot, by kind and device; it is free after that tick
+    for uses, device in sorted(_uses(schedule)):
+        (begin, _), (end, kind) = uses[0], uses[-1]
+        ends = last_ticks.setdefault((kind, device), [])
         free = next((n for n, taken in enumerate(ends) if taken <= begin), len(ends))
         ends[free : free + 1] = [end]
-        numbers[key] = free
-    return numbers, len(ends)
+        for tick, name in uses:
+            tables[name][tick, device] = free
+    counts = {kind: int(tables[kind].max()) + 1 for kind in Slots._fields[:4]}
+    for name, table in tables.items():
+        table[table < 0] = counts[name.removeprefix("got_")]
+    return Slots(**tables, counts=tuple(counts.values()))
+
+
+def _uses(schedule: Schedule) -> Iterator[tuple[list[tuple[int, str]], int]]:
+    """Yields for every array that waits in a buffer its uses in order, as (tick, field of `Slots`), and its device."""
+    p = schedule.op.shape[1]
+    when = {
+        (result, schedule.chunk[t, r] * p + r, schedule.microbatch[t, r]): t
+        for t, r in np.argwhere(schedule.op).tolist()
+        for result in DOES[schedule.op[t, r]]
+    }
+    for stage, i in np.ndindex(p * schedule.chunks, schedule.microbatches):
+        forward, backward, weight = (when[op, stage, i] for op in (FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT))
+        if stage:
+            yield [(when[FORWARD, stage - 1, i], "got_input"), (forward, "input")], stage % p
+        yield [(forward, "kept"), (backward, "kept"), (weight, "kept")], stage % p
+        sent = when.get((INPUT_GRADIENT, stage + 1, i))  # None at the last stage
+        yield [(forward, "gradient") if sent is None else (sent, "got_gradient"), (backward, "gradient")], stage % p
+        if weight > backward:
+            yield [(backward, "waiting"), (weight, "waiting")], stage % p

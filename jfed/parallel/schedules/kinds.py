@@ -64,10 +64,9 @@ def one_f_one_b(devices: int, microbatches: int) -> Schedule:
     [4 3 2 1]
     """
     _sizes("one_f_one_b", devices, microbatches)
-    orders = []
-    for r in range(devices):
-        forward = [[(FORWARD, 0, i)] for i in range(microbatches)]
-        orders.append(_alternating(forward, [_gradients(0, i) for i in range(microbatches)], devices - r - 1))
+    forward = [[(FORWARD, 0, i)] for i in range(microbatches)]
+    backward = [_gradients(0, i) for i in range(microbatches)]
+    orders = [_alternating(forward, backward, devices - r - 1) for r in range(devices)]
     return from_orders(orders, chunks=1, microbatches=microbatches)
 
 
