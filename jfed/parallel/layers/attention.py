@@ -34,6 +34,7 @@ from jfed._axis import permute
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import exchanged, index, size
 from jfed.parallel.layers.layered import divides
+from jfed.tree import select
 
 
 class _Part(NamedTuple):
@@ -136,29 +137,23 @@ def all_to_all_attention(
 
 def _to_zigzag(x: jax.Array, axis_name: Any) -> jax.Array:
     """Sends parts i and 2 s - 1 - i of 2 s to device i, which has parts 2 i and 2 i + 1."""
-    evens, odds = _destinations(lax.axis_size(axis_name))
-    first, second = jnp.split(x, 2, axis=1)
-    parts = permute(first, axis_name, evens), permute(second, axis_name, odds)
-    return jnp.concatenate(_swapped_on_odd(*parts, axis_name), axis=1)
+    parts = zip(jnp.split(x, 2, axis=1), _destinations(size(axis_name)), strict=True)
+    return jnp.concatenate(_swapped_on_odd([permute(x, axis_name, pairs) for x, pairs in parts], axis_name), axis=1)
 
 
 def _from_zigzag(x: jax.Array, axis_name: Any) -> jax.Array:
     """The inverse of `_to_zigzag`."""
-    first, second = jnp.split(x, 2, axis=1)
-    parts = _swapped_on_odd(first, second, axis_name)
-    back = ([(j, i) for i, j in pairs] for pairs in _destinations(lax.axis_size(axis_name)))
-    return jnp.concatenate([permute(x, axis_name, pairs) for x, pairs in zip(parts, back, strict=True)], axis=1)
+    parts = zip(_swapped_on_odd(jnp.split(x, 2, axis=1), axis_name), _destinations(size(axis_name)), strict=True)
+    return jnp.concatenate([permute(x, axis_name, [(j, i) for i, j in pairs]) for x, pairs in parts], axis=1)
 
 
-def _destinations(s: int) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+def _destinations(s: int) -> list[list[tuple[int, int]]]:
     """Pairs (from, to) for even and odd parts of 2 s; device i has parts 2 i and 2 i + 1."""
-    evens, odds = ([(i, min(c, 2 * s - 1 - c)) for i, c in enumerate(range(odd, 2 * s, 2))] for odd in (0, 1))
-    return evens, odds
+    return [[(i, min(c, 2 * s - 1 - c)) for i, c in enumerate(range(odd, 2 * s, 2))] for odd in (0, 1)]
 
 
-def _swapped_on_odd(x: jax.Array, y: jax.Array, axis_name: Any) -> tuple[jax.Array, jax.Array]:
-    odd = lax.axis_index(axis_name) % 2 == 1
-    return lax.select(jnp.broadcast_to(odd, x.shape), y, x), lax.select(jnp.broadcast_to(odd, x.shape), x, y)
+def _swapped_on_odd(pair: list[jax.Array], axis_name: Any) -> list[jax.Array]:
+    return select(lax.axis_index(axis_name) % 2 == 1, pair[::-1], pair)
 
 
 def _check_shapes(where: str, q: jax.Array, k: jax.Array, v: jax.Array) -> None:
@@ -188,7 +183,7 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _
 
     nothing = jnp.zeros(q.shape, jnp.float32)
     seen = _Seen(nothing, nothing[..., 0], jnp.full_like(nothing[..., 0], -jnp.inf))
-    seen = _attend(_ALL, _causal(q.shape[2]))(seen, q, k, v)
+    seen = _attend(_ALL, causal=True)(seen, q, k, v)
     if s > 1:
         seen = _around(visit, (k, v), seen, axis_name)
     out = (seen.sum / seen.weight[..., None]).astype(q.dtype)
@@ -207,7 +202,7 @@ def _backward(axis_name: Any, layout: _Layout, kept: tuple, g: jax.Array) -> tup
         of_q, of_k, of_v = lax.cond(j > i, _gradients(layout.earlier), _gradients(layout.later), *held, k, v)
         return came + of_q, dk + of_k, dv + of_v
 
-    gradients = _gradients(_ALL, _causal(q.shape[2]))(*moving, k, v)
+    gradients = _gradients(_ALL, causal=True)(*moving, k, v)
     if s > 1:
         dq, dk, dv = _around(visit, moving, gradients, axis_name)
         gradients = _sent(dq.astype(q.dtype), axis_name), dk, dv
@@ -237,7 +232,7 @@ def _sent(tree: Tree, axis_name: Any) -> Tree:
     return jax.tree.map(lambda x: permute(x, axis_name, pairs), tree)
 
 
-def _attend(part: _Part | None, mask: jax.Array | None = None) -> Callable:
+def _attend(part: _Part | None, causal: bool = False) -> Callable:
     """Adds a block to the softmax: `(seen, q, k, v) -> seen`."""
     if part is None:
         return lambda seen, q, k, v: seen
@@ -245,7 +240,7 @@ def _attend(part: _Part | None, mask: jax.Array | None = None) -> Callable:
     def f(seen: _Seen, q: jax.Array, k: jax.Array, v: jax.Array) -> _Seen:
         rows, columns = _within(part.queries, q), _within(part.keys, k)
         before = _Seen(*(x[:, :, rows] for x in seen))
-        scores = _scores(q[:, :, rows], k[:, :, columns], mask)
+        scores = _scores(q[:, :, rows], k[:, :, columns], causal)
         top = jnp.maximum(before.top, scores.max(-1))
         weights, shrink = jnp.exp(scores - top[..., None]), jnp.exp(before.top - top)
         values = _product("bnqk,bnkd->bnqd", weights.astype(v.dtype), v[:, :, columns])
@@ -255,7 +250,7 @@ def _attend(part: _Part | None, mask: jax.Array | None = None) -> Callable:
     return f
 
 
-def _gradients(part: _Part | None, mask: jax.Array | None = None) -> Callable:
+def _gradients(part: _Part | None, causal: bool = False) -> Callable:
     """Differentiates a block: `(q, g, logsumexp, along, k, v) -> gradients of q, k, v`, each [b, N, t, D] float32."""
     if part is None:
         return lambda q, g, logsumexp, along, k, v: tuple(jnp.zeros(x.shape, jnp.float32) for x in (q, k, v))
@@ -266,7 +261,7 @@ def _gradients(part: _Part | None, mask: jax.Array | None = None) -> Callable:
         rows, columns = _within(part.queries, q), _within(part.keys, k)
         filled = functools.partial(_filled, t=q.shape[2])
         q, g, k, v = q[:, :, rows], g[:, :, rows], k[:, :, columns], v[:, :, columns]
-        weights = jnp.exp(_scores(q, k, mask) - logsumexp[:, :, rows, None])
+        weights = jnp.exp(_scores(q, k, causal) - logsumexp[:, :, rows, None])
         of_weights = _product("bnqd,bnkd->bnqk", g, v)
         of_scores = (weights * (of_weights - along[:, :, rows, None]) / math.sqrt(q.shape[-1])).astype(q.dtype)
         return (
@@ -278,15 +273,10 @@ def _gradients(part: _Part | None, mask: jax.Array | None = None) -> Callable:
     return f
 
 
-def _scores(q: jax.Array, k: jax.Array, mask: jax.Array | None) -> jax.Array:
+def _scores(q: jax.Array, k: jax.Array, causal: bool) -> jax.Array:
     """Scaled scores, [b, N, queries, keys] float32."""
     scores = _product("bnqd,bnkd->bnqk", q, k) / math.sqrt(q.shape[-1])
-    return scores if mask is None else jnp.where(mask, scores, -jnp.inf)
-
-
-def _causal(t: int) -> jax.Array:
-    """The causal mask, [1, 1, t, t] bool."""
-    return jnp.tril(jnp.ones((1, 1, t, t), bool))
+    return jnp.where(jnp.tri(q.shape[2], dtype=bool)[None, None], scores, -jnp.inf) if causal else scores
 
 
 def _product(spec: str, x: jax.Array, y: jax.Array) -> jax.Array:

@@ -151,6 +151,10 @@ def _sum_of_own(x, axis_name, axis):
     return lax.psum_scatter(x, axis_name, scatter_dimension=axis, tiled=True)
 
 
+def _all_gather(x, axis_name, axis):
+    return lax.all_gather(x, axis_name, axis=axis, tiled=True)
+
+
 def _all_to_all(x, axis_name, split, join):
     _share("exchanged", x, axis_name, split)
     x = x if on_devices(axis_name) else differing(x, axis_name)
@@ -159,14 +163,8 @@ def _all_to_all(x, axis_name, split, join):
 
 _copied = _pair(lambda x, axis_name: x, lambda g, axis_name: _summed(g, axis_name))
 _summed = _pair(lambda x, axis_name: lax.psum(x, axis_name), lambda g, axis_name: _copied(g, axis_name))
-_gathered = _pair(
-    lambda x, axis_name, axis: lax.all_gather(x, axis_name, axis=axis, tiled=True),
-    lambda g, axis_name, axis: _scattered(g, axis_name, axis),
-)
+_gathered = _pair(_all_gather, lambda g, axis_name, axis: _scattered(g, axis_name, axis))
 _scattered = _pair(_sum_of_own, lambda g, axis_name, axis: _gathered(g, axis_name, axis))
 _sliced = _pair(_own, lambda g, axis_name, axis: _assembled(g, axis_name, axis))
-_assembled = _pair(
-    lambda x, axis_name, axis: lax.all_gather(x, axis_name, axis=axis, tiled=True),
-    lambda g, axis_name, axis: _sliced(g, axis_name, axis),
-)
+_assembled = _pair(_all_gather, lambda g, axis_name, axis: _sliced(g, axis_name, axis))
 _exchanged = _pair(_all_to_all, lambda g, axis_name, split, join: _exchanged(g, axis_name, join, split))

@@ -46,11 +46,8 @@ def mlp(*sizes: int) -> Network:
     gradient of its first layer's inputs backward, except for the inputs of the network. A last layer without a partner
     all-reduces its outputs forward, and gathers the gradient of its inputs.
 
-    Args:
-      *sizes: inputs, hidden units of each layer, outputs.
-
-    Returns:
-      A `Network`; `params` is `{"layer_0": {"kernel": [in, out], "bias": [out]}, ...}`.
+    `sizes` are inputs, hidden units of each layer, and outputs; `params` is `{"layer_0": {"kernel": [in, out], "bias":
+    [out]}, ...}`.
 
     >>> model = mlp(784, 200, 200, 10)
     >>> model.check({"tensor": 8})
@@ -140,10 +137,8 @@ def _network(where: str, names: list[str], kernels: list[tuple[int, ...]], input
 
     def check_fn(sizes: dict[str, int]) -> None:
         for name, layer in layers.items():
-            length = layer.kernel[-1] if layer.split == "column" else layer.kernel[-2]
-            divides(
-                where, sizes, "tensor", **{f"{'outputs' if layer.split == 'column' else 'inputs'}_of_{name}": length}
-            )
+            side, axis = ("outputs", -1) if layer.split == "column" else ("inputs", -2)
+            divides(where, sizes, "tensor", **{f"{side}_of_{name}": layer.kernel[axis]})
 
     return Network(init_fn, apply_fn, {name: _specs(layer) for name, layer in layers.items()}, check_fn)
 

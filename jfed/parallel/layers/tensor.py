@@ -273,15 +273,9 @@ def embedding(
 ) -> jax.Array:
     """Looks up tokens in an embedding table that is split by the vocabulary.
 
-    Args:
-      tokens: [..., T] int, the same on all devices; a token outside [0, V) gives a row of NaN.
-      table: [V / n, H].
-      axis_name: of devices.
-      layout: of the result.
-      dtype: of the result and the messages, by default the table's. The table's gradient is summed in its own dtype.
-
-    Returns:
-      [..., T, H], or [..., T / n, H] where the layout splits tokens.
+    Tokens are [..., T] int, the same on all devices; one outside [0, V) gives a row of NaN. The table is [V / n, H].
+    The result, [..., T, H] in the layout, and the messages are of `dtype`, by default the table's. The table's gradient
+    is summed in its own dtype.
 
     >>> print(embedding(jnp.array([1, 0, 2]), jnp.array([[5.0], [7.0]])).T)
     [[ 7.  5. nan]]
@@ -303,13 +297,8 @@ def cross_entropy(logits: jax.Array, labels: jax.Array, axis_name: str | None = 
 
     Devices reduce three numbers a position: the largest logit, the sum of exponentials, and the label's logit.
 
-    Args:
-      logits: [..., V / n].
-      labels: [...] int, the same on all devices, as in `jfed.models.cross_entropy`.
-      axis_name: of devices.
-
-    Returns:
-      [...] float32, the same on all devices.
+    Logits are [..., V / n]. Labels, [...] int as in `jfed.models.cross_entropy`, and the result, [...] float32, are the
+    same on all devices.
 
     >>> print(jax.jit(cross_entropy)(jnp.zeros((3, 4)), jnp.array([2, -1, 4])).round(3))
     [1.386 0.      nan]

@@ -138,9 +138,8 @@ def transformer(
         return {**parts.enter, **each, **parts.leave}
 
     def functions_fn(axes: Axes) -> Functions:
-        return _Decoder(
-            axes, width, heads, context, layout, attention, sequence_attention, compute_dtype, feed_forward
-        ).functions()
+        one = _Decoder(axes, width, heads, context, layout, attention, sequence_attention, compute_dtype, feed_forward)
+        return Functions(one.embedding, one.block, one.head)
 
     def check_fn(sizes: dict[str, int]) -> None:
         divides(where, sizes, "tensor", heads=heads)
@@ -211,25 +210,24 @@ class _Decoder(NamedTuple):
     compute_dtype: Any
     feed_forward: FeedForward | None  # None: an MLP
 
-    def functions(self) -> Functions:
-        """Embedding, block and head."""
-        if self.feed_forward is None:
-            return Functions(self.embedding, self.block, self.head)
-        return Functions(self.embedding_with_balance, self.block_of_experts, self.head_with_balance)
-
-    def embedding(self, params: Tree, batch: Tree) -> jax.Array:
-        x = batch["x"]
+    def embedding(self, params: Tree, batch: Tree) -> Tree:
+        x, table, axis = batch["x"], params["embed"]["embedding"], self.axes.tensor
         _check_tokens(x, self.context, self.axes, self.layout)
-        positions = _own_positions(params["positions"], x.shape[1], self.axes.sequence).astype(self.compute_dtype)
-        table, axis = params["embed"]["embedding"], self.axes.tensor
+        first = conjugate.index(self.axes.sequence) * x.shape[1]
+        positions = lax.dynamic_slice_in_dim(params["positions"], first, x.shape[1]).astype(self.compute_dtype)
         h = tensor.embedding(x, table, axis, layout=self.layout, dtype=self.compute_dtype)
-        return h + self.layout.part(positions, axis)[None]
+        h = h + self.layout.part(positions, axis)[None]
+        return h if self.feed_forward is None else {"h": h, "balance": jnp.zeros(len(x), jnp.float32)}
 
-    def block(self, params: Tree, h: jax.Array) -> jax.Array:
-        h = self.attended(params, h)
-        x = tensor.layer_norm(h, params["norm_mlp"], self.axes.tensor, layout=self.layout)
-        x = tensor.column_dense(x, **params["mlp_in"], axis_name=self.axes.tensor, layout=self.layout)
-        return h + tensor.row_dense(jax.nn.gelu(x), **params["mlp_out"], axis_name=self.axes.tensor, layout=self.layout)
+    def block(self, params: Tree, given: Tree) -> Tree:
+        axis, layout = self.axes.tensor, self.layout
+        h = self.attended(params, given if self.feed_forward is None else given["h"])
+        x = tensor.layer_norm(h, params["norm_mlp"], axis, layout=layout)
+        if self.feed_forward is None:
+            x = tensor.column_dense(x, **params["mlp_in"], axis_name=axis, layout=layout)
+            return h + tensor.row_dense(jax.nn.gelu(x), **params["mlp_out"], axis_name=axis, layout=layout)
+        out, balance = self.feed_forward.apply(params["experts"], layout.whole(x, axis), self.axes)
+        return {"h": h + layout.part(out, axis).astype(h.dtype), "balance": given["balance"] + balance}
 
     def attended(self, params: Tree, h: jax.Array) -> jax.Array:
         x = tensor.layer_norm(h, params["norm_attention"], self.axes.tensor, layout=self.layout)
@@ -243,9 +241,10 @@ class _Decoder(NamedTuple):
         out = out.reshape(*qkv.shape[:2], -1)
         return h + tensor.row_dense(out, **params["attention_out"], axis_name=self.axes.tensor, layout=self.layout)
 
-    def head(self, params: Tree, h: jax.Array, batch: Tree) -> jax.Array:
-        """The mean cross-entropy over each example's labels, [b] float32."""
+    def head(self, params: Tree, h: Tree, batch: Tree) -> jax.Array:
+        """The mean cross-entropy over each example's labels plus the blocks' balance losses, [b] float32."""
         _check_labels(batch)
+        h, balance = (h, 0.0) if self.feed_forward is None else (h["h"], h["balance"])
         x = tensor.layer_norm(h, params["norm"], self.axes.tensor, layout=self.layout)
         logits = tensor.column_dense(
             x, **params["out"], axis_name=self.axes.tensor, layout=self.layout, dtype=jnp.float32
@@ -254,31 +253,7 @@ class _Decoder(NamedTuple):
         _, left_out, _ = _labels.read("transformer", batch["y"], logits.shape[-1] * conjugate.size(self.axes.tensor))
         valid = (~left_out).astype(jnp.float32)
         total, count = (conjugate.summed(jnp.sum(z, axis=1), self.axes.sequence) for z in (nll, valid))
-        return total / jnp.maximum(count, 1.0)
-
-    # With a `feed_forward` the blocks also pass on its balance loss, [b], which the head adds to each example's.
-
-    def embedding_with_balance(self, params: Tree, batch: Tree) -> Tree:
-        return {"h": self.embedding(params, batch), "balance": jnp.zeros(batch["x"].shape[0], jnp.float32)}
-
-    def block_of_experts(self, params: Tree, h: Tree) -> Tree:
-        assert self.feed_forward is not None
-        x = self.attended(params, h["h"])
-        normed = tensor.layer_norm(x, params["norm_mlp"], self.axes.tensor, layout=self.layout)
-        tokens = self.layout.whole(normed, self.axes.tensor)
-        out, balance = self.feed_forward.apply(params["experts"], tokens, self.axes)
-        out = self.layout.part(out, self.axes.tensor)
-        return {"h": x + out.astype(x.dtype), "balance": h["balance"] + balance}
-
-    def head_with_balance(self, params: Tree, h: Tree, batch: Tree) -> jax.Array:
-        return self.head(params, h["h"], batch) + h["balance"]
-
-
-def _own_positions(positions: jax.Array, length: int, axis_name: str | None) -> jax.Array:
-    """The rows of this device's tokens."""
-    if axis_name is None:
-        return positions[:length]
-    return lax.dynamic_slice_in_dim(positions, lax.axis_index(axis_name) * length, length)
+        return total / jnp.maximum(count, 1.0) + balance
 
 
 def _check_tokens(x: jax.Array, context: int, axes: Axes, layout: tensor.Layout) -> None:
