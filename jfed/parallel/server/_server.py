@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, _validate, statistics
+from jfed import _keys, _optimizer, _validate, mesh, statistics, tree
 from jfed.core import Tree
+from jfed.parallel.pipeline.weights import read, written
 from jfed.parallel.replicated import _workers
 
 
@@ -49,7 +50,7 @@ def parts_of(
     correction: optax.GradientTransformation | None,
     buffer: int,
 ) -> Parts:
-    """Checks the transforms of a server; raises a `ValueError` if an argument is invalid."""
+    """Checks the transforms of a server."""
     _validate.at_least_one(where, "buffer", buffer, "1 steps at every gradient")
     correction = optax.identity() if correction is None else correction
     if not isinstance(correction, optax.GradientTransformation):
@@ -71,13 +72,10 @@ def check_bound(where: str, bound: int | None) -> None:
 
 def start(parts: Parts, params: Tree, workers: int) -> Server:
     """A server whose workers all hold `params`."""
-    params = jax.tree.map(strong, params)
+    params = mesh.onto(params, None)  # no weak types, so that the first round has the types of later ones
 
     def zeros(*shape):
         return jnp.zeros(shape, jnp.int32)  # each of its own, so that a state can be donated
-
-    def nothing(x):
-        return jnp.zeros(x.shape, _workers.wide(x.dtype))
 
     return Server(
         params=jax.tree.map(jnp.copy, params),
@@ -86,26 +84,21 @@ def start(parts: Parts, params: Tree, workers: int) -> Server:
         held=zeros(workers),
         fetched_at=zeros(workers),
         steps=zeros(),
-        optimizer=jax.tree.map(strong, parts.optimizer.init(params)),
-        correction=jax.tree.map(strong, parts.correction.init(params)),
-        waiting=() if parts.buffer == 1 else (jax.tree.map(nothing, params), jnp.zeros(())),
+        optimizer=mesh.onto(parts.optimizer.init(params), None),
+        correction=mesh.onto(parts.correction.init(params), None),
+        waiting=() if parts.buffer == 1 else (tree.wide(tree.zeros(params)), jnp.zeros(())),
         count=zeros(),
     )
 
 
 def stored(server: Server) -> Server:
     """Writes the latest model to its row, from which workers read it; must come first in a program."""
-
-    def write(x, p):
-        return jax.lax.dynamic_update_index_in_dim(x, p, server.row, 0)
-
-    return server._replace(copies=jax.tree.map(write, server.copies, server.params))
+    return server._replace(copies=written(server.copies, server.row, server.params))
 
 
 def held_by(server: Server, worker: jax.Array) -> Tree:
     """The model of a worker, after `stored`."""
-    index = server.held[worker]
-    return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, index, 0, keepdims=False), server.copies)
+    return read(server.copies, server.held[worker])
 
 
 def receive(
@@ -180,9 +173,3 @@ def seed_of(key: jax.Array) -> jax.Array:
 def first_key(key: jax.Array) -> jax.Array:
     """The key that `jfed.run` gives the first round of a run with this key."""
     return _keys.of_round(key, 0)[1]
-
-
-def strong(x: jax.Array) -> jax.Array:
-    """`x` without a weak type, so that the first round has the types of later ones."""
-    x = jnp.asarray(x)
-    return jax.lax.convert_element_type(x, x.dtype) if getattr(x, "weak_type", False) else x  # typed keys have none

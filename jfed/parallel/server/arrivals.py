@@ -119,12 +119,9 @@ def simulated(duration: Duration, bound: int | None = None) -> Arrivals:
 
 
 def recorded(trace: Trace) -> Arrivals:
-    """Replays the arrivals of a trace, bit for bit.
+    """Replays the arrivals of a simulation (its metrics, or `trace`) or of `run_server`, bit for bit.
 
     After its end the last event is repeated, and `seconds` and the model are NaN.
-
-    Args:
-      trace: of a simulation (its metrics, or `trace`) or of real processes (`run_server`).
 
     >>> from jfed import availability
     >>> happened = trace(

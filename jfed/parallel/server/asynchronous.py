@@ -86,7 +86,7 @@ def asynchronous(
 
     >>> from jfed import availability
     >>> from jfed.parallel.arrivals import simulated
-    >>> arrivals = simulated(availability.lognormal(1.0, sigma=0.0))
+    >>> arrivals = simulated(availability.per_step([1.0, 1.0]))
     >>> method = asynchronous(
     ...     lambda w, x, key: w**2 / 2,
     ...     optax.sgd(0.5),
@@ -96,7 +96,7 @@ def asynchronous(
     ... )
     >>> state = method.init(jnp.array(1.0))
     >>> for _ in range(3):
-    ...     state, metrics = method.round(state, jnp.zeros(1), jax.random.key(0))
+    ...     state, metrics = jax.jit(method.round)(state, jnp.zeros(1), jax.random.key(0))
     ...     print(method.params(state), metrics["worker"], metrics["staleness"], metrics["seconds"])
     0.5 0 0 1.0
     0.0 1 1 0.0
@@ -162,8 +162,7 @@ def per_age(age: jax.Array) -> jax.Array:
 def scale_by_age(factor: Callable[[jax.Array], jax.Array] = per_age) -> optax.GradientTransformationExtraArgs:
     """Scales each gradient by a function of its age; with SGD, a learning rate that falls with staleness.
 
-    Args:
-      factor: a function of the age, [] int32; by default the staleness-aware rate of Zhang et al. 2016.
+    The age is [] int32.
 
     >>> old = scale_by_age()
     >>> print(old.update(jnp.array(6.0), old.init(()), age=jnp.array(3))[0])
@@ -177,7 +176,7 @@ def scale_by_age(factor: Callable[[jax.Array], jax.Array] = per_age) -> optax.Gr
         scale = factor(age)
         return jax.tree.map(lambda g: g * jnp.asarray(scale, g.dtype), gradient), state
 
-    return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+    return optax.GradientTransformationExtraArgs(optax.init_empty_state, update_fn)
 
 
 def delay_compensation(strength: float) -> optax.GradientTransformationExtraArgs:
@@ -197,7 +196,7 @@ def delay_compensation(strength: float) -> optax.GradientTransformationExtraArgs
         del extra
         return jax.tree.map(lambda g, w, old: _compensated(g, strength, w - old), gradient, params, stale), state
 
-    return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+    return optax.GradientTransformationExtraArgs(optax.init_empty_state, update_fn)
 
 
 def adaptive_delay_compensation(

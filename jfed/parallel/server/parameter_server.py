@@ -25,7 +25,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _transport, _validate
+from jfed import _transport, _validate, mesh
 from jfed.core import Tree
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Trace
@@ -109,7 +109,7 @@ def run_server(
         )
     _server.check_bound(where, bound)
     _check(where, address, authkey, timeout)
-    params = jax.tree.map(_server.strong, params)
+    params = mesh.onto(params, None)
     # The session compiles its steps, so it comes before any worker joins and waits.
     session = _Session(parts, params, key, workers, rounds, bound, timeout, report)
     members = _listen(address, authkey, workers, timeout, _described(params))
@@ -157,7 +157,7 @@ def run_worker(
     if not _validate.is_whole(worker) or worker >= 2**31:
         raise ValueError(f"{where}: worker must be a whole number of at least 0, below the server's n.")
     _check("run_worker", address, authkey, timeout)
-    params, examples = jax.tree.map(_server.strong, params), jax.tree.map(jnp.asarray, examples)
+    params, examples = mesh.onto(params, None), jax.tree.map(jnp.asarray, examples)
     gradient_fn = jax.jit(_server.gradient_of("run_worker", loss, batch))
     gradient_of = gradient_fn.lower(params, examples, np.uint32(0), np.int32(0), np.int32(0)).compile()
     count = 0
@@ -282,11 +282,7 @@ class _Session:
         return self._bound is None or self.sent[worker] - min(self.sent[v] for v in self._members.lines) <= self._bound
 
     def _lose(self, worker: int, why: str) -> None:
-        """Goes on without a worker.
-
-        Raises:
-          ConnectionError: if it was the last.
-        """
+        """Goes on without a worker, unless it was the last."""
         lines = self._members.lines
         self._members.drop(worker, lines[worker])
         self._waiting.discard(worker)
