@@ -35,7 +35,7 @@ def sends(text: str, trips: int | None) -> tuple[int, list[tuple[Sent, int]]]:
     if not text.startswith("HloModule"):
         raise ValueError("compiled(text): this is no HLO; pass jax.jit(f).lower(x).compile().as_text().")
     head = text.split("\n", 1)[0]
-    n = int(np.prod([int(number) for number in re.findall(r"(?:num_partitions|replica_count)=(\d+)", head)] or [1]))
+    n = math.prod(map(int, re.findall(r"(?:num_partitions|replica_count)=(\d+)", head)))
     bodies, main = _parsed(text)
     known: dict[str, list] = {}
 
@@ -159,11 +159,9 @@ def _turns(bodies, where, op, test, inner, trips) -> int:
     if noted:
         return int(noted[1])
     counted = _counted(bodies, where, op, test, inner)
-    if counted is None:
-        counted = trips
-    if counted is None:
+    if counted is None and trips is None:
         raise ValueError("compiled(trips=None): a loop sends, and its text has no trip count; give it as trips=.")
-    return counted
+    return trips if counted is None else counted
 
 
 def _counted(bodies, where, op, test, inner):

@@ -16,7 +16,6 @@ SUMS = {"psum", "psum2", "psum_invariant"}
 REDUCES = SUMS | {"pmax", "pmin"}
 GATHERS = {"all_gather", "all_gather_invariant"}
 SCATTERS = {"reduce_scatter"}
-EXCHANGES = {"all_to_all"}
 SENDS = {"ppermute"}
 NO_MESSAGES = {"axis_index", "pvary", "pcast", "preduced", "vary_unreduced_cast"}
 """Primitives that take the name of an axis and send nothing."""
@@ -73,6 +72,12 @@ def called(eqn: JaxprEqn) -> Jaxpr | None:
     return None
 
 
+def loop(eqn: JaxprEqn, operands: Sequence) -> tuple[Jaxpr, Jaxpr, Sequence, Sequence, Sequence]:
+    """Returns test and body of a while loop, and of its operands the test's constants, the body's, and the carry."""
+    i, j = eqn.params["cond_nconsts"], eqn.params["cond_nconsts"] + eqn.params["body_nconsts"]
+    return eqn.params["cond_jaxpr"].jaxpr, eqn.params["body_jaxpr"].jaxpr, operands[:i], operands[i:j], operands[j:]
+
+
 def divides(eqn: JaxprEqn, atom: Any, n: int, jaxpr: Jaxpr) -> bool:
     """Returns whether an equation of a program divides a variable by n, as `x / n` or as `x * (1 / n)`."""
     if eqn.primitive.name == "div":
@@ -127,14 +132,7 @@ def permuted(n: int, pairs: Any, size: int, *, waits: bool = True) -> Sent:
 
 
 def least(kind: str, n: int, groups: Iterable[Iterable[int]], k: int) -> Sent:
-    """Returns the fewest bytes that a collective of XLA's own can send.
-
-    Args:
-      kind: one of `COLLECTIVES`.
-      n: number of devices.
-      groups: devices that communicate with each other; a device in no group sends nothing.
-      k: bytes of a device's operand.
-    """
+    """Returns the fewest bytes that one of `COLLECTIVES` sends within groups of n devices, which have k bytes each."""
     sent = np.zeros(n, np.int64)
     for group in groups:
         group = np.asarray(group)
@@ -154,11 +152,7 @@ def unknown(where: str, kind: str) -> ValueError:
 def groups(sizes: dict[str, int], names: Sequence[str]) -> np.ndarray:
     """Returns the groups of devices that communicate along axes of a mesh, [groups, size] int.
 
-    Devices are numbered row by row.
-
-    Args:
-      sizes: of all axes of the mesh.
-      names: axes of the groups; the index along the last changes fastest.
+    Devices are numbered row by row over all axes, `sizes`; in a group the index along the last name changes fastest.
     """
     others = [axis for axis in sizes if axis not in names]
     order = [list(sizes).index(axis) for axis in (*others, *names)]

@@ -196,9 +196,7 @@ def _scan(eqn, ins, context, visit):
 
 
 def _while(eqn, ins, context, visit):
-    of_test, of_body = eqn.params["cond_nconsts"], eqn.params["body_nconsts"]
-    test, body = eqn.params["cond_jaxpr"].jaxpr, eqn.params["body_jaxpr"].jaxpr
-    test_consts, consts, carry = ins[:of_test], ins[of_test : of_test + of_body], ins[of_test + of_body :]
+    test, body, test_consts, consts, carry = _jaxpr.loop(eqn, ins)
 
     def once(carry):
         disagreed = _program(test, [*test_consts, *carry], context, None)[0].differs

@@ -33,21 +33,15 @@ class _Analysis(NamedTuple):
     sends: list[Sent]  # different operations that send
     places: dict[Any, int]  # their indices in `sends`
     followed: dict[Any, Followed]  # by body and depths of its inputs
-    communicates: dict[int, bool]  # by `id` of a body
 
 
-def devices(where: str, jaxpr: Jaxpr) -> int:
-    """Returns the number of devices of a program's meshes."""
+def follow(jaxpr: Jaxpr, trips: int | None) -> tuple[int, list[Sent], list[tuple[int, int]]]:
+    """Returns the number of devices, the operations that send, and `Followed.events`, whose indices refer to them."""
     sizes = {eqn.params["mesh"].size for eqn in _jaxpr.equations(jaxpr) if eqn.primitive.name == "shard_map"}
     if len(sizes) > 1:
-        raise ValueError(f"{where}(f): its meshes have {sorted(sizes)} devices; count the parts of f one by one.")
-    return sizes.pop()
-
-
-def follow(jaxpr: Jaxpr, trips: int | None) -> tuple[list[Sent], list[tuple[int, int]]]:
-    """Returns the operations of a program that send, and `Followed.events`, whose indices refer to them."""
-    analysis = _Analysis(trips, devices("traced", jaxpr), [], {}, {}, {})
-    return analysis.sends, _program(analysis, jaxpr, (None, ()), [0] * len(jaxpr.invars)).events
+        raise ValueError(f"traced(f): its meshes have {sorted(sizes)} devices; count the parts of f one by one.")
+    analysis = _Analysis(trips, sizes.pop(), [], {}, {})
+    return analysis.devices, analysis.sends, _program(analysis, jaxpr, (None, ()), [0] * len(jaxpr.invars)).events
 
 
 def _program(analysis: _Analysis, jaxpr: Jaxpr, mapped: tuple, depths: Sequence[int]) -> Followed:
@@ -63,16 +57,16 @@ def _program(analysis: _Analysis, jaxpr: Jaxpr, mapped: tuple, depths: Sequence[
 
 def _anew(analysis, jaxpr, mapped, depths):
     earliest = min(depths, default=0)
-    there: dict[Any, int] = dict.fromkeys(jaxpr.constvars, earliest) | dict(zip(jaxpr.invars, depths, strict=True))
+    known: dict[Any, int] = dict.fromkeys(jaxpr.constvars, earliest) | dict(zip(jaxpr.invars, depths, strict=True))
     events: list[tuple[int, int]] = []
 
     def depth_of(atom):
-        return earliest if isinstance(atom, Literal) else there[atom]
+        return earliest if isinstance(atom, Literal) else known[atom]
 
     for eqn in jaxpr.eqns:
         came = _equation(analysis, eqn, mapped, [depth_of(atom) for atom in eqn.invars], earliest)
         events += came.events
-        there |= zip(eqn.outvars, came.depths, strict=True)
+        known |= zip(eqn.outvars, came.depths, strict=True)
     return Followed([depth_of(atom) for atom in jaxpr.outvars], events)
 
 
@@ -84,18 +78,15 @@ def _equation(analysis, eqn: JaxprEqn, mapped, depths, earliest) -> Followed:
             return Followed([latest] * len(eqn.outvars), [])
         return Followed([latest + 1] * len(eqn.outvars), [(latest + 1, place)])
     kind = eqn.primitive.name
-    if kind == "scan":
-        return _scan(analysis, eqn, mapped, depths)
-    if kind == "while":
-        return _while(analysis, eqn, mapped, depths)
-    if kind == "cond":
-        return _cond(analysis, eqn, mapped, depths)
+    if control := {"scan": _scan, "while": _while, "cond": _cond}.get(kind):
+        return control(analysis, eqn, mapped, depths)
     body = _jaxpr.called(eqn)
     if kind == "shard_map":
-        mapped = eqn.params["mesh"], (*mapped[1], *_manual(eqn))
+        manual = eqn.params["newly_manual_axes" if "newly_manual_axes" in eqn.params else "manual_axes"]
+        mapped = eqn.params["mesh"], (*mapped[1], *manual)
     if body is not None:
         return _program(analysis, body, mapped, depths)
-    if any(_communicates(analysis, body) for body in _jaxpr.inner(eqn)):
+    if _communicates(eqn):
         raise ValueError(f"traced(f): it sends within {kind!r}, which cannot be followed; call it outside.")
     return Followed([latest] * len(eqn.outvars), [])
 
@@ -126,16 +117,14 @@ def _again(once, times, carry, collected):
 
 
 def _while(analysis, eqn, mapped, depths):
-    of_test, of_body = eqn.params["cond_nconsts"], eqn.params["body_nconsts"]
-    test, body = eqn.params["cond_jaxpr"].jaxpr, eqn.params["body_jaxpr"].jaxpr
-    sends, trips = _communicates(analysis, test) or _communicates(analysis, body), _counted(eqn)
+    test, body, test_consts, consts, carry = _jaxpr.loop(eqn, depths)
+    sends, trips = _communicates(eqn), _counted(eqn)
     trips = analysis.trips if trips is None else trips
     if sends and trips is None:
         raise ValueError(
             f"traced(trips=None): a while loop sends ({_jaxpr.source(eqn) or 'unknown line'}), and its number of "
             "iterations is not known; give it as trips=, or use fori_loop with numbers that are not traced."
         )
-    test_consts, consts, carry = depths[:of_test], depths[of_test : of_test + of_body], depths[of_test + of_body :]
 
     def once(carry):
         tested = _program(analysis, test, mapped, [*test_consts, *carry])
@@ -151,17 +140,16 @@ def _while(analysis, eqn, mapped, depths):
 
 def _counted(eqn: JaxprEqn) -> int | None:
     """Returns the number of iterations of `while i < end: i += step`, or `<=`, with constant numbers, else None."""
-    of_test, of_body = eqn.params["cond_nconsts"], eqn.params["body_nconsts"]
-    test, body = eqn.params["cond_jaxpr"].jaxpr, eqn.params["body_jaxpr"].jaxpr
+    test, body, test_consts, consts, carry = _jaxpr.loop(eqn, eqn.invars)
     if len(test.eqns) != 1 or test.eqns[0].primitive.name not in ("lt", "le"):
         return None
     counter, end = test.eqns[0].invars
-    place = next((i for i, atom in enumerate(test.invars[of_test:]) if atom is counter), None)
+    place = next((i for i, atom in enumerate(test.invars[len(test_consts) :]) if atom is counter), None)
     if place is None:
         return None
-    begin, after = eqn.invars[of_test + of_body + place], body.outvars[place]
+    begin, after = carry[place], body.outvars[place]
     add = next((one for one in body.eqns if one.primitive.name == "add" and one.outvars[0] is after), None)
-    terms = [] if add is None else [atom for atom in add.invars if atom is not body.invars[of_body + place]]
+    terms = [] if add is None else [atom for atom in add.invars if atom is not body.invars[len(consts) + place]]
     if len(terms) != 1 or not all(isinstance(atom, Literal) for atom in (begin, end, *terms)):
         return None
     first, last, step = (int(atom.val) for atom in (begin, end, *terms))
@@ -216,13 +204,6 @@ def _sent(analysis: _Analysis, eqn: JaxprEqn, mapped) -> int:
     return analysis.places[key]
 
 
-def _manual(eqn: JaxprEqn) -> tuple[str, ...]:
-    """Returns the axes that a shard_map maps."""
-    return tuple(eqn.params["newly_manual_axes" if "newly_manual_axes" in eqn.params else "manual_axes"])
-
-
-def _communicates(analysis: _Analysis, jaxpr: Jaxpr) -> bool:
-    """Returns whether a program contains a collective."""
-    if id(jaxpr) not in analysis.communicates:
-        analysis.communicates[id(jaxpr)] = any(_jaxpr.is_collective(eqn) for eqn in _jaxpr.equations(jaxpr))
-    return analysis.communicates[id(jaxpr)]
+def _communicates(eqn: JaxprEqn) -> bool:
+    """Returns whether the bodies of an equation contain a collective."""
+    return any(_jaxpr.is_collective(one) for body in _jaxpr.inner(eqn) for one in _jaxpr.equations(body))

@@ -63,14 +63,8 @@ def total(counted: Counted) -> int:
 def over(f: Callable, n: int, x: Tree) -> tuple[Callable, Tree]:
     """Wraps `f(x, "devices")` in a `shard_map` over n devices that need not exist.
 
-    Args:
-      f: maps a device's tree and the name of the axis to a tree.
-      n: number of devices.
-      x: the operand of one device, a tree of arrays or `jax.ShapeDtypeStruct`s.
-
-    Returns:
-      `(program, shapes)`: the program, and the shapes of its argument, which holds the operands of all devices. Pass
-      both to `traced`, `lowered`, `lint.check` or a compiler.
+    `f` returns a tree, and `x` is the operand of one device, a tree of arrays or `jax.ShapeDtypeStruct`s. Returns
+    `(program, shapes)`, with the operands of all devices; pass both to `traced`, `lowered`, `lint.check` or a compiler.
     """
     _validate.at_least_one("over", "n", n, "a good start is 8")
     devices = AbstractMesh((int(n),), ("devices",), axis_types=(AxisType.Auto,))
@@ -86,9 +80,7 @@ def over(f: Callable, n: int, x: Tree) -> tuple[Callable, Tree]:
 def all_reduce(f: Callable, n: int, x: Tree) -> Counted:
     """Counts the bytes and rounds of an all-reduce, or of any function `f(x, axis_name)`, on n devices.
 
-    The devices need not exist.
-
-    The arguments are those of `over`.
+    The devices need not exist. The arguments are those of `over`.
 
     >>> from jfed.collectives import ring_all_reduce
     >>> counted = all_reduce(ring_all_reduce, 4, jax.ShapeDtypeStruct((100,), jnp.float32))
@@ -123,22 +115,19 @@ def traced(f: Callable, *args: Any, trips: int | None = None) -> Counted:
     """
     if trips is not None:
         _validate.at_least_one("traced", "trips", trips, "leave it out if no while loop sends")
-    jaxpr = _jaxpr.trace("traced", f, args)
-    sends, events = _rounds.follow(jaxpr, trips)
+    n, sends, events = _rounds.follow(_jaxpr.trace("traced", f, args), trips)
     by_round: dict[int, list[int]] = {}
     for when, place in events:
         by_round.setdefault(when, []).append(place)
     times = np.bincount([place for _, place in events], minlength=len(sends))
-    counted = _added(_rounds.devices("traced", jaxpr), zip(sends, times.tolist(), strict=True))
+    counted = _added(n, zip(sends, times.tolist(), strict=True))
     return counted._replace(rounds=max(by_round, default=0), steps=_steps(sends, by_round))
 
 
 def lowered(f: Callable, *args: Any, platform: str = "tpu", trips: int | None = None) -> Counted:
     """Counts the bytes of a program for devices that need not exist, and checks that JAX can lower it for them.
 
-    Rounds are not counted; see `traced`.
-
-    The arguments are those of `traced`; `platform` is "tpu", "cuda" or "cpu".
+    Rounds are not counted. The arguments are those of `traced`; `platform` is "tpu", "cuda" or "cpu".
 
     >>> from jfed.collectives import ring_all_reduce
     >>> print(lowered(*over(ring_all_reduce, 4, jax.ShapeDtypeStruct((100,), jnp.float32))).sent)

@@ -37,14 +37,11 @@ class Finding(NamedTuple):
 
 
 def check(f: Callable, *args: Any) -> list[Finding]:
-    """Returns the mistakes in a program's communication, without running it.
+    """Returns the mistakes in a program's communication, each once, without running it.
 
     Args:
       f: a function that calls `jax.shard_map` over a mesh or an `AbstractMesh`.
       *args: its arguments, as arrays or `jax.ShapeDtypeStruct`s.
-
-    Returns:
-      The findings, each once; an empty list if there are none.
 
     >>> import jax, jax.numpy as jnp
     >>> from jax.sharding import PartitionSpec as P
