@@ -74,7 +74,7 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
             failed = _first_failure(children)
         except KeyboardInterrupt as interrupt:
             print(f"launch: interrupted; ending {processes} processes.", file=sys.stderr)
-            return 128 + getattr(interrupt, "signum", signal.SIGINT)
+            return 128 + (signal.SIGTERM if signal.SIGTERM in interrupt.args else signal.SIGINT)
         finally:
             for signum in before:  # a second signal must not leave children behind; _end takes only seconds
                 signal.signal(signum, signal.SIG_IGN)
@@ -108,12 +108,8 @@ def main(argv: Sequence[str]) -> int:
         return 2
 
 
-class _Terminated(KeyboardInterrupt):
-    signum = signal.SIGTERM
-
-
 def _interrupted(signum, frame):
-    raise _Terminated
+    raise KeyboardInterrupt(signum)
 
 
 def _first_failure(children: list[subprocess.Popen]) -> int | None:
@@ -133,8 +129,7 @@ def _first_failure(children: list[subprocess.Popen]) -> int | None:
 
 def _end(children: list[subprocess.Popen]) -> None:
     for child in children:
-        if child.poll() is None:
-            child.terminate()
+        child.terminate()
     deadline = time.monotonic() + _GRACE
     for child in children:
         try:
