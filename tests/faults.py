@@ -130,8 +130,8 @@ FAULTS = [
     Fault(
         "all microbatches draw from one key",
         "jfed/parallel/replicated/data.py",
-        "value, gradient = loss_and_gradient(params, batch, jax.random.fold_in(key, number))",
-        "value, gradient = loss_and_gradient(params, batch, jax.random.fold_in(key, 0))",
+        "jax.random.fold_in(key, part[1])",
+        "jax.random.fold_in(key, 0)",
         "tests/parallel/test_data.py",
     ),
     Fault(

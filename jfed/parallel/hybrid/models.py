@@ -17,7 +17,7 @@ from jax import lax
 from jfed import _axis, _validate
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import assembled, gathered
-from jfed.parallel.replicated import _workers
+from jfed.tree import wide_dtype
 
 
 class Dense(NamedTuple):
@@ -76,7 +76,7 @@ def dense_layers(
 
 
 def _affine(layer, h):
-    return jnp.dot(h, layer.kernel, preferred_element_type=_workers.wide(h.dtype)) + layer.bias[None]
+    return jnp.dot(h, layer.kernel, preferred_element_type=wide_dtype(h)) + layer.bias[None]
 
 
 def alexnet(

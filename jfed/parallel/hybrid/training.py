@@ -21,6 +21,7 @@ from jfed.parallel._elementwise import check_elementwise
 from jfed.parallel.hybrid.models import Dense, HybridModel, HybridParams, Scheme, Turns, dense_layers, in_parts
 from jfed.parallel.layers.layered import divides
 from jfed.parallel.replicated import _separable, _workers
+from jfed.tree import wide
 
 
 class HybridState(NamedTuple):
@@ -72,11 +73,11 @@ def hybrid(
     >>> loss = lambda logits, y: (logits.sum(1) - y) ** 2 / 2
     >>> method = hybrid(model, loss, optax.sgd(0.5), workers=2)
     >>> state = method.init(HybridParams(jnp.ones(()), (Dense(jnp.ones((1, 2)), jnp.zeros(2)),)))
-    >>> state, metrics = method.round(state, {"x": jnp.ones((4, 1)), "y": jnp.ones(4)}, jax.random.key(0))
+    >>> state, metrics = jax.jit(method.round)(state, {"x": jnp.ones((4, 1)), "y": jnp.ones(4)}, jax.random.key(0))
     >>> print(metrics["loss"], method.params(state).dense[0].kernel)
     0.5 [[0.5 0.5]]
     """
-    return _hybrid("hybrid", model, loss, optimizer, dense_optimizer, workers, scheme, all_reduce, _update_once)
+    return _hybrid("hybrid", model, loss, optimizer, dense_optimizer, workers, scheme, all_reduce, None)
 
 
 def hybrid_variable_batch(
@@ -101,14 +102,14 @@ def hybrid_variable_batch(
     >>> loss = lambda logits, y: (logits.sum(1) - y) ** 2 / 2
     >>> method = hybrid_variable_batch(model, loss, optax.sgd(0.0), workers=2, dense_optimizer=optax.sgd(0.25))
     >>> state = method.init(HybridParams(jnp.ones(()), (Dense(jnp.ones((1, 2)), jnp.zeros(2)),)))
-    >>> state, _ = method.round(state, {"x": jnp.ones((4, 1)), "y": jnp.ones(4)}, jax.random.key(0))
+    >>> state, _ = jax.jit(method.round)(state, {"x": jnp.ones((4, 1)), "y": jnp.ones(4)}, jax.random.key(0))
     >>> print(method.params(state).dense[0].kernel, "after two updates, of .25 and of 0")
     [[0.75 0.75]] after two updates, of .25 and of 0
     """
     where = "hybrid_variable_batch"
     if dense_optimizer is None:
         raise ValueError(f"{where}(dense_optimizer=None): dense layers take n updates a step; give their optimizer.")
-    return _hybrid(where, model, loss, optimizer, dense_optimizer, workers, scheme, all_reduce, _update_each_turn)
+    return _hybrid(where, model, loss, optimizer, dense_optimizer, workers, scheme, all_reduce, 1)
 
 
 class _Method(NamedTuple):
@@ -122,7 +123,7 @@ class _Method(NamedTuple):
     mean: _workers.Mean  # of the convolutional part's gradients
     optimizer: optax.GradientTransformationExtraArgs  # of the convolutional part
     dense_optimizer: optax.GradientTransformationExtraArgs
-    update: Callable  # _update_once or _update_each_turn
+    period: int  # turns between two updates of the dense layers
 
 
 def _hybrid(
@@ -134,7 +135,7 @@ def _hybrid(
     workers: Mesh | AbstractMesh | int,
     scheme: Scheme,
     all_reduce: Callable | None,
-    update: Callable,
+    period: int | None,  # None: all turns
 ) -> Algorithm:
     abstract = isinstance(workers, AbstractMesh)
     team = _workers.Workers(workers.size, workers.axis_names, workers) if abstract else _workers.of(where, workers)
@@ -142,43 +143,24 @@ def _hybrid(
     same, dense_optimizer = dense_optimizer is None, optimizer if dense_optimizer is None else dense_optimizer
     dense_optimizer = _optimizer.transform_of(where, "dense_optimizer", dense_optimizer)
     mean = _workers.mean(where, team, all_reduce, None)
-    _check_model(where, model, loss)
-    turns = _turns(where, scheme, team.count, several=update is _update_each_turn)
-    method = _Method(where, model, loss, team, turns, mean, optimizer, dense_optimizer, update)
-    spread = _workers.each(
-        team,
-        functools.partial(_step, method),
-        own=(False, True, False, True, True, True, False, False),
-        results=(False, False, True, True, False),
-    )
-
-    def round_fn(state: HybridState, batch: Tree, key: jax.Array) -> tuple[HybridState, dict]:
-        key = portable(key)
-        _check_batch(method, state, batch)
-        parts = jax.tree.map(lambda x: x[:, 0], _workers.split_batch(where, team, batch, 1, "part"))
-        features, inner, dense, dense_inner, value = spread(
-            state.features,
-            state.dense,
-            state.features_optimizer,
-            state.dense_optimizer,
-            parts["x"],
-            parts["y"],
-            key,
-            state.step,
+    if not isinstance(model, HybridModel) or not callable(model.features) or not callable(loss):
+        raise ValueError(
+            f"{where}(model={model!r}, loss={loss!r}): give a HybridModel such as alexnet(), and a function."
         )
-        return HybridState(features, dense, inner, dense_inner, state.step + 1), {"loss": value}
-
-    return Algorithm(functools.partial(_start, method, same), round_fn, _together)
-
-
-def _turns(where: str, scheme: Scheme, n: int, *, several: bool) -> Turns:
-    """The turns of a scheme; `several`: the method needs more than one."""
-    turns = scheme(n) if callable(scheme) else None
+    turns = scheme(team.count) if callable(scheme) else None
     if not isinstance(turns, Turns):
         raise ValueError(f"{where}(scheme={scheme!r}): give assemble_all, in_turns, in_parts, or a function like them.")
-    if several and n > 1 and len(turns.collect) == 1:
+    if period and team.count > 1 and len(turns.collect) == 1:
         raise ValueError(f"{where}(scheme={scheme!r}): all examples come in one turn; take in_turns or in_parts.")
-    return turns
+    method = _Method(where, model, loss, team, turns, mean, optimizer, dense_optimizer, period or len(turns.collect))
+    spread = _workers.stepping(team, functools.partial(_step, method), HybridState, "dense", "dense_optimizer")
+
+    def round_fn(state: HybridState, batch: Tree, key: jax.Array) -> tuple[HybridState, dict]:
+        _check_batch(method, state, batch)
+        parts = jax.tree.map(lambda x: x[:, 0], _workers.split_batch(where, team, batch, 1, "part"))
+        return spread(state, (parts["x"], parts["y"]), portable(key))
+
+    return Algorithm(functools.partial(_start, method, same), round_fn, _together)
 
 
 def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> HybridState:
@@ -189,8 +171,8 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
         name, seen = ("optimizer", params) if one_optimizer else ("dense_optimizer", params.dense)
         check_elementwise(method.where, name, optimizer, seen, "take one such as optax.adam for dense layers")
     features, dense = _workers.placed(team, params.features), _split(team, params.dense)
-    start = _workers.each(team, lambda own: (optimizer.init(own),), own=(True,), results=(True,))
-    state = HybridState(features, dense, method.optimizer.init(features), *start(dense), jnp.zeros((), jnp.int32))
+    states = _workers.each(team, optimizer.init, own=(True,))(dense)
+    state = HybridState(features, dense, method.optimizer.init(features), states, jnp.zeros((), jnp.int32))
     state = _workers.placed(team, state)
     # A compiled round labels arrays of one device as whole, and would be compiled again for a part.
     return mesh.replicate(state, team.mesh) if team.count == 1 and _on_devices(team, state) else state
@@ -210,13 +192,6 @@ def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
     logits = jax.ShapeDtypeStruct((length, state.dense[-1].bias.size), state.dense[-1].bias.dtype)
     parts = len(method.turns.collect)
     _separable.check_rows(where, "loss", lambda _, given: method.loss(*given), (), (logits, batch["y"]), parts)
-
-
-def _check_model(where: str, model: HybridModel, loss: Callable) -> None:
-    if not isinstance(model, HybridModel) or not callable(model.features) or not callable(loss):
-        raise ValueError(
-            f"{where}(model={model!r}, loss={loss!r}): give a HybridModel such as alexnet(), and a function."
-        )
 
 
 def _check_layers(where: str, params: HybridParams, axis_name: Any, n: int) -> None:
@@ -264,18 +239,9 @@ def _together(state: HybridState) -> HybridParams:
     return HybridParams(state.features, jax.tree.map(one, state.dense))
 
 
-def _step(
-    method: _Method,
-    features: Tree,
-    dense: tuple[Dense, ...],
-    state: Tree,
-    dense_state: Tree,
-    x: jax.Array,
-    y: Tree,
-    key: jax.Array,
-    count: jax.Array,
-) -> tuple[Tree, Tree, tuple[Dense, ...], Tree, jax.Array]:
-    """Updates both parts of the model on a worker's examples; returns each with its optimizer's state, and the loss."""
+def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) -> tuple[HybridState, dict]:
+    """Updates both parts of the model on a worker's examples."""
+    (features, dense, state, dense_state, count), (x, y) = before, batch
     model, turns, axis_name = method.model, method.turns, method.team.axis_name
     h, back = jax.vjp(lambda features: model.features(features, x), features)
     if h.shape != (x.shape[0], dense[0].kernel.shape[0]):
@@ -284,20 +250,22 @@ def _step(
             f"{dense[0].kernel.shape[0]} inputs; flatten them to [b, F]."
         )
     collected, sent_back = jax.vjp(lambda h: tuple(collect(h, axis_name) for collect in turns.collect), h)
-    answers = [jax.tree.map(lambda v, c=collect: c(v, axis_name), y) for collect in turns.collect]
-    one = jax.value_and_grad(_dense_loss(method), argnums=(0, 1))
-    dense, dense_state, value, signals = method.update(
-        one, method.dense_optimizer, dense, dense_state, collected, answers
-    )
+    labels = [jax.tree.map(lambda v, c=collect: c(v, axis_name), y) for collect in turns.collect]
+    dense, dense_state, value, signals = _update_dense(method, dense, dense_state, collected, labels)
     (signal,) = sent_back(signals)
     (gradient,) = back(signal * (method.team.count / len(collected)))  # of the mean over this worker's examples
     gradient, _, _ = method.mean.update(gradient, (), (), features, key, count)
     updates, state = method.optimizer.update(gradient, state, features, value=value)
-    return optax.apply_updates(features, updates), state, dense, dense_state, value
+    return HybridState(optax.apply_updates(features, updates), dense, state, dense_state, count + 1), {"loss": value}
 
 
-def _dense_loss(method: _Method) -> Callable:
-    """`(dense, h, y) -> mean loss` of the dense layers on features that all workers hold."""
+def _update_dense(
+    method: _Method, dense: tuple[Dense, ...], state: Tree, collected: Sequence, labels: Sequence
+) -> tuple[tuple[Dense, ...], Tree, jax.Array, tuple]:
+    """Updates dense layers by the mean gradient of every `period` turns, whose features are `collected`.
+
+    Returns the layers, the optimizer's state, the mean loss, and the gradient of each turn's features.
+    """
 
     def loss_fn(dense: tuple[Dense, ...], h: jax.Array, y: Tree) -> jax.Array:
         values = method.loss(dense_layers(dense, h, method.model.activation, method.team.axis_name), y)
@@ -305,40 +273,16 @@ def _dense_loss(method: _Method) -> Callable:
             raise ValueError(
                 f"{method.where}: the loss returned shape {values.shape} for {h.shape[0]} examples; give [b']."
             )
-        return jnp.mean(values.astype(_workers.wide(values.dtype)))
+        return jnp.mean(wide(values))
 
-    return loss_fn
-
-
-def _update_once(
-    one: Callable, optimizer: Any, dense: tuple[Dense, ...], state: Tree, collected: Sequence, answers: Sequence
-) -> tuple[tuple[Dense, ...], Tree, jax.Array, tuple]:
-    """Updates dense layers once, by the mean gradient of all turns, whose features are `collected`, labels `answers`.
-
-    `one` is `(dense, h, y) -> (loss, (gradient, gradient of h))`. Returns the layers, the optimizer's state, the mean
-    loss, and the gradient of each turn's features.
-    """
-    values, gradients, signals = [], [], []
-    for h, y in zip(collected, answers, strict=True):
-        value, (gradient, signal) = one(dense, h, y)
+    values, gradients, signals, period = [], [], [], method.period
+    for h, y in zip(collected, labels, strict=True):
+        value, (gradient, signal) = jax.value_and_grad(loss_fn, (0, 1))(dense, h, y)
         values.append(value)
         gradients.append(gradient)
         signals.append(signal)
-    gradient = jax.tree.map(lambda *g: sum(x.astype(_workers.wide(x.dtype)) for x in g) / len(g), *gradients)
-    gradient = jax.tree.map(lambda g, p: g.astype(p.dtype), gradient, dense)
-    value = sum(values) / len(values)
-    updates, state = optimizer.update(gradient, state, dense, value=value)
-    return optax.apply_updates(dense, updates), state, value, tuple(signals)
-
-
-def _update_each_turn(
-    one: Callable, optimizer: Any, dense: tuple[Dense, ...], state: Tree, collected: Sequence, answers: Sequence
-) -> tuple[tuple[Dense, ...], Tree, jax.Array, tuple]:
-    """Updates dense layers after every turn; arguments and results are those of `_update_once`."""
-    values: list[Any] = []
-    signals: list[jax.Array] = []
-    for h, y in zip(collected, answers, strict=True):
-        dense, state, value, (signal,) = _update_once(one, optimizer, dense, state, (h,), (y,))
-        values.append(value)
-        signals.append(signal)
+        if len(values) % period == 0:
+            mean = jax.tree.map(lambda p, *g: (sum(wide(g)) / period).astype(p.dtype), dense, *gradients[-period:])
+            updates, state = method.dense_optimizer.update(mean, state, dense, value=sum(values[-period:]) / period)
+            dense = optax.apply_updates(dense, updates)
     return dense, state, sum(values) / len(values), tuple(signals)

@@ -16,7 +16,7 @@ from jfed import _optimizer, _validate
 from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Layered, Parts, divides
 from jfed.parallel.replicated._workers import length_of
-from jfed.parallel.schedules import Schedule, check
+from jfed.parallel.schedules import Schedule, check, one_f_one_b
 
 BATCH = ("data", "expert")
 """Axes that examples are assigned to."""
@@ -29,7 +29,6 @@ class Placing(NamedTuple):
     axes: Axes
     batch_axes: tuple[str, ...]
     holders: int  # devices that examples are assigned to
-    parts_of_loss: tuple[str, ...]  # axes that a loss is summed over
     shapes: Parts  # jax.ShapeDtypeStructs of whole arrays
     specs: Parts  # PartitionSpecs
     cuts: Parts  # the axis along which an array is sharded over "data", of blocks after their first two; -1: none
@@ -49,8 +48,8 @@ def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bo
                 "out, or say so in `Layered.axes` where the model's functions use it."
             )
     model.check(sizes)
-    if model.layers % (sizes.get("pipe", 1) * chunks):
-        needed = sizes.get("pipe", 1) * chunks
+    needed = sizes.get("pipe", 1) * chunks
+    if model.layers % needed:
         raise ValueError(
             f"{where}(layers={model.layers}): the mesh's axis 'pipe' has {sizes.get('pipe', 1)} devices of {chunks} "
             f"chunks, which must divide the layers; take a multiple of {needed}, or another mesh."
@@ -77,18 +76,17 @@ def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bo
     axes = Axes(**{name: name if name in sizes else None for name in Axes._fields})
     batch_axes = tuple(name for name in mesh.axis_names if name in BATCH)
     holders = math.prod(sizes[name] for name in batch_axes)
-    parts_of_loss = tuple(name for name in mesh.axis_names if name in (*BATCH, "pipe"))
-    return Placing(mesh, axes, batch_axes, holders, parts_of_loss, shapes, specs, cuts, parts_fn, params_fn)
+    return Placing(mesh, axes, batch_axes, holders, shapes, specs, cuts, parts_fn, params_fn)
 
 
-def table(where: str, mesh: Mesh, schedule: Any, microbatches: int, default: Callable) -> Schedule | None:
+def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule | None:
     """The schedule for a mesh's axis "pipe"; None if the mesh has no such axis."""
     stages = dict(getattr(mesh, "shape", {})).get("pipe")
     if stages is None:
         if schedule is not None:
             raise ValueError(f"{where}(schedule=...): the mesh has no axis 'pipe'; leave it out, or add the axis.")
         return None
-    schedule = default if schedule is None else schedule
+    schedule = one_f_one_b if schedule is None else schedule
     if not isinstance(schedule, Schedule):
         if not callable(schedule):
             raise ValueError(
@@ -131,7 +129,7 @@ def in_microbatches(placing: Placing, batch: Tree, microbatches: int) -> tuple[T
 
 def mean_loss(placing: Placing, loss: jax.Array) -> jax.Array:
     """Sums the devices' parts of the mean loss."""
-    return lax.psum(loss, placing.parts_of_loss) if placing.parts_of_loss else loss
+    return lax.psum(loss, tuple(name for name in placing.mesh.axis_names if name in (*BATCH, "pipe")))
 
 
 def summed(all_reduce: Callable, mesh: Mesh, gradient: Tree, specs: Tree, *, also: str | None = None) -> Tree:
@@ -234,14 +232,8 @@ def shardings_of(specs: Tree, mesh: Mesh) -> Tree:
 def specs_like(tree: Tree, params: Tree, specs: Tree) -> Tree:
     """PartitionSpecs for a tree that contains copies of the params' structure, such as an optimizer's state.
 
-    Args:
-      tree: of arrays or their shapes.
-      params: likewise.
-      specs: a tree like params, of `PartitionSpec`s.
-
-    Returns:
-      A tree like `tree`. A leaf whose path and shape end in those of a parameter has the parameter's spec for these
-      last axes; its other axes, and all other leaves, are not split.
+    A leaf whose path and shape end in those of a parameter has the parameter's spec for these last axes; its other
+    axes, and all other leaves, are not split. `tree` and `params` hold arrays or their shapes; `specs` is like params.
 
     >>> import optax
     >>> params = {"w": jax.numpy.zeros((4, 6)), "b": jax.numpy.zeros(6)}

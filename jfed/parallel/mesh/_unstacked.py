@@ -42,10 +42,7 @@ def unstacked(
     A parameter that is used in two places has the sum of both gradients. Trees like the params in the optimizer's state
     become trees like `Parts`; the rest is unchanged.
 
-    Args:
-      optimizer: written for the params; or for `Parts`, with masks of that structure, and it then sees `Parts`.
-      model: the model.
-      parts: the shapes of its parts, blocks [v, n, ...].
+    An optimizer whose masks are written for `Parts` sees `Parts`. `parts` are shapes, with blocks [v, n, ...].
     """
     params = jax.eval_shape(model.init, jax.random.key(0))
     if _written_for_parts(optimizer, params, parts):
@@ -92,7 +89,7 @@ def places_of(model: Layered, params: Tree, parts: Parts) -> Places | None:
         found[eqn.outvars[0]] = None if None in given else _source(eqn, given)
     sources = []
     v: Any
-    for v, part in zip(program.outvars, jax.tree.leaves(_in_blocks(parts)), strict=True):
+    for v, part in zip(program.outvars, jax.tree.leaves(jax.tree.broadcast(Parts(0, 1, 0), parts)), strict=True):
         source = None if isinstance(v, Literal) else found.get(v)
         if source is None or (isinstance(source, list) and not part):
             return None
@@ -118,10 +115,6 @@ def _source(eqn: Any, given: list[Any]) -> int | list[int] | None:
         if all(len(x) == v.aval.shape[0] for x, v in zip(rows, eqn.invars, strict=True)):
             return [k for row in rows for k in row]
     return None
-
-
-def _in_blocks(parts: Parts) -> Parts:
-    return Parts(*(jax.tree.map(lambda _, flag=flag: flag, part) for part, flag in zip(parts, (0, 1, 0), strict=True)))
 
 
 def _taken(places: Places, tree: Parts, stacks: bool | None, summed: bool = False) -> list[Any]:
@@ -253,16 +246,14 @@ def _joined(
 
         return jax.tree.map(lambda node: split(node) if is_like(node) else node, state, is_leaf=is_like)
 
-    def unpacked(state: Tree) -> Tree:
-        def is_parts(node: Any) -> bool:
-            return isinstance(node, Parts)
-
-        return jax.tree.map(lambda node: join(node) if is_parts(node) else node, state, is_leaf=is_parts)
+    def is_parts(node: Any) -> bool:
+        return isinstance(node, Parts)
 
     def update_fn(updates: Parts, state: Tree, tree: Parts, **extra: Any) -> tuple[Parts, Tree]:
         params = join(tree)
         (gradient,) = jax.vjp(split, params)[1](updates)
-        updates, state = optimizer.update(gradient, unpacked(state), params, **extra)
+        state = jax.tree.map(lambda node: join(node) if is_parts(node) else node, state, is_leaf=is_parts)
+        updates, state = optimizer.update(gradient, state, params, **extra)
         return split(updates), packed(state)
 
     return optax.GradientTransformationExtraArgs(lambda tree: packed(optimizer.init(join(tree))), update_fn)

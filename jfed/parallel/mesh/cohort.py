@@ -16,10 +16,9 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _optimizer
 from jfed import mesh as meshes
 from jfed.core import Algorithm, Cohort, Tree
-from jfed.parallel.mesh._placement import axes_of, is_spec, shardings_of, shortest, specs_like
+from jfed.parallel.mesh._placement import axes_of, is_spec, shardings_of, shortest, specs_like, started
 
 
 def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
@@ -59,11 +58,7 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
 
     def init_fn(params: Tree) -> Tree:
         params = put(params, mesh=mesh, specs=specs)
-
-        def strongly_typed(params):
-            return _optimizer.strongly_typed(algorithm.init(params))
-
-        state = jax.eval_shape(strongly_typed, params)
+        state = jax.eval_shape(algorithm.init, params)
         have, want = (
             [(jax.tree_util.keystr(path), x.shape) for path, x in jax.tree.leaves_with_path(tree)]
             for tree in (jax.eval_shape(algorithm.params, state), params)
@@ -73,7 +68,7 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
                 f"split_model(params={dict(want)}): the method's own model is {dict(have)}, so specs of the one do not "
                 "say how the other is split; use a method that trains one model of the shapes it is given."
             )
-        return jax.jit(strongly_typed, out_shardings=shardings(state))(params)
+        return started(algorithm.init, params, shardings)
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         state, metrics = algorithm.round(state, cohort, key)
@@ -173,11 +168,8 @@ def _not_differentiated(f: Callable) -> Callable:
 
 def _constant(batch: Tree) -> Tree:
     """The same batch, with an error if a loss is differentiated with respect to it."""
-    return jax.tree.map(lambda x: _not_differentiated(lambda x: x)(x) if _is_inexact(x) else x, batch)
-
-
-def _is_inexact(x) -> bool:
-    return jnp.issubdtype(jnp.result_type(x), jnp.inexact)
+    guarded = _not_differentiated(lambda x: x)
+    return jax.tree.map(lambda x: guarded(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x, batch)
 
 
 def _known(specs: Tree, mesh: Mesh, where: str) -> list[str]:

@@ -39,7 +39,8 @@ from jfed.parallel.mesh._placement import shardings_of, specs_like
 from jfed.parallel.mesh._unstacked import unstacked
 from jfed.parallel.pipeline._split_backward import lean
 from jfed.parallel.replicated import _separable, _workers
-from jfed.parallel.schedules import Schedule, one_f_one_b
+from jfed.parallel.schedules import Schedule
+from jfed.tree import wide
 
 
 class MeshState(NamedTuple):
@@ -113,7 +114,7 @@ def on_mesh(
     _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked)
     if np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu":
         raise ValueError(f"{where}(fill={fill!r}): give one number, such as 0.0 or float('nan').")
-    table = _placement.table(where, mesh, schedule, microbatches, one_f_one_b)
+    table = _placement.table(where, mesh, schedule, microbatches)
     placing = _placement.of(
         where, model, mesh, chunks=1 if table is None else table.chunks, fully_sharded=fully_sharded
     )
@@ -141,8 +142,8 @@ def on_mesh(
         ends = scatter(total.enter, cuts.enter), scatter(total.leave, cuts.leave)
         ends = _placement.summed(all_reduce, mesh, ends, (specs.enter, specs.leave), also="pipe")
         blocks = _placement.summed(all_reduce, mesh, total.blocks, specs.blocks)
-        gradient = Parts(ends[0], blocks, ends[1])
-        return _placement.mean_loss(placing, loss), _as(parts, gradient)
+        gradient = jax.tree.map(lambda x, g: g.astype(x.dtype), parts, Parts(ends[0], blocks, ends[1]))
+        return _placement.mean_loss(placing, loss), gradient
 
     def shardings(state: MeshState) -> MeshState:
         inner = specs_like(state.optimizer, placing.shapes, specs)
@@ -186,36 +187,17 @@ def _one_loss_each(where: str, functions: Functions) -> Functions:
     return functions._replace(leave=leave)
 
 
-def _as(like: Tree, tree: Tree) -> Tree:
-    return jax.tree.map(lambda x, t: t.astype(x.dtype), like, tree)
-
-
 def _accumulated(functions: Functions, recompute: bool) -> Callable:
     """Gradients without a pipeline, summed over microbatches; has the signature of `pipeline.run`'s program."""
     one = jax.checkpoint(functions.block) if recompute else lean(functions.block)
 
     def program(parts: Parts, batch: Tree, scale: float) -> tuple[jax.Array, Parts]:
-        blocks = jax.tree.map(lambda x: x[0], parts.blocks)
+        def loss(parts: Parts, batch: Tree) -> jax.Array:
+            h, _ = lax.scan(lambda h, block: (one(block, h), None), functions.enter(parts.enter, batch), parts.blocks)
+            return jnp.sum(wide(functions.leave(parts.leave, h, batch))) * scale
 
-        def loss(enter: Tree, blocks: Tree, leave: Tree, part: Tree) -> jax.Array:
-            h, _ = lax.scan(lambda h, block: (one(block, h), None), functions.enter(enter, part), blocks)
-            losses = functions.leave(leave, h, part)
-            return jnp.sum(losses.astype(_workers.wide(losses.dtype))) * scale
-
-        differentiated = jax.value_and_grad(loss, (0, 1, 2))
-
-        def add(so_far: Tree, part: Tree) -> tuple[Tree, None]:
-            found = differentiated(parts.enter, blocks, parts.leave, part)
-            return jax.tree.map(lambda s, g: s + g.astype(s.dtype), so_far, found), None
-
-        if jax.tree.leaves(batch)[0].shape[0] == 1:
-            value, gradient = differentiated(parts.enter, blocks, parts.leave, jax.tree.map(lambda x: x[0], batch))
-        else:
-            first = jax.tree.map(lambda x: x[0], batch)
-            like = jax.eval_shape(differentiated, parts.enter, blocks, parts.leave, first)
-            nothing = jax.tree.map(lambda x: jnp.zeros(x.shape, _workers.wide(x.dtype)), like)
-            (value, gradient), _ = lax.scan(add, nothing, batch)
-        enter, total, leave = gradient
-        return value, Parts(enter, jax.tree.map(lambda x: x[None], total), leave)
+        chunk = parts._replace(blocks=jax.tree.map(lambda x: x[0], parts.blocks))
+        value, total = _workers.added_up(lambda batch: jax.value_and_grad(loss)(chunk, batch), batch)
+        return value, total._replace(blocks=jax.tree.map(lambda x: x[None], total.blocks))
 
     return program

@@ -78,7 +78,7 @@ def pipedream(
     placing = _placement.of(where, model, mesh, chunks=1, fully_sharded=False)
     table = fused(one_f_one_b(mesh.shape["pipe"], microbatches))
     _check_optimizer(where, optimizer, model, placing.shapes)
-    functions, stages = model.functions(placing.axes), mesh.shape["pipe"]
+    functions = model.functions(placing.axes)
 
     def summed(gradient: Tree, which: int) -> Tree:
         return _placement.summed(lax.psum, mesh, gradient, placing.specs[which])
@@ -89,14 +89,7 @@ def pipedream(
     def on_each_device(parts: Parts, states: Parts, batch: Tree) -> tuple[jax.Array, Parts, Parts]:
         batch, scale = _placement.in_microbatches(placing, batch, microbatches)
         loss, (parts, states) = in_turn((parts, states), batch, scale * microbatches)
-        device = lax.axis_index("pipe")
-        # The embedding and the head were updated on the first and the last stage.
-        enter, leave = (
-            _from_stage(pair, device == stage)
-            for pair, stage in (((parts.enter, states.enter), 0), ((parts.leave, states.leave), stages - 1))
-        )
-        parts, states = (Parts(enter[i], (parts, states)[i].blocks, leave[i]) for i in (0, 1))
-        return _placement.mean_loss(placing, loss) / microbatches, parts, states
+        return _placement.mean_loss(placing, loss) / microbatches, _from_ends(parts), _from_ends(states)
 
     def specs_of(states: Parts) -> Parts:
         return Parts(*map(specs_like, states, placing.shapes, placing.specs))
@@ -156,9 +149,14 @@ def _check_optimizer(
             )
 
 
-def _from_stage(tree: Tree, here: jax.Array) -> Tree:
-    """Copies a tree from the one device of the axis where `here` is true to all of them."""
-    return jax.tree.map(lambda x: lax.psum(jnp.where(here, x, jnp.zeros_like(x)), "pipe"), tree)
+def _from_ends(parts: Parts) -> Parts:
+    """Copies the embedding and the head from the first and the last stage, which updated them, to all stages."""
+
+    def copied(tree: Tree, stage: int) -> Tree:
+        here = lax.axis_index("pipe") == stage
+        return jax.tree.map(lambda x: lax.psum(jnp.where(here, x, jnp.zeros_like(x)), "pipe"), tree)
+
+    return Parts(copied(parts.enter, 0), parts.blocks, copied(parts.leave, lax.axis_size("pipe") - 1))
 
 
 def _by_device(x: jax.Array, microbatches: int, devices: int) -> jax.Array:

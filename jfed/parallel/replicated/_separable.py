@@ -17,8 +17,6 @@ from jfed._validate import takes
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Axes, Layered, Parts
 
-CURE = "set separate=True to make each part a batch of its own"
-
 
 def unfilled(loss: Callable) -> Callable:
     """A loss `(params, batch, key)` of full batches, from one that may also take `real`, a mask of rows.
@@ -43,7 +41,7 @@ def check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.A
         raise ValueError(
             f"{where}(loss=...): its examples influence each other, or it is no mean over them, so {parts} parts of a "
             "batch do not have the gradient of the whole; return a pair (total, count), such as the sum over tokens "
-            f"and their number, or {CURE}."
+            "and their number, or set separate=True to make each part a batch of its own."
         )
 
     def doubled(params: Tree, batch: Tree, key: jax.Array) -> jax.Array:
@@ -79,14 +77,7 @@ def check_rows(where: str, name: str, f: Callable, params: Tree, batch: Tree, pa
 def check_layered(where: str, model: Layered, shapes: Parts, batch: Tree, parts: int) -> None:
     """Raises a `ValueError` if there are several parts, and examples influence each other in a user's layered model.
 
-    Models of the kit treat examples one by one.
-
-    Args:
-      where: the caller, for errors.
-      model: the model.
-      shapes: of its parts, blocks [v, n, ...].
-      batch: leaves [B, ...].
-      parts: of a batch.
+    Models of the kit treat examples one by one. `shapes` has blocks [v, n, ...], and the batch leaves [B, ...].
     """
     if parts == 1 or model.functions.__module__.startswith("jfed."):
         return

@@ -17,8 +17,7 @@ from jfed import _axis, _keys, _optimizer, _validate, mesh
 from jfed.collectives import compressed, dedicated_servers_all_reduce
 from jfed.core import Tree
 from jfed.parallel.replicated import _separable
-from jfed.tree import sum_and_gradient
-from jfed.tree import wide_dtype as wide
+from jfed.tree import sum_and_gradient, wide, zeros
 
 
 class Workers(NamedTuple):
@@ -38,34 +37,42 @@ def of(where: str, workers: Mesh | int) -> Workers:
     return Workers(workers, "workers", None)
 
 
-def each(workers: Workers, f: Callable, *, own: tuple[bool, ...], results: tuple[bool, ...]) -> Callable:
-    """Runs `f` on every worker.
+def each(workers: Workers, f: Callable, *, own: tuple = (False,), results: Tree = True) -> Callable:
+    """Runs `f` on every worker; by default it makes each worker's state from one argument that all have.
 
-    `own` says for each argument, and `results` for each result, whether it differs between workers: it is then stacked
-    to [n, ...], of which `f` sees and returns [...]. All others are the same on all workers.
+    `own` and `results` are prefixes of the trees of arguments and results, True for values that differ between workers:
+    these are stacked to [n, ...], and `f` sees and returns [...]. All others are the same on all workers.
     """
 
-    def first(flags: tuple[bool, ...], values: tuple) -> tuple:
-        return tuple(
-            value if flag else jax.tree.map(lambda x: x[0], value) for flag, value in zip(flags, values, strict=True)
-        )
+    def indexed(flags: Tree, values: Tree, where: bool, index: int | None) -> Tree:
+        flags = jax.tree.broadcast(flags, values)
+        return jax.tree.map(lambda flag, x: jnp.asarray(x)[index] if flag == where else x, flags, values)
 
     if workers.mesh is None:
-        axes = tuple(0 if flag else None for flag in own)
+        axes = jax.tree.map(lambda flag: 0 if flag else None, own)
         spread = jax.vmap(f, in_axes=axes, axis_name=workers.axis_name, axis_size=workers.count)
-        return lambda *values: first(results, spread(*values))
+        return lambda *values: indexed(results, spread(*values), False, 0)
 
-    def specs(flags: tuple[bool, ...]) -> tuple:
-        return tuple(PartitionSpec(workers.axis_name) if flag else PartitionSpec() for flag in flags)
+    def one(*values: Tree) -> Tree:
+        return indexed(results, f(*indexed(own, values, True, 0)), True, None)
 
-    def one(*values: Tree) -> tuple:
-        values = tuple(jax.tree.map(lambda x: x[0], v) if flag else v for flag, v in zip(own, values, strict=True))
-        return tuple(
-            jax.tree.map(lambda x: jnp.asarray(x)[None], v) if flag else v
-            for flag, v in zip(results, f(*values), strict=True)
-        )
+    ins, outs = jax.tree.map(lambda flag: PartitionSpec(workers.axis_name) if flag else PartitionSpec(), (own, results))
+    return mesh.shard_map(mesh=workers.mesh, in_specs=ins, out_specs=outs)(one)
 
-    return mesh.shard_map(mesh=workers.mesh, in_specs=specs(own), out_specs=specs(results))(one)
+
+def stepping(workers: Workers, step: Callable, kind: Any, *own: str) -> Callable:
+    """Runs `step(state, own examples, key) -> (state, metrics)` on all workers, whose states differ in fields `own`."""
+    flags = kind._make(name in own for name in kind._fields)
+    return each(workers, step, own=(flags, True, False), results=(flags, False))
+
+
+def added_up(f: Callable, rows: Tree) -> Tree:
+    """The sum of `f(row)` over leaves [m, ...], one row at a time; in float32 or better if m > 1."""
+    first = jax.tree.map(lambda x: x[0], rows)
+    if len(jax.tree.leaves(rows)[0]) == 1:
+        return f(first)
+    nothing = wide(zeros(jax.eval_shape(f, first)))
+    return lax.scan(lambda total, row: (jax.tree.map(jnp.add, total, wide(f(row))), None), nothing, rows)[0]
 
 
 def length_of(where: str, batch: Tree) -> int:
@@ -100,7 +107,7 @@ def mean(
     """Averages over workers by an all-reduce, or by gathering the messages of an uplink, which may have state."""
     if uplink is None:
         all_reduce = all_reduce_of(where, all_reduce)
-        accepted = _parameters(all_reduce) & {"key", "round"}
+        accepted = _keywords(all_reduce)
 
         def update_fn(
             tree: Tree, number: jax.Array, state: Tree, params: Tree, key: jax.Array, round: jax.Array
@@ -163,12 +170,7 @@ def all_reduce_of(where: str, all_reduce: Any) -> Callable:
 def loss_and_gradient(where: str, loss: Callable) -> Callable:
     """Differentiates a mean loss: `(params, batch, key) -> (mean loss, gradient)`, as `total_and_gradient`."""
     one = total_and_gradient(where, loss)
-
-    def gradient_fn(params: Tree, batch: Tree, key: jax.Array) -> tuple[jax.Array, Tree]:
-        total, gradient = one(params, batch, key)
-        return over_count(total, gradient, params, lambda count: count)
-
-    return gradient_fn
+    return lambda params, batch, key: over_count(*one(params, batch, key), like=params)
 
 
 class Total(NamedTuple):
@@ -178,7 +180,7 @@ class Total(NamedTuple):
     count: jax.Array | None = None  # type: ignore[assignment]  # [], the divisor of the loss; None: all parts of a batch have equal weight
 
 
-def total_and_gradient(where: str, loss: Callable) -> Callable:
+def total_and_gradient(where: str, loss: Callable) -> Callable[..., tuple[Total, Tree]]:
     """Differentiates a loss: `(params, batch, key) -> (Total, gradient of its loss)`.
 
     The loss returns losses of single examples, [B], or their mean, []; or a pair of totals and counts, [B] or [] each.
@@ -195,28 +197,25 @@ def total_and_gradient(where: str, loss: Callable) -> Callable:
                 f"leading axis {length}; it must return one value an example, or their mean, or a pair (total, count)."
             )
         if not pair:
-            return jnp.mean(values[0].astype(wide(values[0].dtype))), None
-        total, count = (jnp.sum(x.astype(wide(x.dtype))) for x in values)
+            return jnp.mean(wide(values[0])), None
+        total, count = (jnp.sum(wide(x)) for x in values)
         return total, lax.stop_gradient(count).astype(total.dtype)
 
-    differentiated = sum_and_gradient(total_loss)
-
     def gradient_fn(params: Tree, batch: Tree, key: jax.Array) -> tuple[Total, Tree]:
-        (total, count), gradient = differentiated(params, batch, key)
+        (total, count), gradient = sum_and_gradient(total_loss)(params, batch, key)
         return Total(total, count), gradient
 
     return gradient_fn
 
 
-def over_count(total: Total, gradient: Tree, like: Tree, mean: Callable) -> tuple[jax.Array, Tree]:
-    """Divides loss and gradient by the `mean` over workers of their counts; both are 0 if nothing was counted.
+def over_count(total: Total, gradient: Tree, like: Tree) -> tuple[jax.Array, Tree]:
+    """Divides loss and gradient by the count; both are 0 if nothing was counted.
 
     A sum may be in float32 where `like`, and so the mean, is in half precision.
     """
     if total.count is None:
         return total.loss, gradient
-    count = mean(total.count)
-    count = jnp.where(count == 0, 1, count)
+    count = jnp.where(total.count == 0, 1, total.count)
     return total.loss / count, jax.tree.map(lambda g, p: (g / count).astype(p.dtype), gradient, like)
 
 
@@ -226,11 +225,11 @@ def placed(workers: Workers, tree: Tree) -> Tree:
     return mesh.onto(tree, workers.mesh) if _validate.is_concrete(tree) else tree
 
 
-def _parameters(f: Any) -> frozenset[str]:
-    """Names of a function's parameters, with `key` and `round` if it takes any keyword."""
+def _keywords(f: Any) -> set[str]:
+    """Those of `key` and `round` that a function takes, by name or as any keyword."""
     try:
         parameters = inspect.signature(f).parameters
     except (TypeError, ValueError):  # some builtins have none
-        return frozenset()
-    any_name = any(p.kind is inspect.Parameter.VAR_KEYWORD for p in parameters.values())
-    return frozenset(parameters) | ({"key", "round"} if any_name else frozenset())
+        return set()
+    any_name = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    return {name for name in ("key", "round") if any_name or name in parameters}

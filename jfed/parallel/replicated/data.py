@@ -72,7 +72,7 @@ def data_parallel(
         the gradient of the batch, since examples influence each other.
 
     >>> sgd = data_parallel(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(0.5), workers=2)
-    >>> state, metrics = sgd.round(sgd.init(jnp.array(0.0)), jnp.array([1.0, 3.0, 5.0, 7.0]), jax.random.key(0))
+    >>> state, metrics = jax.jit(sgd.round)(sgd.init(0.0), jnp.array([1.0, 3.0, 5.0, 7.0]), jax.random.key(0))
     >>> print(state.params, metrics["loss"])
     2.0 10.5
     """
@@ -86,30 +86,29 @@ def data_parallel(
 
     def init_fn(params: Tree) -> DataParallelState:
         params = _workers.placed(team, params)
-        (links,) = _workers.each(team, lambda p: (mean.init(p),), own=(False,), results=(True,))(params)
+        links = _workers.each(team, mean.init)(params)
         state = DataParallelState(params, optimizer.init(params), links, jnp.zeros((), jnp.int32))
         return _workers.placed(team, state)
 
-    def step(params, state, link, parts, key, count):
+    def step(state: DataParallelState, parts: Tree, key: jax.Array) -> tuple[DataParallelState, dict]:
+        params, inner, link, count = state
         loss_key, wire_key = jax.random.split(key)
         own_key = jax.random.fold_in(loss_key, lax.axis_index(team.axis_name))
         total, gradient = accumulated(one, params)(params, parts, own_key)
-        value, gradient = _workers.over_count(total, gradient, params, lambda count: lax.pmean(count, team.axis_name))
+        total = total._replace(count=lax.pmean(total.count, team.axis_name))
+        value, gradient = _workers.over_count(total, gradient, params)
         gradient, value, link = mean.update(gradient, value, link, params, wire_key, count)
-        updates, state = optimizer.update(gradient, state, params, value=value)
-        return optax.apply_updates(params, updates), state, link, value
+        updates, inner = optimizer.update(gradient, inner, params, value=value)
+        return DataParallelState(optax.apply_updates(params, updates), inner, link, count + 1), {"loss": value}
 
-    spread = _workers.each(
-        team, step, own=(False, False, True, True, False, False), results=(False, False, True, False)
-    )
+    spread = _workers.stepping(team, step, DataParallelState, "uplink")
 
     def round_fn(state: DataParallelState, batch: Tree, key: jax.Array) -> tuple[DataParallelState, dict]:
         parts = _workers.split_batch(where, team, batch, accumulate, "microbatches")
         key = portable(key)
         if not separate:
             _separable.check_loss(where, loss, state.params, batch, key, team.count * accumulate)
-        params, inner, links, value = spread(state.params, state.optimizer, state.uplink, parts, key, state.step)
-        return DataParallelState(params, inner, links, state.step + 1), {"loss": value}
+        return spread(state, parts, key)
 
     return Algorithm(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.optimizer))
 
@@ -123,19 +122,10 @@ def accumulated(loss_and_gradient: Callable, like: Tree) -> Callable:
 
     def gradient_fn(params: Tree, parts: Tree, key: jax.Array) -> tuple[_workers.Total, Tree]:
         (m,) = {x.shape[0] for x in jax.tree.leaves(parts)}
-        if m == 1:
-            return loss_and_gradient(params, jax.tree.map(lambda x: x[0], parts), jax.random.fold_in(key, 0))
-
-        def add(so_far, part):
-            number, batch = part
-            value, gradient = loss_and_gradient(params, batch, jax.random.fold_in(key, number))
-            return jax.tree.map(lambda s, g: s + g.astype(s.dtype), so_far, (value, gradient)), None
-
-        first = jax.tree.map(lambda x: x[0], parts)
-        value = jax.eval_shape(loss_and_gradient, params, first, key)[0]
-        nothing = jax.tree.map(lambda p: jnp.zeros(p.shape, _workers.wide(p.dtype)), (value, like))
-        (value, gradient), _ = lax.scan(add, nothing, (jnp.arange(m), parts))
-        if value.count is not None:
+        value, gradient = _workers.added_up(
+            lambda part: loss_and_gradient(params, part[0], jax.random.fold_in(key, part[1])), (parts, jnp.arange(m))
+        )
+        if m == 1 or value.count is not None:
             return value, gradient
         return jax.tree.map(lambda x: x / m, value), jax.tree.map(lambda g, p: (g / m).astype(p.dtype), gradient, like)
 
@@ -150,7 +140,7 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
     `key` determines the order; the run's own key does not change it. The sampler is `(population, key, t) -> batch`,
     with leaves [B, ...].
 
-    >>> sampler = batches(3, key=jax.random.key(0))
+    >>> sampler = jax.jit(batches(3, key=jax.random.key(0)))
     >>> population = Population(jnp.arange(4), jnp.array([0]), jnp.array([4]))
     >>> drawn = jnp.concatenate([sampler(population, None, t) for t in range(4)])
     >>> print(jnp.sort(drawn.reshape(3, 4)))

@@ -102,12 +102,12 @@ def _seldom(where, loss, inner, outer, workers, steps, all_reduce, uplink) -> Al
 
     def init_fn(params: Tree) -> DiLoCoState:
         params = _workers.placed(team, params)
-        start = _workers.each(team, lambda p: (inner.init(p), mean.init(p)), own=(False,), results=(True, True))
-        states, links = start(params)
+        states, links = _workers.each(team, lambda p: (inner.init(p), mean.init(p)))(params)
         state = DiLoCoState(params, outer.init(params), states, links, jnp.zeros((), jnp.int32))
         return _workers.placed(team, state)
 
-    def train(params, outer_state, state, link, parts, key, count):
+    def train(before: DiLoCoState, parts: Tree, key: jax.Array) -> tuple[DiLoCoState, dict]:
+        params, outer_state, state, link, count = before
         loss_key, wire_key = jax.random.split(key)
         own_key = jax.random.fold_in(loss_key, lax.axis_index(team.axis_name))
 
@@ -123,15 +123,11 @@ def _seldom(where, loss, inner, outer, workers, steps, all_reduce, uplink) -> Al
         change = jax.tree.map(jnp.subtract, params, local)
         change, value, link = mean.update(change, jnp.mean(values), link, params, wire_key, count)
         updates, outer_state = outer.update(change, outer_state, params, value=value)
-        return optax.apply_updates(params, updates), outer_state, state, link, value
+        return DiLoCoState(optax.apply_updates(params, updates), outer_state, state, link, count + 1), {"loss": value}
 
-    own, results = (False, False, True, True, True, False, False), (False, False, True, True, False)
-    spread = _workers.each(team, train, own=own, results=results)
+    spread = _workers.stepping(team, train, DiLoCoState, "inner", "uplink")
 
     def round_fn(state: DiLoCoState, batch: Tree, key: jax.Array) -> tuple[DiLoCoState, dict]:
-        parts = _workers.split_batch(where, team, batch, steps, "steps")
-        key = _keys.portable(key)
-        *new, value = spread(state.params, state.outer, state.inner, state.uplink, parts, key, state.round)
-        return DiLoCoState(*new, state.round + 1), {"loss": value}
+        return spread(state, _workers.split_batch(where, team, batch, steps, "steps"), _keys.portable(key))
 
     return Algorithm(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.outer))

@@ -31,6 +31,7 @@ from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts
 from jfed.parallel.replicated import _separable, _workers
 from jfed.parallel.replicated.data import accumulated
+from jfed.tree import wide
 
 
 class ZeroState(NamedTuple):
@@ -74,13 +75,11 @@ def zero1(
       separate: as in `data_parallel`.
 
     >>> method = zero1(lambda w, x, key: jnp.sum((w[None] - x) ** 2, 1) / 2, optax.adam(0.5), workers=2)
-    >>> state, _ = method.round(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))
+    >>> state, _ = jax.jit(method.round)(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))
     >>> print(state.params.round(3), state.optimizer[0].mu.shape)
     [0.5 0.5 0.5] (2, 2)
     """
-    return _zero(
-        "zero1", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate, at_once=False
-    )
+    return _zero("zero1", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate)
 
 
 def zero2(
@@ -99,13 +98,11 @@ def zero2(
     Sent by a worker: (m + 1) k (n - 1) / n bytes a step on a ring. Arguments are those of `zero1`.
 
     >>> method = zero2(lambda w, x, key: jnp.sum((w[None] - x) ** 2, 1) / 2, optax.sgd(0.5), workers=2, accumulate=2)
-    >>> state, metrics = method.round(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))
+    >>> state, metrics = jax.jit(method.round)(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))
     >>> print(state.params, metrics["loss"])
     [0.5 0.5 0.5] 1.5
     """
-    return _zero(
-        "zero2", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate, at_once=True
-    )
+    return _zero("zero2", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate)
 
 
 def _zero(
@@ -118,8 +115,6 @@ def _zero(
     accumulate: int,
     clip_norm: Any,
     separate: bool,
-    *,
-    at_once: bool,
 ) -> Algorithm:
     team = _workers.of(where, workers)
     _validate.at_least_one(where, "accumulate", accumulate, "1 takes a worker's share at once")
@@ -149,7 +144,7 @@ def _zero(
         return statistics.beside(optax.GradientTransformationExtraArgs(inner.init, update_fn))
 
     def clipped(gradient: Tree) -> Tree:
-        squares = sum(jnp.sum(jnp.square(g.astype(_workers.wide(g.dtype)))) for g in jax.tree.leaves(gradient))
+        squares = sum(jnp.sum(jnp.square(wide(g))) for g in jax.tree.leaves(gradient))
         norm = jnp.sqrt(lax.psum(squares, team.axis_name))
         return jax.tree.map(lambda g: jnp.where(norm < clip_norm, g, (g / norm).astype(g.dtype) * clip_norm), gradient)
 
@@ -159,33 +154,31 @@ def _zero(
 
     def init_fn(params: Tree) -> ZeroState:
         params = _workers.placed(team, params)
-        start = _workers.each(team, lambda p: (of_shares(p).init(_own(p, team)),), own=(False,), results=(True,))
-        (states,) = start(params)
+        states = _workers.each(team, lambda p: of_shares(p).init(_own(p, team)))(params)
         return _workers.placed(team, ZeroState(params, states, jnp.zeros((), jnp.int32)))
 
-    def step(params: Tree, state: Tree, parts: Tree, key: jax.Array) -> tuple:
+    def step(before: ZeroState, parts: Tree, key: jax.Array) -> tuple[ZeroState, dict]:
+        params, state, count = before
         mine, key = _own(params, team), jax.random.fold_in(key, lax.axis_index(team.axis_name))
-        if at_once:
+        if where == "zero2":
             value, gradient = accumulated(share_of, mine)(params, parts, key)
         else:
             value, gradient = accumulated(one, params)(params, parts, key)
             gradient = scattered(gradient)
-        total, count = jax.tree.map(lambda x: lax.pmean(x, team.axis_name), value)
-        value, gradient = _workers.over_count(_workers.Total(total, count), gradient, mine, lambda count: count)
+        value, gradient = _workers.over_count(lax.pmean(value, team.axis_name), gradient, mine)
         updates, state = of_shares(params).update(gradient, state, mine, value=value)
         whole = all_gather(optax.apply_updates(mine, updates), team.axis_name)
         params = jax.tree.map(lambda p, w: uncut(w.reshape(team.count, -1), p.size).reshape(p.shape), params, whole)
-        return params, state, value
+        return ZeroState(params, state, count + 1), {"loss": value}
 
-    spread = _workers.each(team, step, own=(False, True, True, False), results=(False, True, False))
+    spread = _workers.stepping(team, step, ZeroState, "optimizer")
 
     def round_fn(state: ZeroState, batch: Tree, key: jax.Array) -> tuple[ZeroState, dict]:
         parts = _workers.split_batch(where, team, batch, accumulate, "microbatches")
         key = portable(key)
         if not separate:
             _separable.check_loss(where, loss, state.params, batch, key, team.count * accumulate)
-        params, states, value = spread(state.params, state.optimizer, parts, key)
-        return ZeroState(params, states, state.step + 1), {"loss": value}
+        return spread(state, parts, key)
 
     return Algorithm(init_fn, round_fn, lambda state: state.params)
 
