@@ -88,6 +88,7 @@ CASES = {
     "data": ("dense", {"data": 8}, {}),
     "data_microbatches": ("dense", {"data": 4}, {"microbatches": 4, "recompute": False}),
     "fsdp": ("dense", {"data": 8}, {"fully_sharded": True}),
+    "fsdp_residual": ("residual", {"data": 4}, {"fully_sharded": True}),
     "fsdp_kept_microbatches": ("dense", {"data": 4}, {"fully_sharded": True, "recompute": False, "microbatches": 2}),
     "tensor": ("dense", {"tensor": 4}, {}),
     "sequence_parallel": ("sequence_parallel", {"tensor": 4}, {}),
@@ -167,7 +168,7 @@ def trained(name, optimizer=SGD, steps=1):
     round_fn = jax.jit(method.round)
     for _ in range(steps):
         state, metrics = round_fn(state, BATCH, KEY)
-    return method.params(state), metrics["loss"], state, round_fn._cache_size()
+    return jax.jit(method.params)(state), metrics["loss"], state, round_fn._cache_size()
 
 
 @functools.cache

@@ -6,6 +6,7 @@ import numpy as np
 import problem
 import pytest
 import together
+import two_meshes
 import two_processes
 
 from jfed import checkpoint, report
@@ -29,6 +30,10 @@ def test_two_processes_each_load_their_clients_and_record_the_run_that_one_does(
     assert checkpoint.latest(folder / "run" / "checkpoints") == 2
     first, second = (json.loads((folder / f"loaded_{i}.json").read_text()) for i in range(2))
     assert first and second and sorted(first + second) == sorted(cohorts) and len(cohorts) == 2 * 7
+
+
+def test_a_step_of_a_model_sharded_over_two_processes_is_one_devices(folder):
+    two_meshes.check_trained(folder, "fsdp_residual")
 
 
 def test_peers_and_an_all_reduce_of_two_processes_are_those_of_one(folder):

@@ -23,6 +23,12 @@ SPECS = {"w": P("x", "y"), "half": P("y"), "edges": P(("x", "y")), "whole": P()}
 LARGE = (8192, 4096)  # 134 MB
 
 
+@jax.jit
+def _after_a_step(params):
+    optimizer = optax.adamw(1e-3)
+    return optimizer.update(jax.tree.map(lambda p: p * 2, params), optimizer.init(params), params)[1]
+
+
 def values():
     """Params, an optimizer's state after a step, and keys, made in numpy alike everywhere."""
     rng = np.random.default_rng(0)
@@ -32,8 +38,7 @@ def values():
         "edges": np.array([-0.0, np.nan, np.inf, 1e-45] + [-0.0] * 12, np.float32),
         "whole": rng.normal(size=5).astype(np.float32),
     }
-    optimizer = optax.adamw(1e-3)
-    opt = optimizer.update(jax.tree.map(lambda p: p * 2, params), optimizer.init(params), params)[1]
+    opt = _after_a_step(params)
     return {"params": params, "opt": opt, "keys": jax.random.split(jax.random.key(3), 8), "step": jnp.int32(7)}
 
 
@@ -113,6 +118,16 @@ def train(folder, name):
     whole = jax.jit(lambda x: x, out_shardings=NamedSharding(devices, P()))
     found = [np.asarray(x.addressable_data(0)) for x in jax.tree.leaves(whole((params, loss)))]
     np.savez(folder / f"{name}_{jax.process_index()}.npz", *found, programs=programs)
+
+
+def check_trained(folder, name):
+    """Asserts that both processes wrote the step of one device, from one program."""
+    alone = jax.tree.leaves(meshes.alone(name))
+    for process in range(2):
+        found = np.load(folder / f"{name}_{process}.npz")
+        for i, leaf in enumerate(alone):
+            np.testing.assert_allclose(found[f"arr_{i}"], leaf, rtol=0, atol=1e-5)
+        assert found["programs"] == 1 and len(found.files) == len(alone) + 1
 
 
 def main(folder, *names):

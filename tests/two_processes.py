@@ -1,4 +1,4 @@
-"""One of two processes, two devices each: a streamed federation, peers and an all-reduce. See test_processes.py."""
+"""One of two processes, two devices each: a streamed federation, peers, an all-reduce and a sharded model."""
 
 import json
 import sys
@@ -10,6 +10,7 @@ import numpy as np
 import optax
 import problem
 import quadratic
+import two_meshes
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jfed import collectives, data, experiment, gossip, local, mesh, report, run, sampling
@@ -81,6 +82,7 @@ def main(folder):
     (folder / f"loaded_{jax.process_index()}.json").write_text(json.dumps(loaded))
     of_peers = peers(gossip.mix.on_mesh(devices, axis="clients"))
     np.savez(folder / f"peers_{jax.process_index()}.npz", peers=here(of_peers), summed=here(summed(devices)))
+    two_meshes.train(folder, "fsdp_residual")
     if jax.process_index() == 0:
         np.savez(folder / "params.npz", **{k: v.addressable_data(0) for k, v in params.items()})
 

@@ -5,6 +5,7 @@ import time
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.experimental import io_callback
 
@@ -16,14 +17,17 @@ KEY = jax.random.key(3)
 BATCH = random_batch(8)
 
 
+def normal(seed, *shape):
+    return np.float32(np.random.default_rng(seed).normal(size=shape))
+
+
 def examples():
-    x = jax.random.normal(jax.random.key(0), (200, 10))
-    return {"x": x, "y": x @ jax.random.normal(jax.random.key(1), (10,)) / 3}
+    x = normal(0, 200, 10)
+    return {"x": x, "y": x @ normal(1, 10) / 3}
 
 
 def params(width=16):
-    draw = jax.random.normal
-    return {"in": draw(jax.random.key(2), (10, width)) / 3, "out": draw(jax.random.key(4), (width,)) / 4}
+    return {"in": normal(2, 10, width) / 3, "out": normal(4, width) / 4}
 
 
 def loss(params, batch, key):

@@ -18,7 +18,7 @@ BATCH = {
     "y": DRAW.normal(size=(8, 6)).astype(np.float32),
     "real": (np.arange(6) < LENGTH[:, None]).astype(np.float32),
 }
-START, RATE = jnp.zeros(3), 0.1
+START, RATE = np.zeros(3, np.float32), 0.1
 
 
 def errors(w, batch):
@@ -55,7 +55,7 @@ def step(method, params=START, batch=BATCH):
 @pytest.mark.parametrize("pair", ["of each example", *slow("of the batch")])
 @pytest.mark.parametrize("name", ALL)
 def test_a_pair_of_total_and_count_weighs_each_part_by_its_count(name, pair):
-    value, gradient = jax.value_and_grad(over_tokens)(START, BATCH)
+    value, gradient = jax.jit(jax.value_and_grad(over_tokens))(START, BATCH)
     params, loss = step(METHODS[name](PAIRS[pair], optax.sgd(RATE), workers=2, accumulate=4))
     np.testing.assert_allclose(params, -RATE * gradient, rtol=1e-5)
     np.testing.assert_allclose(loss, value, rtol=1e-5)
@@ -126,7 +126,7 @@ def test_each_part_may_be_a_batch_of_its_own_and_running_statistics_are_the_mean
         quarters = BATCH["x"][:, 0].reshape(4, 2, 3)
         return jnp.mean(((quarters - quarters.mean(1, keepdims=True)) @ w) ** 2)
 
-    np.testing.assert_allclose(after["w"], 1 - RATE * jnp.sign(jax.grad(apart)(params["w"])), rtol=1e-4)
+    np.testing.assert_allclose(after["w"], 1 - RATE * np.sign(jax.jit(jax.grad(apart))(params["w"])), rtol=1e-4)
 
 
 LOCAL = {

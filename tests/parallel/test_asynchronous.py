@@ -22,10 +22,10 @@ from jfed.parallel.server.asynchronous import (
 
 KEY = jax.random.key(7)
 N = 4
-X = jax.random.normal(jax.random.key(1), (40, 3))
-POPULATION = core.Population({"x": X, "y": X @ jnp.array([1.0, -2.0, 0.5]) + 0.3}, jnp.array([0]), jnp.array([40]))
-PARAMS = {"w": jnp.zeros(3), "b": jnp.zeros(())}
-HEAVY = availability.lognormal(1.0, sigma=1.5)
+X = np.random.default_rng(1).normal(size=(40, 3)).astype(np.float32)
+POPULATION = core.Population({"x": X, "y": X @ np.float32([1.0, -2.0, 0.5]) + 0.3}, np.int32([0]), np.int32([40]))
+PARAMS = {"w": np.zeros(3, np.float32), "b": np.zeros((), np.float32)}
+HEAVY = jax.jit(availability.lognormal(1.0, sigma=1.5))
 
 
 def whole(population, key, t):
@@ -150,7 +150,7 @@ def test_a_run_is_that_written_out_by_hand():
         if (t + 1) % 3 == 0:
             m = 0.9 * m + total / 3
             w, total, steps = w - 0.05 * m, np.zeros(4), steps + 1
-        for other in np.flatnonzero(metrics["fetched"][t]):
+        for other in np.flatnonzero(np.asarray(metrics["fetched"])[t]):
             held[other], at[other] = w, steps
     np.testing.assert_array_equal(metrics["staleness"], ages)
     assert max(ages) > 2
@@ -198,7 +198,7 @@ def test_where_time_is_not_finite_the_model_is_not_a_number():
     method = make(optax.sgd(0.1), arrivals, workers=1)
     state, step = method.init(PARAMS), jax.jit(method.round)
     for seconds in (1.0, jnp.inf, jnp.nan):
-        after, _ = step(state._replace(queue=jnp.array(seconds)), POPULATION.examples, KEY)
+        after, _ = step(state._replace(queue=np.float32(seconds)), POPULATION.examples, KEY)
         check = np.isfinite if seconds == 1 else np.isnan
         assert check(method.params(after)["w"]).all()
     short = recorded(Trace(np.array([0]), np.array([[True] * N]), np.array([1.0])))
@@ -259,12 +259,12 @@ def oracle(durations, bound, length):
 @pytest.mark.parametrize("bound", [1, *(pytest.param(bound, marks=pytest.mark.slow) for bound in (None, 0, 3))])
 def test_arrivals_are_those_of_a_plain_event_loop_and_keep_the_bound(bound):
     def whole_seconds(key, cohort):  # exact sums, many ties, and none at all now and then
-        return jnp.floor(3 * HEAVY(key, cohort))
+        return jnp.float32(jax.random.key_data(key)[0] % (3 + 4 * cohort.ids.astype(jnp.uint32)))
 
     runs, length, workers = 12, 80, 5
     keys = jax.random.split(KEY, runs)
     arrivals = simulated(whole_seconds, bound)
-    traces = jax.vmap(lambda key: trace(arrivals, workers=workers, key=key, length=length))(keys)
+    traces = jax.jit(jax.vmap(lambda key: trace(arrivals, workers=workers, key=key, length=length)))(keys)
 
     @jax.jit
     @jax.vmap
@@ -278,7 +278,7 @@ def test_arrivals_are_those_of_a_plain_event_loop_and_keep_the_bound(bound):
 
     waited = 0
     for i, durations in enumerate(np.asarray(drawn(keys), float)):
-        got = jax.tree.map(lambda x: np.asarray(x[i]), traces)  # noqa: B023
+        got = jax.tree.map(lambda x: np.asarray(x)[i], traces)  # noqa: B023
         same(got, oracle(durations.tolist(), bound, length))
         sent = np.cumsum(got.worker[:, None] == np.arange(workers), axis=0)
         ahead = sent - sent.min(1, keepdims=True)
@@ -294,8 +294,10 @@ def after_the_first(*seconds):
     def data(seed):
         return jax.random.key_data(jax.random.fold_in(jax.random.fold_in(jax.random.key(seed), _keys.CLOCK), 0))
 
+    firsts = np.stack([data(np.uint32(0)), data(seed_of(KEY))])  # of the check at construction, and of the run
+
+    @jax.jit
     def duration(key, cohort):
-        firsts = jnp.stack([data(0), data(seed_of(KEY))])  # of the check at construction, and of the run
         first = jnp.any(jnp.all(firsts == jax.random.key_data(key)[None], 1))
         return jnp.where(first, 1.0, jnp.array(seconds)[cohort.ids])
 
@@ -385,7 +387,7 @@ def test_a_loss_of_another_shape_is_an_error():
     method = asynchronous(
         lambda params, batch, key: batch["x"] * params["w"][None],
         optax.sgd(0.1),
-        workers=2,
+        workers=N,
         arrivals=simulated(HEAVY),
         batch=random_batch(4),
     )

@@ -20,7 +20,7 @@ WAYS = {
     "zigzag": attention.zigzag_attention,
     "all_to_all": attention.all_to_all_attention,
 }
-Q, K, V, G = (jnp.asarray(np.random.default_rng(i).normal(size=(B, T, HEADS, D)), jnp.float32) for i in range(4))
+Q, K, V, G = (np.float32(np.random.default_rng(i).normal(size=(B, T, HEADS, D))) for i in range(4))
 BLOCK = B * HEADS * D  # numbers a token
 
 
@@ -86,15 +86,15 @@ def test_scores_far_too_large_for_exp_do_no_harm(way):
 
 
 def test_the_largest_score_may_come_last_or_first():
-    rising = jnp.arange(T, dtype=jnp.float32).reshape(1, T, 1, 1) * jnp.ones_like(K) * 4
+    rising = np.arange(T, dtype=np.float32).reshape(1, T, 1, 1) * np.ones_like(K) * 4
     for keys in (rising, -rising):
-        q = jnp.ones_like(Q)
+        q = np.ones_like(Q)
         assert_near(program("ring")(q, keys, V, G), alone()(q, keys, V, G), 1e-4)
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_what_comes_later_is_not_seen(way):
-    changed = [x.at[:, 11:].set(7.0) for x in (K, V)]
+    changed = [np.where(np.arange(T)[:, None, None] < 11, x, np.float32(7)) for x in (K, V)]
     np.testing.assert_array_equal(program(way)(Q, *changed, G)[0][:, :11], program(way)(Q, K, V, G)[0][:, :11])
 
 
@@ -215,10 +215,10 @@ def test_all_to_all_attends_by_what_it_is_given():
         return jnp.broadcast_to(v[:, :1], v.shape)
 
     way = functools.partial(attention.all_to_all_attention, axis_name="sequence", attention=first_token)
-    parts = [jnp.stack(jnp.split(x, 4, axis=1)) for x in (Q, K, V)]
-    found = jax.vmap(way, axis_name="sequence")(*parts)
+    parts = [np.stack(np.split(x, 4, axis=1)) for x in (Q, K, V)]
+    found = np.asarray(jax.jit(jax.vmap(way, axis_name="sequence"))(*parts))
     assert set(shapes) == {(B, T, HEADS // 4, D)}
-    np.testing.assert_array_equal(jnp.concatenate(list(found), axis=1), jnp.broadcast_to(V[:, :1], V.shape))
+    np.testing.assert_array_equal(np.concatenate(list(found), axis=1), np.broadcast_to(V[:, :1], V.shape))
 
 
 @pytest.mark.parametrize("way", ["ring", *(pytest.param(way, marks=pytest.mark.slow) for way in WAYS if way != "ring")])
@@ -228,4 +228,4 @@ def test_in_half_precision_gradients_are_those_of_single_within_its_rounding(way
     exact = alone()(*(x.astype(jnp.float32) for x in small))
     for x, want in zip(program(way)(*small), exact, strict=True):
         assert x.dtype == jnp.bfloat16
-        assert jnp.linalg.norm(x.astype(jnp.float32) - want) < 0.006 * jnp.linalg.norm(want)
+        assert np.linalg.norm(np.float32(x) - np.float32(want)) < 0.006 * np.linalg.norm(want)

@@ -206,7 +206,7 @@ def test_a_round_of_split_clients_is_that_of_whole_ones():
     def one_round(loss, client_map, on_mesh, place):
         work = local.full_batch(loss, optax.sgd(0.1), epochs=2)
         method = on_mesh(federated(work, client_map=client_map, server=optax.sgd(1.0, momentum=0.9)))
-        cohort = place(problem.cohort_of([3, 0, 5, 8], work))
+        cohort = place(jax.jit(lambda: problem.cohort_of([3, 0, 5, 8], work))())
         return jax.jit(method.round)(method.init(params()), cohort, place(KEY(3)))[0]
 
     found = one_round(

@@ -23,9 +23,9 @@ def data(rows, seed=0):
 
 
 PARAMS = {
-    "w": jnp.asarray(np.random.default_rng(1).normal(size=(6, 5)), jnp.float32) / 2,
-    "v": jnp.asarray(np.random.default_rng(2).normal(size=(5,)), jnp.float32) / 2,
-    "b": jnp.zeros(()),
+    "w": np.float32(np.random.default_rng(1).normal(size=(6, 5))) / 2,
+    "v": np.float32(np.random.default_rng(2).normal(size=(5,))) / 2,
+    "b": np.zeros((), np.float32),
 }
 EXAMPLES = data(STEPS * B)
 
@@ -39,16 +39,20 @@ def part(t, size=B):
     return jax.tree.map(lambda x: x[t * size : (t + 1) * size], EXAMPLES)
 
 
+@functools.partial(jax.jit, static_argnums=0)
+def plain_step(optimizer, params, state, batch):
+    value, gradient = jax.value_and_grad(lambda p: jnp.mean(loss(p, batch)))(params)
+    updates, state = optimizer.update(gradient, state, params)
+    return optax.apply_updates(params, updates), state, value
+
+
 @functools.cache
 def alone():
     """The models and losses of one worker on the whole batches."""
     optimizer, params, seen = optax.adam(0.05), PARAMS, []
     state = optimizer.init(params)
-    step = jax.jit(lambda p, b: jax.value_and_grad(lambda p: jnp.mean(loss(p, b)))(p))
     for t in range(STEPS):
-        value, gradient = step(params, part(t))
-        updates, state = optimizer.update(gradient, state, params)
-        params = optax.apply_updates(params, updates)
+        params, state, value = plain_step(optimizer, params, state, part(t))
         seen.append((params, value))
     return seen
 
@@ -141,7 +145,7 @@ def test_optimizers_of_parts_of_the_model_and_clipped_gradients_do_not_see_share
     want = one_step_each(parallel.data_parallel(loss, whole, workers=4))
     found = one_step_each(zero(loss, chained, workers=4, **options))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=2e-6), found, want)
-    moved = optax.tree.norm(optax.tree.sub(found, PARAMS))
+    moved = np.sqrt(sum(np.sum((found[name] - PARAMS[name]) ** 2) for name in PARAMS))
     assert moved > 1e-3 if name != "clipped" else abs(moved - 0.5 * 0.1) < 1e-6
 
 
@@ -204,8 +208,9 @@ def test_what_a_loss_and_what_a_message_draw_from_are_different_keys(make):
 
     def reduce(tree, axis_name, *, key, round):
         del round
-        note("wire", [jax.random.fold_in(jax.random.fold_in(key, i), j) for i in range(4) for j in range(4)])
-        note("wire", [jax.random.fold_in(key, i) for i in range(4)])
+        four = jax.vmap(jax.random.fold_in, (None, 0))
+        keys = four(key, jnp.arange(4))
+        note("wire", [keys, jax.vmap(four, (0, None))(keys, jnp.arange(4))])
         return jax.lax.psum(tree, axis_name)
 
     def drawing(params, batch, key):
@@ -273,11 +278,12 @@ def test_batches_are_epochs_without_replacement_and_runs_resume_in_them():
     sample = jax.jit(parallel.batches(20, key=KEY))
     drawn = np.concatenate([sample(population, KEY, t) for t in range(5)]).reshape(2, 50)
     assert all(sorted(epoch) == list(range(50)) for epoch in drawn.tolist()) and (drawn[0] != drawn[1]).any()
-    assert (parallel.batches(20, key=jax.random.key(1))(population, KEY, 0) != drawn[0, :20]).any()
+    assert (jax.jit(parallel.batches(20, key=jax.random.key(1)))(population, KEY, 0) != drawn[0, :20]).any()
 
 
 def one_step_each(method):
-    return method.params(jax.jit(method.round)(method.init(PARAMS), part(0), KEY)[0])
+    step = jax.jit(lambda params, batch, key: method.params(method.round(method.init(params), batch, key)[0]))
+    return jax.device_get(step(PARAMS, part(0), KEY))
 
 
 def test_local_sgd_of_one_step_is_data_parallel():
@@ -311,8 +317,7 @@ def test_diloco_is_the_papers_algorithm():
     method = parallel.diloco(loss, inner=optax.adamw(0.01), workers=n, steps=h)
     state, round_fn = method.init(PARAMS), jax.jit(method.round)
     inner, theta = optax.adamw(0.01), PARAMS
-    states, velocity = [inner.init(theta)] * n, jax.tree.map(jnp.zeros_like, theta)
-    gradient = jax.jit(jax.grad(lambda p, batch: jnp.mean(loss(p, batch))))
+    states, velocity = [inner.init(theta)] * n, jax.tree.map(np.zeros_like, theta)
     for t in range(rounds):
         batch = part(t, n * h * b)
         state, _ = round_fn(state, batch, KEY)
@@ -321,10 +326,9 @@ def test_diloco_is_the_papers_algorithm():
             local_model = theta
             for step in range(h):
                 first = (i * h + step) * b
-                g = gradient(local_model, jax.tree.map(lambda x, f=first: x[f : f + b], batch))
-                updates, states[i] = inner.update(g, states[i], local_model)
-                local_model = optax.apply_updates(local_model, updates)
-            changes.append(jax.tree.map(jnp.subtract, theta, local_model))
+                rows = jax.tree.map(lambda x, f=first: x[f : f + b], batch)
+                local_model, states[i], _ = plain_step(inner, local_model, states[i], rows)
+            changes.append(jax.tree.map(np.subtract, theta, local_model))
         delta = jax.tree.map(lambda *d: sum(d) / n, *changes)
         velocity = jax.tree.map(lambda v, d: 0.9 * v + d, velocity, delta)
         theta = jax.tree.map(lambda p, v, d: p - 0.7 * (d + 0.9 * v), theta, velocity, delta)

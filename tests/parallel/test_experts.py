@@ -16,9 +16,10 @@ from jfed.parallel.layers.experts import mixture_of_experts
 from jfed.parallel.layers.layered import Axes
 
 B, T, H, E, F = 4, 12, 6, 4, 8
-X = jnp.asarray(np.random.default_rng(0).normal(size=(B, T, H)), jnp.float32)
-W = jnp.asarray(np.random.default_rng(1).normal(size=(B, T, H)), jnp.float32)
+X = np.float32(np.random.default_rng(0).normal(size=(B, T, H)))
+W = np.float32(np.random.default_rng(1).normal(size=(B, T, H)))
 make = functools.partial(mixture_of_experts, E, hidden=F)
+gelu = jax.jit(jax.nn.gelu)
 
 
 @functools.cache
@@ -29,14 +30,11 @@ def params(num_experts=E):
         np.random.default_rng(2),
     )
     scales = {"router": 2 / H**0.5, "in": H**-0.5, "out": F**-0.5}
-    return {
-        name: {"kernel": jnp.asarray(scales[name] * draw.normal(size=shape), jnp.float32)}
-        for name, shape in shapes.items()
-    }
+    return {name: {"kernel": np.float32(scales[name] * draw.normal(size=shape))} for name, shape in shapes.items()}
 
 
 def applied(layer, p, x):
-    return jax.jit(lambda p, x: layer.apply(p, x, Axes()))(p, x)
+    return jax.device_get(jax.jit(layer.apply, static_argnums=2)(p, x, Axes()))
 
 
 def by_hand(params, x, *, top, capacity_factor, groups=1):
@@ -59,7 +57,7 @@ def by_hand(params, x, *, top, capacity_factor, groups=1):
                     continue
                 taken[e] += 1
                 gate = p[token, e] / (p[token, order[token]].sum() if top > 1 else 1)
-                hidden = np.asarray(jax.nn.gelu(x[begin + token] @ inside[e]))
+                hidden = np.asarray(gelu(x[begin + token] @ inside[e]))
                 added[begin + token] += gate * (hidden @ out[e])
         uneven.append(num_experts * (share * p.mean(0)).sum())
     return added, np.mean(uneven), dropped
@@ -88,15 +86,15 @@ def test_experts_take_the_tokens_that_a_plain_program_gives_them(setting):
 
 def test_a_token_that_no_expert_takes_gets_nothing():
     out, _ = applied(make(top=1, capacity_factor=1e-5), params(), X)  # room for one token
-    wanted = jnp.argmax(X @ params()["router"]["kernel"], axis=-1)
+    wanted = np.argmax(X @ params()["router"]["kernel"], axis=-1)
     first = [[list(row).index(e) == i for i, e in enumerate(row)] for row in np.asarray(wanted).tolist()]
-    np.testing.assert_array_equal(np.asarray(jnp.any(out != 0, axis=-1)), first)
+    np.testing.assert_array_equal(np.any(out != 0, axis=-1), first)
 
 
 def test_one_expert_is_a_dense_layer():
     p = params(1)
     out, loss = applied(mixture_of_experts(1, hidden=F, top=1, capacity_factor=1.0), p, X)
-    want = jax.nn.gelu(X @ p["in"]["kernel"][0]) @ p["out"]["kernel"][0]
+    want = np.asarray(gelu(X @ p["in"]["kernel"][0])) @ p["out"]["kernel"][0]
     np.testing.assert_allclose(out, want, rtol=0, atol=1e-5)
     np.testing.assert_allclose(loss, 0.01, rtol=1e-6)
 
@@ -116,11 +114,12 @@ def test_with_room_for_all_gradients_are_those_of_the_weighted_sum():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-5), got, want)
 
 
-@pytest.mark.parametrize(("kernel", "factor"), [(0.0, 1), (1e3, E)], ids=["no expert is preferred", "one gets all"])
-def test_the_balance_has_its_extremes(kernel, factor):
-    one = jnp.zeros((H, E)).at[:, 2].set(kernel)
-    _, loss = applied(make(top=1, balance=0.5), params() | {"router": {"kernel": one}}, jnp.abs(X))
-    np.testing.assert_allclose(loss, 0.5 * factor, rtol=1e-6)
+def test_the_balance_has_its_extremes():
+    layer, one = make(top=1, balance=0.5), np.zeros((H, E), np.float32)
+    for kernel, factor in (0.0, 1), (1e3, E):  # no expert is preferred; one gets all
+        one[:, 2] = kernel
+        _, loss = applied(layer, params() | {"router": {"kernel": one}}, np.abs(X))
+        np.testing.assert_allclose(loss, 0.5 * factor, rtol=1e-6)
 
 
 LAYER = make(capacity_factor=1.0, balance=0.3, groups=4)  # some tokens are dropped

@@ -68,12 +68,12 @@ def devices(*shape):
 @functools.cache
 def alone():
     """Models and losses of one device that descends the mean over whole batches."""
-    params, state, seen = PARAMS, RATES.init(PARAMS), []
+    params, velocity, seen = PARAMS, jax.tree.map(np.zeros_like, PARAMS), []
     step = jax.jit(jax.value_and_grad(of_batch))
     for t in range(STEPS):
-        value, gradient = step(params, batch(t))
-        updates, state = RATES.update(gradient, state, params)
-        params = optax.apply_updates(params, updates)
+        value, gradient = jax.device_get(step(params, batch(t)))
+        velocity = jax.tree.map(lambda v, g: 0.9 * v + g, velocity, gradient)
+        params = jax.tree.map(lambda p, v: p - 0.5 * v, params, velocity)
         seen.append((params, value))
     return seen
 
@@ -113,10 +113,10 @@ def slow(*cases):
 def test_every_scheme_trains_as_one_device_does_and_compiles_once(scheme, workers):
     method = hybrid(MODEL, loss, RATES, workers=WORKERS[workers](), scheme=SCHEMES[scheme])
     round_fn, state = jax.jit(method.round), method.init(PARAMS)
-    assert_close(method.params(state), PARAMS, atol=0)
+    assert_close(jax.jit(method.params)(state), PARAMS, atol=0)
     for t, (params, value) in enumerate(alone()):
         state, metrics = round_fn(state, batch(t), KEY)
-        assert_close(method.params(state), params)
+        assert_close(jax.jit(method.params)(state), params)
         np.testing.assert_allclose(metrics["loss"], value, rtol=1e-5)
     assert round_fn._cache_size() == 1
 
@@ -136,7 +136,7 @@ def test_a_scheme_brings_every_example_to_all_workers_once_in_the_order_of_its_t
     n, b = 4, 8
     turns = SCHEMES[scheme](n)
     rows = jnp.arange(n * b).reshape(n, b)
-    found = [jax.vmap(lambda x, c=c: c(x, "workers"), axis_name="workers")(rows) for c in turns.collect]
+    found = jax.jit(jax.vmap(lambda x: [collect(x, "workers") for collect in turns.collect], axis_name="workers"))(rows)
     for on_workers, expected in zip(found, own_examples(scheme, n, b), strict=True):
         np.testing.assert_array_equal(on_workers, np.broadcast_to(expected, (n, expected.size)))
 
@@ -183,12 +183,12 @@ def test_with_a_variable_batch_dense_layers_step_after_each_turn_and_convolution
 def test_a_device_holds_its_units_of_dense_layers_and_of_their_optimizers_state_only():
     """A ring adds up the gradients of convolutions, and all of the optimizer's numbers are those of one device."""
     optimizer = optax.chain(by_loss(), optax.adam(0.1))
-    method = hybrid(MODEL, loss, optimizer, workers=devices(4), all_reduce=ring_all_reduce)
+    method = hybrid(MODEL, loss, optimizer, workers=devices(4), all_reduce=ring_all_reduce, scheme=assemble_all)
     state, _ = jax.jit(method.round)(method.init(PARAMS), batch(0), KEY)
     after, value = alone()[0]
     gradient = jax.tree.map(lambda a, b: (a - b) / 0.5, PARAMS, after)  # of its first step, whose rate is 0.5
     assert_close(state.features_optimizer[1][0].mu["w"], 0.1 * value * gradient.features["w"])
-    mu = jnp.moveaxis(state.dense_optimizer[1][0].mu[0].kernel, 0, 1).reshape(F, 12)
+    mu = np.moveaxis(np.asarray(state.dense_optimizer[1][0].mu[0].kernel), 0, 1).reshape(F, 12)
     assert_close(mu, 0.1 * value * gradient.dense[0].kernel)
     for layers in (state.dense, state.dense_optimizer[1][0].mu):
         shapes = [[shard.data.shape for shard in layer.kernel.addressable_shards] for layer in layers]
@@ -309,8 +309,9 @@ def test_a_small_alexnet_trains_all_of_its_layers():
 def test_the_alexnet_is_that_of_flax():
     """Layer by layer from the paper's list, with strides, pads and pools written once more."""
     model, channels, units = alexnet((67, 71, 3), 5, width=1 / 32), (2, 6, 12, 12, 8), 128
-    params = model.init(KEY)
-    params = jax.tree.map(lambda p: p + 0.05 * numbers(p.size, *p.shape), params)
+    shapes = jax.eval_shape(model.init, KEY)
+    params = jax.tree.map(lambda p: numbers(p.size, *p.shape) * (2 * p.shape[-1] / p.size) ** 0.5, shapes)
+    params = jax.tree.map(lambda p: p if p.ndim > 1 else 0.05 * p, params)
 
     class Flax(nn.Module):
         @nn.compact
@@ -336,7 +337,7 @@ def test_the_alexnet_is_that_of_flax():
 
 def first_round(size=B, params=PARAMS, workers=4, model=MODEL, loss=loss, **options):
     method = hybrid(model, loss, RATES, workers=workers, **options)
-    return method.round(method.init(params), batch(0, size), KEY)
+    return jax.eval_shape(lambda params: method.round(method.init(params), batch(0, size), KEY), params)
 
 
 UNEVEN = PARAMS._replace(dense=(*PARAMS.dense[:2], Dense(numbers(0, 4, 10), numbers(0, 10))))
@@ -387,7 +388,7 @@ def test_what_cannot_be_split_is_an_error_of_one_line(name):
 
 def test_optimizers_that_look_at_more_than_a_worker_has_are_refused():
     clipped = optax.chain(optax.clip_by_global_norm(1.0), RATES)
-    hybrid(MODEL, loss, clipped, workers=2, dense_optimizer=RATES).init(PARAMS)
+    jax.eval_shape(hybrid(MODEL, loss, clipped, workers=2, dense_optimizer=RATES).init, PARAMS)
     for options in ({"optimizer": clipped}, {"optimizer": RATES, "dense_optimizer": clipped}):
         with pytest.raises(ValueError, match="looks at more than single numbers"):
             hybrid(MODEL, loss, workers=2, **options).init(PARAMS)

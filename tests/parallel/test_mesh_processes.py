@@ -1,7 +1,5 @@
 """Two real processes of four devices train over a mesh as one device does, and read each other's checkpoints."""
 
-import jax
-import meshes
 import numpy as np
 import pytest
 import together
@@ -11,9 +9,8 @@ from two_meshes import LARGE, large, placed, same_parts, shapes
 
 from jfed import checkpoint, mesh
 
-pytestmark = pytest.mark.xdist_group("mesh processes")
-SLOW = ["fsdp", "3d_fsdp_interleaved", "data", "pipe_tensor", "sequence_parallel", "ring_attention", "experts", "1f1b"]
-CASES = ["pipe_data_tensor", *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("mesh processes")]  # a default case: ../test_processes.py
+CASES = ["fsdp", "3d_fsdp_interleaved", "data", "pipe_tensor", "sequence_parallel", "ring_attention", "experts", "1f1b"]
 
 
 @pytest.fixture(scope="module")
@@ -25,17 +22,11 @@ def folder(request, tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", ["pipe_data_tensor", *CASES])
 def test_a_step_in_two_processes_is_one_devices(name, folder):
-    alone = jax.tree.leaves(meshes.alone(name))
-    for process in range(2):
-        found = np.load(folder / f"{name}_{process}.npz")
-        for i, leaf in enumerate(alone):
-            np.testing.assert_allclose(found[f"arr_{i}"], leaf, rtol=0, atol=1e-5)
-        assert found["programs"] == 1 and len(found.files) == len(alone) + 1
+    two_meshes.check_trained(folder, name)
 
 
-@pytest.mark.slow
 def test_two_processes_restore_what_one_saved_each_its_half_and_one_what_two_saved(tmp_path):
     devices = mesh.make((4, 2), ("x", "y"))
     checkpoint.save(tmp_path / "small", 4, placed(devices))

@@ -125,7 +125,7 @@ def test_the_simulation_replays_what_real_processes_did():
     assert optax.tree.get(state.server.optimizer, "scale") < 1  # so it received the losses
 
 
-PULL = jnp.ones(3)
+PULL = np.ones(3, np.float32)
 
 
 def pulls(port, number, *, until=None, timeout=60.0, described=None):

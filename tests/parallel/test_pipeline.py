@@ -30,8 +30,8 @@ def small(params, h):
     return h + jnp.tanh(h @ (2 * params["in"])) @ params["out"]
 
 
-SMALL = {"in": jnp.linspace(-1, 1, 6).reshape(2, 3), "out": jnp.linspace(1, 2, 6).reshape(3, 2)}
-H, DY = jnp.linspace(-1, 2, 8).reshape(4, 2), jnp.linspace(2, 1, 8).reshape(4, 2)
+SMALL = {"in": np.float32(np.linspace(-1, 1, 6)).reshape(2, 3), "out": np.float32(np.linspace(1, 2, 6)).reshape(3, 2)}
+H, DY = np.float32([np.linspace(-1, 2, 8), np.linspace(2, 1, 8)]).reshape(2, 4, 2)
 
 
 @pytest.mark.parametrize("recompute", [True, False])
@@ -164,7 +164,7 @@ def test_whole_numbers_between_blocks_are_refused():
     method = on_mesh(model, optax.sgd(1.0), mesh=mesh.make((2,), ("pipe",)), microbatches=2)
     batch = {"x": jnp.zeros((4, 1), jnp.int32)}
     with pytest.raises(ValueError, match="all of it must be floating"):
-        method.round(method.init(model.init(meshes.KEY)), batch, meshes.KEY)
+        jax.eval_shape(method.round, method.init(model.init(meshes.KEY)), batch, meshes.KEY)
 
 
 DRAW = np.random.default_rng(0)
@@ -213,7 +213,7 @@ def test_pipedream_descends_gradients_of_the_weights_that_a_microbatch_has_seen(
         return jax.value_and_grad(loss, (0, 1, 2))(enter, versions, leave)
 
     def descended(w, g):
-        return jax.tree.map(lambda x, d: x - rate * d, w, g)
+        return jax.tree.map(lambda x, d: x - rate * d, *jax.device_get((w, g)))
 
     blocks = [[jax.tree.map(lambda x, r=r: x[r * each : (r + 1) * each], parts.blocks)] for r in range(stages)]
     enter, leave, losses = [parts.enter], parts.leave, []
@@ -269,11 +269,11 @@ def test_permutes_inside_a_stage_are_refused(name, model):
         method.round(state, meshes.BATCH, meshes.KEY)
 
 
-def test_permutes_at_the_entrance_are_refused():
+def test_permutes_in_the_embedding_are_refused():
     model = toy(jnp.float32, lambda params, batch: jax.lax.ppermute(batch["x"], "pipe", [(0, 1), (1, 0)]))
     method = on_mesh(model, optax.sgd(1.0), mesh=mesh.make((2,), ("pipe",)), microbatches=2)
     with pytest.raises(ValueError, match="the model sends by permutes"):
-        method.round(method.init(model.init(meshes.KEY)), {"x": jnp.zeros((4, 1))}, meshes.KEY)
+        jax.eval_shape(method.round, method.init(model.init(meshes.KEY)), {"x": jnp.zeros((4, 1))}, meshes.KEY)
 
 
 def test_pipedream_without_a_pipe_is_refused():

@@ -30,7 +30,7 @@ def close(a, b, tolerance=1e-5):
 
 
 def normal(seed, *shape):
-    return jnp.asarray(0.5 * np.random.default_rng(seed).normal(size=shape), jnp.float32)
+    return np.float32(0.5 * np.random.default_rng(seed).normal(size=shape))
 
 
 @functools.cache
@@ -44,9 +44,7 @@ def params_of_a_model():
     }
 
 
-TOKENS, LABELS = (
-    jnp.asarray(np.random.default_rng(i).integers(low, V, (B, T)), jnp.int32) for i, low in ((10, 0), (11, -1))
-)
+TOKENS, LABELS = (np.int32(np.random.default_rng(i).integers(low, V, (B, T))) for i, low in ((10, 0), (11, -1)))
 
 
 def pair(params, x, axis_name, layout):
@@ -73,7 +71,7 @@ def sharded(tree, specs, n):
 
     def one(spec, x):
         axis = next((i for i, name in enumerate(spec) if name == "tensor"), None)
-        return jnp.stack([x] * n if axis is None else jnp.split(x, n, axis))
+        return np.stack([x] * n if axis is None else np.split(x, n, axis))
 
     return jax.tree.map(one, specs, tree, is_leaf=lambda s: isinstance(s, PartitionSpec))
 
@@ -106,17 +104,17 @@ def value_and_gradients(apply, axis_name):
 def of_one_device(name):
     """The case, and its outputs and gradients."""
     apply, params, specs, x = CASES[name]()
-    (_, y), gradient = jax.jit(value_and_gradients(apply, None))(params, x)
+    (_, y), gradient = jax.device_get(jax.jit(value_and_gradients(apply, None))(params, x))
     assert all(np.abs(g).max() > 1e-2 for g in jax.tree.leaves(gradient))
     return apply, params, specs, x, y, gradient
 
 
 def equals_one_device(name, n, how):
     apply, (_, params, specs, x, y, gradient) = CASES[name]()[0], of_one_device("whole" if name in LAYOUTS else name)
-    same = jax.tree.map(lambda leaf: jnp.stack([leaf] * n), x)
+    same = jax.tree.map(lambda leaf: np.stack([leaf] * n), x)
     program = jax.jit(how(value_and_gradients(apply, "tensor"), n))
     (_, ys), gradients = program(sharded(params, specs, n), same)
-    close(ys, jnp.stack([y] * n))
+    close(ys, np.stack([y] * n))
     close(gradients, sharded(gradient, specs, n))
 
 
@@ -145,7 +143,8 @@ NETWORKS = {
 
 
 def of_a_network(network, shape):
-    params = jax.tree.map(lambda leaf: leaf + 0.1, network.init(jax.random.key(0)))
+    shapes = jax.eval_shape(network.init, jax.random.key(0))
+    params = jax.tree.map(lambda x: 0.1 + normal(x.size, *x.shape) * (x.shape[-1] / x.size) ** 0.5, shapes)
     return network.apply, params, network.specs, normal(1, *shape)
 
 
@@ -167,11 +166,11 @@ def test_outputs_and_gradients_of_networks_are_those_of_one_device(name, n, how)
 
 def test_the_mlp_is_that_of_the_models():
     network, model = networks.mlp(784, 200, 200, 10), models.two_nn()
-    theirs = jax.tree.leaves(model.init(jax.random.key(0)))
+    theirs = jax.tree.map(lambda x: normal(x.size, *x.shape) / 10, jax.eval_shape(model.init, jax.random.key(0)))
     # Both name layers in order, a bias before its kernel.
-    ours = jax.tree.unflatten(jax.tree.structure(network.specs), theirs)
+    ours = jax.tree.unflatten(jax.tree.structure(network.specs), jax.tree.leaves(theirs))
     x = normal(1, 3, 784)
-    close(network.apply(ours, x), model.apply(model.init(jax.random.key(0)), x.reshape(3, 28, 28, 1)))
+    close(jax.jit(network.apply)(ours, x), jax.jit(model.apply)(theirs, x.reshape(3, 28, 28, 1)))
 
 
 def test_the_cnn_is_that_of_flax():
@@ -188,13 +187,13 @@ def test_the_cnn_is_that_of_flax():
     network, shape = NETWORKS["cnn of two"]
     _, params, _, x = of_a_network(network, shape)
     flat = params | {"dense": params["dense"] | {"kernel": params["dense"]["kernel"].reshape(-1, 8)}}
-    close(network.apply(params, x), Flax().apply({"params": flat}, x))
+    close(jax.jit(network.apply)(params, x), jax.jit(Flax().apply)({"params": flat}, x))
 
 
 @pytest.mark.parametrize("name", NETWORKS)
 def test_inputs_of_another_shape_or_of_whole_numbers_are_refused(name):
     network, shape = NETWORKS[name]
-    for x in (jnp.zeros((*shape, 2)), jnp.zeros(shape, jnp.uint8)):
+    for x in (np.zeros((*shape, 2)), np.zeros(shape, jnp.uint8)):
         with pytest.raises(ValueError, match=r"convert it to floats \[B, "):
             network.apply({}, x)
 
@@ -206,21 +205,21 @@ def test_losses_are_those_of_the_models_at_every_kind_of_label():
     close(nll[0], jax.jit(loss)((), {"x": logits[0][:, None], "y": labels[0][:, None]}))
     halves = np.stack(np.split(logits, 2, -1))
     split = jax.vmap(lambda half: tensor.cross_entropy(half, labels, "x"), axis_name="x")
-    close(jax.jit(split)(halves), jnp.stack([nll, nll]))
+    close(jax.jit(split)(halves), np.stack([nll, nll]))
 
 
 def test_logits_of_any_size_have_a_finite_loss():
     logits = jnp.array([[1e4, 0.0], [-1e4, -1e4]])
-    close(tensor.cross_entropy(logits, jnp.array([1, 0])), jnp.array([1e4, np.log(2)]))
+    close(jax.jit(tensor.cross_entropy)(logits, jnp.array([1, 0])), jnp.array([1e4, np.log(2)]))
 
 
 def test_a_token_outside_the_vocabulary_is_nan_on_every_device():
     table, tokens = normal(0, V, H), jnp.array([-1, 0, V - 1, V])
-    expected = jnp.stack([jnp.full(H, jnp.nan), table[0], table[-1], jnp.full(H, jnp.nan)])
-    halves = jnp.stack(jnp.split(table, 2))
-    found = jax.vmap(tensor.embedding, (None, 0, None), axis_name="x")(tokens, halves, "x")
-    close(found, jnp.stack([expected, expected]))
-    close(tensor.embedding(tokens, table), expected)
+    expected = np.stack([np.full(H, jnp.nan), table[0], table[-1], np.full(H, jnp.nan)])
+    halves = np.stack(np.split(table, 2))
+    found = jax.jit(jax.vmap(lambda half: tensor.embedding(tokens, half, "x"), axis_name="x"))(halves)
+    close(found, np.stack([expected, expected]))
+    close(jax.jit(tensor.embedding)(tokens, table), expected)
 
 
 def sent(f, *args, n=4):
@@ -325,13 +324,13 @@ def test_tokens_that_devices_do_not_divide_are_refused(f, message):
 def test_in_half_precision_norms_biases_and_logits_are_computed_in_single():
     x = (100 + normal(0, 3, H)).astype(jnp.bfloat16)  # a mean that half precision would lose
     params = {"scale": 1 + normal(1, H), "bias": normal(2, H)}
-    want = tensor.layer_norm(x.astype(jnp.float32), params)
-    found = tensor.layer_norm(x, params)
+    want = jax.jit(tensor.layer_norm)(x.astype(jnp.float32), params)
+    found = jax.jit(tensor.layer_norm)(x, params)
     assert found.dtype == jnp.bfloat16
     np.testing.assert_array_equal(found, want.astype(jnp.bfloat16))
     kernel, bias = normal(3, H, 5), 1e-3 * normal(4, 5)
     exact = x.astype(jnp.float32) @ kernel.astype(jnp.bfloat16).astype(jnp.float32) + bias[None]
-    close(tensor.column_dense(x, kernel, bias, dtype=jnp.float32), exact)
+    close(jax.jit(functools.partial(tensor.column_dense, dtype=jnp.float32))(x, kernel, bias), exact)
 
 
 def test_an_embeddings_messages_are_of_its_dtype_and_its_gradient_of_the_tables():
@@ -341,7 +340,7 @@ def test_an_embeddings_messages_are_of_its_dtype_and_its_gradient_of_the_tables(
         return h.astype(jnp.float32).sum()
 
     table = normal(0, 4, V // 4, H)
-    gradient = jax.vmap(jax.grad(loss), axis_name="tensor")(table)
+    gradient = jax.eval_shape(jax.vmap(jax.grad(loss), axis_name="tensor"), table)
     assert gradient.dtype == jnp.float32
     counted = count.traced(on_devices(jax.grad(loss), 4), jax.ShapeDtypeStruct(table.shape, table.dtype))
     assert set(counted.sent.tolist()) == {all_reduce(TOKENS.size * H) // 2}

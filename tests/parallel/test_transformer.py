@@ -20,8 +20,9 @@ from jfed.parallel.layers.transformer import transformer
 V, T, B = 8, 8, 4
 SIZES = {"width": 8, "layers": 2, "heads": 4, "context": T}
 P = PartitionSpec
-X, Y = (jax.random.randint(jax.random.key(i), (B, T), low, V) for i, low in ((0, 0), (1, -1)))
-BATCH = {"x": X, "y": Y.at[0].set(-1)}  # one example without labels
+X, Y = (np.random.default_rng(i).integers(low, V, (B, T), np.int32) for i, low in ((0, 0), (1, -1)))
+Y[0] = -1  # one example without labels
+BATCH = {"x": X, "y": Y}
 SPLIT = {"sequence_parallel": True}
 OVERLAPPED = SPLIT | {"overlap": True}
 EXPERTS = {"feed_forward": mixture_of_experts(4, hidden=8, groups=2, balance=0.1)}
@@ -41,7 +42,7 @@ def params_of(model):
     """No zeros and ones: biases and scales matter."""
     draw = np.random.default_rng(2)
     return jax.tree.map(
-        lambda x: jnp.asarray((x.ndim == 1) + 0.4 * draw.normal(size=x.shape), jnp.float32),
+        lambda x: np.float32((x.ndim == 1) + 0.4 * draw.normal(size=x.shape)),
         jax.eval_shape(model.init, jax.random.key(2)),
     )
 
@@ -90,8 +91,13 @@ def on_one_device(kind):
         (_, each), gradient = jax.jit(gradient_fn(model, Axes()))(model.split(params), BATCH)
     else:
         loss = models.cross_entropy(models.transformer(V, **SIZES))
-        gradient, each = jax.jit(jax.grad(lambda p: (jnp.mean(loss(p, BATCH)), loss(p, BATCH)), has_aux=True))(params)
-        gradient = model.split(gradient)
+
+        @jax.jit
+        def differentiated(params):
+            each, pull = jax.vjp(lambda params: loss(params, BATCH), params)
+            return each, model.split(*pull(jnp.full(B, 1 / B)))
+
+        each, gradient = differentiated(params)
     assert all(np.abs(g).max() > 1e-5 for g in jax.tree.leaves(gradient))
     return params, each, gradient
 
@@ -124,7 +130,7 @@ def test_losses_and_gradients_on_a_mesh_are_those_of_one_device(sizes, options):
     model.check(sizes)
     params, each, gradient = on_one_device("experts" if "feed_forward" in options else "plain")
     program = jax.jit(over(mesh.make(tuple(sizes.values()), tuple(sizes)), model))
-    found, gradients = program(model.split(params), BATCH)
+    found, gradients = program(jax.jit(model.split)(params), BATCH)
     close(found, each)
     close(gradients, gradient)
 
@@ -172,9 +178,9 @@ def test_parameters_are_the_tree_of_the_models_from_the_same_distribution():
 def test_joining_undoes_splitting(options):
     model = transformer(V, **SIZES, **options)
     params = params_of(model)
-    jax.tree.map(np.testing.assert_array_equal, model.join(model.split(params)), params)
+    jax.tree.map(np.testing.assert_array_equal, jax.jit(lambda p: model.join(model.split(p)))(params), params)
     assert jax.tree.structure(specs_of(model), is_leaf=lambda s: isinstance(s, PartitionSpec)) == jax.tree.structure(
-        model.split(params)
+        jax.eval_shape(model.split, params)
     )
 
 
@@ -183,7 +189,7 @@ def test_in_half_precision_activations_are_small_and_the_loss_and_gradients_sing
     model = transformer(V, **SIZES, compute_dtype=jnp.bfloat16)
     params, each, gradient = on_one_device("plain")
     parts, functions = model.split(params), model.functions(Axes())
-    h = functions.enter(parts.enter, BATCH)
+    h = jax.jit(functions.enter)(parts.enter, BATCH)
     assert h.dtype == functions.block(jax.tree.map(lambda x: x[0], parts.blocks), h).dtype == jnp.bfloat16
     (_, found), gradients = jax.jit(gradient_fn(model, Axes()))(parts, BATCH)
     assert {x.dtype.name for x in jax.tree.leaves((found, gradients))} == {"float32"}
@@ -194,12 +200,14 @@ def test_in_half_precision_activations_are_small_and_the_loss_and_gradients_sing
 
 def test_attention_is_what_one_gives():
     model = transformer(V, **SIZES, attention=lambda q, k, v: v)
-    params, *_ = on_one_device("plain")
-    h = jnp.zeros((1, 3, 8)).at[0, 0].set(1.0)
-    one = jax.tree.map(lambda x: x[0], model.split(params).blocks)
-    # Tokens depend on others through attention only.
-    moved = model.functions(Axes()).block(one, h + jnp.zeros_like(h).at[0, 0].set(jnp.arange(8.0)))
-    close(moved[0, 1:], model.functions(Axes()).block(one, h)[0, 1:])
+    h = np.zeros((2, 3, 8), np.float32)
+    h[:, 0] = np.ones(8), 1 + np.arange(8)
+
+    @jax.jit
+    def first_block(params):
+        return model.functions(Axes()).block(jax.tree.map(lambda x: x[0], model.split(params).blocks), h)
+
+    close(*np.asarray(first_block(params_of(model)))[:, 1:])  # tokens depend on others through attention only
 
 
 def test_balance_losses_of_all_blocks_are_added_to_every_example():
@@ -209,7 +217,7 @@ def test_balance_losses_of_all_blocks_are_added_to_every_example():
             return jnp.zeros_like(h), value * (1 + jnp.arange(B, dtype=jnp.float32))
 
         model = transformer(V, **SIZES, feed_forward=FeedForward(lambda key, width: {}, {}, apply, lambda sizes: None))
-        return losses(model, Axes(), model.split(params_of(model)), BATCH)
+        return losses(model, Axes(), jax.jit(model.split)(params_of(model)), BATCH)
 
     close(balanced(3.0) - balanced(0.0), SIZES["layers"] * 3.0 * (1 + jnp.arange(B)))
 
@@ -245,11 +253,11 @@ def of_a_block_again(functions, parts, h, batch):
     return jax.checkpoint(functions.block)(one, h)
 
 
-def of_the_exit(functions, parts, h, batch):
+def of_the_head(functions, parts, h, batch):
     return functions.leave(parts.leave, h, batch)
 
 
-def of_the_entrance(functions, parts, h, batch):
+def of_the_embedding(functions, parts, h, batch):
     return functions.enter(parts.enter, batch)
 
 
@@ -266,10 +274,10 @@ WHOLE_H, SHARED = 4 * B * T * 8, 4 * 8  # bytes of h, and of a parameter of its 
         # two gathers and a scatter
         pytest.param(of_a_block_again, SPLIT, 4 * WHOLE_H + 6 * SHARED, 3 * WHOLE_H, 0, marks=pytest.mark.slow),
         (of_a_block_again, OVERLAPPED, 4 * WHOLE_H + 6 * SHARED, 3 * WHOLE_H, 11 * 3),
-        pytest.param(of_the_exit, {}, WHOLE_H + 3 * 4 * B * T, 0, 0, marks=pytest.mark.slow),
-        (of_the_exit, SPLIT, WHOLE_H + 3 * 4 * B * T + 2 * SHARED, 0, 0),
-        pytest.param(of_the_entrance, {}, WHOLE_H, 0, 0, marks=pytest.mark.slow),
-        (of_the_entrance, SPLIT, WHOLE_H, 4 * T * 8, 0),  # the gradient of positions
+        pytest.param(of_the_head, {}, WHOLE_H + 3 * 4 * B * T, 0, 0, marks=pytest.mark.slow),
+        (of_the_head, SPLIT, WHOLE_H + 3 * 4 * B * T + 2 * SHARED, 0, 0),
+        pytest.param(of_the_embedding, {}, WHOLE_H, 0, 0, marks=pytest.mark.slow),
+        (of_the_embedding, SPLIT, WHOLE_H, 4 * T * 8, 0),  # the gradient of positions
     ],
 )
 def test_what_a_tensor_axis_sends_is_what_theory_says(function, options, reduced, gathered, permutes):

@@ -23,7 +23,7 @@ MESH = {"data": 2, "pipe": 2, "tensor": 2}
 
 
 MODEL = meshes.residual()
-PARAMS = MODEL.init(None)
+PARAMS = jax.device_get(MODEL.init(None))
 
 
 def by_axes(params):
@@ -105,7 +105,7 @@ def trained(optimizer, split=lambda x: x, join=lambda x: x, place=lambda x: x):
         (params, state), _ = jax.lax.scan(step, (params, place(optimizer.init(params))), gradients)
         return join(params), state
 
-    return run(PARAMS, GRADIENTS)
+    return jax.device_get(run(PARAMS, GRADIENTS))
 
 
 PLACING = _placement.of("test", MODEL, mesh.make(tuple(MESH.values()), tuple(MESH)), chunks=2, fully_sharded=True)
