@@ -186,6 +186,13 @@ def test_a_layered_model_whose_examples_influence_each_other_is_refused(name):
         step(method, model.init(KEY))
 
 
+def test_pipedream_refuses_a_head_that_returns_a_mean():
+    model, message = LAYERED["a mean"]
+    method = parallel.pipedream(model, optax.sgd(RATE), mesh=mesh.make((2,), ("pipe",)), microbatches=2)
+    with pytest.raises(ValueError, match=message):
+        jax.eval_shape(lambda: step(method, model.init(KEY)))
+
+
 NORM = optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(RATE))
 PIPEDREAM = {
     "a norm": (toy(), NORM, "looks at more than single numbers.*on_mesh, which takes any"),

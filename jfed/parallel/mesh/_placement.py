@@ -14,7 +14,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jfed import _optimizer, _validate
 from jfed.core import Tree
-from jfed.parallel.layers.layered import AXES, Axes, Layered, Parts, divides
+from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
 from jfed.parallel.replicated._workers import length_of
 from jfed.parallel.schedules import Schedule, check, one_f_one_b
 
@@ -100,6 +100,22 @@ def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule 
             f"microbatches; the mesh's axis 'pipe' has {stages} devices, and microbatches={microbatches}."
         )
     return schedule
+
+
+def one_loss_each(where: str, functions: Functions) -> Functions:
+    """The same functions, with an error unless the head returns one loss an example."""
+
+    def leave(params: Tree, h: Tree, batch: Tree) -> jax.Array:
+        losses = functions.leave(params, h, batch)
+        length = jax.tree.leaves(batch)[0].shape[:1]
+        if jnp.shape(losses) != length:
+            raise ValueError(
+                f"{where}(model=...): its `leave` returned shape {jnp.shape(losses)} for {length[0]} examples; return "
+                "one loss an example."
+            )
+        return losses
+
+    return functions._replace(leave=leave)
 
 
 def rows(placing: Placing, batch: Tree) -> Tree:

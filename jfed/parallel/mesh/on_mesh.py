@@ -120,7 +120,7 @@ def on_mesh(
     )
     cuts, specs = placing.cuts, placing.specs
     optimizer = optimizer if stacked else unstacked(optimizer, model, placing.shapes)
-    functions = _one_loss_each(where, model.functions(placing.axes))
+    functions = _placement.one_loss_each(where, model.functions(placing.axes))
 
     def gather(params: Tree, cuts: Tree) -> Tree:
         return jax.tree.map(lambda x, cut: x if cut < 0 else conjugate.gathered(x, "data", cut), params, cuts)
@@ -169,22 +169,6 @@ def on_mesh(
     return Algorithm(
         init_fn, round_fn, lambda state: placing.params(_optimizer.evaluated(state.params, state.optimizer))
     )
-
-
-def _one_loss_each(where: str, functions: Functions) -> Functions:
-    """The same functions, with an error unless the head returns one loss an example."""
-
-    def leave(params: Tree, h: Tree, batch: Tree) -> jax.Array:
-        losses = functions.leave(params, h, batch)
-        length = jax.tree.leaves(batch)[0].shape[:1]
-        if jnp.shape(losses) != length:
-            raise ValueError(
-                f"{where}(model=...): its `leave` returned shape {jnp.shape(losses)} for {length[0]} examples; return "
-                "one loss an example."
-            )
-        return losses
-
-    return functions._replace(leave=leave)
 
 
 def _accumulated(functions: Functions, recompute: bool) -> Callable:

@@ -78,7 +78,7 @@ def pipedream(
     placing = _placement.of(where, model, mesh, chunks=1, fully_sharded=False)
     table = fused(one_f_one_b(mesh.shape["pipe"], microbatches))
     _check_optimizer(where, optimizer, model, placing.shapes)
-    functions = model.functions(placing.axes)
+    functions = _placement.one_loss_each(where, model.functions(placing.axes))
 
     def summed(gradient: Tree, which: int) -> Tree:
         return _placement.summed(lax.psum, mesh, gradient, placing.specs[which])
