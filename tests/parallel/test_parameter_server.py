@@ -153,6 +153,13 @@ def test_the_others_go_on_without_a_lost_worker_in_lockstep_too():
     np.testing.assert_allclose(result.params, 0.9 ** len(result.losses), rtol=0.1)
 
 
+def test_a_schedule_free_server_returns_the_params_to_evaluate():
+    port, optimizer = free_port(), optax.contrib.schedule_free(optax.sgd(0.5), 0.5, b1=0.5)
+    beside(pulls, port, 0)
+    result = serve_here(port, params=PULL, optimizer=optimizer, workers=1, rounds=2)
+    np.testing.assert_allclose(result.params, (0.5 + 0.25) / 2, rtol=1e-6)  # the mean of the iterates
+
+
 def test_without_its_last_worker_the_server_says_so():
     port = free_port()
     beside(pulls, port, 0, until=2)

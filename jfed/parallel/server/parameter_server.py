@@ -25,7 +25,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _transport, _validate, mesh
+from jfed import _optimizer, _transport, _validate, mesh
 from jfed.core import Tree
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Trace
@@ -121,7 +121,7 @@ def run_server(
         members.close()
     worker, fetched, seconds, losses = (np.array(column) for column in zip(*session.events, strict=True))
     trace = Trace._make([worker.astype(np.int32), fetched, seconds.astype(np.float32)])
-    return Served(session.server.params, trace, losses, tuple(session.lost))
+    return Served(session.params(), trace, losses, tuple(session.lost))
 
 
 def run_worker(
@@ -222,6 +222,10 @@ class _Session:
         self._receive_step = receive.lower(self.server, np.int32(0), params, 0.0).compile()
         self._fetch_step = fetch.lower(self.server, np.zeros(workers, bool)).compile()
 
+    def params(self) -> Tree:
+        """The latest model to evaluate."""
+        return _optimizer.evaluated(self.server.params, self.server.optimizer)
+
     def run(self, members: _transport.Members) -> None:
         """Serves until all gradients have arrived."""
         self._members, self._before = members, time.monotonic()
@@ -256,7 +260,7 @@ class _Session:
         self._waiting.add(worker)
         if self._report is not None:
             row = {"loss": message.value, "worker": worker, "staleness": int(age), "seconds": seconds}
-            self._report(len(self.events), row, lambda: jax.tree.map(jnp.copy, self.server.params))
+            self._report(len(self.events), row, lambda: jax.tree.map(jnp.copy, self.params()))
             pause = time.monotonic() - now
             self._fetched_at = [at + pause for at in self._fetched_at]
         self._before = now
