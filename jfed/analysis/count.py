@@ -70,7 +70,7 @@ def over(f: Callable, n: int, x: Tree) -> tuple[Callable, Tree]:
     devices = AbstractMesh((int(n),), ("devices",), axis_types=(AxisType.Auto,))
     spec = PartitionSpec("devices")
 
-    def local(rows):
+    def local(rows: Tree) -> Tree:
         return jax.tree.map(lambda y: y[None], f(jax.tree.map(lambda y: y[0], rows), "devices"))
 
     program = jax.shard_map(local, mesh=devices, in_specs=spec, out_specs=spec, check_vma=False)
@@ -176,7 +176,7 @@ def _steps(sends: list[Sent], by_round: dict[int, list[int]]) -> tuple[Step, ...
     steps = []
     for _, equal in itertools.groupby(sorted(by_round), key=lambda when: sorted(by_round[when])):
         rounds = list(equal)
-        messages = [sends[place] for place in by_round[rounds[0]] if sends[place].pairs is not None]
+        messages: list = [sends[place] for place in by_round[rounds[0]] if sends[place].pairs is not None]
         if messages:
             pairs = np.concatenate([message.pairs for message in messages])
             sizes = np.repeat([message.size for message in messages], [len(message.pairs) for message in messages])

@@ -43,7 +43,7 @@ def phases(f: Callable, params: Tree, h: Tree, *, recompute: bool) -> Phases:
     h_leaves, h_tree = jax.tree.flatten(h)
     params_leaves, params_tree = jax.tree.flatten(params)
 
-    def joint(params, h, dy):
+    def joint(params: Tree, h: Tree, dy: Tree) -> tuple:
         y, pull = jax.vjp(f, params, h)
         return y, *pull(dy)
 
@@ -95,11 +95,11 @@ def lean(f: Callable) -> Callable:
     In a loop over layers with sharded parameters, the gathered parameters are thus not kept.
     """
 
-    def forward(params, h):
+    def forward(params: Tree, h: Tree) -> tuple:
         y, kept = phases(f, params, h, recompute=False).forward(params, h)
         return y, (params, kept, h)
 
-    def backward(residuals, dy):
+    def backward(residuals: tuple, dy: Tree) -> tuple:
         params, kept, h = residuals
         return phases(f, params, h, recompute=False).backward(params, kept, dy)
 
@@ -124,7 +124,7 @@ class _Program:
                 reached |= set(eqn.outvars)
         return reached
 
-    def before(self, wanted: Iterable, stop: set = frozenset()) -> set:
+    def before(self, wanted: Iterable, stop: set | frozenset = frozenset()) -> set:
         """Indices of the operations that compute `wanted` from `stop`."""
         found, open_ = set(), list(wanted)
         while open_:
@@ -137,7 +137,7 @@ class _Program:
 
     def crossing(self, wanted: Iterable, earlier: set, *, stop: set) -> list:
         """Variables of `earlier` that must be kept for `wanted`; views of kept ones are computed again."""
-        kept, seen, open_ = {}, set(), list(wanted)
+        kept, seen, open_ = dict[Any, None](), set(), list(wanted)
         while open_:
             v = open_.pop()
             if isinstance(v, Literal) or v in stop or v in seen:
@@ -160,7 +160,7 @@ class _Program:
         """Values of `wanted` from those in `env`."""
         env = env | self.constants
 
-        def read(v):
+        def read(v: Any) -> Any:
             return v.val if isinstance(v, Literal) else env[v]
 
         for i in sorted(self.before(wanted, stop=set(env))):
