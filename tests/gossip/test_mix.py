@@ -45,6 +45,16 @@ def by_matrix(matrix):
     return jax.tree.map(lambda x: np.tensordot(matrix, np.asarray(x, np.float64), 1), X)
 
 
+def test_flags_may_be_numpy_arrays_in_a_compiled_program():
+    graph, peers, pairs = GRAPHS["changing"], np.arange(N) != 3, np.tri(N, k=2, dtype=bool)
+
+    def of(t, peers=peers, pairs=pairs):
+        now = mix.weights_of(graph, t, present=peers, arrives=pairs, links=pairs.T, lost=mix.own_instead)
+        return mix.only_of(graph, now, peers)
+
+    assert jax.eval_shape(of, 1) == jax.eval_shape(of, 1, peers, pairs)
+
+
 @graphs
 def test_every_mixer_is_a_product_with_the_matrix_of_the_round_and_a_slot_brings_each_peer_its_source(name):
     graph = GRAPHS[name]

@@ -434,3 +434,10 @@ def test_bad_input_is_an_error_of_one_line(words):
     with pytest.raises(ValueError) as error:
         CALLS[words]()
     assert words in str(error.value) and "\n" not in str(error.value)
+
+
+def test_a_round_takes_a_state_of_numpy_arrays():
+    method = make(optax.sgd(0.1), simulated(HEAVY))
+    like = jax.eval_shape(method.init, PARAMS)
+    state = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), like)
+    assert jax.eval_shape(lambda: method.round(state, POPULATION.examples, KEY)[0]) == like

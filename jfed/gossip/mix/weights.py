@@ -107,9 +107,9 @@ def weights_of(
     source = jnp.asarray(topology.source)[t]
     me = jnp.arange(n)[None]
     no_sender = source == me
-    linked = present[None] & present[source]
-    linked = no_sender | (linked if links is None else linked & links[me, source])
-    came = linked if arrives is None else linked & (no_sender | arrives[me, source])
+    linked = present[None] & jnp.asarray(present)[source]
+    linked = no_sender | (linked if links is None else linked & jnp.asarray(links)[me, source])
+    came = linked if arrives is None else linked & (no_sender | jnp.asarray(arrives)[me, source])
     own, heard = lost(own, heard, Coming(source, came, linked))
     own = jnp.where(present, own, 1.0)
     return Weights(own, heard, came & ~no_sender, linked & ~no_sender, round, _total(own, heard))
@@ -118,7 +118,7 @@ def weights_of(
 def only_of(topology: Topology, weights: Weights, speaks: jax.Array) -> Weights:
     """The weights if only messages from the peers `speaks` [n] count; the others are not replaced."""
     source = jnp.asarray(topology.source)[weights.round % period(topology)]
-    heard = jnp.where(speaks[source], weights.heard, 0.0)
+    heard = jnp.where(jnp.asarray(speaks)[source], weights.heard, 0.0)
     return weights._replace(heard=heard, total=_total(weights.own, heard))
 
 

@@ -117,6 +117,7 @@ def asynchronous(
         )
 
     def round_fn(state: State, examples: Tree, key: jax.Array) -> tuple[State, dict]:
+        state = jax.tree.map(jnp.asarray, state)  # a state from the host has numpy arrays, without `at`
         seed = jnp.where(state.round == 0, _server.seed_of(key), state.seed)
         queue, event = arrivals.next(state.queue, state.sent, seed, state.round)
         worker = event.worker
