@@ -43,7 +43,7 @@ for _ in range(2):
 @pytest.mark.slow
 def test_many_steps_in_three_dimensions_out_of_the_cache_are_those_that_were_compiled(tmp_path):
     tests = Path(__file__).parents[1]
-    env = os.environ | {"PYTHONPATH": f"{tests.parent}{os.pathsep}{tests}"}
+    env = os.environ | {"PYTHONPATH": f"{tests.parent}{os.pathsep}{tests}", "JAX_ENABLE_COMPILATION_CACHE": "true"}
     command = [sys.executable, "-c", TRAINED, str(tmp_path)]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
