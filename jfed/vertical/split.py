@@ -86,7 +86,7 @@ class Split(NamedTuple):
     sent: Callable  # (params, batch, key) -> {party: {"up": message, "down": message}}, all that crosses in a step
     send: Callable  # a party's first: (party, its params, its x, key) -> message
     answer: Callable  # the holder's: (params, batch, {party: message}, key) -> (losses, gradient, {party: message})
-    learn: Callable  # a party's second: (party, its params, its x, message, key, its present [B]=True) -> gradient
+    learn: Callable  # a party's second: (party, its params, its x, message, key, present=True) -> gradient
     holder: str | None  # the party with the labels, if it has columns
 
 
@@ -113,6 +113,7 @@ def split(
       * A party's parameters depend on the others only through the gradients that it is sent.
       * `send`, `answer` and `learn` together give the gradient of the sum of `loss`, for networks whose examples do not
         influence each other. Each takes only what its party has, and the `key` of the step, which all parties share.
+        A party that lacks some examples passes its flags of "present", [B] bool, as the last argument of `learn`.
 
     Train it like any model: `local.sgd(net.loss, ...)` with `algorithms.centralised`, or with `algorithms.fedavg` if
     there are also many clients, each with examples of its own. Leaves of a batch are each party's columns, "y", and, if
