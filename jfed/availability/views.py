@@ -90,7 +90,7 @@ def arriving(joined: Any) -> View:
     """Arriving clients: client i joins in round `joined[i]`; before, it has no rows, and a slot that draws it is empty.
 
     `available` draws only clients that have joined; the other samplers may draw others, and the round is then
-    smaller.
+    smaller. `joined` holds whole numbers of at least 0.
 
     >>> print(arriving([0, 5])(Population((), jnp.array([0, 9]), jnp.array([9, 3])), 4).size)
     [9 0]

@@ -64,8 +64,8 @@ def run_node(
 ) -> None:
     """Connects a node to a server and answers its requests until the server ends.
 
-    `address` and `authkey` are those of `listen`. The node waits `timeout` seconds for a server that has not started
-    yet, or has died. `memory` is a file to keep `node.memory` in, so that the node can be killed and started again too.
+    `address` is the server's host and port, `authkey` its secret. The node waits `timeout` seconds for the server to
+    start, or to restart if it dies. `memory` is a file to keep `node.memory` in, so that the node can restart too.
 
     Raises:
       ValueError: if there is no server, it has another key, its method has other shapes or settings, or another process

@@ -28,7 +28,7 @@ def rounds_to(rows: list[dict[str, Any]], name: str, target: float, *, order: Ca
 
     McMahan et al. 2017 (arXiv:1602.05629) read their curves in this way. None in a row counts as no improvement; the
     result is None if the target is never reached. `order` is `max` if more is better, `min` if less is; by default
-    `min` for losses, errors and perplexities.
+    `min` for losses, errors and perplexities. The rows must be in the order of their rounds.
 
     >>> rounds_to([{"round": 1, "a": 0.5}, {"round": 2, "a": 0.3}, {"round": 3, "a": 0.9}], "a", 0.7)
     2.5

@@ -95,6 +95,8 @@ def join_tables(
 ) -> dict[str, Any]:
     """Joins the tables of several parties by id, for simulations: one row for each person that has a label.
 
+    No id or label may be missing, no id may occur twice in a table, and each party needs an id that has a label.
+
     Args:
       parties: for each party its ids and their rows, [E_p, ...]. Ids without a label are left out. The number 101 is
         the same id as the text "101".

@@ -274,8 +274,8 @@ def embedding(
     """Looks up tokens in an embedding table that is split by the vocabulary.
 
     Tokens are [..., T] int, the same on all devices; one outside [0, V) gives a row of NaN. The table is [V / n, H].
-    The result, [..., T, H] in the layout, and the messages are of `dtype`, by default the table's. The table's gradient
-    is summed in its own dtype.
+    The result is [..., T, H], or [..., T / n, H] if the layout splits tokens. It and the messages are of `dtype`, by
+    default the table's. The table's gradient is summed in its own dtype.
 
     >>> print(embedding(jnp.array([1, 0, 2]), jnp.array([[5.0], [7.0]])).T)
     [[ 7.  5. nan]]
