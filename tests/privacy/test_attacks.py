@@ -42,9 +42,8 @@ def test_a_planted_layer_holds_most_images_of_a_batch():
     layer = jax.jit(lambda: attacks.imprint(64, 64, mean=means.mean(), spread=means.std()))()
 
     def loss(layer):
-        weights = np.random.default_rng(0).normal(
-            size=(16, 1)
-        )  # each example's own slope, as of a model behind the layer
+        # Each example has its own slope, as of a model behind the layer.
+        weights = np.random.default_rng(0).normal(size=(16, 1))
         return jnp.mean(weights * jax.nn.relu(flat @ layer["kernel"] + layer["bias"][None]))
 
     found = jax.jit(attacks.imprinted)(**jax.jit(jax.grad(loss))(layer))
