@@ -174,7 +174,8 @@ def _routed(where: str, counted: Counted, network: Network) -> Iterator[tuple[li
     if counted.steps is None or counted.opaque:
         raise ValueError(
             f"{where}(counted): it does not contain which messages travel; count a program of permutes with "
-            "count.traced or count.all_reduce."
+            "count.traced or, if it has a collective of XLA such as the psum of a loss, its all-reduce alone with "
+            "count.all_reduce."
         )
     if counted.sent.size != network.devices:
         raise ValueError(

@@ -38,7 +38,7 @@ def low_precision(
     _groups.check("low_precision", per)
     largest = _EIGHT | {"float16": 65504.0, "bfloat16": None}
     if dtype not in largest:
-        raise ValueError(f"low_precision(dtype={dtype!r}): it must be one of {', '.join(largest)}.")
+        raise ValueError(f"low_precision(dtype={dtype!r}): it must be one of the strings {list(largest)}.")
     top, unsigned = largest[dtype], jnp.uint8 if dtype in _EIGHT else jnp.uint16
 
     def encode(x: jax.Array, source: Source) -> Encoded:
