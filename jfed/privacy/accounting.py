@@ -18,6 +18,7 @@ from jfed.core import Sampler
 
 Accountant = Literal["pld", "rdp"]
 _PRECISION = 1e-4  # of the logarithm of noise
+_SMALLEST_DELTA = 1e-14  # "pld" cuts off tails of about 1e-15, and counts their loss as infinite
 
 
 def epsilon(
@@ -72,6 +73,15 @@ def noise_for(
     drawn = _drawn(rate, clients, accountant)
     if drawn.rate == 0:
         raise ValueError("noise_for(rate=0): no client takes part, so any noise suffices; give a rate above 0.")
+    # The search below ends only if some noise is too little, and some is enough.
+    ever = 1 - (1 - drawn.rate) ** rounds
+    if delta >= ever or math.isclose(delta, ever):
+        raise ValueError(
+            f"noise_for(delta={delta}): delta must be below {ever:g}, the probability that a client ever takes part, "
+            "or any noise suffices; lower it."
+        )
+    if accountant == "pld" and delta < _SMALLEST_DELTA:
+        raise ValueError(f"noise_for(delta={delta}): 'pld' resolves no delta below {_SMALLEST_DELTA}; raise it.")
 
     def excess(log_noise: float, how: str) -> float:
         here = drawn if how == accountant else _Drawn(drawn.rate)

@@ -141,14 +141,15 @@ def _steps(most: float, numbers: int) -> float:
     Rounding adds at most d / 4 to the expected square of a length s in steps, and exceeds the square root of s^2 + d /
     4 + sqrt(2 log(1 / beta)) (s + sqrt(d) / 2) with probability beta, here exp(-1/2).
     """
-    return math.sqrt(max(most**2 - numbers / 4 - math.sqrt(numbers) / 2, 0.0) + 0.25) - 0.5
+    steps = math.sqrt(max(most**2 - numbers / 4 - math.sqrt(numbers) / 2, 0.0) + 0.25) - 0.5
+    return min(steps, most * (1 - 1e-5))  # else the error of float32 could make every attempt too long
 
 
 def _rounded(message: Tree, key: jax.Array, longest: float) -> Tree:
     """Rounds up or down at random, without bias, and again while the result is too long."""
+    leaves, structure = jax.tree.flatten(message)
 
     def attempt(key: jax.Array) -> Tree:
-        leaves, structure = jax.tree.flatten(message)
         drawn = [jax.random.uniform(jax.random.fold_in(key, i), x.shape) for i, x in enumerate(leaves)]
         whole = [jnp.floor(x + u).astype(jnp.int32) for x, u in zip(leaves, drawn, strict=True)]
         return jax.tree.unflatten(structure, whole)
@@ -158,7 +159,7 @@ def _rounded(message: Tree, key: jax.Array, longest: float) -> Tree:
         return sum(squares, jnp.zeros(())) > longest**2
 
     def again(state: tuple[jax.Array, Tree]) -> tuple[jax.Array, Tree]:
-        key = jax.random.fold_in(state[0], 0)
+        key = jax.random.fold_in(state[0], len(leaves))  # the leaves have drawn from all lower numbers
         return key, attempt(key)
 
     return lax.while_loop(too_long, again, (key, attempt(key)))[1]

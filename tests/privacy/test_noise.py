@@ -237,6 +237,25 @@ def test_only_samplers_that_the_accountant_assumes_are_accepted():
             privacy.epsilon(rate=other, **given)
 
 
+def test_no_attempt_at_rounding_derives_keys_from_one_that_was_drawn_from(monkeypatch):
+    drawn = []
+
+    def uniform(key, shape):
+        drawn.append(key)
+        return np.full(shape, 0.9 if len(drawn) <= 2 else 0.1)  # the first attempt is too long
+
+    monkeypatch.setattr(jax.random, "uniform", uniform)
+    with jax.disable_jit():
+        discrete._rounded([np.float32(0.5)] * 2, KEY, 1.0)
+    assert len(drawn) == 4
+    assert not any(jax.random.fold_in(key, 0) == drawn[2] for key in drawn[:2])
+
+
+def test_a_clipped_message_fits_despite_the_error_of_float32():
+    longest = 8e7  # noise of 1e-7 from four clients
+    assert discrete._steps(longest, 15) * (1 + 16 * 2**-23) < longest
+
+
 def test_clients_take_part_in_turns():
     sampler = jax.jit(sampling.in_turns(5, steps=WORK.steps))
     rounds = [np.asarray(sampler(problem.POPULATION, KEY, t).ids) for t in range(6)]
@@ -254,6 +273,9 @@ def test_clients_take_part_in_turns():
         (lambda: privacy.epsilon(noise=1.0, rounds=1, delta=1e-5, rate=1.5), "rate=1.5"),
         (lambda: privacy.noise_for(0.0, rounds=1, delta=1e-5), "epsilon=0.0"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-5, rate=0.0), "give a rate above 0"),
+        (lambda: privacy.noise_for(1.0, rounds=1, delta=1), "must be below 1,"),
+        (lambda: privacy.noise_for(1.0, rounds=1, delta=0.01, rate=0.01), "must be below 0.01,"),
+        (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-16), "no delta below 1e-14"),
         (lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY), "before it"),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=50.0, fewest=1, clients=1)), "too much noise"),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=1.0, fewest=5, clients=5)), "4 places"),
