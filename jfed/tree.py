@@ -20,6 +20,11 @@ def take(tree: Tree, index: jax.Array) -> Tree:
     >>> print(take({"a": jnp.arange(3.0)}, jnp.array([2, 0, 9]))["a"])
     [2. 0. 2.]
     """
+    if jnp.size(index) and any(jnp.shape(x)[:1] == (0,) for x in jax.tree.leaves(tree)):
+        raise ValueError(
+            "take(tree of 0 rows): there is no row to read; those of deploy.population stay at the nodes, so train "
+            "with client_map=deploy.over(nodes), and choose clients without systems.losses_of."
+        )
     return jax.tree.map(lambda x: jnp.take(x, index, axis=0, mode="clip"), tree)
 
 

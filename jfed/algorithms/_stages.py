@@ -195,6 +195,9 @@ def _receive(options: Options, shared: Shared, client: Cohort, sent: Sent) -> tu
 def message_shapes(options: Options, work: ClientWork, shared: Shared, clients: Cohort) -> Tree:
     """The shapes of the message that a client sends; `work` is that of `client_work`."""
     one = jax.eval_shape(lambda clients: tree.take(clients, jnp.int32(0)), clients)
+    # A server of nodes has no examples, and some works read them as they start or finish.
+    rows = jax.tree.map(lambda x: x if len(x) else jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
+    shared = shared._replace(examples=rows)
     return jax.eval_shape(lambda s, c: _send(options, s, c, work.start(s, c))[0].message, shared, one)
 
 

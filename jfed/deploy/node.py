@@ -176,7 +176,7 @@ class Node:
         """The answer, and the memory if it counts."""
         one = self._works[name]
         shared, client = restored(arrays, (one.shared, one.client))
-        shared, client = shared._replace(examples=examples), client._replace(start=jnp.int32(0))
+        shared = shared._replace(examples=examples)
         if one.work.send is not None:
             client = client._replace(state=client.state | restored(memory, self._remembered))
 

@@ -30,7 +30,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
 
     The server samples, averages and evaluates as in a simulation, with the same keys, so a deployed run gives the model
     of the simulated one. Messages travel as the uplink makes them. The memory of a client stays at its node, and so do
-    personal models: the server has their first values only.
+    personal models: the server has their first values only. Sample from `deploy.population`: with another
+    population, the windows of `availability.sliding` stay at each node's first row.
 
     A node that does not answer in time, or with arrays of other shapes, weighs nothing in this round, and is named on
     stderr.
@@ -47,6 +48,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
     requests_so_far = _Requests()
 
     def map_fn(work: ClientWork, shared: Shared, clients: Cohort) -> tuple[Tree, Tree]:
+        shared, clients = _as_at_nodes(shared, clients)
         one, count = asked(work, shared, clients), clients.ids.shape[0]
         common, rows = flat(travelling(shared)), flat(own(work, clients))
         present = (clients.steps > 0) | (clients.weight != 0)
@@ -88,6 +90,14 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
         return kept, tree.total(added)
 
     return map_fn
+
+
+def _as_at_nodes(shared: Shared, clients: Cohort) -> tuple[Shared, Cohort]:
+    """The inputs of a work with one row to trace it by, and with `start` counted from each node's first row."""
+    if any(len(x) for x in jax.tree.leaves(shared.examples)):  # of a simulation, whose `start` counts all clients' rows
+        return shared, clients._replace(start=jnp.zeros_like(clients.start))
+    row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
+    return shared._replace(examples=row), clients
 
 
 class _Requests:
@@ -132,14 +142,15 @@ def _fitting(
 def population(nodes: Nodes, examples: Tree) -> Population:
     """The population of some nodes, for samplers: their sizes, without their examples.
 
-    `examples` are one row or more of any values, [1, ...], with the shapes and dtypes of the nodes' rows.
+    `examples` are one row or more of any values, [1, ...], with the shapes and dtypes of the nodes' rows. The
+    population has no rows, so functions that read examples at the server, such as `systems.losses_of`, refuse it.
     """
     rows = nodes.rows()
     if not rows:
         raise ValueError("population(nodes): no node is connected; start the nodes first.")
     size = np.zeros(max(rows) + 1, np.int32)
     size[list(rows)] = list(rows.values())
-    none = jax.tree.map(lambda x: jnp.zeros((1, *np.shape(x)[1:]), jnp.asarray(x).dtype), examples)
+    none = jax.tree.map(lambda x: jnp.zeros((0, *np.shape(x)[1:]), jnp.asarray(x).dtype), examples)
     return Population(none, jnp.zeros(size.shape, jnp.int32), jnp.asarray(size))
 
 
