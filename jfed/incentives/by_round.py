@@ -83,6 +83,12 @@ def shapley_by_round(
     ) -> tuple[Tree, Credits]:
         del extra_args
         ids = slots(weights) if ids is None else ids
+        shapes = {path: jnp.shape(w) for path, w in jax.tree.leaves_with_path(params)}
+        if any(shapes.get(path) != m.shape[1:] for path, m in jax.tree.leaves_with_path(stack)):
+            raise ValueError(
+                "shapley_by_round(...): the messages of this method are not updates of its model; take fedavg or "
+                "fedprox, or value clients by value_by_training."
+            )
 
         def worth(mask: jax.Array) -> jax.Array:
             mean = narrow(combine(stack, shares(jnp.where(mask, weights, 0.0))), stack)

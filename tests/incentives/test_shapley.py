@@ -229,3 +229,9 @@ def test_more_clients_than_can_be_listed_are_sampled_too():
     worth = np.random.default_rng(0).uniform(size=20)
     found = incentives.sampled_shapley(lambda masks: np.sqrt(masks @ worth), 20, trainings=200)
     assert found.sum() == pytest.approx(np.sqrt(worth.sum())) and np.corrcoef(found, worth)[0, 1] > 0.97
+
+
+def test_credits_by_round_refuse_messages_that_are_no_updates():
+    credit, params = incentives.shapley_by_round(np.sum, num_clients=2), np.zeros(3)
+    with pytest.raises(ValueError, match="value_by_training"):
+        credit.update({"direction": np.ones((2, 3))}, credit.init(params), params, weights=np.ones(2))
