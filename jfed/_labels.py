@@ -7,7 +7,7 @@ Notation: E examples, K classes.
 """
 
 import numbers
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed._validate import is_concrete
+from jfed._validate import is_concrete, takes
 
 PADDING = -1
 NO_LABEL = -100
@@ -133,3 +133,11 @@ def spelt(one: Hashable) -> Hashable:
     if isinstance(one, numbers.Real | Decimal):
         return str(int(one)) if one % 1 == 0 else str(float(one))
     return one
+
+
+def predict(apply: Callable, params: Any, batch: Any) -> jax.Array:
+    """Predicts a batch; a network of several parties has an argument `present`, and no single leaf "x"."""
+    if not takes(apply, "present"):
+        return apply(params, batch["x"])
+    x = batch["x"] if isinstance(batch.get("x"), Mapping) else batch
+    return apply(params, x, present=batch.get("present"))

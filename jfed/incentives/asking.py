@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _labels, _validate, tree
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 
 
@@ -25,7 +25,7 @@ def uncertainty(logits: jax.Array, *, kind: Literal["entropy", "margin", "least"
     >>> print(uncertainty(jnp.array([[9.0, 0.0], [0.0, 0.0]]), kind="margin").round(3))
     [0. 1.]
     """
-    guesses = jax.nn.softmax(logits)
+    guesses = jax.nn.softmax(tree.wide(logits))
     if kind == "entropy":
         return -jnp.sum(jax.scipy.special.xlogy(guesses, guesses), -1)
     first, second = jnp.moveaxis(jax.lax.top_k(guesses, 2)[0], -1, 0)
@@ -68,7 +68,8 @@ def own_uncertainty(
     """The uncertainty of each client's own model, trained from the global one, about the client's examples.
 
     `work` trains a client, such as `local.sgd(...)` with a loss that skips examples without a label, and `logits` are
-    `(params, x [B, ...]) -> [B, K]`. The result is [E], with 0 for rows without an owner.
+    `(params, x [B, ...]) -> [B, K]`, or `apply` of `vertical.split`. The result is [E], with 0 for rows without an
+    owner.
     """
     longest = int(np.max(population.size))
 
@@ -76,7 +77,7 @@ def own_uncertainty(
         update, _ = work.finish(shared, client, carry)
         own = jax.tree.map(jnp.subtract, shared.params, update)
         row = client.start + jnp.minimum(jnp.arange(longest), jnp.maximum(client.size, 1) - 1)
-        return uncertainty(logits(own, shared.examples["x"][row]), kind=kind), ()
+        return uncertainty(_labels.predict(logits, own, tree.take(shared.examples, row)), kind=kind), ()
 
     cohort = make_cohort(population, jnp.arange(population.size.shape[0]), steps=work.steps)
     shared = Shared(params, population.examples, key, jnp.int32(0))

@@ -8,7 +8,7 @@ Notation: B examples in a batch, T positions in a sequence, V classes or tokens.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
@@ -84,17 +84,9 @@ class _Metrics:
     model: Model
 
     def __call__(self, params: Tree, batch: Tree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        nll, hit, valid = _score("metrics", _logits(self.model, params, batch), batch["y"])
+        nll, hit, valid = _score("metrics", _labels.predict(self.model.apply, params, batch), batch["y"])
         count = _per_example(valid)
         return {"loss": (_per_example(nll), count), "accuracy": (_per_example(hit), count)}
-
-
-def _logits(model: Model, params: Tree, batch: Tree) -> jax.Array:
-    """Predicts a batch; a network of several parties has an argument `present`, and no single leaf "x"."""
-    if not takes(model.apply, "present"):
-        return model.apply(params, batch["x"])
-    x = batch["x"] if isinstance(batch.get("x"), Mapping) else batch
-    return model.apply(params, x, present=batch.get("present"))
 
 
 def squared_error(model: Model) -> Callable:
@@ -124,6 +116,8 @@ def _loss(model: Model, per_example: Callable[[jax.Array, jax.Array], jax.Array]
     """Makes a loss of `per_example(predictions, y)`, with the argument `real` exactly if the model has it."""
 
     def loss_fn(params: Tree, batch: Tree, key: jax.Array | None = None) -> jax.Array:
+        if takes(model.apply, "present") and "x" not in batch:
+            raise ValueError("loss(model): it is cut between parties; take its own `loss`, see split(criterion=...).")
         return per_example(model.apply(params, batch["x"], key), batch["y"])
 
     def loss_of_real_fn(

@@ -6,7 +6,7 @@ import optax
 import problem
 import pytest
 
-from jfed import data, incentives, local
+from jfed import data, incentives, local, models, vertical
 from jfed.clients import vectorised
 
 KEY = jax.random.key(1)
@@ -31,3 +31,21 @@ def test_own_uncertainty_is_that_of_the_model_a_client_would_send():
     assert chosen.sum() == np.minimum(problem.SIZES, 2).sum()
     with pytest.raises(ValueError, match="that of row 0 is NaN"):
         incentives.most_uncertain(np.nan * found, problem.POPULATION, 2)
+
+
+def test_a_split_network_is_uncertain_about_people_whom_its_party_lacks():
+    scaled = models.from_pair(lambda key: np.float32(1), lambda w, x: w * x)
+    net = vertical.split({"bank": scaled}, scaled)
+    rows = {"bank": 30 * np.eye(2, dtype=np.float32), "y": np.arange(2), "present": {"bank": np.array([True, False])}}
+    work, params = local.full_batch(net.loss, optax.sgd(0.0)), net.init(KEY)
+    found = incentives.own_uncertainty(
+        work, net.apply, data.population(rows, [2]), params, KEY, client_map=vectorised()
+    )
+    np.testing.assert_allclose(found, [0, np.log(2)], atol=1e-6)
+    with pytest.raises(ValueError, match="take its own `loss`"):
+        models.cross_entropy(net)(params, rows)
+
+
+def test_confident_logits_of_half_precision_keep_their_order():
+    found = incentives.uncertainty(np.array([[9, 0], [10, 0]], np.float16), kind="least")
+    np.testing.assert_allclose(found, np.exp([-9, -10]), rtol=0.01)
