@@ -60,7 +60,8 @@ def select(mask: jax.Array, yes: Tree, no: Tree) -> Tree:
 
 def has_running(tree: Tree) -> bool:
     """Whether a tree holds running statistics, see `jfed.statistics`."""
-    return any(map(is_running, jax.tree.leaves(tree, is_leaf=is_running)))
+    # A part of a model keeps the nodes of statistics that it leaves out, empty.
+    return any(is_running(node) and jax.tree.leaves(node) for node in jax.tree.leaves(tree, is_leaf=is_running))
 
 
 def with_running(tree: Tree, of: Tree) -> Tree:

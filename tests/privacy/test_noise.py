@@ -15,6 +15,7 @@ from jfed import algorithms, local, privacy, sampling
 from jfed.clients import lanes
 from jfed.local.gradients import Batch, mean_of
 from jfed.privacy import discrete
+from jfed.statistics import Running
 
 KEY = jax.random.key(3)
 WORK = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4, epochs=2)
@@ -254,6 +255,14 @@ def test_no_attempt_at_rounding_derives_keys_from_one_that_was_drawn_from(monkey
 def test_a_clipped_message_fits_despite_the_error_of_float32():
     longest = 8e7  # noise of 1e-7 from four clients
     assert discrete._steps(longest, 15) * (1 + 16 * 2**-23) < longest
+
+
+def test_only_running_statistics_that_are_sent_prevent_clipping():
+    """FedBN and `fine_tune` send None in their place."""
+    update = functools.partial(privacy.local_gaussian(clip=1.0, noise=1.0).update, state=(), key=KEY)
+    jax.eval_shape(update, {"w": ALL, "mean": Running(None)})
+    with pytest.raises(ValueError, match="keeps running statistics"):
+        jax.eval_shape(update, {"w": ALL, "mean": Running(ALL)})
 
 
 def test_clients_take_part_in_turns():
