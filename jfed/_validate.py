@@ -21,10 +21,16 @@ def is_whole(value: Any, low: int = 0) -> bool:
     return not isinstance(value, bool) and isinstance(value, int | np.integer) and value >= low
 
 
+def shown(value: Any, form: Callable[[Any], str] = repr) -> str:
+    """Writes a value for an error message: on one line, and without its middle if it is long."""
+    text = " ".join(line.strip() for line in form(value).splitlines())
+    return text if len(text) <= 80 else f"{text[:45]} ... {text[-30:]}"
+
+
 def whole_number(where: str, name: str, value: Any, cure: str, *, low: int = 0) -> None:
     """Raises a `ValueError` unless `value` is a whole number of at least `low`."""
     if not is_whole(value, low):
-        raise ValueError(f"{where}({name}={value!r}): {name} must be a whole number of at least {low}; {cure}.")
+        raise ValueError(f"{where}({name}={shown(value)}): {name} must be a whole number of at least {low}; {cure}.")
 
 
 def at_least_one(where: str, name: str, value: Any, cure: str) -> None:
@@ -35,32 +41,33 @@ def at_least_one(where: str, name: str, value: Any, cure: str) -> None:
     ...
     ValueError: lanes(width=0): width must be a whole number of at least 1; a good start is 16.
     """
-    whole_number(where, name, value, cure, low=1)
+    if not is_whole(value, 1):
+        raise ValueError(f"{where}({name}={shown(value)}): {name} must be a whole number of at least 1; {cure}.")
 
 
 def positive(where: str, name: str, value: Any, cure: str) -> None:
     """Raises a `ValueError` unless `value` is traced or a finite number above 0."""
     if is_concrete(value) and not (np.ndim(value) == 0 and np.isfinite(value) and value > 0):
-        raise ValueError(f"{where}({name}={value!r}): {name} must be a finite number above 0; {cure}.")
+        raise ValueError(f"{where}({name}={shown(value)}): {name} must be a finite number above 0; {cure}.")
 
 
 def within(where: str, name: str, value: Any, low: float, high: float, cure: str) -> None:
     """Raises a `ValueError` unless `value` is traced or lies in [low, high]."""
     if is_concrete(value) and not (np.ndim(value) == 0 and low <= value <= high):
-        raise ValueError(f"{where}({name}={value!r}): {name} must lie in [{low}, {high}]; {cure}.")
+        raise ValueError(f"{where}({name}={shown(value)}): {name} must lie in [{low}, {high}]; {cure}.")
 
 
 def at_least_zero(where: str, name: str, value: Any, cure: str) -> None:
     """Raises a `ValueError` unless `value` is traced or a finite number of at least 0."""
     if is_concrete(value) and not (np.ndim(value) == 0 and np.isfinite(value) and value >= 0):
-        raise ValueError(f"{where}({name}={value!r}): {name} must be a finite number of at least 0; {cure}.")
+        raise ValueError(f"{where}({name}={shown(value)}): {name} must be a finite number of at least 0; {cure}.")
 
 
 def flags(where: str, **given: Any) -> None:
     """Raises a `ValueError` unless each is True or False."""
     for name, value in given.items():
         if not isinstance(value, bool | np.bool_):
-            raise ValueError(f"{where}({name}={value!r}): {name} must be True or False.")
+            raise ValueError(f"{where}({name}={shown(value)}): {name} must be True or False.")
 
 
 def listed(given: Any) -> list[Any]:

@@ -193,7 +193,7 @@ def make_cohort(
         w = np.asarray(weight)
         if not np.all(np.isfinite(w)) or np.any(w < 0) or not np.any(w > 0):
             raise ValueError(
-                f"make_cohort(weight={w}): weights must be finite, at least 0 and not all 0; "
+                f"make_cohort(weight={_validate.shown(w, str)}): weights must be finite, at least 0 and not all 0; "
                 "leave weight out to weight clients by their number of examples."
             )
     return Cohort(

@@ -74,4 +74,4 @@ def distances(stack: Tree, centre: Tree) -> jax.Array:
 def check_number(where: str, name: str, value: float, cure: str) -> None:
     """Raises a `ValueError` unless `value` is traced or a finite number."""
     if _validate.is_concrete(value) and not (np.ndim(value) == 0 and np.isfinite(value)):
-        raise ValueError(f"{where}({name}={value!r}): {name} must be a finite number; {cure}.")
+        raise ValueError(f"{where}({name}={_validate.shown(value)}): {name} must be a finite number; {cure}.")

@@ -64,7 +64,7 @@ def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
     """
     for name, value in (("first", first), ("last", 0 if last is None else last)):
         if not np.issubdtype(np.asarray(value).dtype, np.integer):
-            raise ValueError(f"joining({name}={value!r}): rounds are whole numbers.")
+            raise ValueError(f"joining({name}={_validate.shown(value)}): rounds are whole numbers.")
 
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         cohort = sampler(population, key, t)

@@ -94,11 +94,14 @@ def contracts(types: Sequence[float], efforts: Sequence[float]) -> np.ndarray:
     """
     theta, effort = np.asarray(types, float), np.asarray(efforts, float)
     if theta.ndim != 1 or theta.shape != effort.shape or not (np.all(theta > 0) and np.all(np.diff(theta) > 0)):
-        raise ValueError(f"contracts(types={types}): give rising numbers above 0, one for each effort.")
+        raise ValueError(
+            f"contracts(types={_validate.shown(types, str)}): give rising numbers above 0, one for each effort."
+        )
     steps = np.diff(effort, prepend=0.0)
     if not np.all(steps >= 0):
         raise ValueError(
-            f"contracts(efforts={efforts}): a higher type must not do less; give efforts that do not fall."
+            f"contracts(efforts={_validate.shown(efforts, str)}): a higher type must not do less; "
+            "give efforts that do not fall."
         )
     return np.cumsum(steps / theta)
 

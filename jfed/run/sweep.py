@@ -199,7 +199,7 @@ def _product(grid: Mapping[str, Sequence[float]]) -> list[dict[str, float]]:
     values = {name: np.asarray(column) for name, column in grid.items()}
     for name, column in values.items():
         if column.ndim != 1 or not column.size or column.dtype.kind not in "iuf" or not np.all(np.isfinite(column)):
-            raise ValueError(f"sweep(grid[{name!r}]={grid[name]!r}): give a list of finite numbers.")
+            raise ValueError(f"sweep(grid[{name!r}]={_validate.shown(grid[name])}): give a list of finite numbers.")
     if not values:
         raise ValueError("sweep(grid={}): there is nothing to sweep; name a hyperparameter and its values.")
     columns = [column.tolist() for column in values.values()]

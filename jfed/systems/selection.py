@@ -133,7 +133,9 @@ def tifl(
     _validate.at_least_one("tifl", "speeds", speeds, "5 is usual")
     _validate.at_least_one("tifl", "every", every, "10 is a start")
     if np.shape(credits) not in ((), (speeds,)) or not all(map(_validate.is_whole, np.ravel(credits))):
-        raise ValueError(f"tifl(credits={credits!r}): give a number of rounds, or one for each of {speeds} tiers.")
+        raise ValueError(
+            f"tifl(credits={_validate.shown(credits)}): give a number of rounds, or one for each of {speeds} tiers."
+        )
 
     def init() -> _Tiers:
         left, start = jnp.broadcast_to(jnp.asarray(credits, jnp.int32), speeds), jnp.int32(0)

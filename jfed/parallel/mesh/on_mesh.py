@@ -113,7 +113,7 @@ def on_mesh(
     all_reduce = _workers.all_reduce_of(where, all_reduce)
     _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked)
     if np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu":
-        raise ValueError(f"{where}(fill={fill!r}): give one number, such as 0.0 or float('nan').")
+        raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")
     table = _placement.table(where, mesh, schedule, microbatches)
     placing = _placement.of(
         where, model, mesh, chunks=1 if table is None else table.chunks, fully_sharded=fully_sharded

@@ -215,7 +215,9 @@ def predict(
     op, p = schedule.op, schedule.op.shape[1]
     slow = np.ones(p) if slowness is None else np.asarray(slowness, float)
     if slow.shape != (p,) or not np.all(np.isfinite(slow) & (slow > 0)):
-        raise ValueError(f"predict(slowness={slowness}): give {p} numbers above 0, one for each device.")
+        raise ValueError(
+            f"predict(slowness={_validate.shown(slowness, str)}): give {p} numbers above 0, one for each device."
+        )
     backward = input_gradient + weight_gradient
     lasts = np.array([0.0, forward, backward + recompute, input_gradient + recompute, weight_gradient])
     _, ends = _timed(to_orders(schedule), schedule.chunks, lasts.tolist(), float(message), slow.tolist())
