@@ -10,6 +10,7 @@ one after the other:
     fedbn       normalisation is local        Li et al. 2021, arXiv:2102.07623, Algorithm 1
 """
 
+import warnings
 from collections.abc import Callable
 
 import jax
@@ -20,6 +21,7 @@ from jfed import _validate, tree
 from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
+from jfed.statistics import is_running
 
 Mask = Callable[[str], bool]
 """Whether a leaf is local, by its path, such as `"dense/kernel"`."""
@@ -79,6 +81,12 @@ def _partially_local(
                 f"{where}(is_local): it holds for {'all' if jax.tree.leaves(own) else 'none'} of {names}; name some of "
                 "them and leave others."
             )
+        if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
+            warnings.warn(
+                f"{where}(is_local): {_validate.shown(missed)} belong to layers with running statistics, but have no "
+                "'norm' in their path and are shared; give is_local, such as lambda path: 'bn' in path.",
+                stacklevel=2,
+            )
         all_clients = jax.tree.map(lambda x: jnp.broadcast_to(x, (num_clients, *x.shape)), own)
         return inner.init(shared)._replace(memory=all_clients)
 
@@ -108,8 +116,9 @@ def lg_fedavg(work: ClientWork, *, is_local: Mask, num_clients: int, **options) 
 def fedbn(work: ClientWork, *, num_clients: int, is_local: Mask = is_normalisation, **options) -> Algorithm:
     """FedBN: normalisation layers are local.
 
-    By default these are the leaves that have `norm` in their path; running statistics are always local. Arguments are
-    those of `partially_local`.
+    By default these are the leaves that have `norm` in their path; running statistics are always local. For layers of
+    other names, such as `bn`, give `is_local`; `init` warns if the default shares scale or bias of a layer with running
+    statistics. Arguments are those of `partially_local`.
     """
     return _partially_local("fedbn", work, is_local, num_clients, options, local_statistics=True)
 
@@ -146,6 +155,18 @@ def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: i
 
     phased = remade("fedrep", work, optimizer=in_turn)
     return _partially_local("fedrep", phased, is_local, num_clients, options)
+
+
+def _beside_statistics(params: Tree) -> list[str]:
+    """Lists the paths of scales and biases in layers that have running statistics."""
+    layers = set()
+    for path, node in jax.tree.leaves_with_path(params, is_leaf=is_running):
+        if is_running(node):
+            # NNX has a node for each statistic in its layer; Linen has one node that mirrors the sibling "params".
+            for inner, _ in jax.tree.leaves_with_path(node.value):
+                layers.add((*path[:-1], jax.tree_util.DictKey("params"), *inner[:-1]) if inner else path[:-1])
+    paths = [path for path, _ in jax.tree.leaves_with_path(params) if path[:-1] in layers]
+    return [tree.name_of(path) for path in paths if tree.name_of(path[-1:]) in ("scale", "bias")]
 
 
 def _merge(shared: Tree, own: Tree) -> Tree:

@@ -134,3 +134,20 @@ def test_what_cannot_keep_statistics_says_so():
         algorithms.fetchsgd(GRADIENT, rows=1, columns=1, fraction=1.0).init(START)
     with pytest.raises(ValueError, match="one_bit_adam: this model keeps running statistics"):
         compress.one_bit_adam(0.1, warmup=1).init(START)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("layout", ["nnx", "linen"])
+def test_fedbn_warns_if_its_default_shares_weights_of_batch_normalisation(layout):
+    def init(name, **mask):
+        weights = {"dense": {"bias": 0.0}, name: {"scale": 1.0}}
+        params = {
+            "nnx": weights | {name: {"scale": 1.0, "mean": statistics.Running(0.0)}},
+            "linen": {"params": weights, "batch_stats": statistics.Running({name: {"mean": 0.0}})},
+        }
+        jax.eval_shape(algorithms.fedbn(WORK, **ALL, **mask).init, params[layout])
+
+    with pytest.warns(UserWarning, match=r"\['(params/)?bn/scale'\].*give is_local"):
+        init("bn")
+    init("bn", is_local=lambda path: "bn" in path)
+    init("BatchNorm_0")
