@@ -94,7 +94,7 @@ def boost(
             chosen.append((party, column, limit))
             node = 2 * node + _right(parties, node, party, column, limit)
         sums = jax.ops.segment_sum(slope, node, 2**depth)
-        value = -learning_rate * sums[:, 0] / (sums[:, 1] + regularisation)
+        value = -learning_rate * sums[:, 0] / _curvature(sums, regularisation)
         return logits + value[node], (*zip(*chosen, strict=True), value)
 
     _, found = lax.scan(tree, jnp.zeros(len(y)), length=trees)
@@ -119,6 +119,12 @@ def _ordered(parties: Mapping[str, Any]) -> list[Any]:
     return [parties[name] for name in sorted(parties)]
 
 
+def _curvature(sums: jax.Array, regularisation: float) -> jax.Array:
+    """The divisor of a Newton step; infinite, for no step, in a node that is empty or sure of all its examples."""
+    total = sums[..., 1] + regularisation
+    return jnp.where(total <= 0, jnp.inf, total)
+
+
 def _best(
     x: jax.Array, node: jax.Array, slope: jax.Array, nodes: int, regularisation: float, least_weight: float
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
@@ -131,7 +137,7 @@ def _best(
     whole = left[:, :, -1:]
 
     def score(sums: jax.Array) -> jax.Array:
-        return jnp.square(sums[..., 0]) / (sums[..., 1] + regularisation)
+        return jnp.square(sums[..., 0]) / _curvature(sums, regularisation)
 
     right = whole - left
     gain = score(left) + score(right) - score(whole)

@@ -73,3 +73,8 @@ def test_a_gap_is_refused_in_training_people_and_in_new_ones(gap):
 def test_too_many_bins_are_refused():
     with pytest.raises(ValueError, match="bins=300"):
         trees.edges(X, bins=300)
+
+
+def test_empty_and_certain_leaves_add_nothing_without_regularisation():
+    fitted = FIT({"a": BINS[:4, :1]}, np.ones(4, int), trees=2, depth=1, learning_rate=20.0, regularisation=0.0)
+    np.testing.assert_array_equal(fitted.value, [[40, 0], [0, 0]])
