@@ -62,6 +62,11 @@ def kfed(
     if own > clusters or own * population.size.shape[0] < clusters:
         raise ValueError(f"kfed(own={own}, clusters={clusters}): give at most as many, and enough over all clients.")
     x = jnp.asarray(population.examples[leaf])
+    if not len(x):
+        raise ValueError(
+            "kfed(population of 0 rows): those of deploy.population stay at the nodes, and kfed cannot be deployed; "
+            "give a population with its examples."
+        )
     flat = population._replace(examples=x.reshape(x.shape[0], -1).astype(float))
     work = _centres(own, iterations)
     cohort = make_cohort(flat, jnp.arange(flat.size.shape[0]), steps=work.steps)

@@ -115,7 +115,7 @@ def _with_thresholds(work: ClientWork, logits: Callable) -> ClientWork:
     def start_fn(shared: Shared, client: Cohort) -> _Carry:
         def chunk(t: jax.Array) -> tuple[jax.Array, jax.Array]:
             row, real = client_rows(client, t, _CHUNK)
-            guesses = jax.nn.softmax(logits(shared.params, shared.examples["x"][row])) * real[:, None]
+            guesses = jax.nn.softmax(logits(shared.params, tree.take(shared.examples["x"], row))) * real[:, None]
             return jnp.sum(jnp.max(guesses, -1)), jnp.sum(guesses, 0)
 
         nothing = tree.zeros(jax.eval_shape(chunk, jnp.int32(0)))

@@ -36,6 +36,9 @@ PER_ROUND = 64
 _SHAPES, _VERSIONS, _SETTINGS = 6, 4, 6
 """Characters of a work's name that tell shapes, versions of JAX and settings apart."""
 
+_SLOTS = 64, 10, 1024
+"""Sizes of a cohort that a node tries: it does not know the server's, and methods may need few clients or many."""
+
 _MEMORIES = 4
 """Memories that a node keeps: a server that saves every round may resume two rounds before the last."""
 
@@ -218,12 +221,18 @@ def _built(make: Make, params: Tree, examples: Tree, client: int, rows: int) -> 
         # In one program with `init`, which then does not allocate the memory of all clients.
         return method.round(method.init(params), cohort, key)[1]
 
-    # Methods may ask for several clients, so there are empty slots.
     whole = {"ids": (client, _keys.NO_CLIENT), "start": (0, 0), "size": (rows, 0), "steps": (0, 0)}
-    slots: dict[str, Any] = {name: jnp.array([one] + [none] * 63, jnp.int32) for name, (one, none) in whole.items()}
-    cohort = Cohort(**slots, weight=jnp.zeros(64).at[0].set(1.0), examples=examples)
-    jax.block_until_ready(_cores.jit(one_round)(params, cohort, jax.random.key(0)))
-    return works, remembered, memory
+    refusals = []
+    for count in _SLOTS:
+        slots: dict[str, Any] = {name: np.array([a] + [b] * (count - 1), np.int32) for name, (a, b) in whole.items()}
+        cohort = Cohort(**slots, weight=jnp.asarray(np.arange(count) == 0, float), examples=examples)
+        try:
+            jax.block_until_ready(_cores.jit(one_round)(params, cohort, jax.random.key(0)))
+            return works, remembered, memory
+        except ValueError as error:
+            refusals.append(error)
+            works.clear()
+    raise refusals[0]
 
 
 def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:

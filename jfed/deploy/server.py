@@ -1,6 +1,7 @@
 """The client map of a server whose clients are on machines of their own."""
 
 import itertools
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
@@ -30,8 +31,9 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
 
     The server samples, averages and evaluates as in a simulation, with the same keys, so a deployed run gives the model
     of the simulated one. Messages travel as the uplink makes them. The memory of a client stays at its node, and so do
-    personal models: the server has their first values only. Sample from `deploy.population`: with another
-    population, the windows of `availability.sliding` stay at each node's first row.
+    personal models: the server has their first values only. Sample from `deploy.population`, or from a population of
+    all nodes' rows in the order of their clients: with any other, the windows of `availability.sliding` stay at each
+    node's first row, and a warning says so.
 
     A node that does not answer in time, or with arrays of other shapes, weighs nothing in this round, and is named on
     stderr.
@@ -48,7 +50,10 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
     requests_so_far = _Requests()
 
     def map_fn(work: ClientWork, shared: Shared, clients: Cohort) -> tuple[Tree, Tree]:
-        shared, clients = _as_at_nodes(shared, clients)
+        held = max(map(len, jax.tree.leaves(shared.examples)), default=0)  # rows at the server, as in a simulation
+        sizes = dict(nodes.rows()) if held and hasattr(nodes, "rows") else {}  # a wrapper may only pass on `exchange`
+        row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
+        shared = shared._replace(examples=row)  # to trace the work by
         one, count = asked(work, shared, clients), clients.ids.shape[0]
         common, rows = flat(travelling(shared)), flat(own(work, clients))
         present = (clients.steps > 0) | (clients.weight != 0)
@@ -58,6 +63,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
         def exchange(t: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
             ids, present, *arrays_ = map(np.asarray, arrays)
             given, each = arrays_[: len(common)], arrays_[len(common) :]
+            if held:  # the first leaves of a cohort are ids, start and size
+                each[1] = _start_at_nodes(sizes, held, *each[:3])
             slots = {int(i): slot for slot, i in enumerate(ids) if present[slot]}
             number = requests_so_far.next(int(t), one.name)
             requests = {
@@ -92,12 +99,25 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
     return map_fn
 
 
-def _as_at_nodes(shared: Shared, clients: Cohort) -> tuple[Shared, Cohort]:
-    """The inputs of a work with one row to trace it by, and with `start` counted from each node's first row."""
-    if any(len(x) for x in jax.tree.leaves(shared.examples)):  # of a simulation, whose `start` counts all clients' rows
-        return shared, clients._replace(start=jnp.zeros_like(clients.start))
-    row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
-    return shared._replace(examples=row), clients
+def _start_at_nodes(
+    rows: Mapping[int, int], held: int, ids: np.ndarray, start: np.ndarray, size: np.ndarray
+) -> np.ndarray:
+    """A cohort's `start` among the `held` rows of a server, counted from each node's first row, [C]."""
+    order = sorted(rows)
+    *before, total = itertools.accumulate((rows[i] for i in order), initial=0)
+    first, within = dict(zip(order, before, strict=True)), np.zeros_like(start)
+    for slot, i in enumerate(ids.tolist()):
+        if not 0 < size[slot] < rows.get(i, 0):
+            continue
+        if total == held and 0 <= start[slot] - first[i] <= rows[i] - size[slot]:
+            within[slot] = start[slot] - first[i]
+        else:
+            warnings.warn(
+                "deploy.over: the population's rows are not those of all nodes in order, so nodes train on their first "
+                "rows; for windows that move, sample from deploy.population.",
+                stacklevel=1,
+            )
+    return within
 
 
 class _Requests:

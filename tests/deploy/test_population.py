@@ -9,7 +9,7 @@ import optax
 import problem
 import pytest
 
-from jfed import algorithms, availability, data, deploy, local, run, sampling, systems
+from jfed import algorithms, availability, clients, data, deploy, local, run, sampling, systems
 
 KEY, ZERO, ROWS = jax.random.key(0), np.float32(0), np.arange(6, dtype=np.float32)
 WORK = local.full_batch(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(1.0))
@@ -21,11 +21,39 @@ def make(client_map=None):
 
 
 def test_nodes_train_on_the_window_of_the_round():
-    nodes = deploy.here(make, ZERO, data.population(ROWS, [3, 3]))
+    simulated = data.population(ROWS, [3, 3])
+    nodes = deploy.here(make, ZERO, simulated)
     sampler = jax.jit(availability.over_time(FULL, availability.sliding(1, 1)))
     method = make(deploy.over(nodes))
-    state, _ = method.round(method.init(ZERO), sampler(deploy.population(nodes, ROWS), KEY, 2), KEY)
-    assert method.params(state) == (2 + 5) / 2
+
+    def trained(population):
+        return method.params(method.round(method.init(ZERO), sampler(population, KEY, 2), KEY)[0])
+
+    assert trained(deploy.population(nodes, ROWS)) == trained(simulated) == (2 + 5) / 2
+    with pytest.warns(UserWarning, match="sample from deploy.population"):
+        assert trained(simulated._replace(start=simulated.start[::-1])) == (0 + 3) / 2
+
+
+@pytest.mark.parametrize("allowed", [range(11), range(100, 10_000)])
+def test_a_node_builds_methods_that_need_few_clients_or_many(allowed):
+    def round_fn(state, cohort, key):
+        if len(cohort.ids) not in allowed:
+            raise ValueError("as exact Shapley values and Krum do")
+        return state, {}
+
+    assert deploy.Node(lambda client_map: make(client_map)._replace(round=round_fn), ZERO, ROWS, client=0).rows == 6
+
+
+def test_methods_without_labels_refuse_to_read_the_rows_of_nodes():
+    rows = {"x": ROWS[:, None]}
+    sizes = deploy.population(SimpleNamespace(rows=lambda: {0: 3, 1: 3}), rows)
+    with pytest.raises(ValueError, match="stay at the nodes"):
+        algorithms.kfed(sizes, KEY, clusters=2, own=1, client_map=clients.lanes(1))
+    method = algorithms.semifl(
+        WORK, logits=lambda w, x: w * x, augment=lambda key, x: x, labelled=rows, at_server=WORK, threshold=None
+    )
+    with pytest.raises(ValueError, match="stay at the nodes"):
+        jax.eval_shape(method.round, method.init(ZERO), jax.eval_shape(FULL, sizes, KEY, 0), KEY)
 
 
 def test_the_server_refuses_to_read_the_rows_of_nodes():
