@@ -19,7 +19,7 @@ from jfed.core import Algorithm, ClientWork, Cohort, Traffic, Tree
 class Kind(NamedTuple):
     """One kind of model, and how a client trains it."""
 
-    apply: Callable  # (params, x [B, ...]) -> scores [B, classes]
+    apply: Callable  # (params, x [B, ...]) -> scores [B, classes], or [B, T, classes] of sequences
     work: ClientWork  # training on the client's own examples
 
 
@@ -41,6 +41,18 @@ def by_kind(cohort: Cohort, kind_of: np.ndarray) -> list[Cohort]:
     return [only(cohort, mask)._replace(size=jnp.where(mask, cohort.size, 0)) for mask in masks]
 
 
+def kind_of_client(where: str, kind_of: np.ndarray, i: int | jax.Array) -> int:
+    """The kind of client `i`, which may be traced only if all clients are of one kind."""
+    if _validate.is_concrete(i):
+        return kind_of[i]
+    if kind_of.any():
+        raise ValueError(
+            f"{where}.personal(i traced): models of several kinds do not fit one compiled program; for each client i, "
+            "call run.evaluate(metrics of its kind, method.personal(state, i), data.client(population, i))."
+        )
+    return 0
+
+
 def public_rows(key: jax.Array, public: jax.Array, count: int) -> jax.Array:
     """The round's public examples: [S] int32."""
     key = jax.random.fold_in(_keys.portable(key), _keys.PUBLIC)
@@ -49,6 +61,8 @@ def public_rows(key: jax.Array, public: jax.Array, count: int) -> jax.Array:
 
 def train(loss: Callable, optimizer, params: Tree, key, x, target, epochs: int, batch: int) -> Tree:
     """Epochs of an optimizer over `(x, target)`, in a new order each; running statistics do not change."""
+    if target.ndim < 2:
+        raise ValueError(f"Kind(apply): its scores have shape {target.shape}; give them a last axis of classes.")
     optimizer = statistics.beside(optimizer)
     steps = x.shape[0] // batch
 
@@ -88,7 +102,8 @@ def check(
     known = np.issubdtype(kind_of.dtype, np.integer) and np.all((kind_of >= 0) & (kind_of < count))
     if kind_of.ndim != 1 or not known or set(kind_of.tolist()) != set(range(count)):
         raise ValueError(
-            f"{where}(kind_of={kind_of}): one number in [0, {count}) for each client, and a client of each kind."
+            f"{where}(kind_of={_validate.shown(kind_of, str)}): one number in [0, {count}) for each client, "
+            "and a client of each kind."
         )
     _validate.at_least_one(where, "public_size", size, "5000 is usual")
     _validate.at_least_one(where, "batch", batch, "64 is usual")

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _keys, _optimizer, tree
-from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, public_rows, together, train
+from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, Cohort, Tree
 
@@ -36,7 +36,7 @@ def feddf(
     `distill_epochs=0` and one kind it is FedAvg.
 
     `init` takes a tuple of params, one for each kind. `params` is the model of the first kind;
-    `personal(state, i)` that of client i's kind, i known outside a compiled program.
+    `personal(state, i)` that of client i's kind; with several kinds, i must be known outside a compiled program.
 
     `public` becomes a constant of the compiled program: some thousands of examples. All kinds must count the
     same local steps for a client.
@@ -74,7 +74,7 @@ def feddf(
     def agree(kind: Kind, params: Tree, key: jax.Array, x: jax.Array, target: jax.Array) -> Tree:
         def divergence(params, x, target):
             log_p = jax.nn.log_softmax(kind.apply(params, x))
-            return jnp.mean(jnp.sum(jax.scipy.special.xlogy(target, target) - target * log_p, 1))
+            return jnp.mean(jnp.sum(jax.scipy.special.xlogy(target, target) - target * log_p, -1))
 
         return train(divergence, distill, params, key, x, target, distill_epochs, distill_batch)
 
@@ -97,5 +97,8 @@ def feddf(
         return ByKind(tuple(after)), together(metrics)
 
     return Algorithm(
-        init_of(inner), round_fn, lambda state: state.kinds[0].params, lambda state, i: state.kinds[kind_of[i]].params
+        init_of(inner),
+        round_fn,
+        lambda state: state.kinds[0].params,
+        lambda state, i: state.kinds[kind_of_client("feddf", kind_of, i)].params,
     )

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from jfed import _keys, _optimizer, tree
-from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, public_rows, together, train
+from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import NO_MESSAGE, same, specialised, summed
 from jfed.clients.cores import by_default
@@ -43,7 +43,7 @@ def fedmd(
     of `local_only` pass.
 
     `init` takes a tuple of params, one for each kind. `params` is the mean model of the first kind;
-    `personal(state, i)` needs a number known outside a compiled program, as kinds differ in shape.
+    `personal(state, i)` is client i's model; with several kinds, i must be known outside a compiled program.
 
     `public` becomes a constant of the compiled program: some thousands of examples. All kinds must count the
     same local steps for a client.
@@ -68,7 +68,7 @@ def fedmd(
 
         def distance(params: Tree, x: jax.Array, target: jax.Array) -> jax.Array:
             # Smooth within a tenth: where all predict the same, the slope of |.| would be that of rounding errors.
-            return jnp.mean(jnp.sum(jnp.sqrt((kind.apply(params, x) - target) ** 2 + 1e-2), 1))
+            return jnp.mean(jnp.sum(jnp.sqrt((kind.apply(params, x) - target) ** 2 + 1e-2), -1))
 
         def start_fn(shared, client):
             key = jax.random.fold_in(jax.random.fold_in(shared.key, _keys.TEACH), client.ids)
@@ -125,7 +125,7 @@ def fedmd(
         return ByKind(tuple(after)), together(metrics)
 
     def personal(state: ByKind, i: int) -> Tree:
-        return tree.take(state.kinds[kind_of[i]].memory, i)
+        return tree.take(state.kinds[kind_of_client("fedmd", kind_of, i)].memory, i)
 
     def params_fn(state: ByKind) -> Tree:
         first = np.flatnonzero(kind_of == 0)

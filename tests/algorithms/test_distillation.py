@@ -1,4 +1,5 @@
 import functools
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -131,3 +132,34 @@ def test_both_learn_over_a_compiled_run(make):
     assert metrics["loss"][-1] < metrics["loss"][0]
     for i in (0, 1):
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(algorithm.personal(state, i)))
+
+
+BOTH = [
+    functools.partial(fedmd, digest=optax.sgd(0.1), digest_batch=8),
+    functools.partial(feddf, distill=optax.sgd(0.1), distill_batch=8),
+]
+
+
+@pytest.mark.parametrize("make", BOTH)
+def test_positions_of_public_sequences_count_like_examples(make, monkeypatch):
+    losses = []
+    monkeypatch.setattr(sys.modules[make.func.__module__], "train", lambda loss, _, w, *rest: losses.append(loss) or w)
+    algorithm = make([FLAT._replace(apply=lambda params, x: x @ params["w"])], **ONE)
+    jax.eval_shape(lambda: algorithm.round(algorithm.init([PARAMS]), cohort_of([0], WORK), KEY))
+    loss, target = jax.jit(losses[0]), np.full((16, 3), 1 / 3)
+    of_sequences = loss(PARAMS, PUBLIC.reshape(2, 8, -1), target.reshape(2, 8, 3))
+    np.testing.assert_allclose(of_sequences, loss(PARAMS, PUBLIC, target), rtol=1e-5)
+
+
+def test_scores_without_an_axis_of_classes_are_refused():
+    algorithm = BOTH[0]([FLAT._replace(apply=lambda w, x: x[:, 0])], **ONE)
+    with pytest.raises(ValueError, match="last axis of classes"):
+        jax.eval_shape(lambda: algorithm.round(algorithm.init([PARAMS]), cohort_of([0], WORK), KEY))
+
+
+@pytest.mark.parametrize("make", BOTH)
+def test_personal_models_are_compiled_for_one_kind_and_refused_for_several(make):
+    one, two = make([FLAT], **ONE), make(KINDS, **TWO)
+    np.testing.assert_array_equal(jax.jit(lambda i: one.personal(one.init([PARAMS]), i))(3)["w"], PARAMS["w"])
+    with pytest.raises(ValueError, match=r"several kinds.*run\.evaluate"):
+        jax.eval_shape(lambda i: two.personal(two.init(MODELS), i), 3)
