@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, TypeVar
 
 import jax
@@ -37,6 +38,8 @@ def median_ratio(a: list[float], b: list[float]) -> float:
 
 def peak_memory() -> int:
     """The most bytes that this process has held in memory."""
+    if sys.platform == "linux":  # where `ru_maxrss` starts at the peak of the parent process
+        return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 

@@ -19,11 +19,11 @@ from jfed import _files, _optional
 from jfed._labels import is_gap
 
 _TOP = 100  # rows that tell the header, the decimal sign and the columns of numbers
-_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
+_THOUSANDS = re.compile(r"[-+\u2212]?[1-9]\d{0,2}[.,]\d{3}")
 LARGEST = float(np.finfo(np.float32).max)  # beyond, the arrays would hold an infinity
 _NUMBER = {
-    ".": re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?"),
-    ",": re.compile(r"[+-]?(\d+,?\d*|,\d+)([eE][+-]?\d+)?"),
+    ".": re.compile(r"[-+\u2212]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?"),
+    ",": re.compile(r"[-+\u2212]?(\d+,?\d*|,\d+)([eE][+-]?\d+)?"),
 }
 
 
@@ -314,5 +314,5 @@ def number(cell: Any, decimal: str) -> float | None:
         return None
     if isinstance(cell, str) and not _NUMBER[decimal].fullmatch(cell.strip()):
         return None
-    value = float(cell.replace(",", ".") if isinstance(cell, str) else cell)
+    value = float(cell.replace(",", ".").replace("\u2212", "-") if isinstance(cell, str) else cell)
     return value if abs(value) <= LARGEST else None

@@ -18,9 +18,10 @@ _DASHES = ("-", "--", "\u2013", "\u2014")
 MISSING = ("", "?", "NA", "N/A", "NaN", "null", "#N/A", *_DASHES)
 """Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too."""
 
+_BLOCK = 4096  # rows
 _WORDS = 1000  # different words in a column; more are names or texts
 _NO_WORD = re.compile(r"\W*\d.*")  # an amount, a date or a number with separated thousands
-_AMOUNT = re.compile(r"[+-]?[$€£¥]?\s?\d+([.,' \u00a0\u202f]\d{3})*([.,]\d+)?\s?[%$€£¥]?")
+_AMOUNT = re.compile(r"[-+\u2013\u2212(]?[$€£¥]?\s?\d+([.,' \u00a0\u202f]\d{3})*([.,]\d+)?\s?[%$€£¥]?[-)]?")
 
 
 class Rules(NamedTuple):
@@ -145,7 +146,7 @@ def read_table(
     for leaf, own in leaves.items():
         made = [pair for name in own for pair in _features(cells, name, columns[name], name in rules.gaps)]
         names[leaf] = [name for name, _ in made]
-        examples[leaf] = np.stack([one for _, one in made], axis=1, dtype=np.float32)
+        examples[leaf] = _side_by_side([one for _, one in made])
     if label in columns:
         y = columns[label].value
         whole = np.all(y == np.round(y)) and np.abs(y).max() < 2**31
@@ -170,7 +171,7 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any]) 
     if cells.frame[name].dtype.kind in "iuf" and not plain:
         value = cells.frame[name].to_numpy(np.float64, na_value=np.nan)
         gap = np.isnan(value) | np.isin(value, marks)
-        wrong = ~gap & (np.abs(value) > _cells.LARGEST)
+        wrong = ~gap & ((value > _cells.LARGEST) | (value < -_cells.LARGEST))
     else:
         try:
             place, found = cells.frame[name].factorize()  # -1 for a gap, which the last entries below stand for
@@ -192,7 +193,7 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any]) 
     if wrong.any():
         cure = "mend it, add it to missing=, or name the column in words= or leave_out="
         raise cells.error(name, wrong, f", and most of the column are numbers; {cure}.")
-    mean = 0.0 if gap.all() else float(value[~gap].mean())
+    mean = 0.0 if gap.all() else float(value.mean(where=~gap))
     return _Column(value, gap, mean if known is None else known)
 
 
@@ -212,7 +213,8 @@ def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | Non
         all(map(_AMOUNT.fullmatch, kinds)) or len(kinds) > 12 and all(map(_NO_WORD.fullmatch, kinds))
     ):
         cure = "save them as such, or name the column in words= or leave_out="
-        raise ValueError(f"{where}: {name!r} has values like {kinds[0]!r:.60}, which are no plain numbers; {cure}.")
+        odd = min(kinds, key=lambda kind: _cells.number(kind.replace(",", "."), ".") is not None)
+        raise ValueError(f"{where}: {name!r} has values like {odd!r:.60}, which are no plain numbers; {cure}.")
     return kinds
 
 
@@ -220,7 +222,7 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
     """The columns that a column becomes, each with its name; `flag`: also one that is 1 in gaps."""
     value, gap, learned = column
     if not isinstance(learned, list):
-        yield name, _short(cells, name, np.where(gap, learned, value))
+        yield name, _short(cells, name, np.where(gap, learned, value) if gap.any() else value)
     elif len(learned) > _WORDS:
         raise ValueError(f"{cells.where}: {name!r} has {len(learned)} different words; name it in leave_out=.")
     else:
@@ -229,10 +231,18 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
         yield f"{name} missing", gap
 
 
+def _side_by_side(columns: list[np.ndarray]) -> np.ndarray:
+    """Stacks F columns to [E, F] float32, in blocks of rows that stay in the processor's cache."""
+    stacked = np.empty((len(columns[0]), len(columns)), np.float32)
+    for first in range(0, len(stacked), _BLOCK):
+        np.stack([one[first : first + _BLOCK] for one in columns], axis=1, out=stacked[first : first + _BLOCK])
+    return stacked
+
+
 def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
     """Numbers as float32, with a warning if that changes digits before the point."""
     short = value.astype(np.float32)
-    if np.abs(short - value).max() >= 0.5:
+    if max(short.max(), -short.min()) >= 2**23 and np.abs(short - value).max() >= 0.5:
         cure = "subtract the smallest value, or name the column in words= or leave_out="
         warnings.warn(f"{cells.where}: {name!r} has more digits than float32 holds; {cure}.", stacklevel=4)
     return short
@@ -240,12 +250,13 @@ def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
 
 def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
     """Raises a `ValueError` if the last row sums up the others."""
-    sums = []
+    sums = False
     for value, gap, learned in columns:
         if not isinstance(learned, list) and not gap[-1]:
-            above = value[:-1][~gap[:-1]]
-            sums.append(len(above) > 4 and value[-1] > above.max() and np.isclose(value[-1], above.sum()))
-    if sums and all(sums):
+            above, sums = value[:-1][~gap[:-1]], True
+            if len(above) <= 4 or value[-1] <= above.max() or not np.isclose(value[-1], above.sum()):
+                return
+    if sums:
         line = cells.line(cells.frame.index[-1])
         raise ValueError(f"{cells.where}, line {line}: its numbers are the sums of those above; delete this row.")
 

@@ -2,6 +2,7 @@
 
 import codecs
 import gzip
+import re
 import unicodedata
 import zipfile
 
@@ -265,3 +266,21 @@ def test_cells_that_a_workbook_hides_are_found_or_named(tmp_path):
 def test_a_file_that_is_no_workbook_is_refused_by_name(content, tmp_path):
     with pytest.raises(ValueError, match="table.xlsx: "):
         table(tmp_path, content, "table.xlsx")
+
+
+def test_a_typographic_minus_is_a_minus(tmp_path):
+    (path := tmp_path / "t.csv").write_text("a;y\n\u22121,5;0\n\u22122;1\n3;0\n", encoding="utf-8")
+    assert data.read_table(path, label="y").examples["x"].tolist() == [[-1.5], [-2], [3]]
+
+
+@pytest.mark.parametrize("negative", ["(2)", "2-", "\u20132"])
+def test_other_negative_numbers_are_named_and_never_words(tmp_path, negative):
+    (path := tmp_path / "t.csv").write_text(f"a,y\n{negative},0\n{negative},1\n1,0\n", encoding="utf-8")
+    with pytest.raises(ValueError, match=re.escape(f"like '{negative}', which are no plain numbers")):
+        data.read_table(path, label="y")
+
+
+def test_rows_of_all_blocks_keep_their_places():
+    x = np.arange(10_000).reshape(-1, 2)
+    frame = pytest.importorskip("pandas").DataFrame(x, columns=["a", "b"]).assign(y=0)
+    np.testing.assert_array_equal(data.read_table(frame, label="y").examples["x"], x)
