@@ -16,7 +16,7 @@ from jfed import _validate
 from jfed.core import Tree
 from jfed.models import layers as nn
 from jfed.models.model import Model, from_pair
-from jfed.models.recurrent import gru_cell, lookup, lstm_cell, recur
+from jfed.models.recurrent import gru_cell, lstm_cell, recur
 
 
 def char_lstm(vocabulary_size: int, *, embedding: int = 8, hidden: int = 256, layers: int = 2) -> Model:
@@ -142,20 +142,14 @@ def char_rnn(
             params[f"layer_{i}"] = new_recurrent(keys, embedding if i == 0 else hidden, hidden, gates)
         return params | {"out": nn.new_dense(keys, hidden, vocabulary_size)}
 
-    def run(layer: Tree, u: jax.Array) -> jax.Array:
-        return run_recurrent(cell, num_states, layer, u)
-
     def apply(params: Tree, x: jax.Array) -> jax.Array:
-        first = params["layer_0"]
-        # One product per token of the vocabulary instead of one per position; the gradient costs V products per
-        # position instead of two.
-        if vocabulary_size <= min(x.size, 16 * embedding):
-            h = run(first, lookup(params["embed"]["embedding"] @ first["input"], x.T))
-        else:
-            h = run(first, nn.embed(params["embed"], x.T) @ first["input"])
-        for i in range(1, layers):
-            h = run(params[f"layer_{i}"], h @ params[f"layer_{i}"]["input"])
-        return jnp.swapaxes(nn.dense(params["out"], h), 0, 1)
+        # A row for each position: with more axes, XLA:CPU copies the operands of the gradients' products.
+        h = nn.embed(params["embed"], x.T.reshape(-1))
+        for i in range(layers):
+            layer = params[f"layer_{i}"]
+            u = (h @ layer["input"]).reshape(*x.T.shape, gates * hidden)
+            h = run_recurrent(cell, num_states, layer, u).reshape(-1, hidden)
+        return jnp.swapaxes(nn.dense(params["out"], h).reshape(*x.T.shape, vocabulary_size), 0, 1)
 
     return from_pair(nn.initialiser(init), apply)
 
