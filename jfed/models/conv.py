@@ -14,9 +14,9 @@ So three lowerings give derivatives of every order. The choices below were compa
     path inside `scan` and `while_loop`; the layouts that differentiation emits run many times slower. `K` is h matrix
     products, one per kernel row. `X` at larger strides is one matrix product and shifted sums, without products with
     the zeros between the strides. One kernel per client is a loop over clients.
-  * GPU and TPU, not measured: XLA's own gradients; with one kernel per client, patches and one batched matrix
-    product, because `vmap` would emit a grouped convolution, which cuDNN is reported to run slowly. It holds h w
-    copies of its input.
+  * TPU, by the compiler's estimates (benchmarks/accelerator.py): XLA's convolutions, grouped ones under `vmap`.
+  * GPU, not measured: XLA's convolutions; with one kernel per client, patches and one batched matrix product, because
+    cuDNN is reported to run grouped convolutions slowly. It holds h w copies of its input.
 
 Notation: B images of height H, width W and I channels, H' and W' after the convolution; kernels of h x w
 from I to O channels; strides s.
@@ -271,7 +271,8 @@ def _lowered(cpu: Callable, elsewhere: Callable, many: Callable, shared: bool) -
                 return jax.lax.map(lambda a: one(a, b), a) if batched[0] else jax.lax.map(lambda b: one(a, b), b)
 
             def at_once(a: jax.Array, b: jax.Array) -> jax.Array:
-                return jax.vmap(lambda a, b: many(a, b, window), axes)(a, b)
+                grouped, patches = (jax.vmap(functools.partial(f, window=window), axes) for f in (elsewhere, many))
+                return jax.lax.platform_dependent(a, b, tpu=grouped, default=patches)
 
             return on_cpu(a, b, cpu=one_by_one, default=at_once), True
 

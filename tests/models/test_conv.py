@@ -131,11 +131,13 @@ def reference(x, kernel, *, padding):
     return jax.lax.conv_general_dilated(x, kernel, (1, 1), padding, dimension_numbers=("NHWC", "HWIO", "NHWC"))
 
 
-def test_a_gradient_with_one_kernel_per_client_lowers_to_matrix_products_on_an_accelerator():
+def test_a_gradient_with_one_kernel_per_client_lowers_to_matrix_products_on_gpus_and_convolutions_on_tpus():
     x, kernel = draw((4, 2, 6, 7, 6), (4, 3, 3, 6, 4))
     grads = jax.grad(functools.partial(total, conv2d), (0, 1))
     text = jax.jit(jax.vmap(grads)).trace(x, kernel).lower(lowering_platforms=("cuda",)).as_text()
     assert "stablehlo.dot_general" in text and "stablehlo.convolution" not in text
+    text = jax.jit(jax.vmap(grads)).trace(x, kernel).lower(lowering_platforms=("tpu",)).as_text()
+    assert text.count("stablehlo.convolution") == 3 and "stablehlo.dot_general" not in text
     alone = jax.jit(grads).trace(x[0], kernel[0]).lower(lowering_platforms=("cuda",)).as_text()
     assert alone.count("stablehlo.convolution") == 3
 
