@@ -16,8 +16,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.scipy.special import ndtri
 
-from jfed import _keys, _validate
+from jfed import _keys, _validate, tree
 from jfed.core import Cohort, Shared, Summation, Tree
 from jfed.privacy.users import clip_client
 
@@ -109,17 +110,21 @@ def draw(key: jax.Array, shape: tuple[int, ...], *, sigma: float) -> jax.Array:
     >>> print(drawn.var().round(2))  # not 0.25
     0.22
     """
-    high, low = map(jnp.asarray, _distribution(float(sigma)))
-    bits = jax.random.bits(key, (2, *shape), jnp.uint32)
+    return _inverse(jax.random.bits(key, (2, *shape), jnp.uint32), float(sigma))
 
-    def halve(_: int, bounds: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
-        first, last = bounds  # the answer lies in [first, last]
-        middle = (first + last) // 2
-        above = (bits[0] > high[middle]) | ((bits[0] == high[middle]) & (bits[1] >= low[middle]))
-        return jnp.where(above, middle + 1, first), jnp.where(above, last, middle)
 
-    start = jnp.zeros(shape, jnp.int32), jnp.full(shape, len(high), jnp.int32)
-    place, _ = lax.fori_loop(0, len(high).bit_length(), halve, start)
+def _inverse(bits: jax.Array, sigma: float) -> jax.Array:
+    """The least x whose P(X <= x) 2^64 is above a number of 64 bits, given as high and low words [2, ...]."""
+    high, low = map(jnp.asarray, _distribution(sigma))
+    # The continuous distribution tells the place to within 1; its upper tail is mirrored, to keep small numbers exact.
+    upper = bits[0] >= np.uint32(2**31)
+    tail = jnp.where(upper[None], ~bits, bits).astype(jnp.float32)
+    distance = sigma * ndtri((tail[0] * 2.0**32 + tail[1] + ~upper) * 2.0**-64)
+    guess = jnp.floor(jnp.where(upper, -distance, distance)) + len(high) // 2
+    place = jnp.clip(guess - 1, 0, max(len(high) - 3, 0)).astype(jnp.int32)
+    for half in (2, 1):  # a binary search among four places
+        bound = tree.take((high, low), place + half - 1)
+        place += half * ((bits[0] > bound[0]) | ((bits[0] == bound[0]) & (bits[1] >= bound[1])))
     return jnp.minimum(place, len(high)) - len(high) // 2
 
 

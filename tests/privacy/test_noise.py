@@ -265,6 +265,17 @@ def test_only_running_statistics_that_are_sent_prevent_clipping():
         jax.eval_shape(update, {"w": ALL, "mean": Running(ALL)})
 
 
+@pytest.mark.parametrize(
+    "sigma", [4.0, *(pytest.param(s, marks=pytest.mark.slow) for s in (0.05, 0.2, 0.5, 40.0, 4096.0))]
+)
+def test_discrete_noise_inverts_its_table_exactly_on_both_sides_of_every_entry(sigma):
+    high, low = (x.astype(np.uint64) for x in discrete._distribution(sigma))
+    table = high << 32 | low
+    numbers = np.concatenate([table - 1, table, table + 1])
+    found = jax.jit(discrete._inverse, static_argnums=1)(np.uint32([numbers >> 32, numbers % 2**32]), sigma)
+    np.testing.assert_array_equal(found, np.searchsorted(table, numbers, "right") - len(table) // 2)
+
+
 def test_clients_take_part_in_turns():
     sampler = jax.jit(sampling.in_turns(5, steps=WORK.steps))
     rounds = [np.asarray(sampler(problem.POPULATION, KEY, t).ids) for t in range(6)]
