@@ -62,12 +62,17 @@ _by_row.defjvp(lambda x, x_dot: (_by_row(*x), _at_once(*x_dot)))
 
 def is_finite(x: jax.Array) -> jax.Array:
     """Whether all numbers of an array are finite; [] bool."""
-    if APPLIED and x.ndim > 1 and x.size > _LARGE:
-        # 0 times any number is 0, unless it is not finite.
+
+    def plain(x: jax.Array) -> jax.Array:
+        return jnp.all(jnp.isfinite(x))
+
+    def by_product(x: jax.Array) -> jax.Array:
         rows = x.reshape(-1, x.shape[-1])
         nothing = jax.lax.optimization_barrier(jnp.zeros(rows.shape[0], x.dtype))
-        x = jnp.matmul(nothing, rows, precision=jax.lax.Precision.HIGHEST)  # lower, a large number may overflow
-    return jnp.all(jnp.isfinite(x))
+        # 0 times any number is 0, unless it is not finite. At a lower precision a large number may overflow.
+        return plain(jnp.matmul(nothing, rows, precision=jax.lax.Precision.HIGHEST))
+
+    return on_cpu(x, cpu=by_product, default=plain) if x.ndim > 1 and x.size > _LARGE else plain(x)
 
 
 def computed_once(x: jax.Array) -> jax.Array:
@@ -98,8 +103,11 @@ def after(x: jax.Array, tree: Tree) -> jax.Array:
     """
 
     def waiting(x: jax.Array, leaves: list[jax.Array]) -> jax.Array:
-        bits = _bits(x)
-        bits += sum(_nothing(leaf).astype(bits.dtype) for leaf in leaves)
+        bits = x.view(f"uint{8 * x.dtype.itemsize}")
+        for leaf in leaves:  # adds 0, which no compiler can tell before it has computed the leaf
+            width = 8 * leaf.dtype.itemsize
+            sign = leaf[(0,) * leaf.ndim].view(f"uint{width}") >> (width - 1)
+            bits += (sign >> 1).astype(bits.dtype)
         return jax.lax.bitcast_convert_type(bits, x.dtype)
 
     x = jax.lax.stop_gradient(x)
@@ -113,13 +121,3 @@ def placed_alike(*arrays: jax.Array) -> bool:
     kinds = [jax.typeof(a) for a in arrays]
     varying = [getattr(kind, "manual_axis_type", getattr(kind, "vma", None)) for kind in kinds]  # vma until jax 0.9
     return all(v == varying[0] for v in varying) and not any(axis for kind in kinds for axis in kind.sharding.spec)
-
-
-def _nothing(x: jax.Array) -> jax.Array:
-    """The number 0, which no compiler can tell before it has computed `x`."""
-    sign = jnp.right_shift(_bits(x[(0,) * x.ndim]), 8 * x.dtype.itemsize - 1)
-    return jnp.right_shift(sign, 1)
-
-
-def _bits(x: jax.Array) -> jax.Array:
-    return jax.lax.bitcast_convert_type(x, f"uint{8 * x.dtype.itemsize}")

@@ -143,7 +143,7 @@ def zeros(shapes: Tree, leading: tuple[int, ...] = ()) -> Tree:
     return jax.tree.map(lambda s: jnp.zeros(leading + tuple(s.shape), s.dtype), shapes)
 
 
-def ratio(total: jax.Array, count: jax.Array) -> jax.Array:
+def ratio(total: jax.Array | float, count: jax.Array) -> jax.Array:
     """`total / count`, and `total`, usually 0, where there is nothing to count."""
     return total / jnp.where(count > 0, count, 1)
 

@@ -373,6 +373,13 @@ FAULTS = [
         "tests/test_report.py",
     ),
     Fault(
+        "the last wave is left out unless it is full",
+        "jfed/clients/lanes.py",
+        "-(-waiting // at_once)",
+        "waiting // at_once",
+        "tests/clients/test_maps.py",
+    ),
+    Fault(
         "all seeds of an experiment get one key",
         "jfed/experiment.py",
         "one_seed(run, jax.random.key(seed))",

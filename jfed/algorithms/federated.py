@@ -71,8 +71,7 @@ def federated(
         model's size pass each through the uplink by itself.
       aggregator: maps stacked messages [C, ...] to their aggregate, see `jfed.aggregate`. By default the
         weighted mean, formed as clients finish, without a stack.
-      client_map: how clients run; by default `lanes(16)`, or on CPUs a map that suits the
-        model and the cores, which is printed once.
+      client_map: how clients run; by default a map that suits the model and the machine.
       num_clients: clients in the population, N; needed when something is remembered of each.
       memory: `params -> tree`, what is remembered of a client before its first round. The work finds it in
         `client.state`, and keeps `(pseudo-gradient, new memory)`.

@@ -2,7 +2,8 @@
 
     vectorised    trains all clients in parallel until the longest is done
     lanes         keeps a fixed number of model copies
-    on_cores      assigns clients to the cores of a CPU and runs either of the two on each
+    waves         likewise, for clients that start and finish together
+    on_cores      assigns clients to the cores of a CPU and runs one of these on each
     sharded       assigns clients to the devices of a mesh likewise
     preassigned   the same where each device holds only its own clients' examples
     stationary    clients stay on the devices that hold their state
@@ -12,10 +13,21 @@ A round's result does not depend on the client map, up to the order of float add
 
 from jfed import _moved
 from jfed.clients.cores import on_cores
-from jfed.clients.lanes import lanes, vectorised
+from jfed.clients.lanes import lanes, vectorised, waves
 from jfed.clients.sharded import dealt, preassigned, sharded, stationary
 from jfed.clients.width import Explanation, explain
 
-__all__ = ["Explanation", "explain", "dealt", "lanes", "on_cores", "preassigned", "sharded", "stationary", "vectorised"]
+__all__ = [
+    "Explanation",
+    "explain",
+    "dealt",
+    "lanes",
+    "on_cores",
+    "preassigned",
+    "sharded",
+    "stationary",
+    "vectorised",
+    "waves",
+]
 
 _moved.old_paths(__name__)

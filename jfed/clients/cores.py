@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _cores, _machine, _validate, tree
-from jfed.clients.lanes import lanes, suitable
+from jfed.clients.lanes import lanes, suitable, waves
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
@@ -72,16 +72,22 @@ def by_default() -> ClientMap:
 
     | | |
     |---|---|
-    | accelerators, several devices, cohorts of tiny models | `lanes(16)` |
+    | several CPU devices, cohorts of tiny models on a CPU | `lanes(16)` |
     | one CPU device | `on_cores(lanes(width), cores)`, with one lane except for small models |
     | one core, or several processes on CPUs | `lanes(width)` |
+    | accelerators | `waves(width)`, by the model, the cohort and the free memory |
 
-    It prints the last two once to stderr. Give what it prints as `client_map` to get the same bits on another machine.
+    It prints the last three once to stderr. Give that as `client_map` to get the same bits on another machine.
     """
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         usable = _machine.usable_cores() if jax.process_count() == 1 else 1
-        cores, width = suitable(work, shared, clients, usable) if jax.local_device_count() == 1 else (1, 16)
+        cores, width = suitable(work, shared, clients, usable)
+        if cores == 0:
+            _say(f"clients.waves({width})")
+            return waves(width)(work, shared, clients)
+        if jax.local_device_count() > 1:
+            cores, width = 1, 16
         client_map = lanes(width) if cores == 1 else on_cores(lanes(width), cores)
         if (cores, width) != (1, 16):
             _say(f"clients.lanes({width})" if cores == 1 else f"clients.on_cores(clients.lanes({width}), {cores})")

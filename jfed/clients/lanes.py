@@ -1,11 +1,13 @@
-"""Client maps within one program: `lanes` trains a fixed number of clients at once, `vectorised` all of them.
+"""Client maps within one program: `lanes` and `waves` train a fixed number of clients at once, `vectorised` all.
 
 Lanes are list scheduling, longest first (Graham 1969), inside the compiled program: time follows the
-work there is and memory the number of lanes.
+work there is and memory the number of lanes. Waves need no schedule, which costs a tiny model more than its steps.
 
 Notation: C clients in the cohort, L lanes.
 """
 
+import math
+import re
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -13,12 +15,13 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _validate, tree
+from jfed import _machine, _validate, tree
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 
 WIDTHS = (1, 4, 16, 64)
 _SMALL = 250_000  # bytes of training state of a whole cohort that one core trains as fast as several
-_CACHE = 160_000  # bytes of training state in all lanes of a core; more do not stay in its cache
+_CACHE = 200_000  # bytes of training state in all lanes of a core; more do not stay in its cache
+_ON_CHIP = 64e6  # bytes of training state that the compiler for TPU v5e keeps in fast memory
 _TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
 
 
@@ -36,8 +39,8 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
 
     Args:
       width: lanes, L. More keep an accelerator busier and need more memory; one is usually best on a
-        CPU, for the clients of each core (`on_cores`). "auto" takes 16 on accelerators and for tiny models, and on CPUs
-        as many as fit a core's cache. `jfed.clients.explain` measures what each width costs.
+        CPU, for the clients of each core (`on_cores`). "auto" takes as many as fit a core's cache or an accelerator's
+        fast memory. `jfed.clients.explain` measures what each width costs.
     """
     if width != "auto":
         _validate.at_least_one("lanes", "width", width, "a good start is 16, and 'auto' goes by the model")
@@ -45,22 +48,13 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
         lane_count = min(suitable(work, shared, clients, 1)[1] if width == "auto" else width, count)
-        step = work.step if lane_count == 1 else jax.vmap(work.step, (None, 0, 0, 0))
+        if lane_count == 1:
+            return waves(1)(work, shared, clients)
+        step = jax.vmap(work.step, (None, 0, 0, 0))
         some = max(lane_count // 4, 1)  # lanes that turn over at once
         start = over_lanes(work.start, (None, 0), some)
         finish = over_lanes(work.finish, (None, 0, 0), some)
-
-        # The queue: longest first; then those that only report, done as soon as a lane takes them; absent
-        # ones last, and never looked at.
-        present = clients.weight != 0
-        queue = jnp.argsort(
-            jnp.where(clients.steps > 0, clients.steps, present.astype(jnp.int32) - 1), descending=True, stable=True
-        )
-        waiting = jnp.sum(present | (clients.steps > 0))
-
-        def row_at(place):
-            """The client at a place of the queue; `count`, no client, past its end."""
-            return jnp.where(place < waiting, queue[jnp.minimum(place, count - 1)], count)
+        row_at, _ = _queue(clients)
 
         def settle(sums, row, client, carry):
             """Adds the results of a few clients; a row of `count` is no client."""
@@ -85,22 +79,18 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
             )
             return done(t), carry, t
 
-        if lane_count == 1:  # no lane axis within the loop: XLA would copy the carry in every step
-            train = over_lanes(train, (None, 0, 0, 0, 0), 1)
-
         def advance(loop):
             """Trains until some lane is done, settles some that are and gives them their next clients."""
             (row, client, t, carry), first, sums = loop
             done, carry, t = train(shared, row, client, t, carry)
             lane = jnp.nonzero(done, size=some, fill_value=lane_count)[0]
             lane_state = row, client, t, carry
-            row, client, _, carry = lane_state if some == lane_count else tree.take(lane_state, lane)
+            row, client, _, carry = tree.take(lane_state, lane)
             sums = settle(sums, jnp.where(lane < lane_count, row, count), client, carry)
             row = row_at(first + jnp.arange(some))
             client = tree.take(clients, row)
             fresh = row, client, jnp.zeros(some, jnp.int32), start(shared, client)
-            lane_state = fresh if some == lane_count else tree.put(lane_state, lane, fresh)
-            return lane_state, first + jnp.sum(lane < lane_count), sums
+            return tree.put(lane_state, lane, fresh), first + jnp.sum(lane < lane_count), sums
 
         row = row_at(jnp.arange(lane_count))
         client = tree.take(clients, row)
@@ -112,6 +102,49 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
         return sums
 
     return map_fn
+
+
+def waves(width: int) -> ClientMap:
+    """Trains the `width` longest clients at once until all of them are done, then the next `width`, and so on.
+
+    Clients of a wave start and finish together, which is cheaper than taking turns in `lanes`. In a round they wait for
+    each other for at most the steps of the longest client. So waves suit clients of one size, and cohorts of many
+    waves. Memory and differentiation are as in `lanes`.
+    """
+    _validate.at_least_one("waves", "width", width, "a good start is 64")
+
+    def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
+        count = clients.ids.shape[0]
+        at_once = -(-count // -(-count // width))  # so that the last wave is nearly full too
+        row_at, waiting = _queue(clients)
+
+        def wave(number: jax.Array, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
+            row = row_at(number if at_once == 1 else number * at_once + jnp.arange(at_once))
+            client = tree.take(clients, row)
+            if at_once == 1:  # without a client axis or a mask, for which XLA would copy the carry in every step
+                carry = work.start(shared, client)
+                carry = lax.fori_loop(0, client.steps, lambda t, c: work.step(shared, client, c, t), carry)
+                kept, added = work.finish(shared, client, carry)
+            else:
+                steps, weight = (jnp.where(row < count, x, 0) for x in (client.steps, client.weight))
+                kept, added = vectorised()(work, shared, client._replace(steps=steps, weight=weight))
+            return tree.put(sums[0], row, kept), jax.tree.map(jnp.add, sums[1], added)
+
+        kept, added = jax.eval_shape(lambda s, c: work.finish(s, c, work.start(s, c)), shared, tree.take(clients, 0))
+        return lax.fori_loop(0, -(-waiting // at_once), wave, (tree.zeros(kept, (count,)), tree.zeros(added)))
+
+    return map_fn
+
+
+def _queue(clients: Cohort) -> tuple[Callable[[jax.Array], jax.Array], jax.Array]:
+    """Returns a function from places in the queue to rows of the cohort, C past its end, and the queue's length.
+
+    The longest clients come first, then those that only report. Absent ones are not in it.
+    """
+    count, present = clients.ids.shape[0], clients.weight != 0
+    length = jnp.where(clients.steps > 0, clients.steps, present.astype(jnp.int32) - 1)
+    queue, waiting = jnp.argsort(length, descending=True, stable=True), jnp.sum(length >= 0)
+    return lambda place: jnp.where(place < waiting, tree.take(queue, place), count), waiting
 
 
 def vectorised(*, max_steps: int | None = None) -> ClientMap:
@@ -174,15 +207,24 @@ def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:
 def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tuple[int, int]:
     """The number of CPU cores, at most `cores`, and of lanes on each that suit a cohort; only shapes matter.
 
-    On accelerators, and for tiny models, they are 1 and 16.
+    Tiny models take 1 and 16. Accelerators take no core, and as many lanes as fit their fast and their free memory.
     """
     count = clients.ids.shape[0]
     one = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
     # A work that only computes a gradient carries nothing, but reads the model.
     model = shared.params if isinstance(shared, Shared) else ()
-    held = max(tree.nbytes(x) for x in (jax.eval_shape(work.start, shared, one), model, one.state))
+    carry = jax.eval_shape(work.start, shared, one)
+    held = max(tree.nbytes(x) for x in (carry, model, one.state))
     device = jax.config.jax_default_device
-    platform = getattr(device, "platform", device) or jax.default_backend()
-    if platform != "cpu" or held * count < _SMALL:
+    if (getattr(device, "platform", device) or jax.default_backend()) != "cpu":
+        # All arrays of a step, as if none were freed: more than a client needs. Processes must agree on the width.
+        program = str(jax.make_jaxpr(work.step)(shared, one, carry, one.steps))
+        program = re.sub(r"lambda .*?\.\s+let", "", program, flags=re.DOTALL)  # without inputs, such as all examples
+        results = re.findall(r":[a-z]+(\d+)\[([\d,]+)\]", program)
+        needed = held + sum(math.prod(map(int, [bits, *shape.split(",")])) for bits, shape in results) / 8
+        fit = _machine.free_memory() / max(needed, 1) if jax.process_count() == 1 else 16
+        most = min(_ON_CHIP / max(held, 1), fit, max(16, count / _TURNS))
+        return 0, max(w for w in (*WIDTHS, 256) if w == 1 or w <= most)
+    if held * count < _SMALL:
         return 1, 16
     return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * _TURNS <= count))

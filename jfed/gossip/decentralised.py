@@ -97,8 +97,8 @@ def decentralised(
       model: `(x, memory) -> params`, the model of a peer, leaves [n, ...] or [...]; by default x.
       optimizer: descends the pseudo-gradient of each peer and keeps its state from round to round; any of optax, by
         default `optax.sgd(1.0)`. It also receives `round`, and `value`, the peer's mean loss in the round.
-      client_map: runs the local training; by default `lanes(16)`, or on CPUs a map that suits the model and the
-        cores, which is printed once. On a mesh `clients.stationary`.
+      client_map: runs the local training; by default a map that suits the model and the machine.
+        On a mesh `clients.stationary`.
       mixing: computes the weighted sums of models; by default `mix.automatic()`.
       lost: replaces the weight of a message that did not arrive.
       links: `key -> [n, n] bool`, the links used in a round: entry [i, j] lets j send to i. By default all links of the

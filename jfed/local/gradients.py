@@ -53,7 +53,12 @@ def of_loss(loss: Loss) -> Gradient:
     def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
         del shared, client
         examples, real, key = batch(0)
-        _check_trainable(params)
+        for path, leaf in jax.tree.leaves_with_path(params):
+            if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
+                raise ValueError(
+                    f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained; "
+                    "params must be floating, so keep counters and the like elsewhere."
+                )
         least_one = real.at[0].set(True) if takes_real else real  # a mean over rows then never divides by 0
 
         def total(params: Tree) -> tuple[jax.Array, jax.Array]:
@@ -90,16 +95,6 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
             "else; leave it out, or make a count of it with .astype(float)."
         )
     return values, jnp.where(real, count, 0) if two else real
-
-
-def _check_trainable(params: Tree) -> None:
-    """Raises a `ValueError` that names a leaf without a gradient."""
-    for path, leaf in jax.tree.leaves_with_path(params):
-        if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
-            raise ValueError(
-                f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained; "
-                "params must be floating, so keep counters and the like elsewhere."
-            )
 
 
 def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> None:

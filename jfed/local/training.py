@@ -15,7 +15,7 @@ import optax
 from jfed import _keys, _validate, shuffle, statistics, tree
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
-from jfed.local.gradients import Batch, Gradient, Loss, Sums, client_rows, divisor, num_batches, of_loss, places, whole
+from jfed.local.gradients import Batch, Gradient, Loss, Sums, client_rows, num_batches, of_loss, places, whole
 from jfed.local.links import accumulates, client_optimizer
 
 
@@ -228,7 +228,7 @@ def _nothing(shared: Shared) -> Sums:
 
 def _mean(summed: Sums, params: Tree) -> Tree:
     """Mean gradient in the dtypes of `params`; 0 over no example."""
-    share = 1.0 / divisor(summed)  # a division for each parameter would take as long as its update
+    share = tree.ratio(1.0, summed.examples)  # a division for each parameter would take as long as its update
     share = after(share, summed.gradient)  # by then all have read the params, which the update may overwrite
     return jax.tree.map(lambda g, p: (g * share).astype(p.dtype), summed.gradient, params)
 
@@ -257,7 +257,7 @@ def _descend(
         anchor=shared.params,
         round=shared.round,
         epoch=epoch,
-        value=sums.loss / divisor(sums),
+        value=tree.ratio(sums.loss, sums.examples),
         extra=shared.extra,
         memory=client.state,
         **further,

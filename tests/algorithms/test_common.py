@@ -17,7 +17,7 @@ from methods import IDS, KEY, METHODS, make, two_rounds
 from problem import PARAMS, POPULATION, cohort_of
 
 from jfed import _cores, checkpoint, mesh, run, sampling, tree
-from jfed.clients import lanes, on_cores, sharded, vectorised
+from jfed.clients import lanes, on_cores, sharded, vectorised, waves
 
 MAPS = {
     "vectorised": vectorised,
@@ -25,6 +25,7 @@ MAPS = {
     "lanes(1)": lambda: lanes(1),
     "lanes(3)": lambda: lanes(3),
     "lanes(64)": lambda: lanes(64),
+    "waves(5)": lambda: waves(5),
     "on 3 cores": lambda: on_cores(lanes(1), 3),
     "sharded lanes(2)": lambda: sharded(MESHES["sharded lanes(2)"], lanes(2)),
     "sharded vectorised": lambda: sharded(MESHES["sharded vectorised"], vectorised()),
@@ -35,7 +36,7 @@ OTHERS = [
     *("mime", "ifca", "perfedavg", "fedbuff", "fedmatch", "fedmd", "fetchsgd", "fedavg, full batch"),
     *("uplink with state", "compressed both ways", "summed as masked integers"),
 ]
-ONE_OF_EACH = ["lanes(3)", "on 3 cores", "sharded lanes(2)"]
+ONE_OF_EACH = ["lanes(3)", "waves(5)", "on 3 cores", "sharded lanes(2)"]
 
 
 def over(names, default=()):

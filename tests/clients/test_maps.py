@@ -7,7 +7,7 @@ import pytest
 from problem import close
 
 from jfed import _cores, mesh
-from jfed.clients import lanes, on_cores, sharded, stationary, vectorised
+from jfed.clients import lanes, on_cores, sharded, stationary, vectorised, waves
 from jfed.core import ClientWork, Cohort
 
 # The carry records which client it belongs to and every step it saw, so that a lane that hands on a
@@ -34,6 +34,8 @@ MAPS = {
     "lanes(2)": lambda: lanes(2),
     "lanes(8)": lambda: lanes(8),
     "lanes(100)": lambda: lanes(100),
+    "waves(5)": lambda: waves(5),
+    "waves(100)": lambda: waves(100),
     "on 2 cores": lambda: on_cores(lanes("auto"), 2),
     "on 50 cores": lambda: on_cores(vectorised(), 50),
     "sharded over 3": lambda: sharded(mesh.make((3,)), lanes(1)),
@@ -47,7 +49,7 @@ COHORTS = {
     "absent": ([0] * 4, [0] * 4),
     "one": ([7], [1]),
 }
-OFTEN = ("vectorised", "lanes(1)", "lanes(8)", "on 2 cores", "sharded over 3", "stationary")
+OFTEN = ("vectorised", "lanes(1)", "lanes(8)", "waves(5)", "on 2 cores", "sharded over 3", "stationary")
 
 
 def make_cohort(steps, weight):

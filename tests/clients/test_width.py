@@ -11,12 +11,13 @@ from jfed.clients import cores, explain, lanes
 from jfed.clients.width import choose, in_use
 
 SGD = local.sgd(lambda w, x, key: (w[None] - x[:, None]).mean(1), optax.sgd(0.1), batch_size=2)
+EXAMPLES = jax.ShapeDtypeStruct((10**9,), jnp.float32)
 
 
 def given(size, count):
     """Work, shared inputs and clients: shapes alone, for a model of `size` numbers."""
     whole = jax.ShapeDtypeStruct((count,), jnp.int32)
-    shared = core.Shared(jax.ShapeDtypeStruct((size,), jnp.float32), (), jax.random.key(0), jnp.int32(0))
+    shared = core.Shared(jax.ShapeDtypeStruct((size,), jnp.float32), EXAMPLES, jax.random.key(0), jnp.int32(0))
     return SGD, shared, core.Cohort(whole, whole, whole, whole, jax.ShapeDtypeStruct((count,), jnp.float32))
 
 
@@ -26,6 +27,7 @@ def default(monkeypatch, capsys):
     monkeypatch.setattr(cores._machine, "usable_cores", lambda: 4)
     monkeypatch.setattr(jax, "local_device_count", lambda: 1)
     monkeypatch.setattr(cores, "lanes", lambda width: lambda *given: f"lanes({width})")
+    monkeypatch.setattr(cores, "waves", lambda width: lambda *given: f"waves({width})")
     monkeypatch.setattr(cores, "on_cores", lambda inner, n: lambda *given: f"on_cores(clients.{inner()}, {n})")
     cores._say.cache_clear()
     return lambda size, count: (cores.by_default()(*given(size, count)), capsys.readouterr().err)
@@ -46,13 +48,21 @@ def test_lanes_are_as_many_as_fit_the_cache_and_have_clients(default, size, coun
     assert default(size, count) == (choice, "")  # printed once
 
 
-def test_tiny_models_several_devices_and_accelerators_have_sixteen_lanes(default, monkeypatch):
+def test_tiny_models_and_several_devices_have_sixteen_lanes(default, monkeypatch):
     assert default(10, 100) == ("lanes(16)", "")
     monkeypatch.setattr(jax, "local_device_count", lambda: 2)
     assert default(100_000, 8) == ("lanes(16)", "")
-    monkeypatch.setattr(jax, "local_device_count", lambda: 1)
-    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    assert default(100_000, 8) == ("lanes(16)", "")
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "free", "width"),
+    [(10, 2000, 1e10, 256), (200_000, 2000, 1e10, 64), (200_000, 50, 1e10, 16), (200_000, 2000, 1e8, 4)],
+)
+def test_waves_on_accelerators_go_by_model_cohort_and_free_memory(default, monkeypatch, size, count, free, width):
+    monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
+    monkeypatch.setattr(cores._machine, "free_memory", lambda: free)
+    choice, printed = default(size, count)
+    assert choice == f"waves({width})" and choice in printed
 
 
 def test_several_processes_agree_whatever_their_cores(default, monkeypatch):
