@@ -22,24 +22,24 @@ import statistics
 import sys
 import time
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
+import numpy as np
 import optax
 import tyro
 
-from jfed import algorithms, clients, core, data, local, models, report, run, sampling
+from jfed import algorithms, clients, core, data, local, models, report, run, sampling, tree
 
 sys.path.insert(0, str(Path(__file__).parent))
+import cycles
 import simulation
 from roofline import flops, pfl_cnn
 
 CONTEXT, WIDTH, BLOCKS, SYMBOLS = 64, 128, 2, 80  # of the transformer
 WINDOW, HIDDEN = 80, 128  # of the LSTM
-
-V5E = {"FLOP/s": 197e12, "bytes/s": 819e9}  # in bfloat16, and of its memory, by Google's documentation
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,6 +49,7 @@ class Config:
     parts: tuple[str, ...] = ("peers", "widths", "cohorts", "cifar")
     models: tuple[str, ...] = ("2NN", "CNN", "LSTM", "transformer")
     widths: tuple[int, ...] = (1, 16, 64, 256, 1024)
+    client_map: Literal["waves", "lanes"] = "waves"
     cohorts: tuple[int, ...] = (10, 100, 1000, 10_000)
     examples: int = 20  # of a client
     repeats: int = 3  # timed calls of each program
@@ -110,7 +111,7 @@ def work_of(task: Task) -> tuple[models.Model, core.ClientWork]:
 def seconds_of(task: Task, population: core.Population, cohort: int, width: int, config: Config) -> float:
     """The median seconds of a round."""
     model, work = work_of(task)
-    method = algorithms.fedavg(work, client_map=clients.lanes(width))
+    method = algorithms.fedavg(work, client_map=getattr(clients, config.client_map)(width))
     state, sampler = method.init(model.init(jax.random.key(1))), sampling.uniform(cohort, steps=work.steps)
     taken = []
     for t in range(config.repeats + 1):  # the first compiles
@@ -183,7 +184,7 @@ def cifar(config: Config) -> dict:
     count, cohort = (20, 4) if config.smoke else (1000, 50)
     task = TASKS["2NN" if config.smoke else "CNN"]
     model, work = work_of(task)
-    method = algorithms.fedavg(work, client_map=clients.lanes(cohort))
+    method = algorithms.fedavg(work, client_map=getattr(clients, config.client_map)(cohort))
     population = population_of(task, count, 50)
     sampler, state = sampling.uniform(cohort, steps=work.steps), method.init(model.init(jax.random.key(1)))
     began = time.perf_counter()
@@ -220,54 +221,52 @@ def beside_torch(config: Config) -> None:
         print(report.table(f"{task}, a round", simulation.shown(found)), flush=True)
 
 
-def least_seconds(compiled: Callable, model: models.Model, batch: core.Tree, width: int) -> float:
-    """Seconds of a local step of `width` clients, if arithmetic or memory traffic alone decides."""
+def plain_steps(model: models.Model, params: core.Tree, examples: core.Tree, rows: jax.Array, steps: jax.Array) -> Any:
+    """Local steps of L clients as a plain `vmap`, on `rows` [steps, L, B] that were shuffled beforehand."""
 
-    def step(params: core.Tree, batch: core.Tree) -> core.Tree:
-        gradient = jax.grad(lambda p: models.cross_entropy(model)(p, batch, None).mean())(params)
+    def step(params: core.Tree, rows: jax.Array) -> core.Tree:
+        gradient = jax.grad(lambda p: models.cross_entropy(model)(p, tree.take(examples, rows)).mean())(params)
         return jax.tree.map(lambda p, g: p - 0.05 * g, params, gradient)
 
-    one = jax.eval_shape(model.init, jax.random.key(0)), batch
-    each = jax.tree.map(lambda x: jax.ShapeDtypeStruct((width, *x.shape), x.dtype), one)
-    cost = compiled(jax.vmap(step), *each).cost_analysis()
-    return max(cost["flops"] / V5E["FLOP/s"], cost["bytes accessed"] / V5E["bytes/s"])
+    each = jax.tree.map(lambda x: jax.lax.broadcast(x, rows.shape[1:2]), params)
+    each = jax.lax.fori_loop(0, steps, lambda t, each: jax.vmap(step)(each, rows[t]), each)
+    return jax.tree.map(lambda x: x.mean(0), each)
+
+
+def xla_conv2d(x: jax.Array, kernel: jax.Array, padding: str) -> jax.Array:
+    """XLA's convolution, with JAX's own gradients."""
+    return jax.lax.conv_general_dilated(x, kernel, (1, 1), padding, dimension_numbers=("NHWC", "HWIO", "NHWC"))
+
+
+def planned(name: str, client_map: str, width: int) -> dict:
+    """Memory and cycles that the compiler for TPU v5e plans for a round of 512 clients."""
+    (model, work), key = work_of(TASKS[name]), jax.random.key(0)
+    params, population = jax.eval_shape(model.init, key), population_of(TASKS[name], 512, 10)
+    method = algorithms.fedavg(work, client_map=getattr(clients, client_map)(width))
+    cohort = jax.eval_shape(sampling.uniform(512, steps=work.steps), population, key, 0)
+    program = cycles.compiled(method.round, jax.eval_shape(method.init, params), cohort, key)
+    once, end, step = cycles.by_depth(program)
+    plain = functools.partial(plain_steps, pfl_cnn(xla_conv2d) if name == "CNN" else model)
+    given = params, population.examples, np.zeros((4, width, 10), np.int32), np.int32(4)
+    ending = max(width // 4, 1) if client_map == "lanes" else width  # clients that end together
+    return {
+        "model": name,
+        "at once": width,
+        "temporaries": report.human_bytes(program.memory_analysis().temp_size_in_bytes),
+        "a client's step": f"{step // width:,}",
+        "/ plain vmap": f"{step / cycles.by_depth(cycles.compiled(plain, *given))[1]:.2f}",
+        "a client's end": f"{end // ending:,}",
+        "once a round": f"{once:,}",
+    }
 
 
 def tpu(config: Config) -> list[dict]:
-    """What the compiler for TPU v5e plans, without a TPU: memory of a round, and the least time of a local step."""
-    os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")  # no Google Cloud machine describes the TPU
-    from jax.experimental import topologies
-
-    devices = topologies.get_topology_desc(platform="tpu", topology_name="v5e:2x2").devices
-    place = jax.sharding.NamedSharding(jax.sharding.Mesh(devices[:1], ("one",)), jax.sharding.PartitionSpec())
-    key = jax.eval_shape(lambda: jax.random.key(0))
-
-    def compiled(function: Callable, *shapes: Any) -> Any:
-        there = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=place), shapes)
-        return jax.jit(function).lower(*there).compile()
-
-    rows = []
-    for name in config.models:
-        task, cohort = TASKS[name], 64
-        model, work = work_of(task)
-        params = jax.eval_shape(model.init, jax.random.key(0))
-        population = population_of(task, 2 * cohort, 10)
-        for width in (1, 16, 64):
-            method = algorithms.fedavg(work, client_map=clients.lanes(width))
-            drawn = jax.eval_shape(sampling.uniform(cohort, steps=work.steps), population, key, 0)
-            arguments = jax.eval_shape(method.init, params), drawn, key
-            memory: Any = compiled(method.round, *arguments).memory_analysis()
-            batch = jax.tree.map(lambda x: x[:10], population.examples)
-            seconds = least_seconds(compiled, model, batch, width)
-            rows.append(
-                {
-                    "model": name,
-                    "lanes": width,
-                    "temporaries": report.human_bytes(memory.temp_size_in_bytes),
-                    "lanes' models": report.human_bytes(width * sum(x.size * 4 for x in jax.tree.leaves(params))),
-                    "a client's local step, at least": f"{1e6 * seconds / width:.1f} us",
-                }
-            )
+    """The table "tpu", for up to 256 clients at once."""
+    cells, rows = [(name, width) for name in config.models for width in config.widths if width <= 256], []
+    with report.progress(len(cells), "compiling", unit="rounds") as advance:
+        for name, width in cells:
+            rows.append(planned(name, config.client_map, width))
+            advance(1)
     return rows
 
 
@@ -286,7 +285,7 @@ def main(config: Config) -> None:
     if "peers" in config.parts:  # before JAX takes the accelerator
         beside_torch(config)
     if "tpu" in config.parts:
-        print(report.table("Planned for TPU v5e, without running", shown(tpu(config))))
+        print(report.table(f"Estimated cycles of {config.client_map} on TPU v5e", shown(tpu(config))))
     if not {"widths", "cohorts", "cifar"} & set(config.parts):
         return
     if jax.default_backend() == "cpu" and not config.smoke:

@@ -33,7 +33,7 @@ class Config:
     smoke: bool = False  # tiny sizes, to see that it works
 
 
-def pfl_cnn() -> models.Model:
+def pfl_cnn(conv2d=models.conv2d) -> models.Model:
     """The CNN of pfl-research's CIFAR-10 benchmark, without dropout: 1.63 M parameters."""
     shapes = {"conv_0": (3, 3, 3, 32), "conv_1": (3, 3, 32, 64), "dense_0": (12544, 128), "dense_1": (128, 10)}
 
@@ -47,7 +47,7 @@ def pfl_cnn() -> models.Model:
 
     def apply(params, x):
         for name in ("conv_0", "conv_1"):
-            y = models.conv2d(x, params[name]["kernel"], padding="VALID")
+            y = conv2d(x, params[name]["kernel"], padding="VALID")
             x = y + params[name]["bias"].reshape(1, 1, 1, -1)
             x = jax.nn.relu(x) if name == "conv_0" else x
         x = jax.nn.relu(models.max_pool(x)).reshape(x.shape[0], -1)

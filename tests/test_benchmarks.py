@@ -67,7 +67,9 @@ def test_the_tpu_compiler_accepts_a_federated_round():
     pytest.importorskip("libtpu")
     options = "--parts", "tpu", "--models", "2NN"
     shown = smoke("accelerator.py", *options, JAX_PLATFORMS="cpu", ALLOW_MULTIPLE_LIBTPU_LOAD="1")
-    assert sum(line.split()[:1] == ["2NN"] for line in shown.splitlines()) == 3
+    [row] = [line.replace(",", "").split() for line in shown.splitlines() if line.split()[:1] == ["2NN"]]
+    step, beside_plain, end, once = map(float, row[-4:])
+    assert min(step, end, once) > 1000 and 0.5 < beside_plain < 2
 
 
 def test_peers_without_a_server_are_measured():
