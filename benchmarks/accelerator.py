@@ -1,6 +1,6 @@
 """Federated rounds on one GPU or TPU: width against speed, cohorts of 10 to 10,000 clients, and PyTorch beside them.
 
-Claim: for a round of the CNN, the compiler for TPU plans a thousand times as much memory with 16 lanes as with one.
+Claim: by the TPU compiler's estimate, a local step of the CNN, LSTM or transformer costs about as much as a plain vmap.
 
 Command: python benchmarks/accelerator.py  # on a GPU or TPU; elsewhere add --smoke, or --parts tpu
 
@@ -8,9 +8,9 @@ Command: python benchmarks/accelerator.py  # on a GPU or TPU; elsewhere add --sm
     widths    a round at several numbers of lanes
     cohorts   rounds of several sizes, at the best number of lanes
     cifar     all 1500 rounds of pfl-research's CIFAR-10 benchmark, on made-up images
-    tpu       what the compiler for TPU plans; needs `pip install libtpu`, but no TPU
+    tpu       memory and cycles by the compiler for TPU; needs `pip install libtpu`, but no TPU
 
-Expected: `--parts tpu` plans 1.9 GB of temporaries for a round of the CNN with 16 lanes.
+Expected: `--parts tpu` estimates 1.01 times the cycles of a plain vmap for the CNN with 16 clients at once.
 """
 
 import dataclasses
