@@ -84,6 +84,8 @@ def train(loss: Callable, optimizer, params: Tree, key, x, target, epochs: int, 
 def together(metrics: list[dict]) -> dict:
     """A round's metrics over all kinds: the loss is the mean by reports."""
     total = {name: sum(m[name] for m in metrics) for name in ("reports", "dropped", "steps")}
+    if "answered" in metrics[0]:
+        total["answered"] = jnp.any(jnp.stack([m["answered"] for m in metrics]), 0)
     reports = jnp.stack([m["reports"] for m in metrics])
     losses = jnp.stack([m["loss"] for m in metrics])
     present = reports > 0

@@ -158,6 +158,8 @@ def federated(
             "traffic": _stages.traffic(options, state, shared, clients, message),
             **of_sum,
         }
+        if "answered" in kept:  # by nodes; the traffic must not depend on it, since a clock reads that before the round
+            metrics |= {"answered": kept["answered"], "steps": jnp.sum(clients.steps * kept["answered"])}
         return FederatedState(*after, **all_clients, round=state.round + 1, known=state.known), metrics
 
     # Compiled also where a loop of one's own calls it; inside another program it is inlined.

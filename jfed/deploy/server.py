@@ -3,7 +3,7 @@
 import itertools
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +36,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
     node's first row, and a warning says so.
 
     A node that does not answer in time, or with arrays of other shapes, weighs nothing in this round, and is named on
-    stderr.
+    stderr. It is False in the metric `"answered"`, [C], and its steps do not count. `"traffic"` has the uploads that
+    the server asked for; `experiment.record` counts those that arrived.
 
     Run the method by `jfed.run`, `experiment.record` or `method.round`, with the server on a CPU. On an accelerator,
     and in a function that you compile yourself, the nodes are called from within the program, where those of `here`
@@ -83,20 +84,37 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
             return [answered, *replies]
 
         shapes = [jax.ShapeDtypeStruct((count,), bool), *like]
-        answered, *replies = _cores.on_host(exchange, shapes, shared.round, clients.ids, present, *common, *rows)
+        inputs = _of_one_run([shared.round, clients.ids, present, *common, *rows])
+        answered, *replies = _cores.on_host(exchange, shapes, *inputs)
         received = restored(replies, stacked)
         if work.receive is None:
             kept, added = received
-            if isinstance(kept, dict) and "remembered" in kept:
-                before = {name: clients.state[name] for name in kept["remembered"]}
-                kept = kept | {"remembered": tree.select(answered, kept["remembered"], before)}
         else:
             weighted = clients._replace(weight=jnp.where(answered, clients.weight, 0.0))
             kept, added = jax.vmap(work.receive, in_axes=(None, 0, 0))(shared, weighted, received)
+        if isinstance(kept, dict) and "remembered" in kept:  # the work of `federated`
+            kept = kept | {"answered": answered}
+            if work.receive is None:
+                before = {name: clients.state[name] for name in kept["remembered"]}
+                kept["remembered"] = tree.select(answered, kept["remembered"], before)
         added = tree.select(answered, added, jax.tree.map(jnp.zeros_like, added))
         return kept, tree.total(added)
 
     return map_fn
+
+
+@jax.custom_batching.custom_vmap
+def _of_one_run(inputs: list[jax.Array]) -> list[jax.Array]:
+    """Returns its inputs, and refuses `vmap`: a node has the memory of one run."""
+    return inputs
+
+
+@_of_one_run.def_vmap
+def _refuse_runs(count: int, *_: Tree) -> NoReturn:
+    raise ValueError(
+        f"deploy.over: nodes serve one run at a time, not a batch of {count} as in run.sweep, value_by_training or "
+        "vmap; call run.scan_rounds for each run in a Python loop."
+    )
 
 
 def _start_at_nodes(

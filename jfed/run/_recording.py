@@ -136,7 +136,10 @@ def record(
         for moment in moments:
             done, before = moment.round - row["round"], row
             if "traffic" in moment.metrics:
-                sent = ledger.add(sent, moment.metrics["traffic"])
+                traffic = moment.metrics["traffic"]
+                if "answered" in moment.metrics:  # by the nodes of a deployment
+                    traffic = traffic._replace(up=np.where(moment.metrics["answered"], traffic.up, 0))
+                sent = ledger.add(sent, traffic)
             results = {name: float(value) for name, value in evaluate(algorithm.params(moment.state)).items()}
             added_up = _accounts(moment, before, sent, began)
             if taken := results.keys() & added_up.keys():

@@ -104,7 +104,8 @@ def _scan_rounds(algorithm, sampler, metrics, report, rounds, every, population,
         state, log = jax.lax.scan(one_round, state, first + jnp.arange(every))
         evaluation = {} if metrics is None else evaluate(metrics, algorithm.params(state), examples)
         if report is not None:
-            names = {name: f"train_{name}" if name in evaluation else name for name in log if name != "traffic"}
+            shown = [name for name in log if name not in ("traffic", "answered")]
+            names = {name: f"train_{name}" if name in evaluation else name for name in shown}
             row = jax.tree.map(lambda m: m[-1], {new: log[name] for name, new in names.items()}) | evaluation
             numbers = functools.partial(jax.tree.map, lambda x: np.asarray(x).tolist())
             io_callback(lambda t, row: report(int(t), numbers(row)), None, first + every, row, ordered=True)

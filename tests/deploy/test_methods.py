@@ -1,6 +1,7 @@
-"""Every synchronous method gives the same model on nodes as in a simulation."""
+"""Every federated method gives the same model on nodes as in a simulation."""
 
 import functools
+import types
 
 import jax
 import methods
@@ -9,10 +10,9 @@ import optax
 import problem
 import pytest
 
-from jfed import algorithms, deploy, local, run, sampling
+from jfed import algorithms, data, deploy, experiment, local, report, run, sampling, systems
 from jfed.clients import vectorised
 
-ELSEWHERE = {"fedbuff", "fedasync"}  # asynchronous: the server does not wait
 PROTECTED = {"summed as masked integers", "clipped and noisy", "secure sum", "noise that cancels", "noise at clients"}
 PERSONAL = {"fedper", "fedrep", "lg_fedavg", "fedbn", "local_only"}  # the server does not see parts of the model
 KINDS = {"aggregator of the stack"}  # of what travels; the others are slow
@@ -23,7 +23,7 @@ KINDS = {"aggregator of the stack"}  # of what travels; the others are slow
     [
         pytest.param(name, marks=() if name in KINDS else pytest.mark.slow)
         for name in methods.METHODS
-        if name not in ELSEWHERE | PROTECTED | PERSONAL
+        if name not in PROTECTED | PERSONAL
     ],
 )
 def test_nodes_train_the_model_of_the_simulation(method):
@@ -121,3 +121,23 @@ def test_a_node_of_another_method_or_learning_rate_is_told_so():
     method = algorithms.fedavg(faster, client_map=deploy.over(nodes))
     with pytest.raises(ValueError, match="node 3: the server has other settings, such as another learning rate"):
         method.round(method.init(problem.PARAMS), problem.cohort_of([3], faster), methods.KEY)
+
+
+@pytest.mark.parametrize("clock", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_silent_nodes_are_asked_once_and_add_no_steps_or_uploads(clock, tmp_path):
+    asked = []
+    nodes = types.SimpleNamespace(exchange=lambda requests, timeout: asked.append(sorted(requests)) or {})
+    work = local.gradient(lambda w, x, key: w * x)
+    method = algorithms.fedsgd(work, learning_rate=0.1, client_map=deploy.over(nodes))
+    if clock:
+        method = systems.clocked(method, systems.devices(up=1.0), batch_size=1)
+    given = sampling.full(steps=work.steps), data.population(np.ones(2, np.float32), [1, 1]), np.float32(0), methods.KEY
+    ((row, _),) = experiment.record(report.open_run(tmp_path / "run", {}), method, *given, rounds=1)
+    assert (asked, row["steps"], row["bytes_up"], row["bytes_down"]) == ([[0, 1]], 0, 0, 8)
+
+
+def test_several_runs_at_once_are_refused():
+    method = methods.make("fedavg", deploy.over(types.SimpleNamespace()))
+    one_run = functools.partial(method.round, method.init(problem.PARAMS), problem.cohort_of([3], methods.WORK))
+    with pytest.raises(ValueError, match="nodes serve one run at a time"):
+        jax.eval_shape(jax.vmap(one_run), jax.random.split(methods.KEY))
