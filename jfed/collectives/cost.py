@@ -48,7 +48,7 @@ def of(all_reduce: Callable, devices: int, numbers: int, *, itemsize: int = 4) -
         raise ValueError(f"of(all_reduce={all_reduce!r}): there is no theory of it here; take one of {known}.")
     if devices == 1:
         return Cost(0, 0, 0, 0, 0, 0)
-    cost = THEORY[all_reduce](devices, numbers, **options)
+    cost = THEORY[all_reduce](int(devices), int(numbers), **options)
     return cost._replace(**{name: itemsize * getattr(cost, name) for name in ("sent", "received", "total", "in_turn")})
 
 

@@ -58,7 +58,7 @@ def top_k(
     def encode(x: jax.Array, source: Source) -> Encoded:
         del source
         d = x.size
-        b = d if block is None else min(block, d)
+        b = d if block is None else min(int(block), d)
         k = max(1, math.ceil(fraction * b - 1e-9))
 
         def of_block(row):

@@ -48,6 +48,11 @@ def test_volume_and_rounds_equal_theory(all_reduce):
     assert_as_by_theory(count.all_reduce(f, 6, shape(1001)), cost.of(f, 6, 1001), 6)
 
 
+@every
+def test_sizes_may_be_integers_of_numpy(all_reduce):
+    assert cost.of(all_reduce, np.int64(6), np.int32(2**30)) == cost.of(all_reduce, 6, 2**30)
+
+
 @pytest.mark.slow
 @every
 @pytest.mark.parametrize("n", range(2, 9))

@@ -93,6 +93,12 @@ def test_positions_are_a_bitmap_or_indices_whichever_is_smaller(fraction, d, nby
     assert message.payload["values"].shape == (math.ceil(fraction * d),)
 
 
+def test_the_length_of_a_block_may_be_an_integer_of_numpy():
+    links = compress.top_k(0.1, block=np.int64(50)), compress.top_k(0.1, block=50)
+    message, same = (jax.eval_shape(functools.partial(sent, link), np.zeros(200)) for link in links)
+    assert message == same
+
+
 @pytest.mark.slow
 def test_magnitudes_that_differ_in_their_last_bit_are_distinguished():
     one = np.float32(1.0)

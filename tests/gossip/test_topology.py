@@ -214,6 +214,11 @@ def test_a_grid_of_one_row_is_a_chain_and_a_chain_closed_is_a_ring(n):
     np.testing.assert_allclose(weights_of(topology.from_graph(adjacent)), weights_of(topology.ring(n)), atol=1e-15)
 
 
+@of_each(EVERY)
+def test_the_number_of_peers_may_be_an_integer_of_numpy(make):
+    np.testing.assert_array_equal(topology.matrices(make(np.int64(16))), topology.matrices(make(16)))
+
+
 @of_each(SMALL)
 def test_one_peer_keeps_its_model(make):
     one = make(1)

@@ -120,11 +120,10 @@ def hypercube(n: int, *, weights: Weights = metropolis) -> Topology:
      [2 3 0 1]]
     """
     _whole("hypercube", n=n)
-    if n & (n - 1):
-        raise ValueError(
-            f"hypercube(n={n}): n must be a power of 2; take {1 << n.bit_length() - 1}, or exponential({n})."
-        )
-    sources = [np.arange(n) ^ (1 << bit) for bit in range(n.bit_length() - 1)]
+    bits = int(n).bit_length() - 1
+    if n != 1 << bits:
+        raise ValueError(f"hypercube(n={n}): n must be a power of 2; take {1 << bits}, or exponential({n}).")
+    sources = [np.arange(n) ^ (1 << bit) for bit in range(bits)]
     return _of_sources("hypercube", "hypercube", sources, weights)
 
 
@@ -177,7 +176,7 @@ def exponential(n: int, *, weights: Weights = uniform) -> Topology:
      [4 0 1 2 3]]
     """
     _whole("exponential", n=n)
-    return _of_shifts("exponential", n, [1 << k for k in range((n - 1).bit_length())], weights)
+    return _of_shifts("exponential", n, [1 << k for k in range(int(n - 1).bit_length())], weights)
 
 
 def erdos_renyi(n: int, probability: float, *, seed: int, weights: Weights = metropolis) -> Topology:

@@ -27,7 +27,7 @@ def one_peer_exponential(n: int) -> Topology:
      [2 3 0 1]]
     """
     _validate.at_least_one("one_peer_exponential", "n", n, "a good start is 16")
-    rounds = (n - 1).bit_length()
+    rounds = int(n - 1).bit_length()
     if not rounds:
         return _alone("one-peer exponential")
     sources = [(np.arange(n)[None] + (1 << t)) % n for t in range(rounds)]
