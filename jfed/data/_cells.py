@@ -77,7 +77,7 @@ class Asked(NamedTuple):
             empty = empty & is_empty(frame.iloc[:, i]) if empty.any() else empty
         frame = frame[~empty] if empty.any() else frame
         if not len(frame):
-            raise ValueError(f"{where}: there are no rows below the header.")
+            raise ValueError(f"{where}: there are no rows below the header; export the table again.")
         spelled = {folded(name): name for name in self.names}
         places: dict[str, int] = {}
         for i, cell in enumerate(header):
@@ -119,10 +119,11 @@ def read(source: Any, asked: Asked, encoding: str | None, separator: str | None,
     with _files.opened(path) as file:
         start = file.read(1000)
     if not start.strip(b"\xef\xbb\xbf\xff\xfe \t\r\n"):  # marks of encodings are no content
-        raise ValueError(f"{path}: the file is empty.")
+        raise ValueError(f"{path}: the file is empty; export the table again.")
     marked = start.startswith((b"\xff\xfe", b"\xfe\xff"))
     if b"\0" in start and not marked and encoding is None:
-        raise ValueError(f"{path}: it is no text, or UTF-16 without a mark: then give encoding='utf-16-le' or -be.")
+        cure = "remove them, or if it is UTF-16 without a mark, give encoding='utf-16-le' or -be"
+        raise ValueError(f"{path}: it has NUL bytes, which are no text; {cure}.")
     encoding = encoding or ("utf-16" if marked else "utf-8")
     try:
         return _text(path, asked, encoding, separator)
@@ -212,7 +213,7 @@ def _check_widths(path: Path, rows: Iterable[tuple[int, list[str]]], width: int)
     for line, row in rows:
         if any(row) and (len(row) < width or any(row[width:])):
             sizes = f"it has {len(row)} cells, and the header {width}"
-            raise ValueError(f"{path}, line {line}: {sizes}; quote words with separators.")
+            raise ValueError(f"{path}, line {line}: {sizes}; quote words with separators, or delete the line.")
 
 
 def _numbers(header: list[str], body: list[list[str]], asked: Asked, decimal: str) -> dict[int, bool]:
@@ -259,17 +260,24 @@ def _sheet(path: Path, asked: Asked, sheet: int | str) -> Cells:
     gaps = {name: gap for name in cells.frame if (gap := is_empty(cells.frame[name])).any()}
     if gaps:
         with open(path, "rb") as file:
-            page = openpyxl.load_workbook(file)[sheet]
+            pages = [openpyxl.load_workbook(file, data_only=calculated)[sheet] for calculated in (False, True)]
         place = {folded(cell): i for i, cell in enumerate(rows[top], 1)}
         for name, gap in gaps.items():
-            found = [page.cell(row, place[folded(name)]) for row in cells.frame.index[gap]]
-            formulas = [cell.data_type == "f" for cell in found]
-            gap[gap] = formulas if any(formulas) else [type(cell).__name__ == "MergedCell" for cell in found]
-            if gap.any():
-                merged = ", since cells are merged; give each row its value."
-                formula = ", a formula without its value; open the file in Excel and save it."
-                raise cells.error(name, gap, formula if any(formulas) else merged)
+            for row in cells.frame.index[gap]:
+                if cause := _hidden(*(page.cell(row, place[folded(name)]) for page in pages), asked.gaps):
+                    raise ValueError(f"{path}, line {row}: {name!r} is missing, {cause}.")
     return cells
+
+
+def _hidden(written: Any, calculated: Any, gaps: Sequence[str]) -> str:
+    """Why pandas found no value in a cell of a workbook, and the cure; nothing if the cell is a gap."""
+    if type(written).__name__ == "MergedCell":
+        return "since cells are merged; give each row its value"
+    if written.data_type == "f" and calculated.data_type == "n":  # one that gives "" has the type of text
+        return "a formula without its value; open the file in Excel and save it"
+    if calculated.data_type == "e" and calculated.value not in gaps:
+        return f"since Excel shows {calculated.value}; mend the cell, or add this to missing="
+    return ""
 
 
 def is_empty(column: Any) -> np.ndarray:

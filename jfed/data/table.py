@@ -98,7 +98,10 @@ def read_table(
       ValueError: if the file cannot be read without a guess; the message names the line and the cure.
     """
     if isinstance(like, str | os.PathLike):
-        like = Rules(**_files.read_json(_files.located(like)))
+        saved = _files.read_json(_files.located(like))
+        if not isinstance(saved, dict) or not saved.keys() >= {*Rules._fields}:
+            raise ValueError(f"read_table(like={like}): it holds no rules; write it by report.save(run, rules=...).")
+        like = Rules(*(saved[name] for name in Rules._fields))
     rules = like.rules if isinstance(like, Table) else like
     if rules is not None:
         if label not in (None, rules.label) or parties or leave_out or words or missing is not MISSING:
@@ -134,7 +137,7 @@ def read_table(
     }
     for name in ends:
         if name in columns and columns[name].gap.any():
-            cure = "fill it in, leave the row out of the file, or, if it is a word, take it out of missing="
+            cure = "fill it in, delete the row if it holds totals or units, or take its word out of missing="
             raise cells.error(name, columns[name].gap, f"; {'the first table has no such class' if rules else cure}.")
     _check_last(cells, columns.values())
     if rules is None:

@@ -186,6 +186,8 @@ def test_a_second_table_is_read_by_the_rules_of_the_first(tmp_path):
     assert "y" not in table(tmp_path, "age,sugar\n30,5\n", label=None, client=None, like=first).examples
     with pytest.raises(ValueError, match="line 2: 'state' is 'dead'; the first table has no such class"):
         table(tmp_path, "state,age\ndead,30\n", client=None, like=first)
+    with pytest.raises(ValueError, match="it holds no rules"):
+        table(tmp_path, CLEAN, like=run.folder / "config.json")
     with pytest.raises(ValueError, match="the first table decides"):
         table(tmp_path, CLEAN, like=first, words=["age"])
 
@@ -243,11 +245,15 @@ def test_cells_that_a_workbook_hides_are_found_or_named(tmp_path):
         book.save(tmp_path / "first.xlsx")
         with zipfile.ZipFile(tmp_path / "first.xlsx") as old, zipfile.ZipFile(tmp_path / "table.xlsx", "w") as new:
             for name in old.namelist():  # with a size that is too small, as some programs write it
-                new.writestr(name, old.read(name).replace(b'<dimension ref="A1:C9"', b'<dimension ref="A1:B3"'))
+                text = old.read(name).replace(b'<dimension ref="A1:C9"', b'<dimension ref="A1:B3"')
+                new.writestr(name, text.replace(b'><f>""', b' t="str"><f>""'))  # as Excel saves this formula
         return data.read_table(tmp_path / "table.xlsx", **{"label": "state", "sheet": "Patients"} | how)
 
     assert len(read(lambda sheet: None, sheet=-1).examples["y"]) == 8
+    for gap in ('=""', "#N/A"):
+        assert read(lambda sheet, gap=gap: sheet.cell(4, 2, gap)).missing == {"sugar": 1}
     for change, how, message in (
+        (lambda sheet: sheet.cell(4, 2, "#DIV/0!"), {}, "line 4: 'sugar' is missing, since Excel shows #DIV/0!"),
         (lambda sheet: None, {"sheet": 0}, "the sheets 'Notes', 'Patients'"),
         (lambda sheet: None, {"sheet": "Patient"}, "no sheet 'Patient'; the workbook has the sheets"),
         (
