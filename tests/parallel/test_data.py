@@ -83,6 +83,12 @@ def test_simulated_workers_and_microbatches_do_so_too(n, accumulate):
     assert_trains_as_alone(parallel.data_parallel(loss, optax.adam(0.05), workers=n, accumulate=accumulate))
 
 
+def test_gradients_of_a_plain_loss_are_accumulated_to_their_mean():
+    one = jax.value_and_grad(lambda w, x, key: jnp.mean((w - x) ** 2) / 2)
+    mean = jax.jit(parallel.data.accumulated(one, np.float32(0)))
+    assert mean(0.0, np.float32([[1, 3], [5, 7]]), KEY) == (10.5, -4.0)
+
+
 def test_a_mesh_of_two_axes_is_one_team():
     two = mesh.make((2, 3), ("hosts", "chips"))
     reduce = collectives.hierarchical_all_reduce

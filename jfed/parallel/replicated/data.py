@@ -125,7 +125,7 @@ def accumulated(loss_and_gradient: Callable, like: Tree) -> Callable:
         value, gradient = _workers.added_up(
             lambda part: loss_and_gradient(params, part[0], jax.random.fold_in(key, part[1])), (parts, jnp.arange(m))
         )
-        if m == 1 or value.count is not None:
+        if m == 1 or (isinstance(value, _workers.Total) and value.count is not None):
             return value, gradient
         return jax.tree.map(lambda x: x / m, value), jax.tree.map(lambda g, p: (g / m).astype(p.dtype), gradient, like)
 
