@@ -1,5 +1,7 @@
 """Evaluates jaxprs operation by operation, and reads the operations that they hold."""
 
+import functools
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -24,23 +26,39 @@ def bound(eqn: Any, values: list) -> list:
     return result if eqn.primitive.multiple_results else [result]
 
 
+def evaluate(jaxpr: Jaxpr, values: Sequence, rule: Callable, literal: Callable = lambda atom: atom.val) -> list:
+    """Returns the results of a jaxpr whose constants and inputs have `values`, which may be of any kind.
+
+    `rule(eqn, operands)` returns the results of an operation, and `literal(atom)` the value of a literal.
+    """
+    known = dict(zip([*jaxpr.constvars, *jaxpr.invars], values, strict=True))
+
+    def read(atoms: Sequence) -> list:
+        return [literal(atom) if isinstance(atom, Literal) else known[atom] for atom in atoms]
+
+    for eqn in jaxpr.eqns:
+        known |= zip(eqn.outvars, rule(eqn, read(eqn.invars)), strict=True)
+    return read(jaxpr.outvars)
+
+
+def callee(eqn: JaxprEqn) -> ClosedJaxpr | None:
+    """The jaxpr that one of `CALLS` runs; None for other operations."""
+    bodies = (value for value in eqn.params.values() if isinstance(value, ClosedJaxpr))
+    return next(bodies, None) if eqn.primitive.name in CALLS else None
+
+
 def inlined(closed: ClosedJaxpr, *values: jax.Array) -> list:
     """Evaluates a jaxpr operation by operation, calls included."""
-    env: dict[Any, Any] = dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
-    env |= dict(zip(closed.jaxpr.invars, values, strict=True))
 
-    def read(v: Any) -> Any:
-        return v.val if isinstance(v, Literal) else env[v]
+    def rule(eqn: JaxprEqn, operands: list) -> list:
+        return bound(eqn, operands) if (body := callee(eqn)) is None else inlined(body, *operands)
 
-    for eqn in closed.jaxpr.eqns:
-        given = [read(v) for v in eqn.invars]
-        inner = next((p for p in eqn.params.values() if isinstance(p, ClosedJaxpr)), None)
-        if eqn.primitive.name in CALLS and inner is not None:
-            results = inlined(inner, *given)
-        else:
-            results = bound(eqn, given)
-        env |= dict(zip(eqn.outvars, results, strict=True))
-    return [read(v) for v in closed.jaxpr.outvars]
+    return evaluate(closed.jaxpr, [*closed.consts, *values], rule)
+
+
+def flat(f: Callable, *args: Any) -> ClosedJaxpr:
+    """Traces `f(*args)` to a jaxpr without calls."""
+    return jax.make_jaxpr(functools.partial(inlined, jax.make_jaxpr(f)(*args)))(*jax.tree.leaves(args))
 
 
 def inner(eqn: JaxprEqn) -> list[Jaxpr]:

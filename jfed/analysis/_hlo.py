@@ -1,5 +1,6 @@
 """Reads the messages of a compiled program from the text of its optimised HLO, for CPU, GPU or TPU."""
 
+import functools
 import math
 import re
 from typing import NamedTuple
@@ -10,13 +11,15 @@ from jfed.analysis._jaxpr import COLLECTIVES, Sent, groups, least, permuted, unk
 
 _CALLS = ("calls", "to_apply", "called_computations", "branch_computations", "true_computation", "false_computation")
 _UNKNOWN = {"send", "recv", "collective-broadcast", "ragged-all-to-all"}  # these send, and cannot be counted
+_COMPUTATION = re.compile(r"(ENTRY )?%?([\w.\-]+) \(.*\) -> .*\{$")
+# [ROOT] name = shape kind(operands), attributes
+_INSTRUCTION = re.compile(r"\s+(ROOT )?%?([\w.\-]+) = (.*?) ([a-z][\w\-]*)\((.*?)\)(, [\w\-]+=.*)?\s*$")
 _SHAPE = re.compile(r"\b(pred|[a-z]+\d\w*)\[([\d,<= ]*)\]")
 
 
 class _Op(NamedTuple):
     """An instruction, as text."""
 
-    name: str
     shape: str
     kind: str
     operands: list[str]
@@ -37,19 +40,17 @@ def sends(text: str, trips: int | None) -> tuple[int, list[tuple[Sent, int]]]:
     head = text.split("\n", 1)[0]
     n = math.prod(map(int, re.findall(r"(?:num_partitions|replica_count)=(\d+)", head)))
     bodies, main = _parsed(text)
-    known: dict[str, list] = {}
 
+    @functools.cache
     def body(name):
-        if name not in known:
-            known[name] = [send for op in bodies[name].ops.values() for send in operation(bodies[name], op)]
-        return known[name]
+        return [send for op in bodies[name].ops.values() for send in operation(bodies[name], op)]
 
     def operation(where, op):
         kind, starts = op.kind.removesuffix("-start"), op.kind.endswith("-start")
         if kind.endswith(("-done", "-update")):
             return []
         if kind == "while":
-            test, inner = (re.search(rf"\b{part}=%?([\w.\-]+)", op.rest)[1] for part in ("condition", "body"))
+            test, inner = (_names(op.rest, part)[0] for part in ("condition", "body"))
             if not body(test) and not body(inner):
                 return []
             turns = _turns(bodies, where, op, test, inner, trips)
@@ -59,7 +60,7 @@ def sends(text: str, trips: int | None) -> tuple[int, list[tuple[Sent, int]]]:
         size = sum(_size(where.ops[operand].shape) for operand in op.operands if operand in where.ops)
         if kind == "collective-permute":
             pairs = re.search(r"source_target_pairs=\{(.*?)\}(?:,|$)(?!\{)", op.rest)[1]
-            return [(permuted(n, [int(i) for i in re.findall(r"\d+", pairs)], size, waits=not starts), 1)]
+            return [(permuted(n, _numbers(pairs), size, waits=not starts), 1)]
         if kind.replace("-", "_") in COLLECTIVES:
             return [(least(kind.replace("-", "_"), n, _groups(n, op.rest), size), 1)]
         if kind in _UNKNOWN:
@@ -77,38 +78,18 @@ def _parsed(text: str) -> tuple[dict[str, _Body], str]:
     """Returns all computations by name, and the name of the entry computation."""
     bodies, main, name = {}, "", ""
     for line in text.splitlines():
-        head = re.match(r"(ENTRY )?%?([\w.\-]+) \(.*\) -> .*\{$", line)
-        if head:
+        if head := _COMPUTATION.match(line):
             name = head[2]
             bodies[name] = _Body({}, None)
             main = name if head[1] else main
-        elif name and (found := re.match(r"\s+(ROOT )?%?([\w.\-]+) = (.*)", line)):
-            op = _op(found[2], found[3])
-            bodies[name].ops[op.name] = op
-            bodies[name] = bodies[name]._replace(root=op if found[1] else bodies[name].root)
+        elif name and (found := _INSTRUCTION.match(line)):
+            is_root, result, shape, kind, inside, rest = found.groups("")
+            op = bodies[name].ops[result] = _Op(shape, kind, re.findall(r"%([\w.\-]+)", inside) or [inside], rest)
+            if is_root:
+                bodies[name] = bodies[name]._replace(root=op)
         elif line.startswith("}"):
             name = ""
     return bodies, main
-
-
-def _op(name: str, text: str) -> _Op:
-    end = _closed(text) if text.startswith("(") else text.index(" ")
-    shape, rest = text[:end], text[end:].lstrip()
-    kind, _, rest = rest.partition("(")
-    end = _closed("(" + rest) - 1
-    inside = rest[: end - 1]
-    operands = re.findall(r"%([\w.\-]+)", inside) if "%" in inside else [inside]
-    return _Op(name, shape, kind, operands, rest[end:])
-
-
-def _closed(text: str) -> int:
-    """Returns the index after the parenthesis that closes the first."""
-    depth = 0
-    for i, letter in enumerate(text):
-        depth += (letter == "(") - (letter == ")")
-        if not depth:
-            return i + 1
-    return len(text)
 
 
 def _same_in_all(branches: list[list[tuple[Sent, int]]]) -> list[tuple[Sent, int]]:
@@ -124,9 +105,14 @@ def _same_in_all(branches: list[list[tuple[Sent, int]]]) -> list[tuple[Sent, int
 
 def _size(shape: str) -> int:
     """Returns the bytes of all arrays of a shape; a number of fewer than 8 bits takes one."""
-    bits = {dtype: 8 if dtype == "pred" else int(re.search(r"\d+", dtype)[0]) for dtype, _ in _SHAPE.findall(shape)}
-    numbers = [(dtype, math.prod(map(int, re.findall(r"\d+", sizes)))) for dtype, sizes in _SHAPE.findall(shape)]
-    return sum(count * max(bits[dtype] // 8, 1) for dtype, count in numbers)
+    return sum(
+        math.prod(_numbers(sizes)) * (1 if dtype == "pred" else max(_numbers(dtype)[0] // 8, 1))
+        for dtype, sizes in _SHAPE.findall(shape)
+    )
+
+
+def _numbers(text: str) -> list[int]:
+    return [int(digits) for digits in re.findall(r"\d+", text)]
 
 
 def _names(rest: str, part: str) -> list[str]:
@@ -146,11 +132,10 @@ def _groups(n: int, rest: str) -> list:
             raise ValueError(f"compiled(text): groups of devices written in an unknown way: {text}; use traced.")
         return groups({k: int(v) for k, v in sizes.items()}, re.findall(r"'([^']+)'", along[1])).tolist()
     if text.startswith("{"):
-        return [[int(i) for i in re.findall(r"\d+", group)] for group in re.findall(r"\{([\d, ]+)\}", text)]
+        return [_numbers(group) for group in re.findall(r"\{([\d, ]+)\}", text)]
     shape, sizes, order = re.match(r"\[([\d,]+)\]<=\[([\d,]+)\](?:T\(([\d,]+)\))?", text).groups()
-    ids = np.arange(n).reshape([int(i) for i in sizes.split(",")])
-    ids = ids.transpose([int(i) for i in order.split(",")]) if order else ids
-    return ids.reshape([int(i) for i in shape.split(",")]).tolist()
+    ids = np.arange(n).reshape(_numbers(sizes))
+    return (ids.transpose(_numbers(order)) if order else ids).reshape(_numbers(shape)).tolist()
 
 
 def _turns(bodies, where, op, test, inner, trips) -> int:
@@ -170,7 +155,7 @@ def _counted(bodies, where, op, test, inner):
     last, turn = bodies[test].root, bodies[inner].root
     if last is None or last.kind != "compare" or "direction=LT" not in last.rest or turn is None or start is None:
         return None
-    counter, end = (bodies[test].ops[name] for name in last.operands)
+    counter = bodies[test].ops[last.operands[0]]
     if counter.kind != "get-tuple-element" or start.kind != "tuple" or turn.kind != "tuple":
         return None
     place = _index(counter)
@@ -189,7 +174,7 @@ def _counted(bodies, where, op, test, inner):
         fixed = one.kind == "get-tuple-element" and turn.operands[_index(one)] == name
         return number(where, start.operands[_index(one)]) if fixed else number(bodies[inner], name)
 
-    begin, end = number(where, start.operands[place]), number(bodies[test], end.name)
+    begin, end = number(where, start.operands[place]), number(bodies[test], last.operands[1])
     step = next((found for found in map(in_turn, add.operands) if found is not None), None)
     return None if None in (begin, end, step) or step < 1 else max(-(-(end - begin) // step), 0)
 

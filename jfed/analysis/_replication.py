@@ -5,14 +5,15 @@ splits; a sum, maximum or gather over an axis is equal along it. Any other resul
 does, or the predicate of the branch or loop that it comes from. Loops are iterated to a fixed point.
 """
 
+import math
 import pathlib
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 import numpy as np
-from jax.extend.core import Jaxpr, JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn
 
-from jfed._jaxpr import scanned
+from jfed._jaxpr import evaluate, scanned
 from jfed.analysis import _jaxpr
 
 _ADDITIONS = {"add", "add_any", "sub"}
@@ -38,34 +39,30 @@ class Value(NamedTuple):
 
 
 class Context(NamedTuple):
-    """The mesh, call and derivative that an equation belongs to."""
+    """The mesh, call, derivative and conditions that an equation belongs to."""
 
+    visit: Callable | None  # see `interpret`; None until the loops around the equation reach a fixed point
     sizes: dict[str, int]  # of the axes of its mesh
-    call: str  # line that calls the jfed collective which contains the equation; empty outside of them
-    backward: bool  # whether the equation belongs to the backward pass of a derivative
+    call: str = ""  # line that calls the jfed collective which contains the equation; empty outside of them
+    backward: bool = False  # whether the equation belongs to the backward pass of a derivative
+    conditions: tuple = ()  # ("while" or "cond", axes along which its predicate may differ) of those around it
 
     def line(self, eqn: JaxprEqn) -> str:
         """Returns the line of the user's code that an equation comes from."""
         return self.call or _jaxpr.source(eqn)
 
+    def devices_along(self, axes: Iterable[str]) -> int:
+        """Returns the number of devices along several axes together."""
+        return math.prod(self.sizes.get(axis, 1) for axis in axes)
 
-Visit = Callable[[JaxprEqn, Jaxpr, list[Value], frozenset[str], Context], None]
-"""Called once for each equation: with the program it belongs to, its operands, the axes along which devices may
-disagree on whether to execute its bodies, and its context."""
-
-
-def interpret(jaxpr: Jaxpr, visit: Visit) -> None:
-    """Calls `visit` on each equation of a program, including those of bodies."""
-    _program(jaxpr, [Value()] * len(jaxpr.invars), Context({}, "", False), visit)
+    def under(self, kind: str, predicate: Value) -> "Context":
+        """Returns the context of the bodies of a while loop or cond."""
+        return self._replace(conditions=((kind, predicate.differs), *self.conditions))
 
 
-def within(eqn: JaxprEqn, context: Context) -> Context:
-    """Returns the context of the bodies of an equation."""
-    if eqn.primitive.name == "shard_map":
-        context = context._replace(sizes=dict(eqn.params["mesh"].shape))
-    if called_collective(eqn)[0]:  # its body is traced once, so the lines in it are those of the first call
-        context = context._replace(call=context.line(eqn))
-    return context
+def interpret(jaxpr: Jaxpr, visit: Callable[[JaxprEqn, Jaxpr, list[Value], Context], None]) -> None:
+    """Calls `visit` once on each equation, those of bodies too, with its program, its operands and its context."""
+    _program(jaxpr, [Value()] * len(jaxpr.invars), Context(visit, {}))
 
 
 def called_collective(eqn: JaxprEqn) -> tuple[str, tuple[str, ...]]:
@@ -81,20 +78,18 @@ def called_collective(eqn: JaxprEqn) -> tuple[str, tuple[str, ...]]:
     return (kind, axes) if axes else ("", ())
 
 
-def _program(jaxpr: Jaxpr, values: Sequence[Value], context: Context, visit: Visit | None) -> list[Value]:
-    """Returns the values of a program's results; `visit` is None until the loops around it reach a fixed point."""
-    known: dict[Any, Value] = dict.fromkeys(jaxpr.constvars, Value()) | dict(zip(jaxpr.invars, values, strict=True))
+def _program(jaxpr: Jaxpr, values: Sequence[Value], context: Context) -> list[Value]:
+    """Returns the values of a program's results."""
 
-    def of(atom):
-        return Value(zero=not np.any(np.asarray(atom.val))) if isinstance(atom, Literal) else known[atom]
+    def rule(eqn, ins):
+        here = _at(eqn, context)
+        outs = _equation(eqn, jaxpr, ins, here)
+        if context.visit is not None:
+            context.visit(eqn, jaxpr, ins, here)
+        return outs
 
-    for eqn in jaxpr.eqns:
-        ins, here = [of(atom) for atom in eqn.invars], _at(eqn, context)
-        outs, disagreed = _equation(eqn, jaxpr, ins, here, visit)
-        if visit is not None:
-            visit(eqn, jaxpr, ins, disagreed, here)
-        known |= zip(eqn.outvars, outs, strict=True)
-    return [of(atom) for atom in jaxpr.outvars]
+    constants = [Value()] * len(jaxpr.constvars)
+    return evaluate(jaxpr, [*constants, *values], rule, lambda atom: Value(zero=not np.any(np.asarray(atom.val))))
 
 
 def _at(eqn: JaxprEqn, context: Context) -> Context:
@@ -105,27 +100,24 @@ def _at(eqn: JaxprEqn, context: Context) -> Context:
     return context._replace(backward=context.backward or "transpose(" in names)
 
 
-def _equation(eqn, jaxpr, ins, context, visit) -> tuple[list[Value], frozenset[str]]:
-    """Returns its results, and the axes along which devices may disagree on whether to execute its bodies."""
-    kind, body, inner, nowhere = eqn.primitive.name, _jaxpr.called(eqn), within(eqn, context), frozenset()
-    if kind == "scan":
-        return _scan(eqn, ins, inner, visit), nowhere
-    if kind == "while":
-        return _while(eqn, ins, inner, visit)
-    if kind == "cond":
-        which, *operands = ins
-        branches = [_program(branch.jaxpr, operands, inner, visit) for branch in eqn.params["branches"]]
-        return [_differing(_any_of(values), which.differs) for values in zip(*branches, strict=True)], which.differs
+def _equation(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -> list[Value]:
+    """Returns the values of an equation's results."""
+    kind, body = eqn.primitive.name, _jaxpr.called(eqn)
+    if control := {"scan": _scan, "while": _while, "cond": _cond}.get(kind):
+        return control(eqn, ins, context)
     if kind == "shard_map":
-        cut = [_named_in(spec) for spec in eqn.params["in_specs"]]
-        _program(body, [_differing(value, axes) for value, axes in zip(ins, cut, strict=True)], inner, visit)
-        return [Value()] * len(eqn.outvars), nowhere
+        cut = [_differing(value, _named_in(spec)) for value, spec in zip(ins, eqn.params["in_specs"], strict=True)]
+        _program(body, cut, context._replace(sizes=dict(eqn.params["mesh"].shape)))
+        return [Value()] * len(eqn.outvars)
     if _jaxpr.axes(eqn):
         each = ins if len(ins) == len(eqn.outvars) else [_any_of(ins)] * len(eqn.outvars)
-        return [_collective(eqn, value, context) for value in each], nowhere
-    if body is None:
-        return [_computed(eqn, jaxpr, ins, context)] * len(eqn.outvars), nowhere
-    return _called(eqn, ins, _program(body, ins, inner, visit), context), nowhere
+        return [_collective(eqn, value, context) for value in each]
+    if body is not None:
+        return _called(eqn, body, ins, context)
+    for opaque in _jaxpr.inner(eqn) if context.visit else ():  # as of a linear solve: nothing is known of operands
+        for one in _jaxpr.equations(opaque):
+            context.visit(one, opaque, [], context)
+    return [_computed(eqn, jaxpr, ins, context)] * len(eqn.outvars)
 
 
 def _collective(eqn: JaxprEqn, given: Value, context: Context) -> Value:
@@ -138,14 +130,16 @@ def _collective(eqn: JaxprEqn, given: Value, context: Context) -> Value:
             return given._replace(differs=given.differs - axes)
         return _summed(given, axes, context) if kind in _jaxpr.SUMS else _same(given, axes)
     if kind in _jaxpr.SENDS and not given.differs & axes:
-        all_receive = {receiver for _, receiver in eqn.params["perm"]} >= set(range(devices_along(axes, context)))
+        all_receive = {receiver for _, receiver in eqn.params["perm"]} >= set(range(context.devices_along(axes)))
         return given if all_receive else _differing(given, axes)
     return _differing(given, axes)
 
 
-def _called(eqn: JaxprEqn, ins: list[Value], outs: list[Value], context: Context) -> list[Value]:
-    """Returns the results of a call, given those of its body."""
+def _called(eqn: JaxprEqn, body: Jaxpr, ins: list[Value], context: Context) -> list[Value]:
+    """Returns the results of a call."""
     (kind, axes), name = called_collective(eqn), eqn.params.get("name")
+    # The body of a collective is traced once, so the lines in it are those of the first call.
+    outs = _program(body, ins, context._replace(call=context.line(eqn)) if kind else context)
     if kind == "all_reduce" and context.backward:  # its last operand is the cotangent
         of_sum = _summed(ins[-1], frozenset(axes), context).of_sum
         return [_same(value, frozenset(axes))._replace(of_sum=of_sum) for value in outs]
@@ -172,7 +166,7 @@ def _computed(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -
     if context.backward or not made.of_sum:
         return made
     of_sums = [value for value in ins if value.of_sum]
-    n = devices_along(made.of_sum, context)
+    n = context.devices_along(made.of_sum)
     if kind in _ADDITIONS:
         return made._replace(of_sum=_any_of(ins).of_sum)
     if kind in _PRODUCTS:
@@ -181,40 +175,43 @@ def _computed(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -
     return made if kind in _LINEAR else made._replace(of_sum=frozenset())
 
 
-def devices_along(axes: Sequence[str] | frozenset[str], context: Context) -> int:
-    """Returns the number of devices along several axes together."""
-    return int(np.prod([context.sizes.get(axis, 1) for axis in axes]))
+def _cond(eqn, ins, context):
+    which, *operands = ins
+    branches = [_program(branch.jaxpr, operands, context.under("cond", which)) for branch in eqn.params["branches"]]
+    return [_differing(_any_of(values), which.differs) for values in zip(*branches, strict=True)]
 
 
-def _scan(eqn, ins, context, visit):
+def _scan(eqn, ins, context):
     body = eqn.params["jaxpr"].jaxpr
     consts, carried = scanned(eqn)
     before, carry, rows = ins[:consts], ins[consts : consts + carried], ins[consts + carried :]
-    carry = _settled(lambda carry: _program(body, [*before, *carry, *rows], context, None)[:carried], carry)
-    outs = _program(body, [*before, *carry, *rows], context, visit)
+    unvisited = context._replace(visit=None)
+    carry = _settled(lambda carry: _program(body, [*before, *carry, *rows], unvisited)[:carried], carry)
+    outs = _program(body, [*before, *carry, *rows], context)
     return outs if eqn.params["length"] else [*carry, *outs[carried:]]
 
 
-def _while(eqn, ins, context, visit):
+def _while(eqn, ins, context):
     test, body, test_consts, consts, carry = _jaxpr.loop(eqn, ins)
+    unvisited = context._replace(visit=None)
 
-    def once(carry):
-        disagreed = _program(test, [*test_consts, *carry], context, None)[0].differs
-        return [_differing(value, disagreed) for value in _program(body, [*consts, *carry], context, None)]
+    def predicate(carry, context=unvisited):
+        return _program(test, [*test_consts, *carry], context)[0]
+
+    def once(carry, context=unvisited):
+        disagreed = predicate(carry, context).differs
+        return [_differing(value, disagreed) for value in _program(body, [*consts, *carry], context)]
 
     carry = _settled(once, carry)
-    disagreed = _program(test, [*test_consts, *carry], context, visit)[0].differs
-    _program(body, [*consts, *carry], context, visit)
-    return carry, disagreed
+    once(carry, context.under("while", predicate(carry)))
+    return carry
 
 
 def _settled(once: Callable[[list[Value]], list[Value]], carry: list[Value]) -> list[Value]:
     """Returns the values of a loop's variables that hold after any number of iterations."""
-    while True:
-        after = [_any_of(pair) for pair in zip(carry, once(carry), strict=True)]
-        if after == carry:
-            return carry
+    while (after := [_any_of(pair) for pair in zip(carry, once(carry), strict=True)]) != carry:
         carry = after
+    return carry
 
 
 def _named_in(spec: Sequence) -> frozenset[str]:

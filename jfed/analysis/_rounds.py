@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed._jaxpr import scanned
+from jfed._jaxpr import evaluate, scanned
 from jfed.analysis import _jaxpr
 from jfed.analysis._jaxpr import COLLECTIVES, Sent, groups, least, permuted, unknown
+from jfed.tree import nbytes
 
 
 class Followed(NamedTuple):
@@ -57,17 +58,14 @@ def _program(analysis: _Analysis, jaxpr: Jaxpr, mapped: tuple, depths: Sequence[
 
 def _anew(analysis, jaxpr, mapped, depths):
     earliest = min(depths, default=0)
-    known: dict[Any, int] = dict.fromkeys(jaxpr.constvars, earliest) | dict(zip(jaxpr.invars, depths, strict=True))
     events: list[tuple[int, int]] = []
 
-    def depth_of(atom):
-        return earliest if isinstance(atom, Literal) else known[atom]
+    def rule(eqn, operands):
+        came = _equation(analysis, eqn, mapped, operands, earliest)
+        events.extend(came.events)
+        return came.depths
 
-    for eqn in jaxpr.eqns:
-        came = _equation(analysis, eqn, mapped, [depth_of(atom) for atom in eqn.invars], earliest)
-        events += came.events
-        known |= zip(eqn.outvars, came.depths, strict=True)
-    return Followed([depth_of(atom) for atom in jaxpr.outvars], events)
+    return Followed(evaluate(jaxpr, [earliest] * len(jaxpr.constvars) + list(depths), rule, lambda _: earliest), events)
 
 
 def _equation(analysis, eqn: JaxprEqn, mapped, depths, earliest) -> Followed:
@@ -184,7 +182,7 @@ def _sent(analysis: _Analysis, eqn: JaxprEqn, mapped) -> int:
             f"traced(f): shard_map maps only {sorted(manual)} of {tuple(mesh.shape)}; map all axes, since sharding "
             "along others is not known before compilation."
         )
-    k = sum(int(np.prod(atom.aval.shape)) * atom.aval.dtype.itemsize for atom in eqn.invars)
+    k = nbytes([atom.aval for atom in eqn.invars])
     key = kind, axes, tuple(mesh.shape.items()), k, str(among), eqn.params.get("perm")
     if key not in analysis.places:
         if kind in _jaxpr.SENDS:  # devices are numbered in the mesh's order of axes; jax 0.12 refuses any other

@@ -25,7 +25,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jfed.analysis import _jaxpr
-from jfed.analysis._replication import Context, Value, called_collective, devices_along, interpret, within
+from jfed.analysis._replication import Context, Value, called_collective, interpret
 
 
 class Finding(NamedTuple):
@@ -54,8 +54,8 @@ def check(f: Callable, *args: Any) -> list[Finding]:
     """
     findings: list[Finding] = []
 
-    def visit(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], disagreed: frozenset[str], context: Context) -> None:
-        findings.extend(_divergent(eqn, disagreed, context))
+    def visit(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -> None:
+        findings.extend(_divergent(eqn, context))
         findings.extend(_not_a_permutation(eqn, context))
         findings.extend(_summed_twice(eqn, jaxpr, ins, context))
 
@@ -69,34 +69,24 @@ def require(f: Callable, *args: Any) -> None:
         raise ValueError("\n".join(f"{one.where or 'unknown line'}: {one.kind}: {one.message}" for one in findings))
 
 
-def _divergent(eqn: JaxprEqn, disagreed: frozenset[str], context: Context) -> Iterator[Finding]:
-    """Finds collectives in bodies that some devices may execute and others not."""
-    what = "a while loop whose length" if eqn.primitive.name == "while" else "a cond or switch whose predicate"
-    for body in _jaxpr.inner(eqn) if disagreed else ():
-        for one, line in _collectives(body, context):
-            if waiting := disagreed & {*_jaxpr.axes(one)}:
-                yield Finding(
-                    "divergent collective",
-                    f"{_jaxpr.word(one)} over {_listed(_jaxpr.axes(one))} in {what} may differ along "
-                    f"{_listed(waiting)}, so that some devices wait for others forever; call the collective outside "
-                    "and choose by jnp.where, or make the condition equal on all devices with lax.pmax over the axis.",
-                    line,
-                )
-
-
-def _collectives(jaxpr: Jaxpr, context: Context) -> Iterator[tuple[JaxprEqn, str]]:
-    """Yields all collectives of a program with their lines in the user's code."""
-    for eqn in jaxpr.eqns:
-        if _jaxpr.is_collective(eqn):
-            yield eqn, context.line(eqn)
-        for body in _jaxpr.inner(eqn):
-            yield from _collectives(body, within(eqn, context))
+def _divergent(eqn: JaxprEqn, context: Context) -> Iterator[Finding]:
+    """Finds a collective that some devices may execute and others not."""
+    for kind, disagreed in context.conditions if _jaxpr.is_collective(eqn) else ():
+        what = "a while loop whose length" if kind == "while" else "a cond or switch whose predicate"
+        if waiting := disagreed & {*_jaxpr.axes(eqn)}:
+            yield Finding(
+                "divergent collective",
+                f"{_jaxpr.word(eqn)} over {_listed(_jaxpr.axes(eqn))} in {what} may differ along "
+                f"{_listed(waiting)}, so that some devices wait for others forever; call the collective outside "
+                "and choose by jnp.where, or make the condition equal on all devices with lax.pmax over the axis.",
+                context.line(eqn),
+            )
 
 
 def _not_a_permutation(eqn: JaxprEqn, context: Context) -> Iterator[Finding]:
     if _jaxpr.name(eqn) not in _jaxpr.SENDS:
         return
-    axes, n = _jaxpr.axes(eqn), devices_along(_jaxpr.axes(eqn), context)
+    axes, n = _jaxpr.axes(eqn), context.devices_along(_jaxpr.axes(eqn))
     pairs = np.asarray(eqn.params["perm"], np.int64).reshape(-1, 2)
     for devices, word in ((pairs[:, 0], "sends"), (pairs[:, 1], "receives")):
         numbers, times = np.unique(devices, return_counts=True)
@@ -121,7 +111,7 @@ def _summed_twice(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Contex
     again = axes & frozenset().union(*(value.summed for value in ins))
     derived = axes & frozenset().union(*(value.derived for value in ins))
     of_sum = axes & frozenset().union(*(value.of_sum for value in ins))
-    if context.backward or not again | of_sum or (not derived and _is_mean(eqn, jaxpr, devices_along(axes, context))):
+    if context.backward or not again | of_sum or (not derived and _is_mean(eqn, jaxpr, context.devices_along(axes))):
         return
     if derived:
         what = "a gradient that JAX has summed over it already, since its parameters are equal on all devices"

@@ -80,34 +80,28 @@ def grid(rows: int, columns: int, *, alpha: float, beta: float, wraps: tuple[boo
 
 def _lattice(where: str, rows: int, columns: int, alpha: float, beta: float, wraps: tuple[bool, bool]) -> Network:
     """Returns a 2-D grid whose rows, columns or both may wrap around."""
-    n = rows * columns
-    # An axis: the names of its links, its length, whether it wraps around, and the number of the device at `place` on
-    # the line through device `i`.
-    along_row = ("right", "left"), columns, wraps[1], lambda place, i: i - i % columns + place
-    along_column = ("down", "up"), rows, wraps[0], lambda place, i: place * columns + i % columns
+    neighbours = {}  # (direction, device) -> the device at the other end of this link
+    for direction, (down, right) in {"right": (0, 1), "left": (0, -1), "down": (1, 0), "up": (-1, 0)}.items():
+        for i in range(rows * columns):
+            row, column = i // columns + down, i % columns + right
+            if (wraps[0] or 0 <= row < rows) and (wraps[1] or 0 <= column < columns):
+                neighbours[direction, i] = row % rows * columns + column % columns
+    index = {name: link for link, name in enumerate(neighbours)}
 
-    def exists(direction: str, i: int) -> bool:
-        row, column = divmod(i, columns)
-        last = {"right": column == columns - 1, "left": column == 0, "down": row == rows - 1, "up": row == 0}
-        return wraps[direction in ("right", "left")] or not last[direction]
-
-    directions = ("right", "left", "down", "up")
-    names = tuple((direction, i) for direction in directions for i in range(n) if exists(direction, i))
-    index = {name: link for link, name in enumerate(names)}
+    def hops(distance: int, size: int, wrapped: bool, forth: str, back: str) -> list[str]:
+        ahead = distance % size
+        goes_back = ahead > size - ahead if wrapped else distance < 0
+        return [back] * (size - ahead) if goes_back else [forth] * ahead
 
     def way(a: int, b: int) -> tuple[int, ...]:
+        along_row = hops(b % columns - a % columns, columns, wraps[1], "right", "left")
         links = []
-        places = (a % columns, b % columns), (a // columns, b // columns)
-        for (named, size, wrapped, device), (place, goal) in zip((along_row, along_column), places, strict=True):
-            hops = (goal - place) % size
-            back = hops > size - hops if wrapped else goal < place
-            for _ in range(size - hops if back else hops):
-                links.append(index[named[back], device(place, a)])
-                place = (place - 1 if back else place + 1) % size
-            a = device(goal, a)
+        for direction in along_row + hops(b // columns - a // columns, rows, wraps[0], "down", "up"):
+            links.append(index[direction, a])
+            a = neighbours[direction, a]
         return tuple(links)
 
-    return _network(where, n, names, [alpha] * len(names), [beta] * len(names), way)
+    return _network(where, rows * columns, tuple(index), [alpha] * len(index), [beta] * len(index), way)
 
 
 def hosts(count: int, devices: int, *, inside: tuple[float, float], across: tuple[float, float]) -> Network:

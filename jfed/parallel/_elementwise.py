@@ -14,9 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Literal
+from jax.extend.core import ClosedJaxpr
 
-from jfed._jaxpr import CALLS, ELEMENTWISE, bound
+from jfed._jaxpr import ELEMENTWISE, bound, callee, evaluate
 from jfed.core import Tree
 
 
@@ -66,49 +66,41 @@ def on_parts(program: ClosedJaxpr, given: Sequence[Any], *, sums: bool = False) 
         terms += [term for term in x.terms if not term.ndim]
         return once(("total",), lambda terms: [sum(map(jnp.sum, terms[1:]), jnp.sum(terms[0]))], terms)[0]
 
+    def at_each_place(key: tuple[Any, ...], f: Any, values: list[Any]) -> list[Any]:
+        """The results of an elementwise `f`; None if a value is, or if arrays differ in shape."""
+        if any(x is None for x in values) or len({x.shape for x in values if x.ndim}) > 1:
+            return [None]
+        return once(key, lambda values: f(jnp.broadcast_arrays(*values)), values)
+
+    def chosen(which: Any, cases: Sequence[Any]) -> Any:
+        index = jnp.clip(jnp.asarray(which, jnp.int32), 0, len(cases) - 1)
+        cases = list(map(total, cases))
+        return at_each_place(("cond", identity(which)), lambda cases: [lax.select_n(index, *cases)], cases)[0]
+
     def results(eqn: Any, values: list[Any]) -> list[Any]:
-        name, inner = eqn.primitive.name, [p for p in eqn.params.values() if isinstance(p, ClosedJaxpr)]
-        if name in CALLS and inner:
-            return read(inner[0], values)
+        name, unknown = eqn.primitive.name, [None] * len(eqn.outvars)
+        if (body := callee(eqn)) is not None:
+            return read(body, values)
         if name in ("add", "add_any") and any(isinstance(x, _Sum) for x in values):
             return [_Sum(tuple(term for x in values for term in (x.terms if isinstance(x, _Sum) else (x,))))]
         values = list(map(total, values))
-        if name == "cond":
+        if name == "cond" and values[0] is not None:
             branches = (read(branch, values[1:]) for branch in eqn.params["branches"])
             return [chosen(values[0], cases) for cases in zip(*branches, strict=True)]
-        if any(x is None for x in values) or len({x.shape for x in values if x.ndim}) > 1:
-            return [None] * len(eqn.outvars)
+        if any(x is None for x in values):
+            return unknown
         if name == "broadcast_in_dim" and not values[0].ndim:
             return values[:1]
         if sums and name == "reduce_sum" and values[0].ndim and not eqn.outvars[0].aval.shape:
             return [_Sum((values[0],))]
         numbers = not any(v.aval.shape for v in (*eqn.invars, *eqn.outvars)) and not any(x.ndim for x in values)
         if not numbers and name not in ELEMENTWISE:
-            return [None] * len(eqn.outvars)
-        return once(
-            (eqn.primitive, str(eqn.params)), lambda values: bound(eqn, list(jnp.broadcast_arrays(*values))), values
-        )
-
-    def chosen(which: Any, cases: Sequence[Any]) -> Any:
-        cases = list(map(total, cases))
-        if which is None or any(x is None for x in cases) or len({x.shape for x in cases if x.ndim}) > 1:
-            return None
-        index = jnp.clip(jnp.asarray(which, jnp.int32), 0, len(cases) - 1)
-        return once(
-            ("cond", identity(which)), lambda cases: [lax.select_n(index, *jnp.broadcast_arrays(*cases))], cases
-        )[0]
+            return unknown
+        return at_each_place((eqn.primitive, str(eqn.params)), lambda values: bound(eqn, values), values)
 
     def read(closed: ClosedJaxpr, given: Sequence[Any]) -> list[Any]:
-        constants = (x if isinstance(x, jax.Array) else np.asarray(x) for x in closed.consts)
-        env = {v: None if x.ndim else x for v, x in zip(closed.jaxpr.constvars, constants, strict=True)}
-        env |= dict(zip(closed.jaxpr.invars, given, strict=True))
-
-        def look_up(v: Any) -> Any:
-            return np.asarray(v.val, _dtype(v)) if isinstance(v, Literal) else env[v]
-
-        for eqn in closed.jaxpr.eqns:
-            env |= dict(zip(eqn.outvars, results(eqn, [look_up(v) for v in eqn.invars]), strict=True))
-        return [look_up(v) for v in closed.jaxpr.outvars]
+        constants = [None if np.ndim(x) else x if isinstance(x, jax.Array) else np.asarray(x) for x in closed.consts]
+        return evaluate(closed.jaxpr, [*constants, *given], results, lambda atom: np.asarray(atom.val, atom.aval.dtype))
 
     found = [None] if program.effects else list(map(total, read(program, given)))
     return None if any(x is None for x in found) else found
@@ -118,13 +110,8 @@ def check_elementwise(
     where: str, name: str, optimizer: optax.GradientTransformationExtraArgs, params: Tree, cure: str
 ) -> None:
     """Raises a `ValueError` unless `optimizer` is elementwise on the params."""
-
-    def updates(params: Tree, state: Tree) -> Tree:
-        return optimizer.update(params, state, params, value=1.0)[0]
-
-    given = params, jax.eval_shape(optimizer.init, params)
-    program = jax.make_jaxpr(updates)(*given)
-    if jax.eval_shape(lambda *given: on_parts(program, jax.tree.leaves(given)), *given) is None:
+    program, given = _traced(optimizer, [params])
+    if jax.eval_shape(lambda given: on_parts(program, given), given) is None:
         raise ValueError(
             f"{where}({name}=...): looks at more than single numbers, and sees a part of the model; {cure}."
         )
@@ -138,18 +125,13 @@ def treatments(optimizer: optax.GradientTransformationExtraArgs, *trees: Tree) -
     >>> [len(set(treatments(optax.with_extra_args_support(o), params)[0])) for o in (optax.adam(0.1), decay)]
     [1, 2]
     """
-
-    def updates(trees: tuple[Tree, ...], states: list[Tree]) -> list[Tree]:
-        return [optimizer.update(tree, state, tree, value=1.0)[0] for tree, state in zip(trees, states, strict=True)]
-
-    given = trees, [jax.eval_shape(optimizer.init, tree) for tree in trees]
-    program = jax.make_jaxpr(updates)(*given)
+    program, given = _traced(optimizer, trees)
     found: list[Hashable] = []
 
     def note(x: jax.Array) -> None:
         """Gives every parameter the same array, so that equal operations have the same result."""
-        same = {dtype: x.astype(dtype) for dtype in map(_dtype, program.jaxpr.invars)}
-        leaves = [same[x.dtype] if x.ndim else np.zeros((), x.dtype) for x in jax.tree.leaves(given)]
+        same = {dtype: x.astype(dtype) for dtype in {leaf.dtype for leaf in given}}
+        leaves = [same[x.dtype] if x.ndim else np.zeros((), x.dtype) for x in given]
         found.extend(map(identity, on_parts(program, leaves) or []))
 
     jax.eval_shape(note, jax.ShapeDtypeStruct((1,), jnp.float32))
@@ -157,8 +139,14 @@ def treatments(optimizer: optax.GradientTransformationExtraArgs, *trees: Tree) -
     return [[next(rest) for _ in jax.tree.leaves(tree)] for tree in trees]
 
 
-def _dtype(v: Any) -> Any:
-    return v.aval.dtype
+def _traced(optimizer: optax.GradientTransformationExtraArgs, trees: Sequence[Tree]) -> tuple[ClosedJaxpr, list]:
+    """The program that computes an optimizer's updates of each tree, and the shapes of its inputs."""
+
+    def updates(trees: Sequence[Tree], states: list[Tree]) -> list[Tree]:
+        return [optimizer.update(tree, state, tree, value=1.0)[0] for tree, state in zip(trees, states, strict=True)]
+
+    given = trees, [jax.eval_shape(optimizer.init, tree) for tree in trees]
+    return jax.make_jaxpr(updates)(*given), jax.tree.leaves(given)
 
 
 def identity(x: Any) -> Hashable:

@@ -84,6 +84,13 @@ def test_a_collective_that_some_devices_may_not_reach_is_found(way):
         assert kinds(DIVERGENT[way], check_vma=check_vma) == ["divergent collective"], check_vma
 
 
+def test_a_divergent_collective_is_found_within_a_linear_solve_too():
+    def solved(x):
+        return lax.custom_linear_solve(add, x, solve=lambda _, b: add(b))
+
+    assert set(kinds(lambda x: lax.cond(differing(x), solved, lambda x: x, x))) == {"divergent collective"}
+
+
 REACHED = {
     "decided by a maximum": decided(same),
     "decided by a sum": decided(lambda x: add(x.sum()) > 1),

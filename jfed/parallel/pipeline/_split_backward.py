@@ -11,15 +11,15 @@ gathered again, not kept; and so are views and wider copies of kept values. Matr
 layer by layer, without a second backward pass (Qi et al. 2023, arXiv:2401.10241).
 """
 
-import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 from jax.extend.core import ClosedJaxpr, Literal
 
-from jfed._jaxpr import bound, inlined
+from jfed._jaxpr import bound, flat
 from jfed.core import Tree
+from jfed.tree import nbytes
 
 _VIEWS = {"reshape", "transpose", "convert_element_type", "broadcast_in_dim", "squeeze", "expand_dims", "copy", "neg"}
 
@@ -31,7 +31,7 @@ class Phases(NamedTuple):
     backward: Callable  # (params, kept, dy) -> (dparams, dh)
     input_gradient: Callable  # (params, kept, dy) -> (dh, waiting)
     weight_gradient: Callable  # (params, kept, waiting) -> dparams
-    kept: list  # jax.ShapeDtypeStructs, of one call
+    kept: list  # their shapes and dtypes, of one call
     waiting: list
 
 
@@ -40,52 +40,29 @@ def phases(f: Callable, params: Tree, h: Tree, *, recompute: bool) -> Phases:
 
     If `recompute`, only `h` is kept of the forward phase, and the backward phases compute the rest again.
     """
-    h_leaves, h_tree = jax.tree.flatten(h)
-    params_leaves, params_tree = jax.tree.flatten(params)
 
     def joint(params: Tree, h: Tree, dy: Tree) -> tuple:
         y, pull = jax.vjp(f, params, h)
         return y, *pull(dy)
 
     y = jax.eval_shape(f, params, h)
-    traced = jax.make_jaxpr(joint)(params, h, y)
-    flat = jax.make_jaxpr(functools.partial(inlined, traced))(*params_leaves, *h_leaves, *jax.tree.leaves(y))
-    program = _Program(flat)
-    of_params, of_h, of_dy = _cut(flat.jaxpr.invars, [len(params_leaves), len(h_leaves)])
-    y_vars, dparams_vars, dh_vars = _cut(flat.jaxpr.outvars, [len(of_dy), len(of_params)])
+    program = _Program(closed := flat(joint, params, h, y))
+    # From here on, trees of the program's variables.
+    y, dparams, dh = jax.tree.unflatten(jax.tree.structure((y, params, h)), closed.jaxpr.outvars)
+    params, h, dy = jax.tree.unflatten(jax.tree.structure((params, h, y)), closed.jaxpr.invars)
 
-    always = program.reached_from(of_params)  # that follows from the parameters alone
-    forward = program.before(y_vars)
-    first = set() if recompute else {v for i in forward for v in flat.jaxpr.eqns[i].outvars} - always
-    kept = program.crossing(dparams_vars + dh_vars, first | set(of_h), stop=set(of_dy))
-    backward = program.before(dh_vars, stop=set(kept))
-    second = {v for i in backward for v in flat.jaxpr.eqns[i].outvars} - always - set(kept)
-    waiting = program.crossing(dparams_vars, second | set(of_dy), stop=set(kept))
-
-    def phase(given: list, *results: tuple[list, Any]) -> Callable:
-        """A function of trees whose leaves are `given`; it returns a tree for each (variables, structure)."""
-
-        def phase_fn(*trees: Tree) -> tuple:
-            wanted = [v for variables, _ in results for v in variables]
-            found = program.evaluate(wanted, dict(zip(given, jax.tree.leaves(trees), strict=True)))
-            parts = _cut(found, [len(variables) for variables, _ in results])
-            return tuple(jax.tree.unflatten(tree, part) for (_, tree), part in zip(results, parts, strict=False))
-
-        return phase_fn
-
-    def shapes(variables: list) -> list:
-        return [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in variables]
-
-    dparams, dh = (dparams_vars, params_tree), (dh_vars, h_tree)
-    keep, wait = ((variables, jax.tree.structure(variables)) for variables in (kept, waiting))
-    weight_gradient = phase(of_params + kept + waiting, dparams)
+    always = program.reached_from(params)
+    first = set() if recompute else program.between((), y) - always
+    kept = program.crossing((dparams, dh), first | _variables(h), stop=dy)
+    second = program.between(kept, dh) - always
+    waiting = program.crossing(dparams, second | _variables(dy), stop=kept)
     return Phases(
-        forward=phase(of_params + of_h, (y_vars, jax.tree.structure(y)), keep),
-        backward=phase(of_params + kept + of_dy, dparams, dh),
-        input_gradient=phase(of_params + kept + of_dy, dh, wait),
-        weight_gradient=lambda *given: weight_gradient(*given)[0],
-        kept=shapes(kept),
-        waiting=shapes(waiting),
+        forward=program.function((params, h), (y, kept)),
+        backward=program.function((params, kept, dy), (dparams, dh)),
+        input_gradient=program.function((params, kept, dy), (dh, waiting)),
+        weight_gradient=program.function((params, kept, waiting), dparams),
+        kept=[v.aval for v in kept],
+        waiting=[v.aval for v in waiting],
     )
 
 
@@ -109,72 +86,66 @@ def lean(f: Callable) -> Callable:
 
 
 class _Program:
-    """A jaxpr without calls, whose operations are found by their results."""
+    """A jaxpr without calls, whose operations are found by their results; methods take trees of its variables."""
 
     def __init__(self, closed: ClosedJaxpr):
         self.eqns = closed.jaxpr.eqns
         self.constants = dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
-        self.maker = {v: i for i, eqn in enumerate(self.eqns) for v in eqn.outvars}
+        self.maker = {v: eqn for eqn in self.eqns for v in eqn.outvars}
 
-    def reached_from(self, given: Iterable) -> set:
+    def reached_from(self, given: Tree) -> set:
         """Variables that follow from `given` and constants alone."""
-        reached = set(given) | set(self.constants)
+        reached = _variables(given) | set(self.constants)
         for eqn in self.eqns:
-            if all(isinstance(v, Literal) or v in reached for v in eqn.invars):
+            if _variables(eqn.invars) <= reached:
                 reached |= set(eqn.outvars)
         return reached
 
-    def before(self, wanted: Iterable, stop: set | frozenset = frozenset()) -> set:
-        """Indices of the operations that compute `wanted` from `stop`."""
-        found, open_ = set(), list(wanted)
+    def needed(self, wanted: Tree, is_known: Callable[[Any], bool]) -> list:
+        """Variables that `wanted` is computed from, itself included, back to inputs and to known ones."""
+        found, open_ = dict[Any, None](), jax.tree.leaves(wanted)
         while open_:
             v = open_.pop()
-            if isinstance(v, Literal) or v in stop or (i := self.maker.get(v)) is None or i in found:
-                continue
-            found.add(i)
-            open_ += self.eqns[i].invars
-        return found
+            if not isinstance(v, Literal) and v not in found:
+                found[v] = None
+                open_ += self.maker[v].invars if v in self.maker and not is_known(v) else []
+        return list(found)
 
-    def crossing(self, wanted: Iterable, earlier: set, *, stop: set) -> list:
+    def between(self, given: Tree, wanted: Tree) -> set:
+        """All results of the operations that compute `wanted` from `given`."""
+        known = _variables(given)
+        computed = (set(self.needed(wanted, lambda v: v in known)) - known) & self.maker.keys()
+        return {result for v in computed for result in self.maker[v].outvars}
+
+    def crossing(self, wanted: Tree, earlier: set, *, stop: Tree) -> list:
         """Variables of `earlier` that must be kept for `wanted`; views of kept ones are computed again."""
-        kept, seen, open_ = dict[Any, None](), set(), list(wanted)
-        while open_:
-            v = open_.pop()
-            if isinstance(v, Literal) or v in stop or v in seen:
-                continue
-            seen.add(v)
-            i = self.maker.get(v)
-            if v in earlier and (i is None or not self._is_view(i)):
-                kept[v] = None
-            elif i is not None:
-                open_ += self.eqns[i].invars
-        return list(kept)
+        known = _variables(stop)
+        kept = {v for v in earlier - known if v not in self.maker or not _is_view(self.maker[v])}
+        return [v for v in self.needed(wanted, lambda v: v in kept or v in known) if v in kept]
 
-    def _is_view(self, i: int) -> bool:
-        eqn = self.eqns[i]
-        inputs = [v for v in eqn.invars if not isinstance(v, Literal)]
-        smaller = len(inputs) == 1 and _nbytes(inputs[0]) <= _nbytes(eqn.outvars[0])
-        return eqn.primitive.name in _VIEWS and smaller
+    def function(self, given: tuple, wanted: Tree) -> Callable:
+        """The function from the values of `given` to those of `wanted`."""
+        computed = self.between(given, wanted)
 
-    def evaluate(self, wanted: list, env: dict) -> list:
-        """Values of `wanted` from those in `env`."""
-        env = env | self.constants
+        def phase_fn(*values: Tree) -> Tree:
+            known = dict(zip(jax.tree.leaves(given), jax.tree.leaves(values), strict=True)) | self.constants
 
-        def read(v: Any) -> Any:
-            return v.val if isinstance(v, Literal) else env[v]
+            def read(v: Any) -> Any:
+                return v.val if isinstance(v, Literal) else known[v]
 
-        for i in sorted(self.before(wanted, stop=set(env))):
-            eqn = self.eqns[i]
-            for v, value in zip(eqn.outvars, bound(eqn, [read(v) for v in eqn.invars]), strict=True):
-                env.setdefault(v, value)
-        return [read(v) for v in wanted]
+            for eqn in self.eqns:
+                if computed.intersection(eqn.outvars):
+                    for v, value in zip(eqn.outvars, bound(eqn, [read(v) for v in eqn.invars]), strict=True):
+                        known.setdefault(v, value)
+            return jax.tree.map(read, wanted)
+
+        return phase_fn
 
 
-def _cut(values: list, lengths: list[int]) -> list[list]:
-    """Splits `values` into lists of such lengths, and the rest."""
-    rest = iter(values)
-    return [*([next(rest) for _ in range(length)] for length in lengths), list(rest)]
+def _variables(atoms: Tree) -> set:
+    return {v for v in jax.tree.leaves(atoms) if not isinstance(v, Literal)}
 
 
-def _nbytes(v: Any) -> int:
-    return v.aval.size * v.aval.dtype.itemsize
+def _is_view(eqn: Any) -> bool:
+    inputs = [v for v in eqn.invars if not isinstance(v, Literal)]
+    return eqn.primitive.name in _VIEWS and len(inputs) == 1 and nbytes(inputs[0].aval) <= nbytes(eqn.outvars[0].aval)
