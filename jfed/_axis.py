@@ -76,6 +76,12 @@ def permute(x: jax.Array, axis_name: str | tuple[str, ...], pairs: Pairs) -> jax
     return jnp.where(among(receiving, axis_name), got, jnp.zeros_like(got))
 
 
+def shifted(tree: Tree, axis_name: str | tuple[str, ...], by: int = 1) -> Tree:
+    """Sends a tree `by` devices onward around a ring, and returns the tree that this device receives."""
+    n = lax.axis_size(axis_name)
+    return jax.tree.map(lambda x: permute(x, axis_name, [(i, (i + by) % n) for i in range(n)]), tree)
+
+
 def among(devices: Sequence[int] | set[int], axis_name: str | tuple[str, ...]) -> jax.Array:
     """Whether this device is one of `devices`; [] bool."""
     belongs = np.isin(np.arange(lax.axis_size(axis_name)), sorted(devices))

@@ -30,7 +30,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._axis import permute
+from jfed._axis import permute, shifted
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import exchanged, index, size
 from jfed.parallel.layers.layered import divides
@@ -179,11 +179,11 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _
     s, i = size(axis_name), index(axis_name)
 
     def visit(j: jax.Array, held: Tree, seen: _Seen) -> _Seen:
-        return lax.cond(j <= i, _attend(layout.earlier), _attend(layout.later), seen, q, *held)
+        return lax.cond(j <= i, *(functools.partial(_attend, part) for part in layout), seen, q, *held)
 
     nothing = jnp.zeros(q.shape, jnp.float32)
     seen = _Seen(nothing, nothing[..., 0], jnp.full_like(nothing[..., 0], -jnp.inf))
-    seen = _attend(_ALL, causal=True)(seen, q, k, v)
+    seen = _attend(_ALL, seen, q, k, v, causal=True)
     if s > 1:
         seen = _around(visit, (k, v), seen, axis_name)
     out = (seen.sum / seen.weight[..., None]).astype(q.dtype)
@@ -198,14 +198,14 @@ def _backward(axis_name: Any, layout: _Layout, kept: tuple, g: jax.Array) -> tup
 
     def visit(j: jax.Array, held: Tree, gradients: tuple) -> tuple:
         dq, dk, dv = gradients
-        came = _sent(dq, axis_name)  # in flight while the block is used
-        of_q, of_k, of_v = lax.cond(j > i, _gradients(layout.earlier), _gradients(layout.later), *held, k, v)
+        came = shifted(dq, axis_name)  # in flight while the block is used
+        of_q, of_k, of_v = lax.cond(j > i, *(functools.partial(_gradients, part) for part in layout), held, k, v)
         return came + of_q, dk + of_k, dv + of_v
 
-    gradients = _gradients(_ALL, causal=True)(*moving, k, v)
+    gradients = _gradients(_ALL, moving, k, v, causal=True)
     if s > 1:
         dq, dk, dv = _around(visit, moving, gradients, axis_name)
-        gradients = _sent(dq.astype(q.dtype), axis_name), dk, dv
+        gradients = shifted(dq.astype(q.dtype), axis_name), dk, dv
     return tuple(gradient.astype(x.dtype) for gradient, x in zip(gradients, (q, k, v), strict=True))
 
 
@@ -218,59 +218,42 @@ def _around(visit: Callable, moving: Tree, carry: Tree, axis_name: Any) -> Tree:
 
     def hop(state: tuple, j: jax.Array) -> tuple[tuple, None]:
         held, carry = state
-        ahead = _sent(held, axis_name)
+        ahead = shifted(held, axis_name)
         return (ahead, visit(j, held, carry)), None
 
-    (held, carry), _ = lax.scan(hop, (_sent(moving, axis_name), carry), jnp.arange(1, s - 1))
+    (held, carry), _ = lax.scan(hop, (shifted(moving, axis_name), carry), jnp.arange(1, s - 1))
     return visit(jnp.int32(s - 1), held, carry)
 
 
-def _sent(tree: Tree, axis_name: Any) -> Tree:
-    """Sends a tree to the next device, and returns that of the one before."""
-    s = lax.axis_size(axis_name)
-    pairs = [(i, (i + 1) % s) for i in range(s)]
-    return jax.tree.map(lambda x: permute(x, axis_name, pairs), tree)
-
-
-def _attend(part: _Part | None, causal: bool = False) -> Callable:
-    """Adds a block to the softmax: `(seen, q, k, v) -> seen`."""
+def _attend(part: _Part | None, seen: _Seen, q: jax.Array, k: jax.Array, v: jax.Array, causal: bool = False) -> _Seen:
+    """Adds a block to the softmax."""
     if part is None:
-        return lambda seen, q, k, v: seen
-
-    def f(seen: _Seen, q: jax.Array, k: jax.Array, v: jax.Array) -> _Seen:
-        rows, columns = _within(part.queries, q), _within(part.keys, k)
-        before = _Seen(*(x[:, :, rows] for x in seen))
-        scores = _scores(q[:, :, rows], k[:, :, columns], causal)
-        top = jnp.maximum(before.top, scores.max(-1))
-        weights, shrink = jnp.exp(scores - top[..., None]), jnp.exp(before.top - top)
-        values = _product("bnqk,bnkd->bnqd", weights.astype(v.dtype), v[:, :, columns])
-        now = _Seen(before.sum * shrink[..., None] + values, before.weight * shrink + weights.sum(-1), top)
-        return _Seen(*(lax.dynamic_update_slice_in_dim(x, y, rows.start, 2) for x, y in zip(seen, now, strict=True)))
-
-    return f
+        return seen
+    rows, columns = _within(part.queries, q), _within(part.keys, k)
+    before = _Seen(*(x[:, :, rows] for x in seen))
+    scores = _scores(q[:, :, rows], k[:, :, columns], causal)
+    top = jnp.maximum(before.top, scores.max(-1))
+    weights, shrink = jnp.exp(scores - top[..., None]), jnp.exp(before.top - top)
+    values = _product("bnqk,bnkd->bnqd", weights.astype(v.dtype), v[:, :, columns])
+    now = _Seen(before.sum * shrink[..., None] + values, before.weight * shrink + weights.sum(-1), top)
+    return _Seen(*(lax.dynamic_update_slice_in_dim(x, y, rows.start, 2) for x, y in zip(seen, now, strict=True)))
 
 
-def _gradients(part: _Part | None, causal: bool = False) -> Callable:
-    """Differentiates a block: `(q, g, logsumexp, along, k, v) -> gradients of q, k, v`, each [b, N, t, D] float32."""
+def _gradients(part: _Part | None, moving: tuple, k: jax.Array, v: jax.Array, causal: bool = False) -> tuple:
+    """Differentiates a block by q, k and v, each [b, N, t, D] float32; `moving` is (q, g, logsumexp, along)."""
     if part is None:
-        return lambda q, g, logsumexp, along, k, v: tuple(jnp.zeros(x.shape, jnp.float32) for x in (q, k, v))
-
-    def f(
-        q: jax.Array, g: jax.Array, logsumexp: jax.Array, along: jax.Array, k: jax.Array, v: jax.Array
-    ) -> tuple[jax.Array, ...]:
-        rows, columns = _within(part.queries, q), _within(part.keys, k)
-        filled = functools.partial(_filled, t=q.shape[2])
-        q, g, k, v = q[:, :, rows], g[:, :, rows], k[:, :, columns], v[:, :, columns]
-        weights = jnp.exp(_scores(q, k, causal) - logsumexp[:, :, rows, None])
-        of_weights = _product("bnqd,bnkd->bnqk", g, v)
-        of_scores = (weights * (of_weights - along[:, :, rows, None]) / math.sqrt(q.shape[-1])).astype(q.dtype)
-        return (
-            filled(_product("bnqk,bnkd->bnqd", of_scores, k), rows),
-            filled(_product("bnqk,bnqd->bnkd", of_scores, q), columns),
-            filled(_product("bnqk,bnqd->bnkd", weights.astype(g.dtype), g), columns),
-        )
-
-    return f
+        return (jnp.zeros(k.shape, jnp.float32),) * 3
+    t, rows, columns = k.shape[2], _within(part.queries, k), _within(part.keys, k)
+    q, g, logsumexp, along = (x[:, :, rows] for x in moving)
+    k, v = k[:, :, columns], v[:, :, columns]
+    weights = jnp.exp(_scores(q, k, causal) - logsumexp[..., None])
+    of_weights = _product("bnqd,bnkd->bnqk", g, v)
+    of_scores = (weights * (of_weights - along[..., None]) / math.sqrt(q.shape[-1])).astype(q.dtype)
+    return (
+        _filled(_product("bnqk,bnkd->bnqd", of_scores, k), rows, t),
+        _filled(_product("bnqk,bnqd->bnkd", of_scores, q), columns, t),
+        _filled(_product("bnqk,bnqd->bnkd", weights.astype(g.dtype), g), columns, t),
+    )
 
 
 def _scores(q: jax.Array, k: jax.Array, causal: bool) -> jax.Array:

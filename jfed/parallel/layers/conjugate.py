@@ -22,6 +22,7 @@ Notation: n devices on the axis.
 """
 
 import functools
+from collections.abc import Callable
 
 import jax
 from jax import lax
@@ -39,6 +40,23 @@ def index(axis_name: str | None) -> jax.Array | int:
     return 0 if axis_name is None else lax.axis_index(axis_name)
 
 
+def _backward(derivative: Callable) -> Callable:
+    """Gives `f(x, axis_name, ...)` the `derivative(gradient, axis_name, ...)`, and makes it the identity of no axis."""
+
+    def decorate(f):
+        function = jax.custom_vjp(f, nondiff_argnums=tuple(range(1, f.__code__.co_argcount)))
+        function.defvjp(lambda *given: (function(*given), None), lambda *given: (derivative(given[-1], *given[:-2]),))
+
+        @functools.wraps(f)
+        def on_any_axis(x, axis_name, *axes, **named):
+            return x if axis_name is None else function(x, axis_name, *axes, **named)
+
+        return on_any_axis
+
+    return decorate
+
+
+@_backward(lambda g, axis_name: summed(g, axis_name))
 def copied(x: jax.Array, axis_name: str | None) -> jax.Array:
     """Identity on a value that all devices hold; sums its gradient over them.
 
@@ -46,18 +64,20 @@ def copied(x: jax.Array, axis_name: str | None) -> jax.Array:
     >>> print(jax.vmap(grad, (None, 0), axis_name="tensor")(jax.numpy.float32(2.0), jax.numpy.array([1.0, 3.0])))
     [4. 4.]
     """
-    return x if axis_name is None else _copied(x, axis_name)
+    return x
 
 
+@_backward(lambda g, axis_name: copied(g, axis_name))
 def summed(x: jax.Array, axis_name: str | None) -> jax.Array:
     """Sums over devices; the gradient, the same on all of them, passes unchanged.
 
     >>> print(jax.vmap(lambda x: summed(x, "tensor"), axis_name="tensor")(jax.numpy.array([1.0, 3.0])))
     [4. 4.]
     """
-    return x if axis_name is None else _summed(x, axis_name)
+    return lax.psum(x, axis_name)
 
 
+@_backward(lambda g, axis_name, axis: scattered(g, axis_name, axis))
 def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """All-gathers along `axis` for computations that differ between devices; reduce-scatters gradients.
 
@@ -68,9 +88,10 @@ def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.vmap(f, axis_name="tensor")(x, w).T)
     [[4. 6.]]
     """
-    return x if axis_name is None else _gathered(x, axis_name, axis)
+    return lax.all_gather(x, axis_name, axis=axis, tiled=True)
 
 
+@_backward(lambda g, axis_name, axis: gathered(g, axis_name, axis))
 def scattered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """Reduce-scatters along `axis`; all-gathers gradients.
 
@@ -80,9 +101,11 @@ def scattered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.vmap(lambda x: scattered(x, "tensor", 0), axis_name="tensor")(x).T)
     [[4. 6.]]
     """
-    return x if axis_name is None else _scattered(x, axis_name, axis)
+    _share("scattered", x, axis_name, axis)
+    return lax.psum_scatter(x, axis_name, scatter_dimension=axis, tiled=True)
 
 
+@_backward(lambda g, axis_name, axis: assembled(g, axis_name, axis))
 def sliced(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """Takes this device's part along `axis` of a value that all devices hold; all-gathers gradients.
 
@@ -92,9 +115,11 @@ def sliced(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.vmap(lambda x: sliced(x, "tensor", 0), axis_name="tensor")(x).T)
     [[1. 2.]]
     """
-    return x if axis_name is None else _sliced(x, axis_name, axis)
+    length = _share("sliced", x, axis_name, axis)
+    return lax.dynamic_slice_in_dim(x, lax.axis_index(axis_name) * length, length, axis)
 
 
+@_backward(lambda g, axis_name, axis: sliced(g, axis_name, axis))
 def assembled(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """All-gathers along `axis` for a computation that is the same on all devices; each keeps its part of the gradient.
 
@@ -104,9 +129,10 @@ def assembled(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.vmap(f, axis_name="tensor")(jax.numpy.array([[1.0], [3.0]])).T)
     [[1. 3.]]
     """
-    return x if axis_name is None else _assembled(x, axis_name, axis)
+    return lax.all_gather(x, axis_name, axis=axis, tiled=True)
 
 
+@_backward(lambda g, axis_name, split, join: exchanged(g, axis_name, join, split))
 def exchanged(x: jax.Array, axis_name: str | None, split: int, join: int) -> jax.Array:
     """Exchanges parts all-to-all: splits one axis over devices and joins another.
 
@@ -120,14 +146,9 @@ def exchanged(x: jax.Array, axis_name: str | None, split: int, join: int) -> jax
     [[1. 3.]
      [2. 4.]]
     """
-    return x if axis_name is None else _exchanged(x, axis_name, split, join)
-
-
-def _pair(f, backward):
-    """`f(x, *where)` with the derivative `backward(gradient, *where)`, which may itself be differentiable."""
-    function = jax.custom_vjp(f, nondiff_argnums=tuple(range(1, f.__code__.co_argcount)))
-    function.defvjp(lambda x, *where: (function(x, *where), None), lambda *given: (backward(given[-1], *given[:-2]),))
-    return functools.wraps(f)(function)
+    _share("exchanged", x, axis_name, split)
+    x = x if on_devices(axis_name) else differing(x, axis_name)
+    return lax.all_to_all(x, axis_name, split, join, tiled=True)
 
 
 def _share(where, x, axis_name, axis):
@@ -139,32 +160,3 @@ def _share(where, x, axis_name, axis):
             f"{axis}; take a multiple of {n}."
         )
     return x.shape[axis] // n
-
-
-def _own(x, axis_name, axis):
-    length = _share("sliced", x, axis_name, axis)
-    return lax.dynamic_slice_in_dim(x, lax.axis_index(axis_name) * length, length, axis)
-
-
-def _sum_of_own(x, axis_name, axis):
-    _share("scattered", x, axis_name, axis)
-    return lax.psum_scatter(x, axis_name, scatter_dimension=axis, tiled=True)
-
-
-def _all_gather(x, axis_name, axis):
-    return lax.all_gather(x, axis_name, axis=axis, tiled=True)
-
-
-def _all_to_all(x, axis_name, split, join):
-    _share("exchanged", x, axis_name, split)
-    x = x if on_devices(axis_name) else differing(x, axis_name)
-    return lax.all_to_all(x, axis_name, split, join, tiled=True)
-
-
-_copied = _pair(lambda x, axis_name: x, lambda g, axis_name: _summed(g, axis_name))
-_summed = _pair(lambda x, axis_name: lax.psum(x, axis_name), lambda g, axis_name: _copied(g, axis_name))
-_gathered = _pair(_all_gather, lambda g, axis_name, axis: _scattered(g, axis_name, axis))
-_scattered = _pair(_sum_of_own, lambda g, axis_name, axis: _gathered(g, axis_name, axis))
-_sliced = _pair(_own, lambda g, axis_name, axis: _assembled(g, axis_name, axis))
-_assembled = _pair(_all_gather, lambda g, axis_name, axis: _sliced(g, axis_name, axis))
-_exchanged = _pair(_all_to_all, lambda g, axis_name, split, join: _exchanged(g, axis_name, join, split))

@@ -108,7 +108,7 @@ def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.A
     x_all = jnp.zeros((*x.shape[:-2], n * length, x.shape[-1]), x.dtype)
     y = jnp.zeros((*x_all.shape[:-1], kernel.shape[-1]), jnp.float32)
     for i in range(n):
-        coming = _axis.permute(x, axis_name, [((j + 1) % n, j) for j in range(n)]) if i < n - 1 else x
+        coming = _axis.shifted(x, axis_name, -1) if i < n - 1 else x
         at = (here + i) % n * length
         x_all = lax.dynamic_update_slice_in_dim(x_all, x, at, x.ndim - 2)
         y = lax.dynamic_update_slice_in_dim(y, product(x, kernel), at, x.ndim - 2)
@@ -140,7 +140,7 @@ def _matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str) -> jax.Arra
     n, here, length = lax.axis_size(axis_name), lax.axis_index(axis_name), x.shape[-2] // lax.axis_size(axis_name)
     total: Any = None
     for i in range(n):
-        came = None if i == 0 else _axis.permute(total, axis_name, [(j, (j + 1) % n) for j in range(n)])
+        came = None if i == 0 else _axis.shifted(total, axis_name)
         at = (here + n - 1 - i) % n * length  # n - 1 - i devices away from its destination
         y = product(lax.dynamic_slice_in_dim(x, at, length, x.ndim - 2), kernel)
         total = (y if came is None else y + came).astype(x.dtype)
@@ -223,7 +223,7 @@ def column_dense(
      [4.]]
     """
     y = layout.column(x, kernel, axis_name)
-    return (y if bias is None else y + _last(bias, y)).astype(x.dtype if dtype is None else dtype)
+    return (y if bias is None else y + lax.broadcast_to_rank(bias, y.ndim)).astype(x.dtype if dtype is None else dtype)
 
 
 def row_dense(
@@ -244,7 +244,7 @@ def row_dense(
      [4.]]
     """
     y = layout.row(x, kernel, axis_name)
-    return y if bias is None else (y + _last(layout.shared(bias, axis_name), y)).astype(x.dtype)
+    return y if bias is None else (y + lax.broadcast_to_rank(layout.shared(bias, axis_name), y.ndim)).astype(x.dtype)
 
 
 def layer_norm(x: jax.Array, params: Tree, axis_name: str | None = None, *, layout: Layout = WHOLE) -> jax.Array:
@@ -259,7 +259,7 @@ def layer_norm(x: jax.Array, params: Tree, axis_name: str | None = None, *, layo
     wide = x.astype(jnp.float32)
     wide = wide - jnp.mean(wide, axis=-1, keepdims=True)
     wide = wide * lax.rsqrt(jnp.mean(jnp.square(wide), axis=-1, keepdims=True) + 1e-6)
-    scale, bias = (_last(layout.shared(params[name], axis_name), x) for name in ("scale", "bias"))
+    scale, bias = (lax.broadcast_to_rank(layout.shared(params[name], axis_name), x.ndim) for name in ("scale", "bias"))
     return (wide * scale + bias).astype(x.dtype)
 
 
@@ -321,8 +321,3 @@ def cross_entropy(logits: jax.Array, labels: jax.Array, axis_name: str | None = 
     exponentials = conjugate.summed(jnp.sum(jnp.exp(logits), axis=-1), axis_name)
     nll = jnp.log(exponentials) - conjugate.summed(at_label, axis_name)
     return jnp.where(left_out, 0.0, nll * jnp.where(wrong, jnp.nan, 1.0))  # a factor, so that gradients are NaN too
-
-
-def _last(vector: jax.Array, x: jax.Array) -> jax.Array:
-    """Reshapes a vector to broadcast along the last axis of x."""
-    return vector.reshape((1,) * (x.ndim - 1) + vector.shape)

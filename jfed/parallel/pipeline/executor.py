@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._axis import permute
+from jfed._axis import shifted
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._split_backward import Phases, phases
@@ -53,7 +53,6 @@ def run(
     slots = assigned(schedule)
     tables = [jnp.asarray(x) for x in (schedule.op, schedule.chunk, schedule.microbatch, *slots[:-1])]
     p, v = schedule.op.shape[1], schedule.chunks
-    forth, back = [(r, (r + 1) % p) for r in range(p)], [(r, (r - 1) % p) for r in range(p)]
     operations = {
         FORWARD: _forward,
         BACKWARD: _backward,
@@ -77,8 +76,8 @@ def run(
             for op, operation in operations.items():
                 if (schedule.op == op).any():
                     carry = _once(tick.op == op, functools.partial(operation, device, tick), carry)
-            inputs = written(carry.inputs, tick.got_input, _sent(carry.onward, axis_name, forth))
-            gradients = written(carry.gradients, tick.got_gradient, _sent(carry.back, axis_name, back))
+            inputs = written(carry.inputs, tick.got_input, shifted(carry.onward, axis_name))
+            gradients = written(carry.gradients, tick.got_gradient, shifted(carry.back, axis_name, -1))
             return carry._replace(inputs=inputs, gradients=gradients), None
 
         kinds = zip((h, phase.kept, h, phase.waiting), slots.counts, strict=True)
@@ -246,10 +245,6 @@ def _once(condition: jax.Array, f: Callable, carry: Any) -> Any:
     A loop of no turns or one, since XLA changes a loop's arrays in place and copies those of a `cond`.
     """
     return lax.while_loop(lambda c: c[0], lambda c: (jnp.zeros_like(c[0]), f(c[1])), (condition, carry))[1]
-
-
-def _sent(tree: Tree, axis_name: str, pairs: list) -> Tree:
-    return jax.tree.map(lambda x: permute(x, axis_name, pairs), tree)
 
 
 def _filled(shapes: Tree, fill: float, *slots: int) -> Tree:
