@@ -109,6 +109,7 @@ def trained(optimizer, split=lambda x: x, join=lambda x: x, place=lambda x: x):
 
 
 PLACING = _placement.of("test", MODEL, mesh.make(tuple(MESH.values()), tuple(MESH)), chunks=2, fully_sharded=True)
+joined = functools.partial(_placement.joined, MODEL)
 
 
 def of_parts(optimizer):
@@ -127,7 +128,7 @@ def stacked(params):
 @pytest.mark.parametrize("name", MIXED)
 def test_an_optimizer_does_on_stacked_blocks_what_it_does_on_single_ones(name):
     want, _ = trained(MIXED[name])
-    got, _ = trained(of_parts(MIXED[name]), stacked, PLACING.params)
+    got, _ = trained(of_parts(MIXED[name]), stacked, joined)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-5), got, want)
     assert abs(got["out"] - PARAMS["out"]).max() > 1e-3
 
@@ -140,7 +141,7 @@ def test_an_optimizer_does_on_a_mesh_what_it_does_on_one_device(name):
     def place(state):
         return jax.lax.with_sharding_constraint(state, shardings(state))
 
-    got, _ = trained(of_parts(OPTIMIZERS[name]), PLACING.parts, PLACING.params, place)
+    got, _ = trained(of_parts(OPTIMIZERS[name]), PLACING.parts, joined, place)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-5), got, want)
 
 
@@ -165,7 +166,7 @@ def test_a_run_whose_optimizer_saw_stacked_parameters_can_go_on_so(name):
 
 def test_masks_written_for_the_parts_of_a_model_are_masks_of_these():
     mask = Parts(True, {"kernel": True, "bias": False}, False)
-    params, _ = trained(of_parts(optax.masked(optax.set_to_zero(), mask)), stacked, PLACING.params)
+    params, _ = trained(of_parts(optax.masked(optax.set_to_zero(), mask)), stacked, joined)
     moved = jax.tree.map(lambda a, b: bool(abs(a - b).max() > 0), params, PARAMS)
     assert moved == {name: {"kernel": False, "bias": True} for name in PARAMS if "block" in name} | {
         "embed": False,

@@ -157,8 +157,8 @@ def _hybrid(
 
     def round_fn(state: HybridState, batch: Tree, key: jax.Array) -> tuple[HybridState, dict]:
         _check_batch(method, state, batch)
-        parts = jax.tree.map(lambda x: x[:, 0], _workers.split_batch(where, team, batch, 1, "part"))
-        return spread(state, (parts["x"], parts["y"]), portable(key))
+        shares = jax.tree.map(lambda x: x.reshape(team.count, -1, *x.shape[1:]), (batch["x"], batch["y"]))
+        return spread(state, shares, portable(key))
 
     return Algorithm(functools.partial(_start, method, same), round_fn, _together)
 
@@ -181,15 +181,11 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
 def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
     """Rejects a batch that cannot be split, and models or losses in which examples influence each other."""
     where, n, divisor = method.where, method.team.count, method.turns.divisor
-    length = jnp.shape(batch["x"])[0]
-    if length % (n * divisor) or not length:
-        cut = f", and each worker's share is taken in {divisor} parts" if divisor > 1 else ""
-        raise ValueError(
-            f"{where}(batch of {length}): the axis {method.team.axis_name!r} has {n} workers, which must divide "
-            f"it{cut}; take a multiple of {n * divisor}."
-        )
+    why = f"the axis {method.team.axis_name!r} has {n} workers, which must divide it"
+    cut = f", and each worker's share is taken in {divisor} parts" if divisor > 1 else ""
+    _workers.check_length(where, batch, n * divisor, why + cut)
     _separable.check_rows(where, "features", method.model.features, state.features, batch["x"], n)
-    logits = jax.ShapeDtypeStruct((length, state.dense[-1].bias.size), state.dense[-1].bias.dtype)
+    logits = jax.ShapeDtypeStruct((len(batch["x"]), state.dense[-1].bias.size), state.dense[-1].bias.dtype)
     parts = len(method.turns.collect)
     _separable.check_rows(where, "loss", lambda _, given: method.loss(*given), (), (logits, batch["y"]), parts)
 

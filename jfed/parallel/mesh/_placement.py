@@ -3,6 +3,7 @@
 Notation: L blocks, p stages, v chunks a stage, m microbatches, B examples in a batch, n devices along data.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jfed import _optimizer, _validate
 from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
-from jfed.parallel.replicated._workers import length_of
+from jfed.parallel.replicated._workers import check_length
 from jfed.parallel.schedules import Schedule, check, one_f_one_b
 
 BATCH = ("data", "expert")
@@ -26,14 +27,12 @@ class Placing(NamedTuple):
     """Placement of a model on a mesh; its parts have blocks with leaves [v, L / v, ...]."""
 
     mesh: Mesh
-    axes: Axes
+    functions: Functions  # of the model, on a device of this mesh
     batch_axes: tuple[str, ...]
     holders: int  # devices that examples are assigned to
     shapes: Parts  # jax.ShapeDtypeStructs of whole arrays
     specs: Parts  # PartitionSpecs
-    cuts: Parts  # the axis along which an array is sharded over "data", of blocks after their first two; -1: none
     parts: Callable  # params -> Parts on the mesh
-    params: Callable  # Parts -> params
 
 
 def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bool) -> Placing:
@@ -60,23 +59,23 @@ def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bo
         return parts._replace(blocks=jax.tree.map(lambda x: x.reshape(chunks, -1, *x.shape[1:]), parts.blocks))
 
     shapes = jax.eval_shape(lambda key: split(model.init(key)), jax.random.key(0))
-    cuts, specs = _cuts(model.specs, shapes, sizes, fully_sharded)
-    shardings = shardings_of(specs, mesh)
+    specs = _specs(model.specs, shapes, sizes, sizes.get("data", 1) if fully_sharded else 1)
 
     def parts_fn(params: Tree) -> Parts:
         parts = split(params)
         if odd := _unlike(parts, shapes):
             raise ValueError(f"{where}: init was given params with {odd}; give those of model.init.")
-        return placed(parts, shardings)
-
-    def params_fn(parts: Parts) -> Tree:
-        blocks = jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), parts.blocks)
-        return model.join(parts._replace(blocks=blocks))
+        return placed(parts, specs, mesh)
 
     axes = Axes(**{name: name if name in sizes else None for name in Axes._fields})
     batch_axes = tuple(name for name in mesh.axis_names if name in BATCH)
     holders = math.prod(sizes[name] for name in batch_axes)
-    return Placing(mesh, axes, batch_axes, holders, shapes, specs, cuts, parts_fn, params_fn)
+    return Placing(mesh, _one_loss_each(where, model.functions(axes)), batch_axes, holders, shapes, specs, parts_fn)
+
+
+def joined(model: Layered, parts: Parts) -> Tree:
+    """The params of `model.init`, from parts with blocks [v, L / v, ...]."""
+    return model.join(parts._replace(blocks=jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), parts.blocks)))
 
 
 def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule | None:
@@ -102,7 +101,7 @@ def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule 
     return schedule
 
 
-def one_loss_each(where: str, functions: Functions) -> Functions:
+def _one_loss_each(where: str, functions: Functions) -> Functions:
     """The same functions, with an error unless the head returns one loss an example."""
 
     def leave(params: Tree, h: Tree, batch: Tree) -> jax.Array:
@@ -118,22 +117,14 @@ def one_loss_each(where: str, functions: Functions) -> Functions:
     return functions._replace(leave=leave)
 
 
-def rows(placing: Placing, batch: Tree) -> Tree:
-    """PartitionSpecs of a batch [B, ...], or [B, T, ...] if tokens are split."""
-    tokens = ("sequence",) if placing.axes.sequence else ()
+def rows(where: str, placing: Placing, batch: Tree, microbatches: int) -> Tree:
+    """PartitionSpecs of a batch [B, ...], or [B, T, ...] if tokens are split; a `ValueError` if it cannot be split."""
+    devices = f"the mesh's axes {placing.batch_axes} have {placing.holders} devices, which times {microbatches}"
+    check_length(where, batch, placing.holders * microbatches, f"{devices} microbatches must divide it")
+    for length in {x.shape[1] for x in jax.tree.leaves(batch) if x.ndim > 1}:
+        divides(where, placing.mesh.shape, "sequence", tokens=length)
+    tokens = ("sequence",) if "sequence" in placing.mesh.shape else ()
     return jax.tree.map(lambda x: PartitionSpec(placing.batch_axes or None, *(tokens if x.ndim > 1 else ())), batch)
-
-
-def check_batch(where: str, placing: Placing, batch: Tree, microbatches: int) -> None:
-    """Raises a `ValueError` if the leaves differ in length, or devices and microbatches do not divide it."""
-    length, parts = length_of(where, batch), placing.holders * microbatches
-    if not length or length % parts:
-        raise ValueError(
-            f"{where}(batch of {length}): the mesh's axes {placing.batch_axes} have {placing.holders} devices, which "
-            f"times {microbatches} microbatches must divide it; take a multiple of {parts}."
-        )
-    for tokens in {x.shape[1] for x in jax.tree.leaves(batch) if x.ndim > 1}:
-        divides(where, placing.mesh.shape, "sequence", tokens=tokens)
 
 
 def in_microbatches(placing: Placing, batch: Tree, microbatches: int) -> tuple[Tree, float]:
@@ -153,7 +144,7 @@ def summed(all_reduce: Callable, mesh: Mesh, gradient: Tree, specs: Tree, *, als
     leaves, structure = jax.tree.flatten(gradient)
     over = [
         tuple(name for name in mesh.axis_names if name in (*BATCH, "sequence", also) and name not in split)
-        for spec in jax.tree.leaves(specs, is_leaf=is_spec)
+        for spec in jax.tree.leaves(specs)
         for split in [{name for names in axes_of(spec) for name in names}]
     ]
     for axes in sorted(set(over) - {()}):
@@ -164,53 +155,42 @@ def summed(all_reduce: Callable, mesh: Mesh, gradient: Tree, specs: Tree, *, als
     return jax.tree.unflatten(structure, leaves)
 
 
-def started(init: Callable, parts: Parts, shardings: Callable) -> Tree:
-    """Initialises a state `init(parts)` on the mesh, as `shardings(state)` say, strongly typed."""
+def started(init: Callable, params: Tree, specs_of: Callable, mesh: Mesh) -> Tree:
+    """Initialises a state `init(params)` on the mesh, as `specs_of(state)` say, strongly typed."""
 
-    def typed(parts: Parts) -> Tree:
-        return _optimizer.strongly_typed(init(parts))
+    def typed(params: Tree) -> Tree:
+        return _optimizer.strongly_typed(init(params))
 
-    return jax.jit(typed, out_shardings=shardings(jax.eval_shape(typed, parts)))(parts)
+    return jax.jit(typed, out_shardings=shardings_of(specs_of(jax.eval_shape(typed, params)), mesh))(params)
 
 
-def placed(tree: Tree, shardings: Tree) -> Tree:
-    """Puts arrays on the mesh as `shardings` say, strongly typed; inside a traced program, constrains them."""
+def placed(tree: Tree, specs: Tree, mesh: Mesh) -> Tree:
+    """Puts arrays on the mesh as `specs` say, strongly typed; inside a traced program, constrains them."""
     if not _validate.is_concrete(tree):
-        return lax.with_sharding_constraint(tree, shardings)
+        return lax.with_sharding_constraint(tree, shardings_of(specs, mesh))
 
     def one(x: Any, sharding: NamedSharding) -> jax.Array:
-        on_it = isinstance(x.sharding, NamedSharding) and x.sharding.mesh == sharding.mesh
-        if on_it or sharding.is_fully_addressable:
+        if sharding.is_fully_addressable or (isinstance(x.sharding, NamedSharding) and x.sharding.mesh == mesh):
             return jax.device_put(x, sharding)
         return jax.make_array_from_callback(x.shape, sharding, lambda index: x[index])
 
-    return jax.tree.map(one, _optimizer.strongly_typed(tree), shardings)
+    return jax.tree.map(one, _optimizer.strongly_typed(tree), shardings_of(specs, mesh))
 
 
-def _cuts(specs: Parts, shapes: Parts, sizes: dict[str, int], fully_sharded: bool) -> tuple[Parts, Parts]:
-    """`cuts` and `specs` of a `Placing`."""
-    n = sizes.get("data", 1) if fully_sharded else 1
-    cuts, whole = [], []
-    for part, shape, lead in zip(specs, shapes, (0, 2, 0), strict=True):
-        stages = ((), ("pipe",) if sizes.get("pipe", 1) > 1 else ())[:lead]
-        flat, structure = jax.tree.flatten(part, is_leaf=is_spec)
-        found = [
-            _cut(spec, x.shape[lead:], sizes, n) for spec, x in zip(flat, structure.flatten_up_to(shape), strict=True)
-        ]
-        cuts.append(jax.tree.unflatten(structure, [cut for cut, _ in found]))
-        whole.append(jax.tree.unflatten(structure, [shortest([*stages, *names]) for _, names in found]))
-    return Parts(*cuts), Parts(*whole)
+def _specs(specs: Parts, shapes: Parts, sizes: dict[str, int], n: int) -> Parts:
+    """The specs of a model on a mesh; n devices along "data" split the longest free axis that they divide."""
 
+    def one(lead: tuple, spec: PartitionSpec, x: jax.ShapeDtypeStruct) -> PartitionSpec:
+        names = [tuple(name for name in entry if sizes.get(name, 1) > 1) for entry in (*lead, *axes_of(spec))]
+        names += [()] * (x.ndim - len(names))
+        free = [i for i in range(len(lead), x.ndim) if not names[i] and x.shape[i] and x.shape[i] % n == 0]
+        if free and n > 1:
+            names[max(free, key=lambda i: x.shape[i])] = ("data",)
+        return shortest(names)
 
-def _cut(spec: PartitionSpec, shape: tuple[int, ...], sizes: dict[str, int], n: int) -> tuple[int, list]:
-    """The longest axis that n divides and that is not split yet, or -1; and the names of axes."""
-    names = [tuple(name for name in entry if sizes.get(name, 1) > 1) for entry in axes_of(spec)]
-    names += [()] * (len(shape) - len(names))
-    free = [i for i, name in enumerate(names) if not name and shape[i] and shape[i] % n == 0]
-    cut = max(free, key=lambda i: shape[i], default=-1) if n > 1 else -1
-    if cut >= 0:
-        names[cut] = ("data",)
-    return cut, names
+    leads = Parts(enter=(), blocks=((), ("pipe",)), leave=())  # names of the axes that the model's specs leave out
+    parts = zip(leads, specs, shapes, strict=True)
+    return Parts(*(jax.tree.map(functools.partial(one, lead), spec, shape) for lead, spec, shape in parts))
 
 
 def _unlike(tree: Tree, shapes: Tree) -> str | None:
@@ -220,11 +200,6 @@ def _unlike(tree: Tree, shapes: Tree) -> str | None:
         if jnp.shape(x) != want.shape:
             return f"{jax.tree_util.keystr(path)} of shape {jnp.shape(x)} in place of {want.shape}"
     return None
-
-
-def is_spec(x: Any) -> bool:
-    """Whether this is a leaf of a tree of PartitionSpecs."""
-    return isinstance(x, PartitionSpec)
 
 
 def axes_of(spec: PartitionSpec) -> list[tuple[str, ...]]:
@@ -242,7 +217,7 @@ def shortest(axes: list[tuple[str, ...]]) -> PartitionSpec:
 
 def shardings_of(specs: Tree, mesh: Mesh) -> Tree:
     """`NamedSharding`s of PartitionSpecs."""
-    return jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs, is_leaf=is_spec)
+    return jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
 
 
 def specs_like(tree: Tree, params: Tree, specs: Tree) -> Tree:
@@ -257,7 +232,7 @@ def specs_like(tree: Tree, params: Tree, specs: Tree) -> Tree:
     >>> print(*specs_like(momenta, params, {"w": PartitionSpec(None, "model"), "b": PartitionSpec("model")})[0].mu["w"])
     None model
     """
-    flat = jax.tree.leaves(specs, is_leaf=is_spec)
+    flat = jax.tree.leaves(specs)
     known = [(path, x.shape, spec) for (path, x), spec in zip(jax.tree.leaves_with_path(params), flat, strict=True)]
     known.sort(key=lambda one: -len(one[0]))  # the longest path that fits
 

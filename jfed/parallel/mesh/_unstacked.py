@@ -15,12 +15,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import Literal
 
-from jfed._jaxpr import inlined
+from jfed._jaxpr import evaluate, flat, inlined
 from jfed.core import Tree
 from jfed.parallel._elementwise import identity, on_parts
 from jfed.parallel.layers.layered import Layered, Parts
+from jfed.parallel.mesh._placement import joined
 
 _SAME_ORDER = ("reshape", "squeeze", "expand_dims", "broadcast_in_dim", "copy", "copy_p")
 
@@ -49,7 +49,7 @@ def unstacked(
         return optimizer
     places = places_of(model, params, parts)
     if places is None:
-        return _joined(optimizer, model, parts)
+        return _through_join(optimizer, model, parts)
     like, structure = jax.eval_shape(optimizer.init, params), jax.tree.structure(params)
 
     def init_fn(tree: Parts) -> Tree:
@@ -80,21 +80,17 @@ def unstacked(
 
 def places_of(model: Layered, params: Tree, parts: Parts) -> Places | None:
     """Finds each parameter by tracing `model.split`; None if that does more than reshape and stack."""
-    leaves, structure = jax.tree.flatten(params)
-    traced = jax.make_jaxpr(lambda *x: jax.tree.leaves(model.split(jax.tree.unflatten(structure, x))))(*leaves)
-    program = jax.make_jaxpr(functools.partial(inlined, traced))(*leaves).jaxpr
-    found: dict[Any, int | list[int] | None] = {v: k for k, v in enumerate(program.invars)}
-    for eqn in program.eqns:
-        given = [None if isinstance(v, Literal) else found.get(v) for v in eqn.invars]
-        found[eqn.outvars[0]] = None if None in given else _source(eqn, given)
-    sources = []
+    program = flat(model.split, params).jaxpr
+    inputs = [*(None for _ in program.constvars), *range(len(program.invars))]
+    found = evaluate(program, inputs, lambda eqn, given: [_source(eqn, given)] * len(eqn.outvars), lambda _: None)
+    of_blocks = jax.tree.leaves(jax.tree.broadcast(Parts(False, True, False), parts))
+    sources: list[int | list[int]] = []
     v: Any
-    for v, part in zip(program.outvars, jax.tree.leaves(jax.tree.broadcast(Parts(0, 1, 0), parts)), strict=True):
-        source = None if isinstance(v, Literal) else found.get(v)
-        if source is None or (isinstance(source, list) and not part):
+    for v, source, is_stack in zip(program.outvars, found, of_blocks, strict=True):
+        if source is None or (isinstance(source, list) and not is_stack):
             return None
-        sources.append([source] if part and v.aval.shape[0] == 1 and isinstance(source, int) else source)
-    slots: list[list[tuple[int, int | None]]] = [[] for _ in leaves]
+        sources.append([source] if is_stack and v.aval.shape[0] == 1 and isinstance(source, int) else source)
+    slots: list[list[tuple[int, int | None]]] = [[] for _ in program.invars]
     for i, source in enumerate(sources):
         for j, k in enumerate(source) if isinstance(source, list) else ((None, source),):
             slots[k].append((i, j))
@@ -103,6 +99,8 @@ def places_of(model: Layered, params: Tree, parts: Parts) -> Places | None:
 
 def _source(eqn: Any, given: list[Any]) -> int | list[int] | None:
     """The parameter that a value of `split` holds, or those of its rows; None if it is neither."""
+    if not given or None in given:
+        return None
     name, (result, first) = eqn.primitive.name, (eqn.outvars[0].aval, eqn.invars[0].aval)
     turned = name == "reshape" and eqn.params["dimensions"] is not None
     if name in _SAME_ORDER and result.size == first.size and not turned:
@@ -225,7 +223,7 @@ def _written_for_parts(optimizer: optax.GradientTransformation, params: Tree, pa
     return not fits(params) and fits(parts)
 
 
-def _joined(
+def _through_join(
     optimizer: optax.GradientTransformationExtraArgs, model: Layered, parts: Parts
 ) -> optax.GradientTransformationExtraArgs:
     """`unstacked` for a model whose `split` computes: its parameters are joined in every step."""
@@ -233,9 +231,7 @@ def _joined(
     def split(params: Tree) -> Parts:
         return jax.tree.map(lambda x, like: x.reshape(like.shape), model.split(params), parts)
 
-    def join(tree: Parts) -> Tree:
-        return model.join(tree._replace(blocks=jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), tree.blocks)))
-
+    join = functools.partial(joined, model)
     shapes = jax.eval_shape(join, parts)
     structure: Any = jax.tree.structure(shapes)
 

@@ -18,7 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from jfed import mesh as meshes
 from jfed.core import Algorithm, Cohort, Tree
-from jfed.parallel.mesh._placement import axes_of, is_spec, shardings_of, shortest, specs_like, started
+from jfed.parallel.mesh._placement import axes_of, shardings_of, shortest, specs_like, started
 
 
 def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
@@ -52,9 +52,8 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
     """
     _known(specs, mesh, "split_model")
 
-    def shardings(state: Tree) -> Tree:
-        like = specs_like(jax.eval_shape(lambda s: s, state), jax.eval_shape(algorithm.params, state), specs)
-        return shardings_of(like, mesh)
+    def specs_of(state: Tree) -> Tree:
+        return specs_like(jax.eval_shape(lambda s: s, state), jax.eval_shape(algorithm.params, state), specs)
 
     def init_fn(params: Tree) -> Tree:
         params = put(params, mesh=mesh, specs=specs)
@@ -68,11 +67,11 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
                 f"split_model(params={dict(want)}): the method's own model is {dict(have)}, so specs of the one do not "
                 "say how the other is split; use a method that trains one model of the shapes it is given."
             )
-        return started(algorithm.init, params, shardings)
+        return started(algorithm.init, params, specs_of, mesh)
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         state, metrics = algorithm.round(state, cohort, key)
-        return jax.lax.with_sharding_constraint(state, shardings(state)), metrics
+        return jax.lax.with_sharding_constraint(state, shardings_of(specs_of(state), mesh)), metrics
 
     return algorithm._replace(init=init_fn, round=round_fn)
 
@@ -91,7 +90,7 @@ def put(params: Tree, *, mesh: Mesh, specs: Tree) -> Tree:
         x = np.asarray(x)
         return jax.make_array_from_callback(x.shape, sharding, lambda index: x[index])
 
-    return jax.tree.map(one, specs, params, is_leaf=is_spec)
+    return jax.tree.map(one, specs, params)
 
 
 def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
@@ -175,8 +174,8 @@ def _constant(batch: Tree) -> Tree:
 def _known(specs: Tree, mesh: Mesh, where: str) -> list[str]:
     """The axes that `specs` names, in the mesh's order."""
     named = set()
-    for spec in jax.tree.leaves(specs, is_leaf=is_spec):
-        if not is_spec(spec):
+    for spec in jax.tree.leaves(specs):
+        if not isinstance(spec, P):
             raise ValueError(f"{where}(specs=...): holds {spec!r}; every leaf must be a jax.sharding.PartitionSpec.")
         named |= {axis for axes in axes_of(spec) for axis in axes}
     for axis in sorted(named - set(mesh.axis_names)):
@@ -186,10 +185,10 @@ def _known(specs: Tree, mesh: Mesh, where: str) -> list[str]:
 
 def _fits(params: Tree, specs: Tree, mesh: Mesh) -> None:
     """Raises a `ValueError` if specs do not fit params."""
-    ours, theirs = jax.tree.structure(specs, is_leaf=is_spec), jax.tree.structure(params)
+    ours, theirs = jax.tree.structure(specs), jax.tree.structure(params)
     if ours != theirs:
         raise ValueError(f"specs={ours}: must be a tree like params, {theirs}; give every leaf a PartitionSpec.")
-    leaves = jax.tree.leaves(specs, is_leaf=is_spec)
+    leaves = jax.tree.leaves(specs)
     for (path, x), spec in zip(jax.tree.leaves_with_path(params), leaves, strict=True):
         name, shape = f"params{jax.tree_util.keystr(path)}", np.shape(x)
         if len(spec) > len(shape):

@@ -35,7 +35,7 @@ from jfed.parallel import pipeline
 from jfed.parallel.layers import conjugate
 from jfed.parallel.layers.layered import Functions, Layered, Parts
 from jfed.parallel.mesh import _placement
-from jfed.parallel.mesh._placement import shardings_of, specs_like
+from jfed.parallel.mesh._placement import specs_like
 from jfed.parallel.mesh._unstacked import unstacked
 from jfed.parallel.pipeline._split_backward import lean
 from jfed.parallel.replicated import _separable, _workers
@@ -118,17 +118,13 @@ def on_mesh(
     placing = _placement.of(
         where, model, mesh, chunks=1 if table is None else table.chunks, fully_sharded=fully_sharded
     )
-    cuts, specs = placing.cuts, placing.specs
+    functions, specs = placing.functions, placing.specs
     optimizer = optimizer if stacked else unstacked(optimizer, model, placing.shapes)
-    functions = _placement.one_loss_each(where, model.functions(placing.axes))
 
-    def gather(params: Tree, cuts: Tree) -> Tree:
-        return jax.tree.map(lambda x, cut: x if cut < 0 else conjugate.gathered(x, "data", cut), params, cuts)
+    def block(params: Tree, h: Tree) -> Tree:
+        return functions.block(_over_data(conjugate.gathered, params, specs.blocks, lead=2), h)
 
-    def scatter(gradient: Tree, cuts: Tree) -> Tree:
-        return jax.tree.map(lambda g, cut: g if cut < 0 else conjugate.scattered(g, "data", cut), gradient, cuts)
-
-    gathering = functions._replace(block=lambda params, h: functions.block(gather(params, cuts.blocks), h))
+    gathering = functions._replace(block=block)
     if table is None:
         all_microbatches = _accumulated(gathering, recompute)
     else:
@@ -137,38 +133,45 @@ def on_mesh(
 
     def on_each_device(parts: Parts, batch: Tree) -> tuple[jax.Array, Parts]:
         batch, scale = _placement.in_microbatches(placing, batch, microbatches)
-        whole = Parts(gather(parts.enter, cuts.enter), parts.blocks, gather(parts.leave, cuts.leave))
-        loss, total = all_microbatches(whole, batch, scale)
-        ends = scatter(total.enter, cuts.enter), scatter(total.leave, cuts.leave)
-        ends = _placement.summed(all_reduce, mesh, ends, (specs.enter, specs.leave), also="pipe")
+        of_ends = specs.enter, specs.leave
+        enter, leave = _over_data(conjugate.gathered, (parts.enter, parts.leave), of_ends)
+        loss, total = all_microbatches(Parts(enter, parts.blocks, leave), batch, scale)
+        ends = _over_data(conjugate.scattered, (total.enter, total.leave), of_ends)
+        ends = _placement.summed(all_reduce, mesh, ends, of_ends, also="pipe")
         blocks = _placement.summed(all_reduce, mesh, total.blocks, specs.blocks)
         gradient = jax.tree.map(lambda x, g: g.astype(x.dtype), parts, Parts(ends[0], blocks, ends[1]))
         return _placement.mean_loss(placing, loss), gradient
 
-    def shardings(state: MeshState) -> MeshState:
-        inner = specs_like(state.optimizer, placing.shapes, specs)
-        return shardings_of(MeshState._make([specs, inner, PartitionSpec()]), mesh)
+    def specs_of(state: MeshState) -> MeshState:
+        return MeshState._make([specs, specs_like(state.optimizer, placing.shapes, specs), PartitionSpec()])
 
     def init_fn(params: Tree) -> MeshState:
         return _placement.started(
-            lambda parts: MeshState._make([parts, optimizer.init(parts), 0]), placing.parts(params), shardings
+            lambda parts: MeshState._make([parts, optimizer.init(parts), 0]), placing.parts(params), specs_of, mesh
         )
 
     def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
         del key
-        _placement.check_batch(where, placing, batch, microbatches)
+        in_specs = specs, _placement.rows(where, placing, batch, microbatches)
         _separable.check_layered(where, model, placing.shapes, batch, placing.holders * microbatches)
-        in_specs, out_specs = (specs, _placement.rows(placing, batch)), (PartitionSpec(), specs)
-        program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=out_specs)(on_each_device)
+        program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(PartitionSpec(), specs))(on_each_device)
         value, gradient = program(state.params, batch)
         updates, inner = optimizer.update(gradient, state.optimizer, state.params, value=value)
-        params = optax.apply_updates(state.params, updates)
-        state = MeshState(params, inner, state.step + 1)
-        return _placement.placed(state, shardings(state)), {"loss": value}
+        state = MeshState(optax.apply_updates(state.params, updates), inner, state.step + 1)
+        return _placement.placed(state, specs_of(state), mesh), {"loss": value}
 
     return Algorithm(
-        init_fn, round_fn, lambda state: placing.params(_optimizer.evaluated(state.params, state.optimizer))
+        init_fn, round_fn, lambda state: _placement.joined(model, _optimizer.evaluated(state.params, state.optimizer))
     )
+
+
+def _over_data(collective: Callable, tree: Tree, specs: Tree, lead: int = 0) -> Tree:
+    """Gathers or scatters the arrays that are sharded over "data"; their specs have `lead` more axes in front."""
+
+    def one(x: jax.Array, spec: PartitionSpec) -> jax.Array:
+        return collective(x, "data", tuple(spec).index("data") - lead) if "data" in spec else x
+
+    return jax.tree.map(one, tree, specs)
 
 
 def _accumulated(functions: Functions, recompute: bool) -> Callable:

@@ -24,7 +24,7 @@ from jfed.parallel import pipeline
 from jfed.parallel._elementwise import check_elementwise, treatments
 from jfed.parallel.layers.layered import Layered, Parts
 from jfed.parallel.mesh import _placement
-from jfed.parallel.mesh._placement import shardings_of, specs_like
+from jfed.parallel.mesh._placement import specs_like
 from jfed.parallel.mesh._unstacked import places_of
 from jfed.parallel.mesh.on_mesh import MeshState
 from jfed.parallel.replicated import _separable
@@ -78,50 +78,41 @@ def pipedream(
     placing = _placement.of(where, model, mesh, chunks=1, fully_sharded=False)
     table = fused(one_f_one_b(mesh.shape["pipe"], microbatches))
     _check_optimizer(where, optimizer, model, placing.shapes)
-    functions = _placement.one_loss_each(where, model.functions(placing.axes))
 
     def summed(gradient: Tree, which: int) -> Tree:
         return _placement.summed(lax.psum, mesh, gradient, placing.specs[which])
 
     weights = pipeline.stashed(optimizer, summed)
-    in_turn = pipeline.run(functions, table, weights, axis_name="pipe", recompute=recompute)
+    in_turn = pipeline.run(placing.functions, table, weights, axis_name="pipe", recompute=recompute)
 
-    def on_each_device(parts: Parts, states: Parts, batch: Tree) -> tuple[jax.Array, Parts, Parts]:
+    def on_each_device(state: MeshState, batch: Tree) -> tuple[MeshState, dict]:
         batch, scale = _placement.in_microbatches(placing, batch, microbatches)
-        loss, (parts, states) = in_turn((parts, states), batch, scale * microbatches)
-        return _placement.mean_loss(placing, loss) / microbatches, _from_ends(parts), _from_ends(states)
+        loss, (parts, states) = in_turn((state.params, state.optimizer), batch, scale * microbatches)
+        metrics = {"loss": _placement.mean_loss(placing, loss) / microbatches}
+        return MeshState(_from_ends(parts), _from_ends(states), state.step + microbatches), metrics
 
-    def specs_of(states: Parts) -> Parts:
-        return Parts(*map(specs_like, states, placing.shapes, placing.specs))
-
-    def shardings(state: MeshState) -> MeshState:
-        specs = MeshState._make([placing.specs, specs_of(state.optimizer), PartitionSpec()])
-        return shardings_of(specs, mesh)
+    def specs_of(state: MeshState) -> MeshState:
+        inner = Parts(*map(specs_like, state.optimizer, placing.shapes, placing.specs))
+        return MeshState._make([placing.specs, inner, PartitionSpec()])
 
     def init_fn(params: Tree) -> MeshState:
         def init(parts: Parts) -> MeshState:
             return MeshState._make([parts, Parts(*map(optimizer.init, parts)), 0])
 
-        return _placement.started(init, placing.parts(params), shardings)
+        return _placement.started(init, placing.parts(params), specs_of, mesh)
 
     def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
         del key
-        _placement.check_batch(where, placing, batch, microbatches)
+        specs, rows = specs_of(state), _placement.rows(where, placing, batch, microbatches)
         _separable.check_layered(where, model, placing.shapes, batch, placing.holders)
-        inner = specs_of(state.optimizer)
         # Each device's shares of all microbatches must be adjacent.
         batch = jax.tree.map(lambda x: _by_device(x, microbatches, placing.holders), batch)
-        program = meshes.shard_map(
-            mesh=mesh,
-            in_specs=(placing.specs, inner, _placement.rows(placing, batch)),
-            out_specs=(PartitionSpec(), placing.specs, inner),
-        )
-        loss, parts, states = program(on_each_device)(state.params, state.optimizer, batch)
-        state = MeshState(parts, states, state.step + microbatches)
-        return _placement.placed(state, shardings(state)), {"loss": loss}
+        program = meshes.shard_map(mesh=mesh, in_specs=(specs, rows), out_specs=(specs, PartitionSpec()))
+        state, metrics = program(on_each_device)(state, batch)
+        return _placement.placed(state, specs, mesh), metrics
 
     def params_fn(state: MeshState) -> Tree:
-        return placing.params(Parts(*map(_optimizer.evaluated, state.params, state.optimizer)))
+        return _placement.joined(model, Parts(*map(_optimizer.evaluated, state.params, state.optimizer)))
 
     return Algorithm(init_fn, round_fn, params_fn)
 

@@ -75,22 +75,19 @@ def added_up(f: Callable, rows: Tree) -> Tree:
     return lax.scan(lambda total, row: (jax.tree.map(jnp.add, total, wide(f(row))), None), nothing, rows)[0]
 
 
-def length_of(where: str, batch: Tree) -> int:
-    """The number of examples in a batch, B; its leaves must be [B, ...]."""
+def check_length(where: str, batch: Tree, parts: int, why: str) -> None:
+    """Raises a `ValueError` unless all leaves are [B, ...], and B is a multiple of `parts`, as `why` explains."""
     lengths: set[Any] = {jnp.shape(x)[0] if jnp.ndim(x) else None for x in jax.tree.leaves(batch)}
     if len(lengths) != 1 or None in lengths:
         raise ValueError(f"{where}(batch with leaves of lengths {lengths}): give leaves [B, ...] of one length B.")
-    return lengths.pop()
+    (length,) = lengths
+    if length % parts or not length:
+        raise ValueError(f"{where}(batch of {length}): {why}; take a multiple of {parts}.")
 
 
 def split_batch(where: str, workers: Workers, batch: Tree, parts: int, what: str) -> Tree:
     """Splits a batch [B, ...] over workers: [n, parts, B / (n parts), ...]."""
-    length = length_of(where, batch)
-    if length % (workers.count * parts) or not length:
-        raise ValueError(
-            f"{where}(batch of {length}): {workers.count} workers times {parts} {what} must divide it; "
-            f"take a multiple of {workers.count * parts}."
-        )
+    check_length(where, batch, workers.count * parts, f"{workers.count} workers times {parts} {what} must divide it")
     return jax.tree.map(lambda x: x.reshape(workers.count, parts, -1, *x.shape[1:]), batch)
 
 
