@@ -24,7 +24,7 @@ import numpy as np
 from jfed import _labels, _validate
 from jfed.core import Population, Tree
 
-_MOST_ROWS = 2**31 - 1  # start and size are int32
+MOST_ROWS = 2**31 - 1  # start and size are int32
 
 
 def check(
@@ -83,9 +83,8 @@ def owned_rows(where: str, population: Population) -> tuple[np.ndarray, np.ndarr
     """Lists all owned rows and their clients, client after client: `(clients, rows)`, each int64 [sum of sizes]."""
     rows = rows_of(where, arrays(where, population.examples))
     start, size = np.asarray(population.start, np.int64), np.asarray(population.size, np.int64)
-    bad = np.flatnonzero((size < 0) | (start < 0) | (start + size > rows))
-    if bad.size:
-        i = int(bad[0])
+    if (bad := (size < 0) | (start < 0) | (start + size > rows)).any():
+        i = np.argmax(bad)
         raise ValueError(
             f"{where}(population): client {i} owns rows [{start[i]}, {start[i] + size[i]}) of {rows}; "
             "build the population with jfed.data.population."
@@ -138,11 +137,37 @@ def rows_of(where: str, leaves: list[tuple[str, np.ndarray]]) -> int:
                 f"{where}(examples): leaves differ in their number of rows ({first} has {rows}, {name} has "
                 f"{leaf.shape[0]}); give each as many, and stack examples that are in a list."
             )
-    if rows > _MOST_ROWS:
+    if rows > MOST_ROWS:
         raise ValueError(
-            f"{where}(examples): {rows} rows are more than int32 can count ({_MOST_ROWS}); split the population in two."
+            f"{where}(examples): {rows} rows are more than int32 can count ({MOST_ROWS}); split the population in two."
         )
     return rows
+
+
+def row_of(where: str, tree: Tree) -> Tree:
+    """Describes one row of the examples `tree`: a `jax.ShapeDtypeStruct` for each leaf."""
+    leaves = [leaf for _, leaf in stored(where, tree)]
+    if not leaves or any(leaf.ndim == 0 for leaf in leaves):
+        raise ValueError(f"{where}: a client must be a tree of arrays [n, ...]; stack its examples.")
+    return jax.tree.structure(tree).unflatten(jax.ShapeDtypeStruct(x.shape[1:], native(x[:0]).dtype) for x in leaves)
+
+
+def rows_like(where: str, tree: Tree, row: Tree, size: int | None = None) -> list[np.ndarray]:
+    """Returns the leaves of one client, which must be `size` rows like `row`; by default any number that all share."""
+    if jax.tree.structure(tree) != jax.tree.structure(row):
+        raise ValueError(
+            f"{where}: its structure {jax.tree.structure(tree)} is not the first client's "
+            f"{jax.tree.structure(row)}; give every client the same leaves."
+        )
+    leaves = arrays(where, tree)
+    size = rows_of(where, leaves) if size is None else size
+    for (name, leaf), one in zip(leaves, jax.tree.leaves(row), strict=True):
+        if leaf.shape != (size, *one.shape) or leaf.dtype != one.dtype:
+            raise ValueError(
+                f"{where}: leaf {name} is {leaf.dtype}{list(leaf.shape)}, expected {one.dtype}"
+                f"{[size, *one.shape]}; give a client all its rows, and all clients rows of one shape and dtype."
+            )
+    return [leaf for _, leaf in leaves]
 
 
 def sizes(where: str, size: Any, allow_empty: bool) -> np.ndarray:

@@ -54,27 +54,10 @@ def from_clients(
     """
     if not len(clients):
         raise ValueError("from_clients(clients=[]): there must be a client; pass one tree of arrays for each.")
-    structure = jax.tree.structure(clients[0])
-    columns: list[list[np.ndarray]] = []
-    size = []
-    for i, tree in enumerate(clients):
-        if jax.tree.structure(tree) != structure:
-            raise ValueError(
-                f"from_clients(clients[{i}]): its structure {jax.tree.structure(tree)} is not client 0's "
-                f"{structure}; give every client the same leaves."
-            )
-        where = f"from_clients(clients[{i}])"
-        leaves = _checks.arrays(where, tree)
-        size.append(_checks.rows_of(where, leaves))
-        for (name, leaf), (_, first) in zip(leaves, columns[0] if columns else leaves, strict=True):
-            if leaf.shape[1:] != first.shape[1:] or leaf.dtype != first.dtype:
-                raise ValueError(
-                    f"{where}: leaf {name} has rows {leaf.dtype}{list(leaf.shape[1:])}, client 0's are "
-                    f"{first.dtype}{list(first.shape[1:])}; give all clients rows of one shape and dtype."
-                )
-        columns.append(leaves)
-    joined = [np.concatenate([leaf for _, leaf in same]) for same in zip(*columns, strict=True)]
-    return _build("from_clients", jax.tree.unflatten(structure, joined), size, allow_empty, num_classes, label)
+    row = _checks.row_of("from_clients(clients[0])", clients[0])
+    parts = [_checks.rows_like(f"from_clients(clients[{i}])", tree, row) for i, tree in enumerate(clients)]
+    joined = jax.tree.structure(row).unflatten(np.concatenate(same) for same in zip(*parts, strict=True))
+    return _build("from_clients", joined, [len(leaves[0]) for leaves in parts], allow_empty, num_classes, label)
 
 
 def by_owner(
@@ -126,8 +109,7 @@ def by_owner(
         )
     size = np.bincount(owner[owner >= 0], minlength=num_clients)
     order = np.argsort(owner, kind="stable")[rows - int(size.sum()) :]  # the -1s sort first
-    taken = [leaf[order] for _, leaf in leaves]
-    tree = jax.tree.unflatten(jax.tree.structure(examples), taken)
+    tree = jax.tree.structure(examples).unflatten(leaf[order] for _, leaf in leaves)
     return _build("by_owner", tree, size, allow_empty, num_classes, label, number=order)
 
 

@@ -18,11 +18,10 @@ import numpy as np
 
 from jfed import _files
 from jfed.core import Tree
-from jfed.data._checks import arrays, native, sizes, stored, unmasked
+from jfed.data._checks import MOST_ROWS, native, row_of, rows_like, sizes, stored, unmasked
 
 _FORMAT = 1  # of a folder of memory-mapped clients
 _MANIFEST = "manifest.json"
-_MOST_ROWS_OF_ONE = 2**31 - 1  # a client's size is int32
 
 
 class Source(NamedTuple):
@@ -108,31 +107,25 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
     if held := sorted(name for name in os.listdir(folder) if not name.startswith(".")):  # the system's, as .DS_Store
         raise ValueError(f"save_memory_mapped({folder}): the folder holds {held[0]}; choose an empty or a new one.")
     size: list[int] = []
-    row, files = None, []
+    row = None
     with contextlib.ExitStack() as stack:
         for i, tree in enumerate(clients):
+            where = f"save_memory_mapped(client {i})"
             if row is None:
-                row = row_of(f"save_memory_mapped(client {i})", tree)
-                names = _names(row)
-                # The array starts without rows and grows; numpy leaves room in the header for its length.
-                files = [stack.enter_context(open(folder / f"leaf_{k}.npy", "wb+")) for k in range(len(names))]
-                for file, one in zip(files, jax.tree.leaves(row), strict=True):
-                    _write_header(file, one, 0)
-            size.append(check_rows(f"save_memory_mapped(client {i})", tree, row))
-            for file, (_, leaf) in zip(files, arrays("save_memory_mapped", tree), strict=True):
+                row = row_of(where, tree)
+                entries = _entries(row)
+                files = [stack.enter_context(open(folder / f"leaf_{k}.npy", "wb+")) for k in range(len(entries))]
+                _write_headers(files, row, 0)  # numpy leaves room in a header for any length
+            leaves = rows_like(where, tree, row)
+            size.append(len(leaves[0]))
+            for file, leaf in zip(files, leaves, strict=True):
                 file.write(leaf.tobytes())
         if row is None:
             raise ValueError("save_memory_mapped(clients): there must be a client; pass one tree of arrays for each.")
-        rows = sum(size)
-        for file, one in zip(files, jax.tree.leaves(row), strict=True):
-            _write_header(file, one, rows)
+        _write_headers(files, row, sum(size))
     np.save(folder / "size.npy", _sizes("save_memory_mapped", size))
-    leaves = [
-        {"path": name, "row": list(one.shape), "dtype": one.dtype.name}
-        for name, one in zip(names, jax.tree.leaves(row), strict=True)
-    ]
     # Written last and by a rename: a folder that has a manifest is complete.
-    _files.write(folder / _MANIFEST, json.dumps({"format": _FORMAT, "rows": rows, "leaves": leaves}, indent=2))
+    _files.write(folder / _MANIFEST, json.dumps({"format": _FORMAT, "rows": sum(size), "leaves": entries}, indent=2))
     return memory_mapped(folder)
 
 
@@ -172,43 +165,17 @@ def memory_mapped(folder: str | os.PathLike) -> Source:
     return on_host(examples, size)
 
 
-def row_of(where: str, tree: Tree) -> Tree:
-    """Describes one row of the examples `tree`: a `jax.ShapeDtypeStruct` for each leaf."""
-    leaves = [
-        jax.ShapeDtypeStruct(leaf.shape[1:], native(np.empty(0, leaf.dtype)).dtype) for _, leaf in stored(where, tree)
-    ]
-    return jax.tree.unflatten(jax.tree.structure(tree), leaves)
-
-
 def check_rows(where: str, tree: Tree, row: Tree, size: int | None = None) -> int:
     """Checks that `tree` holds `size` rows like `row`, and returns their number; errors name `where`.
 
     Without `size`, any number of rows that all leaves share is accepted.
     """
-    if jax.tree.structure(tree) != jax.tree.structure(row):
-        raise ValueError(
-            f"{where}: its structure {jax.tree.structure(tree)} is not the first client's "
-            f"{jax.tree.structure(row)}; give every client the same leaves."
-        )
-    leaves = arrays(where, tree)
-    if not leaves or any(leaf.ndim == 0 for _, leaf in leaves):
-        raise ValueError(f"{where}: a client must be a tree of arrays [n, ...]; stack its examples.")
-    size = leaves[0][1].shape[0] if size is None else size
-    for (name, leaf), one in zip(leaves, jax.tree.leaves(row), strict=True):
-        if leaf.shape != (size, *one.shape) or leaf.dtype != one.dtype:
-            raise ValueError(
-                f"{where}: leaf {name} is {leaf.dtype}{list(leaf.shape)}, expected {one.dtype}"
-                f"{[size, *one.shape]}; give a client all its rows, of one shape and dtype."
-            )
-    return size
+    return len(rows_like(where, tree, row, size)[0])
 
 
 def fetch(source: Source, i: int) -> list[np.ndarray]:
     """Loads the leaves of client `i` and checks them against the source's description."""
-    where, tree = f"client {i} of the source", _loaded(source.load, i)
-    leaves = [leaf for _, leaf in arrays(where, tree)]
-    check_rows(where, jax.tree.unflatten(jax.tree.structure(tree), leaves), source.row, int(source.size[i]))
-    return leaves
+    return rows_like(f"client {i} of the source", _loaded(source.load, i), source.row, int(source.size[i]))
 
 
 def _loaded(load: Callable[[int], Tree], i: int) -> Tree:
@@ -221,22 +188,22 @@ def _loaded(load: Callable[[int], Tree], i: int) -> Tree:
 
 def _sizes(where: str, size: Any) -> np.ndarray:
     size = sizes(where, size, allow_empty=True)
-    if size.max() > _MOST_ROWS_OF_ONE:
+    if size.max() > MOST_ROWS:
         i = int(np.argmax(size))
         raise ValueError(f"{where}(size): client {i} has {size[i]} rows, more than int32 can count; split it in two.")
     return size.astype(np.int32)
 
 
-def _names(row: Tree) -> list[list[str]]:
-    """Lists the dict keys that lead to each leaf."""
+def _entries(row: Tree) -> list[dict[str, Any]]:
+    """Describes each leaf for the manifest: the dict keys that lead to it, and the shape and dtype of a row."""
     out = []
-    for path, _ in jax.tree_util.tree_leaves_with_path(row):
+    for path, one in jax.tree.leaves_with_path(row):
         if not all(isinstance(part, jax.tree_util.DictKey) and isinstance(part.key, str) for part in path):
             raise ValueError(
                 f"save_memory_mapped(clients): leaf {jax.tree_util.keystr(path)} is not in a dict under a name; "
                 "give a single array, or arrays in dicts."
             )
-        out.append([part.key for part in path])
+        out.append({"path": [part.key for part in path], "row": list(one.shape), "dtype": one.dtype.name})
     return out
 
 
@@ -245,7 +212,8 @@ def _stored(dtype: np.dtype) -> np.dtype:
     return np.dtype(f"u{dtype.itemsize}") if dtype.kind == "V" else dtype
 
 
-def _write_header(file: Any, one: jax.ShapeDtypeStruct, rows: int) -> None:
-    descr = np.lib.format.dtype_to_descr(_stored(one.dtype))
-    file.seek(0)
-    np.lib.format.write_array_header_1_0(file, {"descr": descr, "fortran_order": False, "shape": (rows, *one.shape)})
+def _write_headers(files: list[Any], row: Tree, rows: int) -> None:
+    for file, one in zip(files, jax.tree.leaves(row), strict=True):
+        header = np.lib.format.header_data_from_array_1_0(np.empty(0, _stored(one.dtype)))
+        file.seek(0)
+        np.lib.format.write_array_header_1_0(file, header | {"shape": (rows, *one.shape)})
