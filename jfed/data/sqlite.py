@@ -2,10 +2,10 @@
 
 Features have the types that `jfed.data.federated` lists. A database can run code as well as hold tables: a
 view can be endless, and damaged pages can lead in circles. So only real tables are read, and time and
-memory are limited by the length of the file. The records of TFF are read without TensorFlow or protobuf.
+memory are limited by the length of the file. The records of TFF are read without TensorFlow.
 
 Sources: `SqlClientData` of TensorFlow Federated; FedJAX, Ro, Suresh and Wu 2021, arXiv:2108.02117,
-`SQLiteFederatedData`; the Protocol Buffers encoding guide; tensorflow/core/example/{example,feature}.proto.
+`SQLiteFederatedData`; tensorflow/core/example/{example,feature}.proto.
 
 Notation: E examples.
 """
@@ -21,6 +21,7 @@ from typing import Any
 
 import flax.serialization
 import numpy as np
+from google.protobuf import descriptor_pb2, message, message_factory, text_format
 
 from jfed import _files, _labels
 from jfed.core import Population
@@ -28,7 +29,33 @@ from jfed.data._columns import join, select
 
 _NDARRAY_OF_BYTES = 4  # FedJAX's own msgpack extension; the others are flax's
 _BLOCK = 1 << 20
-_VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5  # protobuf's wire types
+
+_SCHEMA = """
+name: "example.proto"
+syntax: "proto3"
+message_type { name: "Example" field { name: "features" number: 1 type: TYPE_MESSAGE type_name: ".Features" } }
+message_type {
+  name: "Features"
+  field { name: "entries" number: 1 type: TYPE_MESSAGE type_name: ".Entry" label: LABEL_REPEATED }
+}
+message_type {
+  name: "Entry"
+  field { name: "name" number: 1 type: TYPE_STRING }
+  field { name: "feature" number: 2 type: TYPE_MESSAGE type_name: ".Feature" }
+}
+message_type {
+  name: "Feature"
+  oneof_decl { name: "kind" }
+  field { name: "bytes" number: 1 type: TYPE_MESSAGE type_name: ".Bytes" oneof_index: 0 }
+  field { name: "float32" number: 2 type: TYPE_MESSAGE type_name: ".Floats" oneof_index: 0 }
+  field { name: "int64" number: 3 type: TYPE_MESSAGE type_name: ".Integers" oneof_index: 0 }
+}
+message_type { name: "Bytes" field { name: "values" number: 1 type: TYPE_BYTES label: LABEL_REPEATED } }
+message_type { name: "Floats" field { name: "values" number: 1 type: TYPE_FLOAT label: LABEL_REPEATED } }
+message_type { name: "Integers" field { name: "values" number: 1 type: TYPE_INT64 label: LABEL_REPEATED } }
+"""
+_Example = message_factory.GetMessages([text_format.Parse(_SCHEMA, descriptor_pb2.FileDescriptorProto())])["Example"]
+"""`tf.train.Example`; the kinds of a feature are named by their dtypes."""
 
 
 def read_sqlite(
@@ -119,15 +146,15 @@ def _tff_clients(
     wanted: Sequence[str] | None,
     shapes: Mapping[str, tuple[int, ...]],
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    query = "SELECT client_id, serialized_example_proto FROM examples"
     if split is None:
         rows = connection.execute("SELECT DISTINCT split_name FROM examples")
         splits = [str(name) for (name,) in _held(path, rows, size)]
         if len(splits) > 1:
             raise ValueError(f"{path}: holds the splits {sorted(splits)}; name one with split=.")
-        rows = connection.execute("SELECT client_id, serialized_example_proto FROM examples")
+        rows = connection.execute(query)
     else:
-        query = "SELECT client_id, serialized_example_proto FROM examples WHERE split_name = ?"
-        rows = connection.execute(query, [split])
+        rows = connection.execute(f"{query} WHERE split_name = ?", [split])
     clients: dict[str, list[bytes]] = {}
     for name, record in _held(path, rows, size):
         if not isinstance(record, bytes):
@@ -136,12 +163,11 @@ def _tff_clients(
     if not clients:
         raise ValueError(f"{path}: split={split!r} has no examples; the splits are in the column split_name.")
     for name in sorted(clients):
-        try:
-            examples = [_parse_example(record) for record in clients[name]]
-        except ValueError as error:
-            raise ValueError(f"{path}: client {name!r}: {error}.") from error
-        clients[name] = []  # the records are not needed again; keep one copy of the data
         where = f"{path}: client {name!r}"
+        try:
+            examples = [_parse_example(record) for record in clients.pop(name)]  # keeps one copy of the data
+        except message.DecodeError as error:
+            raise ValueError(f"{where}: a record is cut short, damaged or no tf.Example ({error}).") from error
         keys = select(where, examples[0], wanted)
         yield name, {key: _stack(f"{where}: {key}", [e.get(key) for e in examples], shapes.get(key)) for key in keys}
 
@@ -200,91 +226,10 @@ def _parse_example(record: bytes) -> dict[str, np.ndarray | list[bytes]]:
     {'y': array([5])}
     """
     features: dict[str, np.ndarray | list[bytes]] = {}
-    for number, message in _fields(record):
-        if number != 1:
-            continue  # an unknown field is skipped, as protobuf does
-        for entry_number, entry in _fields(_message(message)):
-            if entry_number != 1:
-                continue
-            pair = dict(_fields(_message(entry)))
-            name = bytes(_message(pair.get(1, b"")))
-            try:
-                features[name.decode()] = _feature(_message(pair.get(2, b"")))
-            except UnicodeDecodeError as error:
-                raise ValueError(f"a feature's name {name!r} is not UTF-8") from error
+    for entry in _Example.FromString(record).features.entries:
+        kind = entry.feature.WhichOneof("kind") or "bytes"
+        values = getattr(entry.feature, kind).values
+        features[entry.name] = list(values) if kind == "bytes" else np.array(values, kind)
+    if not features:  # protobuf skips fields of another type, so another kind of record looks empty
+        raise message.DecodeError("it has no features")
     return features
-
-
-def _feature(message: memoryview) -> np.ndarray | list[bytes]:
-    out: np.ndarray | list[bytes] = []
-    for kind, values in _fields(message):
-        items = [value for number, value in _fields(_message(values)) if number == 1]
-        if kind == 1:
-            out = [bytes(_message(item)) for item in items]
-        elif kind == 2:
-            runs = [bytes(_message(item)) for item in items]
-            if any(len(run) % 4 for run in runs):
-                raise ValueError("a list of floats is not a whole number of floats")
-            out = np.frombuffer(b"".join(runs), "<f4").astype(np.float32)
-        elif kind == 3:
-            runs = [np.array([item], np.uint64) if isinstance(item, int) else _varints(item) for item in items]
-            out = np.concatenate([np.zeros(0, np.uint64), *runs]).view(np.int64)
-    return out
-
-
-def _fields(message: bytes | memoryview) -> Iterator[tuple[int, Any]]:
-    """Yields field numbers and values: an int for a varint, bytes for all other types."""
-    view = memoryview(message)
-    at = 0
-    while at < len(view):
-        tag, at = _varint(view, at)
-        wire = tag & 7
-        if wire == _VARINT:
-            value, at = _varint(view, at)
-            yield tag >> 3, value
-            continue
-        if wire == _BYTES:
-            size, at = _varint(view, at)
-        elif wire in (_FIXED32, _FIXED64):
-            size = 4 if wire == _FIXED32 else 8
-        else:
-            raise ValueError(f"wire type {wire} does not occur in an Example")
-        if at + size > len(view):
-            raise ValueError("the record is cut short")
-        yield tag >> 3, view[at : at + size]
-        at += size
-
-
-def _message(value: Any) -> memoryview:
-    if isinstance(value, int):
-        raise ValueError("a number stands where a message should")
-    return memoryview(value)
-
-
-def _varint(view: memoryview, at: int) -> tuple[int, int]:
-    value = 0
-    for place in range(10):
-        if at >= len(view):
-            raise ValueError("the record is cut short")
-        byte = view[at]
-        at += 1
-        value |= (byte & 127) << (7 * place)
-        if byte < 128:
-            return value & (2**64 - 1), at
-    raise ValueError("a number has more than ten bytes")
-
-
-def _varints(run: memoryview) -> np.ndarray:
-    """Decodes a packed run of varints to uint64 [n] without a Python step for each: an image has thousands."""
-    raw = np.frombuffer(run, np.uint8)
-    if not raw.size:
-        return np.zeros(0, np.uint64)
-    ends = np.flatnonzero(raw < 128)
-    if not ends.size or ends[-1] != raw.size - 1:
-        raise ValueError("the record is cut short")
-    starts = np.concatenate([[0], ends[:-1] + 1])
-    lengths = ends - starts + 1
-    if lengths.max() > 10:
-        raise ValueError("a number has more than ten bytes")
-    place = np.arange(raw.size) - np.repeat(starts, lengths)
-    return np.bitwise_or.reduceat((raw & 127).astype(np.uint64) << (7 * place).astype(np.uint64), starts)

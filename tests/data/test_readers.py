@@ -258,7 +258,7 @@ def test_leaf_text_becomes_bytes_padded_to_the_longest_of_all_users(tmp_path):
         (json.dumps({**leaf(ann=ANN), "num_samples": []}), "1 users but 0"),
         (json.dumps({**leaf(ann=ANN), "user_data": {}}), "no lists"),
         (json.dumps({**leaf(ann=ANN), "users": [["ann"]]}), "no lists"),
-        (json.dumps(leaf(ann=ANN, bob={"x": [[1]], "y": [0]})), "client 0"),
+        (json.dumps(leaf(ann=ANN, bob={"x": [[1]], "y": [0]})), "one shape"),
         (json.dumps(leaf(ann={"x": [[1], [2, 3]], "y": [0, 1]})), "differ in shape"),
         (json.dumps(leaf(ann={"x": [1], "y": [2**40]})), "beyond int32"),
         (json.dumps(leaf(ann={"x": [1], "y": [2**80]})), "text or other shapes"),
@@ -322,13 +322,13 @@ def test_an_example_record_parses_packed_or_not(packed):
     assert read["a"].tolist() == numbers and read["b"].tolist() == [0.5, -2.0] and read["c"] == [b"x", b""]
 
 
-def test_every_cut_or_flipped_record_is_a_value_error_or_parses():
+def test_every_cut_or_flipped_record_is_refused_or_parses():
     record = example(a=[1, 300], b=[0.5], c=[b"xyz"])
     for i in range(len(record)):
         for broken in (record[:i], record[:i] + bytes([record[i] ^ 255]) + record[i + 1 :]):
             try:
                 sqlite._parse_example(broken)
-            except ValueError:
+            except sqlite.message.DecodeError:
                 pass
 
 
@@ -397,6 +397,9 @@ def test_a_tff_file_of_several_splits_asks_for_one(tmp_path):
     ("rows", "options", "told"),
     [
         ([("t", "a", b"\xff\xff")], {}, "cut short"),
+        ([("t", "a", b"\x08\x01"), ("t", "b", example(y=[1]))], {}, "client 'a'.*no features"),
+        ([("t", "a", b""), ("t", "a", example(y=[1])), ("t", "b", example(y=[1]))], {}, "client 'a'.*no features"),
+        ([("t", "a", field(1, field(1, field(1, b"\xff"))))], {}, "damaged"),
         ([("t", "a", "text")], {}, "record of str"),
         ([("t", "a", example(y=[1])), ("t", "a", example(y=[1, 2]))], {}, "different numbers of values"),
         ([("t", "a", example(y=[1])), ("t", "b", example(z=[1]))], {}, "has the features"),
