@@ -42,26 +42,21 @@ def adult() -> tuple[dict[str, np.ndarray], dict[str, np.ndarray], dict[str, lis
     """
     texts = lzma.decompress(_FILE.read_bytes()).decode("ascii").split("|1x3 Cross validator\n")
     readers = [csv.reader(text.splitlines(), skipinitialspace=True) for text in texts]
-    parts = [[row for row in reader if row and "?" not in row] for reader in readers]
-    tables = [dict(zip(_COLUMNS, map(np.array, zip(*rows, strict=True)), strict=True)) for rows in parts]
-    train, test = ({"y": np.char.startswith(table["income"], ">").astype(np.int32)} for table in tables)
+    first, second = ([row for row in reader if row and "?" not in row] for reader in readers)
+    table, cut = dict(zip(_COLUMNS, map(np.array, zip(*first, *second, strict=True)), strict=True)), len(first)
+    y: np.ndarray = np.char.startswith(table["income"], ">").astype(np.int32)
+    train, test = {"y": y[:cut]}, {"y": y[cut:]}
     names = {}
     for leaf, columns in (("person", _PERSON), ("work", _WORK)):
-        made = [_made(name, tables[0][name], tables[1][name]) for name in columns]
-        names[leaf] = [name for some, _, _ in made for name in some]
-        train[leaf], test[leaf] = (np.concatenate([one[i] for one in made], axis=1) for i in (1, 2))
+        made = {title: x for name in columns for title, x in _columns(name, table[name], cut).items()}
+        names[leaf] = list(made)
+        train[leaf], test[leaf] = np.split(np.stack(list(made.values()), axis=1, dtype=np.float32), [cut])
     return train, test, names
 
 
-def _made(name: str, train: np.ndarray, test: np.ndarray) -> tuple[list[str], np.ndarray, np.ndarray]:
-    """Names and values of the columns that a column of the table becomes."""
+def _columns(name: str, values: np.ndarray, cut: int) -> dict[str, np.ndarray]:
+    """The named columns that a column of the table becomes; its first `cut` rows are for training."""
     if name not in _NUMBERS:
-        values = np.unique(train)
-        one_hot = [(part[:, None] == values).astype(np.float32) for part in (train, test)]
-        return [f"{name}={value}" for value in values], one_hot[0], one_hot[1]
-    numbers = [part.astype(float) for part in (train, test)]
-    if name.startswith("capital"):
-        numbers = [np.log1p(part) for part in numbers]
-    mean, spread = numbers[0].mean(), numbers[0].std()
-    scaled = [((part - mean) / spread).astype(np.float32)[:, None] for part in numbers]
-    return [name], scaled[0], scaled[1]
+        return {f"{name}={value}": values == value for value in np.unique(values[:cut])}
+    x = np.log1p(values.astype(float)) if name.startswith("capital") else values.astype(float)
+    return {name: (x - x[:cut].mean()) / x[:cut].std()}

@@ -23,8 +23,7 @@ from jfed import _validate
 from jfed.core import Population
 from jfed.data import _checks
 
-_MODES = {1: "L", 3: "RGB", 4: "RGBA"}
-_CHANNELS = {"png": (1, 3, 4), "jpeg": (1, 3), "webp": (1, 3, 4)}
+_MODES = {"png": {1: "L", 3: "RGB", 4: "RGBA"}, "jpeg": {1: "L", 3: "RGB"}, "webp": {1: "L", 3: "RGB", 4: "RGBA"}}
 _COMPRESSORS: dict[str, tuple[Callable[[bytes], bytes], Callable[[bytes], bytes]]] = {
     "lzma": (lzma.compress, lzma.decompress),
     "zlib": (lambda data: zlib.compress(data, 9), zlib.decompress),
@@ -72,12 +71,7 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
 
     def decode(files: Sequence[bytes], like: Any) -> np.ndarray:
         row, dtype = tuple(like.shape[1:]), np.dtype(like.dtype)
-        if len(row) not in (2, 3) or (len(row) == 3 and row[2] not in _CHANNELS[format]):
-            raise ValueError(
-                f"decode(like of shape {list(like.shape)}): a {format} is [rows, columns] or [rows, columns, channels] "
-                f"of {', '.join(map(str, _CHANNELS[format]))} channels; pass the examples' own shape."
-            )
-        mode = _MODES[row[2] if len(row) == 3 else 1]
+        mode = _mode("decode(like", like.shape, format, "pass the examples' own shape")
         out = np.empty((len(files), *row), np.uint8)
         for i, file in enumerate(files):
             try:
@@ -169,9 +163,8 @@ def upload_bytes(codec: Codec, population: Population, *, leaf: str = "x") -> np
     _checks.owned_rows("upload_bytes", population)  # raises if rows do not exist
     examples, others = population.examples, []
     if not jax.tree_util.treedef_is_leaf(jax.tree.structure(examples)):
-        coded = _checks.leaf_named(f"upload_bytes(leaf={leaf!r})", examples, leaf)
-        others = jax.tree.leaves({name: x for name, x in examples.items() if name != leaf})
-        examples = coded
+        examples = _checks.leaf_named(f"upload_bytes(leaf={leaf!r})", examples, leaf)
+        others = jax.tree.leaves({name: x for name, x in population.examples.items() if name != leaf})
     small = token_codec("zlib")
     examples, others = np.asarray(examples), [np.asarray(x) for x in others]
     total = []
@@ -187,7 +180,7 @@ def upload_bytes(codec: Codec, population: Population, *, leaf: str = "x") -> np
 
 def _image_options(format: str, quality: int | None) -> dict[str, Any]:
     """Checks the arguments of `image_codec`, and returns the options with which Pillow saves an image."""
-    if format not in ("png", "jpeg", "webp"):
+    if format not in _MODES:
         raise ValueError(f"image_codec(format={format!r}): it must be 'png', 'jpeg' or 'webp'.")
     if format == "png" and quality is not None:
         raise ValueError(f"image_codec('png', quality={quality!r}): PNG loses nothing; leave quality out.")
@@ -202,14 +195,20 @@ def _image_options(format: str, quality: int | None) -> dict[str, Any]:
     return {"png": {}, "jpeg": {"optimize": True, **rate}, "webp": lossless if quality is None else rate}[format]
 
 
+def _mode(where: str, shape: Sequence[int], format: str, cure: str) -> str:
+    """Returns Pillow's mode for images of this shape, if the format can hold them."""
+    modes, channels = _MODES[format], shape[3] if len(shape) == 4 else 1
+    if len(shape) not in (3, 4) or channels not in modes or 0 in shape[1:]:
+        raise ValueError(
+            f"{where} of shape {list(shape)}): {format} takes [n, rows, columns] or [n, rows, columns, channels] of "
+            f"{', '.join(map(str, modes))} channels; {cure}."
+        )
+    return modes[channels]
+
+
 def _pixels(images: np.ndarray, format: str) -> np.ndarray:
     """Converts images to the form that Pillow takes: uint8 [n, rows, columns] or [n, rows, columns, channels]."""
-    channels = _CHANNELS[format]
-    if images.ndim not in (3, 4) or (images.ndim == 4 and images.shape[3] not in channels) or 0 in images.shape[1:]:
-        raise ValueError(
-            f"encode(examples of shape {list(images.shape)}): {format} takes [n, rows, columns] or "
-            f"[n, rows, columns, channels] of {', '.join(map(str, channels))} channels; reshape them."
-        )
+    _mode("encode(examples", images.shape, format, "reshape them")
     if images.dtype != np.uint8:
         if not jnp.issubdtype(images.dtype, jnp.floating):
             raise ValueError(f"encode(examples of {images.dtype}): images must be uint8, or floats in [0, 1].")

@@ -7,7 +7,6 @@ progress. Members of an archive appear once all of them are unpacked.
 
 import hashlib
 import http.client
-import os
 import shutil
 import sys
 import tarfile
@@ -45,33 +44,32 @@ def fetch(source: Source, target: Path) -> None:
     *others, last = source.url, *source.others
     for url in others:
         try:
-            return _fetch(source._replace(url=url), target)
+            return _fetch(url, source, target)
         except (ConnectionError, ValueError) as error:
             print(f"{error} Next address:", file=sys.stderr)
-    _fetch(source._replace(url=last), target)
+    _fetch(last, source, target)
 
 
-def _fetch(source: Source, target: Path) -> None:
+def _fetch(url: str, source: Source, target: Path) -> None:
+    digest = hashlib.new(source.algorithm, usedforsecurity=False)
+    inflate = zlib.decompressobj(wbits=31) if source.unpacked else None
     # In the same folder, so that the last step is a rename, which is atomic.
-    handle, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
-    try:
-        digest = hashlib.new(source.algorithm, usedforsecurity=False)
-        inflate = zlib.decompressobj(wbits=31) if source.unpacked else None
-        with os.fdopen(handle, "wb") as file:
-            for block in _blocks(source.url):
-                file.write(block)
-                digest.update(inflate.decompress(block) if inflate else block)
+    with tempfile.TemporaryDirectory(prefix=".fetch-", dir=target.parent) as temporary:
+        partial = Path(temporary, target.name)
+        try:
+            with open(partial, "wb") as file:
+                for block in _blocks(url):
+                    file.write(block)
+                    digest.update(inflate.decompress(block) if inflate else block)
+        except zlib.error as error:
+            raise ValueError(f"{url}: the download is not a gzip file ({error}); try again later.") from error
         if digest.hexdigest() != source.checksum:
             raise ValueError(
-                f"{source.url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}; "
+                f"{url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}; "
                 "nothing was kept. Try again later, or place a good copy yourself."
             )
-        os.chmod(name, 0o644)
-        os.replace(name, target)
-    except zlib.error as error:
-        raise ValueError(f"{source.url}: the download is not a gzip file ({error}); try again later.") from error
-    finally:
-        Path(name).unlink(missing_ok=True)
+        partial.chmod(0o644)
+        partial.replace(target)
 
 
 def _blocks(url: str) -> Iterator[bytes]:
@@ -113,7 +111,7 @@ def fetch_members(source: Source, folder: Path, wanted: Callable[[str], bool]) -
         except (tarfile.TarError, zipfile.BadZipFile, EOFError, zlib.error) as error:
             raise ValueError(f"{source.url}: the archive is damaged ({error}).") from error
         for path in unpacked.iterdir():
-            os.replace(path, folder / path.name)
+            path.replace(folder / path.name)
 
 
 def _members(archive: Path) -> Iterator[tuple[str, Callable[[], Any]]]:

@@ -14,7 +14,6 @@ import math
 import os
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -50,29 +49,25 @@ def read_idx(path: str | os.PathLike) -> np.ndarray:
     """
     path = _files.located(path)
     with _files.opened(path) as file:
-        plain = isinstance(file, io.BufferedReader)
-        return _idx(path, file, path.stat().st_size * (1 if plain else MOST_EXPANSION))
-
-
-def _idx(path: Path, file: Any, most: int) -> np.ndarray:
-    head = file.read(4)
-    if len(head) < 4 or head[:2] != b"\0\0" or head[2] not in _IDX_TYPES or not 1 <= head[3] <= 8:
-        raise ValueError(f"{path}: is not an IDX file; its first bytes are {head.hex(' ') or 'missing'}.")
-    dims = file.read(4 * head[3])
-    if len(dims) < 4 * head[3]:
-        raise ValueError(f"{path}: ends inside its header; fetch the file again.")
-    shape = tuple(int(n) for n in np.frombuffer(dims, ">u4"))
-    dtype = np.dtype(_IDX_TYPES[head[2]])
-    want = math.prod(shape) * dtype.itemsize
-    if want > most:
-        raise ValueError(f"{path}: its shape {list(shape)} needs {want} bytes, more than the file can hold.")
-    if want == 0 and math.prod(filter(None, shape)) * dtype.itemsize > sys.maxsize:
-        raise ValueError(f"{path}: its shape {list(shape)} has no entries, but sides that no array can have.")
-    data = file.read(want)
-    if len(data) < want:
-        raise ValueError(f"{path}: its shape {list(shape)} needs {want} bytes but {len(data)} follow; fetch it again.")
-    if file.read(1):
-        raise ValueError(f"{path}: has bytes left over after its shape {list(shape)}; it is not what it says.")
+        most = path.stat().st_size * (1 if isinstance(file, io.BufferedReader) else MOST_EXPANSION)
+        head = file.read(4)
+        if len(head) < 4 or head[:2] != b"\0\0" or head[2] not in _IDX_TYPES or not 1 <= head[3] <= 8:
+            raise ValueError(f"{path}: is not an IDX file; its first bytes are {head.hex(' ') or 'missing'}.")
+        dims = file.read(4 * head[3])
+        if len(dims) < 4 * head[3]:
+            raise ValueError(f"{path}: ends inside its header; fetch the file again.")
+        shape = tuple(int(n) for n in np.frombuffer(dims, ">u4"))
+        dtype = np.dtype(_IDX_TYPES[head[2]])
+        want = math.prod(shape) * dtype.itemsize
+        if want > most:
+            raise ValueError(f"{path}: its shape {list(shape)} needs {want} bytes, more than the file can hold.")
+        if want == 0 and math.prod(filter(None, shape)) * dtype.itemsize > sys.maxsize:
+            raise ValueError(f"{path}: its shape {list(shape)} has no entries, but sides that no array can have.")
+        data = file.read(want)
+        if len(data) < want:
+            raise ValueError(f"{path}: shape {list(shape)} needs {want} bytes but {len(data)} follow; fetch it again.")
+        if file.read(1):
+            raise ValueError(f"{path}: has bytes left over after its shape {list(shape)}; it is not what it says.")
     return np.frombuffer(data, dtype).reshape(shape).astype(dtype.newbyteorder("="))
 
 
