@@ -8,6 +8,8 @@ writes and deletes nothing, so that a damaged or foreign folder stays unchanged.
     folder/step_00000020/jfed.json      the manifest
     folder/step_00000020/arrays/        an Orbax checkpoint
     folder/step_00000010/               the step before, in case the newest is damaged
+
+The manifest's entry for a leaf also describes the array that is stored for it, which differs for typed keys.
 """
 
 import contextlib
@@ -24,23 +26,22 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+from jax.sharding import NamedSharding
 
-from jfed import _files, _leaves, _validate
+from jfed import _files, _validate
 from jfed.core import Tree
 
 _FORMAT = 1
+_NUMBERS = bool | int | float | complex
 _STEP = re.compile(r"step_(\d{8,})")
 # A killed `save` may leave such folders behind: steps that were being written or deleted.
 _LEFTOVER = re.compile(r"step_\d{8,}\.(saving|deleting)")
 
 
-class _Unfit(Exception):
-    """A step that is readable but does not fit; the message completes 'step 7 ...'."""
-
-
-class _Damaged(_Unfit):
-    """A step whose files differ from its manifest."""
+class _Damaged(ValueError):
+    """A step whose files differ from its manifest; the message completes 'step 7 ...'."""
 
 
 def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> None:
@@ -65,13 +66,9 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
     folder = _files.located(folder).absolute()
     _validate.at_least_one("save", "keep", keep, "2 leaves one in reserve")
     newest = latest(folder)
-    floor = 0 if newest is None else newest + 1
-    if not _validate.is_whole(step, floor):
-        raise ValueError(
-            f"save(step={step!r}): step must be a whole number of at least {floor} in {folder}, where nothing is "
-            "overwritten; restore the newest step first, or choose another folder."
-        )
-    leaves, arrays = _leaves.pack(tree)
+    cure = f"nothing in {folder} is overwritten, so restore the newest step first, or choose another folder"
+    _validate.whole_number("save", "step", step, cure, low=0 if newest is None else newest + 1)
+    leaves, arrays = _pack(tree)
     path = _path(folder, step)
     partial = path.with_name(path.name + ".saving")
     writer = jax.process_index() == 0
@@ -138,7 +135,6 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
         falls back to an older step; the message names the newest intact one.
 
     >>> import tempfile
-    >>> import jax.numpy as jnp
     >>> tree = {"w": jnp.arange(3.0), "key": jax.random.key(0)}
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     save(folder, 3, tree)
@@ -148,8 +144,6 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     >>> print(step, tree["w"], jax.random.key_data(tree["key"]))
     3 [0. 1. 2.] [0 0]
     """
-    from orbax.checkpoint import v1 as ocp
-
     folder = _files.located(folder).absolute()
     newest = latest(folder)
     if newest is None:
@@ -160,23 +154,124 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
         raise ValueError(f"restore(step={step!r}): {folder} holds steps {steps}; choose one of them.")
     try:
         leaves = _verified(folder, step)
-        if difference := _leaves.difference(leaves, like):
-            cure = "restore with the model and method it was saved with, or choose another folder."
-            raise _Unfit(f"{difference}; {cure}")
     except _Damaged as error:
         cure = "no other step is intact; choose a new folder to start afresh."
         for spare in sorted(set(steps) - {step}, reverse=True):
-            with contextlib.suppress(_Unfit):
+            with contextlib.suppress(ValueError):
                 _verified(folder, spare)
                 cure = f"step {spare} is intact: use step={spare}, or move {_path(folder, step).name} away."
                 break
         raise ValueError(f"restore({folder}): step {step} {error}; {cure}") from error
-    except _Unfit as error:
-        raise ValueError(f"restore({folder}): step {step} {error}") from error
-    wanted = _leaves.stored(leaves, like)
+    if difference := _difference(leaves, like):
+        cure = "restore with the model and method it was saved with, or choose another folder."
+        raise ValueError(f"restore({folder}): step {step} {difference}; {cure}")
+    return int(step), _load(_path(folder, step), leaves, like)
+
+
+def _pack(tree: Tree) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Returns the manifest's entry for each leaf, and the arrays to write by their entry's index.
+
+    Sharded arrays are written part by part, others as numpy. Orbax refuses empty arrays, which only have an entry.
+    """
+    entries, arrays = [], {}
+    for index, (name, leaf) in enumerate(_named(tree)):
+        if not isinstance(leaf, jax.Array | np.ndarray | np.generic | _NUMBERS):
+            raise ValueError(f"save: leaf {name or 'tree'} is a {type(leaf).__name__}; save arrays and numbers only.")
+        entry = {"path": name} | _kind(leaf)
+        if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+            entry["impl"] = str(jax.random.key_impl(leaf))
+            leaf = jax.random.key_data(leaf)
+        if not isinstance(leaf, jax.Array) or leaf.is_fully_replicated:
+            leaf = np.asarray(leaf)
+        entries.append(entry | {"stored": _kind(leaf)})
+        if leaf.size:
+            arrays[str(index)] = leaf
+    return entries, arrays
+
+
+def _difference(entries: list[dict[str, Any]], like: Tree) -> str:
+    """Names the first leaf that differs between the entries and `like`; '' if there is none.
+
+    >>> entries, _ = _pack({"w": np.zeros(3, np.float32)})
+    >>> _difference(entries, {"w": np.zeros(4, np.float32)})
+    "has ['w'] as float32[3], the tree to restore has it as float32[4]"
+    """
+    wanted = {name: _kind(leaf) for name, leaf in _named(like)}
+    held = {entry["path"]: entry for entry in entries}
+    for name in [*wanted, *held]:
+        if name not in held:
+            return f"has no leaf {name or 'tree'}, which the tree to restore has"
+        if name not in wanted:
+            return f"has a leaf {name or 'tree'}, which the tree to restore has not"
+        have, want = (f"{kind['dtype']}{kind['shape']}" for kind in (held[name], wanted[name]))
+        if have != want:
+            return f"has {name or 'tree'} as {have}, the tree to restore has it as {want}"
+    return ""
+
+
+def _load(path: Path, entries: list[dict[str, Any]], like: Tree) -> Tree:
+    """Reads a tree like `like`, of the same kinds of leaves on the same devices; matched by path, not order.
+
+    Arrays are read as numpy unless `like` has them in parts; then each process reads only its devices' parts.
+    """
+    from orbax.checkpoint import v1 as ocp
+
+    leaves, wanted = dict(_named(like)), {}
+    for index, entry in enumerate(entries):
+        shape, dtype = entry["stored"]["shape"], jnp.dtype(entry["stored"]["dtype"])
+        sharding = _asked(leaves[entry["path"]])  # a key's is also that of its words
+        parts = isinstance(sharding, NamedSharding) and not sharding.is_fully_replicated and all(shape)
+        wanted[str(index)] = jax.ShapeDtypeStruct(shape, dtype, sharding=sharding) if parts else np.empty(shape, dtype)
+    stored = {index: array for index, array in wanted.items() if array.size} | {"step": np.empty((), np.int64)}
     with _quiet():
-        arrays = ocp.load(_path(folder, step) / "arrays", wanted | {"step": np.empty((), np.int64)})
-    return int(step), _leaves.unpack(arrays, leaves, like)
+        arrays = wanted | ocp.load(path / "arrays", stored)
+    held = {entry["path"]: (arrays[str(index)], entry.get("impl")) for index, entry in enumerate(entries)}
+    return jax.tree.structure(like).unflatten(_place(*held[name], leaf) for name, leaf in _named(like))
+
+
+def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:
+    """Converts an array to a leaf like `like`; `impl` is the generator of a typed key."""
+    if not isinstance(like, jax.Array | jax.ShapeDtypeStruct):
+        return array.item() if isinstance(like, _NUMBERS) else array if isinstance(like, np.ndarray) else array[()]
+    sharding = _asked(like)
+    if isinstance(array, jax.Array):  # where it belongs
+        return _weak(array, sharding) if impl is None and like.weak_type else _key(array, impl)
+    if sharding is not None and not sharding.is_fully_addressable:
+        return _key(jax.make_array_from_callback(array.shape, sharding, lambda index: array[index]), impl)
+    # A copy, lest the buffer of a donated leaf be memory that numpy owns.
+    leaf = jnp.array(array)
+    leaf = _weak(leaf, None) if impl is None and like.weak_type else _key(leaf, impl)
+    return leaf if sharding is None else jax.device_put(leaf, sharding)
+
+
+def _key(array: jax.Array, impl: str | None) -> jax.Array:
+    return array if impl is None else jax.random.wrap_key_data(array, impl=impl)
+
+
+def _weak(array: jax.Array, sharding: Any) -> jax.Array:
+    """Makes an array weakly typed: a weak float32 times bfloat16 is bfloat16, so later bits would differ."""
+
+    def weakly(x):
+        weak = jnp.full(x.shape, x.dtype.type(0).item())
+        return weak.at[...].set(x) if weak.dtype == x.dtype else x
+
+    return weakly(array) if sharding is None else jax.jit(weakly, out_shardings=sharding)(array)
+
+
+def _asked(like: Any) -> Any:
+    """The sharding that a leaf asks for, or None."""
+    committed = isinstance(like, jax.ShapeDtypeStruct) or (isinstance(like, jax.Array) and like.committed)
+    return like.sharding if committed else None
+
+
+def _named(tree: Tree) -> list[tuple[str, Any]]:
+    return [(jax.tree_util.keystr(path), leaf) for path, leaf in jax.tree.leaves_with_path(tree)]
+
+
+def _kind(leaf: Any) -> dict[str, Any]:
+    """Shape and dtype as the manifest writes them."""
+    dtype = leaf.dtype if hasattr(leaf, "dtype") else np.asarray(leaf).dtype
+    return {"shape": list(np.shape(leaf)), "dtype": str(dtype)}
 
 
 def _verified(folder: Path, step: int) -> list[dict[str, Any]]:
@@ -196,7 +291,8 @@ def _verified(folder: Path, step: int) -> list[dict[str, Any]]:
     if not sound:
         raise _Damaged("has a damaged manifest jfed.json")
     if body["format"] != _FORMAT:
-        raise _Unfit(f"has format {body['format']}, this jfed reads {_FORMAT}; use the jfed that wrote it.")
+        cure = f"this jfed reads {_FORMAT}; use the jfed that wrote it."
+        raise ValueError(f"restore({folder}): step {step} has format {body['format']}, {cure}")
     found = _digests(path)
     for name, digest in body["files"].items():
         if found.get(name) != digest:
