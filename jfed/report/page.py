@@ -1,19 +1,44 @@
-"""The page of one or more runs: a single HTML file that opens from disk, without network."""
+"""The page of one or more runs: a single HTML file that opens from disk, without network.
+
+A folder is a run by itself, an experiment with a folder for each seed, or one with a folder for each cell of a
+comparison.
+"""
 
 import base64
+import csv
 import html
 import json
+import math
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from jfed import _files, _validate
 from jfed._terminal import escape_controls, human_bytes
-from jfed.report._contents import Contents, read
+from jfed.report._folder import _flat, rows
 
 _HERE = Path(__file__).parent
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+_POINTS = 400  # of a curve that are shown; a longer one is thinned out evenly, and keeps its last point
+_PLOTS = 120_000  # bytes of plots that a run may add to the page
+_COUNTED = ("round", "seconds", "bytes_up", "bytes_down")
+_BY_CLIENT = (  # file, column, title, unit
+    ("accuracy_by_client.csv", "accuracy", "accuracy, %", 1.0),
+    ("bytes_by_client.csv", "up", "megabytes sent by a client", 1e6),
+    ("bytes_by_client.csv", "down", "megabytes sent to a client", 1e6),
+)
+
+
+class _Curve(NamedTuple):
+    """A metric over the rounds of a run, as a mean over seeds, or over its clients."""
+
+    name: str  # of the run, or of the cell
+    metric: str
+    x: dict[str, list]  # by the name of an axis, such as "round", "seconds" and "megabytes sent"
+    y: list[float | None]
 
 
 def write_page(folders: Sequence[str | os.PathLike], path: str | os.PathLike | None = None) -> Path:
@@ -28,32 +53,39 @@ def write_page(folders: Sequence[str | os.PathLike], path: str | os.PathLike | N
     """
     if not (folders := _validate.listed(folders)):
         raise ValueError("write_page(folders=[]): give at least one run folder.")
-    runs = [read(_files.located(folder)) for folder in folders]
+    page = _page([_files.located(folder) for folder in folders])
     path = _files.located(os.path.join(folders[0], "report.html") if path is None else path)
     try:
-        _files.write(path, _page(runs))
+        _files.write(path, page)
     except OSError as error:
         raise ValueError(f"write_page({path}): cannot be written ({error.strerror}); name another --out.") from error
     return path
 
 
-def _page(runs: Sequence[Contents]) -> str:
-    title = " and ".join(run.name for run in runs)
-    names = _told_apart([escape_controls(run.name) for run in runs])
+def _page(folders: Sequence[Path]) -> str:
+    own_names = [escape_controls(folder.resolve().name) for folder in folders]
+    title, names = " and ".join(own_names), _told_apart(own_names)
+    runs = list(zip(names, folders, strict=True))
+    settings, environments, summaries = zip(*map(_read, folders), strict=True)
+    commands = {name: environment.pop("command", None) for name, environment in zip(names, environments, strict=True)}
+    repeat = [f"<p>{_text(name)}</p><pre>{_text(command)}</pre>" for name, command in commands.items() if command]
+    curves = [curve for name, folder in runs for curve in _over_rounds(name, folder)]
+    clients = [curve for name, folder in runs for curve in _over_clients(name, folder)]
     parts = [
         f"<h1>{_text(title)}</h1>",
         '<div id="axis"></div><div id="curves" class="charts"></div>',
         "<noscript><p>The plots of this page need JavaScript; the tables do not.</p></noscript>",
-        _table("Results", names, [_results(run.summary) for run in runs], compared=False),
-        '<h2 id="of-clients">Clients</h2><div id="clients" class="charts"></div>'
-        if any(r.clients for r in runs)
-        else "",
-        *(_plots(name, run) for name, run in zip(names, runs, strict=True)),
-        _table("Settings", names, [run.settings for run in runs]),
-        _table("Versions and devices", names, [_without_command(run.environment) for run in runs]),
-        _commands(names, runs),
+        _table("Results", names, [_results(summary) for summary in summaries], compared=False),
+        '<h2 id="of-clients">Clients</h2><div id="clients" class="charts"></div>' if clients else "",
+        *(_plots(name, folder) for name, folder in runs),
+        _table("Settings", names, settings),
+        _table("Versions and devices", names, environments),
+        f"<h2>Repeat</h2>{''.join(repeat)}" if repeat else "",
     ]
-    data = json.dumps(_data(names, runs), allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
+    changing = [chart for chart in _charts(curves) if len({y for one in chart["curves"] for y in one["y"]}) > 1]
+    changing.sort(key=lambda chart: {"accuracy": 0, "loss": 1}.get(chart["title"], 2))
+    drawn = {"curves": changing, "clients": _charts(clients)}
+    data = json.dumps(drawn, allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
     style, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">\n'
@@ -65,40 +97,83 @@ def _page(runs: Sequence[Contents]) -> str:
     )
 
 
-def _data(names: Sequence[str], runs: Sequence[Contents]) -> dict[str, Any]:
-    """What the script draws: charts with a curve for each run or cell."""
-    lines = [curve for run in runs for curve in run.curves]
-    every = dict.fromkeys(line.metric for line in lines)
-    metrics = [m for m in every if len({y for line in lines if line.metric == m for y in line.y}) > 1]  # not constant
-    first = [metric for metric in ("accuracy", "loss") if metric in metrics]
-    charts = [
-        {
-            "title": escape_controls(metric),
-            "curves": [
-                {"name": _curve_name(name, run, curve.name), "x": curve.x, "y": curve.y}
-                for name, run in zip(names, runs, strict=True)
-                for curve in run.curves
-                if curve.metric == metric
-            ],
-        }
-        for metric in dict.fromkeys([*first, *metrics])
-    ]
-    clients = [
-        {
-            "title": what,
-            "curves": [
-                {"name": name, "x": {"% of clients, lowest first": list(range(101))}, "y": run.clients[what]}
-                for name, run in zip(names, runs, strict=True)
-                if what in run.clients
-            ],
-        }
-        for what in dict.fromkeys(what for run in runs for what in run.clients)
-    ]
-    return {"curves": charts, "clients": clients}
+def _read(folder: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
+    """Reads the settings, the environment and the summary of a folder."""
+    try:
+        held, summary = _files.read_json(folder / "config.json"), folder / "summary.json"
+        result = dict(_files.read_json(summary)) if summary.exists() else {}
+        return _flat(held["config"]), dict(held.get("environment", {})), result
+    except (FileNotFoundError, NotADirectoryError):
+        raise ValueError(f"report {folder}: holds no run; give the folder that an experiment printed.") from None
+    except OSError as error:
+        raise ValueError(f"report {folder}: cannot be read ({error.strerror}).") from None
+    except _files.MISFIT as error:
+        raise ValueError(f"report {folder}: config.json or summary.json is damaged ({error}).") from error
 
 
-def _curve_name(name: str, run: Contents, curve: str) -> str:
-    return name if curve == run.name else f"{name}: {escape_controls(curve)}"
+def _parts(folder: Path, pattern: str) -> list[Path]:
+    """The folders of an experiment's seeds or cells."""
+    return sorted(path.parent for path in folder.glob(f"{pattern}/config.json"))
+
+
+def _over_rounds(name: str, folder: Path) -> list[_Curve]:
+    """The curves of a folder itself, and those of its seeds or of each of its cells."""
+    own = _curves(name, [folder])
+    if seeds := _parts(folder, "seed_*"):
+        return own + _curves(name, seeds)
+    return own + [curve for cell in _parts(folder, "*") for curve in _curves(f"{name}: {cell.name}", [cell])]
+
+
+def _curves(name: str, folders: Sequence[Path]) -> list[_Curve]:
+    """A curve for each metric: the mean over folders at the rounds that all have."""
+    files = [folder / "metrics.jsonl" for folder in folders]
+    tables = [{row["round"]: row for row in rows(f.parent)} for f in files if f.exists() and f.stat().st_size]
+    if not tables:
+        return []
+    common = sorted(set.intersection(*(set(table) for table in tables)))
+    shown = [common[round(i)] for i in np.linspace(0, len(common) - 1, min(len(common), _POINTS))]
+
+    def mean(metric: str) -> list[float | None]:
+        values: list[list[Any]] = [[table[t].get(metric) for table in tables] for t in shown]
+        return [_rounded(sum(v) / len(v)) if all(map(_is_number, v)) else None for v in values]
+
+    x: dict[str, list] = {"round": [float(t) for t in shown]}
+    seconds, up, down = mean("seconds"), mean("bytes_up"), mean("bytes_down")
+    if seconds and None not in seconds:
+        x["seconds"] = seconds
+    if up and None not in (*up, *down):
+        x["megabytes sent"] = [_rounded((a + b) / 1e6) for a, b in zip(up, down, strict=True)]  # type: ignore[operator]
+    metrics = {key for table in tables for row in table.values() for key, value in row.items() if _is_number(value)}
+    found = [_Curve(name, metric, x, mean(metric)) for metric in sorted(metrics - set(_COUNTED))]
+    return [curve for curve in found if any(value is not None for value in curve.y)]
+
+
+def _over_clients(name: str, folder: Path) -> list[_Curve]:
+    """The value at each per cent of the clients, lowest first; those of several seeds together."""
+    curves, per_cent = [], {"% of clients, lowest first": list(range(101))}
+    for file, column, title, unit in _BY_CLIENT:
+        paths = [part / file for part in (folder, *_parts(folder, "seed_*"))]
+        if values := [x / unit for path in paths if path.exists() for x in _column(path, column) if math.isfinite(x)]:
+            quantiles = np.quantile(values, np.linspace(0, 1, 101))
+            curves.append(_Curve(name, title, per_cent, [_rounded(x) for x in quantiles]))
+    return curves
+
+
+def _column(path: Path, column: str) -> list[float]:
+    try:
+        with open(path, newline="", encoding="utf-8-sig") as lines:
+            return [float(row[column]) for row in csv.DictReader(lines)]
+    except (csv.Error, *_files.MISFIT) as error:
+        cure = "a spreadsheet may have saved it in another way; restore or remove it"
+        raise ValueError(f"report {path}: the file is damaged ({type(error).__name__}: {error}); {cure}.") from None
+
+
+def _charts(curves: Iterable[_Curve]) -> list[dict[str, Any]]:
+    """Groups curves for the page's script: a chart for each metric."""
+    charts: dict[str, list] = {}
+    for name, metric, x, y in curves:
+        charts.setdefault(metric, []).append({"name": escape_controls(name), "x": x, "y": y})
+    return [{"title": escape_controls(metric), "curves": lines} for metric, lines in charts.items()]
 
 
 def _told_apart(names: Sequence[str]) -> list[str]:
@@ -141,28 +216,30 @@ def _shown(value: Any) -> str:
     return text if len(text) <= 200 else f"{text[:200]} ... ({len(text)} characters)"
 
 
-def _plots(name: str, run: Contents) -> str:
-    figures = [
-        f'<figure><img alt="{_text(title)}" src="data:image/png;base64,{base64.b64encode(image).decode()}">'
-        f"<figcaption>{_text(f'{name}: {title}')}</figcaption></figure>"
-        for title, image in run.plots.items()
-    ]
-    if run.left_out:
-        figures.append(f"<p>Too large for this page: {_text(', '.join(run.left_out))}, in the run folder.</p>")
+def _plots(name: str, folder: Path) -> str:
+    """The PNG files of a folder, smallest first, as many as fit."""
+    figures, left_out, room = [], [], _PLOTS
+    for path in sorted(folder.glob("*.png"), key=lambda path: path.stat().st_size):
+        room -= path.stat().st_size
+        if room < 0:
+            left_out.append(path.name)
+            continue
+        image = base64.b64encode(path.read_bytes()).decode()
+        figures.append(
+            f'<figure><img alt="{_text(path.stem)}" src="data:image/png;base64,{image}">'
+            f"<figcaption>{_text(f'{name}: {path.stem}')}</figcaption></figure>"
+        )
+    if left_out:
+        figures.append(f"<p>Too large for this page: {_text(', '.join(left_out))}, in the run folder.</p>")
     return f"<div class=charts>{''.join(figures)}</div>" if figures else ""
 
 
-def _without_command(environment: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in environment.items() if key != "command"}
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
 
 
-def _commands(names: Sequence[str], runs: Iterable[Contents]) -> str:
-    lines = [
-        f"<p>{_text(name)}</p><pre>{_text(run.environment['command'])}</pre>"
-        for name, run in zip(names, runs, strict=True)
-        if run.environment.get("command")
-    ]
-    return f"<h2>Repeat</h2>{''.join(lines)}" if lines else ""
+def _rounded(value: float) -> float:
+    return float(f"{value:.5g}")
 
 
 def _text(value: Any) -> str:
