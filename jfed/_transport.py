@@ -113,13 +113,6 @@ class Line(Connection):
             pass
         return message
 
-    def arrived(self) -> Message | None:
-        """A message that is there already, or None; raises one of `LOST`."""
-        while self.poll():
-            if (message := self._next()).kind != _ALIVE:
-                return message
-        return None
-
     def answer_all(self, answer: Callable[[Message], tuple[int, float, bytes]]) -> Message:
         """Answers the server's requests until a message of another kind comes, which it returns.
 
@@ -128,8 +121,9 @@ class Line(Connection):
         message = self.receive()
         while message.kind == REQUEST:
             reply = answer(message)
-            if (end := self.arrived()) is not None:
-                return end
+            while self.poll():
+                if (end := self._next()).kind != _ALIVE:
+                    return end
             self.post(ANSWER, *reply)
             message = self.receive()
         return message
@@ -191,28 +185,24 @@ def join(where: str, address: tuple[str, int], authkey: bytes, timeout: float, h
       ConnectionError: if no server answers, or it has another key.
     """
     deadline = time.monotonic() + timeout
-    try:
-        while True:
-            try:
-                with contextlib.ExitStack() as failed:
-                    plug = socket.create_connection(address, max(deadline - time.monotonic(), 0.1))
-                    line = failed.enter_context(Line(plug, timeout))
-                    answer_challenge(line, authkey)
-                    deliver_challenge(line, authkey)
-                    line.post(HELLO, *hello)
-                    failed.pop_all()
-                    return line
-            except LOST as error:
-                may_return = isinstance(error, ConnectionError | EOFError) or getattr(error, "errno", 0) in _AWAY
-                if not may_return or time.monotonic() > deadline:
-                    raise
-                time.sleep(0.05)
-    except (AuthenticationError, AssertionError):  # Python 3.11 asserts that the other side opens with a challenge
-        raise ConnectionError(f"{where}: the server there has another authkey; give both the same.") from None
-    except LOST as error:
-        raise ConnectionError(
-            f"{where}: no server answers there ({error}); start it first, or correct the address."
-        ) from None
+    while True:
+        try:
+            with contextlib.ExitStack() as failed:
+                plug = socket.create_connection(address, max(deadline - time.monotonic(), 0.1))
+                line = failed.enter_context(Line(plug, timeout))
+                answer_challenge(line, authkey)
+                deliver_challenge(line, authkey)
+                line.post(HELLO, *hello)
+                failed.pop_all()
+                return line
+        except (AuthenticationError, AssertionError):  # Python 3.11 asserts that the other side opens with a challenge
+            raise ConnectionError(f"{where}: the server there has another authkey; give both the same.") from None
+        except LOST as error:
+            may_return = isinstance(error, ConnectionError | EOFError) or getattr(error, "errno", 0) in _AWAY
+            if not may_return or time.monotonic() > deadline:
+                cure = "start it first, or correct the address"
+                raise ConnectionError(f"{where}: no server answers there ({error}); {cure}.") from None
+            time.sleep(0.05)
 
 
 class Members:

@@ -13,7 +13,6 @@ Each process computes with its share of the cores, so that the thread pools do n
 import argparse
 import contextlib
 import os
-import queue
 import re
 import runpy
 import signal
@@ -25,6 +24,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
 from jfed import _files, _machine, _validate
@@ -64,14 +64,16 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
     before = {signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM) if handles_signals}
     if handles_signals:
         signal.signal(signal.SIGTERM, _interrupted)
-    with contextlib.ExitStack() as files:
+    with contextlib.ExitStack() as files, ThreadPoolExecutor(processes) as threads:
         logs = [files.enter_context(tempfile.TemporaryFile()) for _ in range(1, processes)]
         outputs = [{}] + [{"stdin": subprocess.DEVNULL, "stdout": log, "stderr": subprocess.STDOUT} for log in logs]
         try:
             for i, output in enumerate(outputs):
                 command = [sys.executable, "-m", "jfed.launch", "--child", address, str(processes), str(i)]
                 children.append(subprocess.Popen([*command, script, *arguments], env=env, **output))
-            failed = _first_failure(children)
+            # The others may fail soon after the first, so a thread waits for each.
+            waits = [threads.submit(child.wait) for child in children]
+            failed = next((waits.index(wait) for wait in as_completed(waits) if wait.result()), None)
         except KeyboardInterrupt as interrupt:
             print(f"launch: interrupted; ending {processes} processes.", file=sys.stderr)
             return 128 + (signal.SIGTERM if signal.SIGTERM in interrupt.args else signal.SIGINT)
@@ -83,7 +85,10 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
                 signal.signal(signum, handler)
         if failed is None:
             return 0
-        _show(logs)
+        for i, log in enumerate(logs, 1):
+            log.seek(0)
+            for line in log.read().decode(errors="replace").splitlines()[-_SHOWN:]:
+                print(f"[{i}] {line}", file=sys.stderr)
     code = children[failed].returncode
     reason = f"exit code {code}" if code > 0 else f"signal {signal.Signals(-code).name}"
     print(f"launch: process {failed} of {processes} ended with {reason}; the others were ended.", file=sys.stderr)
@@ -112,21 +117,6 @@ def _interrupted(signum, frame):
     raise KeyboardInterrupt(signum)
 
 
-def _first_failure(children: list[subprocess.Popen]) -> int | None:
-    """Waits until all children have succeeded or one has failed, and returns the number of the failed one.
-
-    The others may fail soon after the first, so a separate thread waits for each child.
-    """
-    ended: queue.SimpleQueue = queue.SimpleQueue()
-    for i, child in enumerate(children):
-        threading.Thread(target=lambda i=i, child=child: ended.put((i, child.wait())), daemon=True).start()
-    for _ in children:
-        i, code = ended.get()
-        if code:
-            return i
-    return None
-
-
 def _end(children: list[subprocess.Popen]) -> None:
     for child in children:
         child.terminate()
@@ -137,13 +127,6 @@ def _end(children: list[subprocess.Popen]) -> None:
         except subprocess.TimeoutExpired:
             child.kill()
             child.wait()
-
-
-def _show(logs: list) -> None:
-    for i, log in enumerate(logs, 1):
-        log.seek(0)
-        for line in log.read().decode(errors="replace").splitlines()[-_SHOWN:]:
-            print(f"[{i}] {line}", file=sys.stderr)
 
 
 def _child(address: str, processes: int, index: int, script: str, arguments: list[str]) -> None:

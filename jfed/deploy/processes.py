@@ -162,17 +162,13 @@ class Processes:
         with self._members.changed:
             lines = {client: line for client, line in self._members.lines.items() if client in requests}
         with ThreadPoolExecutor(max(len(lines), 1), "jfed node") as threads:
-            asked = {
-                client: threads.submit(self._ask, client, line, requests[client], timeout)
-                for client, line in lines.items()
-            }
-        answers = {client: future.result() for client, future in asked.items()}
+            replies = threads.map(lambda client: self._ask(client, lines[client], requests[client], timeout), lines)
+        answers = dict(zip(lines, replies, strict=True))
         good = {client: reply for client, reply in answers.items() if isinstance(reply, list)}
-        for reply in answers.values():
-            if isinstance(reply, str):
-                if not good:
-                    raise ValueError(reply)
-                self._say(f"refused: {reply}")
+        for refusal in (reply for reply in answers.values() if isinstance(reply, str)):
+            if not good:
+                raise ValueError(refusal)
+            self._say(f"refused: {refusal}")
         return good
 
     def wait_for(self, nodes: int, timeout: float) -> None:
