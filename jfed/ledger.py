@@ -51,12 +51,10 @@ def add(ledger: Ledger, traffic: Traffic) -> Ledger:
     """
     ids, up, down = (np.asarray(x).reshape(-1) for x in jax.device_get(traffic[:3]))
     here = (ids >= 0) & (ids < ledger.up.size)
-    sums = []
-    for held, sent in ((ledger.up, up), (ledger.down, down)):
-        new = held.copy()
+    sums = Ledger(ledger.up.copy(), ledger.down.copy())
+    for new, sent in zip(sums, (up, down), strict=True):
         np.add.at(new, ids[here], sent[here].astype(np.int64))
-        sums.append(new)
-    return Ledger(*sums)
+    return sums
 
 
 def by_edge(topology: Any, traffic: Traffic, *, start: int = 0) -> dict[tuple[int, int], int]:

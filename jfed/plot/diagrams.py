@@ -78,10 +78,9 @@ def _draw_graph(axes: Any, name: str, graph: Graph) -> None:
     for r, pairs in enumerate(graph.rounds):
         edges = {(int(i), int(j)) for i, j in pairs}
         for i, j in sorted(edges):
-            if both := (j, i) in edges:
-                if i > j:
-                    continue
-            pair = (min(i, j), max(i, j))
+            both, pair = (j, i) in edges, (min(i, j), max(i, j))
+            if both and i > j:
+                continue
             bend = 0.2 * _crosses(x, i, j) + 0.14 * drawn.get(pair, 0)
             drawn[pair] = drawn.get(pair, 0) + 1
             look: dict[str, Any] = {"arrowstyle": "-"} if both else {"arrowstyle": "-|>", "mutation_scale": 6}
@@ -183,19 +182,12 @@ def _chunks_legend(figure: Any, most: int) -> None:
     from matplotlib.lines import Line2D
     from matplotlib.patches import Patch
 
-    shades = {i: _paler(COLOURS[0], 1 - i / most) for i in range(1, most + 1)}
-    patches: list[Any] = [Patch(facecolor=shade, edgecolor="#B0B0B0", label=str(i)) for i, shade in shades.items()]
-    patches.append(Line2D([], [], color=COLOURS[1], marker=">", markersize=5, label="sent in this step"))
-    figure.legend(
-        handles=patches,
-        title="devices whose parts are summed, named in the cell",
-        loc="outside lower left",
-        ncols=len(patches),
-        frameon=False,
-        fontsize=9,
-        title_fontsize=9,
-        alignment="left",
-    )
+    counts = range(1, most + 1)
+    marks: list[Any] = [Patch(facecolor=_paler(COLOURS[0], 1 - i / most), edgecolor="#B0B0B0") for i in counts]
+    marks.append(Line2D([], [], color=COLOURS[1], marker=">", markersize=5))
+    title = {"title": "devices whose parts are summed, named in the cell", "title_fontsize": 9, "alignment": "left"}
+    names = [*map(str, counts), "sent in this step"]
+    add_legend(figure, marks, names, loc="outside lower left", ncols=most + 1, **title)
 
 
 def _paler(colour: str, share: float) -> Any:
