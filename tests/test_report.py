@@ -130,6 +130,13 @@ def test_a_folder_that_cannot_be_written_is_refused(tmp_path):
         refuses(tmp_path, r"cannot be written \(.*\); choose another --out", lambda: report.open_run(path, CONFIG))  # noqa: B023
 
 
+@pytest.mark.parametrize("name", ["config", "summary"])
+def test_saved_values_do_not_replace_the_files_of_the_run(name, tmp_path):
+    with pytest.raises(ValueError, match=f"{name}.json is the run's own file"):
+        report.save(report.open_run(tmp_path, {"a": 1}), **{name: {}})
+    assert not report.open_run(tmp_path, {"a": 1}, resume=True).finished
+
+
 def test_only_the_writer_writes(tmp_path, capsys):
     run = report.open_run(tmp_path / "r", CONFIG, writer=False)
     report.log(run, {"round": 1})

@@ -146,6 +146,8 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
 
 def save(run: Run, **values: Any) -> None:
     """Writes each value to a JSON file beside the settings: `save(run, rules=table.rules)` writes `rules.json`."""
+    if taken := values.keys() & {"config", "summary"}:
+        raise ValueError(f"save({min(taken)}=...): {min(taken)}.json is the run's own file; choose another name.")
     for name, value in values.items() if run.writer else ():
         _files.write(run.folder / f"{name}.json", json.dumps(_plain(value, name), allow_nan=False))
 
