@@ -235,11 +235,12 @@ def _mean(summaries: list[dict[str, Any]]) -> dict[str, Any]:
     if len(summaries) == 1:
         return summaries[0]
     mean: dict[str, Any] = {"seeds": len(summaries)}
-    for name in summaries[0]:
-        values = [s[name] for s in summaries]
+    names = dict.fromkeys(name for summary in summaries for name in summary)
+    for name in names:
+        values = [summary.get(name) for summary in summaries]
         if all(isinstance(v, int | float) and not isinstance(v, bool) for v in values):
             found = report.spread(name, values)
-            mean |= {key: value for key, value in found.items() if key == name or key not in summaries[0]}
+            mean |= {key: value for key, value in found.items() if key == name or key not in names}
         else:  # a word, or a number that is missing for some seed
             mean[name] = values[0] if all(v == values[0] for v in values) else None
     return mean

@@ -244,6 +244,12 @@ def test_over_seeds_reports_means_and_sample_deviations(tmp_path):
     }
 
 
+def test_a_number_that_only_some_seeds_have_has_no_mean(tmp_path):
+    found = iter([{"first": 1.0}, {"second": 2.0}])
+    _, summary = experiment.over_seeds("test", options(out=tmp_path / "run", seeds=2), lambda run, key: next(found))
+    assert summary == {"seeds": 2, "first": None, "second": None}
+
+
 def test_over_seeds_does_not_repeat_a_finished_seed(tmp_path):
     calls = []
     experiment.over_seeds("test", options(out=tmp_path / "run", seeds=2), counted(calls))
