@@ -80,7 +80,7 @@ FAULTS = [
     ),
     Fault(
         "asynchronous: the clock of clients in flight stands still between steps of the server",
-        "jfed/algorithms/_events.py",
+        "jfed/algorithms/fedbuff.py",
         "places=places._replace(due=places.due - elapsed),",
         "places=places,",
         "tests/algorithms/test_fedbuff.py",
@@ -144,8 +144,8 @@ FAULTS = [
     Fault(
         "a copied value's gradient is not summed",
         "jfed/parallel/layers/conjugate.py",
-        "_copied = _pair(lambda x, axis_name: x, lambda g, axis_name: _summed(g, axis_name))",
-        "_copied = _pair(lambda x, axis_name: x, lambda g, axis_name: g)",
+        "@_backward(lambda g, axis_name: summed(g, axis_name))",
+        "@_backward(lambda g, axis_name: g)",
         "tests/parallel/test_tensor.py",
     ),
     Fault(
@@ -206,9 +206,9 @@ FAULTS = [
     ),
     Fault(
         "the second encoding draws what the first has drawn",
-        "jfed/collectives/compressed.py",
-        "message = encode(total, second, hop_round(round, 1))",
-        "message = encode(total, second, hop_round(round, 0))",
+        "jfed/compress/_wire.py",
+        "key=hop_key(key, 1), round=hop_round(round, 1))",
+        "key=hop_key(key, 1), round=hop_round(round, 0))",
         "tests/collectives/test_compressed.py",
     ),
     Fault(

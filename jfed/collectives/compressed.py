@@ -31,7 +31,7 @@ from jax import lax
 from jfed._axis import cut, joined, permute, uncut
 from jfed.collectives._call import countable
 from jfed.collectives.ring import ring_all_gather, ring_reduce_scatter
-from jfed.compress._wire import added, exchange, gather, hop_key, hop_round, moved, own_key
+from jfed.compress._wire import added, gather, hop_key, hop_round, moved, own_key, two_shots
 from jfed.compress.message import decode, is_encoded, nodes
 from jfed.core import Tree
 
@@ -68,7 +68,7 @@ def gathered(compressor: optax.GradientTransformation) -> AllReduce:
     def all_reduce(tree, axis_name, *, key=None, round=None):
         tree = countable(tree)
         message = encode(tree, own_key(key, axis_name), round)
-        return _as(tree, added(gather(message, axis_name), axis_name))
+        return optax.tree.cast_like(added(gather(message, axis_name), axis_name), tree)
 
     return all_reduce
 
@@ -87,16 +87,10 @@ def two_shot(compressor: optax.GradientTransformation) -> AllReduce:
     """
     encode = _encoder("two_shot", compressor)
 
-    def sum_vector(x, axis_name, key, round):
-        n = lax.axis_size(axis_name)
-        first, second = hop_key(key, 0), hop_key(key, 1)
-        keys = None if key is None else jax.random.split(first, n)
-        messages = jax.vmap(lambda c, k: encode(c, k, hop_round(round, 0)))(cut(x, n), keys)
-        total = added(exchange(messages, axis_name), axis_name)
-        message = encode(total, second, hop_round(round, 1))
-        return uncut(jax.vmap(decode)(gather(message, axis_name)), x.size)
+    def without_state(chunk, state, key, round):
+        return encode(chunk, key, round), state
 
-    return _over_vector(sum_vector)
+    return _over_vector(lambda x, axis_name, key, round: two_shots(x, axis_name, without_state, key, round)[0])
 
 
 def in_halves(compressor: optax.GradientTransformation, reduce_scatter: Callable, all_gather: Callable) -> AllReduce:
@@ -195,7 +189,7 @@ def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
     def average(message, params):
         n = lax.axis_size(axis_name)
         mean = jax.tree.map(lambda s: s / n, added(gather(message, axis_name), axis_name))
-        return _as(jax.eval_shape(decode, message), mean)
+        return optax.tree.cast_like(mean, jax.eval_shape(lambda: countable(decode(message))))
 
     return optax.stateless(average)
 
@@ -222,18 +216,13 @@ def _over_vector(sum_vector: Callable) -> AllReduce:
     """Turns an all-reduce of vectors into one of trees; vectors are float32, or float64 if a leaf is."""
 
     def all_reduce(tree, axis_name, *, key=None, round=None):
-        leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
+        leaves, structure = jax.tree.flatten(countable(tree))
         floats = {i: x for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating) and x.size}
         totals = {i: x if i in floats else lax.psum(x, axis_name) for i, x in enumerate(leaves)}
         if floats:
             wide = jnp.promote_types(jnp.float32, jnp.result_type(*floats.values()))
             own = own_key(key, axis_name)
             totals |= joined(lambda x: sum_vector(x, axis_name, own, round), optax.tree.cast(floats, wide))
-        return _as(tree, jax.tree.unflatten(structure, totals.values()))
+        return jax.tree.unflatten(structure, optax.tree.cast_like(list(totals.values()), leaves))
 
     return all_reduce
-
-
-def _as(like: Tree, tree: Tree) -> Tree:
-    """Casts leaves to the dtypes of `like`, or int32 if that is bool."""
-    return jax.tree.map(lambda x, y: y.astype(jnp.int32 if x.dtype == bool else x.dtype), like, tree)

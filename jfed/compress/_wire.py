@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _noise
-from jfed._axis import as_bits, differing, from_bits, joined, small
+from jfed._axis import as_bits, cut, differing, from_bits, joined, small, uncut
 from jfed.compress.message import decode
 from jfed.core import Tree
 
@@ -20,9 +20,33 @@ def gather(message: Tree, axis_name: str) -> Tree:
     return moved(lambda x: lax.all_gather(x, axis_name), message, axis_name)
 
 
-def exchange(messages: Tree, axis_name: str) -> Tree:
-    """Exchanges messages, leaves [n, ...]: device i receives the i-th message of device j as its j-th."""
-    return moved(lambda x: lax.all_to_all(x, axis_name, 0, 0, tiled=True), messages, axis_name, stacked=True)
+def two_shots(
+    x: jax.Array,
+    axis_name: str | None,
+    encode: Callable,
+    key: jax.Array | None,
+    round: jax.Array | int | None,
+    *,
+    states: tuple[Tree, Tree] = ((), ()),
+    divisor: int = 1,
+) -> tuple[jax.Array, Tree, Tree]:
+    """Sums vectors [d] over devices: each adds up one chunk, divides it by `divisor`, and sends it to all.
+
+    Both shots are compressed by `encode(chunk, state, key=, round=) -> (message, state)`, each with one of `states`,
+    the first of leaves [n, ...]. Returns the sum and both new states. Without `axis_name` there is one device.
+    """
+    n = 1 if axis_name is None else lax.axis_size(axis_name)
+    keys = None if key is None else jax.random.split(hop_key(key, 0), n)
+    encode_all = jax.vmap(lambda chunk, state, key: encode(chunk, state, key=key, round=hop_round(round, 0)))
+    messages, first = encode_all(cut(x, n), states[0], keys)
+    if axis_name is None:
+        total = decode(jax.tree.map(lambda x: x[0], messages))
+    else:
+        came = moved(lambda x: lax.all_to_all(x, axis_name, 0, 0, tiled=True), messages, axis_name, stacked=True)
+        total = added(came, axis_name)
+    message, second = encode(total / divisor, states[1], key=hop_key(key, 1), round=hop_round(round, 1))
+    chunks = jax.tree.map(lambda x: x[None], message) if axis_name is None else gather(message, axis_name)
+    return uncut(jax.vmap(decode)(chunks), x.size), first, second
 
 
 def added(messages: Tree, axis_name: str) -> Tree:

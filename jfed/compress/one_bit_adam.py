@@ -20,10 +20,9 @@ from jax import lax
 from jax.flatten_util import ravel_pytree
 
 from jfed import _validate, tree
-from jfed._axis import cut, differing, uncut
-from jfed.compress._wire import added, exchange, gather, hop_key, hop_round, own_key
+from jfed._axis import cut, differing
+from jfed.compress._wire import own_key, two_shots
 from jfed.compress.feedback import FeedbackState, error_feedback
-from jfed.compress.message import decode
 from jfed.compress.sign import scaled_sign
 from jfed.core import Tree
 
@@ -112,7 +111,8 @@ def one_bit_adam(
     def compress(g: Tree, state: OneBitAdamState, key):
         """Updates the momentum alone, and averages it compressed."""
         m, tree_of = ravel_pytree(jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, state.mu, g))
-        m, worker, server = _compressed_mean(m, state, feedback, key, axis_name)
+        errors, n = (state.worker, state.server), _workers(axis_name)
+        m, worker, server = two_shots(m, axis_name, feedback.update, key, state.count, states=errors, divisor=n)
         return jax.tree.map(lambda m, v: jnp.where(v > 0, m, 0), tree_of(m), state.nu), state.nu, worker, server
 
     def update_fn(updates, state, params=None, *, key=None, **extra_args):
@@ -131,34 +131,6 @@ def one_bit_adam(
     return optax.chain(
         optax.GradientTransformationExtraArgs(init_fn, update_fn), optax.scale_by_learning_rate(learning_rate)
     )
-
-
-def _compressed_mean(
-    m: jax.Array,
-    state: OneBitAdamState,
-    feedback: optax.GradientTransformationExtraArgs,
-    key: jax.Array | None,
-    axis_name: str | None,
-) -> tuple[jax.Array, FeedbackState, FeedbackState]:
-    """Averages vectors [d] over workers in two shots, each compressed with error feedback.
-
-    Returns:
-      The mean [d], equal on all workers, and the new `state.worker` and `state.server`.
-    """
-    n = _workers(axis_name)
-    keys = None if key is None else jax.random.split(hop_key(key, 0), n)
-
-    def encode(x, errors, key, hop):
-        return feedback.update(x, errors, key=key, round=hop_round(state.count, hop))
-
-    messages, worker = jax.vmap(lambda x, e, k: encode(x, e, k, 0))(cut(m, n), state.worker, keys)
-    if axis_name is None:
-        mean = decode(jax.tree.map(lambda x: x[0], messages))
-    else:
-        mean = added(exchange(messages, axis_name), axis_name) / n
-    message, server = encode(mean, state.server, hop_key(key, 1), 1)
-    chunks = jax.tree.map(lambda x: x[None], message) if axis_name is None else gather(message, axis_name)
-    return uncut(jax.vmap(decode)(chunks), m.size), worker, server
 
 
 def _varying(stage: Callable, axis_name: str | None) -> Callable:
