@@ -2,6 +2,7 @@
 
 import bz2
 import functools
+import io
 import lzma
 import math
 import zlib
@@ -242,9 +243,9 @@ def test_codes_take_their_entropy(width, usual):
     codes = np.minimum(np.abs(draw.normal(size=n) * most / 6), most - 1).astype(np.uint8)
     codes[draw.random(n) < usual] = most // 2
     data = _entropy.shorten(codes, width)
-    back, used = _entropy.lengthen(data, n, width)
-    assert used == len(data)
-    np.testing.assert_array_equal(back, codes)
+    stream = io.BytesIO(data)
+    np.testing.assert_array_equal(_entropy.lengthen(stream, n, width), codes)
+    assert not stream.read()
     least = n * entropy(np.bincount(codes)) / 8
     # A table of 2^width frequencies; and Golomb codes of gaps are up to 2 % above theirs.
     assert len(data) <= least * (1.02 if usual > 0.93 else 1.008) + 2**width * 1.5 + 14
@@ -266,9 +267,9 @@ def test_codes_of_any_length_and_frequency_come_back():
         p = draw.dirichlet(np.full(2**width, draw.choice([0.01, 0.1, 1.0])))
         codes = draw.choice(2**width, n, p=p).astype(np.uint8)
         data = _entropy.shorten(codes, width)
-        back, used = _entropy.lengthen(data + b"more", n, width)
-        np.testing.assert_array_equal(back, codes)
-        assert used == len(data) <= 1 + _groups.pack(codes, width, np).size, trial
+        stream = io.BytesIO(data + b"more")
+        np.testing.assert_array_equal(_entropy.lengthen(stream, n, width), codes)
+        assert stream.tell() == len(data) <= 1 + _groups.pack(codes, width, np).size, trial
 
 
 @pytest.mark.parametrize("width", [1, 3, 4, 6, 8, 17])

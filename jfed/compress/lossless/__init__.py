@@ -10,6 +10,7 @@ Sources: Golomb codes of Sattler et al. 2019 (arXiv:1903.02891); Elias codes of 
 (arXiv:1610.02132); the entropy coder of Duda 2013 (arXiv:1311.2540).
 """
 
+import io
 import zlib
 from typing import Any, Literal
 
@@ -81,13 +82,13 @@ def decode(data: bytes, like: Tree) -> Tree:
     Raises:
       ValueError: if the checksum is wrong: the data are damaged or truncated, or `like` has another structure.
     """
-    body = memoryview(data)[4:]
+    body = bytes(data[4:])
     if zlib.crc32(body, _fingerprint(like)).to_bytes(4, "little") != data[:4]:
         raise ValueError(
             f"decode(data of {len(data)} bytes): the checksum is wrong; the data are damaged or cut short, or `like` "
             "is no message of the compressor and model that they come from."
         )
-    return _format.through(like, _format.reader(body))
+    return _format.through(like, _format.reader(io.BytesIO(body)))
 
 
 def estimated_nbytes(message: Tree) -> jax.Array:

@@ -1,11 +1,12 @@
 """Encodes whole numbers in Golomb and Elias codes, on the host.
 
 Code words are written and read by whole-array operations. Only the starts of Elias words are found one after another,
-since each word determines where the next begins. Functions `read_...` return the numbers and how many bytes they took.
+since each word determines where the next begins.
 
 Notation: d numbers, k of them kept, p = k / d, b the bits of a Golomb code's remainder.
 """
 
+import io
 import math
 from typing import Any
 
@@ -36,20 +37,21 @@ def golomb(positions: Any, d: int) -> bytes:
 
 def golomb_decode(data: bytes, count: int, d: int) -> np.ndarray:
     """Decodes the bytes of `golomb` to [count] int64 positions; truncated data raise a `ValueError`."""
-    return read_golomb(data, count, d)[0]
+    return read_golomb(io.BytesIO(data), count, d)
 
 
-def read_golomb(data: bytes | memoryview, count: int, d: int) -> tuple[np.ndarray, int]:
-    """Decodes as `golomb_decode`, and returns the number of bytes read as well."""
+def read_golomb(stream: io.BytesIO, count: int, d: int) -> np.ndarray:
+    """Reads positions as `golomb_decode`."""
     b = int(golomb_parameter(count / max(d, 1)))
-    longest = ((max(d - count, 0) >> b) + count * (b + 1) + 7) // 8
-    bits = np.unpackbits(np.frombuffer(data[:longest], np.uint8))
+    data = stream.read(((max(d - count, 0) >> b) + count * (b + 1) + 7) // 8)  # as many as the longest codes take
+    bits = np.unpackbits(np.frombuffer(data, np.uint8))
     ends = np.flatnonzero(bits)[:count]
     begin = int(ends[-1]) + 1 if ends.size else 0
     if ends.size < count or bits.size < begin + count * b:
         raise _short("golomb_decode", data)
     gaps = ((np.diff(ends, prepend=-1) - 1) << b) + _numbers(bits[begin : begin + count * b], b, count)
-    return np.cumsum(gaps + 1) - 1, (begin + count * b + 7) // 8
+    stream.seek((begin + count * b + 7) // 8 - len(data), io.SEEK_CUR)
+    return np.cumsum(gaps + 1) - 1
 
 
 def golomb_parameter(p: Any, xp: Any = np) -> Any:
@@ -140,11 +142,8 @@ def _joined(codes: np.ndarray, lengths: np.ndarray) -> bytes:
 def _windows(data: bytes | memoryview) -> tuple[np.ndarray, np.ndarray]:
     """Returns the bits [8 n], and the 64 bits that begin at each byte [n + 8], with zeros after the end."""
     raw = np.frombuffer(data, np.uint8)
-    padded = np.concatenate([raw, np.zeros(16, np.uint8)]).astype(np.uint64)
-    window = np.zeros(raw.size + 8, np.uint64)
-    for i in range(8):
-        window |= padded[i : i + window.size] << np.uint64(56 - 8 * i)
-    return np.unpackbits(raw), window
+    window = np.lib.stride_tricks.sliding_window_view(np.pad(raw, (0, 15)), 8).copy().view(">u8")[:, 0]
+    return np.unpackbits(raw), window.astype(np.uint64)
 
 
 def _read(window: np.ndarray, at: np.ndarray, size: np.ndarray) -> np.ndarray:

@@ -5,6 +5,7 @@ The entropy coder is rANS (Duda 2013, arXiv:1311.2540), with many states in para
 more, bz2 24 %, lzma 60 %, and zlib's Huffman coder alone 370 %.
 """
 
+import io
 from typing import Any
 
 import numpy as np
@@ -48,30 +49,29 @@ def shorten_levels(codes: np.ndarray, levels: int) -> bytes:
     return bytes([_ELIAS]) + varint(places.size) + varint(len(words)) + signs + words
 
 
-def lengthen(data: bytes | memoryview, count: int, width: int, levels: int = 0) -> tuple[np.ndarray, int]:
-    """Inverts `shorten` and `shorten_levels`: returns codes [count] uint8, and the number of bytes read."""
-    kind, at = data[0], 1
+def lengthen(stream: io.BytesIO, count: int, width: int, levels: int = 0) -> np.ndarray:
+    """Inverts `shorten` and `shorten_levels`: reads codes [count] uint8."""
+    (kind,) = stream.read(1)
     if kind == _RAW:
-        size = _groups.nbytes(count, width)
-        return _groups.unpack(np.frombuffer(data[at : at + size], np.uint8), width, np)[:count], at + size
+        return _groups.unpack(take(stream, _groups.nbytes(count, width)), width, np)[:count]
     if kind == _ENTROPY:
-        codes, used = _read_entropy(data[at:], count, width)
-        return codes, at + used
+        return _read_entropy(stream, count, width)
     if kind == _SPLIT:
-        codes = np.full(count, data[at], np.uint8)
-        k, at = read_varint(data, at + 1)
-        others, used = _codes.read_golomb(data[at:], k, count)
-        at += used
-        codes[others], used = lengthen(data[at:], k, width)
-        return codes, at + used
-    k, at = read_varint(data, at)
-    size, at = read_varint(data, at)
-    begin = at + (k + 7) // 8
-    negative = np.unpackbits(np.frombuffer(data[at:begin], np.uint8), count=k)
-    words = _codes.elias_omega_decode(data[begin : begin + size], 2 * k)
+        codes = np.repeat(take(stream, 1), count)
+        others = _codes.read_golomb(stream, read_varint(stream), count)
+        codes[others] = lengthen(stream, others.size, width)
+        return codes
+    k, size = read_varint(stream), read_varint(stream)
+    negative = np.unpackbits(take(stream, (k + 7) // 8), count=k)
+    words = _codes.elias_omega_decode(stream.read(size), 2 * k)
     signed = np.zeros(count, np.int64)
     signed[np.cumsum(words[::2]) - 1] = np.where(negative, -words[1::2], words[1::2])
-    return (signed + levels).astype(np.uint8), begin + size
+    return (signed + levels).astype(np.uint8)
+
+
+def take(stream: io.BytesIO, size: int) -> np.ndarray:
+    """Reads bytes, [size] uint8."""
+    return np.frombuffer(stream.read(size), np.uint8)
 
 
 def entropy_nbytes(counts: Any, xp: Any = np) -> Any:
@@ -87,20 +87,13 @@ def entropy_nbytes(counts: Any, xp: Any = np) -> Any:
 
 def varint(n: int) -> bytes:
     """Writes a whole number in bytes of 7 bits, the lowest first."""
-    out = []
-    while n > 127:
-        out.append(n & 127 | 128)
-        n >>= 7
-    return bytes([*out, n])
+    return bytes([n]) if n < 128 else bytes([n & 127 | 128]) + varint(n >> 7)
 
 
-def read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
-    """Returns the number that begins at `at`, and the index after it."""
-    n, shift = 0, 0
-    while data[at] > 127:
-        n |= (data[at] & 127) << shift
-        at, shift = at + 1, shift + 7
-    return n | data[at] << shift, at + 1
+def read_varint(stream: io.BytesIO) -> int:
+    """Inverts `varint`."""
+    (byte,) = stream.read(1)
+    return byte if byte < 128 else byte & 127 | read_varint(stream) << 7
 
 
 def _entropy(symbols: np.ndarray, counts: np.ndarray) -> bytes:
@@ -127,10 +120,11 @@ def _entropy(symbols: np.ndarray, counts: np.ndarray) -> bytes:
     return head + x.astype("<u4").tobytes() + words[shed].astype("<u2").tobytes()
 
 
-def _read_entropy(data: bytes | memoryview, count: int, width: int) -> tuple[np.ndarray, int]:
-    lanes, begin = read_varint(data, 0)
-    table, used = _codes.read_elias_gamma(data[begin : begin + 4 * 2**width], 2**width)
-    at, frequency = begin + used, table - 1
+def _read_entropy(stream: io.BytesIO, count: int, width: int) -> np.ndarray:
+    lanes = read_varint(stream)
+    data = memoryview(stream.getvalue())[stream.tell() :]
+    table, at = _codes.read_elias_gamma(data[: 4 * 2**width], 2**width)
+    frequency = table - 1
     symbol = np.repeat(np.arange(2**width, dtype=np.uint8), frequency)
     if symbol.size != 2**_SCALE:
         raise ValueError("decode(data): frequencies do not add up; the data are damaged, send them again.")
@@ -149,7 +143,8 @@ def _read_entropy(data: bytes | memoryview, count: int, width: int) -> tuple[np.
         if low.size:
             x[low] = (x[low] << np.uint64(16)) | words[taken : taken + low.size]
             taken += low.size
-    return rows.reshape(-1)[:count], at + 2 * taken
+    stream.seek(at + 2 * taken, io.SEEK_CUR)
+    return rows.reshape(-1)[:count]
 
 
 def _frequencies(counts: np.ndarray) -> np.ndarray:

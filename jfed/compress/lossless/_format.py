@@ -5,6 +5,7 @@ array that one writes, the other reads by the same rules. `estimator` counts the
 """
 
 import dataclasses
+import io
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -17,6 +18,7 @@ from jax import lax
 from jfed.compress import _groups, sparse
 from jfed.compress._groups import Codes, Places
 from jfed.compress.lossless import _codes, _entropy
+from jfed.compress.lossless._entropy import lengthen, take
 from jfed.compress.message import Encoded, is_encoded
 from jfed.core import Tree
 
@@ -163,26 +165,14 @@ def writer(out: list[bytes], elias: bool) -> Coder:
     return Coder(plain, packed, places)
 
 
-def reader(data: memoryview) -> Coder:
+def reader(stream: io.BytesIO) -> Coder:
     """Returns a coder that reads each array from the bytes of `writer`; it is given arrays of the same shapes."""
-    at = 0
-
-    def take(size: int) -> np.ndarray:
-        nonlocal at
-        at += size
-        return np.frombuffer(data[at - size : at], np.uint8)
-
-    def lengthen(count: int, width: int, levels: int = 0) -> np.ndarray:
-        nonlocal at
-        codes, used = _entropy.lengthen(data[at:], count, width, levels)
-        at += used
-        return codes
 
     def with_empty(size: int, itemsize: int, live: np.ndarray | None, read: Callable[[int], np.ndarray]) -> np.ndarray:
         """Returns rows [size, itemsize]; `read(count)` reads those that `without_empty` has left."""
-        if live is None or live.size != size or live.all() or not take(1)[0]:
+        if live is None or live.size != size or live.all() or not stream.read(1)[0]:
             return read(size)
-        rows = np.tile(take(itemsize), (size, 1))
+        rows = np.tile(take(stream, itemsize), (size, 1))
         rows[live] = read(int(live.sum()))
         return rows
 
@@ -193,27 +183,26 @@ def reader(data: memoryview) -> Coder:
 
         def read(count: int) -> np.ndarray:
             if by_byte(x):
-                return np.stack([lengthen(count, 8) for _ in range(dtype.itemsize)], 1)
-            return take(count * dtype.itemsize).reshape(count, dtype.itemsize)
+                return np.stack([lengthen(stream, count, 8) for _ in range(dtype.itemsize)], 1)
+            return take(stream, count * dtype.itemsize).reshape(count, dtype.itemsize)
 
         rows = with_empty(size, dtype.itemsize, live, read)
         return _array(np.frombuffer(rows.tobytes(), dtype).reshape(x.shape))
 
     def packed(x: Any, packing: Codes, live: np.ndarray | None) -> Any:
-        if data[at] == _UNCHANGED:
-            return _array(take(1 + math.prod(x.shape))[1:].reshape(x.shape))
-        codes = with_empty(packing.count, 1, live, lambda n: lengthen(n, packing.width, packing.levels)[:, None])
+        if stream.read(1)[0] == _UNCHANGED:
+            return _array(take(stream, math.prod(x.shape)).reshape(x.shape))
+        stream.seek(-1, io.SEEK_CUR)
+        count, width, levels = packing.count, packing.width, packing.levels
+        codes = with_empty(count, 1, live, lambda n: lengthen(stream, n, width, levels)[:, None])
         return _array(repacked(codes[:, 0], packing).reshape(x.shape))
 
     def places(x: Any, places: Places) -> tuple[Any, np.ndarray | None]:
-        nonlocal at
         n, b, k = places
-        empty, at = _entropy.read_varint(data, at)
+        empty = _entropy.read_varint(stream)
         if not empty:
-            return _array(take(math.prod(x.shape)).reshape(x.shape)), None
-        positions, used = _codes.read_golomb(data[at:], n * k + 1 - empty, n * b)
-        at += used
-        again, live = placed(positions, places)
+            return _array(take(stream, math.prod(x.shape)).reshape(x.shape)), None
+        again, live = placed(_codes.read_golomb(stream, n * k + 1 - empty, n * b), places)
         return _array(again.reshape(x.shape)), live
 
     return Coder(plain, packed, places)
