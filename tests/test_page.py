@@ -126,11 +126,18 @@ def events(folder):
     return found
 
 
-def test_tensorboard_has_the_numbers_of_a_row_seconds_later(tmp_path):
+def test_tensorboard_has_the_numbers_of_a_row_seconds_later(tmp_path, monkeypatch):
+    import tensorboardX
+
+    def hurried(folder, flush_secs, writer=tensorboardX.FileWriter):
+        assert flush_secs < 10
+        return writer(folder, flush_secs=flush_secs / 50)
+
+    monkeypatch.setattr(tensorboardX, "FileWriter", hurried)
     track = report.tensorboard(tmp_path)
     for t in (1, 2):
         track({"round": t, "loss [nats]": t / 2, "note": "text", "dropped": 0})
     end = time.monotonic() + 10
     while len(events(tmp_path)) < 2 and time.monotonic() < end:
-        time.sleep(0.1)
+        time.sleep(0.02)
     assert events(tmp_path) == {t: {"loss [nats]": t / 2, "dropped": 0} for t in (1, 2)}

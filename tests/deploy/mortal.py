@@ -15,7 +15,7 @@ from jfed.algorithms import federated
 
 AUTHKEY = b"a key of the tests"
 KEY = jax.random.key(2)
-PAUSE = 0.25  # seconds after each round, so that there are moments to be killed in
+PAUSE = 0.25  # seconds after each round, so that there are moments to be killed in, until a file "spared" exists
 PARAMS = {"w": np.zeros(4, np.float32)}
 ROWS = [np.random.default_rng(i).normal(i, 1, (8 + i, 4)).astype(np.float32) for i in range(3)]
 
@@ -61,7 +61,7 @@ def serve(folder, port, rounds):
         sizes = deploy.population(nodes, ROWS[0])
         options = {"rounds": rounds, "save_every": 1}
         for _, params in experiment.record(opened, method, SAMPLER, sizes, PARAMS, KEY, **options):
-            time.sleep(PAUSE)
+            time.sleep(0 if (folder / "spared").exists() else PAUSE)
     np.savez(folder / "model.npz", **params)
 
 

@@ -75,6 +75,7 @@ def test_a_run_whose_processes_are_killed_is_the_simulation_with_the_same_absenc
             if role != SERVER:
                 wait_for(done() + 4)  # rounds without it
             started[role] = start(role)
+        (tmp_path / "spared").touch()
         for one in started.values():
             one.join(300)
         said = (tmp_path / "server.log").read_text()
