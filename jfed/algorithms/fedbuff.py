@@ -3,11 +3,12 @@
 A fixed number of clients trains at any moment. The server steps when a few of them have finished; an update counts
 less, the more steps the server has made since its client started.
 
-Time is simulated, inside the compiled program: a round is one step of the server, and an event queue
-says which clients finish before it. All clients that start in a round are trained in it, from one model, by
-any client map, and their messages are kept until they are due.
+Time is simulated, inside the compiled program: a round is one step of the server. Another client of the round's cohort,
+in random order, takes a place as soon as it is free. Clients start and finish by the clock alone, whatever they learn,
+so an event queue finds all events of a round first. All clients that start in the round are then trained, from one
+model, by any client map, and their messages are kept until they are due.
 
-Notation: M clients in flight (concurrency), K messages a step (buffer), C clients in a cohort.
+Notation: M places for clients in flight (concurrency), K messages a step (buffer), C clients in a cohort.
 """
 
 from collections.abc import Callable
@@ -17,20 +18,48 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
-from jfed.algorithms import _events
+from jfed import _clock, _keys, _validate, tree
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration
-from jfed.availability.stragglers import only
+from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
+
+
+class Places(NamedTuple):
+    """The clients in flight."""
+
+    due: jax.Array  # [M] float32, seconds from now until the client finishes; of a free place, since when it is free
+    taken: jax.Array  # [M] bool
+    turn: jax.Array  # [M] int32, order of starting; settles ties
+    left: jax.Array  # [M] int32, steps of the server before the client started
+
+
+class _Returns(NamedTuple):
+    """The clients that finish before the next step of the server, in order."""
+
+    place: jax.Array  # [K] int32
+    row: jax.Array  # [K] int32, in this round's cohort; -1 for those that started in an earlier round
+    staleness: jax.Array  # [K] float32, steps of the server since they started
+
+
+class _Events(NamedTuple):
+    """The events before the next step of the server."""
+
+    places: Places  # after the events
+    returns: _Returns
+    awaited: jax.Array  # [] bool, whether the server waited for the returns: not while places are being filled
+    elapsed: jax.Array  # [] float32, seconds
+    gone: jax.Array  # [] int32, clients that started
+    out: jax.Array  # [C] bool, whether a client of the cohort starts
+    place: jax.Array  # [C] int32, the place a client of the cohort is in at the end; M for none
 
 
 class AsynchronousState(NamedTuple):
     """State between two steps of the server."""
 
     model: FederatedState  # the aggregator's state holds the messages in flight
-    places: _events.Places
+    places: Places
     turn: jax.Array  # [] int32, clients started so far
     steps: jax.Array  # [] int32, steps of the server
 
@@ -129,11 +158,12 @@ def asynchronous(
     )
 
     def init_fn(params: Tree) -> AsynchronousState:
-        zero = jnp.zeros((), jnp.int32)
-        return AsynchronousState(inner.init(params), _events.no_places(concurrency), zero, zero)
+        zero, zeros = jnp.zeros((), jnp.int32), jnp.zeros(concurrency, jnp.int32)
+        free = Places(jnp.zeros(concurrency), jnp.zeros(concurrency, bool), zeros, zeros)
+        return AsynchronousState(inner.init(params), free, zero, zero)
 
     def round_fn(state: AsynchronousState, cohort: Cohort, key: jax.Array) -> tuple[AsynchronousState, dict]:
-        now = _events.events(state.places, cohort, key, duration, buffer=buffer, turn=state.turn, steps=state.steps)
+        now = _events(state, cohort, key, duration, buffer)
         starting = only(cohort, now.out)._replace(size=jnp.where(now.out, cohort.size, 0))
         held = state.model.aggregator
         new = jax.tree.map(lambda x: jnp.zeros((cohort.ids.shape[0], *x.shape[1:]), x.dtype), held)
@@ -155,3 +185,58 @@ def asynchronous(
         }
 
     return Algorithm(init_fn, round_fn, lambda state: inner.params(state.model))
+
+
+def _events(state: AsynchronousState, cohort: Cohort, key: jax.Array, duration: Duration, buffer: int) -> _Events:
+    """Lets time pass until `buffer` clients have finished."""
+    places, turn, steps = state.places, state.turn, state.steps
+    count, concurrency = cohort.ids.shape[0], places.due.shape[0]
+    clock = jax.random.fold_in(_keys.portable(key), _keys.CLOCK)
+    here = present(cohort)
+    available = jnp.sum(here, dtype=jnp.int32)
+    chance = _keys.of_each(jax.random.uniform, clock, cohort.ids)
+    queue = jnp.argsort(jnp.where(here, chance, 2.0)).astype(jnp.int32)  # in random order; empty slots last
+    away = duration(jax.random.fold_in(clock, 2**31 - 1), cohort)
+    away = jnp.where(away > 0, away, 0.0)
+
+    def fill(loop, free):
+        """The next of the cohort take the free places, from when those fell free."""
+        now, row, gone = loop
+        rank = gone + jnp.cumsum(free, dtype=jnp.int32) - 1
+        free &= rank < available
+        client = queue[jnp.minimum(rank, count - 1)]
+        now = Places(
+            due=jnp.where(free, now.due + away[client], now.due),
+            taken=now.taken | free,
+            turn=jnp.where(free, turn + rank, now.turn),
+            left=jnp.where(free, steps, now.left),
+        )
+        return now, jnp.where(free, client, row), gone + jnp.sum(free, dtype=jnp.int32)
+
+    def next_return(loop, _):
+        # These became free without a step of the server since, so clients that take them have the current model.
+        _, soonest = _clock.next_to_finish(loop[0].due, loop[0].taken)
+        now, row, gone = fill(loop, ~loop[0].taken & (loop[0].due < soonest))
+        place, _ = _clock.next_to_finish(now.due, now.taken, now.turn)
+        event = _Returns(place, row[place], (steps - now.left[place]).astype(float))
+        return (now._replace(taken=now.taken.at[place].set(False)), row, gone), (event, now.due[place])
+
+    no_row = jnp.full(concurrency, -1, jnp.int32)  # [M], the row in the cohort of those that start this round
+    # A place that stayed free for want of clients is taken now, not when it became free.
+    places = places._replace(due=jnp.where(places.taken, places.due, 0.0))
+    ready = fill((places, no_row, jnp.zeros((), jnp.int32)), ~places.taken)
+    awaited = jnp.all(ready[0].taken)
+    loop, (returns, times) = jax.lax.scan(next_return, ready, length=buffer)
+    places, row, gone = tree.select(awaited, loop, ready)
+    elapsed = jnp.where(awaited, times[-1], 0.0)
+    in_flight = jnp.where(places.taken & (row >= 0), row, count)
+    nowhere = jnp.full(count, concurrency, jnp.int32)
+    return _Events(
+        places=places._replace(due=places.due - elapsed),
+        returns=returns,
+        awaited=awaited,
+        elapsed=elapsed,
+        gone=gone,
+        out=jnp.zeros(count, bool).at[queue].set(jnp.arange(count) < gone),
+        place=nowhere.at[in_flight].set(jnp.arange(concurrency, dtype=jnp.int32), mode="drop"),
+    )
