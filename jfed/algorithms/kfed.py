@@ -153,9 +153,10 @@ def _over_clients(own: jax.Array, sizes: jax.Array, clusters: int) -> tuple[jax.
 
 def _of_examples(flat: Population, kept: Tree, belongs: jax.Array) -> jax.Array:
     """The cluster of each example: that of its client's nearest centre."""
-    order = jnp.argsort(flat.start)
     row = jnp.arange(flat.examples.shape[0])
-    owner = order[jnp.clip(jnp.searchsorted(flat.start[order], row, side="right") - 1, 0)]
+    start = jnp.where(flat.size > 0, flat.start, row.size)  # a client without examples may start anywhere
+    order = jnp.argsort(start)
+    owner = order[jnp.clip(jnp.searchsorted(start[order], row, side="right") - 1, 0)]
     has = (row >= flat.start[owner]) & (row < flat.start[owner] + flat.size[owner])
 
     def one(given: tuple) -> jax.Array:

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed import algorithms, data
+from jfed import algorithms, core, data
 from jfed.clients import lanes, vectorised
 
 KEY = jax.random.key(2)
@@ -38,9 +38,9 @@ def test_one_client_runs_lloyds_method():
     """Of a single client the centres are fixed points: each the mean of its examples."""
     rng = np.random.default_rng(0)
     x = blobs(rng, np.repeat(np.arange(3), 50), 8 * np.eye(3, 5))
-    found = algorithms.kfed(
-        data.population({"x": x}, [150]), KEY, clusters=3, own=3, iterations=20, client_map=vectorised()
-    )
+    population = core.Population({"x": x}, np.int32([0, 70]), np.int32([150, 0]))  # an empty client owns no row
+    found = algorithms.kfed(population, KEY, clusters=3, own=3, iterations=20, client_map=vectorised())
+    assert np.min(found.examples) == 0
     means = [x[np.asarray(found.examples) == i].mean(0) for i in range(3)]
     np.testing.assert_allclose(found.centres, means, atol=1e-4)
     np.testing.assert_allclose(found.own[0], found.centres, atol=1e-6)
