@@ -86,11 +86,9 @@ def together(metrics: list[dict]) -> dict:
     total = {name: sum(m[name] for m in metrics) for name in ("reports", "dropped", "steps")}
     if "answered" in metrics[0]:
         total["answered"] = jnp.any(jnp.stack([m["answered"] for m in metrics]), 0)
-    reports = jnp.stack([m["reports"] for m in metrics])
-    losses = jnp.stack([m["loss"] for m in metrics])
-    present = reports > 0
-    present &= jnp.isfinite(losses)
-    loss = jnp.sum(jnp.where(present, reports * losses, 0.0)) / jnp.maximum(jnp.sum(jnp.where(present, reports, 0)), 1)
+    reports, losses = (jnp.stack([m[name] for m in metrics]) for name in ("reports", "loss"))
+    present = (reports > 0) & jnp.isfinite(losses)
+    loss = tree.ratio(jnp.sum(reports * losses, where=present), jnp.sum(reports, where=present))
     kinds = [m["traffic"] for m in metrics]  # a client is of one kind, and 0 in the others
     traffic = Traffic(kinds[0].ids, up=sum(t.up for t in kinds), down=sum(t.down for t in kinds))
     return {"loss": jnp.where(jnp.any(present), loss, jnp.nan), **total, "traffic": traffic}
@@ -101,8 +99,7 @@ def check(
 ) -> np.ndarray:
     """The kinds [N] of the clients, as numpy; a `ValueError` if a setting of `where` cannot be."""
     kind_of, count = np.asarray(kind_of), len(kinds)
-    known = np.issubdtype(kind_of.dtype, np.integer) and np.all((kind_of >= 0) & (kind_of < count))
-    if kind_of.ndim != 1 or not known or set(kind_of.tolist()) != set(range(count)):
+    if kind_of.ndim != 1 or not np.issubdtype(kind_of.dtype, np.integer) or set(kind_of.tolist()) != set(range(count)):
         raise ValueError(
             f"{where}(kind_of={_validate.shown(kind_of, str)}): one number in [0, {count}) for each client, "
             "and a client of each kind."

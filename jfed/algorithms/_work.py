@@ -1,5 +1,6 @@
 """Changes that several methods make to the work of a client."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -11,7 +12,6 @@ from jfed import _optimizer, statistics, tree
 from jfed._influence import OwnNoise, check_examples
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Tree
-from jfed.local.gradients import Gradient
 
 _SMALL = 2.0**-10
 """The gradient that measures a path: so small that no link clips it."""
@@ -87,14 +87,19 @@ def _by_part(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def remade(where: str, work: ClientWork, *, gradient: Callable = same, optimizer: Callable = same) -> ClientWork:
-    """The same work with another gradient or client optimizer, each made out of the one it has."""
+def remade(where: str, work: ClientWork, *, gradient: Callable | None = None, optimizer: Callable = same) -> ClientWork:
+    """The same work with another gradient or client optimizer, each made out of the one it has.
+
+    `gradient` takes the work's own, then the arguments of a `Gradient`: `(gradient, shared, client, params, batch)`.
+    """
     if work.remake is None:
         raise ValueError(
             f"{where}(work): this work does not say how to remake it; make it with local.sgd or local.full_batch, or "
             "give yours a `remake`."
         )
-    return work.remake(lambda g, o: (gradient(g), statistics.beside(optimizer(o))))
+    return work.remake(
+        lambda g, o: (functools.partial(gradient, g) if gradient else g, statistics.beside(optimizer(o)))
+    )
 
 
 def optimizer_of(where: str, work: ClientWork) -> optax.GradientTransformationExtraArgs:
@@ -127,22 +132,24 @@ def seen_as(work: ClientWork, view: Callable[[Shared, Cohort], Shared]) -> Clien
 def corrected(where: str, work: ClientWork, term: Callable[[Shared, Cohort, Tree], Tree]) -> ClientWork:
     """The same work, which descends its gradient plus `term(shared, client, params)`, running statistics excepted."""
 
-    def change(gradient):
-        def gradient_fn(shared, client, params, batch):
-            sums = gradient(shared, client, params, batch)
-            added = tree.without_running(term(shared, client, params))
-            return sums._replace(
-                gradient=jax.tree.map(lambda g, a: g + (sums.examples * a).astype(g.dtype), sums.gradient, added)
-            )
+    def gradient_fn(gradient, shared, client, params, batch):
+        sums = gradient(shared, client, params, batch)
+        added = tree.without_running(term(shared, client, params))
+        total = jax.tree.map(lambda g, a: g + (sums.examples * a).astype(g.dtype), sums.gradient, added)
+        return sums._replace(gradient=total)
 
-        return gradient_fn
-
-    return remade(where, work, gradient=change)
+    return remade(where, work, gradient=gradient_fn)
 
 
-def summed(client_map: ClientMap, ask: Callable[[Shared, Cohort], Tree], shared: Shared, clients: Cohort) -> Tree:
-    """The sum of `ask(shared, client)` over clients, which take no local step."""
-    work = ClientWork(jnp.zeros_like, lambda *_: (), lambda *_: (), lambda shared, client, _: ((), ask(shared, client)))
+def weighted_sum(client_map: ClientMap, ask: Callable, shared: Shared, clients: Cohort) -> tuple[Tree, jax.Array]:
+    """Sums `ask(shared, client)` by weight, and the weights, over clients whose answer is finite; they take no step."""
+
+    def finish_fn(shared, client, carry):
+        answer = ask(shared, client)
+        weighted = jax.tree.map(lambda x: client.weight * x, answer), client.weight
+        return (), tree.select(tree.all_finite(answer) & (client.weight > 0), weighted, tree.zeros(weighted))
+
+    work = ClientWork(jnp.zeros_like, lambda *_: (), lambda *_: (), finish_fn)
     return client_map(work, shared, clients._replace(steps=jnp.zeros_like(clients.steps)))[1]
 
 
@@ -175,19 +182,16 @@ def measured(where: str, work: ClientWork) -> tuple[ClientWork, Callable[[Tree],
     def unit(params: Tree) -> float:
         return 1.0 if any(_optimizer.state_has(optimizer, params, kind) for kind in _SCALE_FREE) else _SMALL
 
-    def change(gradient: Gradient) -> Gradient:
-        def gradient_fn(shared, client, params, batch):
-            sums = gradient(shared._replace(params=shared.params["model"]), client, params["model"], batch)
-            one = unit(params["model"]) * sums.examples
-            if _optimizer.state_has(optimizer, params["model"], optax.ApplyIfFiniteState):
-                one = jnp.where(tree.all_finite(sums.gradient), one, jnp.nan)  # a step left out leads nowhere
-            ahead = jax.tree.map(lambda x: jnp.full_like(x, 1) * one, params["length"])
-            return sums._replace(gradient={"model": sums.gradient, "length": ahead})
-
-        return gradient_fn
+    def gradient_fn(gradient, shared, client, params, batch):
+        sums = gradient(shared._replace(params=shared.params["model"]), client, params["model"], batch)
+        one = unit(params["model"]) * sums.examples
+        if _optimizer.state_has(optimizer, params["model"], optax.ApplyIfFiniteState):
+            one = jnp.where(tree.all_finite(sums.gradient), one, jnp.nan)  # a step left out leads nowhere
+        ahead = jax.tree.map(lambda x: jnp.full_like(x, 1) * one, params["length"])
+        return sums._replace(gradient={"model": sums.gradient, "length": ahead})
 
     # Apart, so that a link that looks at all of a tree, as clipping by its norm does, does not see the number.
-    both = remade(where, work, gradient=change, optimizer=lambda o: side_by_side(model=o, length=o))
+    both = remade(where, work, gradient=gradient_fn, optimizer=lambda o: side_by_side(model=o, length=o))
     both = seen_as(
         both, lambda shared, client: shared._replace(params={"model": shared.params, "length": lengths(shared.params)})
     )
@@ -225,3 +229,13 @@ def side_by_side(**optimizers: optax.GradientTransformation) -> optax.GradientTr
 def scaled(by: jax.Array, params: Tree) -> Tree:
     """Every leaf times a number, in its own dtype."""
     return jax.tree.map(lambda x: (by * x).astype(x.dtype), params)
+
+
+def chosen(params: Tree, holds: Callable[[str], bool]) -> Tree:
+    """The leaves for whose path, such as `"dense/kernel"`, a condition holds, with None for the others."""
+    return jax.tree.map_with_path(lambda path, x: x if holds(tree.name_of(path)) else None, params)
+
+
+def merged(some: Tree, others: Tree) -> Tree:
+    """`some`, with the leaves of `others` where it has None."""
+    return jax.tree.map(lambda a, b: b if a is None else a, some, others, is_leaf=lambda x: x is None)

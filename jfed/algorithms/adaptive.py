@@ -30,7 +30,8 @@ def fedadagrad(work: ClientWork, *, learning_rate: optax.ScalarOrSchedule, tau: 
 
     It has no momentum, as in the paper's runs. Arguments are those of `fedadam`.
     """
-    return _adaptive("fedadagrad", work, lambda v, d2: v + d2, learning_rate, 0.0, 0.0, tau, options)
+    server = _server("fedadagrad", lambda v, d2: v + d2, learning_rate, 0.0, 0.0, tau)
+    return specialised("fedadagrad", work, options, server=server)
 
 
 def fedadam(
@@ -52,7 +53,8 @@ def fedadam(
       tau: adaptivity; the smaller, the more adaptive.
       **options: those of `fedavg`.
     """
-    return _adaptive("fedadam", work, lambda v, d2: b2 * v + (1 - b2) * d2, learning_rate, b1, b2, tau, options)
+    server = _server("fedadam", lambda v, d2: b2 * v + (1 - b2) * d2, learning_rate, b1, b2, tau)
+    return specialised("fedadam", work, options, server=server)
 
 
 def fedyogi(
@@ -68,23 +70,13 @@ def fedyogi(
 
     Arguments are those of `fedadam`.
     """
-
-    def second_moment(v, d2):
-        return v - (1 - b2) * d2 * jnp.sign(v - d2)
-
-    return _adaptive("fedyogi", work, second_moment, learning_rate, b1, b2, tau, options)
+    server = _server("fedyogi", lambda v, d2: v - (1 - b2) * d2 * jnp.sign(v - d2), learning_rate, b1, b2, tau)
+    return specialised("fedyogi", work, options, server=server)
 
 
-def _adaptive(
-    name: str,
-    work: ClientWork,
-    second_moment: Callable[[jax.Array, jax.Array], jax.Array],
-    learning_rate: optax.ScalarOrSchedule,
-    b1: float,
-    b2: float,
-    tau: float,
-    options: dict[str, Any],
-) -> Algorithm:
+def _server(
+    name: str, second_moment: Callable, learning_rate: optax.ScalarOrSchedule, b1: float, b2: float, tau: float
+) -> optax.GradientTransformationExtraArgs:
     _optimizer.check_rate(name, learning_rate, "a good start is 0.01")
     _validate.positive(name, "tau", tau, "the paper's runs use 1e-5 to 1e-1")
     _validate.within(name, "b1", b1, 0.0, 1.0, "0.9 is usual")
@@ -106,4 +98,4 @@ def _adaptive(
         updates = jax.tree.map(lambda m, v: (-eta * m / (jnp.sqrt(v) + tau)).astype(m.dtype), m, v)
         return updates, {"m": m, "v": v}
 
-    return specialised(name, work, options, server=optax.GradientTransformationExtraArgs(init_fn, update_fn))
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)

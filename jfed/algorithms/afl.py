@@ -46,25 +46,23 @@ def afl(work: ClientWork, *, learning_rate: float, num_clients: int, **options) 
     def update_fn(mean, state, params=None, **extra_args):
         return server.update(scaled(tree.ratio(1.0, mean["share"]), mean["delta"]), state, params, **extra_args)
 
-    inner = equally_weighted(
-        specialised(
-            "afl",
-            work._replace(finish=finish_fn),
-            options,
-            parts=("delta",),
-            server=optax.GradientTransformationExtraArgs(server.init, update_fn),
-            num_clients=num_clients,
-            memory=ReadByServer(lambda params: jnp.full((), 1.0 / num_clients)),
-            message=lambda params: {"delta": params, "share": jnp.zeros(())},
-            normalise_by=None,  # it would cancel: the server divides one sum by another
-        )
+    inner = specialised(
+        "afl",
+        work._replace(finish=finish_fn),
+        options,
+        parts=("delta",),
+        server=optax.GradientTransformationExtraArgs(server.init, update_fn),
+        num_clients=num_clients,
+        memory=ReadByServer(lambda params: jnp.full((), 1.0 / num_clients)),
+        message=lambda params: {"delta": params, "share": jnp.zeros(())},
+        normalise_by=None,  # it would cancel: the server divides one sum by another
     )
 
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         state, metrics = inner.round(state, cohort, key)
         return state._replace(memory=project(state.memory)), metrics
 
-    return inner._replace(round=round_fn)
+    return equally_weighted(inner._replace(round=round_fn))
 
 
 def project(v: jax.Array) -> jax.Array:

@@ -32,21 +32,18 @@ def apfl(work: ClientWork, *, alpha: float, num_clients: int, alpha_learning_rat
     _validate.at_least_zero("apfl", "alpha_learning_rate", alpha_learning_rate, "0 keeps alpha fixed")
     within_bounds = optax.stateless(lambda slope, alpha: clipped(alpha - alpha_learning_rate * slope) - alpha)
 
-    def change(gradient):
-        def gradient_fn(shared, client, params, batch):
-            shared = shared._replace(params=shared.params["w"])
-            sums = gradient(shared, client, params["w"], batch)
-            at_mixture = gradient(shared, client, mix(params["alpha"], params["v"], params["w"]), batch).gradient
-            slopes = jax.tree.map(
-                lambda v, w, g: jnp.vdot(v - w, g), params["v"], params["w"], tree.without_running(at_mixture)
-            )
-            slope = sum(jax.tree.leaves(slopes)).astype(params["alpha"].dtype)
-            own = tree.with_running(scaled(params["alpha"], at_mixture), at_mixture)
-            return sums._replace(gradient={"w": sums.gradient, "v": own, "alpha": slope})
+    def gradient_fn(gradient, shared, client, params, batch):
+        shared = shared._replace(params=shared.params["w"])
+        sums = gradient(shared, client, params["w"], batch)
+        at_mixture = gradient(shared, client, mix(params["alpha"], params["v"], params["w"]), batch).gradient
+        slopes = jax.tree.map(
+            lambda v, w, g: jnp.vdot(v - w, g), params["v"], params["w"], tree.without_running(at_mixture)
+        )
+        slope = sum(jax.tree.leaves(slopes)).astype(params["alpha"].dtype)
+        own = tree.with_running(scaled(params["alpha"], at_mixture), at_mixture)
+        return sums._replace(gradient={"w": sums.gradient, "v": own, "alpha": slope})
 
-        return gradient_fn
-
-    inner = remade("apfl", work, gradient=change, optimizer=lambda o: side_by_side(w=o, v=o, alpha=within_bounds))
+    inner = remade("apfl", work, gradient=gradient_fn, optimizer=lambda o: side_by_side(w=o, v=o, alpha=within_bounds))
     inner = seen_as(inner, lambda shared, client: shared._replace(params={"w": shared.params, **client.state}))
 
     def finish_fn(shared, client, carry):

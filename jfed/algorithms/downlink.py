@@ -76,7 +76,8 @@ def compressed_downlink(
         model, metrics = algorithm.round(state.model._replace(known=sender.known), cohort, key)
         _validate.no_auction("compressed_downlink", metrics)
 
-        model_bytes = tree.number_of_bytes(tree.nbytes(w) if whole is None else _size(whole, w))
+        as_whole = w if whole is None else jax.eval_shape(lambda w: whole.update(w, whole.init(w), w)[0], w)
+        model_bytes = tree.number_of_bytes(compress.nbytes(as_whole))
         held = jnp.where(in_range, tree.take(state.held, cohort.ids), -1)
         missed = tree.bytes_of_changes(t + 1 - held, compress.nbytes(message), model_bytes)
         has_data, traffic = cohort.size > 0, metrics["traffic"]
@@ -93,8 +94,3 @@ def compressed_downlink(
         # A client merges what is its own with what it knows.
         None if personal is None else lambda state, i: personal(state.model._replace(params=state.sender.known), i),
     )
-
-
-def _size(link: optax.GradientTransformation, params: Tree) -> int:
-    message = jax.eval_shape(lambda params: link.update(params, link.init(params), params)[0], params)
-    return compress.nbytes(message)

@@ -23,15 +23,8 @@ def fedasync(
     """FedAsync: mixes in every model as it arrives, `x <- (1 - alpha_t) x + alpha_t x_new`, `alpha_t = alpha s(age)`.
 
     The paper's clients train with a proximal term: `optax.chain(local.proximal(rho), optax.sgd(...))`.
-    Metrics and the meaning of a cohort are as in `fedbuff`.
-
-    Args:
-      work: usually `local.sgd(...)`.
-      concurrency: clients out at once, M.
-      mixing: alpha, in (0, 1].
-      duration: how long each client is away.
-      staleness: s; by default the paper's polynomial with a = 0.5.
-      **options: `uplink`, `client_map` and `num_clients` of `federated`.
+    `mixing` is alpha, in (0, 1], and `staleness` is s, by default the paper's polynomial with a = 0.5. Other arguments,
+    metrics and the meaning of a cohort are as in `fedbuff`.
     """
     _validate.positive("fedasync", "mixing", mixing, "0.6 is usual")
     _validate.within("fedasync", "mixing", mixing, 0.0, 1.0, "0.6 is usual")

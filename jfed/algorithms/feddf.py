@@ -7,6 +7,7 @@ Notation: N clients, K kinds of model, P public examples, S of them used in a ro
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -71,19 +72,15 @@ def feddf(
         server = optax.GradientTransformationExtraArgs(init_fn, update_fn)
         return specialised("feddf", kind.work, options, server=server, decode=decode, normalise_by=None)
 
-    def agree(kind: Kind, params: Tree, key: jax.Array, x: jax.Array, target: jax.Array) -> Tree:
-        def divergence(params, x, target):
-            log_p = jax.nn.log_softmax(kind.apply(params, x))
-            return jnp.mean(jnp.sum(jax.scipy.special.xlogy(target, target) - target * log_p, -1))
-
-        return train(divergence, distill, params, key, x, target, distill_epochs, distill_batch)
+    def divergence(kind: Kind, params: Tree, x: jax.Array, target: jax.Array) -> jax.Array:
+        log_p = jax.nn.log_softmax(kind.apply(params, x))
+        return jnp.mean(jnp.sum(jax.scipy.special.xlogy(target, target) - target * log_p, -1))
 
     inner = [own(kind) for kind in kinds]
 
     def round_fn(state: ByKind, cohort: Cohort, key: jax.Array) -> tuple[ByKind, dict]:
         parts = by_kind(cohort, kind_of)
         rounds = [a.round(s, part, key) for a, s, part in zip(inner, state.kinds, parts, strict=True)]
-        metrics = [m for _, m in rounds]
         # A kind without reports still holds what an earlier round left.
         weights = [jnp.where(m["reports"] > 0, s.server["weight"], 0.0) for s, m in rounds]
         total = sum(weights)
@@ -92,9 +89,10 @@ def feddf(
         x = public[public_rows(key, public, public_size)]
         after = []
         for k, (kind, (s, _)) in enumerate(zip(kinds, rounds, strict=True)):
-            taught = agree(kind, s.params, jax.random.fold_in(jax.random.fold_in(key, _keys.TEACH), k), x, target)
+            loss, own_key = partial(divergence, kind), jax.random.fold_in(jax.random.fold_in(key, _keys.TEACH), k)
+            taught = train(loss, distill, s.params, own_key, x, target, distill_epochs, distill_batch)
             after.append(s._replace(params=tree.select(total > 0, taught, s.params)))
-        return ByKind(tuple(after)), together(metrics)
+        return ByKind(tuple(after)), together([m for _, m in rounds])
 
     return Algorithm(
         init_of(inner),

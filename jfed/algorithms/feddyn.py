@@ -43,14 +43,13 @@ def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options) -> Al
         h = jax.tree.map(lambda h, d: (h + alpha * reports / num_clients * d).astype(h.dtype), h, mean)
         return jax.tree.map(lambda d, h: (-d - h / alpha).astype(d.dtype), mean, h), h
 
-    return equally_weighted(
-        specialised(
-            "feddyn",
-            inner._replace(finish=finish_fn),
-            options,
-            server=optax.GradientTransformationExtraArgs(optax.tree.zeros_like, update_fn),
-            num_clients=num_clients,
-            memory=optax.tree.zeros_like,
-            normalise_by=None,  # the server needs the mean over the clients that report
-        )
+    method = specialised(
+        "feddyn",
+        inner._replace(finish=finish_fn),
+        options,
+        server=optax.GradientTransformationExtraArgs(optax.tree.zeros_like, update_fn),
+        num_clients=num_clients,
+        memory=optax.tree.zeros_like,
+        normalise_by=None,  # the server needs the mean over the clients that report
     )
+    return equally_weighted(method)

@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cores, _validate, tree
-from jfed.algorithms._work import seen_as, specialised
+from jfed.algorithms._work import chosen, merged, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.statistics import Running, is_running
 
@@ -65,27 +65,19 @@ def fedu(
 ) -> Algorithm:
     """FedU; with an infinite `threshold` it is FedAvg.
 
-    Args:
-      work: as in `fedema`.
-      is_predictor: whether a leaf belongs to the predictor, by its path, such as `"predictor/kernel"`.
-      threshold: a client whose other leaves are farther than this from the global ones keeps its predictor.
-      num_clients: clients in the population, N.
-      **options: those of `fedavg`, and `server`.
+    `is_predictor` tells whether a leaf belongs to the predictor, by its path, such as `"predictor/kernel"`. A client
+    whose other leaves are farther than `threshold` from the global ones keeps its predictor. Other arguments are those
+    of `fedema`.
     """
-    if not threshold >= 0:
-        raise ValueError(f"fedu(threshold={threshold}): it must be at least 0; float('inf') is FedAvg.")
+    _validate.within("fedu", "threshold", threshold, 0.0, jnp.inf, "float('inf') is FedAvg")
 
     def mixed(held: Tree, params: Tree) -> tuple[Tree, Tree]:
-        mask = jax.tree.map_with_path(lambda path, _: bool(is_predictor(tree.name_of(path))), params)
-        if len(set(jax.tree.leaves(mask))) != 2:
+        predictor = chosen(held["model"], is_predictor)
+        if len(jax.tree.leaves(predictor)) in (0, len(jax.tree.leaves(params))):
             raise ValueError("fedu(is_predictor): it holds for no leaf or for all; name some, and leave others.")
-        others = jax.tree.map(lambda flag, w: jnp.zeros_like(w) if flag else w, mask, params)
-        own = jax.tree.map(lambda flag, w: jnp.zeros_like(w) if flag else w, mask, held["model"])
-        keeps = (held["rounds"] > 0) & (_distance(others, own) > threshold)
-        begins = jax.tree.map(
-            lambda flag, w, mine: jnp.where(keeps, mine, w) if flag else w, mask, params, held["model"]
-        )
-        return begins, {}
+        kept = merged(predictor, params)  # differs from the client's model in the other leaves alone
+        keeps = (held["rounds"] > 0) & (_distance(kept, held["model"]) > threshold)
+        return tree.select(keeps, kept, params), {}
 
     return _keeping("fedu", work, mixed, {}, num_clients, options)
 

@@ -100,37 +100,34 @@ def fedmatch(
         )
         return total + sum(jax.tree.leaves(penalties))
 
-    def change(gradient: Gradient) -> Gradient:
-        def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
-            sigma, psi = params["sigma"], params["psi"]
-            examples, real, key = batch(0)
-            num_classes = jax.eval_shape(logits, add(sigma, psi), examples["x"]).shape[-1]
+    def gradient_fn(gradient: Gradient, shared: Shared, client: Cohort, params: Tree, batch: Callable) -> Sums:
+        sigma, psi = params["sigma"], params["psi"]
+        examples, real, key = batch(0)
+        num_classes = jax.eval_shape(logits, add(sigma, psi), examples["x"]).shape[-1]
 
-            def unlabelled(y: jax.Array) -> jax.Array:
-                return _labels.read("fedmatch", y, num_classes)[1]
+        def unlabelled(y: jax.Array) -> jax.Array:
+            return _labels.read("fedmatch", y, num_classes)[1]
 
-            def with_labels(ahead: int) -> Batch:
-                rows, valid, drawn = batch(ahead)
-                missing = unlabelled(rows["y"])
-                return Batch(rows | {"y": jnp.where(missing, 0, rows["y"])}, valid & ~missing, drawn)
+        def with_labels(ahead: int) -> Batch:
+            rows, valid, drawn = batch(ahead)
+            missing = unlabelled(rows["y"])
+            return Batch(rows | {"y": jnp.where(missing, 0, rows["y"])}, valid & ~missing, drawn)
 
-            both = shared._replace(params=add(shared.params["sigma"], shared.params["psi"]))
-            sums = gradient(both, client, add(sigma, psi), with_labels)
-            others, valid = client.state["helpers"], client.state["there"]
-            known = ~real | ~unlabelled(examples["y"])
-            value, own = jax.value_and_grad(without_labels)(
-                psi, jax.lax.stop_gradient(sigma), others, valid, examples["x"], jax.random.fold_in(key, 1), known
-            )
-            count = jnp.maximum(jnp.sum(real), 1).astype(float)
-            mean = mean_of(sums)
-            taught = tree.with_running(jax.tree.map(lambda g: labelled * g, mean), mean)
-            own = tree.wide(tree.without_running(own))
-            moves = scaled(count, {"sigma": taught, "psi": own})
-            return Sums(moves, count * (labelled * tree.ratio(sums.loss, sums.examples) + value), count)
+        both = shared._replace(params=add(shared.params["sigma"], shared.params["psi"]))
+        sums = gradient(both, client, add(sigma, psi), with_labels)
+        others, valid = client.state["helpers"], client.state["there"]
+        known = ~real | ~unlabelled(examples["y"])
+        value, own = jax.value_and_grad(without_labels)(
+            psi, jax.lax.stop_gradient(sigma), others, valid, examples["x"], jax.random.fold_in(key, 1), known
+        )
+        count = jnp.maximum(jnp.sum(real), 1).astype(float)
+        mean = mean_of(sums)
+        taught = tree.with_running(jax.tree.map(lambda g: labelled * g, mean), mean)
+        own = tree.wide(tree.without_running(own))
+        moves = scaled(count, {"sigma": taught, "psi": own})
+        return Sums(moves, count * (labelled * tree.ratio(sums.loss, sums.examples) + value), count)
 
-        return gradient_fn
-
-    inner = remade("fedmatch", work, gradient=change)
+    inner = remade("fedmatch", work, gradient=gradient_fn)
 
     def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[Tree, Tree]:
         update, added = inner.finish(shared, client, carry)

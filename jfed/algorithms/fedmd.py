@@ -17,7 +17,7 @@ import optax
 from jfed import _keys, _optimizer, tree
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._stages import ReadByServer
-from jfed.algorithms._work import NO_MESSAGE, same, specialised, summed
+from jfed.algorithms._work import NO_MESSAGE, same, specialised, weighted_sum
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
 
@@ -42,21 +42,8 @@ def fedmd(
     The paper trains every client to convergence beforehand: start from such models, or let a few rounds
     of `local_only` pass.
 
-    `init` takes a tuple of params, one for each kind. `params` is the mean model of the first kind;
-    `personal(state, i)` is client i's model; with several kinds, i must be known outside a compiled program.
-
-    `public` becomes a constant of the compiled program: some thousands of examples. All kinds must count the
-    same local steps for a client.
-
-    Args:
-      kinds: the K kinds.
-      kind_of: [N] kind of every client.
-      public: [P, ...] inputs.
-      public_size: S.
-      digest: the optimizer of the digest, anew each round.
-      digest_epochs: passes over the S examples.
-      digest_batch: examples a step of it; must divide S.
-      **options: `client_map` of `federated`.
+    `params` is the mean model of the first kind, and `personal(state, i)` client i's model. `init`, the limits and the
+    arguments are those of `feddf`, with `digest` for `distill`; the only option is `client_map`.
     """
     public = jnp.asarray(public)
     kind_of = check("fedmd", kinds, kind_of, public, public_size, digest_epochs, digest_batch)
@@ -94,17 +81,11 @@ def fedmd(
             **NO_MESSAGE,
         )
 
-    def scores(kind: Kind, memory: Tree, cohort: Cohort, rows: jax.Array) -> dict[str, jax.Array]:
+    def scores(kind: Kind, memory: Tree, cohort: Cohort, rows: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Weighted sum of the clients' scores on the public examples `rows`, and of their weights."""
-
-        def ask(shared, client):
-            logits = tree.wide(kind.apply(client.state, public[shared.extra]))
-            sound = tree.all_finite(logits) & (client.weight > 0)
-            weighted = {"scores": client.weight * logits, "weight": client.weight}
-            return jax.tree.map(lambda x: jnp.where(sound, x, 0.0), weighted)
-
         clients = cohort._replace(examples=(), state=tree.take(memory, cohort.ids))
-        return summed(client_map, ask, Shared((), cohort.examples, jax.random.key(0), jnp.int32(0), rows), clients)
+        shared = Shared((), cohort.examples, jax.random.key(0), jnp.int32(0), rows)
+        return weighted_sum(client_map, lambda s, c: tree.wide(kind.apply(c.state, public[s.extra])), shared, clients)
 
     inner = [own(kind) for kind in kinds]
 
@@ -112,17 +93,14 @@ def fedmd(
         rows = public_rows(key, public, public_size)
         parts = by_kind(cohort, kind_of)
         asked = [scores(kind, s.memory, part, rows) for kind, s, part in zip(kinds, state.kinds, parts, strict=True)]
-        total = jax.tree.map(lambda *x: sum(x), *asked)
-        taught = {"rows": rows, "scores": tree.ratio(total["scores"], total["weight"]), "scored": total["weight"] > 0}
-        after, metrics = [], []
-        for algorithm, s, part in zip(inner, state.kinds, parts, strict=True):
-            s, m = algorithm.round(s._replace(server=taught), part, key)
-            after.append(s._replace(server=()))
-            sent = tree.nbytes(taught["scores"])
-            up = tree.count_bytes(sent, part.weight != 0)
-            down = tree.count_bytes(sent + tree.nbytes(rows), part.size > 0)
-            metrics.append(m | {"traffic": Traffic(cohort.ids, up, down)})
-        return ByKind(tuple(after)), together(metrics)
+        total, weight = jax.tree.map(lambda *x: sum(x), *asked)
+        taught = {"rows": rows, "scores": tree.ratio(total, weight), "scored": weight > 0}
+        rounds = [a.round(s._replace(server=taught), p, key) for a, s, p in zip(inner, state.kinds, parts, strict=True)]
+        after = ByKind(tuple(s._replace(server=()) for s, _ in rounds))
+        sent, has_kind = tree.nbytes(total), cohort.ids < len(kind_of)
+        up = tree.count_bytes(sent, has_kind & (cohort.weight != 0))
+        down = tree.count_bytes(sent + tree.nbytes(rows), has_kind & (cohort.size > 0))
+        return after, together([m for _, m in rounds]) | {"traffic": Traffic(cohort.ids, up, down)}
 
     def personal(state: ByKind, i: int) -> Tree:
         return tree.take(state.kinds[kind_of_client("fedmd", kind_of, i)].memory, i)

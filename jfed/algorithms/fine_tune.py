@@ -12,10 +12,10 @@ import optax
 
 from jfed import tree
 from jfed.algorithms._stages import sending
-from jfed.algorithms._work import remade, seen_as, specialised
+from jfed.algorithms._work import chosen, merged, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
-from jfed.local.gradients import Batch, Gradient, Sums
+from jfed.local.gradients import Gradient, Sums
 
 
 def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any) -> Algorithm:
@@ -28,34 +28,25 @@ def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any
     """
 
     def trained(params: Tree) -> Tree:
-        """The trained leaves, with None for the others."""
-        return jax.tree.map_with_path(lambda path, x: x if trains(tree.name_of(path)) else None, params)
+        some = chosen(params, trains)
+        if not jax.tree.leaves(some):
+            names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
+            raise ValueError(f"fine_tune(trains): it holds for none of {names}; name one.")
+        return some
 
-    def whole(some: Tree, params: Tree) -> Tree:
-        return jax.tree.map(lambda a, b: b if a is None else a, some, params, is_leaf=lambda x: x is None)
-
-    def of_some(gradient: Gradient) -> Gradient:
-        def gradient_fn(shared: Shared, client: Cohort, some: Tree, batch: Callable[[int], Batch]) -> Sums:
-            sums = gradient(shared, client, whole(some, shared.extra), batch)
-            return sums._replace(gradient=trained(sums.gradient))
-
-        return gradient_fn
+    def of_some(gradient: Gradient, shared: Shared, client: Cohort, some: Tree, batch: Callable) -> Sums:
+        sums = gradient(shared, client, merged(some, shared.extra), batch)
+        return sums._replace(gradient=trained(sums.gradient))
 
     def some_of(shared: Shared, client: Cohort) -> Shared:
         return shared._replace(params=trained(shared.params), extra=shared.params)
 
-    server = optax.stateless(lambda mean, params: whole(jax.tree.map(jnp.negative, mean), tree.zeros(params)))
+    server = optax.stateless(lambda mean, params: merged(jax.tree.map(jnp.negative, mean), tree.zeros(params)))
     training = seen_as(remade("fine_tune", work, gradient=of_some), some_of)
     method = specialised("fine_tune", training, options, server=server, message=trained)
-
-    def init_fn(params: Tree) -> FederatedState:
-        if not jax.tree.leaves(trained(params)):
-            names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
-            raise ValueError(f"fine_tune(trains): it holds for none of {names}; name one.")
-        return method.init(params)
 
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         after, metrics = method.round(state, cohort, key)
         return after, sending(trained(state.params), state, cohort, metrics)
 
-    return method._replace(init=init_fn, round=round_fn)
+    return method._replace(round=round_fn)

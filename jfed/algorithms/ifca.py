@@ -82,8 +82,7 @@ def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Alg
     )
 
     def most_taken(state):
-        known = (state.memory[:, None] == jnp.arange(clusters)[None]).astype(jnp.int32)
-        return jnp.argmax(jnp.sum(known, 0))
+        return jnp.argmax(jnp.sum(jax.nn.one_hot(state.memory, clusters, dtype=jnp.int32), 0))
 
     def personal(state, i):
         cluster = state.memory[i]

@@ -31,10 +31,10 @@ import optax
 
 from jfed import _keys, _validate, tree
 from jfed.algorithms._stages import sending
-from jfed.algorithms._work import remade, seen_as, specialised
+from jfed.algorithms._work import chosen, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
-from jfed.local.gradients import Batch, Gradient, Sums
+from jfed.local.gradients import Gradient, Sums
 
 
 class Adapted(NamedTuple):
@@ -43,10 +43,6 @@ class Adapted(NamedTuple):
     model: Tree
     a: Tree  # [m, r]
     b: Tree  # [r, n]
-
-
-Merge = Callable[[Adapted, dict, jax.Array], Adapted]
-"""`(adapted, means, key) -> adapted`: what the server makes of a round."""
 
 
 def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any) -> Algorithm:
@@ -119,7 +115,7 @@ def _lora(
     work: ClientWork,
     rank: int,
     adapts: Callable[[str], bool] | None,
-    merge: Merge,
+    merge: Callable[[Adapted, dict, jax.Array], Adapted],  # (adapted, means, key): what the server makes of a round
     options: dict[str, Any],
     *,
     means: tuple[str, ...],  # over clients, that `merge` needs: of "a", "b" and "product"
@@ -132,10 +128,18 @@ def _lora(
     one_by_one = not (options.get("aggregator") or options.get("summed_as"))  # the server knows each client's factors
     _validate.at_least_one(where, "rank", rank, "8 is usual")
 
-    def factors(shared: Shared, client: Cohort) -> Shared:
-        """The factors in place of the model, which the gradient finds beside what the method sends."""
-        now: Adapted = shared.params
-        return shared._replace(params={"b": now.b} if frozen else {"a": now.a, "b": now.b}, extra=now)
+    def trained(now: Adapted) -> dict:
+        return {"b": now.b} if frozen else {"a": now.a, "b": now.b}
+
+    def of_factors(gradient: Gradient, shared: Shared, client: Cohort, params: dict, batch: Callable) -> Sums:
+        """The gradient by the factors: with G that by W + A B, it is G B' for A and A' G for B."""
+        now = shared.extra._replace(**params)
+        sums = gradient(shared, client, _merged(now), batch)
+        by_w = jax.tree.map(lambda a, g: g.reshape(a.shape[0], -1), now.a, _with_factors(now, sums.gradient))
+        found = {"b": jax.tree.map(lambda a, g: a.T @ g, now.a, by_w)}
+        if not frozen:
+            found["a"] = jax.tree.map(lambda b, g: g @ b.T, now.b, by_w)
+        return sums._replace(gradient=found)
 
     def decode(change: dict, shared: Shared) -> dict:
         """A client's factors and their product, from the change of the factors."""
@@ -159,21 +163,18 @@ def _lora(
         ranks = jnp.maximum(senders - ("a" in means), 0)  # K factors differ from their mean in K - 1 directions
         return tree.bytes_of_changes(ranks, tree.nbytes((now.a, now.b)), _matrices(now))
 
+    training = remade(where, work, gradient=of_factors)
     method = specialised(
         where,
-        seen_as(remade(where, work, gradient=lambda gradient: _of_factors(gradient, frozen)), factors),
+        seen_as(training, lambda shared, client: shared._replace(params=trained(shared.params), extra=shared.params)),
         options,
         server=optax.GradientTransformationExtraArgs(missed_at_first, update_fn),
-        message=lambda now: {"b": now.b} if frozen else {"a": now.a, "b": now.b},
+        message=trained,
         decode=decode,
         normalise_by=None,  # the server needs the mean over the clients that report
     )
 
     def init_fn(params: Tree) -> Tree:
-        def sizes(path: tuple, x: jax.Array) -> tuple[int, int] | None:
-            chosen = jnp.ndim(x) >= 2 and (adapts is None or adapts(tree.name_of(path)))
-            return _as_matrix(x.shape) if chosen else None
-
         params = jax.tree.map(jnp.asarray, params)
         if tree.has_running(params):
             raise ValueError(f"{where}: running statistics would stay fixed; take a model that normalises by layers.")
@@ -181,9 +182,9 @@ def _lora(
             raise ValueError(
                 f"{where}: small changes of a model in half precision would be lost; take float32 or fedit."
             )
-        shapes = jax.tree.map_with_path(sizes, params)
-        a = jax.tree.map(lambda x, s: None if s is None else jnp.zeros((s[0], rank), x.dtype), params, shapes)
-        b = jax.tree.map(lambda x, s: None if s is None else jnp.zeros((rank, s[1]), x.dtype), params, shapes)
+        matrices = chosen(jax.tree.map(lambda x: x if x.ndim >= 2 else None, params), adapts or (lambda path: True))
+        a = jax.tree.map(lambda x: jnp.zeros((_as_matrix(x.shape)[0], rank), x.dtype), matrices)
+        b = jax.tree.map(lambda x: jnp.zeros((rank, _as_matrix(x.shape)[1]), x.dtype), matrices)
         if not jax.tree.leaves(a):
             names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
             raise ValueError(f"{where}(adapts): it holds for no matrix among {names}; name one.")
@@ -200,22 +201,6 @@ def _lora(
         return after._replace(server=missed), metrics | {"traffic": traffic._replace(down=traffic.down + sent)}
 
     return method._replace(init=init_fn, round=round_fn, params=lambda state: _merged(state.params))
-
-
-def _of_factors(gradient: Gradient, frozen: bool) -> Gradient:
-    """The gradient by the factors: with G that by W + A B, it is G B' for A and A' G for B."""
-
-    def gradient_fn(shared: Shared, client: Cohort, params: dict, batch: Callable[[int], Batch]) -> Sums:
-        now: Adapted = shared.extra
-        now = now._replace(**params)
-        sums = gradient(shared, client, _merged(now), batch)
-        by_w = jax.tree.map(lambda a, g: g.reshape(a.shape[0], -1), now.a, _with_factors(now, sums.gradient))
-        found = {"b": jax.tree.map(lambda a, g: a.T @ g, now.a, by_w)}
-        if not frozen:
-            found["a"] = jax.tree.map(lambda b, g: g @ b.T, now.b, by_w)
-        return sums._replace(gradient=found)
-
-    return gradient_fn
 
 
 def _with_factors(now: Adapted, like_model: Tree) -> Tree:

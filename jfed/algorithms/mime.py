@@ -15,11 +15,11 @@ import optax
 
 from jfed import _keys, _optimizer, tree
 from jfed._influence import OwnNoise
-from jfed.algorithms._work import SENDS_MORE, optimizer_of, remade, scaled, specialised, summed, whole_of
+from jfed.algorithms._work import SENDS_MORE, optimizer_of, remade, scaled, specialised, weighted_sum, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
-from jfed.local.gradients import Sums, mean_of
+from jfed.local.gradients import mean_of
 
 
 def mimelite(work: ClientWork, **options) -> Algorithm:
@@ -40,7 +40,8 @@ def mimelite(work: ClientWork, **options) -> Algorithm:
 
     def finish_fn(shared, client, carry):
         change, added = inner.finish(shared, client, carry)
-        return {"model": change, "gradient": _gradient(whole(shared, client, shared.params))}, added
+        gradient = tree.without_running(mean_of(whole(shared, client, shared.params)))
+        return {"model": change, "gradient": gradient}, added
 
     def update_fn(mean, s, x=None, **extra_args):
         return scaled(-1.0, mean["model"]), _advance(base, mean["gradient"], s, x, extra_args)
@@ -65,32 +66,26 @@ def mime(work: ClientWork, **options) -> Algorithm:
     whole = whole_of("mime", work)
     client_map = options["client_map"] = options.get("client_map") or by_default()
 
-    def change(gradient):
-        def gradient_fn(shared, client, y, batch):
-            at_y = gradient(shared, client, y, batch)
-            at_x = gradient(shared, client, shared.params, batch)
+    def gradient_fn(gradient, shared, client, y, batch):
+        at_y = gradient(shared, client, y, batch)
+        at_x = gradient(shared, client, shared.params, batch)
 
-            def correct(g, g_x, c):
-                return (g - g_x + at_y.examples * c).astype(g.dtype)
+        def correct(g, g_x, c):
+            return (g - g_x + at_y.examples * c).astype(g.dtype)
 
-            corrected = jax.tree.map(correct, at_y.gradient, at_x.gradient, shared.extra["c"])
-            return at_y._replace(gradient=tree.with_running(corrected, at_y.gradient))
+        corrected = jax.tree.map(correct, at_y.gradient, at_x.gradient, shared.extra["c"])
+        return at_y._replace(gradient=tree.with_running(corrected, at_y.gradient))
 
-        return gradient_fn
+    inner, base = _with_statistics("mime", remade("mime", work, gradient=gradient_fn))
 
-    inner, base = _with_statistics("mime", remade("mime", work, gradient=change))
-
-    def weighted_gradient(shared, client):
+    def at_global_model(shared, client):
         sums = whole(shared, client, shared.params)
-        sound = tree.all_finite(sums) & (client.weight > 0)
-        weight = jnp.where(sound, client.weight, 0.0)
-        gradient = jax.tree.map(lambda g: weight * g, _gradient(sums))
-        return {"c": tree.select(sound, gradient, jax.tree.map(jnp.zeros_like, gradient)), "weight": weight}
+        return mean_of(sums), sums.loss  # a client whose loss is not finite does not count
 
     def broadcast(s, shared: Shared, clients: Cohort) -> dict:
-        added = summed(client_map, weighted_gradient, shared, clients)
-        share = tree.ratio(1.0, added["weight"])
-        return {"s": s, "c": jax.tree.map(lambda c, p: (share * c).astype(p.dtype), added["c"], shared.params)}
+        (total, _), weight = weighted_sum(client_map, at_global_model, shared, clients)
+        c = optax.tree.cast_like(scaled(tree.ratio(1.0, weight), total), shared.params)
+        return {"s": s, "c": tree.without_running(c)}
 
     def update_fn(mean, s, x=None, *, extra, **extra_args):
         return scaled(-1.0, mean), _advance(base, extra["c"], s, x, extra_args)
@@ -118,11 +113,6 @@ def mime(work: ClientWork, **options) -> Algorithm:
         return after, metrics | {"traffic": traffic._replace(up=traffic.up + gradient)}
 
     return whole_round._replace(init=init_fn, round=round_fn)
-
-
-def _gradient(sums: Sums) -> Tree:
-    """The mean gradient, in which running statistics have no part."""
-    return tree.without_running(mean_of(sums))
 
 
 def _with_statistics(where: str, work: ClientWork) -> tuple[ClientWork, optax.GradientTransformationExtraArgs]:

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, tree
-from jfed.algorithms._work import remade, seen_as, specialised
+from jfed.algorithms._work import merged, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.statistics import is_running
@@ -64,14 +64,14 @@ def _partially_local(
             jax.tree.map(lambda flag, x: x if flag else None, local, params),
         )
 
-    merged = seen_as(work, lambda shared, client: shared._replace(params=_merge(shared.params, client.state)))
+    whole = seen_as(work, lambda shared, client: shared._replace(params=merged(shared.params, client.state)))
 
     def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[Tree, Tree]:
-        kept, added = merged.finish(shared, client, carry)
+        kept, added = whole.finish(shared, client, carry)
         return (split(kept)[0], split(carry.params)[1]), added
 
     # `init_fn` sets the memory.
-    inner = specialised(where, merged._replace(finish=finish_fn), options, num_clients=num_clients, memory=lambda _: ())
+    inner = specialised(where, whole._replace(finish=finish_fn), options, num_clients=num_clients, memory=lambda _: ())
 
     def init_fn(params: Tree) -> FederatedState:
         shared, own = split(jax.tree.map(jnp.asarray, params))
@@ -92,8 +92,8 @@ def _partially_local(
 
     return inner._replace(
         init=init_fn,
-        params=lambda state: _merge(state.params, jax.tree.map(lambda x: jnp.mean(x, 0), state.memory)),
-        personal=lambda state, i: _merge(state.params, tree.take(state.memory, i)),
+        params=lambda state: merged(state.params, jax.tree.map(lambda x: jnp.mean(x, 0), state.memory)),
+        personal=lambda state, i: merged(state.params, tree.take(state.memory, i)),
     )
 
 
@@ -128,12 +128,7 @@ def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: i
 
     A client with no step after those epochs, because there are no more or it stopped early, sends no change.
 
-    Args:
-      work: `local.sgd(...)` of more than `head_epochs` epochs.
-      is_local: whether a leaf is local, by its path.
-      head_epochs: epochs for the local part.
-      num_clients: clients in the population, N.
-      **options: those of `fedavg`, and `server`.
+    `work` is `local.sgd(...)` of more than `head_epochs` epochs. Other arguments are those of `partially_local`.
     """
     _validate.at_least_one("fedrep", "head_epochs", head_epochs, "10 is usual, with one more for the rest")
 
@@ -167,7 +162,3 @@ def _beside_statistics(params: Tree) -> list[str]:
                 layers.add((*path[:-1], jax.tree_util.DictKey("params"), *inner[:-1]) if inner else path[:-1])
     paths = [path for path, _ in jax.tree.leaves_with_path(params) if path[:-1] in layers]
     return [tree.name_of(path) for path in paths if tree.name_of(path[-1:]) in ("scale", "bias")]
-
-
-def _merge(shared: Tree, own: Tree) -> Tree:
-    return jax.tree.map(lambda a, b: b if a is None else a, shared, own, is_leaf=lambda x: x is None)

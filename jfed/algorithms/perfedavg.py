@@ -69,20 +69,17 @@ def _meta(where: str, work: ClientWork, alpha: float, product: Callable | None, 
     _validate.positive(where, "alpha", alpha, "0.01 is usual")
     check_examples(where, work, "a step takes gradients of several batches")
 
-    def change(gradient):
-        def gradient_fn(shared, client, params, batch):
-            def at(params, ahead):
-                return mean_of(gradient(shared, client, params, lambda k: batch(ahead + k)))
+    def gradient_fn(gradient, shared, client, params, batch):
+        def at(params, ahead):
+            return mean_of(gradient(shared, client, params, lambda k: batch(ahead + k)))
 
-            sums = gradient(shared, client, params, batch)  # D
-            inner = jax.tree.map(lambda w, g: w - (alpha * g).astype(w.dtype), params, mean_of(sums))
-            outer = at(inner, 1)  # D'
-            if product is not None:
-                # Running statistics have no curvature.
-                curved = product(lambda params: at(params, 2), params, tree.without_running(outer))  # D''
-                outer = jax.tree.map(lambda g, h: g - (alpha * h).astype(g.dtype), outer, curved)
-            return sums._replace(gradient=tree.with_running(scaled(sums.examples, outer), sums.gradient))
+        sums = gradient(shared, client, params, batch)  # D
+        inner = jax.tree.map(lambda w, g: w - (alpha * g).astype(w.dtype), params, mean_of(sums))
+        outer = at(inner, 1)  # D'
+        if product is not None:
+            # Running statistics have no curvature.
+            curved = product(lambda params: at(params, 2), params, tree.without_running(outer))  # D''
+            outer = jax.tree.map(lambda g, h: g - (alpha * h).astype(g.dtype), outer, curved)
+        return sums._replace(gradient=tree.with_running(scaled(sums.examples, outer), sums.gradient))
 
-        return gradient_fn
-
-    return federated(remade(where, work, gradient=change), **options)
+    return federated(remade(where, work, gradient=gradient_fn), **options)

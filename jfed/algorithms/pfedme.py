@@ -49,30 +49,27 @@ def pfedme(
     if inner_steps > 1:
         check_examples("pfedme", work, f"a step takes {inner_steps} gradients of a batch")
 
-    def change(gradient):
-        def gradient_fn(shared, client, params, batch):
-            shared = shared._replace(params=shared.params["w"])
-            w, theta = params["w"], params["theta"]
-            sums = gradient(shared, client, w, batch)
+    def gradient_fn(gradient, shared, client, params, batch):
+        shared = shared._replace(params=shared.params["w"])
+        w, theta = params["w"], params["theta"]
+        sums = gradient(shared, client, w, batch)
 
-            def inner_step(_, theta):
-                slope = mean_of(gradient(shared, client, theta, batch))
+        def inner_step(_, theta):
+            slope = mean_of(gradient(shared, client, theta, batch))
 
-                def descend(x, g, w):
-                    return (x - personal_learning_rate * (g + strength * (x - w))).astype(x.dtype)
+            def descend(x, g, w):
+                return (x - personal_learning_rate * (g + strength * (x - w))).astype(x.dtype)
 
-                measured = jax.tree.map(lambda x, g: (x - g).astype(x.dtype), theta, slope)
-                return tree.with_running(jax.tree.map(descend, theta, slope, w), measured)
+            measured = jax.tree.map(lambda x, g: (x - g).astype(x.dtype), theta, slope)
+            return tree.with_running(jax.tree.map(descend, theta, slope, w), measured)
 
-            new = jax.lax.fori_loop(0, inner_steps, inner_step, theta)
-            envelope = jax.tree.map(lambda w, x: strength * (w - x), w, new)
-            towards = optax.tree.sub(theta, new)  # descended with a rate of 1
-            gradient_of = scaled(sums.examples, tree.wide({"w": envelope, "theta": towards}))
-            return sums._replace(gradient=gradient_of | {"w": tree.with_running(gradient_of["w"], sums.gradient)})
+        new = jax.lax.fori_loop(0, inner_steps, inner_step, theta)
+        envelope = jax.tree.map(lambda w, x: strength * (w - x), w, new)
+        towards = optax.tree.sub(theta, new)  # descended with a rate of 1
+        gradient_of = scaled(sums.examples, tree.wide({"w": envelope, "theta": towards}))
+        return sums._replace(gradient=gradient_of | {"w": tree.with_running(gradient_of["w"], sums.gradient)})
 
-        return gradient_fn
-
-    inner = remade("pfedme", work, gradient=change, optimizer=lambda o: side_by_side(w=o, theta=optax.sgd(1.0)))
+    inner = remade("pfedme", work, gradient=gradient_fn, optimizer=lambda o: side_by_side(w=o, theta=optax.sgd(1.0)))
     # theta starts from w, as in the authors' code
     inner = seen_as(inner, lambda shared, client: shared._replace(params={"w": shared.params, "theta": shared.params}))
 

@@ -55,17 +55,16 @@ def scaffold(
     def init_fn(params):
         return {"server": server.init(params), "c": jax.tree.map(jnp.zeros_like, params)}
 
-    return equally_weighted(
-        specialised(
-            "scaffold",
-            inner._replace(finish=finish_fn),
-            options,
-            parts=("model", "control"),
-            server=optax.GradientTransformationExtraArgs(init_fn, update_fn),
-            num_clients=num_clients,
-            memory=optax.tree.zeros_like,
-            message=lambda params: {"model": params, "control": params},
-            broadcast=lambda state, shared, clients: state["c"],
-            normalise_by=None,  # the server needs the mean over the clients that report
-        )
+    method = specialised(
+        "scaffold",
+        inner._replace(finish=finish_fn),
+        options,
+        parts=("model", "control"),
+        server=optax.GradientTransformationExtraArgs(init_fn, update_fn),
+        num_clients=num_clients,
+        memory=optax.tree.zeros_like,
+        message=lambda params: {"model": params, "control": params},
+        broadcast=lambda state, shared, clients: state["c"],
+        normalise_by=None,  # the server needs the mean over the clients that report
     )
+    return equally_weighted(method)

@@ -59,25 +59,22 @@ def semifl(
     else:
         _validate.within("semifl", "threshold", threshold, 0.0, 1.0, "0.95 is the paper's, 0 keeps all labels")
 
-    def change(gradient: Gradient) -> Gradient:
-        def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
-            def guessed(ahead: int) -> Batch:
-                examples, real, key = batch(ahead)
-                guesses = jax.nn.softmax(logits(shared.params, examples["x"]))
-                if guesses.ndim != 2:
-                    raise ValueError(
-                        f"semifl(logits of shape {guesses.shape}): they must be [B, K]; give one label an example."
-                    )
-                y = jnp.argmax(guesses, -1).astype(jnp.int32)
-                sure = jnp.max(guesses, -1) >= (client.state[y] if threshold is None else threshold)
-                x = augment(jax.random.fold_in(key, 1), examples["x"])
-                return Batch(examples | {"x": x, "y": y}, real & sure, key)
+    def gradient_fn(gradient: Gradient, shared: Shared, client: Cohort, params: Tree, batch: Callable) -> Sums:
+        def guessed(ahead: int) -> Batch:
+            examples, real, key = batch(ahead)
+            guesses = jax.nn.softmax(logits(shared.params, examples["x"]))
+            if guesses.ndim != 2:
+                raise ValueError(
+                    f"semifl(logits of shape {guesses.shape}): they must be [B, K]; give one label an example."
+                )
+            y = jnp.argmax(guesses, -1).astype(jnp.int32)
+            sure = jnp.max(guesses, -1) >= (client.state[y] if threshold is None else threshold)
+            x = augment(jax.random.fold_in(key, 1), examples["x"])
+            return Batch(examples | {"x": x, "y": y}, real & sure, key)
 
-            return gradient(shared, client, params, guessed)
+        return gradient(shared, client, params, guessed)
 
-        return gradient_fn
-
-    work = remade("semifl", work, gradient=change)
+    work = remade("semifl", work, gradient=gradient_fn)
     if threshold is None:
         work = _with_thresholds(work, logits)
     return specialised("semifl", work, options, server=trained_on(labelled, at_server, server_of("semifl", server)))
