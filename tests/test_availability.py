@@ -314,7 +314,7 @@ SIZE, START = SIZES.astype(np.int64), np.asarray(POPULATION.start)
 VIEWS = {
     "growing": (availability.growing(2, 1.5), lambda i, t: (0, min(SIZE[i], 2 + int(1.5 * t)))),
     "growing each": (
-        availability.growing(np.arange(12), np.linspace(0, 2, 12)),
+        availability.growing(list(range(12)), np.linspace(0, 2, 12)),
         lambda i, t: (0, min(SIZE[i], i + int(np.float32(np.linspace(0, 2, 12)[i]) * np.float32(t)))),
     ),
     "sliding": (
@@ -322,7 +322,7 @@ VIEWS = {
         lambda i, t: (min(2 * t, SIZE[i] - min(SIZE[i], 3)), min(SIZE[i], 3)),
     ),
     "sliding slowly": (
-        availability.sliding(np.full(12, 4), 0.5),
+        availability.sliding([4] * 12, 0.5),
         lambda i, t: (min(t // 2, SIZE[i] - min(SIZE[i], 4)), min(SIZE[i], 4)),
     ),
     "arriving": (availability.arriving(np.arange(12) // 2), lambda i, t: (0, SIZE[i] * (t >= i // 2))),

@@ -13,8 +13,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from jfed.availability.conditions import check_each, check_length, of_client
+from jfed.availability.conditions import check_each
 from jfed.core import Cohort, Population, Sampler
 
 View = Callable[[Population, jax.Array], Population]
@@ -53,11 +54,9 @@ def growing(first: Any, per_round: Any) -> View:
     check_each("growing", "per_round", per_round, "0 is a population that does not grow", low=0)
 
     def view(population: Population, t: jax.Array) -> Population:
-        size = jnp.asarray(population.size)
-        for name, value in (("first", first), ("per_round", per_round)):
-            check_length("growing", name, value, size.shape[0])
-        old = jnp.minimum(size, first)
-        return population._replace(size=old + jnp.minimum(size - old, _come(per_round, size, t)))
+        old = jnp.minimum(population.size, _of_all("growing", "first", first, population))
+        come = _come("growing", per_round, population, t)
+        return population._replace(size=old + jnp.minimum(population.size - old, come))
 
     return view
 
@@ -76,11 +75,8 @@ def sliding(window: Any, per_round: Any) -> View:
     check_each("sliding", "per_round", per_round, "0 is a window that does not move", low=0)
 
     def view(population: Population, t: jax.Array) -> Population:
-        size = jnp.asarray(population.size)
-        for name, value in (("window", window), ("per_round", per_round)):
-            check_length("sliding", name, value, size.shape[0])
-        seen = jnp.minimum(size, window)
-        offset = jnp.minimum(size - seen, _come(per_round, size, t))
+        seen = jnp.minimum(population.size, _of_all("sliding", "window", window, population))
+        offset = jnp.minimum(population.size - seen, _come("sliding", per_round, population, t))
         return population._replace(start=population.start + offset, size=seen)
 
     return view
@@ -98,14 +94,23 @@ def arriving(joined: Any) -> View:
     check_each("arriving", "joined", joined, "0 is there from the start", low=0, whole=True)
 
     def view(population: Population, t: jax.Array) -> Population:
-        check_length("arriving", "joined", joined, population.size.shape[0])
-        return population._replace(size=jnp.where(t >= jnp.asarray(joined), population.size, 0))
+        present = t >= _of_all("arriving", "joined", joined, population)
+        return population._replace(size=jnp.where(present, population.size, 0))
 
     return view
 
 
-def _come(per_round: Any, size: jax.Array, t: jax.Array) -> jax.Array:
-    """Rows that have arrived by round t, [N] int32, for clients [N]; at most 2^30."""
-    rate = of_client(per_round, jnp.arange(size.shape[0]))
-    come = jnp.minimum(jnp.floor(rate * jnp.asarray(t, jnp.float32)), 2.0**30).astype(jnp.int32)
-    return jnp.broadcast_to(come, size.shape)
+def _of_all(where: str, name: str, value: Any, population: Population, dtype: Any = None) -> jax.Array:
+    """An argument of a view as an array, [] or [N]."""
+    if np.shape(value) not in ((), population.size.shape):
+        raise ValueError(
+            f"{where}({name} of shape {np.shape(value)}): the population has {len(population.size)} clients; give one "
+            "number for all, or one for each."
+        )
+    return jnp.asarray(value, dtype)
+
+
+def _come(where: str, per_round: Any, population: Population, t: jax.Array) -> jax.Array:
+    """Rows that have arrived by round t, int32 [] or [N]; at most 2^30."""
+    rate = _of_all(where, "per_round", per_round, population, jnp.float32)
+    return jnp.minimum(jnp.floor(rate * jnp.asarray(t, jnp.float32)), 2.0**30).astype(jnp.int32)
