@@ -94,14 +94,12 @@ def periodic(period: int, share: Any, *, phase: Any = None) -> Condition:
     >>> print(periodic(4, 0.5, phase=[0, 1])(jax.random.key(0), jnp.arange(2), 1))
     [ True False]
     """
-    _validate.at_least_one("periodic", "period", period, "24 is a day of rounds of an hour")
+    hour = _hour("periodic", period, phase)
     check_each("periodic", "share", share, "0.3 is a night", low=0, high=1)
-    _check_phase("periodic", phase)
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
         # 0.6 of 25 hours are 15, though a float32 product is more.
-        hours = _of_each("periodic", "share", share, ids) * period - 1e-4
-        return _hour("periodic", period, phase, ids, t) < hours
+        return hour(ids, t) < _of_each("periodic", "share", share, ids) * period - 1e-4
 
     return condition
 
@@ -121,13 +119,12 @@ def diurnal(period: int, *, low: Any, high: Any, phase: Any = None) -> Condition
     >>> print(noon(jax.random.key(0), jnp.arange(2), 24))
     [ True False]
     """
-    _validate.at_least_one("diurnal", "period", period, "24 is a day of rounds of an hour")
+    hour = _hour("diurnal", period, phase)
     check_each("diurnal", "low", low, "0 is never at night", low=0, high=1)
     check_each("diurnal", "high", high, "1 is always at noon", low=0, high=1)
-    _check_phase("diurnal", phase)
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
-        angle = 2 * np.pi / period * _hour("diurnal", period, phase, ids, t)
+        angle = 2 * np.pi / period * hour(ids, t)
         lowest, highest = _of_each("diurnal", "low", low, ids), _of_each("diurnal", "high", high, ids)
         return _uniform(key, ids) < lowest + (highest - lowest) * (1 + jnp.cos(angle)) / 2
 
@@ -150,19 +147,20 @@ def _uniform(key: jax.Array, ids: jax.Array) -> jax.Array:
     return _keys.of_each(lambda own: jax.random.uniform(own, dtype=jnp.float32), key, ids)
 
 
-def _hour(where: str, period: int, phase: Any, ids: jax.Array, t: jax.Array) -> jax.Array:
-    """Rounds since each client's day began: [K] float32 in [0, period)."""
-    if phase is None:
-        part = (ids.astype(jnp.uint32) * _GOLDEN).astype(jnp.float32) / 2.0**32
-        ahead = jnp.floor(part * period)
-    else:
-        ahead = jnp.broadcast_to(_of_each(where, "phase", phase, ids), ids.shape)
-    return (jnp.asarray(t, jnp.int32) % period + ahead) % period
-
-
-def _check_phase(where: str, phase: Any) -> None:
+def _hour(where: str, period: int, phase: Any) -> Callable[[jax.Array, jax.Array], jax.Array]:
+    """`(ids, t) -> [K]` float32 in [0, period), the rounds since each client's day began."""
+    _validate.at_least_one(where, "period", period, "24 is a day of rounds of an hour")
     if phase is not None:
         check_each(where, "phase", phase, "leave it out to spread clients over the period", low=0, whole=True)
+
+    def hour(ids: jax.Array, t: jax.Array) -> jax.Array:
+        if phase is None:
+            ahead = jnp.floor((ids.astype(jnp.uint32) * _GOLDEN).astype(jnp.float32) / 2.0**32 * period)
+        else:
+            ahead = jnp.broadcast_to(_of_each(where, "phase", phase, ids), ids.shape)
+        return (jnp.asarray(t, jnp.int32) % period + ahead) % period
+
+    return hour
 
 
 def _of_each(where: str, name: str, value: Any, ids: jax.Array) -> jax.Array:
@@ -199,15 +197,6 @@ def check_each(
         bound = f"in [{low:g}, {high:g}]"
     shown = value if array.ndim == 0 else f"{array.dtype}{list(array.shape)}"
     raise ValueError(f"{where}({name}={shown}): {name} must be a {kind} {bound}, or one for each client [N]; {cure}.")
-
-
-def check_length(where: str, name: str, value: Any, count: int) -> None:
-    """Raises a `ValueError` if `value` is [N] and N is not `count`, the population's number of clients."""
-    if np.ndim(value) and np.shape(value)[0] != count:
-        raise ValueError(
-            f"{where}({name} of shape {np.shape(value)}): the population has {count} clients; give one number for all, "
-            "or one for each."
-        )
 
 
 def of_client(value: Any, ids: jax.Array) -> jax.Array:

@@ -73,8 +73,8 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
     _validate.within("drop", "fraction", fraction, 0.0, 1.0, "FedProx's paper has 0, 0.5 and 0.9")
 
     def change(key: jax.Array, cohort: Cohort) -> Cohort:
-        late, _ = _stragglers(key, cohort, fraction)
-        return only(_compared("drop", cohort, fraction), ~late)
+        cohort, late, _ = _stragglers("drop", key, cohort, fraction)
+        return only(cohort, ~late)
 
     return _wrapped(sampler, change)
 
@@ -103,12 +103,11 @@ def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
     )
 
     def change(key: jax.Array, cohort: Cohort) -> Cohort:
-        late, work_key = _stragglers(key, cohort, fraction)
+        cohort, late, work_key = _stragglers("partial_work", key, cohort, fraction)
         done = per_client(lambda k: jax.random.randint(k, (), 1, epochs + 1, jnp.int32))(work_key, cohort)
         each, over = cohort.steps // epochs, cohort.steps % epochs  # separately, so that no product overflows
         steps = jnp.maximum(done * each + done * over // epochs, 1)
-        steps = jnp.where(late & (cohort.steps > 0), steps, cohort.steps)
-        return _compared("partial_work", cohort, fraction)._replace(steps=steps)
+        return cohort._replace(steps=jnp.where(late & (cohort.steps > 0), steps, cohort.steps))
 
     return _wrapped(sampler, change)
 
@@ -163,11 +162,11 @@ def _wrapped(sampler: Sampler, change: Callable[[jax.Array, Cohort], Cohort]) ->
     return sample
 
 
-def _stragglers(key: jax.Array, cohort: Cohort, fraction: float) -> tuple[jax.Array, jax.Array]:
-    """The stragglers of a cohort, [C] bool, and a key for later draws.
+def _stragglers(where: str, key: jax.Array, cohort: Cohort, fraction: float) -> tuple[Cohort, jax.Array, jax.Array]:
+    """The cohort with a note of how they were drawn, its stragglers [C] bool, and a key for later draws.
 
-    They are the different clients present with the lowest draws. A client that occurs twice counts once, so that it
-    trains in the same way both times.
+    Stragglers are the different clients present with the lowest draws. A client that occurs twice counts once, so that
+    it trains in the same way both times.
     """
     choice_key, work_key = jax.random.split(key)
     here = present(cohort)
@@ -180,15 +179,10 @@ def _stragglers(key: jax.Array, cohort: Cohort, fraction: float) -> tuple[jax.Ar
     xp = np if _validate.is_concrete(fraction) else jnp
     staying = jnp.asarray(xp.round(xp.arange(cohort.ids.size + 1) * (1 - fraction)), jnp.int32)[count]
     late = here & (jnp.cumsum(first) <= count - staying)
-    return jnp.zeros_like(late).at[order].set(late), work_key
-
-
-def _compared(where: str, cohort: Cohort, fraction: float) -> Cohort:
-    """Notes that stragglers are a share of the clients present, unless all or none are."""
-    if _validate.is_concrete(fraction) and fraction in (0, 1):
-        return cohort
-    why = f"{where}(...): the number of clients decides which of them are late"
-    return cohort._replace(drawn=Drawn(why, "take availability.dropout or distributed_steps"))
+    if not (_validate.is_concrete(fraction) and fraction in (0, 1)):
+        why = f"{where}(...): the number of clients decides which of them are late"
+        cohort = cohort._replace(drawn=Drawn(why, "take availability.dropout or distributed_steps"))
+    return cohort, jnp.zeros_like(late).at[order].set(late), work_key
 
 
 Duration = Callable[[jax.Array, Cohort], jax.Array]

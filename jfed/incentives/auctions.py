@@ -21,7 +21,7 @@ import numpy as np
 
 from jfed import _validate, tree
 from jfed.availability.stragglers import only, present
-from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Tree
+from jfed.core import Algorithm, Cohort, Drawn, Sampler, Tree
 
 
 class Bought(NamedTuple):
@@ -63,8 +63,7 @@ def vcg(count: int) -> Auction:
     _validate.at_least_one("vcg", "count", count, "it is the number of clients to buy from")
 
     def auction(bids: jax.Array, values: jax.Array) -> Bought:
-        gain = jnp.where(jnp.isfinite(bids), values - bids, -jnp.inf)
-        chosen, best_loser = _first(gain, count)
+        chosen, best_loser = _first(bids, values, count)
         return Bought(chosen, jnp.where(chosen, values - jnp.maximum(best_loser, 0.0), 0.0))
 
     return auction
@@ -75,7 +74,7 @@ def highest_scores(count: int) -> Auction:
     _validate.at_least_one("highest_scores", "count", count, "it is the number of clients to buy from")
 
     def auction(bids: jax.Array, values: jax.Array) -> Bought:
-        chosen, _ = _first(jnp.where(jnp.isfinite(bids), values - bids, -jnp.inf), count)
+        chosen, _ = _first(bids, values, count)
         return Bought(chosen, jnp.where(chosen, bids, 0.0))
 
     return auction
@@ -106,8 +105,9 @@ def contracts(types: Sequence[float], efforts: Sequence[float]) -> np.ndarray:
     return np.cumsum(steps / theta)
 
 
-def _first(gain: jax.Array, count: int) -> tuple[jax.Array, jax.Array]:
+def _first(bids: jax.Array, values: jax.Array, count: int) -> tuple[jax.Array, jax.Array]:
     """The clients with the highest gains above 0, [C] bool, and the highest gain among the others."""
+    gain = jnp.where(jnp.isfinite(bids), values - bids, -jnp.inf)
     order = jnp.argsort(-gain)
     chosen = jnp.zeros(gain.shape, bool).at[order[:count]].set(True) & (gain > 0)
     return chosen, jnp.max(jnp.where(chosen, -jnp.inf, gain))
@@ -129,13 +129,8 @@ def buyer(sampler: Sampler, auction: Auction, *, bids: Numbers, values: Numbers 
     Raises:
       ValueError: in a round of a method with noise for the clients' privacy: a bid decides who else takes part.
     """
-    _check("buyer", bids=bids, values=values)
-
-    def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
-        cohort = sampler(population, key, t)
-        return _only(cohort, _bought(cohort, auction, bids, values))
-
-    return sample
+    buy = _market("buyer", auction, bids, values)
+    return lambda population, key, t: buy(sampler(population, key, t))[0]
 
 
 def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Numbers | None = None) -> Algorithm:
@@ -147,41 +142,39 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
     Metrics, beside the method's: `"paid"`, [C]. `experiment.record` writes their sum since the run began. Arguments and
     errors are those of `buyer`.
     """
-    _check("paying", bids=bids, values=values)
+    buy = _market("paying", auction, bids, values)
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        bought = _bought(cohort, auction, bids, values)
-        state, metrics = algorithm.round(state, _only(cohort, bought), key)
+        cohort, payments = buy(cohort)
+        state, metrics = algorithm.round(state, cohort, key)
         _validate.new_metrics("paying", metrics, "paid")
-        return state, metrics | {"paid": bought.payments}
+        return state, metrics | {"paid": payments}
 
     return algorithm._replace(round=round_fn)
 
 
-def _check(where: str, **numbers: Numbers | None) -> None:
-    for name, value in numbers.items():
+def _market(where: str, auction: Auction, bids: Numbers, values: Numbers | None) -> Callable:
+    """`cohort -> (cohort of the clients bought, payments [C])`; a client in several slots is paid in the first."""
+    for name, value in {"bids": bids, "values": values}.items():
         if value is not None and not callable(value) and np.ndim(value) != 1:
             raise ValueError(
                 f"{where}({name} of shape {np.shape(value)}): give one for each client, [N], or a function."
             )
+    drawn = Drawn("auction: the bid of one client decides who else takes part", "leave out the auction")
 
+    def buy(cohort: Cohort) -> tuple[Cohort, jax.Array]:
+        first = tree.first_slot(cohort.ids, cohort.ids)
+        bidding = (cohort.size > 0) & present(cohort)
+        bidding &= first == jnp.arange(first.shape[0])
+        asks = jnp.where(bidding, _of(cohort, bids, jnp.inf), jnp.inf)
+        bought = auction(asks, cohort.size.astype(float) if values is None else _of(cohort, values, 0.0))
+        chosen = bought.chosen[first]
+        return only(cohort, chosen)._replace(size=jnp.where(chosen, cohort.size, 0), drawn=drawn), bought.payments
 
-def _bought(cohort: Cohort, auction: Auction, bids: Numbers, values: Numbers | None) -> Bought:
-    """The outcome, the same in all slots of a client, which is paid in the first."""
-    first = tree.first_slot(cohort.ids, cohort.ids)
-    bidding = (cohort.size > 0) & present(cohort)
-    bidding &= first == jnp.arange(first.shape[0])
-    asks = jnp.where(bidding, _of(cohort, bids, jnp.inf), jnp.inf)
-    bought = auction(asks, cohort.size.astype(float) if values is None else _of(cohort, values, 0.0))
-    return Bought(bought.chosen[first], bought.payments)
+    return buy
 
 
 def _of(cohort: Cohort, numbers: Numbers, missing: float) -> jax.Array:
     if callable(numbers):
         return numbers(cohort)
     return jnp.take(jnp.asarray(numbers, float), cohort.ids, mode="fill", fill_value=missing)
-
-
-def _only(cohort: Cohort, bought: Bought) -> Cohort:
-    drawn = Drawn("auction: the bid of one client decides who else takes part", "leave out the auction")
-    return only(cohort, bought.chosen)._replace(size=jnp.where(bought.chosen, cohort.size, 0), drawn=drawn)

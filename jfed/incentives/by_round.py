@@ -81,7 +81,6 @@ def shapley_by_round(
         key: jax.Array | None = None,
         **extra_args: Any,
     ) -> tuple[Tree, Credits]:
-        del extra_args
         ids = slots(weights) if ids is None else ids
         shapes = {path: jnp.shape(w) for path, w in jax.tree.leaves_with_path(params)}
         if any(shapes.get(path) != m.shape[1:] for path, m in jax.tree.leaves_with_path(stack)):

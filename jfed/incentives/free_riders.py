@@ -92,9 +92,9 @@ def without_free_riders(
         stack: Tree, state: Suspected, params: Tree = None, *, weights: jax.Array, ids: Any = None, **extra: Any
     ) -> tuple[Tree, Suspected]:
         ids = slots(weights) if ids is None else ids
-        last = jax.tree.map(lambda x, before: jnp.broadcast_to(before[None], x.shape), stack, state.last)
-        lengths, before = jnp.sqrt(_dots(stack, stack)), jnp.sqrt(_dots(last, last))
-        cosine = _dots(stack, last) / jnp.maximum(lengths * before, 1e-30)
+        rows, last = tree.wide((stack, state.last))
+        lengths, before = jax.vmap(optax.tree.norm)(rows), optax.tree.norm(last)
+        cosine = jax.vmap(optax.tree.vdot, (0, None))(rows, last) / jnp.maximum(lengths * before, 1e-30)
         # The distance from the line through the last aggregate, of an update made at least as long as that.
         apart = jnp.maximum(lengths, before) * jnp.sqrt(jnp.maximum(1 - cosine**2, 1e-6))
         usual, usually_apart, usual_weight = (
@@ -111,9 +111,3 @@ def without_free_riders(
     return optax.GradientTransformationExtraArgs(
         lambda like: Suspected(inner.init(like), tree.zeros(like), jnp.zeros(num_clients, jnp.int32)), update_fn
     )
-
-
-def _dots(a: Tree, b: Tree) -> jax.Array:
-    """The scalar product of each row, [C]."""
-    parts = jax.tree.map(lambda x, y: jnp.sum((x * y).reshape(x.shape[0], -1), 1), tree.wide(a), tree.wide(b))
-    return sum(jax.tree.leaves(parts), jnp.zeros(()))

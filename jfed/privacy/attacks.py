@@ -20,7 +20,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _moved, _optional, _validate
+from jfed import _moved, _optional, _validate, tree
 from jfed.core import Tree
 
 
@@ -32,8 +32,7 @@ def input_of(kernel: jax.Array, bias: jax.Array) -> jax.Array:
     >>> print(input_of(**gradient).round())
     [ 3. -2.]
     """
-    weight = jnp.sum(bias**2)  # least squares over all outputs
-    return kernel @ bias / jnp.where(weight > 0, weight, 1.0)
+    return tree.ratio(kernel @ bias, jnp.sum(bias**2))  # least squares over all outputs
 
 
 def label_of(bias: jax.Array) -> jax.Array:

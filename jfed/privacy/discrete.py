@@ -15,6 +15,7 @@ import math
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import lax
 from jax.scipy.special import ndtri
 
@@ -79,10 +80,10 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float)
         sigma, longest, steps = scales(clipped)
         key = jax.random.fold_in(jax.random.fold_in(shared.key, _keys.NOISE), client.ids)
         rounding_key, noise_key = jax.random.split(key)
-        whole = _rounded(jax.tree.map(lambda x: x * (steps / clip), clipped), rounding_key, longest)
-        leaves, structure = jax.tree.flatten(whole)
-        drawn = [draw(jax.random.fold_in(noise_key, i), x.shape, sigma=sigma) for i, x in enumerate(leaves)]
-        codes = [jnp.where(client.weight > 0, x + e, 0).astype(jnp.uint32) for x, e in zip(leaves, drawn, strict=True)]
+        leaves, structure = jax.tree.flatten(clipped)
+        whole = _rounded([x * (steps / clip) for x in leaves], rounding_key, longest)
+        drawn = [draw(jax.random.fold_in(noise_key, i), x.shape, sigma=sigma) for i, x in enumerate(whole)]
+        codes = [jnp.where(client.weight > 0, x + e, 0).astype(jnp.uint32) for x, e in zip(whole, drawn, strict=True)]
         return jax.tree.unflatten(structure, codes)
 
     def decode(total: Tree, state: Tree, shared: Shared, clients_: Cohort, rows: Tree) -> tuple[Tree, Tree, dict]:
@@ -150,18 +151,15 @@ def _steps(most: float, numbers: int) -> float:
     return min(steps, most * (1 - 1e-5))  # else the error of float32 could make every attempt too long
 
 
-def _rounded(message: Tree, key: jax.Array, longest: float) -> Tree:
+def _rounded(leaves: list[jax.Array], key: jax.Array, longest: float) -> list[jax.Array]:
     """Rounds up or down at random, without bias, and again while the result is too long."""
-    leaves, structure = jax.tree.flatten(message)
 
-    def attempt(key: jax.Array) -> Tree:
+    def attempt(key: jax.Array) -> list[jax.Array]:
         drawn = [jax.random.uniform(jax.random.fold_in(key, i), x.shape) for i, x in enumerate(leaves)]
-        whole = [jnp.floor(x + u).astype(jnp.int32) for x, u in zip(leaves, drawn, strict=True)]
-        return jax.tree.unflatten(structure, whole)
+        return [jnp.floor(x + u).astype(jnp.int32) for x, u in zip(leaves, drawn, strict=True)]
 
     def too_long(state: tuple[jax.Array, Tree]) -> jax.Array:
-        squares = [jnp.sum(jnp.square(x.astype(float))) for x in jax.tree.leaves(state[1])]
-        return sum(squares, jnp.zeros(())) > longest**2
+        return optax.tree.norm(optax.tree.cast(state[1], float), squared=True) > longest**2
 
     def again(state: tuple[jax.Array, Tree]) -> tuple[jax.Array, Tree]:
         key = jax.random.fold_in(state[0], len(leaves))  # the leaves have drawn from all lower numbers

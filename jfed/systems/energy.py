@@ -94,9 +94,6 @@ def measured(country: str = "USA", **options: Any) -> Iterator[Measurement]:
     `country`, a code of three letters, is the one whose electricity the machine uses. `options` are those of
     CodeCarbon's `OfflineEmissionsTracker`, such as `pue`.
 
-    Raises:
-      ValueError: if CodeCarbon is not installed, or does not know the country.
-
     For example, `with systems.measured("DEU") as used:` before the rounds; `used.joules` is known after them.
     """
     codecarbon = _optional.load("codecarbon", "energy")

@@ -68,6 +68,10 @@ def losses_of(work: ClientWork) -> Losses:
     return losses
 
 
+def _stateless(choose: Callable[[Offer], jax.Array], **fields: Any) -> Selection:
+    return Selection(lambda: (), lambda memory, offer: (choose(offer), memory), **fields)
+
+
 def power_of_choice(count: int, losses: Losses) -> Selection:
     """Takes the clients with the highest loss; all clients offered receive the model to measure theirs.
 
@@ -75,11 +79,7 @@ def power_of_choice(count: int, losses: Losses) -> Selection:
     `sampling.distinct_by_size`.
     """
     _validate.at_least_one("power_of_choice", "count", count, "sample twice as many or more")
-
-    def choose(memory: tuple, offer: Offer) -> tuple[jax.Array, tuple]:
-        return _highest(losses(offer.params, offer.cohort, offer.key), offer.there, count), memory
-
-    return Selection(lambda: (), choose, polls=True)
+    return _stateless(lambda o: _highest(losses(o.params, o.cohort, o.key), o.there, count), polls=True)
 
 
 def tiers(count: int, *, speeds: int = 5) -> Selection:
@@ -90,11 +90,11 @@ def tiers(count: int, *, speeds: int = 5) -> Selection:
     _validate.at_least_one("tiers", "count", count, "sample five times as many")
     _validate.at_least_one("tiers", "speeds", speeds, "5 is usual")
 
-    def choose(memory: tuple, offer: Offer) -> tuple[jax.Array, tuple]:
+    def choose(offer: Offer) -> jax.Array:
         members = _by_speed(jnp.where(offer.there, offer.seconds, jnp.nan), speeds)
-        return _of_one_tier(offer, members, jnp.ones(speeds), count)[1], memory
+        return _of_one_tier(offer, members, jnp.ones(speeds), count)[1]
 
-    return Selection(lambda: (), choose, compares="speeds")
+    return _stateless(choose, compares="speeds")
 
 
 class _Tiers(NamedTuple):
@@ -181,11 +181,7 @@ def _of_one_tier(offer: Offer, members: jax.Array, shares: jax.Array, count: int
 def in_time(seconds: float) -> Selection:
     """Takes all clients that would be back in time, if each sends on a channel of its own."""
     _validate.positive("in_time", "seconds", seconds, "270 is FLASH's deadline")
-
-    def choose(memory: tuple, offer: Offer) -> tuple[jax.Array, tuple]:
-        return offer.there & (offer.seconds <= seconds), memory
-
-    return Selection(lambda: (), choose, compares="")
+    return _stateless(lambda offer: offer.there & (offer.seconds <= seconds), compares="")
 
 
 def fedcs(seconds: float) -> Selection:
@@ -196,7 +192,7 @@ def fedcs(seconds: float) -> Selection:
     """
     _validate.positive("fedcs", "seconds", seconds, "270 is FLASH's deadline")
 
-    def choose(memory: tuple, offer: Offer) -> tuple[jax.Array, tuple]:
+    def choose(offer: Offer) -> jax.Array:
         receiving, computing, sending = offer.trip
 
         def add(_: Any, held: tuple) -> tuple:
@@ -209,9 +205,9 @@ def fedcs(seconds: float) -> Selection:
             return left.at[i].set(False), chosen.at[i].set(chosen[i] | fits), received, free
 
         start = offer.there, jnp.zeros_like(offer.there), jnp.zeros(()), jnp.zeros(())
-        return jax.lax.fori_loop(0, jnp.sum(offer.there), add, start)[1], memory
+        return jax.lax.fori_loop(0, jnp.sum(offer.there), add, start)[1]
 
-    return Selection(lambda: (), choose, compares="speeds")
+    return _stateless(choose, compares="speeds")
 
 
 class _Known(NamedTuple):
@@ -260,9 +256,8 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
         old = count - jnp.sum(unknown)
         chosen = unknown | _drawn(keys[1], score, tried & (score >= 0.95 * jnp.sort(score)[-old]), old)
 
-        worth = offer.cohort.size * losses(
-            offer.params, offer.cohort._replace(size=jnp.where(chosen, offer.cohort.size, 0)), offer.key
-        )
+        measured = offer.cohort._replace(size=jnp.where(chosen, offer.cohort.size, 0))
+        worth = offer.cohort.size * losses(offer.params, measured, offer.key)
         where = jnp.where(chosen, offer.cohort.ids, num_clients)
         after = _Known(known.utility.at[where].set(worth, mode="drop"), known.last.at[where].set(t, mode="drop"), t)
         return chosen, after

@@ -104,8 +104,8 @@ def fitted(table: np.ndarray) -> dict[str, float]:
     angle = 2 * np.pi * np.arange(_DAY) / _DAY
     wave = np.sum(curve * np.exp(1j * angle)) / max(curve.sum(), 1e-12)
     peaks = np.linspace(0, 20, 4001)
-    means = np.array([np.mean(np.cos(angle) * np.exp(k * (np.cos(angle) - 1))) for k in peaks])
-    means /= [np.mean(np.exp(k * (np.cos(angle) - 1))) for k in peaks]
+    curves = np.exp(np.outer(peaks, np.cos(angle) - 1))
+    means = curves @ np.cos(angle) / curves.sum(1)
     peak = float(peaks[np.argmin(np.abs(means - np.abs(wave)))])
     return {"share": float(curve.mean()), "peak": peak, "best": float(np.angle(wave) % (2 * np.pi) / np.pi * 12)}
 
@@ -114,9 +114,7 @@ def _ready(lines: Iterable[str]) -> tuple[list[tuple[float, float]], float] | No
     """When a phone is ready, in seconds since the midnight before its first event, and the length of its trace."""
     state, since, spans = dict.fromkeys(("charging", "wifi", "locked"), False), None, []
     midnight, now = None, 0.0
-    for line in lines:
-        if not line.strip():
-            continue
+    for line in filter(str.strip, lines):
         try:
             date, time, event = line.split()  # an editor may have written spaces for the tab
             moment = datetime.datetime.fromisoformat(f"{date} {time}")

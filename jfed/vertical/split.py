@@ -154,17 +154,13 @@ def split(
         return {"parties": own, "head": head.init(keys[0])}
 
     def lower(name: str, own: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> jax.Array:
-        key = None if key is None else jax.random.fold_in(key, places[name] + 1)
-        return flat_outputs(f"split({name!r})", run(parties[name], own, x, key, real))
+        return flat_outputs(f"split({name!r})", run(parties[name], own, x, _folded(key, places[name] + 1), real))
 
     def border_key(name: str, key: jax.Array) -> jax.Array:
         return jax.random.fold_in(key, places[name] + 2)
 
-    def upper(
-        own: Tree, values: Mapping[str, jax.Array], key: jax.Array | None, real: jax.Array | None = None
-    ) -> jax.Array:
-        joined = jnp.concatenate([values[name] for name in parties], axis=1)
-        return run(head, own, joined, None if key is None else jax.random.fold_in(key, 0), real)
+    def upper(own: Tree, values: Mapping, key: jax.Array | None, real: jax.Array | None = None) -> jax.Array:
+        return run(head, own, jnp.concatenate([values[name] for name in parties], axis=1), _folded(key, 0), real)
 
     def known(batch: Tree, key: jax.Array, real: jax.Array) -> dict[str, jax.Array]:
         """Which examples each party knows and is not taken to lack: [B] bool."""
@@ -243,6 +239,10 @@ def run(network: Network, params: Tree, x: Tree, key: jax.Array | None, real: ja
         rows = jax.tree.leaves(x)[0].shape[0]
         return network.apply(params, x, key, real=jnp.ones(rows, bool) if real is None else real)
     return network.apply(params, x, key)
+
+
+def _folded(key: jax.Array | None, number: Any) -> Any:
+    return None if key is None else jax.random.fold_in(key, number)
 
 
 def flat_outputs(where: str, values: jax.Array) -> jax.Array:
@@ -328,41 +328,33 @@ def same_shape_parties(
             made["head"] = jax.device_put(made["head"], NamedSharding(mesh, PartitionSpec()))
         return {"parties": own, "head": made["head"]}
 
-    def outputs(params: Tree, x: Tree, one: Callable, *rest: Any) -> jax.Array:
-        """The outputs of all parties side by side, [B, P H]; `one(own params, own x, index, *rest)` computes one."""
-        each = jax.vmap(one, in_axes=(0, 1, 0, *(None for _ in rest)), out_axes=1)
+    def party(own: Tree, x: Tree, i: jax.Array, key: Any, y: Any, real: Any) -> jax.Array:
+        """The outputs of party i; in training, which has labels `y`, as they cross."""
+        values = run(network, own, x, _folded(key, 3 * i + 1), real)
+        if y is None:
+            return values
+        return cross(rules, flat_outputs("same_shape_parties(network)", values), y, real, _folded(key, 3 * i + 2))
+
+    def predict(params: Tree, x: Tree, key: Any, y: Any = None, real: Any = None) -> jax.Array:
+        each = jax.vmap(party, in_axes=(0, 1, 0, None, None, None), out_axes=1)
         if mesh is not None:
             own, columns, all_ = PartitionSpec("party"), PartitionSpec(None, "party"), PartitionSpec()
-            each = shard_map(mesh=mesh, in_specs=(own, columns, own, *(all_ for _ in rest)), out_specs=columns)(each)
-        found = each(params["parties"], x, jnp.arange(parties), *rest)
-        return found.reshape(found.shape[0], -1)
-
-    def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> jax.Array:
-        def one(own: Tree, x: Tree, i: jax.Array, *keys: jax.Array) -> jax.Array:
-            return run(network, own, x, jax.random.fold_in(keys[0], 3 * i + 1) if keys else None, None)
-
-        joined = outputs(params, x, one, *(() if key is None else (key,)))
-        return run(head, params["head"], joined, None if key is None else jax.random.fold_in(key, 0), None)
+            each = shard_map(mesh=mesh, in_specs=(own, columns, own, all_, all_, all_), out_specs=columns)(each)
+        outputs = each(params["parties"], x, jnp.arange(parties), key, y, real)  # [B, P, H]
+        return run(head, params["head"], outputs.reshape(outputs.shape[0], -1), _folded(key, 0), real)
 
     def loss_fn(params: Tree, batch: Tree, key: jax.Array | None = None, real: jax.Array | None = None) -> jax.Array:
         if key is None:  # evaluation
-            return criterion(apply_fn(params, batch["x"]), batch["y"])
+            return criterion(predict(params, batch["x"], None), batch["y"])
         real = jnp.ones(batch["y"].shape[0], bool) if real is None else real
-
-        def one(own: Tree, x: Tree, i: jax.Array, y: jax.Array, real: jax.Array, key: jax.Array) -> jax.Array:
-            values = run(network, own, x, jax.random.fold_in(key, 3 * i + 1), real)
-            values = flat_outputs("same_shape_parties(network)", values)
-            return cross(rules, values, y, real, jax.random.fold_in(key, 3 * i + 2))
-
-        joined = outputs(params, batch["x"], one, batch["y"], real, key)
-        return criterion(run(head, params["head"], joined, jax.random.fold_in(key, 0), real), batch["y"])
+        return criterion(predict(params, batch["x"], key, batch["y"], real), batch["y"])
 
     def sent_fn(params: Tree, batch: Tree, key: jax.Array) -> dict:
         own = {name: jax.tree.map(lambda x, i=i: x[i], params["parties"]) for i, name in enumerate(names)}
         columns = {name: jax.tree.map(lambda x, i=i: x[:, i], batch["x"]) for i, name in enumerate(names)}
         return apart.sent({"parties": own, "head": params["head"]}, columns | {"y": batch["y"]}, key)
 
-    return SameShapeParties(init_fn, apply_fn, loss_fn, sent_fn)
+    return SameShapeParties(init_fn, lambda params, x, key=None: predict(params, x, key), loss_fn, sent_fn)
 
 
 Alike, alike = SameShapeParties, same_shape_parties  # as older programs call them

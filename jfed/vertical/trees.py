@@ -80,6 +80,7 @@ def boost(
     _validate.at_least_zero("boost", "regularisation", regularisation, "1 is usual")
 
     y, missing = _labels.two("boost", y)
+    ordered = [parties[name] for name in sorted(parties)]  # as `jax.jit` hands on a dict
 
     def tree(logits: jax.Array, _: None) -> tuple[jax.Array, tuple]:
         p = jax.nn.sigmoid(logits)
@@ -87,7 +88,7 @@ def boost(
         slope = jnp.where(missing[:, None], 0.0, slope)
         node, chosen = jnp.zeros(len(y), jnp.int32), []
         for level in range(depth):
-            best = [_best(x, node, slope, 2**level, regularisation, least_weight) for x in _ordered(parties)]
+            best = [_best(x, node, slope, 2**level, regularisation, least_weight) for x in ordered]
             gain, columns, limits = map(jnp.stack, zip(*best, strict=True))
             party = jnp.argmax(gain, axis=0).astype(jnp.int32)  # the first party, if equal
             column, limit = (jnp.take_along_axis(x, party[None], 0)[0] for x in (columns, limits))
@@ -112,11 +113,6 @@ def logits(fitted: Trees, parties: Mapping[str, Any]) -> jax.Array:
         return total + tree.value[node], None
 
     return lax.scan(add, jnp.zeros(count), fitted)[0]
-
-
-def _ordered(parties: Mapping[str, Any]) -> list[Any]:
-    """The parties' columns in the order in which `jax.jit` hands on a dict."""
-    return [parties[name] for name in sorted(parties)]
 
 
 def _curvature(sums: jax.Array, regularisation: float) -> jax.Array:
@@ -155,6 +151,6 @@ def _right(
     """Whether each example goes to the right, [E] int32: each party answers for the nodes that it splits."""
     answers = [
         jnp.take_along_axis(x, column[node][:, None], axis=1)[:, 0].astype(jnp.int32) > limit[node]
-        for x in _ordered(parties)
+        for _, x in sorted(parties.items())
     ]
     return jnp.take_along_axis(jnp.stack(answers), party[node][None], 0)[0].astype(jnp.int32)

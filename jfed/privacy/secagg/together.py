@@ -68,10 +68,8 @@ def secure_sum(
     total: np.ndarray | None = None
     reported = tuple(i for i in states if i not in gone[2])
     with ThreadPoolExecutor(_machine.usable_cores()) as threads:
-        for i, (state, message) in zip(
-            reported, threads.map(lambda i: protocol.mask(states[i], routed[i], values(i)), reported), strict=True
-        ):
-            states[i] = state
+        for state, message in threads.map(lambda i: protocol.mask(states[i], routed[i], values(i)), reported):
+            states[state.number] = state
             total = message.copy() if total is None else np.add(total, message, out=total)
             sent[2] += message.nbytes
             progress(1)
