@@ -324,7 +324,7 @@ def test_an_axis_that_does_not_divide_is_named(vocabulary_size, options, sizes, 
     [
         ((B, T), (B, T), {"sequence": 2}, {}, r"transformer\(context=8\): the sequence has 16 tokens"),
         ((B, 6), (B, 6), {"tensor": 4}, SPLIT, r"'tensor' has 4 devices, which must divide the 6 tokens"),
-        ((B, T), (B,), {}, {}, r"transformer\(y of shape \(4,\) and dtype int32\)"),
+        ((B, T), (B,), {}, {}, r"labels of shape \(4,\)\): give one for each .* and -100"),
     ],
 )
 def test_sequences_that_do_not_fit_are_refused_when_traced(tokens, labels, axes, options, message):

@@ -9,10 +9,8 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
-from jax import lax
-from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
 from jfed import _optimizer, _validate, mesh, statistics
 from jfed._keys import portable
@@ -20,7 +18,8 @@ from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import check_elementwise
 from jfed.parallel.hybrid.models import Dense, HybridModel, HybridParams, Scheme, Turns, dense_layers, in_parts
 from jfed.parallel.layers.layered import divides
-from jfed.parallel.replicated import _separable, _workers
+from jfed.parallel.mesh._placement import placed
+from jfed.parallel.replicated import _workers
 from jfed.tree import wide
 
 
@@ -175,7 +174,8 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
     state = HybridState(features, dense, method.optimizer.init(features), states, jnp.zeros((), jnp.int32))
     state = _workers.placed(team, state)
     # A compiled round labels arrays of one device as whole, and would be compiled again for a part.
-    return mesh.replicate(state, team.mesh) if team.count == 1 and _on_devices(team, state) else state
+    on_one_device = team.count == 1 and isinstance(team.mesh, Mesh) and _validate.is_concrete(state)
+    return mesh.replicate(state, team.mesh) if on_one_device else state
 
 
 def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
@@ -184,10 +184,10 @@ def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
     why = f"the axis {method.team.axis_name!r} has {n} workers, which must divide it"
     cut = f", and each worker's share is taken in {divisor} parts" if divisor > 1 else ""
     _workers.check_length(where, batch, n * divisor, why + cut)
-    _separable.check_rows(where, "features", method.model.features, state.features, batch["x"], n)
+    _workers.check_rows(where, "features", method.model.features, state.features, batch["x"], n)
     logits = jax.ShapeDtypeStruct((len(batch["x"]), state.dense[-1].bias.size), state.dense[-1].bias.dtype)
     parts = len(method.turns.collect)
-    _separable.check_rows(where, "loss", lambda _, given: method.loss(*given), (), (logits, batch["y"]), parts)
+    _workers.check_rows(where, "loss", lambda _, given: method.loss(*given), (), (logits, batch["y"]), parts)
 
 
 def _check_layers(where: str, params: HybridParams, axis_name: Any, n: int) -> None:
@@ -208,21 +208,12 @@ def _split(team: _workers.Workers, dense: tuple[Dense, ...]) -> tuple[Dense, ...
     """Splits whole layers over workers, [n, I, O / n] and [n, O / n], on the mesh."""
 
     def one(x: jax.Array) -> jax.Array:
-        x = jnp.asarray(x, jnp.result_type(x))
-        rows = jnp.moveaxis(x.reshape(*x.shape[:-1], team.count, -1), -2, 0)
-        if team.mesh is None:
-            return rows
-        sharding = NamedSharding(team.mesh, PartitionSpec(team.axis_name))
-        if not _on_devices(team, rows):
-            return lax.with_sharding_constraint(rows, sharding)
-        rows = np.asarray(rows)
-        return jax.make_array_from_callback(rows.shape, sharding, lambda index: rows[index])
+        return jnp.moveaxis(jnp.reshape(x, (*x.shape[:-1], team.count, -1)), -2, 0)
 
-    return jax.tree.map(one, dense)
-
-
-def _on_devices(team: _workers.Workers, tree: Tree) -> bool:
-    return isinstance(team.mesh, Mesh) and _validate.is_concrete(tree)
+    rows = jax.tree.map(one, dense)
+    if team.mesh is None:
+        return rows
+    return placed(rows, jax.tree.broadcast(PartitionSpec(team.axis_name), rows), team.mesh)
 
 
 def _together(state: HybridState) -> HybridParams:
@@ -250,7 +241,7 @@ def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) ->
     dense, dense_state, value, signals = _update_dense(method, dense, dense_state, collected, labels)
     (signal,) = sent_back(signals)
     (gradient,) = back(signal * (method.team.count / len(collected)))  # of the mean over this worker's examples
-    gradient, _, _ = method.mean.update(gradient, (), (), features, key, count)
+    gradient, _, _ = method.mean.update(gradient, (), (), features, key=key, round=count)
     updates, state = method.optimizer.update(gradient, state, features, value=value)
     return HybridState(optax.apply_updates(features, updates), dense, state, dense_state, count + 1), {"loss": value}
 

@@ -170,11 +170,6 @@ def _by_heads(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: 
     return jnp.swapaxes(out, 1, 2)
 
 
-@functools.partial(jax.custom_vjp, nondiff_argnums=(3, 4))
-def _attention(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> jax.Array:
-    return _forward(q, k, v, axis_name, layout)[0]
-
-
 def _forward(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> tuple[jax.Array, tuple]:
     s, i = size(axis_name), index(axis_name)
 
@@ -209,6 +204,7 @@ def _backward(axis_name: Any, layout: _Layout, kept: tuple, g: jax.Array) -> tup
     return tuple(gradient.astype(x.dtype) for gradient, x in zip(gradients, (q, k, v), strict=True))
 
 
+_attention = jax.custom_vjp(lambda *given: _forward(*given)[0], nondiff_argnums=(3, 4))
 _attention.defvjp(_forward, _backward)
 
 

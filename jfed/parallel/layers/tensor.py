@@ -102,8 +102,8 @@ def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> ja
     return _matmul_scatter(x, kernel, axis_name)
 
 
-def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.Array, jax.Array]:
-    """All tokens, and their products."""
+def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.Array, tuple]:
+    """The product of all devices' tokens, and its factors."""
     n, here, length = lax.axis_size(axis_name), lax.axis_index(axis_name), x.shape[-2]
     x_all = jnp.zeros((*x.shape[:-2], n * length, x.shape[-1]), x.dtype)
     y = jnp.zeros((*x_all.shape[:-1], kernel.shape[-1]), jnp.float32)
@@ -113,16 +113,6 @@ def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.A
         x_all = lax.dynamic_update_slice_in_dim(x_all, x, at, x.ndim - 2)
         y = lax.dynamic_update_slice_in_dim(y, product(x, kernel), at, x.ndim - 2)
         x = coming
-    return x_all, y
-
-
-@functools.partial(jax.custom_vjp, nondiff_argnums=(2,))
-def _gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str) -> jax.Array:
-    return _ring_gather(x, kernel, axis_name)[1]
-
-
-def _gather_matmul_forward(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.Array, tuple]:
-    x_all, y = _ring_gather(x, kernel, axis_name)
     return y, (x_all, kernel)
 
 
@@ -132,7 +122,8 @@ def _gather_matmul_backward(axis_name: str, given: tuple, g: jax.Array) -> tuple
     return matmul_scatter(g, kernel.T, axis_name), _kernel_gradient(x_all, g, kernel)
 
 
-_gather_matmul.defvjp(_gather_matmul_forward, _gather_matmul_backward)
+_gather_matmul = jax.custom_vjp(lambda *given: _ring_gather(*given)[0], nondiff_argnums=(2,))
+_gather_matmul.defvjp(_ring_gather, _gather_matmul_backward)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(2,))
@@ -149,7 +140,7 @@ def _matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str) -> jax.Arra
 
 def _matmul_scatter_backward(axis_name: str, given: tuple, g: jax.Array) -> tuple[jax.Array, jax.Array]:
     x, kernel = given
-    g_all, dx = _ring_gather(g, kernel.T, axis_name)
+    dx, (g_all, _) = _ring_gather(g, kernel.T, axis_name)
     return dx.astype(x.dtype), _kernel_gradient(x, g_all, kernel)
 
 

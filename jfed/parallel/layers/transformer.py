@@ -243,14 +243,13 @@ class _Decoder(NamedTuple):
 
     def head(self, params: Tree, h: Tree, batch: Tree) -> jax.Array:
         """The mean cross-entropy over each example's labels plus the blocks' balance losses, [b] float32."""
-        _check_labels(batch)
         h, balance = (h, 0.0) if self.feed_forward is None else (h["h"], h["balance"])
         x = tensor.layer_norm(h, params["norm"], self.axes.tensor, layout=self.layout)
         logits = tensor.column_dense(
             x, **params["out"], axis_name=self.axes.tensor, layout=self.layout, dtype=jnp.float32
         )
-        nll = tensor.cross_entropy(logits, batch["y"], self.axes.tensor)
         _, left_out, _ = _labels.read("transformer", batch["y"], logits.shape[-1] * conjugate.size(self.axes.tensor))
+        nll = tensor.cross_entropy(logits, batch["y"], self.axes.tensor)
         valid = (~left_out).astype(jnp.float32)
         total, count = (conjugate.summed(jnp.sum(z, axis=1), self.axes.sequence) for z in (nll, valid))
         return total / jnp.maximum(count, 1.0) + balance
@@ -269,13 +268,4 @@ def _check_tokens(x: jax.Array, context: int, axes: Axes, layout: tensor.Layout)
         raise ValueError(
             f"transformer(sequence_parallel=True): the mesh's axis {axes.tensor!r} has {t} devices, which must divide "
             f"the {x.shape[1]} tokens of a device; take sequences of a multiple of {s * t}."
-        )
-
-
-def _check_labels(batch: Tree) -> None:
-    x, y = batch["x"], batch["y"]
-    if y.shape != x.shape or not jnp.issubdtype(y.dtype, jnp.integer):
-        raise ValueError(
-            f"transformer(y of shape {y.shape} and dtype {y.dtype}): labels must be integers of the tokens' shape "
-            f"{x.shape}; give one a token, and -1 where there is none."
         )

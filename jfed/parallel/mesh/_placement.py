@@ -16,7 +16,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jfed import _optimizer, _validate
 from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
-from jfed.parallel.replicated._workers import check_length
+from jfed.parallel.replicated._workers import check_length, check_rows
 from jfed.parallel.schedules import Schedule, check, one_f_one_b
 
 BATCH = ("data", "expert")
@@ -125,6 +125,24 @@ def rows(where: str, placing: Placing, batch: Tree, microbatches: int) -> Tree:
         divides(where, placing.mesh.shape, "sequence", tokens=length)
     tokens = ("sequence",) if "sequence" in placing.mesh.shape else ()
     return jax.tree.map(lambda x: PartitionSpec(placing.batch_axes or None, *(tokens if x.ndim > 1 else ())), batch)
+
+
+def check_layered(where: str, model: Layered, shapes: Parts, batch: Tree, parts: int) -> None:
+    """Raises a `ValueError` if there are several parts, and examples influence each other in a user's layered model.
+
+    Models of the kit treat examples one by one. `shapes` has blocks [v, n, ...], and the batch leaves [B, ...].
+    """
+    if parts == 1 or model.functions.__module__.startswith("jfed."):
+        return
+    functions = model.functions(Axes())
+    block = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[2:], x.dtype), shapes.blocks)
+    try:
+        h = jax.eval_shape(functions.enter, shapes.enter, batch)
+    except Exception:  # the mesh's own trace says why
+        return
+    check_rows(where, "`enter`", functions.enter, shapes.enter, batch, parts)
+    check_rows(where, "`block`", functions.block, block, h, parts)
+    check_rows(where, "`leave`", lambda params, given: functions.leave(params, *given), shapes.leave, (h, batch), parts)
 
 
 def in_microbatches(placing: Placing, batch: Tree, microbatches: int) -> tuple[Tree, float]:

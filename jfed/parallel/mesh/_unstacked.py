@@ -50,30 +50,29 @@ def unstacked(
     places = places_of(model, params, parts)
     if places is None:
         return _through_join(optimizer, model, parts)
-    like, structure = jax.eval_shape(optimizer.init, params), jax.tree.structure(params)
+    like = params, jax.eval_shape(optimizer.init, params)  # of params or their updates, and of the state
 
     def init_fn(tree: Parts) -> Tree:
-        state = optimizer.init(jax.tree.unflatten(structure, _taken(places, tree, stacks=False)))
-        return _packed(places, like, jax.tree.leaves(state), stacks=False)
+        whole = jax.tree.unflatten(jax.tree.structure(params), _unpacked(places, params, tree, stacks=False))
+        return _packed(places, like[1], jax.tree.leaves(optimizer.init(whole)), stacks=False)
 
     def update_fn(updates: Parts, state: Tree, tree: Parts, **extra: Any) -> tuple[Parts, Tree]:
         def given(stacks: bool | None) -> list[Any]:
-            gradient, params = _taken(places, updates, stacks, summed=True), _taken(places, tree, stacks)
-            return [*gradient, *params, *_unpacked(places, like, state, stacks), *map(jnp.asarray, extra.values())]
+            pairs = zip(places.slots, jax.tree.leaves(params), strict=True)
+            gradient = [_array(jax.tree.leaves(updates), slots, x.shape, stacks) for slots, x in pairs]
+            numbers = map(jnp.asarray, jax.tree.leaves(extra))
+            return [*gradient, *_unpacked(places, like, (tree, state), stacks), *numbers]
 
-        def update(*leaves: jax.Array) -> list[jax.Array]:
-            rest = iter(leaves)
-            gradient, params, state = (jax.tree.map(lambda _: next(rest), x) for x in (places.params,) * 2 + (like,))
-            return jax.tree.leaves(optimizer.update(gradient, state, params, **dict(zip(extra, rest, strict=True))))
+        def update(*leaves: jax.Array) -> tuple[Tree, Tree]:
+            gradient, (now, state), numbers = jax.tree.unflatten(jax.tree.structure((params, like, extra)), leaves)
+            return optimizer.update(gradient, state, now, **numbers)
 
         whole = given(stacks=False)
         program = jax.make_jaxpr(update)(*whole)
         mixed = jax.eval_shape(lambda: on_parts(program, given(stacks=None), sums=True)) is None
-        found = None if mixed else on_parts(program, given(stacks=True), sums=True)
-        stacks, found = found is not None, inlined(program, *whole) if found is None else found
-        count = len(places.slots)
-        moved = _as_parts(places, jax.tree.leaves(params), found[:count], stacks)
-        return moved, _packed(places, like, found[count:], stacks)
+        if mixed or (found := on_parts(program, given(stacks=True), sums=True)) is None:
+            return _packed(places, like, inlined(program, *whole), stacks=False)
+        return _packed(places, like, found, stacks=True)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
@@ -115,13 +114,6 @@ def _source(eqn: Any, given: list[Any]) -> int | list[int] | None:
     return None
 
 
-def _taken(places: Places, tree: Parts, stacks: bool | None, summed: bool = False) -> list[Any]:
-    """Each parameter's array in `tree`; `summed` over its slots for a gradient."""
-    leaves, shapes = jax.tree.leaves(tree), [x.shape for x in jax.tree.leaves(places.params)]
-    slots = places.slots if summed else [slots[:1] for slots in places.slots]
-    return [_array(leaves, *pair, stacks) for pair in zip(slots, shapes, strict=True)]
-
-
 def _array(leaves: list[Any], slots: list[tuple[int, int | None]], shape: tuple[int, ...], stacks: bool | None) -> Any:
     """The sum of some slots as an array of a shape; or, of one slot, the whole stack, and None for several rows.
 
@@ -140,7 +132,7 @@ def _array(leaves: list[Any], slots: list[tuple[int, int | None]], shape: tuple[
 
 
 def _as_parts(places: Places, like: list[Any], values: list[Any], stacks: bool) -> Parts:
-    """A tree like `Parts` from a value, or a `MaskedNode`, for each parameter; the inverse of `_taken`."""
+    """A tree like `Parts` from a value, or a `MaskedNode`, for each parameter."""
     shapes = [x.shape for x in jax.tree.leaves(places.params)]
 
     def one(part: jax.ShapeDtypeStruct, source: int | list[int]) -> Any:
@@ -167,7 +159,7 @@ def _as_parts(places: Places, like: list[Any], values: list[Any], stacks: bool) 
 
 
 def _packed(places: Places, like: Tree, values: list[Any], stacks: bool) -> Tree:
-    """Stacks an optimizer's state: `values` are its leaves, `like` its structure."""
+    """Stacks the copies of the params in a tree, such as a state; `values` are its leaves, `like` its shapes."""
     rest = iter(values)
 
     def one(node: Any) -> Any:
@@ -180,7 +172,7 @@ def _packed(places: Places, like: Tree, values: list[Any], stacks: bool) -> Tree
 
 
 def _unpacked(places: Places, like: Tree, state: Tree, stacks: bool | None) -> list[Any]:
-    """The leaves of a state of the structure `like`, from the stacked one."""
+    """The leaves of a tree of the shapes `like`, from the stacked one; the inverse of `_packed`."""
     structure: Any
     nodes, structure = jax.tree.flatten(like, is_leaf=functools.partial(_is_stackable, places))
     found = []

@@ -38,7 +38,7 @@ from jfed.parallel.mesh import _placement
 from jfed.parallel.mesh._placement import specs_like
 from jfed.parallel.mesh._unstacked import unstacked
 from jfed.parallel.pipeline._split_backward import lean
-from jfed.parallel.replicated import _separable, _workers
+from jfed.parallel.replicated import _workers
 from jfed.parallel.schedules import Schedule
 from jfed.tree import wide
 
@@ -153,7 +153,7 @@ def on_mesh(
     def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
         del key
         in_specs = specs, _placement.rows(where, placing, batch, microbatches)
-        _separable.check_layered(where, model, placing.shapes, batch, placing.holders * microbatches)
+        _placement.check_layered(where, model, placing.shapes, batch, placing.holders * microbatches)
         program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(PartitionSpec(), specs))(on_each_device)
         value, gradient = program(state.params, batch)
         updates, inner = optimizer.update(gradient, state.optimizer, state.params, value=value)

@@ -27,7 +27,6 @@ from jfed.parallel.mesh import _placement
 from jfed.parallel.mesh._placement import specs_like
 from jfed.parallel.mesh._unstacked import places_of
 from jfed.parallel.mesh.on_mesh import MeshState
-from jfed.parallel.replicated import _separable
 from jfed.parallel.schedules import fused, one_f_one_b
 
 
@@ -104,7 +103,7 @@ def pipedream(
     def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
         del key
         specs, rows = specs_of(state), _placement.rows(where, placing, batch, microbatches)
-        _separable.check_layered(where, model, placing.shapes, batch, placing.holders)
+        _placement.check_layered(where, model, placing.shapes, batch, placing.holders)
         # Each device's shares of all microbatches must be adjacent.
         batch = jax.tree.map(lambda x: _by_device(x, microbatches, placing.holders), batch)
         program = meshes.shard_map(mesh=mesh, in_specs=(specs, rows), out_specs=(specs, PartitionSpec()))

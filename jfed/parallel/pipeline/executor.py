@@ -23,7 +23,7 @@ from jfed._axis import shifted
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._split_backward import Phases, phases
-from jfed.parallel.pipeline.weights import Gradient, Weights, assigned, read, written
+from jfed.parallel.pipeline.weights import Gradient, Slots, Weights, assigned, read, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
 from jfed.tree import wide_dtype
 
@@ -51,7 +51,7 @@ def run(
       fill: the value of unused buffers and messages; NaN shows whether any is read.
     """
     slots = assigned(schedule)
-    tables = [jnp.asarray(x) for x in (schedule.op, schedule.chunk, schedule.microbatch, *slots[:-1])]
+    tables = schedule.op, schedule.chunk, schedule.microbatch, slots._replace(counts=())
     p, v = schedule.op.shape[1], schedule.chunks
     operations = {
         FORWARD: _forward,
@@ -67,17 +67,16 @@ def run(
         h, phase, loss_dtype = _traced(functions, parts, read(batch, 0), p, recompute)
         device = _Device(functions, weights, phase, batch, scale, _filled(h, fill))
 
-        def tick_fn(carry: _Carry, row: list) -> tuple[_Carry, None]:
-            numbers = [jnp.take(x, rank) for x in row]
-            chunk = numbers[1]
-            tick = _Tick._make([*numbers, (rank == 0) & (chunk == 0), (rank == p - 1) & (chunk == v - 1)])
+        def tick_fn(carry: _Carry, row: tuple) -> tuple[_Carry, None]:
+            op, chunk, microbatch, slot = jax.tree.map(lambda x: jnp.take(x, rank), row)
+            tick = _Tick(chunk, microbatch, slot, (rank == 0) & (chunk == 0), (rank == p - 1) & (chunk == v - 1))
             # Every operation sets both messages, so that none is sent before the tick's work is done. Otherwise a
             # device would wait for another's message before it begins its own work.
-            for op, operation in operations.items():
-                if (schedule.op == op).any():
-                    carry = _once(tick.op == op, functools.partial(operation, device, tick), carry)
-            inputs = written(carry.inputs, tick.got_input, shifted(carry.onward, axis_name))
-            gradients = written(carry.gradients, tick.got_gradient, shifted(carry.back, axis_name, -1))
+            for kind, operation in operations.items():
+                if (schedule.op == kind).any():
+                    carry = _once(op == kind, functools.partial(operation, device, tick), carry)
+            inputs = written(carry.inputs, tick.slot.got_input, shifted(carry.onward, axis_name))
+            gradients = written(carry.gradients, tick.slot.got_gradient, shifted(carry.back, axis_name, -1))
             return carry._replace(inputs=inputs, gradients=gradients), None
 
         kinds = zip((h, phase.kept, h, phase.waiting), slots.counts, strict=True)
@@ -101,17 +100,11 @@ class _Device(NamedTuple):
 
 
 class _Tick(NamedTuple):
-    """A device's row of the schedule and of the buffers' table; [] int32, and the last two [] bool."""
+    """A device's entries in the schedule and in the tables of slots; [] int32, and the last two [] bool."""
 
-    op: jax.Array
     chunk: jax.Array
     microbatch: jax.Array
-    input: jax.Array  # the slot of each kind of buffer, as in `weights.Slots`
-    kept: jax.Array
-    gradient: jax.Array
-    waiting: jax.Array
-    got_input: jax.Array
-    got_gradient: jax.Array
+    slot: Slots
     first: jax.Array  # whether this is the model's first stage
     last: jax.Array
 
@@ -131,40 +124,40 @@ class _Carry(NamedTuple):
 
 def _forward(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Runs a stage on a microbatch, and keeps what its gradients need."""
-    now, state = device.weights.forward(carry.weights, tick.kept)
+    now, state = device.weights.forward(carry.weights, tick.slot.kept)
     h = lax.cond(
         tick.first,
         lambda: device.functions.enter(now.enter, read(device.batch, tick.microbatch)),
-        lambda: read(carry.inputs, tick.input),
+        lambda: read(carry.inputs, tick.slot.input),
     )
     y, keep = device.phases.forward(_chunk(now, tick.chunk), h)
     # The last stage's output is kept in its gradient's buffer until its backward tick.
-    gradients = _once(tick.last, lambda buffers: written(buffers, tick.gradient, y), carry.gradients)
-    kept = written(carry.kept, tick.kept, keep)
+    gradients = _once(tick.last, lambda buffers: written(buffers, tick.slot.gradient, y), carry.gradients)
+    kept = written(carry.kept, tick.slot.kept, keep)
     return carry._replace(kept=kept, gradients=gradients, weights=state, onward=y, back=device.silence)
 
 
 def _backward(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Computes both gradients of a stage."""
-    then = device.weights.backward(carry.weights, tick.kept)
+    then = device.weights.backward(carry.weights, tick.slot.kept)
     dy, carry = _output_gradient(device, tick, carry, then)
-    found, dh = device.phases.backward(_chunk(then, tick.chunk), read(carry.kept, tick.kept), dy)
+    found, dh = device.phases.backward(_chunk(then, tick.chunk), read(carry.kept, tick.slot.kept), dy)
     return _learned(device, tick, _sent_back(device, tick, carry, then, dh), found)
 
 
 def _input_gradient(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Computes the gradient of a stage's input, which the stage before waits for."""
-    then = device.weights.backward(carry.weights, tick.kept)
+    then = device.weights.backward(carry.weights, tick.slot.kept)
     dy, carry = _output_gradient(device, tick, carry, then)
-    dh, wait = device.phases.input_gradient(_chunk(then, tick.chunk), read(carry.kept, tick.kept), dy)
+    dh, wait = device.phases.input_gradient(_chunk(then, tick.chunk), read(carry.kept, tick.slot.kept), dy)
     carry = _sent_back(device, tick, carry, then, dh)
-    return carry._replace(waiting=written(carry.waiting, tick.waiting, wait))
+    return carry._replace(waiting=written(carry.waiting, tick.slot.waiting, wait))
 
 
 def _weight_gradient(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Computes the gradient of a stage's weights, which no device waits for."""
-    then = device.weights.backward(carry.weights, tick.kept)
-    kept, waiting = read(carry.kept, tick.kept), read(carry.waiting, tick.waiting)
+    then = device.weights.backward(carry.weights, tick.slot.kept)
+    kept, waiting = read(carry.kept, tick.slot.kept), read(carry.waiting, tick.slot.waiting)
     silent = carry._replace(onward=device.silence, back=device.silence)
     return _learned(device, tick, silent, device.phases.weight_gradient(_chunk(then, tick.chunk), kept, waiting))
 
@@ -182,7 +175,7 @@ def _output_gradient(device: _Device, tick: _Tick, carry: _Carry, then: Parts) -
         value, (of_leave, dy) = jax.value_and_grad(total, (0, 1))(then.leave, y)
         return dy, device.weights.learn(state, Gradient(leave=of_leave)), loss + value
 
-    found = read(carry.gradients, tick.gradient), carry.weights, carry.loss
+    found = read(carry.gradients, tick.slot.gradient), carry.weights, carry.loss
     dy, state, loss = _once(tick.last, from_loss, found)
     return dy, carry._replace(weights=state, loss=loss)
 

@@ -1,9 +1,12 @@
-"""Workers of data-parallel training: the devices of a mesh, or a number of them simulated on one device.
+"""Workers of data-parallel training, and the gradients that they compute on parts of a batch and average.
 
-Notation: n workers.
+Workers are the devices of a mesh, or a number of them simulated on one device.
+
+Notation: n workers, B examples in a batch, m microbatches.
 """
 
 import inspect
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -14,9 +17,9 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from jfed import _axis, _keys, _optimizer, _validate, mesh
+from jfed._influence import influence_each_other
 from jfed.collectives import compressed, dedicated_servers_all_reduce
 from jfed.core import Tree
-from jfed.parallel.replicated import _separable
 from jfed.tree import sum_and_gradient, wide, zeros
 
 
@@ -91,11 +94,27 @@ def split_batch(where: str, workers: Workers, batch: Tree, parts: int, what: str
     return jax.tree.map(lambda x: x.reshape(workers.count, parts, -1, *x.shape[1:]), batch)
 
 
+def in_microbatches(
+    where: str, workers: Workers, loss: Callable, spread: Callable, accumulate: int, separate: bool
+) -> Callable:
+    """The round `(state, batch, key)` of a step from `stepping` that takes a worker's microbatches [m, b, ...]."""
+    _validate.at_least_one(where, "accumulate", accumulate, "1 takes a worker's share at once")
+    _validate.flags(where, separate=separate)
+
+    def round_fn(state: Any, batch: Tree, key: jax.Array) -> tuple[Any, dict]:
+        parts, key = split_batch(where, workers, batch, accumulate, "microbatches"), _keys.portable(key)
+        if not separate and workers.count * accumulate > 1:
+            _check_loss(where, _unfilled(loss), state.params, batch, key, workers.count * accumulate)
+        return spread(state, parts, key)
+
+    return round_fn
+
+
 class Mean(NamedTuple):
     """Functions that average a tree over workers, and with it their loss."""
 
     init: Callable  # tree -> state of one worker
-    update: Callable  # (tree, number, state, params, key, round) -> (mean tree, mean number, state)
+    update: Callable  # (tree, number, state, params, *, key, round) -> (mean tree, mean number, state)
 
 
 def mean(
@@ -106,11 +125,9 @@ def mean(
         all_reduce = all_reduce_of(where, all_reduce)
         accepted = _keywords(all_reduce)
 
-        def update_fn(
-            tree: Tree, number: jax.Array, state: Tree, params: Tree, key: jax.Array, round: jax.Array
-        ) -> tuple[Tree, jax.Array, Tree]:
-            if accepted:  # compressed: the scale of a joint code would depend on the loss
-                options = {name: value for name, value in (("key", key), ("round", round)) if name in accepted}
+        def update_fn(tree: Tree, number: jax.Array, state: Tree, params: Tree, **given: Any) -> tuple:
+            if options := {name: given[name] for name in accepted}:
+                # A compressed all-reduce: the scale of a joint code would depend on the loss.
                 mean = over_workers(workers, lambda x: all_reduce(x, workers.axis_name, **options), tree)
                 return mean, lax.pmean(number, workers.axis_name), state
             return *over_workers(workers, lambda x: all_reduce(x, workers.axis_name), (tree, number)), state
@@ -126,9 +143,7 @@ def mean(
         )
     link = optax.with_extra_args_support(optax.chain(uplink, compressed.averaged(workers.axis_name)))
 
-    def update_by_link(
-        tree: Tree, number: jax.Array, state: Tree, params: Tree, key: jax.Array, round: jax.Array
-    ) -> tuple[Tree, jax.Array, Tree]:
+    def update_by_link(tree: Tree, number: jax.Array, state: Tree, params: Tree, *, key: Any, round: Any) -> tuple:
         own = jax.random.fold_in(key, lax.axis_index(workers.axis_name))
         mean, state = link.update(tree, _keys.with_own_keys(state, own), params, key=own, round=round)
         return mean, lax.pmean(number, workers.axis_name), state
@@ -184,7 +199,7 @@ def total_and_gradient(where: str, loss: Callable) -> Callable[..., tuple[Total,
     """
 
     def total_loss(params: Tree, batch: Tree, key: jax.Array) -> tuple[jax.Array, jax.Array | None]:
-        found = _separable.unfilled(loss)(params, batch, key)
+        found = _unfilled(loss)(params, batch, key)
         length = next((jnp.shape(x)[:1] for x in jax.tree.leaves(batch)), ())
         pair = isinstance(found, tuple) and len(found) == 2
         values = [jnp.asarray(x) for x in (found if pair else [found])]
@@ -214,6 +229,62 @@ def over_count(total: Total, gradient: Tree, like: Tree) -> tuple[jax.Array, Tre
         return total.loss, gradient
     count = jnp.where(total.count == 0, 1, total.count)
     return total.loss / count, jax.tree.map(lambda g, p: (g / count).astype(p.dtype), gradient, like)
+
+
+def _unfilled(loss: Callable) -> Callable:
+    """A loss `(params, batch, key)` of full batches, from one that may also take `real`, a mask of rows.
+
+    Losses take `real` for clients whose last batch is padded (`jfed.local`).
+    """
+    if not _validate.takes(loss, "real"):
+        return loss
+
+    def loss_fn(params: Tree, batch: Tree, key: jax.Array) -> Tree:
+        return loss(params, batch, key, real=jnp.ones(jax.tree.leaves(batch)[0].shape[0], bool))
+
+    return loss_fn
+
+
+def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.Array, parts: int) -> None:
+    """Raises a `ValueError` unless the mean over parts of a batch is the loss of the batch.
+
+    It is not if examples influence each other, as in batch normalisation, or the loss is a sum or a mean over tokens.
+    """
+    if influence_each_other(loss, params, batch, key):
+        raise ValueError(
+            f"{where}(loss=...): its examples influence each other, or it is no mean over them, so {parts} parts of a "
+            "batch do not have the gradient of the whole; return a pair (total, count), such as the sum over tokens "
+            "and their number, or set separate=True to make each part a batch of its own."
+        )
+
+    def doubled(params: Tree, batch: Tree, key: jax.Array) -> jax.Array:
+        """1 if the loss is a mean, whatever the batch: a batch beside its copy has the same."""
+        twice = jax.tree.map(lambda x: jnp.concatenate([x, x]), batch)
+        return 1 + (loss(params, twice, key) - loss(params, batch, key)) ** 2
+
+    def program(copies: int) -> str:
+        """The loss's program for that many copies of the batch, without shapes: that of a mean divides by B."""
+        longer = jax.tree.map(lambda x: jax.ShapeDtypeStruct((copies * x.shape[0], *x.shape[1:]), x.dtype), batch)
+        return re.sub(r"\[[^\[\]]*\]", "", str(jax.make_jaxpr(loss)(params, longer, key)))
+
+    try:
+        one_number = jax.eval_shape(loss, params, batch, key).shape == () and program(1) == program(2)
+    except Exception:  # it returns a pair, or its own trace says why
+        return
+    if one_number and influence_each_other(doubled, params, batch, key):
+        raise ValueError(
+            f"{where}(loss=...): returns a sum over examples, but {parts} parts of it would be averaged; return one "
+            "value an example, or their mean."
+        )
+
+
+def check_rows(where: str, name: str, f: Callable, params: Tree, batch: Tree, parts: int) -> None:
+    """Raises a `ValueError` if there are several parts, and examples influence each other in `f(params, batch)`."""
+    if parts > 1 and influence_each_other(f, params, batch):
+        raise ValueError(
+            f"{where}: in its {name} examples influence each other, so {parts} parts of a batch do not have the "
+            "gradient of the whole; treat each example by itself, as layer normalisation does."
+        )
 
 
 def placed(workers: Workers, tree: Tree) -> Tree:

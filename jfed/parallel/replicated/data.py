@@ -19,9 +19,8 @@ from jax import lax
 from jax.sharding import Mesh
 
 from jfed import _optimizer, _validate, shuffle, statistics, tree
-from jfed._keys import portable
 from jfed.core import Algorithm, Population, Tree
-from jfed.parallel.replicated import _separable, _workers
+from jfed.parallel.replicated import _workers
 
 
 class DataParallelState(NamedTuple):
@@ -78,8 +77,6 @@ def data_parallel(
     """
     where = "data_parallel"
     team = _workers.of(where, workers)
-    _validate.at_least_one(where, "accumulate", accumulate, "1 takes a worker's share at once")
-    _validate.flags(where, separate=separate)
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     mean = _workers.mean(where, team, all_reduce, uplink)
     one = _workers.total_and_gradient(where, loss)
@@ -97,19 +94,12 @@ def data_parallel(
         total, gradient = accumulated(one, params)(params, parts, own_key)
         total = total._replace(count=lax.pmean(total.count, team.axis_name))
         value, gradient = _workers.over_count(total, gradient, params)
-        gradient, value, link = mean.update(gradient, value, link, params, wire_key, count)
+        gradient, value, link = mean.update(gradient, value, link, params, key=wire_key, round=count)
         updates, inner = optimizer.update(gradient, inner, params, value=value)
         return DataParallelState(optax.apply_updates(params, updates), inner, link, count + 1), {"loss": value}
 
     spread = _workers.stepping(team, step, DataParallelState, "uplink")
-
-    def round_fn(state: DataParallelState, batch: Tree, key: jax.Array) -> tuple[DataParallelState, dict]:
-        parts = _workers.split_batch(where, team, batch, accumulate, "microbatches")
-        key = portable(key)
-        if not separate:
-            _separable.check_loss(where, loss, state.params, batch, key, team.count * accumulate)
-        return spread(state, parts, key)
-
+    round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)
     return Algorithm(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.optimizer))
 
 

@@ -121,7 +121,7 @@ def _seldom(where, loss, inner, outer, workers, steps, all_reduce, uplink) -> Al
         state = _keys.with_own_keys(state, own_key)
         (local, state), values = lax.scan(one_step, (params, state), (jnp.arange(steps), parts))
         change = jax.tree.map(jnp.subtract, params, local)
-        change, value, link = mean.update(change, jnp.mean(values), link, params, wire_key, count)
+        change, value, link = mean.update(change, jnp.mean(values), link, params, key=wire_key, round=count)
         updates, outer_state = outer.update(change, outer_state, params, value=value)
         return DiLoCoState(optax.apply_updates(params, updates), outer_state, state, link, count + 1), {"loss": value}
 

@@ -26,12 +26,11 @@ from jax.sharding import Mesh
 from jfed import _optimizer, _validate, statistics
 from jfed._axis import cut, joined, uncut
 from jfed._jaxpr import inlined
-from jfed._keys import portable
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts
-from jfed.parallel.replicated import _separable, _workers
+from jfed.parallel.replicated import _workers
 from jfed.parallel.replicated.data import accumulated
-from jfed.tree import wide
+from jfed.tree import wide, with_running, without_running
 
 
 class ZeroState(NamedTuple):
@@ -62,7 +61,7 @@ def zero1(
     the gradient and the optimizer's state. `clip_norm` sends one number.
 
     Args:
-      loss: as in `data_parallel`, as are `workers` and `accumulate`.
+      loss: as in `data_parallel`.
       optimizer: any optax optimizer; it is also given `value`, the loss. To clip, take `clip_norm`: with
         `optax.clip_by_global_norm` every worker gathers the whole state in every step.
       workers: a mesh, or a number of workers to simulate.
@@ -117,7 +116,6 @@ def _zero(
     separate: bool,
 ) -> Algorithm:
     team = _workers.of(where, workers)
-    _validate.at_least_one(where, "accumulate", accumulate, "1 takes a worker's share at once")
     optimizer = _optimizer.transform_of(where, "optimizer", optimizer)
     for name, value in (("reduce_scatter", reduce_scatter), ("all_gather", all_gather)):
         if value is not None and not callable(value):
@@ -128,25 +126,17 @@ def _zero(
         _validate.positive(where, "clip_norm", clip_norm, "1 is usual; None clips nothing")
     reduce_scatter = _reduce_scatter if reduce_scatter is None else reduce_scatter
     all_gather = _all_gather if all_gather is None else all_gather
-    _validate.flags(where, separate=separate)
     one = _workers.total_and_gradient(where, loss)
 
     def scattered(gradient: Tree) -> Tree:
         shares = jax.tree.map(lambda g: _shares(g, team), gradient)
         return _workers.over_workers(team, lambda x: reduce_scatter(x, team.axis_name), shares)
 
-    def of_shares(params: Tree) -> optax.GradientTransformationExtraArgs:
-        inner = _of_shares(optimizer, params, team)
-
-        def update_fn(gradient: Tree, state: Tree, mine: Tree, *, value: jax.Array) -> tuple[Tree, Tree]:
-            return inner.update(gradient if clip_norm is None else clipped(gradient), state, mine, value=value)
-
-        return statistics.beside(optax.GradientTransformationExtraArgs(inner.init, update_fn))
-
     def clipped(gradient: Tree) -> Tree:
-        squares = sum(jnp.sum(jnp.square(wide(g))) for g in jax.tree.leaves(gradient))
+        squares = sum(jnp.sum(jnp.square(wide(g))) for g in jax.tree.leaves(without_running(gradient)))
         norm = jnp.sqrt(lax.psum(squares, team.axis_name))
-        return jax.tree.map(lambda g: jnp.where(norm < clip_norm, g, (g / norm).astype(g.dtype) * clip_norm), gradient)
+        short = jax.tree.map(lambda g: jnp.where(norm < clip_norm, g, (g / norm).astype(g.dtype) * clip_norm), gradient)
+        return with_running(short, gradient)
 
     def share_of(params: Tree, batch: Tree, key: jax.Array) -> tuple[Tree, Tree]:
         value, gradient = one(params, batch, key)
@@ -154,7 +144,7 @@ def _zero(
 
     def init_fn(params: Tree) -> ZeroState:
         params = _workers.placed(team, params)
-        states = _workers.each(team, lambda p: of_shares(p).init(_own(p, team)))(params)
+        states = _workers.each(team, lambda p: _of_shares(optimizer, p, team).init(_own(p, team)))(params)
         return _workers.placed(team, ZeroState(params, states, jnp.zeros((), jnp.int32)))
 
     def step(before: ZeroState, parts: Tree, key: jax.Array) -> tuple[ZeroState, dict]:
@@ -166,20 +156,16 @@ def _zero(
             value, gradient = accumulated(one, params)(params, parts, key)
             gradient = scattered(gradient)
         value, gradient = _workers.over_count(lax.pmean(value, team.axis_name), gradient, mine)
-        updates, state = of_shares(params).update(gradient, state, mine, value=value)
+        gradient = gradient if clip_norm is None else clipped(gradient)
+        updates, state = statistics.beside(_of_shares(optimizer, params, team)).update(
+            gradient, state, mine, value=value
+        )
         whole = all_gather(optax.apply_updates(mine, updates), team.axis_name)
         params = jax.tree.map(lambda p, w: uncut(w.reshape(team.count, -1), p.size).reshape(p.shape), params, whole)
         return ZeroState(params, state, count + 1), {"loss": value}
 
     spread = _workers.stepping(team, step, ZeroState, "optimizer")
-
-    def round_fn(state: ZeroState, batch: Tree, key: jax.Array) -> tuple[ZeroState, dict]:
-        parts = _workers.split_batch(where, team, batch, accumulate, "microbatches")
-        key = portable(key)
-        if not separate:
-            _separable.check_loss(where, loss, state.params, batch, key, team.count * accumulate)
-        return spread(state, parts, key)
-
+    round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)
     return Algorithm(init_fn, round_fn, lambda state: state.params)
 
 
