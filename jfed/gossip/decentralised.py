@@ -19,6 +19,7 @@ from jfed import _cores, _keys, _optimizer, _validate, statistics, tree
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix
+from jfed.gossip.mix.weights import senders
 from jfed.gossip.topology import graph
 
 
@@ -122,26 +123,25 @@ def decentralised(
         state = PeersState(models, inner, () if memory is None else memory(models), jnp.zeros((), jnp.int32))
         return mixer.place(state)
 
-    def weigh(key: jax.Array, round: jax.Array, present: jax.Array, arrives: jax.Array | None) -> mix.Weights:
-        used = None if links is None else links(jax.random.fold_in(key, _keys.NO_CLIENT))
-        return mixer.alike(mix.weights_of(topology, round, present=present, arrives=arrives, links=used, lost=lost))
-
-    def train(state: PeersState, cohort: Cohort, key: jax.Array, clients: Cohort, z: Tree) -> tuple[tuple, dict]:
-        shared = Shared((), cohort.examples, key, state.round)
-        return client_map(of_peers(work), shared, clients._replace(state=z))
-
     def round_fn(state: PeersState, cohort: Cohort, key: jax.Array) -> tuple[PeersState, dict]:
         key = _keys.portable(key)
         clients, arrives = mixer.alike(by_peer(where, cohort, n))
         present = mixer.alike(clients.weight != 0)
         server_key = jax.random.fold_in(key, _keys.SERVER)
-        weights = weigh(server_key, state.round, present, arrives)
+        used = None if links is None else links(jax.random.fold_in(server_key, _keys.NO_CLIENT))
+        weights = mix.weights_of(topology, state.round, present=present, arrives=arrives, links=used, lost=lost)
+        weights = mixer.alike(weights)
         mix_fn, receive_fn, sent_bytes = _messages(topology, mixer, weights, state.round, server_key)
         net = Net(mix_fn, receive_fn, None, weights, present, server_key, state.round)
 
         # Local training: pseudo-gradients g at the models z.
         x, z = before(net, state.params, state.memory)
-        (g, trained, losses), added = untrained(z, present) if work is None else train(state, cohort, key, clients, z)
+        if work is None:
+            g, trained, losses = tree.zeros(z), present, jnp.zeros(n)
+            added = {"loss": jnp.zeros(()), "examples": jnp.zeros(()), "dropped": jnp.zeros((), jnp.int32)}
+        else:
+            shared = Shared((), cohort.examples, key, state.round)
+            (g, trained, losses), added = client_map(of_peers(work), shared, clients._replace(state=z))
 
         # Mixing, by the method's own step; absent peers keep their state.
         descend = _descent(optimizer, state, z, losses, trained, server_key)
@@ -292,10 +292,11 @@ def of_peers(work: ClientWork) -> ClientWork:
 
     def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[tuple, dict]:
         g, trained = work.finish(*of(shared, client), carry)
-        sound = tree.all_finite(g) & (client.weight != 0) & (client.steps > 0)
+        trains = (client.weight != 0) & (client.steps > 0)
+        sound = tree.all_finite(g) & trains
         g = tree.select(sound, g, tree.zeros(g))
         trained = tree.select(sound & tree.all_finite(trained), trained, tree.zeros(trained))
-        dropped = (~sound & (client.weight != 0) & (client.steps > 0)).astype(jnp.int32)
+        dropped = (trains & ~sound).astype(jnp.int32)
         loss = tree.ratio(trained["loss"], trained["examples"])
         return (g, sound, loss), {"loss": trained["loss"], "examples": trained["examples"], "dropped": dropped}
 
@@ -305,12 +306,6 @@ def of_peers(work: ClientWork) -> ClientWork:
         step=lambda shared, client, carry, t: work.step(*of(shared, client), carry, t),
         finish=finish_fn,
     )
-
-
-def untrained(params: Tree, present: jax.Array) -> tuple[tuple, dict]:
-    """The result of `of_peers` in a method that does not train: zero gradients and losses of all peers, [n, ...]."""
-    kept = tree.zeros(params), present, jnp.zeros(present.shape[0])
-    return kept, {"loss": jnp.zeros(()), "examples": jnp.zeros(()), "dropped": jnp.zeros((), jnp.int32)}
 
 
 # Metrics: loss, consensus distance, and the bytes that peers sent and received.
@@ -345,7 +340,7 @@ def training_metrics(clients: Cohort, present: jax.Array, added: dict[str, jax.A
 
 def traffic_of(topology: graph.Topology, weights: mix.Weights, nbytes: int) -> Traffic:
     """Bytes sent and received in a round, if each message has `nbytes`; a lost message was sent but not received."""
-    source = jnp.asarray(topology.source)[weights.round % graph.period(topology)]
+    source = senders(topology, weights.round)
     me = jnp.arange(graph.peers(topology), dtype=jnp.int32)
     one: Any = tree.number_of_bytes(nbytes) if nbytes * source.shape[0] < 2**31 else np.float32(nbytes)
     nothing = jnp.zeros((), one.dtype)

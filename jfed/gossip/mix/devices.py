@@ -160,23 +160,18 @@ def blocks_of(source: np.ndarray, devices: int) -> Blocks:
             for row in source
         )
         return Blocks(transfers, np.where(receives, 1 + np.arange(slots)[:, None], 0).T[..., None].astype(np.int32))
-    owner, home = source // b, np.arange(n) // b
-    # wanted[d][a]: rows that device a sends to device d, in order
-    wanted = [[np.unique(source[:, d * b : (d + 1) * b][owner[:, d * b : (d + 1) * b] == a]) for a in range(devices)]
-              for d in range(devices)]  # fmt: skip
-    needs = np.array([[a != d and len(wanted[d][a]) > 0 for a in range(devices)] for d in range(devices)])
-    transfers, found = [], np.where(owner == home, source % b, -1)
-    first = b
-    for senders in permutations_of(needs) if needs.any() else ():
+    wanted = source.reshape(slots, devices, b).swapaxes(0, 1)  # [m, S, b], the peers that each device receives from
+    owner, place = np.divmod(wanted, b)
+    needs = np.zeros((devices, devices), bool)
+    needs[np.arange(devices)[:, None, None], owner] = True
+    transfers, first = [], b
+    for senders in permutations_of(needs):
         pairs = tuple((int(a), d) for d, a in enumerate(senders) if a != d)
-        count = max(len(wanted[d][a]) for a, d in pairs)
-        rows = np.zeros((devices, count), np.int32)
+        rows, count = np.zeros((devices, b), np.int32), 0
         for a, d in pairs:
-            here = wanted[d][a]
-            rows[a, : len(here)] = here - a * b
-            block = slice(d * b, (d + 1) * b)
-            mine = owner[:, block] == a
-            found[:, block] = np.where(mine, first + np.searchsorted(here, source[:, block]), found[:, block])
-        transfers.append(Transfer(pairs, rows))
+            sent, index = np.unique(wanted[d][owner[d] == a] % b, return_inverse=True)
+            rows[a, : len(sent)], count = sent, max(count, len(sent))
+            place[d][owner[d] == a] = first + index
+        transfers.append(Transfer(pairs, rows[:, :count]))
         first += count
-    return Blocks(tuple(transfers), found.reshape(slots, devices, b).swapaxes(0, 1).astype(np.int32))
+    return Blocks(tuple(transfers), place.astype(np.int32))

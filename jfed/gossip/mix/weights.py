@@ -77,6 +77,13 @@ def mass_replaced(own: jax.Array, heard: jax.Array, coming: Coming) -> tuple[jax
     return kept + jnp.sum(jnp.where(coming.linked & ~coming.came, heard, 0.0), 0), left
 
 
+def senders(topology: Topology, round: jax.Array | int) -> jax.Array:
+    """`Topology.source` of a round that may be traced, [S, n]."""
+    if period(topology) == 1:
+        return jnp.asarray(topology.source[0])
+    return jnp.asarray(topology.source)[round % period(topology)]
+
+
 def weights_of(
     topology: Topology,
     round: jax.Array,
@@ -104,7 +111,7 @@ def weights_of(
             raise ValueError(f"weights_of({name} of shape {flags.shape}): there are {n} peers; give [{n}, {n}].")
     own = jnp.asarray(topology.own, float)[t]
     heard = jnp.asarray(topology.weight, float)[t]
-    source = jnp.asarray(topology.source)[t]
+    source = senders(topology, round)
     me = jnp.arange(n)[None]
     no_sender = source == me
     linked = present[None] & jnp.asarray(present)[source]
@@ -117,14 +124,13 @@ def weights_of(
 
 def only_of(topology: Topology, weights: Weights, speaks: jax.Array) -> Weights:
     """The weights if only messages from the peers `speaks` [n] count; the others are not replaced."""
-    source = jnp.asarray(topology.source)[weights.round % period(topology)]
-    heard = jnp.where(jnp.asarray(speaks)[source], weights.heard, 0.0)
+    heard = jnp.where(jnp.asarray(speaks)[senders(topology, weights.round)], weights.heard, 0.0)
     return weights._replace(heard=heard, total=_total(weights.own, heard))
 
 
 def received_by_all(topology: Topology, weights: Weights) -> jax.Array:
     """Which peers' messages reached all their receivers, [n] bool."""
-    source = jnp.asarray(topology.source)[weights.round % period(topology)]
+    source = senders(topology, weights.round)
     missed = ~weights.came & (source != jnp.arange(peers(topology))[None])
     return ~jnp.zeros(peers(topology), bool).at[source].max(missed)
 
