@@ -16,7 +16,6 @@ Notation: n peers, S slots, D parameters of a model, i a receiver, j and k its n
 """
 
 import math
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -26,6 +25,7 @@ from jax import lax
 from jfed import _axis, _noise, _validate
 from jfed.core import Tree
 from jfed.gossip import mix
+from jfed.gossip.mix.weights import senders
 from jfed.gossip.topology import graph
 
 
@@ -63,25 +63,24 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
     scale = _scale("masked", bound)
 
     def mixing_fn(topology: graph.Topology) -> mix.Mixer:
-        plan, mixer = _plan_of("masked", topology), mixing(topology)
+        _check("masked", topology)
+        mixer, me = mixing(topology), np.arange(graph.peers(topology))
 
         def combine(own: Tree, sent: Tree, weights: mix.Weights, key: jax.Array) -> Tree:
             if sent is not own:
                 raise ValueError("masked: this method sends codes or changes, and masks are for models; take another.")
-            now = _of_round(plan, weights.round)
 
             def weighted_sum(models: jax.Array) -> jax.Array:
-                total = jnp.zeros(models.shape, jnp.uint32)
-                for s in range(topology.source.shape[1]):
-                    message = mixer.receive(_message(now, s, models, bound, scale, key), s, weights.round)
-                    total += jnp.where(now.receives[s][:, None], message, jnp.uint32(0))
+                received = _received(mixer, weights.round, models, key, bound, scale)
+                total = sum(received, jnp.zeros(models.shape, jnp.uint32))
                 return lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
 
             neighbours = _axis.joined(weighted_sum, _floats(own), lead=1)
-            complete = jnp.all(weights.came | ~now.receives, axis=0)
+            complete = jnp.all(weights.came | (senders(topology, weights.round) == me[None]), axis=0)
+            kept = jnp.asarray(topology.own)[weights.round % graph.period(topology)]
 
             def one(x, h):
-                mixed = mix.column(now.own, x) * x.astype(h.dtype) + h
+                mixed = mix.column(kept, x) * x.astype(h.dtype) + h
                 return jnp.where(mix.column(complete, x), mixed.astype(x.dtype), x)
 
             return jax.tree.map(one, own, neighbours)
@@ -100,66 +99,52 @@ def masked_messages(
     sum.
     """
     scale = _scale("masked_messages", bound)
-    now = _of_round(_plan_of("masked_messages", topology), jnp.asarray(round))
+    _check("masked_messages", topology)
     models = jnp.concatenate([x.reshape(x.shape[0], -1) for x in jax.tree.leaves(_floats(params))], axis=1)
-
-    def received(s):
-        source = jnp.asarray(topology.source[:, s])[round % graph.period(topology)]
-        return jnp.where(now.receives[s][:, None], _message(now, s, models, bound, scale, key)[source], jnp.uint32(0))
-
-    return jnp.stack([received(s) for s in range(topology.source.shape[1])])
+    return jnp.stack(_received(mix.sparse()(topology), jnp.asarray(round), models, key, bound, scale))
 
 
-class _Plan(NamedTuple):
-    """Receivers and weights that the masks depend on, for P rounds; without the first axis, for one."""
-
-    own: np.ndarray  # [P, n] float64
-    receives: np.ndarray  # [P, S, n] bool, whether a peer receives a message in a slot
-    receiver: np.ndarray  # [P, S, n] int32, the peer that receives this one's message in a slot; itself if none does
-    weight: np.ndarray  # [P, S, n] float64, the weight that the receiver gives to it
-    others: np.ndarray  # [P, S, S, n] bool, the other slots in which that receiver has a message
-
-
-def _plan_of(where: str, topology: graph.Topology) -> _Plan:
+def _check(where: str, topology: graph.Topology) -> None:
     graph.check_rows(where, topology)
-    rounds, slots, n = topology.source.shape
-    receives = topology.source != np.arange(n)
+    rounds, _, n = topology.source.shape
     for t, i in np.ndindex(rounds, n):
-        senders = set(topology.source[t, :, i][receives[t, :, i] & (topology.weight[t, :, i] > 0)].tolist())
-        if len(senders) == 1:
+        neighbours = set(topology.source[t, :, i][topology.weight[t, :, i] > 0].tolist()) - {i}
+        if len(neighbours) == 1:
             when = f" in round {t}" if rounds > 1 else ""
             raise ValueError(
-                f"{where}(topology={topology.name!r}): peer {i} receives from peer {senders.pop()} only{when}, and "
+                f"{where}(topology={topology.name!r}): peer {i} receives from peer {neighbours.pop()} only{when}, and "
                 "would see its model; take a graph in which peers have two or more neighbours, such as topology.ring."
             )
-    receiver = np.broadcast_to(np.arange(n, dtype=np.int32), (rounds, slots, n)).copy()
-    t, s, i = np.nonzero(receives)
-    receiver[t, s, topology.source[t, s, i]] = i
-    weight = np.take_along_axis(topology.weight, receiver, 2)
-    others = np.take_along_axis(receives[:, None], receiver[:, :, None], 3)
-    others &= ~np.eye(slots, dtype=bool)[None, :, :, None] & (receiver != np.arange(n))[:, :, None]
-    return _Plan(topology.own, receives, receiver, weight, others)
 
 
-def _of_round(plan: _Plan, round: jax.Array) -> _Plan:
-    return _Plan(*(jnp.asarray(x)[round % plan.own.shape[0]] for x in plan))
-
-
-def _message(now: _Plan, slot: int, models: jax.Array, bound: float, scale: float, key: jax.Array) -> jax.Array:
-    """The masked messages of a slot, [n, D] uint32; any values for peers without a receiver."""
-    slots = now.receives.shape[0]
+def _received(
+    mixer: mix.Mixer, round: jax.Array, models: jax.Array, key: jax.Array, bound: float, scale: float
+) -> list[jax.Array]:
+    """Masks and sends models [n, D]; returns the messages of each slot, [n, D] uint32, 0 where there is no sender."""
+    source = senders(mixer.topology, round)
+    slots, n = source.shape
+    weight = jnp.asarray(mixer.topology.weight)[round % graph.period(mixer.topology)]
+    me = jnp.arange(n, dtype=jnp.int32)
+    receives = source != me[None]
     models = jnp.clip(jnp.nan_to_num(models, posinf=bound, neginf=-bound), -bound, bound)
-    fixed = jnp.round(now.weight[slot][:, None] * models * scale).astype(jnp.int32).astype(jnp.uint32)
 
-    def add(k, message):
-        # Both senders name their mask by the two slots of the receiver, which they know.
-        other = k + (k >= slot)
-        pair = jnp.minimum(slot, other) * slots + jnp.maximum(slot, other)
-        words = jax.vmap(lambda i: _mask(key, i, pair, models.shape[1]))(now.receiver[slot])
-        sign = jnp.where(slot < other, jnp.uint32(1), jnp.uint32(2**32 - 1))
-        return message + jnp.where(now.others[slot, other], sign, jnp.uint32(0))[:, None] * words
+    def of_slot(slot: int) -> jax.Array:
+        # The receiver of each peer's message; the peer itself if it sends none.
+        receiver = me.at[jnp.where(receives[slot], source[slot], n)].set(me, mode="drop")
+        fixed = jnp.round(weight[slot][receiver][:, None] * models * scale).astype(jnp.int32).astype(jnp.uint32)
 
-    return lax.fori_loop(0, slots - 1, add, fixed)
+        def add(k, message):
+            # Both senders name their mask by the two slots of the receiver, which they know.
+            other = k + (k >= slot)
+            pair = jnp.minimum(slot, other) * slots + jnp.maximum(slot, other)
+            words = jax.vmap(lambda i: _mask(key, i, pair, models.shape[1]))(receiver)
+            sign = jnp.where(slot < other, jnp.uint32(1), jnp.uint32(2**32 - 1))
+            return message + jnp.where(receives[other][receiver], sign, jnp.uint32(0))[:, None] * words
+
+        message = mixer.receive(lax.fori_loop(0, slots - 1, add, fixed), slot, round)
+        return jnp.where(receives[slot][:, None], message, jnp.uint32(0))
+
+    return [of_slot(slot) for slot in range(slots)]
 
 
 def _mask(key: jax.Array, receiver: jax.Array, pair: jax.Array, d: int) -> jax.Array:
