@@ -155,5 +155,4 @@ def mimic(target: int | None = None) -> Attack:
 
 def _send(stack: Tree, malicious: jax.Array, message: Tree) -> Tree:
     """The stack with one message in all malicious rows."""
-    everywhere = jax.tree.map(lambda x, m: jnp.broadcast_to(m[None].astype(x.dtype), x.shape), stack, message)
-    return tree.select(malicious, everywhere, stack)
+    return tree.select(malicious, jax.tree.map(lambda x, m: m[None].astype(x.dtype), stack, message), stack)

@@ -34,7 +34,7 @@ def median() -> optax.GradientTransformationExtraArgs:
       * For an even number of clients it is the mean of the middle two; all weights above 0 count the same.
 
     >>> agg = median()
-    >>> aggregate, _ = agg.update(jnp.array([0.0, 1.0, 3.0, 1e6]), agg.init(0.0), weights=jnp.ones(4))
+    >>> aggregate, _ = jax.jit(agg.update)(jnp.array([0.0, 1.0, 3.0, 1e6]), agg.init(0.0), weights=jnp.ones(4))
     >>> print(aggregate)
     2.0
     """
@@ -52,7 +52,7 @@ def trimmed_mean(trim: float) -> optax.GradientTransformationExtraArgs:
       * `trim=0` is the unweighted mean; all weights above 0 count the same.
 
     >>> agg = trimmed_mean(0.25)
-    >>> aggregate, _ = agg.update(jnp.array([0.0, 1.0, 3.0, 99.0]), agg.init(0.0), weights=jnp.ones(4))
+    >>> aggregate, _ = jax.jit(agg.update)(jnp.array([0.0, 1.0, 3.0, 99.0]), agg.init(0.0), weights=jnp.ones(4))
     >>> print(aggregate)
     2.0
     """

@@ -37,7 +37,8 @@ def _of_threshold(b, k, least):
     count = lax.population_count(equal).astype(jnp.int32)
     wanted = k - jnp.sum(lax.population_count(above).astype(jnp.int32))
     wanted = jnp.clip(wanted - (jnp.cumsum(count) - count), 0, count)
-    return above | jnp.where(wanted == count, equal, equal & _below(_bit(equal, wanted)))
+    before = (jnp.uint32(1) << _bit(equal, wanted).astype(jnp.uint32)) - 1
+    return above | jnp.where(wanted == count, equal, equal & before)
 
 
 def over_sample(x: jax.Array, k: int, stride: int) -> jax.Array:
@@ -134,7 +135,7 @@ def _kth(b: jax.Array, k: int | jax.Array, *, known: tuple[jax.Array, jax.Array]
 
 
 def _bit(word: jax.Array, r: jax.Array) -> jax.Array:
-    """Returns the index of the set bit that follows r other set bits; 32 if a word has no more than r."""
+    """Returns the index of the set bit that follows r other set bits; any if a word has no more than r."""
     place = jnp.zeros(word.shape, jnp.int32)
     for half in (16, 8, 4, 2, 1):
         low = (word >> place.astype(jnp.uint32)) & jnp.uint32(2**half - 1)
@@ -142,11 +143,4 @@ def _bit(word: jax.Array, r: jax.Array) -> jax.Array:
         past = r >= count
         r = jnp.where(past, r - count, r)
         place = place + jnp.where(past, half, 0)
-    last = (word >> place.astype(jnp.uint32)) & 1
-    return jnp.where((r >= last.astype(jnp.int32)), 32, place)
-
-
-def _below(place: jax.Array) -> jax.Array:
-    """Returns a word whose bits before `place`, 0 to 32, are set."""
-    shift = jnp.minimum(place, 31).astype(jnp.uint32)
-    return jnp.where(place >= 32, jnp.uint32(2**32 - 1), (jnp.uint32(1) << shift) - 1)
+    return place

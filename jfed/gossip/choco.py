@@ -72,10 +72,7 @@ def choco_step_size(topology: graph.Topology, *, quality: float) -> float:
     graph.check_static("choco_step_size", topology)
     graph.check_symmetric("choco_step_size", topology)
     delta, omega = measures.spectral_gap(topology), quality
-    if (n := graph.peers(topology)) > graph.LARGE:
-        beta = 1 - measures.smallest_eigenvalue(topology)
-    else:
-        beta = float(np.linalg.norm(np.eye(n) - graph.matrices(topology)[0], 2))
+    beta = 1 - measures.smallest_eigenvalue(topology)  # |I - W|, since no eigenvalue is above 1
     return delta**2 * omega / (16 * delta + delta**2 + 4 * beta**2 + 2 * delta * beta**2 - 8 * delta * omega)
 
 

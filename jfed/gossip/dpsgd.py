@@ -44,8 +44,6 @@ def dpsgd(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
 
     def step(net, x, g, optimizer, memory):
         updates, optimizer = net.descend(g)
-        if not tree.has_running(x):
-            return plus(net.mix(x), updates), optimizer, memory
         # Statistics are mixed after they are measured: a mean of variances is one, W x plus a change need not be.
         mixed = net.mix(tree.with_running(x, plus(x, updates)))
         return tree.with_running(plus(mixed, updates), mixed), optimizer, memory

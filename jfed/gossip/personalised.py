@@ -27,26 +27,22 @@ def personalised(
     """
     graph.check_rows("personalised", topology)
 
-    def local_leaves(params: Tree) -> list[bool]:
-        return [bool(is_local(tree.name_of(path))) for path, _ in jax.tree.leaves_with_path(params)]
+    def shared(params: Tree) -> Tree:
+        """The leaves that are sent, and None for the others."""
+        return jax.tree.map_with_path(lambda path, leaf: None if is_local(tree.name_of(path)) else leaf, params)
 
     def step(net, x, g, optimizer, memory):
         updates, optimizer = net.descend(g)
         x = plus(x, updates)
-        leaves, structure = jax.tree.flatten(x)
-        flags = local_leaves(x)
-        mixed = iter(net.mix([leaf for leaf, local in zip(leaves, flags, strict=True) if not local]))
-        leaves = [leaf if local else next(mixed) for leaf, local in zip(leaves, flags, strict=True)]
-        return jax.tree.unflatten(structure, leaves), optimizer, memory
+        return jax.tree.map(lambda own, new: own if new is None else new, x, net.mix(shared(x))), optimizer, memory
 
     algorithm = with_options("personalised", work, topology, options, step=step)
 
     def init_fn(params: Tree):
-        flags = local_leaves(params)
-        if all(flags) or not any(flags):
-            names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
+        names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
+        if (count := sum(bool(is_local(name)) for name in names)) in (0, len(names)):
             raise ValueError(
-                f"personalised(is_local): it holds for {sum(flags)} of the leaves {names}; some must be local and some "
+                f"personalised(is_local): it holds for {count} of the leaves {names}; some must be local and some "
                 "shared."
             )
         return algorithm.init(params)

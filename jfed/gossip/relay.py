@@ -18,11 +18,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import plus, with_options
 from jfed.gossip.mix import column, own_instead
 from jfed.gossip.topology import graph, measures
-from jfed.tree import wide_dtype
 
 
 def relay(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
@@ -40,37 +40,30 @@ def relay(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
 
     def step(net, x, g, optimizer, memory):
         updates, optimizer = net.descend(g)
-        half = plus(x, updates)
-        received, counted = memory["said"], memory["count"]  # [n, S, ...], [n, S]
-        all_received, all_counted = jax.tree.map(lambda m: jnp.sum(m, 1), received), jnp.sum(counted, 1)
-        arrived, numbers = [], []
-        for s in range(slots):
-            # The sum for a neighbour leaves out what that neighbour sent.
-            back = jnp.asarray(reverse[s])
-            less = jax.tree.map(lambda m, back=back: _row(m, back), received)
-            out = jax.tree.map(lambda h, a, m: h + (a - m), half, all_received, less)
-            got, number = net.receive((out, 1.0 + all_counted - _row(counted, back)), s)
-            came = net.weights.came[s]
-            arrived.append(jax.tree.map(lambda m, came=came: jnp.where(column(came, m), m, 0).astype(m.dtype), got))
-            numbers.append(jnp.where(came, number, 0.0))
-        received = jax.tree.map(lambda h, *m: jnp.stack(m, 1) if m else h[:, None][:, :0], half, *arrived)
-        counted = jnp.stack(numbers, 1) if numbers else counted
+        own = {"said": plus(x, updates), "count": jnp.ones(n)}
+        total = jax.tree.map(lambda m: jnp.sum(m, 1), memory)
 
-        missing = n - 1.0 - jnp.sum(counted, 1)
+        def received(s):
+            # The sum for a neighbour leaves out what that neighbour sent.
+            sent = jax.tree.map(lambda h, a, m: h + (a - _row(m, reverse[s])), own, total, memory)
+            return tree.select(net.weights.came[s], net.receive(sent, s), tree.zeros(sent))
+
+        new = jax.tree.map(lambda *m: jnp.stack(m, 1), *map(received, range(slots))) if slots else memory
+        missing = n - 1.0 - jnp.sum(new["count"], 1)
 
         def mean(h, m, x):
             return ((h + jnp.sum(m, 1) + column(missing, x) * x) / n).astype(h.dtype)
 
-        return jax.tree.map(mean, half, received, x), optimizer, {"said": received, "count": counted}
+        return jax.tree.map(mean, own["said"], new["said"], x), optimizer, new
 
     def memory(params):  # "said" is the name in saved checkpoints
-        received = jax.tree.map(lambda x: jnp.zeros((n, slots, *x.shape[1:]), wide_dtype(x)), params)
+        received = jax.tree.map(lambda x: jnp.zeros((n, slots, *x.shape[1:]), tree.wide_dtype(x)), params)
         return {"said": received, "count": jnp.zeros((n, slots))}
 
     return with_options("relay", work, topology, options, step=step, memory=memory, lost=own_instead)
 
 
-def _row(m: jax.Array, slot: jax.Array) -> jax.Array:
+def _row(m: jax.Array, slot: np.ndarray) -> jax.Array:
     """[n, S, ...] at a slot of each peer, [n, ...]."""
     return jnp.take_along_axis(m, column(slot, m), 1)[:, 0]
 

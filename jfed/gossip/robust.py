@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _moved, _validate, tree
+from jfed import _keys, _moved, _validate, tree
 from jfed.aggregate import Attack as ClientAttack
 from jfed.core import Tree
 from jfed.gossip import mix
@@ -105,20 +105,15 @@ def robust(
             messages = [mixer.receive(sent, s, weights.round) for s in range(slots)]
             stacked = jax.tree.map(lambda *x: jnp.stack(x, axis=1), *messages)
             received = Received(own, weights.own, stacked, weights.heard.T, weights.came.T)
-            attack_key, rule_key = jax.random.split(key)
+            attack_keys, rule_keys = (_keys.of_each(lambda own: own, k, jnp.arange(n)) for k in jax.random.split(key))
             if attack is not None:
                 now = jnp.asarray(replaced)[weights.round % graph.period(topology)].T & received.came
-                received = received._replace(heard=jax.vmap(attack)(received, now, _of_each(attack_key, n)))
-            new = jax.vmap(rule)(received, _of_each(rule_key, n))
-            return jax.tree.map(lambda x, y: y.astype(x.dtype), own, new)
+                received = received._replace(heard=jax.vmap(attack)(received, now, attack_keys))
+            return optax.tree.cast_like(jax.vmap(rule)(received, rule_keys), own)
 
         return mixer._replace(combine=combine, hear=_no_single_messages)
 
     return mixing_fn
-
-
-def _of_each(key: jax.Array, n: int) -> jax.Array:
-    return jax.vmap(jax.random.fold_in, (None, 0))(key, jnp.arange(n))
 
 
 def _no_single_messages(sent: Tree, slot: int, round: jax.Array) -> Tree:
@@ -202,7 +197,7 @@ def _clipping(radius: Callable) -> Rule:
         distance = jnp.sqrt(sum(squares))
         sound = received.came & jnp.isfinite(distance)
         tau = radius(received, distance, sound)
-        part = jnp.where(distance > tau, tau / jnp.where(distance > tau, distance, 1.0), 1.0)
+        part = jnp.where(distance > tau, tree.ratio(tau, distance), 1.0)
         factor = jnp.where(sound, received.weight * part, 0.0)
 
         def one(x: jax.Array, d: jax.Array) -> jax.Array:
@@ -227,12 +222,11 @@ def dissensus(epsilon: float) -> Attack:
     def attack(received: Received, byzantine: jax.Array, key: jax.Array) -> Tree:
         del key
         honest = jnp.where(byzantine, 0.0, received.weight)
-        total = jnp.sum(jnp.where(byzantine, received.weight, 0.0))
-        scale = epsilon / jnp.where(total > 0, total, 1.0)
+        scale = tree.ratio(epsilon, jnp.sum(jnp.where(byzantine, received.weight, 0.0)))
 
         def one(x: jax.Array, h: jax.Array) -> jax.Array:
             pull = jnp.tensordot(honest, h - x[None], axes=1, precision=jax.lax.Precision.HIGHEST)
-            return jnp.broadcast_to((x - scale * pull)[None], h.shape).astype(h.dtype)
+            return (x - scale * pull)[None].astype(h.dtype)
 
         heard = only(received.weight > 0, received.heard)
         return tree.select(byzantine, jax.tree.map(one, received.own, heard), received.heard)

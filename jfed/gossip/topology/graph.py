@@ -57,11 +57,9 @@ def matrices(topology: Topology) -> np.ndarray:
     [[0.5  0.5 ]
      [0.25 0.75]]
     """
-    rounds, slots, n = topology.source.shape
-    dense = np.zeros((rounds, n, n))
-    t, _, i = np.meshgrid(np.arange(rounds), np.arange(slots), np.arange(n), indexing="ij")
-    np.add.at(dense, (t, i, topology.source), topology.weight)
-    dense[:, np.arange(n), np.arange(n)] += topology.own
+    rounds, n = topology.own.shape
+    dense = topology.own[:, :, None] * np.eye(n)
+    np.add.at(dense, (np.arange(rounds)[:, None, None], np.arange(n), topology.source), topology.weight)
     return dense
 
 
@@ -90,9 +88,8 @@ def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
                 f"{weight[bad[0]]}; weights must be finite and at least 0."
             )
     rows, columns = (np.stack([np.bincount(one[end], one[2], n) for one in entries]) for end in (0, 1))
-    if _off(rows) and _off(columns):
-        complaint = _complaint("from_matrix(matrix)", "row", rows)
-        raise ValueError(f"{complaint} (nor do the columns); divide each row by its sum.")
+    if (row := _wrong_sum(rows)) and _wrong_sum(columns):
+        raise ValueError(f"from_matrix(matrix): row {row} (nor do the columns); divide each row by its sum.")
     return of_entries(name, n, entries)
 
 
@@ -358,18 +355,19 @@ def check_static(where: str, topology: Topology) -> None:
 
 
 def _check_sums(where: str, topology: Topology, what: str, sums: np.ndarray, cure: str) -> None:
-    if _off(sums):
-        complaint = _complaint(f"{where}(topology={topology.name!r})", what, sums)
-        raise ValueError(f"{complaint}; take weights such as topology.metropolis, or {cure}.")
+    if wrong := _wrong_sum(sums):
+        raise ValueError(
+            f"{where}(topology={topology.name!r}): {what} {wrong}; take weights such as topology.metropolis, or {cure}."
+        )
 
 
-def _off(sums: np.ndarray) -> bool:
-    return bool(np.any(np.abs(sums - 1) > TOLERANCE))
-
-
-def _complaint(where: str, what: str, sums: np.ndarray) -> str:
-    t, i = np.argwhere(np.abs(sums - 1) > TOLERANCE)[0]
-    return f"{where}: {what} {i}{_when(sums, t)} adds up to {sums[t, i]:.6g}, not 1"
+def _wrong_sum(sums: np.ndarray) -> str:
+    """Describes the first of sums [P, n] that is not 1; "" if all are."""
+    bad = np.argwhere(np.abs(sums - 1) > TOLERANCE)
+    if not bad.size:
+        return ""
+    t, i = bad[0]
+    return f"{i}{_when(sums, t)} adds up to {sums[t, i]:.6g}, not 1"
 
 
 def _when(rounds: Sequence | np.ndarray, t: int) -> str:
