@@ -186,9 +186,10 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
     _validate.at_least_one("correlated", "apart", apart, "sampling.in_turns keeps ceil(N / clients)")
     _validate.at_least_one("correlated", "bands", bands, "16 is usual, and 1 makes the noise independent")
     toeplitz = _optional.load("jax_privacy.matrix_factorization.toeplitz", "privacy")
-    coefficients = toeplitz.optimize_banded_toeplitz(rounds, min(bands, apart, rounds))
-    spread = math.sqrt(float(toeplitz.minsep_sensitivity_squared(coefficients, apart, n=rounds)))
-    mixing: Any = toeplitz.inverse_as_streaming_matrix(coefficients)
+    with jax.core.eval_context():  # the matrix depends on whole numbers alone, also where a sweep traces the noise
+        coefficients = toeplitz.optimize_banded_toeplitz(rounds, min(bands, apart, rounds))
+        spread = math.sqrt(float(toeplitz.minsep_sensitivity_squared(coefficients, apart, n=rounds)))
+        mixing: Any = toeplitz.inverse_as_streaming_matrix(coefficients)
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: jax.Array) -> Tree:
         return clip_client("correlated", message, client, clip)[0]

@@ -75,7 +75,9 @@ NOISES = {  # each adds noise of standard deviation 0.6
     "name", cases("gaussian", "correlated, four times a client", further=["adaptive", "correlated"])
 )
 def test_noise_has_the_deviation_asked_for(name):
-    np.testing.assert_allclose(deviation(NOISES[name](2.0)), 0.6, rtol=0.02)
+    """The noise is traced, as in a sweep."""
+    total = jax.jit(lambda z: summed(NOISES[name](z), NOTHING, ALL, KEY)[0])(2.0)
+    np.testing.assert_allclose(spread(total), 0.6, rtol=0.02)
 
 
 def test_a_sweep_may_trace_the_noise_beside_an_adaptive_clip():
