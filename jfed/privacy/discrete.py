@@ -107,8 +107,8 @@ def draw(key: jax.Array, shape: tuple[int, ...], *, sigma: float) -> jax.Array:
 
     `sigma` may be up to a few thousand. Like `jax.random`, this is no cryptographic generator.
 
-    >>> drawn = draw(jax.random.key(0), (100_000,), sigma=0.5)
-    >>> print(drawn.var().round(2))  # not 0.25
+    >>> drawn = jax.jit(lambda key: draw(key, (100_000,), sigma=0.5))(jax.random.key(0))
+    >>> print(np.asarray(drawn).var().round(2))  # not 0.25
     0.22
     """
     return _inverse(jax.random.bits(key, (2, *shape), jnp.uint32), float(sigma))

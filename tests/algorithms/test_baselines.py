@@ -21,10 +21,11 @@ def test_centralised_training_is_gradient_descent_whose_optimizer_lasts(every):
     population = pooled(quadratic.population())
     a, b = (np.asarray(population.examples[name], np.float64) for name in "ab")
     algorithm, sampler = centralised(work, client_map=vectorised()), sampling.full(steps=work.steps)
-    state, advance = algorithm.init(jnp.zeros(3)), jax.jit(algorithm.round)
+    state = jax.jit(algorithm.init)(np.zeros(3, np.float32))
+    advance = jax.jit(lambda state, t: algorithm.round(state, sampler(population, KEY, t), KEY))
     x = m = np.zeros(3)
     for t in range(4):
-        state, metrics = advance(state, sampler(population, KEY, t), KEY)
+        state, metrics = advance(state, t)
         if t % every == every - 1:
             m = 0.9 * m + (a * (x - b)).mean(0)
             x = x - 0.2 * m

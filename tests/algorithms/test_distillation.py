@@ -8,6 +8,7 @@ import optax
 import problem
 import pytest
 from problem import PARAMS, POPULATION, cohort_of
+from scipy import special
 
 from jfed import _keys, local, run, sampling
 from jfed.algorithms import Kind, fedavg, feddf, fedmd, local_only
@@ -50,7 +51,7 @@ def drawn(key):
 
 
 def rounds(algorithm, models=MODELS, schedule=([3, 0, 5, 8], [3, 7, 2, 5])):
-    state, advance = algorithm.init(models), jax.jit(algorithm.round)
+    state, advance = jax.jit(algorithm.init)(models), jax.jit(algorithm.round)
     for t, ids in enumerate(schedule):
         state, metrics = advance(state, cohort_of(list(ids), WORK), jax.random.fold_in(KEY, t))
     return state, metrics
@@ -74,23 +75,22 @@ def test_feddf_trains_every_kind_to_agree_with_the_ensemble_of_the_clients_model
     )
     ids = [3, 0, 5, 8]
     state, metrics = rounds(algorithm, MODELS[:kinds], schedule=(ids,))
-    rows = drawn(jax.random.fold_in(KEY, 0))
+    rows = np.asarray(drawn(jax.random.fold_in(KEY, 0)))
     scores = 0.0
     for i in ids:
-        own = MODELS[kind_of[i]]
+        own = jax.device_get(MODELS[kind_of[i]])
         for _ in range(2):
             own = jax.tree.map(lambda w, g: w - 0.2 * g, own, GRADIENTS[kind_of[i]](own, problem.examples_of(i)))
         scores = scores + problem.SIZES[i] * KINDS[kind_of[i]].apply(own, rows)
-    target = jax.nn.softmax(scores / problem.SIZES[ids].sum())
+    target = special.softmax(scores / problem.SIZES[ids].sum(), 1)
 
-    @functools.partial(jax.jit, static_argnums=0)
     def divergence(k, params):
-        predicted = jax.nn.log_softmax(KINDS[k].apply(params, rows))
-        return jnp.mean(jnp.sum(target * (jnp.log(target) - predicted), 1))
+        predicted = special.softmax(KINDS[k].apply(jax.device_get(params), rows), 1)
+        return np.mean(np.sum(special.rel_entr(target, predicted), 1))
 
     for k in range(kinds):
         assert divergence(k, state.kinds[k].params) < 0.05 * divergence(k, MODELS[k])
-    assert int(metrics["reports"]) == 4 and int(jnp.sum(metrics["traffic"].up > 0)) == 4
+    assert int(metrics["reports"]) == 4 and np.count_nonzero(np.asarray(metrics["traffic"].up)) == 4
 
 
 @pytest.mark.slow
@@ -107,16 +107,15 @@ def test_fedmd_without_a_digest_lets_every_client_train_alone():
 def test_fedmd_brings_what_clients_predict_together():
     idle = local.full_batch(problem.loss, optax.sgd(0.0), chunk_size=16)
     algorithm = fedmd([FLAT._replace(work=idle)], digest=optax.adam(0.02), digest_epochs=100, digest_batch=8, **ONE)
-    state, rng = algorithm.init((PARAMS,)), np.random.default_rng(0)
+    state, rng = jax.jit(algorithm.init)((PARAMS,)), np.random.default_rng(0)
     unlike = jax.tree.map(lambda x: np.asarray(x) + rng.standard_normal(x.shape, np.float32), state.kinds[0].memory)
     state = state._replace(kinds=(state.kinds[0]._replace(memory=unlike),))
     after, _ = jax.jit(algorithm.round)(state, cohort_of(list(range(12)), idle), KEY)
-    rows = drawn(KEY)
+    rows = np.asarray(drawn(KEY))
 
-    @jax.jit
     def disagreement(state):
-        scores = jax.vmap(lambda params: problem.logits(params, rows))(state.kinds[0].memory)
-        return jnp.mean(jnp.std(scores, 0))
+        models = jax.device_get(state.kinds[0].memory)
+        return np.mean(np.std(rows @ models["w"] + models["b"][:, None], 0))
 
     assert disagreement(after) < 0.3 * disagreement(state)
 

@@ -39,8 +39,8 @@ def test_a_downlink_that_leaves_nothing_out_is_the_method(method, fraction):
 def test_what_is_left_out_is_sent_later():
     """Nobody trains, so the model stands still, and what clients know comes to it."""
     algorithm = compressed_downlink(fedavg(SMALL, client_map=vectorised()), compress.top_k(0.25), num_clients=12)
-    state, one_round = algorithm.init(PARAMS), jax.jit(algorithm.round)
-    moved = jax.tree.map(lambda x: x + 1.0, PARAMS)
+    state, one_round = jax.jit(algorithm.init)(PARAMS), jax.jit(algorithm.round)
+    moved = jax.tree.map(lambda x: np.asarray(x) + 1, PARAMS)
     state = state._replace(model=state.model._replace(params=moved))
     nobody = cohort_of([12, 12], WORK)
     far = [jnp.inf]
@@ -61,7 +61,7 @@ def test_a_client_that_stayed_away_is_sent_what_it_missed_or_the_model(trained):
     algorithm = compressed_downlink(method, compress.scaled_sign(), num_clients=12)
     one_round = jax.jit(algorithm.round)
     change = 2 + 4 + 1 + 4  # a bit for 12 numbers and for 3, and two scales
-    state, down = algorithm.init(PARAMS), []
+    state, down = jax.jit(algorithm.init)(PARAMS), []
     for t, ids in enumerate([[0, 1], [0, 2], [2, 12], [1, 0]]):
         state, metrics = one_round(state, cohort_of(ids, WORK), jax.random.fold_in(KEY, t))
         down.append(metrics["traffic"].down.tolist())

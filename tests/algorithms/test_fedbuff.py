@@ -88,13 +88,11 @@ def test_clients_return_as_from_a_plain_event_queue_with_changes_of_the_models_t
     schedule = np.array([rng.permutation(quadratic.CLIENTS)[:5] for _ in range(8)])
     weights = 1.0 + np.arange(quadratic.CLIENTS)
     keys = [jax.random.fold_in(KEY, t) for t in range(len(schedule))]
-    draw = jax.vmap(lambda clock, i: jax.random.uniform(jax.random.fold_in(clock, i)), (None, 0))
-    orders = [
-        ids[np.argsort(draw(jax.random.fold_in(key, _keys.CLOCK), ids))].tolist()
-        for key, ids in zip(keys, schedule, strict=True)
-    ]  # in which the round's clients start
+    draw = jax.jit(lambda key, ids: _keys.of_each(jax.random.uniform, jax.random.fold_in(key, _keys.CLOCK), ids))
+    # The order in which the clients of each round start.
+    orders = [ids[np.argsort(np.asarray(draw(key, ids)))].tolist() for key, ids in zip(keys, schedule, strict=True)]
     expected = simulated(concurrency, buffer, orders, lambda i: 1.0 + 0.37 * ((7 * i + 3) % 12))
-    state, advance = algorithm.init(jnp.zeros(3)), jax.jit(algorithm.round)
+    state, advance = jax.jit(algorithm.init)(np.zeros(3, np.float32)), jax.jit(algorithm.round)
     x, models, clock = np.zeros(3), [], 0.0
     for t, (returned, at) in enumerate(expected):
         models.append(x)

@@ -38,10 +38,11 @@ def test_honest_clients_with_similar_data_are_kept(sends, noise):
     rule = incentives.free_riding(
         incentives.without_free_riders(aggregate.mean(), num_clients=20), lambda ids: ids == 7, sends=sends, noise=noise
     )
-    update, state, more = jax.jit(rule.update), rule.init(jnp.zeros(30)), jnp.ones(20).at[3].set(6.0)
-    for key in jax.random.split(jax.random.key(0), 20):
-        stack = 0.2 + 0.04 * jax.random.normal(key, (20, 30))
-        _, state = update(stack * more[:, None], state, weights=more, key=key)
+    more = np.where(np.arange(20) == 3, 6, 1).astype(np.float32)
+    stacks = (0.2 + 0.04 * np.random.default_rng(0).standard_normal((20, 20, 30), np.float32)) * more[:, None]
+    update, state = jax.jit(rule.update), jax.jit(rule.init)(stacks[0, 0])
+    for t, stack in enumerate(stacks):
+        _, state = update(stack, state, weights=more, key=jax.random.key(t))
     times = np.asarray(state[0].times)
     assert times[7] == 20 and times.sum() == 20
 

@@ -212,7 +212,8 @@ def test_one_client_moves_each_noisy_sum_by_its_clip_and_nothing_else(name, choi
         for other, others in neighbours:
             jax.tree.map(np.testing.assert_array_equal, other, learnt)
             for one in sums:
-                assert optax.tree.norm(jax.tree.map(jnp.subtract, others[one], sums[one])) < 1.05 * CLIP
+                moved = jax.tree.leaves(jax.tree.map(np.subtract, others[one], sums[one]))
+                assert np.sqrt(sum(np.sum(x**2) for x in moved)) < 1.05 * CLIP
 
 
 TINY = privacy.private_examples(SGD, clip=1e-6, noise=0.0, batch_size=4)

@@ -116,7 +116,7 @@ def test_an_adaptive_clip_comes_to_its_quantile(start):
 
 @pytest.mark.parametrize(("sigma", "variance"), cases((0.5, 0.2150), further=[(1.0, 0.99999979), (64.0, 4096.0)]))
 def test_discrete_noise_has_the_variance_of_its_distribution(sigma, variance):
-    drawn = np.asarray(discrete.draw(KEY, (400_000,), sigma=sigma), float)
+    drawn = np.asarray(jax.jit(lambda key: discrete.draw(key, (400_000,), sigma=sigma))(KEY), float)
     np.testing.assert_allclose(drawn.var(), variance, rtol=0.01)
     assert abs(drawn.mean()) < 5 * sigma / np.sqrt(drawn.size)
 

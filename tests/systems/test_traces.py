@@ -69,9 +69,9 @@ def test_fedscale_is_read_without_running_code(tmp_path, protocol):
 def test_habits_are_found_again_in_a_trace_of_them():
     given = {"share": 0.12, "peak": 1.2, "best": 5.0}
     available = systems.charging(jax.random.key(1), **given, hold=1)
-    times = jnp.arange(48 * 10) * 1800.0
+    times = np.arange(48 * 10, dtype=np.float32) * 1800
     table = np.asarray(jax.jit(jax.vmap(lambda t: available(jnp.arange(4000), t)))(times)).T
     found = traces.fitted(table)
     np.testing.assert_allclose([found[name] for name in given], list(given.values()), rtol=0.05)
-    again = traces.replay(table)
-    np.testing.assert_array_equal(again(jnp.arange(50), times[7]), table[:50, 7])
+    again = jax.jit(traces.replay(table))
+    np.testing.assert_array_equal(again(np.arange(50), times[7]), table[:50, 7])

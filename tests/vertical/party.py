@@ -26,6 +26,11 @@ def table():
     return {name: x.astype(np.float32) for name, x in rows.items()} | {"y": np.arange(ROWS) % 2}
 
 
+def first(net):
+    rng, shapes = np.random.default_rng(1), jax.eval_shape(net.init, KEY)
+    return jax.tree.map(lambda x: rng.standard_normal(x.shape, np.float32) / 2, shapes)
+
+
 def compiled(function, *arguments, inputs):
     """The function as a program, which has only the inputs that it needs; their shapes are noted."""
     program = jax.jit(function).lower(*arguments).compile()
@@ -54,6 +59,6 @@ def passive(net, own, x, line):
 if __name__ == "__main__":
     net, folder = vertical.split(PARTIES, HEAD, holder="bank"), Path(sys.argv[2])
     with Listener(sys.argv[1], "AF_UNIX") as door, door.accept() as line:
-        own, inputs = passive(net, net.init(KEY)["parties"]["shop"], table()["shop"], line)
+        own, inputs = passive(net, first(net)["parties"]["shop"], table()["shop"], line)
     (folder / "inputs.json").write_text(json.dumps(inputs))
     np.savez(folder / "shop.npz", *jax.tree.leaves(own))

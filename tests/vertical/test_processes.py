@@ -26,7 +26,7 @@ NET, TABLE = vertical.split(party.PARTIES, party.HEAD, holder="bank"), party.tab
 
 @functools.cache
 def first():
-    return jax.device_get(jax.jit(NET.init)(party.KEY))
+    return party.first(NET)
 
 
 def active(line):

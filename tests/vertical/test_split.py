@@ -25,8 +25,9 @@ ROWS = {
 
 @functools.cache
 def first():
-    """The first parameters of any network of PARTIES and HEAD, in numpy."""
-    return jax.device_get(jax.jit(vertical.split(PARTIES, HEAD).init)(KEY))
+    """Parameters for any network of PARTIES and HEAD, drawn in numpy."""
+    rng, shapes = np.random.default_rng(1), jax.eval_shape(vertical.split(PARTIES, HEAD).init, KEY)
+    return jax.tree.map(lambda x: rng.standard_normal(x.shape, np.float32) / 2, shapes)
 
 
 def trained(loss, params, method=algorithms.centralised, clients=1, rounds=3):
@@ -336,7 +337,7 @@ def exchanges(seconds, count=12):
     """A network that does not wait, after some exchanges, and what they said."""
     net = vertical.split(PARTIES, HEAD, holder="left")
     method = vertical.vafl(net, optax.adam(0.01), examples=ROWS, seconds=seconds)
-    state, said = method.init(net.init(KEY)), []
+    state, said = method.init(first()), []
     rows = jax.tree.map(jnp.asarray, ROWS | {"row": np.arange(48)})
     for t in range(count):
         batch = jax.tree.map(lambda x, t=t: x[t % 4 * 12 :][:12], rows)
