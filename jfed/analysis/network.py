@@ -38,9 +38,9 @@ def switch(n: int, *, alpha: float, beta: float) -> Network:
 
     `alpha` is in seconds a message, for both links together, and `beta` in seconds a byte, on either link.
     """
-    _checked("switch", n=n)
+    _check("switch", (alpha, beta), n=n)
     names = tuple([("up", i) for i in range(n)] + [("down", i) for i in range(n)])
-    return _network("switch", n, names, [alpha] * n + [0.0] * n, [beta] * 2 * n, lambda a, b: (a, n + b))
+    return Network(n, names, np.repeat([alpha, 0.0], n), np.full(2 * n, beta), lambda a, b: (a, n + b))
 
 
 def ring(n: int, *, alpha: float, beta: float) -> Network:
@@ -54,8 +54,8 @@ def torus(rows: int, columns: int, *, alpha: float, beta: float) -> Network:
     Devices are numbered row by row. `alpha`, in seconds a message, and `beta`, in seconds a byte, are those of each
     link.
     """
-    _checked("torus", rows=rows, columns=columns)
-    return _lattice("torus", rows, columns, alpha, beta, wraps=(True, True))
+    _check("torus", (alpha, beta), rows=rows, columns=columns)
+    return _lattice(rows, columns, alpha, beta, wraps=(True, True))
 
 
 def grid(rows: int, columns: int, *, alpha: float, beta: float, wraps: tuple[bool, bool] = (False, False)) -> Network:
@@ -73,12 +73,12 @@ def grid(rows: int, columns: int, *, alpha: float, beta: float, wraps: tuple[boo
     >>> [seconds(counted, make(1, 4, alpha=0.0, beta=1.0)) for make in (torus, grid)]
     [480.0, 960.0]
     """
-    _checked("grid", rows=rows, columns=columns)
+    _check("grid", (alpha, beta), rows=rows, columns=columns)
     _validate.flags("grid", **dict(zip(("wraps[0]", "wraps[1]"), wraps, strict=True)))
-    return _lattice("grid", rows, columns, alpha, beta, wraps)
+    return _lattice(rows, columns, alpha, beta, wraps)
 
 
-def _lattice(where: str, rows: int, columns: int, alpha: float, beta: float, wraps: tuple[bool, bool]) -> Network:
+def _lattice(rows: int, columns: int, alpha: float, beta: float, wraps: tuple[bool, bool]) -> Network:
     """Returns a 2-D grid whose rows, columns or both may wrap around."""
     neighbours = {}  # (direction, device) -> the device at the other end of this link
     for direction, (down, right) in {"right": (0, 1), "left": (0, -1), "down": (1, 0), "up": (-1, 0)}.items():
@@ -101,7 +101,7 @@ def _lattice(where: str, rows: int, columns: int, alpha: float, beta: float, wra
             a = neighbours[direction, a]
         return tuple(links)
 
-    return _network(where, rows * columns, tuple(index), [alpha] * len(index), [beta] * len(index), way)
+    return Network(rows * columns, tuple(index), np.full(len(index), alpha), np.full(len(index), beta), way)
 
 
 def hosts(count: int, devices: int, *, inside: tuple[float, float], across: tuple[float, float]) -> Network:
@@ -113,19 +113,18 @@ def hosts(count: int, devices: int, *, inside: tuple[float, float], across: tupl
       inside: alpha, seconds a message, and beta, seconds a byte, within a host.
       across: alpha and beta between hosts; the devices of a host share its network card.
     """
-    _checked("hosts", count=count, devices=devices)
+    _check("hosts", inside, across, count=count, devices=devices)
     n = count * devices
-    names = [(way, i) for way in ("up", "down") for i in range(n)] + [
-        (way, i) for way in ("out", "in") for i in range(count)
-    ]
+    links = {"up": n, "down": n, "out": count, "in": count}  # of each kind
+    names = tuple((kind, i) for kind, number in links.items() for i in range(number))
 
     def way(a: int, b: int) -> tuple[int, ...]:
         if a // devices == b // devices:
             return a, n + b
         return 2 * n + a // devices, 2 * n + count + b // devices
 
-    alpha = [inside[0]] * n + [0.0] * n + [across[0]] * count + [0.0] * count
-    return _network("hosts", n, tuple(names), alpha, [inside[1]] * 2 * n + [across[1]] * 2 * count, way)
+    alpha = np.repeat([inside[0], 0.0, across[0], 0.0], list(links.values()))
+    return Network(n, names, alpha, np.repeat([inside[1], across[1]], [2 * n, 2 * count]), way)
 
 
 def per_link(counted: Counted, network: Network) -> dict[Hashable, int]:
@@ -181,12 +180,10 @@ def _routed(where: str, counted: Counted, network: Network) -> Iterator[tuple[li
         yield [way(int(a), int(b)) for a, b in step.pairs], step.bytes, step.times
 
 
-def _checked(where: str, **counts: int) -> None:
-    for name, value in counts.items():
-        _validate.at_least_one(where, name, value, "4 is a start")
-
-
-def _network(where: str, n: int, names: tuple, alpha: list[float], beta: list[float], way: Callable) -> Network:
-    for name, times in (("alpha", alpha), ("beta", beta)):
-        _validate.at_least_zero(where, name, min(times), "give seconds, such as 1e-6 and 1e-10")
-    return Network(n, names, np.asarray(alpha), np.asarray(beta), way)
+def _check(where: str, *links: tuple[float, float], **counts: int) -> None:
+    """Checks the alpha and beta of each kind of link, and numbers of devices."""
+    for name, count in counts.items():
+        _validate.at_least_one(where, name, count, "4 is a start")
+    for link in links:
+        for name, value in zip(("alpha", "beta"), link, strict=True):
+            _validate.at_least_zero(where, name, value, "give seconds, such as 1e-6 and 1e-10")

@@ -11,7 +11,7 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jfed import collectives, mesh
-from jfed.analysis import count
+from jfed.analysis import count, network
 
 ALL_REDUCES = [name for name in collectives.__all__ if name.endswith("_all_reduce")]
 THREE = jax.ShapeDtypeStruct((3,), jnp.float32)  # 12 bytes
@@ -417,3 +417,17 @@ def test_what_is_started_as_a_call_is_asynchronous_too():
     text = BRANCHES.replace("conditional(%%i, %%x.2, %%x.2), branch_computations={%%one, %%other}", calls) % "0,1"
     found = count.compiled(text)
     assert (found.sent.tolist(), found.permutes, found.asynchronous) == ([120, 0], 1, 1)
+
+
+def test_a_grid_of_one_device_has_no_links_and_takes_no_time():
+    alone = network.grid(1, 1, alpha=1.0, beta=1.0)
+    counted = count.all_reduce(collectives.ring_all_reduce, 1, np.zeros(4, np.float32))
+    assert network.per_link(counted, alone) == {} and network.seconds(counted, alone) == 0
+
+
+@pytest.mark.parametrize("seconds", [-1.0, np.nan, np.inf])
+def test_every_time_of_a_network_must_be_finite_and_not_negative(seconds):
+    with pytest.raises(ValueError, match=r"switch\(alpha="):
+        network.switch(2, alpha=seconds, beta=1.0)
+    with pytest.raises(ValueError, match=r"hosts\(beta="):
+        network.hosts(2, 2, inside=(1.0, 1.0), across=(1.0, seconds))
