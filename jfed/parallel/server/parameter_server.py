@@ -212,7 +212,7 @@ class _Session:
         self.sent = [0] * workers
         self._params, self._seed = params, int(_server.seed_of(_server.first_key(key)))
         self._rounds, self._bound, self._timeout, self._report = rounds, bound, timeout, report
-        self._waiting = set(range(workers))  # for a model
+        self._busy: dict[int, float] = {}  # when each worker that computes received its model; the others wait
 
         @functools.partial(jax.jit, donate_argnums=0)
         def receive(server: _server.Server, worker: Any, gradient: Tree, value: Any) -> tuple:
@@ -229,7 +229,6 @@ class _Session:
     def run(self, members: _transport.Members) -> None:
         """Serves until all gradients have arrived."""
         self._members, self._before = members, time.monotonic()
-        self._fetched_at = [self._before] * len(self.sent)  # when each last received a model
         self._send_models()
         while len(self.events) < self._rounds:
             who: dict[Any, int] = {line: worker for worker, line in members.lines.items()}
@@ -237,8 +236,8 @@ class _Session:
                 if len(self.events) < self._rounds and members.lines.get(who[line]) is line:
                     self._receive(who[line])
                     self._send_models()
-            for worker, at in enumerate(self._fetched_at):
-                if worker in members.lines and worker not in self._waiting and time.monotonic() - at > self._timeout:
+            for worker in range(len(self.sent)):
+                if worker in self._busy and time.monotonic() - self._busy[worker] > self._timeout:
                     self._lose(worker, f"has been silent for {self._timeout:g} s")
                     self._send_models()
 
@@ -257,26 +256,25 @@ class _Session:
         seconds = now - self._before
         self.events.append((worker, np.zeros(len(self.sent), bool), seconds, message.value))
         self.sent[worker] += 1
-        self._waiting.add(worker)
+        self._busy.pop(worker, None)
         if self._report is not None:
             row = {"loss": message.value, "worker": worker, "staleness": int(age), "seconds": seconds}
             self._report(len(self.events), row, lambda: jax.tree.map(jnp.copy, self.params()))
             pause = time.monotonic() - now
-            self._fetched_at = [at + pause for at in self._fetched_at]
+            self._busy = {other: since + pause for other, since in self._busy.items()}
         self._before = now
 
     def _send_models(self) -> None:
         """Sends the latest model to all workers that wait for one and that the bound lets go on."""
         lines = self._members.lines
-        while free := {worker for worker in self._waiting if self._may_go_on(worker)}:
-            self._waiting -= free
-            fetched = np.isin(np.arange(len(self.sent)), sorted(free))
+        while free := sorted(filter(self._may_go_on, lines.keys() - self._busy.keys())):
+            fetched = np.isin(np.arange(len(self.sent)), free)
             if self.events:  # at first all have the initial model
                 self.events[-1][1][:] |= fetched
                 self.server = self._fetch_step(self.server, fetched)
             model = _transport.packed(jax.tree.leaves(self.server.params))
-            for worker in sorted(free):
-                self._fetched_at[worker] = time.monotonic()
+            for worker in free:
+                self._busy[worker] = time.monotonic()
                 try:
                     lines[worker].post(_transport.REQUEST, self.sent[worker], self._seed, model)
                 except _transport.LOST:
@@ -289,7 +287,7 @@ class _Session:
         """Goes on without a worker, unless it was the last."""
         lines = self._members.lines
         self._members.drop(worker, lines[worker])
-        self._waiting.discard(worker)
+        self._busy.pop(worker, None)
         self.lost.append(worker)
         after = f"run_server: worker {worker} {why} after {len(self.events)} of {self._rounds} gradients"
         if not lines:
