@@ -81,7 +81,7 @@ def called_collective(eqn: JaxprEqn) -> tuple[str, tuple[str, ...]]:
 def _program(jaxpr: Jaxpr, values: Sequence[Value], context: Context) -> list[Value]:
     """Returns the values of a program's results."""
 
-    def rule(eqn, ins):
+    def rule(eqn: JaxprEqn, ins: list[Value]) -> list[Value]:
         here = _at(eqn, context)
         outs = _equation(eqn, jaxpr, ins, here)
         if context.visit is not None:
@@ -107,16 +107,17 @@ def _equation(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -
         return control(eqn, ins, context)
     if kind == "shard_map":
         cut = [_differing(value, _named_in(spec)) for value, spec in zip(ins, eqn.params["in_specs"], strict=True)]
-        _program(body, cut, context._replace(sizes=dict(eqn.params["mesh"].shape)))
+        _program(_jaxpr.inner(eqn)[0], cut, context._replace(sizes=dict(eqn.params["mesh"].shape)))
         return [Value()] * len(eqn.outvars)
     if _jaxpr.axes(eqn):
         each = ins if len(ins) == len(eqn.outvars) else [_any_of(ins)] * len(eqn.outvars)
         return [_collective(eqn, value, context) for value in each]
     if body is not None:
         return _called(eqn, body, ins, context)
-    for opaque in _jaxpr.inner(eqn) if context.visit else ():  # as of a linear solve: nothing is known of operands
-        for one in _jaxpr.equations(opaque):
-            context.visit(one, opaque, [], context)
+    if context.visit is not None:  # of other bodies, as in a linear solve, the operands are not known
+        for opaque in _jaxpr.inner(eqn):
+            for one in _jaxpr.equations(opaque):
+                context.visit(one, opaque, [], context)
     return [_computed(eqn, jaxpr, ins, context)] * len(eqn.outvars)
 
 
@@ -175,13 +176,13 @@ def _computed(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -
     return made if kind in _LINEAR else made._replace(of_sum=frozenset())
 
 
-def _cond(eqn, ins, context):
+def _cond(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
     which, *operands = ins
     branches = [_program(branch.jaxpr, operands, context.under("cond", which)) for branch in eqn.params["branches"]]
     return [_differing(_any_of(values), which.differs) for values in zip(*branches, strict=True)]
 
 
-def _scan(eqn, ins, context):
+def _scan(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
     body = eqn.params["jaxpr"].jaxpr
     consts, carried = scanned(eqn)
     before, carry, rows = ins[:consts], ins[consts : consts + carried], ins[consts + carried :]
@@ -191,18 +192,18 @@ def _scan(eqn, ins, context):
     return outs if eqn.params["length"] else [*carry, *outs[carried:]]
 
 
-def _while(eqn, ins, context):
+def _while(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
     test, body, test_consts, consts, carry = _jaxpr.loop(eqn, ins)
     unvisited = context._replace(visit=None)
 
-    def predicate(carry, context=unvisited):
+    def predicate(carry: Sequence[Value], context: Context = unvisited) -> Value:
         return _program(test, [*test_consts, *carry], context)[0]
 
-    def once(carry, context=unvisited):
+    def once(carry: Sequence[Value], context: Context = unvisited) -> list[Value]:
         disagreed = predicate(carry, context).differs
         return [_differing(value, disagreed) for value in _program(body, [*consts, *carry], context)]
 
-    carry = _settled(once, carry)
+    carry = _settled(once, list(carry))
     once(carry, context.under("while", predicate(carry)))
     return carry
 
@@ -222,7 +223,9 @@ def _named_in(spec: Sequence) -> frozenset[str]:
 
 def _made_of(values: Sequence[Value]) -> Value:
     """Returns the result of an operation on values."""
-    differs, summed, derived, of_sum = (frozenset().union(*(value[i] for value in values)) for i in range(4))
+    differs, summed, derived, of_sum = (
+        frozenset().union(*(getattr(value, name) for value in values)) for name in Value._fields[:4]
+    )
     zero = bool(values) and all(value.zero for value in values)
     return Value(differs, summed - differs, derived - differs, of_sum, zero)
 

@@ -217,7 +217,7 @@ LOSSES = {name: SUMS[name] for name in ("psum", "pmean", "ring")}
 
 
 def test_the_sum_of_a_gradient_of_a_loss_that_is_a_sum_is_found_exactly_where_it_is_n_times_too_much():
-    w, x = PARAMETERS, jnp.arange(24.0).reshape(8, 3)
+    w, x = PARAMETERS, np.arange(24, dtype=np.float32).reshape(8, 3)
     options = {"mesh": mesh.make((4,), ("d",)), "in_specs": (P(), P("d")), "out_specs": P()}
 
     def gradient(of, by):
@@ -225,9 +225,9 @@ def test_the_sum_of_a_gradient_of_a_loss_that_is_a_sum_is_found_exactly_where_it
 
     ways = {(of, by): gradient(of, by) for of in LOSSES for by in SUMS}
     together = jax.jit(mesh.shard_map(**options)(lambda w, x: {way: f(w, x) for way, f in ways.items()}))
-    own = [jax.grad(loss)(w, x[2 * i : 2 * i + 2]) for i in range(4)]
-    for (of, by), got in together(w, x).items():
-        times = np.asarray(got / (sum(own) / (4 if of == "pmean" else 1)))
+    own = np.asarray(jax.jit(jax.vmap(jax.grad(loss), (None, 0)))(w, x.reshape(4, 2, 3)))
+    for (of, by), got in jax.device_get(together(w, x)).items():
+        times = got / (sum(own) / (4 if of == "pmean" else 1))
         np.testing.assert_allclose(times, times[0], rtol=1e-5)
         found = kinds(ways[of, by], w, x, outs=P(), **both)
         assert (found, round(float(times[0]), 3)) in [([], 1.0), (["summed twice"], 4.0)], (of, by)
@@ -304,7 +304,7 @@ METHODS = {
 @pytest.mark.parametrize("name", METHODS)
 def test_training_in_parallel_has_no_findings(name):
     method = METHODS[name](lambda w, x, key: jnp.sum((x - w[None]) ** 2, axis=1), mesh.make((4,), ("d",)))
-    lint.require(method.round, method.init(PARAMETERS), jnp.ones((16, 3)), jax.random.key(0))
+    lint.require(method.round, jax.eval_shape(method.init, PARAMETERS), np.ones((16, 3), np.float32), jax.random.key(0))
 
 
 TWICE = {

@@ -23,7 +23,7 @@ def test_compensation_by_the_true_curvature_gives_the_gradient_of_today():
     "correct", [delay_compensation(0.7), adaptive_delay_compensation(0.7), scale_by_age()], ids=["c", "a", "age"]
 )
 def test_a_fresh_gradient_stays_as_it_is(correct):
-    corrected, _ = correct.update(STALE, correct.init(NOW), NOW, stale=NOW, age=jnp.array(0))
+    corrected, _ = jax.jit(correct.update)(STALE, correct.init(NOW), NOW, stale=NOW, age=np.int32(0))
     for name in STALE:
         np.testing.assert_array_equal(corrected[name], STALE[name])
 

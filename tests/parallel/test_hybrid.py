@@ -184,7 +184,7 @@ def test_a_device_holds_its_units_of_dense_layers_and_of_their_optimizers_state_
     """A ring adds up the gradients of convolutions, and all of the optimizer's numbers are those of one device."""
     optimizer = optax.chain(by_loss(), optax.adam(0.1))
     method = hybrid(MODEL, loss, optimizer, workers=devices(4), all_reduce=ring_all_reduce, scheme=assemble_all)
-    state, _ = jax.jit(method.round)(method.init(PARAMS), batch(0), KEY)
+    state, _ = jax.jit(lambda params: method.round(method.init(params), batch(0), KEY))(PARAMS)
     after, value = alone()[0]
     gradient = jax.tree.map(lambda a, b: (a - b) / 0.5, PARAMS, after)  # of its first step, whose rate is 0.5
     assert_close(state.features_optimizer[1][0].mu["w"], 0.1 * value * gradient.features["w"])

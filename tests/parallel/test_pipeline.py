@@ -36,17 +36,22 @@ H, DY = np.float32([np.linspace(-1, 2, 8), np.linspace(2, 1, 8)]).reshape(2, 4, 
 
 @pytest.mark.parametrize("recompute", [True, False])
 def test_three_phases_give_value_and_both_gradients(recompute):
-    y, pull = jax.vjp(small, SMALL, H)
     phase = _split_backward.phases(small, SMALL, H, recompute=recompute)
-    found, kept = phase.forward(SMALL, H)
-    dh, waiting = phase.input_gradient(SMALL, kept, DY)
-    close((y, pull(DY)), (found, (phase.weight_gradient(SMALL, kept, waiting), dh)))
-    close(pull(DY), phase.backward(SMALL, kept, DY))
+
+    @jax.jit
+    def three_ways(params, h, dy):
+        y, pull = jax.vjp(small, params, h)
+        found, kept = phase.forward(params, h)
+        dh, waiting = phase.input_gradient(params, kept, dy)
+        in_two = phase.weight_gradient(params, kept, waiting), dh
+        return (y, pull(dy)), (found, in_two), (found, phase.backward(params, kept, dy))
+
+    want, *got = three_ways(SMALL, H, DY)
+    close(got, [want, want])
 
 
 def test_a_lean_function_is_differentiated_as_the_function():
-    _, pull = jax.vjp(_split_backward.lean(small), SMALL, H)
-    close(pull(DY), jax.vjp(small, SMALL, H)[1](DY))
+    close(*jax.jit(lambda *given: [jax.vjp(f, *given)[1](DY) for f in (_split_backward.lean(small), small)])(SMALL, H))
 
 
 def products(f, *args):

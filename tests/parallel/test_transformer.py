@@ -58,8 +58,7 @@ def gradient_fn(model, axes):
 
 
 def specs_of(model):
-    is_spec = lambda s: isinstance(s, PartitionSpec)  # noqa: E731
-    return model.specs._replace(blocks=jax.tree.map(lambda s: P(None, *s), model.specs.blocks, is_leaf=is_spec))
+    return model.specs._replace(blocks=jax.tree.map(lambda s: P(None, *s), model.specs.blocks))
 
 
 def over(devices, model):
@@ -74,11 +73,11 @@ def over(devices, model):
 
     def local(parts, batch):
         (_, each), gradients = gradient(parts, batch)
-        return each, jax.tree.map(whole, specs, gradients, is_leaf=lambda s: isinstance(s, PartitionSpec))
+        return each, jax.tree.map(whole, specs, gradients)
 
     # Axes that the mesh lacks are left out of specs.
     have = lambda spec: P(*(name if name in devices.axis_names else None for name in spec))  # noqa: E731
-    here = jax.tree.map(have, specs, is_leaf=lambda s: isinstance(s, PartitionSpec))
+    here = jax.tree.map(have, specs)
     return jax.shard_map(local, mesh=devices, in_specs=(here, batch), out_specs=(P(*batch[:1]), here), check_vma=False)
 
 
@@ -145,7 +144,7 @@ def test_simulated_on_one_device_it_is_the_same():
             axis = next((i for i, name in enumerate(spec) if name == "tensor"), None)
             return jnp.stack([x] * n if axis is None else jnp.split(x, n, axis))
 
-        return jax.tree.map(one, specs_of(model), parts, is_leaf=lambda s: isinstance(s, PartitionSpec))
+        return jax.tree.map(one, specs_of(model), parts)
 
     program = jax.vmap(gradient_fn(model, Axes(tensor="tensor")), (0, None), axis_name="tensor")
     (_, found), gradients = jax.jit(program)(sharded(model.split(params)), BATCH)
@@ -179,9 +178,7 @@ def test_joining_undoes_splitting(options):
     model = transformer(V, **SIZES, **options)
     params = params_of(model)
     jax.tree.map(np.testing.assert_array_equal, jax.jit(lambda p: model.join(model.split(p)))(params), params)
-    assert jax.tree.structure(specs_of(model), is_leaf=lambda s: isinstance(s, PartitionSpec)) == jax.tree.structure(
-        jax.eval_shape(model.split, params)
-    )
+    assert jax.tree.structure(specs_of(model)) == jax.tree.structure(jax.eval_shape(model.split, params))
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ Notation: n devices on the axis.
 
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import jax
 from jax import lax
@@ -40,15 +41,15 @@ def index(axis_name: str | None) -> jax.Array | int:
     return 0 if axis_name is None else lax.axis_index(axis_name)
 
 
-def _backward(derivative: Callable) -> Callable:
+def _backward(derivative: Callable) -> Callable[[Callable], Callable[..., jax.Array]]:
     """Gives `f(x, axis_name, ...)` the `derivative(gradient, axis_name, ...)`, and makes it the identity of no axis."""
 
-    def decorate(f):
+    def decorate(f: Callable) -> Callable[..., jax.Array]:
         function = jax.custom_vjp(f, nondiff_argnums=tuple(range(1, f.__code__.co_argcount)))
         function.defvjp(lambda *given: (function(*given), None), lambda *given: (derivative(given[-1], *given[:-2]),))
 
         @functools.wraps(f)
-        def on_any_axis(x, axis_name, *axes, **named):
+        def on_any_axis(x: jax.Array, axis_name: str | None, *axes: int, **named: int) -> jax.Array:
             return x if axis_name is None else function(x, axis_name, *axes, **named)
 
         return on_any_axis
@@ -85,7 +86,7 @@ def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
 
     >>> f = jax.grad(lambda x, w: (gathered(x, "tensor", 0) * w).sum())
     >>> x, w = jax.numpy.ones((2, 1)), jax.numpy.array([[1.0, 2.0], [3.0, 4.0]])
-    >>> print(jax.vmap(f, axis_name="tensor")(x, w).T)
+    >>> print(jax.jit(jax.vmap(f, axis_name="tensor"))(x, w).T)
     [[4. 6.]]
     """
     return lax.all_gather(x, axis_name, axis=axis, tiled=True)
@@ -126,7 +127,7 @@ def assembled(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     x is [..., d, ...], the result [..., n d, ...].
 
     >>> f = jax.grad(lambda x: (assembled(x, "tensor", 0) ** 2).sum() / 2)
-    >>> print(jax.vmap(f, axis_name="tensor")(jax.numpy.array([[1.0], [3.0]])).T)
+    >>> print(jax.jit(jax.vmap(f, axis_name="tensor"))(jax.numpy.array([[1.0], [3.0]])).T)
     [[1. 3.]]
     """
     return lax.all_gather(x, axis_name, axis=axis, tiled=True)
@@ -147,11 +148,11 @@ def exchanged(x: jax.Array, axis_name: str | None, split: int, join: int) -> jax
      [2. 4.]]
     """
     _share("exchanged", x, axis_name, split)
-    x = x if on_devices(axis_name) else differing(x, axis_name)
+    x = x if on_devices(axis_name) else differing(x, axis_name)  # type: ignore[arg-type]  # never None here
     return lax.all_to_all(x, axis_name, split, join, tiled=True)
 
 
-def _share(where, x, axis_name, axis):
+def _share(where: str, x: jax.Array, axis_name: Any, axis: int) -> int:
     """The length of one of n equal parts of a dimension."""
     n = lax.axis_size(axis_name)
     if x.shape[axis] % n:

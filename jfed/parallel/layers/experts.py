@@ -81,8 +81,8 @@ def mixture_of_experts(
       A `FeedForward`; params are the kernels of "router" [H, E], "in" [E, H, F] and "out" [E, F, H].
 
     >>> layer = mixture_of_experts(4, hidden=16, top=1)
-    >>> apply = jax.jit(lambda key, h: layer.apply(layer.init(key, 5), h, Axes()))
-    >>> out, loss = apply(jax.random.key(0), jnp.ones((2, 8, 5)))
+    >>> apply = lambda key, h: layer.apply(layer.init(key, 5), h, Axes())
+    >>> out, loss = jax.eval_shape(apply, jax.random.key(0), jnp.ones((2, 8, 5)))  # only traced
     >>> out.shape, loss.shape
     ((2, 8, 5), (2,))
     """

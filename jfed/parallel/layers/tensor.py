@@ -75,7 +75,7 @@ def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax
     float32.
 
     >>> x, kernel = jnp.arange(2.0).reshape(2, 1, 1), jnp.ones((1, 1))
-    >>> y = jax.vmap(gather_matmul, (0, None, None), axis_name="tensor")(x, kernel, "tensor")
+    >>> y = jax.jit(jax.vmap(lambda x: gather_matmul(x, kernel, "tensor"), axis_name="tensor"))(x)
     >>> print(y[0].T, y[1].T)
     [[0. 1.]] [[0. 1.]]
     """
@@ -92,7 +92,7 @@ def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> ja
     dtype, in which partial sums are sent.
 
     >>> x, kernel = jnp.arange(4.0).reshape(2, 2, 1), jnp.ones((1, 1))
-    >>> y = jax.vmap(matmul_scatter, (0, None, None), axis_name="tensor")(x, kernel, "tensor")
+    >>> y = jax.jit(jax.vmap(lambda x: matmul_scatter(x, kernel, "tensor"), axis_name="tensor"))(x)
     >>> print(y[0].T, y[1].T)
     [[2.]] [[4.]]
     """

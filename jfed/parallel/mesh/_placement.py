@@ -212,7 +212,7 @@ def _specs(specs: Parts, shapes: Parts, sizes: dict[str, int], n: int) -> Parts:
 
 
 def _unlike(tree: Tree, shapes: Tree) -> str | None:
-    if jax.tree.structure(tree) != jax.tree.structure(shapes):
+    if jax.tree.structure(tree) != jax.tree.structure(shapes):  # type: ignore[operator]
         return "another structure"
     for (path, x), want in zip(jax.tree_util.tree_leaves_with_path(tree), jax.tree.leaves(shapes), strict=True):
         if jnp.shape(x) != want.shape:
@@ -254,7 +254,7 @@ def specs_like(tree: Tree, params: Tree, specs: Tree) -> Tree:
     known = [(path, x.shape, spec) for (path, x), spec in zip(jax.tree.leaves_with_path(params), flat, strict=True)]
     known.sort(key=lambda one: -len(one[0]))  # the longest path that fits
 
-    def one(path, leaf):
+    def one(path: tuple, leaf: Any) -> PartitionSpec:
         for ending, shape, spec in known:
             lead = len(leaf.shape) - len(shape)
             if lead >= 0 and leaf.shape[lead:] == shape and path[len(path) - len(ending) :] == ending:

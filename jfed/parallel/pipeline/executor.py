@@ -23,7 +23,7 @@ from jfed._axis import shifted
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._split_backward import Phases, phases
-from jfed.parallel.pipeline.weights import Gradient, Slots, Weights, assigned, read, written
+from jfed.parallel.pipeline.weights import Gradient, Weights, assigned, read, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
 from jfed.tree import wide_dtype
 
@@ -104,7 +104,7 @@ class _Tick(NamedTuple):
 
     chunk: jax.Array
     microbatch: jax.Array
-    slot: Slots
+    slot: Any  # `weights.Slots`
     first: jax.Array  # whether this is the model's first stage
     last: jax.Array
 

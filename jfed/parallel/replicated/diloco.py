@@ -61,7 +61,7 @@ def diloco(
       uplink: as in `data_parallel`, of the changes.
 
     >>> method = diloco(lambda w, x, key: (w - x) ** 2 / 2, inner=optax.sgd(0.5), workers=2, steps=2)
-    >>> state, _ = method.round(method.init(jnp.array(0.0)), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))
+    >>> state, _ = jax.jit(method.round)(method.init(0.0), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))
     >>> print(state.params.round(3))  # a change of 4.5, by the rate of 0.7 and Nesterov's 1.9
     5.985
     """
@@ -83,7 +83,7 @@ def local_sgd(
     Arguments are those of `diloco`; each worker keeps the state of its `optimizer` over rounds.
 
     >>> method = local_sgd(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(0.5), workers=2, steps=2)
-    >>> state, _ = method.round(method.init(jnp.array(0.0)), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))
+    >>> state, _ = jax.jit(method.round)(method.init(0.0), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))
     >>> print(state.params)
     4.5
     """
