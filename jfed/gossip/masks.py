@@ -129,9 +129,11 @@ def _received(
     models = jnp.clip(jnp.nan_to_num(models, posinf=bound, neginf=-bound), -bound, bound)
 
     def of_slot(slot: int) -> jax.Array:
-        # The receiver of each peer's message; the peer itself if it sends none.
+        # A peer without a receiver has zeros, since a mesh may send its row as padding.
         receiver = me.at[jnp.where(receives[slot], source[slot], n)].set(me, mode="drop")
-        fixed = jnp.round(weight[slot][receiver][:, None] * models * scale).astype(jnp.int32).astype(jnp.uint32)
+        sends = receiver != me
+        share = jnp.where(sends, weight[slot][receiver], 0.0)
+        fixed = jnp.round(share[:, None] * models * scale).astype(jnp.int32).astype(jnp.uint32)
 
         def add(k, message):
             # Both senders name their mask by the two slots of the receiver, which they know.
@@ -139,7 +141,7 @@ def _received(
             pair = jnp.minimum(slot, other) * slots + jnp.maximum(slot, other)
             words = jax.vmap(lambda i: _mask(key, i, pair, models.shape[1]))(receiver)
             sign = jnp.where(slot < other, jnp.uint32(1), jnp.uint32(2**32 - 1))
-            return message + jnp.where(receives[other][receiver], sign, jnp.uint32(0))[:, None] * words
+            return message + jnp.where(sends & receives[other][receiver], sign, jnp.uint32(0))[:, None] * words
 
         message = mixer.receive(lax.fori_loop(0, slots - 1, add, fixed), slot, round)
         return jnp.where(receives[slot][:, None], message, jnp.uint32(0))

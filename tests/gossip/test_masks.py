@@ -59,22 +59,23 @@ def test_it_is_the_plain_mixing_to_the_precision_of_its_numbers(t):
 
 @functools.cache
 def changing():
-    """The mixed models, the messages that travelled, and `masked_messages`, of round t."""
+    """The mixed models, the messages that travelled, `masked_messages`, and what the mixer was given, of round t."""
 
     def f(x, t):
-        travelled = []
+        travelled, given = [], []
 
         def listening(net):
             mixer = mix.sparse()(net)
 
             def receive(tree, slot, round):
+                given.append(tree)
                 travelled.append(mixer.receive(tree, slot, round))
                 return travelled[-1]
 
             return mixer._replace(hear=receive)
 
         new = mixed(masks.masked(listening, bound=BOUND), CHANGING, x, t=t)
-        return new, travelled, masks.masked_messages(CHANGING, x, KEY, bound=BOUND, round=t)
+        return new, travelled, masks.masked_messages(CHANGING, x, KEY, bound=BOUND, round=t), given
 
     return jax.jit(f)
 
@@ -115,12 +116,20 @@ def test_neighbours_of_one_that_is_away_keep_their_models():
 
 
 def test_masked_messages_are_those_that_are_sent():
-    _, travelled, seen = changing()(NUMBERS[:6], 2)
+    _, travelled, seen, _ = changing()(NUMBERS[:6], 2)
     receives = CHANGING.source[0] != np.arange(6)
     assert all(one.dtype == jnp.uint32 for one in travelled)
     np.testing.assert_array_equal(np.where(receives[..., None], np.stack(travelled), 0), seen)
     assert not np.all(receives)
     assert np.all(np.asarray(seen)[~receives] == 0)
+
+
+def test_a_peer_without_a_receiver_hands_nothing_to_the_mixer():
+    """Between blocks of peers a transfer is padded with rows that no peer asked for."""
+    given = np.stack(changing()(NUMBERS[:6], 2)[3])
+    sends = np.array([np.isin(np.arange(6), source[source != np.arange(6)]) for source in CHANGING.source[0]])
+    assert not sends.all()
+    np.testing.assert_array_equal(given.any(2), sends)
 
 
 D = 4000
