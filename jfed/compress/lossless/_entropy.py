@@ -45,8 +45,8 @@ def shorten_levels(codes: np.ndarray, levels: int) -> bytes:
     signed = codes.astype(np.int64) - levels
     places = np.flatnonzero(signed)
     words = np.stack([np.diff(places, prepend=-1), np.abs(signed[places])], 1).reshape(-1)
-    signs, words = np.packbits(signed[places] < 0).tobytes(), _codes.elias_omega(words)
-    return bytes([_ELIAS]) + varint(places.size) + varint(len(words)) + signs + words
+    signs, coded = np.packbits(signed[places] < 0).tobytes(), _codes.elias_omega(words)
+    return bytes([_ELIAS]) + varint(places.size) + varint(len(coded)) + signs + coded
 
 
 def lengthen(stream: io.BytesIO, count: int, width: int, levels: int = 0) -> np.ndarray:
