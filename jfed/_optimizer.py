@@ -50,6 +50,15 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
 
 
+def widened(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
+    """The same optimizer in float32 or better: in half precision squares of updates vanish, and long sums stall."""
+
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        return optimizer.update(tree.wide(updates), state, tree.wide(params), **extra_args)
+
+    return optax.GradientTransformationExtraArgs(lambda params: optimizer.init(tree.wide(params)), update_fn)
+
+
 def check_rate(where: str, rate: optax.ScalarOrSchedule, cure: str) -> None:
     """Raises a `ValueError` unless a learning rate is a schedule, traced, or a finite number above 0."""
     if not callable(rate):

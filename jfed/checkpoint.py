@@ -119,11 +119,11 @@ def latest(folder: str | os.PathLike) -> int | None:
 def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -> tuple[int, Tree]:
     """Restores a step, checked against its manifest, with the structure of `like`.
 
-    Leaves have the bits that were saved. If a leaf of `like` is committed to devices, or is a
-    `ShapeDtypeStruct` with a sharding, the restored leaf gets the same sharding. Other arrays are
-    uncommitted on the default device, like new ones. Numpy arrays and Python numbers keep their types.
-    The sharding, the mesh and the number of processes at the time of saving do not matter. A sharded
-    leaf is read in parts, and each process needs memory only for its own parts.
+    Leaves have the values that were saved; those of 16 bits become float32 where `like` has that. If a leaf of `like`
+    is committed to devices, or is a `ShapeDtypeStruct` with a sharding, the restored leaf gets the same sharding. Other
+    arrays are uncommitted on the default device, like new ones. Numpy arrays and Python numbers keep their types. The
+    sharding, the mesh and the number of processes at the time of saving do not matter. A sharded leaf is read in parts,
+    and each process needs memory only for its own parts.
 
     Args:
       folder: as given to `save`.
@@ -162,6 +162,10 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
                 cure = f"step {spare} is intact: use step={spare}, or move {_path(folder, step).name} away."
                 break
         raise ValueError(f"restore({folder}): step {step} {error}; {cure}") from error
+    single = {name for name, leaf in _named(like) if _kind(leaf)["dtype"] == "float32"}
+    for entry in leaves:  # older runs kept the sums of servers and peers in the dtype of the model
+        if entry["path"] in single and entry["dtype"] in ("bfloat16", "float16"):
+            entry["dtype"] = entry["stored"]["dtype"] = "float32"
     if difference := _difference(leaves, like):
         cure = "restore with the model and method it was saved with, or choose another folder."
         raise ValueError(f"restore({folder}): step {step} {difference}; {cure}")

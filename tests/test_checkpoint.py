@@ -174,6 +174,15 @@ def test_another_tree_is_refused_by_its_first_difference(tmp_path, like, match):
     refuses(tmp_path, match, lambda: checkpoint.restore(tmp_path, like))
 
 
+def test_sums_that_were_saved_in_half_precision_are_restored_in_single(tmp_path):
+    values = np.arange(8, dtype=np.float32) / 8
+    checkpoint.save(tmp_path, 1, [values.astype(kind) for kind in (jnp.bfloat16, jnp.float16, jnp.bfloat16)])
+    split = NamedSharding(jax.sharding.Mesh(jax.devices()[:2], "peers"), PartitionSpec("peers"))
+    _, found = checkpoint.restore(tmp_path, [jnp.zeros(8), np.zeros(8, np.float32), jnp.zeros(8, device=split)])
+    for leaf in found:
+        np.testing.assert_array_equal(leaf, values, strict=True)
+
+
 def test_a_key_of_another_generator_is_refused(tmp_path):
     checkpoint.save(tmp_path, 1, jax.random.key(0))
     match = r"has tree as key<fry>\[\], the tree to restore has it as key<rbg>\[\]"

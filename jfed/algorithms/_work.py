@@ -25,14 +25,8 @@ def same(x):
     return x
 
 
-def specialised(
-    where: str, work: ClientWork, options: dict[str, Any], *, parts: tuple[str, ...] = (), **own: Any
-) -> Algorithm:
-    """`federated` with what a method itself sets, `own`, and what its caller asks for.
-
-    Of a message that is a dict the caller's uplink sees the entries named in `parts`, each by itself; what else is in
-    it, numbers that the server divides by or counts, arrives as it was sent.
-    """
+def specialised(where: str, work: ClientWork, options: dict[str, Any], **own: Any) -> Algorithm:
+    """`federated` with what a method itself sets, `own`, and what its caller asks for."""
     for name in sorted(own.keys() & options.keys()):
         raise ValueError(
             f"{where}({name}=...): {where} decides that itself; leave it out, or use federated(work, ...)."
@@ -43,9 +37,6 @@ def specialised(
             f"{where}(summed_as=...): it divides the sum of messages by {fixed:g}, and {where} needs their mean over "
             "the clients that report; take another method, such as fedavg."
         )
-    if parts and options.get("uplink") is not None:
-        uplink = _optimizer.transform_of(where, "uplink", options["uplink"])
-        options = options | {"uplink": _by_part(where, uplink, parts)}
     return federated(work, **own, **options)
 
 
@@ -61,16 +52,23 @@ NO_MESSAGE = {"message": lambda params: (), "uplink": None, "aggregator": None, 
 
 def server_of(where: str, server: Any) -> optax.GradientTransformationExtraArgs:
     """The caller's server optimizer, by default `optax.sgd(1.0)`, for methods that hand it updates by themselves."""
-    return statistics.beside(_optimizer.transform_of(where, "server", optax.sgd(1.0) if server is None else server))
+    server = _optimizer.transform_of(where, "server", optax.sgd(1.0) if server is None else server)
+    return _optimizer.widened(statistics.beside(server))
 
 
 SENDS_MORE = "clients send more than an update", "take another method, such as fedavg"
 """Why noise on what the uplink sees is not enough, and the cure."""
 
 
-def _by_part(
-    where: str, uplink: optax.GradientTransformationExtraArgs, parts: tuple[str, ...]
-) -> optax.GradientTransformationExtraArgs:
+def by_part(where: str, options: dict[str, Any], *parts: str) -> dict[str, Any]:
+    """The caller's options for a message that is a dict: the uplink sees the entries `parts`, each by itself.
+
+    Other entries, numbers that the server divides by or counts, arrive as they were sent.
+    """
+    if options.get("uplink") is None:
+        return options
+    uplink = _optimizer.transform_of(where, "uplink", options["uplink"])
+
     def init_fn(message: dict) -> dict:
         state = {name: uplink.init(message[name]) for name in parts}
         OwnNoise.refuse_in(state, where, *SENDS_MORE)
@@ -84,7 +82,7 @@ def _by_part(
         sent = {name: pair[0] for name, pair in coded.items()}
         return message | sent, {name: pair[1] for name, pair in coded.items()}
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return options | {"uplink": optax.GradientTransformationExtraArgs(init_fn, update_fn)}
 
 
 def remade(where: str, work: ClientWork, *, gradient: Callable | None = None, optimizer: Callable = same) -> ClientWork:

@@ -13,7 +13,7 @@ import optax
 
 from jfed import _validate, tree
 from jfed.algorithms._stages import ReadByServer
-from jfed.algorithms._work import equally_weighted, scaled, server_of, specialised, whole_of
+from jfed.algorithms._work import by_part, equally_weighted, scaled, server_of, specialised, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort
 
@@ -49,8 +49,7 @@ def afl(work: ClientWork, *, learning_rate: float, num_clients: int, **options) 
     inner = specialised(
         "afl",
         work._replace(finish=finish_fn),
-        options,
-        parts=("delta",),
+        by_part("afl", options, "delta"),
         server=optax.GradientTransformationExtraArgs(server.init, update_fn),
         num_clients=num_clients,
         memory=ReadByServer(lambda params: jnp.full((), 1.0 / num_clients)),

@@ -64,7 +64,7 @@ def federated(
 
     Args:
       work: keeps the pseudo-gradient and adds `{"loss", "examples"}`; see `jfed.local`.
-      server: any optax optimizer; sees the aggregated pseudo-gradient; by default `optax.sgd(1.0)`.
+      server: any optax optimizer; sees the aggregated pseudo-gradient, in float32 or better; by default `sgd(1.0)`.
       uplink: sees each client's pseudo-gradient once a round, and as its params the global model, or what `message`
         makes of it; its state is per client and persists. Its messages, see `jfed.compress`, are decoded before they
         are averaged. By default the pseudo-gradient is sent unchanged. Methods that send more than one tree of the
@@ -114,7 +114,7 @@ def federated(
         )
     options = _stages.Options(
         work=work,
-        server=statistics.beside(server) if message is None else server,
+        server=_optimizer.widened(statistics.beside(server)) if message is None else server,
         uplink=_optimizer.transform_of("federated", "uplink", optax.identity() if uplink is None else uplink),
         sent_as_is=uplink is None,
         aggregator=None if aggregator is None else _optimizer.transform_of("federated", "aggregator", aggregator),

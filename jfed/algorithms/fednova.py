@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
-from jfed.algorithms._work import measured, per_array, scaled, server_of, specialised
+from jfed.algorithms._work import by_part, measured, per_array, scaled, server_of, specialised
 from jfed.core import Algorithm, ClientWork
 
 
@@ -47,8 +47,7 @@ def fednova(work: ClientWork, *, server: optax.GradientTransformation | None = N
     return specialised(
         "fednova",
         inner._replace(finish=finish_fn),
-        options,
-        parts=("direction",),
+        by_part("fednova", options, "direction"),
         server=optax.GradientTransformationExtraArgs(server.init, update_fn),
         message=lambda params: {"direction": params, "length": lengths(params), "moved": jnp.zeros(())},
         normalise_by=None,  # it would cancel: the server divides one sum by another

@@ -12,7 +12,7 @@ import optax
 
 from jfed import _validate, tree
 from jfed.algorithms._stages import ReadByServer
-from jfed.algorithms._work import scaled, specialised, whole_of
+from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.core import Algorithm, ClientWork
 
 
@@ -70,8 +70,7 @@ def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Alg
     inner = specialised(
         "ifca",
         ClientWork(work.steps, start_fn, step_fn, finish_fn),
-        options,
-        parts=("model",),
+        by_part("ifca", options, "model"),
         aggregator=None,
         server=optax.stateless(updates),
         num_clients=num_clients,

@@ -15,7 +15,7 @@ import optax
 
 from jfed import _keys, _optimizer, tree
 from jfed._influence import OwnNoise
-from jfed.algorithms._work import SENDS_MORE, optimizer_of, remade, scaled, specialised, weighted_sum, whole_of
+from jfed.algorithms._work import SENDS_MORE, by_part, optimizer_of, remade, scaled, specialised, weighted_sum, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -49,8 +49,7 @@ def mimelite(work: ClientWork, **options) -> Algorithm:
     return specialised(
         "mimelite",
         inner._replace(finish=finish_fn),
-        options,
-        parts=("model", "gradient"),
+        by_part("mimelite", options, "model", "gradient"),
         server=optax.GradientTransformationExtraArgs(base.init, update_fn),
         message=lambda params: {"model": params, "gradient": params},
         broadcast=lambda s, shared, clients: {"s": s},

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, tree
-from jfed.algorithms._work import scaled, specialised, whole_of
+from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.core import Algorithm, ClientWork
 
 _TINY = 1e-10  # added to a loss before it is raised to a negative power, as the authors' code does
@@ -51,8 +51,7 @@ def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> A
     return specialised(
         "qfedavg",
         work._replace(finish=finish_fn),
-        options,
-        parts=("delta",),
+        by_part("qfedavg", options, "delta"),
         server=optax.stateless(update_fn),
         message=lambda params: {"delta": params, "h": jnp.zeros(())},
         normalise_by=None,  # it would cancel: the server divides one sum by another

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
-from jfed.algorithms._work import corrected, equally_weighted, measured, per_array, server_of, specialised
+from jfed.algorithms._work import by_part, corrected, equally_weighted, measured, per_array, server_of, specialised
 from jfed.core import Algorithm, ClientWork
 
 
@@ -53,18 +53,17 @@ def scaffold(
         return updates, {"server": inner_state, "c": c}
 
     def init_fn(params):
-        return {"server": server.init(params), "c": jax.tree.map(jnp.zeros_like, params)}
+        return {"server": server.init(params), "c": optax.tree.zeros_like(tree.wide(params))}
 
     method = specialised(
         "scaffold",
         inner._replace(finish=finish_fn),
-        options,
-        parts=("model", "control"),
+        by_part("scaffold", options, "model", "control"),
         server=optax.GradientTransformationExtraArgs(init_fn, update_fn),
         num_clients=num_clients,
         memory=optax.tree.zeros_like,
         message=lambda params: {"model": params, "control": params},
-        broadcast=lambda state, shared, clients: state["c"],
+        broadcast=lambda state, shared, clients: optax.tree.cast_like(state["c"], shared.params),
         normalise_by=None,  # the server needs the mean over the clients that report
     )
     return equally_weighted(method)

@@ -8,10 +8,13 @@ With `c^t = x^t - x^{t-1} - u^{t-1}`, u = -eta g, and `z^t = x^t + u^t + c^t` th
 
     x^{t+1} = W z^t,   c^{t+1} = c^t + (x^{t+1} - z^t)
 
-Rounding errors do not accumulate in this form: as peers reach consensus the bracket goes to 0.
+Rounding errors do not accumulate in this form: as peers reach consensus the bracket goes to 0. That needs z and c in
+float32 or better, also for a model in half precision.
 
 Notation: W the mixing matrix, x a peer's model, u its update, c its correction.
 """
+
+import optax
 
 from jfed import tree
 from jfed.core import Algorithm, ClientWork
@@ -22,7 +25,7 @@ from jfed.gossip.topology import graph, measures
 def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """D2: decentralised SGD corrected by the previous round, so that differing data cause no bias.
 
-    It sends as many bytes as D-PSGD and needs twice its memory. A peer that does not train repeats its last update.
+    It sends a model in float32 and needs twice D-PSGD's memory. A peer that does not train repeats its last update.
     Lost messages and absent peers bring back a bias.
 
     The topology must be undirected and static, with eigenvalues above -1/3, which `topology.lazy` ensures. The learning
@@ -40,15 +43,15 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         )
 
     def memory(params):
-        return tree.zeros({"correction": params, "update": params})
+        return tree.zeros({"correction": tree.wide(params), "update": params})
 
     def step(net, x, g, optimizer, memory):
         updates, optimizer = net.descend(g)
         u = tree.select(net.trained, updates, memory["update"])
-        ahead = plus(x, u, memory["correction"])
+        ahead = plus(tree.wide(x), u, memory["correction"])
         new = net.mix(ahead)
         correction = plus(memory["correction"], minus(new, ahead))
         # Running statistics are measured and mixed, and need no correction.
-        return new, optimizer, tree.without_running({"correction": correction, "update": u})
+        return optax.tree.cast_like(new, x), optimizer, tree.without_running({"correction": correction, "update": u})
 
     return with_options("d2", work, topology, options, step=step, memory=memory)

@@ -15,7 +15,7 @@ from problem import PARAMS, POPULATION, SIZES, cohort_of
 from jfed import aggregate, algorithms, compress, local, run, sampling
 from jfed.algorithms import compressed_downlink, fedadam, fedavg, federated, fedsgd
 from jfed.clients import vectorised
-from jfed.core import make_cohort
+from jfed.core import Population, make_cohort
 
 KEY = jax.random.key(3)
 WORK = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4, epochs=2)
@@ -187,6 +187,26 @@ def test_messages_more_precise_than_the_model_leave_its_state_as_precise_as_it_w
     state = jax.eval_shape(method.init, params)
     after, _ = jax.eval_shape(method.round, state, cohort_of([3, 0], WORK), KEY)
     assert after == state
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        functools.partial(fedadam, learning_rate=1e-3, tau=1e-5),
+        pytest.param(functools.partial(federated, server=optax.adam(1e-3)), marks=pytest.mark.slow),
+        pytest.param(
+            functools.partial(algorithms.scaffold, server=optax.adam(1e-3), num_clients=1), marks=pytest.mark.slow
+        ),
+    ],
+    ids=["fedadam", "adam", "scaffold"],
+)
+def test_a_server_steps_a_model_in_float16_as_one_in_float32(make):
+    work = local.full_batch(lambda w, x, key: x * w.astype(float), optax.sgd(1.0), chunk_size=1)
+    cohort = make_cohort(Population(np.float32([1e-3]), np.int32([0]), np.int32([1])), np.arange(1), steps=work.steps)
+    method = make(work, client_map=vectorised())  # the square of a change of 1e-3, times 1 - b2, is 0 in float16
+    state, _ = method.round(method.init(jnp.zeros((), jnp.float16)), cohort, KEY)
+    assert state.params.dtype == jnp.float16
+    np.testing.assert_allclose(state.params, -1e-3, rtol=0.1)
 
 
 @pytest.mark.slow

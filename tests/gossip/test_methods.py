@@ -398,3 +398,10 @@ def test_a_round_on_a_large_ring_holds_no_array_of_peers_by_peers(method):
     cohort = jax.eval_shape(functools.partial(make_cohort, steps=work.steps), Population(1.0 * ids, ids, ids), ids)
     state = jax.eval_shape(algorithm.init, jnp.zeros(()))
     assert n <= largest(jax.make_jaxpr(algorithm.round)(state, cohort, KEY).jaxpr) < 100 * n
+
+
+def test_the_corrections_of_d2_do_not_drift_in_bfloat16():
+    method = gossip.d2(GRADIENT, topology.lazy(RING), optimizer=optax.sgd(0.1))
+    state = after(method, jnp.zeros(D, jnp.bfloat16), 2000)
+    assert state.params.dtype == jnp.bfloat16
+    np.testing.assert_allclose(np.asarray(state.params, float).mean(0), OPTIMUM, atol=0.1)  # smaller steps round to 0
