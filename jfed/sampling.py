@@ -8,6 +8,7 @@ equal. Wrappers of samplers, for stragglers and availability, are in `jfed.avail
 Notation: N clients in the population, C clients in a cohort, T rounds of a schedule.
 """
 
+import functools
 from collections.abc import Callable
 
 import jax
@@ -163,14 +164,15 @@ def equally_weighted(sampler: Sampler) -> Sampler:
     [1. 1. 0.]
     """
 
+    @functools.wraps(sampler)  # keeps its rate
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         cohort = sampler(population, key, t)
         return cohort._replace(weight=jnp.where(cohort.weight > 0, 1.0, cohort.weight))
 
-    return _independent(sample, getattr(sampler, "rate", None), getattr(sampler, "capacity", None))
+    return sample
 
 
-def _independent(sampler: Sampler, rate: float | None, capacity: int | None = None) -> Sampler:
+def _independent(sampler: Sampler, rate: float, capacity: int | None = None) -> Sampler:
     """Notes the probability with which each client is drawn, and how many take part at most, for `jfed.privacy`."""
     sampler.rate, sampler.capacity = rate, capacity
     return sampler

@@ -398,6 +398,12 @@ def test_a_private_run_records_its_epsilon_if_clients_are_drawn_independently(tm
         assert [row.get("epsilon") for row, _ in rows] == expected
 
 
+def test_a_run_says_so_if_it_drops_all_clients(tmp_path):
+    method = reporting(lambda cohort: {"reports": jnp.int32(0), "dropped": jnp.int32(5)})
+    with pytest.warns(UserWarning, match="no client's update is finite; count labels from 0"):
+        list(experiment.record(report.open_run(tmp_path, {}), method, SAMPLER, POPULATION, PARAMS, KEY, rounds=1))
+
+
 def test_a_private_method_says_how_much_noise_it_adds():
     method = fedavg(WORK, client_map=vectorised(), summed_as=privacy.gaussian(clip=0.1, noise=1.5, clients=4))
     state = jax.eval_shape(method.init, PARAMS)

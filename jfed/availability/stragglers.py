@@ -11,6 +11,7 @@ result, for asynchronous methods and for the length of rounds. Its scale, in sec
 Notation: C clients in a cohort, N in the population, E epochs.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -52,7 +53,7 @@ def dropout(sampler: Sampler, rate: float) -> Sampler:
     True
     """
     _validate.within("dropout", "rate", rate, 0.0, 1.0, "it is the probability that a client drops out")
-    return _wrapped(sampler, lambda key, cohort: only(cohort, per_client(jax.random.uniform)(key, cohort) >= rate))
+    return _one_by_one(sampler, lambda key, cohort: only(cohort, per_client(jax.random.uniform)(key, cohort) >= rate))
 
 
 def drop(sampler: Sampler, fraction: float) -> Sampler:
@@ -141,7 +142,7 @@ def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.
         fewer = cohort._replace(steps=jnp.where(cohort.steps > 0, steps, 0))
         return only(fewer, share > 0)
 
-    return _wrapped(sampler, change)
+    return _one_by_one(sampler, change)
 
 
 def only(cohort: Cohort, stays: jax.Array) -> Cohort:
@@ -160,6 +161,11 @@ def _wrapped(sampler: Sampler, change: Callable[[jax.Array, Cohort], Cohort]) ->
         return change(own_key, sampler(population, sampler_key, t))
 
     return sample
+
+
+def _one_by_one(sampler: Sampler, change: Callable[[jax.Array, Cohort], Cohort]) -> Sampler:
+    """`_wrapped`, for a change in which no client decides about another: `privacy.epsilon` finds the sampler's rate."""
+    return functools.wraps(sampler)(_wrapped(sampler, change))
 
 
 def _stragglers(where: str, key: jax.Array, cohort: Cohort, fraction: float) -> tuple[Cohort, jax.Array, jax.Array]:

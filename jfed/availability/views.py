@@ -8,6 +8,7 @@ client arrive in the order in which they are stored. Each argument of a view is 
 Notation: N clients in the population.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -38,6 +39,7 @@ def over_time(sampler: Sampler, view: View) -> Sampler:
     [5 3]
     """
 
+    @functools.wraps(sampler)  # keeps its rate, for `privacy.epsilon`
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         return sampler(view(population, jnp.asarray(t, jnp.int32)), key, t)
 

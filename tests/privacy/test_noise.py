@@ -11,7 +11,7 @@ import pytest
 from cases import cases
 from summing import summed
 
-from jfed import algorithms, local, privacy, sampling
+from jfed import algorithms, availability, local, privacy, sampling
 from jfed.clients import lanes
 from jfed.local.gradients import Batch, mean_of
 from jfed.privacy import discrete
@@ -235,7 +235,17 @@ def test_only_samplers_that_the_accountant_assumes_are_accepted():
         privacy.epsilon(rate=poisson, **given)
     with pytest.raises(ValueError, match="take 'pld'"):
         privacy.epsilon(rate=poisson, clients=11, **given)
-    for other in (sampling.uniform(10, steps=WORK.steps), sampling.in_turns(10, steps=WORK.steps)):
+    fewer = availability.distributed_steps(
+        availability.dropout(poisson, 0.1), availability.per_client(jax.random.uniform)
+    )
+    fewer = availability.over_time(fewer, availability.growing(1, 1))
+    assert privacy.epsilon(rate=fewer, clients=10, **given) == privacy.epsilon(rate=0.01, **given)
+    uniform = sampling.uniform(10, steps=WORK.steps)
+    for other in (
+        availability.dropout(uniform, 0.1),
+        availability.drop(poisson, 0.1),
+        sampling.in_turns(10, steps=WORK.steps),
+    ):
         with pytest.raises(ValueError, match=r"epsilon\(rate=.*take sampling.poisson or sampling.full"):
             privacy.epsilon(rate=other, **given)
 
