@@ -107,12 +107,12 @@ def _leaf_users(file: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
             f"{file}: is not LEAF's JSON; it needs the lists `users` and `num_samples` and the dict `user_data`."
         )
     if len(users) != len(counts):
-        raise ValueError(f"{file}: lists {len(users)} users but {len(counts)} numbers of samples.")
+        raise ValueError(f"{file}: lists {len(users)} users but {len(counts)} numbers of samples; write it again.")
     for user in users:
         user = str(user)  # Python writes numbers as they are in a list, and as text where they name an entry
         features = data.get(user)
         if not isinstance(features, dict) or not all(isinstance(features.get(key), list) for key in ("x", "y")):
-            raise ValueError(f"{file}: user {user!r} has no lists `x` and `y` in `user_data`.")
+            raise ValueError(f"{file}: user {user!r} has no lists `x` and `y` in `user_data`; spell it alike there.")
         if len(features["x"]) != len(features["y"]):
             raise ValueError(
                 f"{file}: user {user!r} has {len(features['x'])} `x` but {len(features['y'])} `y`; write it again."

@@ -11,6 +11,7 @@ import datetime
 import io
 import os
 import pickle
+import warnings
 from collections.abc import Iterable
 from typing import Any
 
@@ -30,19 +31,17 @@ _OFF = {"battery_charged_off": "charging", "screen_unlock": "locked"} | dict.fro
 def read_flash(path: str | os.PathLike) -> np.ndarray:
     """Reads `state_traces.json`: whether each phone charges on WiFi with a locked screen, [K, S] bool.
 
-    Phones whose trace is damaged, shorter than a day or longer than a year are left out. The first half-hour begins at
-    midnight.
-
-    Raises:
-      ValueError: if the file is no such trace.
+    Phones whose trace is damaged, shorter than a day or longer than a year are left out, with a warning. The first
+    half-hour begins at midnight.
     """
     phones = _files.read_json(_files.located(path))
     try:
         entries = list(phones.values() if isinstance(phones, dict) else phones)
         spans = [_ready(one["messages"].splitlines()) for one in entries]
     except _files.MISFIT as error:
-        raise ValueError(f"read_flash({path}): it is no state_traces.json of FLASH ({error}).") from None
-    return _table("read_flash", path, [span for span in spans if span is not None])
+        cure = "each phone needs a text under 'messages'"
+        raise ValueError(f"read_flash({path}): it is no state_traces.json of FLASH ({error}); {cure}.") from None
+    return _table("read_flash", path, spans)
 
 
 def read_fedscale(path: str | os.PathLike) -> np.ndarray:
@@ -110,7 +109,7 @@ def fitted(table: np.ndarray) -> dict[str, float]:
     return {"share": float(curve.mean()), "peak": peak, "best": float(np.angle(wave) % (2 * np.pi) / np.pi * 12)}
 
 
-def _ready(lines: Iterable[str]) -> tuple[list[tuple[float, float]], float] | None:
+def _ready(lines: Iterable[str]) -> tuple[list[tuple[float, float]], float]:
     """When a phone is ready, in seconds since the midnight before its first event, and the length of its trace."""
     state, since, spans = dict.fromkeys(("charging", "wifi", "locked"), False), None, []
     midnight, now = None, 0.0
@@ -119,7 +118,7 @@ def _ready(lines: Iterable[str]) -> tuple[list[tuple[float, float]], float] | No
             date, time, event = line.split()  # an editor may have written spaces for the tab
             moment = datetime.datetime.fromisoformat(f"{date} {time}")
         except ValueError:
-            return None
+            return [], 0.0
         midnight = midnight or moment.replace(hour=0, minute=0, second=0)
         now, event = (moment - midnight).total_seconds(), event.lower()
         if event in _ON:
@@ -139,9 +138,13 @@ def _ready(lines: Iterable[str]) -> tuple[list[tuple[float, float]], float] | No
 
 def _table(where: str, path: Any, spans: list[tuple[list, float]]) -> np.ndarray:
     """Spans as half-hours: a phone is available in those whose middle lies in one; shorter traces are repeated."""
-    spans = [(own, length) for own, length in spans if _DAY * SLOT <= length <= _YEAR * SLOT]
+    phones, spans = len(spans), [(own, length) for own, length in spans if _DAY * SLOT <= length <= _YEAR * SLOT]
     if not spans:
         raise ValueError(f"{where}({path}): no phone has a readable trace of a day to a year; check its times.")
+    if lost := phones - len(spans):
+        warnings.warn(
+            f"{where}({path}): {lost} of {phones} phones have no readable trace of a day to a year.", stacklevel=3
+        )
     slots = int(max(length for _, length in spans) // (_DAY * SLOT)) * _DAY
     middle = (np.arange(slots) + 0.5) * SLOT
     table = np.zeros((len(spans), slots), bool)

@@ -26,12 +26,14 @@ def test_a_phone_of_flash_is_ready_while_it_charges_on_wifi_and_is_locked(tmp_pa
     messages = "\n".join("\t".join(event) for event in events) + "\n"
     phones = {"a": {"model": "x", "messages": messages}, "short": {"messages": messages.split("\n")[0]}}
     (tmp_path / "state_traces.json").write_text(json.dumps(phones))
-    table = traces.read_flash(tmp_path / "state_traces.json")
+    with pytest.warns(UserWarning, match="1 of 2 phones have no readable trace"):
+        table = traces.read_flash(tmp_path / "state_traces.json")
     assert table.shape == (1, 48) and np.flatnonzero(table[0]).tolist() == [4, 5, 6, 7]
     phones |= {"clock set wrongly": {"messages": "1970-01-01 00:00:00\tWIFI\n" + messages}}
     edited = json.dumps(phones).replace("\\t", "  ").encode("utf-8-sig")  # by an editor that writes spaces for tabs
     (tmp_path / "state_traces.json.gz").write_bytes(gzip.compress(edited))
-    np.testing.assert_array_equal(traces.read_flash(tmp_path / "state_traces.json.gz"), table)
+    with pytest.warns(UserWarning, match="2 of 3 phones"):
+        np.testing.assert_array_equal(traces.read_flash(tmp_path / "state_traces.json.gz"), table)
     (tmp_path / "other.json").write_text('{"a": 1}')
     with pytest.raises(ValueError, match="no state_traces.json of FLASH"):
         traces.read_flash(tmp_path / "other.json")
