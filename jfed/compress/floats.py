@@ -37,8 +37,8 @@ def low_precision(
     """
     _groups.check("low_precision", per)
     largest = _EIGHT | {"float16": 65504.0, "bfloat16": None}
-    if dtype not in largest:
-        raise ValueError(f"low_precision(dtype={dtype!r}): it must be one of the strings {list(largest)}.")
+    if (dtype := getattr(dtype, "__name__", str(dtype))) not in largest:  # type: ignore[assignment]
+        raise ValueError(f"low_precision(dtype={dtype!r}): it must be one of {list(largest)}.")
     top, unsigned = largest[dtype], jnp.uint8 if dtype in _EIGHT else jnp.uint16
 
     def encode(x: jax.Array, source: Source) -> Encoded:
