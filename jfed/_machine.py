@@ -1,14 +1,15 @@
-"""Cache folder, versions, cores and memory of this machine.
+"""Cache folder, versions, optional packages, cores and memory of this machine, and where JAX's cache works.
 
 Functions import JAX themselves, because `jfed.launch` starts sooner without it.
 """
 
+import importlib
 import math
 import os
 import sys
-from importlib import metadata
+from importlib import metadata, util
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from jfed import _files
 
@@ -70,3 +71,52 @@ def peak_memory() -> int:
     except ImportError:  # not a Unix
         return 0
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def cache_reads_back() -> bool:
+    """Whether this machine can use programs again that JAX has kept.
+
+    From jax 0.9.1 on XLA refuses those it has compiled for Intel CPUs with AVX-512, with lines on SIGILL for each;
+    0.12.1 reads them. Asking for the device would start JAX, so a plugin for accelerators counts as one.
+    """
+    import jax
+
+    if _accelerated(jax.config) or not (0, 9, 1) <= jax.__version_info__ < (0, 12, 1):
+        return True
+    cpu = Path("/proc/cpuinfo")
+    text = cpu.read_text(encoding="utf-8", errors="replace") if cpu.exists() else ""
+    return not ("GenuineIntel" in text and "avx512f" in text)
+
+
+def avoid_hanging_cache() -> None:
+    """Disables JAX's cache if programs of several processes would hang with it.
+
+    From jax 0.11 on, processes on CPUs whose copies of a program differ in a bit wait for each other for ever in its
+    first sum. Copies that were read back from the cache do.
+    """
+    import jax
+    from jax.experimental.compilation_cache import compilation_cache
+
+    if jax.__version_info__ >= (0, 11) and jax.distributed.is_initialized() and not _accelerated(jax.config):
+        jax.config.update("jax_enable_compilation_cache", False)
+        compilation_cache.reset_cache()  # JAX decides at the first compilation whether to use the cache: decide again
+
+
+def _accelerated(config: Any) -> bool:
+    plugins = list(metadata.entry_points(group="jax_plugins")) or util.find_spec("libtpu")
+    return bool(plugins) and config.jax_platforms != "cpu"
+
+
+def optional(module: str, extra: str) -> Any:
+    """Imports a module that only an extra of jfed installs.
+
+    >>> optional("no_such_package", "privacy")
+    Traceback (most recent call last):
+    ...
+    ValueError: no_such_package is not installed; run: pip install "jfed[privacy]"
+    """
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        missing = error.name or module
+        raise ValueError(f'{missing} is not installed; run: pip install "jfed[{extra}]"') from error

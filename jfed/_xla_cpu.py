@@ -11,9 +11,6 @@ the same up to rounding, and `benchmarks/simulation.py` shows the time of a roun
     total, is_finite  A sum over the first axis of large rows reads them entry by entry (jax 0.10), 40 times slower
                       than row by row; a product is quicker than a reduction of flags.
     on_cpu            Sorting takes one value at a time, and convolutions with a kernel for each client are slow.
-
-The switch does not change `_program_cache`, which goes by the version of JAX: without it, programs of several processes
-that are read back from the cache may hang.
 """
 
 import os

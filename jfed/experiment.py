@@ -19,7 +19,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _machine, _program_cache, _validate, clients, mesh, plot, report
+from jfed import _files, _machine, _validate, clients, mesh, plot, report
 from jfed.core import ClientMap, Tree
 from jfed.run._recording import record
 
@@ -80,9 +80,9 @@ def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str,
     if isinstance(sys.stdout, io.TextIOWrapper):  # a name that a terminal cannot show must not end the run
         sys.stdout.reconfigure(errors="backslashreplace")
     mesh.use_cores()
-    if jax.config.jax_compilation_cache_dir is None and _program_cache.reads_back():
+    if jax.config.jax_compilation_cache_dir is None and _machine.cache_reads_back():
         jax.config.update("jax_compilation_cache_dir", str(_machine.cache_folder() / "compiled"))
-    _program_cache.avoid_hanging()
+    _machine.avoid_hanging_cache()
     try:
         main(chosen)
     except (ValueError, OSError) as error:

@@ -133,7 +133,7 @@ def _child(address: str, processes: int, index: int, script: str, arguments: lis
     """Joins the other processes, runs the script like `python script.py`, and leaves together with them."""
     import jax
 
-    from jfed import _program_cache
+    from jfed import _machine
 
     jax.distributed.initialize(
         address,
@@ -142,7 +142,7 @@ def _child(address: str, processes: int, index: int, script: str, arguments: lis
         cluster_detection_method="deactivate",  # even in a Slurm job, only these processes take part
         coordinator_bind_address=address,  # by default it listens to the whole network, without a password
     )
-    _program_cache.avoid_hanging()
+    _machine.avoid_hanging_cache()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # JAX would catch it, to save before a preemption
     sys.argv = [script, *arguments]
     sys.path[0] = str(Path(script).resolve().parent)

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _machine, _program_cache, _validate
+from jfed import _machine, _validate
 from jfed.core import Tree
 
 
@@ -35,7 +35,7 @@ def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)
             f"make(shape={shape}): needs {needed} devices and there are {jax.device_count()}; use a smaller shape, "
             "or on CPU set XLA_FLAGS=--xla_force_host_platform_device_count before JAX starts."
         )
-    _program_cache.avoid_hanging()
+    _machine.avoid_hanging_cache()
     return jax.make_mesh(shape, tuple(names), axis_types=(AxisType.Auto,) * len(shape), devices=jax.devices()[:needed])
 
 

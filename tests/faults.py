@@ -94,7 +94,7 @@ FAULTS = [
     ),
     Fault(
         "krum: one neighbour too many",
-        "jfed/aggregate/krum.py",
+        "jfed/aggregate/distances.py",
         "- byzantine - 2, 1)",
         "- byzantine - 1, 1)",
         "tests/aggregate/test_rules.py",
@@ -262,7 +262,7 @@ FAULTS = [
     ),
     Fault(
         "padding rows enter the running statistics of batch normalisation",
-        "jfed/models/_masks.py",
+        "jfed/models/_flax.py",
         "return rows if given is None else rows & jnp.asarray(given, bool)",
         "return given",
         "tests/models/test_running_statistics.py",

@@ -12,7 +12,7 @@ import pytest
 from jax.experimental.compilation_cache import compilation_cache
 from problem import PARAMS, POPULATION
 
-from jfed import _program_cache, checkpoint, data, experiment, local, privacy, report, run, sampling, tree
+from jfed import _machine, checkpoint, data, experiment, local, privacy, report, run, sampling, tree
 from jfed.algorithms import fedavg
 from jfed.clients import vectorised
 from jfed.core import Algorithm, Traffic
@@ -362,7 +362,7 @@ def test_programs_are_kept_where_jax_is_told_and_else_in_the_cache_folder(told, 
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])  # put back what `cli` adds
     monkeypatch.setenv("JFED_CACHE", str(tmp_path))
     monkeypatch.setattr(sys, "argv", ["script.py"])
-    monkeypatch.setattr(_program_cache, "reads_back", lambda: readable)
+    monkeypatch.setattr(_machine, "cache_reads_back", lambda: readable)
     before, kept = jax.config.jax_compilation_cache_dir, []
     jax.config.update("jax_compilation_cache_dir", told)
     try:
@@ -376,7 +376,7 @@ def test_a_script_runs_without_the_cache_where_its_processes_would_hang_with_it(
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])  # put back what `cli` adds
     monkeypatch.setattr(sys, "argv", ["script.py"])
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
-    monkeypatch.setattr(_program_cache.jax, "__version_info__", (0, 11, 1))
+    monkeypatch.setattr(jax, "__version_info__", (0, 11, 1))
     before, enabled = jax.config.jax_enable_compilation_cache, []
     jax.config.update("jax_enable_compilation_cache", True)
     try:

@@ -14,11 +14,11 @@ GROUND = {"core", "tree", "mesh", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
         *("axis", "clock", "cores", "influence", "jaxpr", "keys", "labels", "machine", "moved", "noise", "optimizer"),
-        *("files", "optional", "program_cache", "transport", "validate", "xla_cpu"),
+        *("files", "transport", "validate", "xla_cpu"),
     )
 }
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "sampling"}
-TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_leaves", "_terminal"}
+TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_terminal"}
 DOORS = {"__main__", "experiments"}  # what a shell enters by
 MAY_IMPORT = (
     {room: GROUND | {room} for room in GROUND | FIRST}

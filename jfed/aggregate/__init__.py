@@ -12,8 +12,7 @@ float32 or better, and the aggregate has the dtypes of the stack. All arguments 
 clients present may change without a new program.
 
     coordinates  median and trimmed mean of each coordinate
-    krum         the message with the nearest neighbours, or the mean of a few such messages
-    distances    the weighted mean; geometric median and centred clipping, to which distant messages count less
+    distances    the weighted mean; geometric median, centred clipping and Krum, to which distant messages count less
     buckets      any aggregator, applied to the means of random buckets
     attacks      any aggregator, with malicious clients among the others
 
@@ -27,8 +26,7 @@ from jfed import _moved
 from jfed.aggregate.attacks import Attack, alie, alie_z, attacked, ipm, mimic, sign_flip
 from jfed.aggregate.buckets import bucketing
 from jfed.aggregate.coordinates import median, trimmed_mean
-from jfed.aggregate.distances import ClippingState, centred_clipping, geometric_median, mean
-from jfed.aggregate.krum import krum, multi_krum
+from jfed.aggregate.distances import ClippingState, centred_clipping, geometric_median, krum, mean, multi_krum
 
 __all__ = [
     "Attack",

@@ -19,7 +19,7 @@ def stateless(rule: Callable[..., Tree]) -> optax.GradientTransformationExtraArg
     """The aggregator without state that applies `rule(stack, weights, ids) -> aggregate`, cast like the stack."""
 
     def update_fn(stack, state, params=None, *, weights, ids=None, **extra_args):
-        return narrow(rule(stack, weights, slots(weights) if ids is None else ids), stack), state
+        return optax.tree.cast_like(rule(stack, weights, slots(weights) if ids is None else ids), stack), state
 
     return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
 
@@ -46,11 +46,6 @@ def alike(weights: jax.Array) -> jax.Array:
     [0.5 0.  0.5]
     """
     return shares((weights > 0).astype(float))
-
-
-def narrow(tree: Tree, like: Tree) -> Tree:
-    """Casts leaves to the dtypes of `like`."""
-    return jax.tree.map(lambda x, y: x.astype(y.dtype), tree, like)
 
 
 def combine(stack: Tree, factors: jax.Array) -> Tree:

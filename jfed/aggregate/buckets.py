@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _keys, _validate
-from jfed.aggregate._rows import combine, narrow, shares, slots
+from jfed.aggregate._rows import combine, shares, slots
 
 
 def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.GradientTransformationExtraArgs:
@@ -50,7 +50,7 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
         means = jax.vmap(combine, (None, 0))(stack, parts)
         given = {"weights": (each > 0).astype(float), "ids": slots(each), "key": inner_key}
         aggregate, state = inner.update(means, state, params, **given, **extra_args)
-        return narrow(aggregate, stack), state
+        return optax.tree.cast_like(aggregate, stack), state
 
     return optax.GradientTransformationExtraArgs(inner.init, update_fn)
 

@@ -9,7 +9,7 @@ All except the compressed ones are differentiable: the gradient of a sum over de
 `shard_map` with `check_vma=True` results have a varying type, so `out_specs=P()` rejects them, and JAX sums gradients
 with respect to replicated values itself: differentiate with respect to `lax.pcast(w, axis_name, to="varying")`.
 
-    ring  direct  butterfly  grid    algorithms
+    ring  direct  butterfly          algorithms
     compressed                       all-reduces that send messages of `jfed.compress`
     cost                             bytes, rounds and seconds of each algorithm, by formula
     count  network  lint             the analysis of programs, from `jfed.analysis`
@@ -36,8 +36,14 @@ from jfed.collectives.direct import (
     sharded_servers_all_reduce,
     two_shot_all_reduce,
 )
-from jfed.collectives.grid import hierarchical_all_reduce, torus_all_reduce
-from jfed.collectives.ring import bidirectional_ring_all_reduce, ring_all_gather, ring_all_reduce, ring_reduce_scatter
+from jfed.collectives.ring import (
+    bidirectional_ring_all_reduce,
+    hierarchical_all_reduce,
+    ring_all_gather,
+    ring_all_reduce,
+    ring_reduce_scatter,
+    torus_all_reduce,
+)
 
 __all__ = [
     "bidirectional_ring_all_reduce",

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from jfed import _validate
-from jfed.collectives import butterfly, direct, grid
+from jfed.collectives import butterfly, direct, ring
 from jfed.collectives._call import divisor
-from jfed.collectives.ring import bidirectional_ring_all_reduce, ring_all_reduce
 
 
 class Cost(NamedTuple):
@@ -33,7 +32,7 @@ def of(all_reduce: Callable, devices: int, numbers: int, *, itemsize: int = 4) -
 
     `all_reduce` is one of `THEORY`, or a `functools.partial` that sets its options. `devices` counts servers too.
 
-    >>> of(ring_all_reduce, 4, 1000).sent, of(direct.one_shot_all_reduce, 4, 1000).total
+    >>> of(ring.ring_all_reduce, 4, 1000).sent, of(direct.one_shot_all_reduce, 4, 1000).total
     (6000, 48000)
     """
     for name, value in (("devices", devices), ("numbers", numbers), ("itemsize", itemsize)):
@@ -58,7 +57,7 @@ def on_a_switch(cost: Cost, *, alpha: float, beta: float) -> float:
     A device sends one message after another, and receives one after another. A message takes alpha seconds and beta
     seconds a byte.
 
-    >>> print(on_a_switch(of(ring_all_reduce, 4, 1000), alpha=1.0, beta=0.001))
+    >>> print(on_a_switch(of(ring.ring_all_reduce, 4, 1000), alpha=1.0, beta=0.001))
     12.0
     """
     _validate.at_least_zero("on_a_switch", "alpha", alpha, "1e-6 seconds is a start")
@@ -107,12 +106,12 @@ def _tree(n: int, d: int) -> Cost:
 
 
 def _hierarchical(n: int, d: int, group: int | None = None) -> Cost:
-    group = grid.nearly_square(n)[1] if group is None else divisor("of", "group", group, n)
+    group = ring.nearly_square(n)[1] if group is None else divisor("of", "group", group, n)
     return _rings(n, d, group)
 
 
 def _torus(n: int, d: int, rows: int | None = None) -> Cost:
-    rows = grid.nearly_square(n)[0] if rows is None else divisor("of", "rows", rows, n)
+    rows = ring.nearly_square(n)[0] if rows is None else divisor("of", "rows", rows, n)
     return _rings(n, d, rows, parts=2)
 
 
@@ -130,12 +129,12 @@ THEORY: dict[Callable, Callable[..., Cost]] = {
     direct.sharded_servers_all_reduce: _servers,
     direct.dedicated_servers_all_reduce: _dedicated,
     direct.two_shot_all_reduce: lambda n, d: _servers(n, d, n),
-    ring_all_reduce: lambda n, d: _rings(n, d),
-    bidirectional_ring_all_reduce: lambda n, d: _rings(n, d, parts=2),
+    ring.ring_all_reduce: lambda n, d: _rings(n, d),
+    ring.bidirectional_ring_all_reduce: lambda n, d: _rings(n, d, parts=2),
     butterfly.halving_doubling_all_reduce: lambda n, d: _butterfly(n, d, lambda m: 2 * (m - 1) * _chunk(d, m), 2),
     butterfly.doubling_all_reduce: lambda n, d: _butterfly(n, d, lambda m: _log2(m) * d, 1),
     butterfly.tree_all_reduce: _tree,
-    grid.hierarchical_all_reduce: _hierarchical,
-    grid.torus_all_reduce: _torus,
+    ring.hierarchical_all_reduce: _hierarchical,
+    ring.torus_all_reduce: _torus,
 }
 """Formulas `(n, d, **options) -> Cost`, in numbers rather than bytes, of each all-reduce."""

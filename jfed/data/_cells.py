@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _optional
+from jfed import _files, _machine
 from jfed._labels import is_gap
 
 _TOP = 100  # rows that tell the header, the decimal sign and the columns of numbers
@@ -104,7 +104,7 @@ def read(source: Any, asked: Asked, encoding: str | None, separator: str | None,
     Raises:
       ValueError: if there is no such table; the message names the line and the cure.
     """
-    pandas = _optional.load("pandas", "tables")
+    pandas = _machine.optional("pandas", "tables")
     if isinstance(source, pandas.DataFrame):
         return _typed("read_table(a frame)", source, asked)
     path = _files.located(source)
@@ -147,7 +147,7 @@ def _typed(where: Any, frame: Any, asked: Asked) -> Cells:
 
 def _text(path: Path, asked: Asked, encoding: str, given: str | None) -> Cells:
     """Python's `csv` finds the separator, the header and the line of an error; pandas reads the rows, faster."""
-    pandas = _optional.load("pandas", "tables")
+    pandas = _machine.optional("pandas", "tables")
     rows = functools.partial(_rows, path, encoding)
     note = "".join(next(rows(",", False))[1][:1])
     given = given or note.startswith("sep=") * note[4:5] or ",;\t|"  # Excel may note it there
@@ -228,7 +228,7 @@ def _numbers(header: list[str], body: list[list[str]], asked: Asked, decimal: st
 
 def _frame(path: Path, asked: Asked, numbers: Collection[int], names: Collection[int], **how: Any) -> Any:
     """Reads the columns in `numbers` as such, the others as text."""
-    pandas, arrow = (_optional.load(name, "tables") for name in ("pandas", "pyarrow"))
+    pandas, arrow = (_machine.optional(name, "tables") for name in ("pandas", "pyarrow"))
     text = pandas.ArrowDtype(arrow.large_string())
     how |= {"names": list(names), "dtype": {i: text for i in names if i not in numbers}, "header": None}
     how |= {"index_col": False, "keep_default_na": False, "na_values": {i: list(asked.gaps) for i in numbers}}
@@ -239,7 +239,7 @@ def _frame(path: Path, asked: Asked, numbers: Collection[int], names: Collection
 
 
 def _sheet(path: Path, asked: Asked, sheet: int | str) -> Cells:
-    pandas, openpyxl = (_optional.load(name, "tables") for name in ("pandas", "openpyxl"))
+    pandas, openpyxl = (_machine.optional(name, "tables") for name in ("pandas", "openpyxl"))
     try:
         book = pandas.ExcelFile(path, engine="openpyxl")
     except (KeyError, OSError, ValueError, zipfile.BadZipFile) as error:
@@ -264,7 +264,8 @@ def _sheet(path: Path, asked: Asked, sheet: int | str) -> Cells:
         place = {folded(cell): i for i, cell in enumerate(rows[top], 1)}
         for name, gap in gaps.items():
             for row in cells.frame.index[gap]:
-                if cause := _hidden(*(page.cell(row, place[folded(name)]) for page in pages), asked.gaps):
+                written, calculated = (page.cell(row, place[folded(name)]) for page in pages)
+                if cause := _hidden(written, calculated, asked.gaps):
                     raise ValueError(f"{path}, line {row}: {name!r} is missing, {cause}.")
     return cells
 

@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _files, _optional
+from jfed import _files, _machine
 from jfed.deploy import processes
 from jfed.deploy.node import Node, Request, tell
 
@@ -43,8 +43,8 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
       memory: a folder to keep `node.memory` in, so that a SuperNode can be killed and started again. By default, Flower
         keeps it as long as the SuperNode runs.
     """
-    flwr = _optional.load("flwr.app", "flower")
-    app = _optional.load("flwr.clientapp", "flower").ClientApp()
+    flwr = _machine.optional("flwr.app", "flower")
+    app = _machine.optional("flwr.clientapp", "flower").ClientApp()
 
     @app.query()
     def query(message: Any, context: Any) -> Any:
@@ -109,7 +109,7 @@ class FlowerNodes:
     def __init__(self, grid: Any, ids: Mapping[int, int], rows: Mapping[int, int]):
         """Takes Flower's id and the number of examples of each client."""
         self._grid, self._ids, self._rows = grid, dict(ids), dict(rows)
-        self._flwr = _optional.load("flwr.app", "flower")
+        self._flwr = _machine.optional("flwr.app", "flower")
         self._missing: set[int] = set()  # clients that did not answer when they were last asked
         self.clients: dict[int, int | None] = {node: client for client, node in ids.items()}
 

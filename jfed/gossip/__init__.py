@@ -21,13 +21,13 @@ Each method is a `core.Algorithm`, for `jfed.run`: `algorithm.params(state)` is 
 `algorithm.personal(state, i)` the model of peer i. `run.evaluate_peers` evaluates every one of them.
 """
 
+from jfed import _moved
 from jfed.gossip import conditions, masks, mix, robust, topology
 from jfed.gossip.ad_psgd import PairsState, ad_psgd
-from jfed.gossip.averaging import averaging
 from jfed.gossip.choco import choco, choco_gossip, choco_step_size
 from jfed.gossip.d2 import d2
 from jfed.gossip.decentralised import Net, PeersState, consensus_distance, decentralised
-from jfed.gossip.dpsgd import adapt_then_combine, combine_then_adapt, dpsgd
+from jfed.gossip.dpsgd import adapt_then_combine, averaging, combine_then_adapt, dpsgd
 from jfed.gossip.epidemic import epidemic, epidemic_oracle
 from jfed.gossip.gradient_tracking import gradient_tracking
 from jfed.gossip.personalised import personalised
@@ -64,3 +64,5 @@ __all__ = [
     "robust",
     "topology",
 ]
+
+_moved.old_paths(__name__)

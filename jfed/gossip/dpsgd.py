@@ -1,12 +1,13 @@
-"""Decentralised parallel SGD (D-PSGD) and diffusion: three orders of local training and averaging.
+"""Decentralised parallel SGD (D-PSGD) and diffusion: three orders of local training and averaging, or averaging alone.
 
     dpsgd               x <- W x - eta g(x)      Lian et al. 2017, arXiv:1705.09056, Algorithm 1
     adapt_then_combine  x <- W (x - eta g(x))    diffusion, Chen and Sayed 2012, arXiv:1111.0034
     combine_then_adapt  x <- W x - eta g(W x)
+    averaging           x <- W x                 Xiao and Boyd 2004, "Fast linear iterations for distributed averaging"
 
 In the first, models are sent while gradients are computed. If peers' data differ and the learning rate is constant, all
 three settle away from the optimum, farther on graphs with a smaller spectral gap: see `d2`, `gradient_tracking` and
-`relay`.
+`relay`. Averaging shows how well a topology mixes: the consensus distance shrinks by `1 - spectral gap` a round.
 
 Notation: W the mixing matrix, x_i a peer's model, g_i its gradient, eta the learning rate.
 """
@@ -79,3 +80,27 @@ def combine_then_adapt(work: ClientWork, topology: graph.Topology, **options) ->
         return x, x
 
     return with_options("combine_then_adapt", work, topology, options, before=before, step=step)
+
+
+def averaging(topology: graph.Topology, **options) -> Algorithm:
+    """Gossip averaging: peers mix their models and do not train.
+
+    All peers start from one model; `state._replace(params=...)`, leaves [n, ...], gives them different ones.
+
+    Rows of the topology must add up to 1; if columns do, too, the mean of the models stays the same. `options` are
+    those of `decentralised` except `optimizer` and `client_map`.
+
+    >>> import jax, jax.numpy as jnp
+    >>> from jfed import core
+    >>> from jfed.gossip import topology
+    >>> algorithm = averaging(topology.one_peer_exponential(4))
+    >>> population = core.Population((), jnp.arange(4), jnp.ones(4, int))
+    >>> cohort = core.make_cohort(population, jnp.arange(4), steps=lambda size: size)
+    >>> state = algorithm.init(jnp.array(0.0))._replace(params=jnp.array([1.0, 2.0, 3.0, 6.0]))
+    >>> for t in range(2):
+    ...     state, metrics = algorithm.round(state, cohort, jax.random.key(t))
+    >>> print(state.params, metrics["consensus"])
+    [3. 3. 3. 3.] 0.0
+    """
+    graph.check_rows("averaging", topology)
+    return with_options("averaging", None, topology, options, step=adapt_then_mix)

@@ -16,7 +16,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, tree
-from jfed.aggregate._rows import combine, narrow, shares, slots
+from jfed.aggregate._rows import combine, shares, slots
 from jfed.core import Tree
 from jfed.incentives.shapley import coalitions, shapley
 
@@ -90,7 +90,7 @@ def shapley_by_round(
             )
 
         def worth(mask: jax.Array) -> jax.Array:
-            mean = narrow(combine(stack, shares(jnp.where(mask, weights, 0.0))), stack)
+            mean = optax.tree.cast_like(combine(stack, shares(jnp.where(mask, weights, 0.0))), stack)
 
             def moved(m: Any, w: Tree) -> Tree:
                 return w if m is None else (w - m).astype(w.dtype)  # None: a leaf that the method does not train
@@ -119,7 +119,7 @@ def shapley_by_round(
         counts = ~(jnp.abs(after - before) < skip) & jnp.any(weights > 0)  # also if a value is NaN, as credits then are
         credit, evaluations = jax.lax.cond(counts, credited, lambda: nothing)
         values = state.values.at[ids].add(credit.astype(state.values.dtype), mode="drop")
-        mean = narrow(combine(stack, shares(weights)), stack)
+        mean = optax.tree.cast_like(combine(stack, shares(weights)), stack)
         return mean, Credits(values, state.evaluations + 2 + evaluations)
 
     return optax.GradientTransformationExtraArgs(

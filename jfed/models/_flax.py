@@ -1,14 +1,27 @@
-"""Imports flax when a model needs it, and calls its modules with the right inputs and the right training mode."""
+"""Imports flax when a model needs it, and calls its modules with the right inputs, training mode and masks.
 
+Padding rows of a short batch must not count in running statistics. A layer that has some gets the rows that count
+through the argument `mask` of its `__call__`, which flax's BatchNorm has. Users' modules need not pass it on.
+
+Notation: B rows in the batch.
+"""
+
+import contextlib
 import dataclasses
+import functools
 import importlib
 import importlib.metadata
 import inspect
+import itertools
+import types
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
+from jfed._validate import takes
 from jfed.core import Tree
 
 _IN_TRAINING = {
@@ -84,3 +97,134 @@ def inputs(module: Any, x: Tree) -> tuple[tuple, dict[str, Tree]]:
     if several and isinstance(x, dict):
         return (), x
     return (tuple(x) if several and isinstance(x, tuple | list) else (x,)), {}
+
+
+_counted: ContextVar[jax.Array | None] = ContextVar("counted", default=None)
+_traces = itertools.count()
+
+
+@contextlib.contextmanager
+def counting(real: jax.Array | None) -> Iterator[None]:
+    """Restricts running statistics to real rows inside the `with` block.
+
+    All rows count if `real` [B] is None or all False.
+    """
+    token = _counted.set(None if real is None else real | ~jnp.any(real))
+    try:
+        yield
+    finally:
+        _counted.reset(token)
+
+
+def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None:
+    """Returns the value of `mask` for a layer's input [B, ...]."""
+    real, name = _counted.get(), type(layer).__name__
+    if real is None:
+        return given
+    if getattr(layer, "axis_name", None) is not None:
+        raise ValueError(
+            f"{name}(axis_name={layer.axis_name!r}): a mean over devices would count padding rows of a short batch; "
+            "leave out axis_name, since running statistics are averaged with the parameters."
+        )
+    if x.shape[:1] != real.shape:
+        raise ValueError(
+            f"{name}(x of shape {x.shape}): the first axis must be the batch of {real.size}, so that padding rows can "
+            "be excluded; BatchNorm takes inputs of any rank, so call it before axes are merged."
+        )
+    rows = real.reshape(-1, *[1] * (x.ndim - 1))
+    return rows if given is None else rows & jnp.asarray(given, bool)
+
+
+def _refuse(layer: Any) -> None:
+    raise ValueError(
+        f"{type(layer).__name__} keeps running statistics, but cannot exclude the padding rows of a short batch; "
+        "give its __call__ an argument mask, a bool array of shape [B, 1, ...], None if all rows count."
+    )
+
+
+# Linen: calls are intercepted.
+
+
+@contextlib.contextmanager
+def linen_layers_told() -> Iterator[None]:
+    """Passes the rows of `counting` to Linen layers with running statistics inside the `with` block."""
+    linen, told, trace = package("linen"), set(), next(_traces)
+
+    def intercept(call: Any, args: tuple, rest: dict, context: Any) -> Any:
+        layer = context.module
+        if _counted.get() is None or layer.scope is None:
+            return call(*args, **rest)
+        # Keeps a `linen.jit` inside the module from reusing a program that holds the rows of an earlier `counting`.
+        layer.scope.flags = {**layer.scope.flags, "counting_trace": trace}
+        if context.method_name != "__call__" or not _keeps_statistics(layer):
+            return call(*args, **rest)
+        if takes(context.orig_method, "mask"):
+            told.add(layer.path)
+            x = args[0] if args else next(iter(rest.values()))
+            rest = rest | {"mask": _mask(layer, x, rest.get("mask"))}
+        out = call(*args, **rest)
+        if layer.path not in told and not isinstance(layer, linen.SpectralNorm):  # its statistics are of weights
+            _refuse(layer)
+        return out
+
+    with linen.intercept_methods(intercept):
+        yield
+
+
+def _keeps_statistics(layer: Any) -> bool:
+    """Whether the layer has running statistics of its own, and not only those of a layer inside it."""
+    return any(not isinstance(value, Mapping) for value in layer.variables.get("batch_stats", {}).values())
+
+
+# NNX: the classes of layers are replaced.
+
+
+def tell_nnx_layers(module: Any) -> None:
+    """Makes the layers with running statistics of an `nnx.Module` use the rows of `counting`; changes it in place."""
+    for layer in _measuring(module):
+        kind: Any = type(layer)
+        object.__setattr__(layer, "__class__", _told(kind))
+
+
+def begin_trace(module: Any) -> None:
+    """Keeps an `nnx.jit` inside a module from reusing a program that holds the rows of an earlier `counting`."""
+    if _counted.get() is not None:
+        this = object()
+        for layer in _measuring(module):
+            layer.counting_trace = this  # a static attribute: another value, another program
+
+
+def _measuring(module: Any) -> list[Any]:
+    """Lists the layers that have running statistics of their own."""
+    nnx = package("nnx")
+    layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
+    return [layer for layer in layers if any(isinstance(value, nnx.BatchStat) for value in vars(layer).values())]
+
+
+@functools.cache
+def _told(kind: type) -> type:
+    """Makes a subclass of a layer's class whose masks leave out padding rows."""
+    by_mask = next((k for k in kind.__mro__ if "__call__" in vars(k) and takes(vars(k)["__call__"], "mask")), None)
+    if by_mask is None:
+        return _subclass((kind,), _call_unless_masked)
+    told = _with_mask(by_mask)
+    # Python then finds `told` between `kind` and `by_mask`, so a user's subclass of BatchNorm need not handle masks.
+    return told if kind is by_mask else _subclass((kind, told))
+
+
+@functools.cache
+def _with_mask(kind: type) -> type:
+    def call(self: Any, x: jax.Array, *args: Any, mask: jax.Array | None = None, **rest: Any) -> jax.Array:
+        return kind.__call__(self, x, *args, mask=_mask(self, x, mask), **rest)
+
+    return _subclass((kind,), call)
+
+
+def _subclass(bases: tuple[type, ...], call: Callable | None = None) -> type:
+    return types.new_class(bases[0].__name__, bases, {}, lambda body: body.update({"__call__": call} if call else {}))
+
+
+def _call_unless_masked(self: Any, *args: Any, **rest: Any) -> Any:
+    if _counted.get() is not None:
+        _refuse(self)
+    return super(type(self), self).__call__(*args, **rest)

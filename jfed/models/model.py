@@ -24,7 +24,7 @@ import jax.numpy as jnp
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.models import _flax
-from jfed.models._masks import begin_trace, counting, linen_layers_told, tell_nnx_layers
+from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
 from jfed.models.substitute import slow_convolutions, use_linear
 from jfed.statistics import Running, is_running, measure
 

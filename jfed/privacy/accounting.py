@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from jfed import _optional, _validate
+from jfed import _machine, _validate
 from jfed.core import Sampler
 
 Accountant = Literal["pld", "rdp"]
@@ -88,7 +88,7 @@ def noise_for(
         found = _epsilon(math.exp(log_noise), here, int(rounds), float(delta), how)
         return math.log(max(found, 1e-12) / epsilon)
 
-    optimize = _optional.load("scipy.optimize", "privacy")
+    optimize = _machine.optional("scipy.optimize", "privacy")
     # Renyi divergences take a tenth of the time, and are a good start.
     high = 0.0
     for how, step in (("rdp", 1.0), (accountant, 0.2)):
@@ -111,13 +111,13 @@ class _Drawn(NamedTuple):
 
 @functools.cache
 def _epsilon(noise: float, drawn: _Drawn, rounds: int, delta: float, accountant: str) -> float:
-    dp = _optional.load("dp_accounting", "privacy")
+    dp = _machine.optional("dp_accounting", "privacy")
     # Truncated sampling takes ten times as long. Its steps add less than .001, and never take from epsilon.
     steps = {"value_discretization_interval": 1e-3} if drawn.capacity else {}
     if accountant == "pld":
-        accounts = _optional.load("dp_accounting.pld", "privacy").PLDAccountant(**steps)
+        accounts = _machine.optional("dp_accounting.pld", "privacy").PLDAccountant(**steps)
     elif accountant == "rdp":
-        accounts = _optional.load("dp_accounting.rdp", "privacy").RdpAccountant()
+        accounts = _machine.optional("dp_accounting.rdp", "privacy").RdpAccountant()
     else:
         raise ValueError(f"epsilon(accountant={accountant!r}): it must be 'pld' or 'rdp'.")
     event = dp.PoissonSampledDpEvent(drawn.rate, dp.GaussianDpEvent(noise))

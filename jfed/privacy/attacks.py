@@ -20,7 +20,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _moved, _optional, _validate, tree
+from jfed import _machine, _moved, _validate, tree
 from jfed.core import Tree
 
 
@@ -162,7 +162,7 @@ def canary_epsilon(trained: np.ndarray, left_out: np.ndarray, *, delta: float, c
       confidence: the probability that the bound is right.
     """
     _validate.within("canary_epsilon", "confidence", confidence, 0.5, 1.0, "0.95 is usual")
-    auditing = _optional.load("jax_privacy.auditing", "privacy")
+    auditing = _machine.optional("jax_privacy.auditing", "privacy")
     auditor = auditing.CanaryScoreAuditor(np.asarray(trained, float), np.asarray(left_out, float))
     return float(auditor.epsilon_clopper_pearson(1.0 - confidence, delta))
 

@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optional, _validate, tree
+from jfed import _keys, _machine, _validate, tree
 from jfed._influence import OwnNoise
 from jfed.core import Cohort, Shared, Summation, Tree
 
@@ -185,7 +185,7 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
     _validate.at_least_one("correlated", "rounds", rounds, "it is the number of rounds of the run")
     _validate.at_least_one("correlated", "apart", apart, "sampling.in_turns keeps ceil(N / clients)")
     _validate.at_least_one("correlated", "bands", bands, "16 is usual, and 1 makes the noise independent")
-    toeplitz = _optional.load("jax_privacy.matrix_factorization.toeplitz", "privacy")
+    toeplitz = _machine.optional("jax_privacy.matrix_factorization.toeplitz", "privacy")
     with jax.core.eval_context():  # the matrix depends on whole numbers alone, also where a sweep traces the noise
         coefficients = toeplitz.optimize_banded_toeplitz(rounds, min(bands, apart, rounds))
         spread = math.sqrt(float(toeplitz.minsep_sensitivity_squared(coefficients, apart, n=rounds)))

@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _machine, _optional
+from jfed import _files, _machine
 from jfed._terminal import escape_controls
 
 
@@ -162,7 +162,7 @@ def tensorboard(folder: str | os.PathLike) -> Callable[[Mapping[str, Any]], None
         for row in report.rows("runs/first/seed_0"):
             track(row)
     """
-    board = _optional.load("tensorboardX", "tensorboard")
+    board = _machine.optional("tensorboardX", "tensorboard")
     # It writes in a thread, for which its `flush` does not wait.
     writer = board.FileWriter(str(_files.located(folder)), flush_secs=2)
 

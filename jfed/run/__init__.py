@@ -1,11 +1,11 @@
 """Runs algorithms for many rounds, evaluates models, and sweeps hyperparameters."""
 
-from jfed.run.choose import Quickest, at_an_end, at_grid_edge, best_setting, quickest_setting, sweep_table
+from jfed import _moved
 from jfed.run.evaluation import Scores, evaluate, evaluate_adapted, evaluate_clients, evaluate_peers
 from jfed.run.probe import linear_probe
 from jfed.run.rounds import Moment, iterate, scan_rounds
 from jfed.run.stream import stream, stream_clients
-from jfed.run.sweep import Sweep, sweep
+from jfed.run.sweep import Quickest, Sweep, at_an_end, at_grid_edge, best_setting, quickest_setting, sweep, sweep_table
 
 __all__ = [
     "Moment",
@@ -28,3 +28,5 @@ __all__ = [
     "sweep",
     "sweep_table",
 ]
+
+_moved.old_paths(__name__)

@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _optional, _validate
+from jfed import _machine, _validate
 from jfed.analysis.count import Counted
 from jfed.analysis.network import Network, seconds
 from jfed.systems.fleet import Fleet
@@ -96,8 +96,8 @@ def measured(country: str = "USA", **options: Any) -> Iterator[Measurement]:
 
     For example, `with systems.measured("DEU") as used:` before the rounds; `used.joules` is known after them.
     """
-    codecarbon = _optional.load("codecarbon", "energy")
-    known = _optional.load("codecarbon.input", "energy").DataSource().get_global_energy_mix_data()
+    codecarbon = _machine.optional("codecarbon", "energy")
+    known = _machine.optional("codecarbon.input", "energy").DataSource().get_global_energy_mix_data()
     if country not in known:
         raise ValueError(f"measured(country={country!r}): give a code of three letters, such as DEU, IND or USA.")
     quiet = {"output_methods": [], "log_level": "error", "allow_multiple_runs": True}

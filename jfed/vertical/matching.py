@@ -26,7 +26,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _labels, _machine, _optional, _terminal
+from jfed import _labels, _machine, _terminal
 from jfed.vertical import _points
 
 _ALONE = 2000  # ids that take less time than another process does to start
@@ -144,7 +144,7 @@ joined = join_tables  # as older programs call it
 
 def _raised(where: str, items: Sequence[str] | Sequence[bytes], key: bytes) -> list[bytes]:
     """Ids, or points that were received, raised to a secret, on all cores if there are many."""
-    _optional.load("cryptography.hazmat.primitives.asymmetric.x25519", "privacy")
+    _machine.optional("cryptography.hazmat.primitives.asymmetric.x25519", "privacy")
     if not isinstance(key, bytes) or len(key) != 32:
         raise ValueError(f"{where}(key of type {type(key).__name__}): a secret has 32 bytes; take matching.secret().")
     if len(items) <= _ALONE:

@@ -16,7 +16,7 @@ from cases import cases
 
 from jfed import compress, tree
 from jfed.compress import _groups, lossless
-from jfed.compress.lossless import _codes, _entropy
+from jfed.compress.lossless import _codes
 
 COMPRESSORS = {
     "top_k": compress.top_k(0.1),
@@ -242,9 +242,9 @@ def test_codes_take_their_entropy(width, usual):
     n, most = 50_000, 2**width
     codes = np.minimum(np.abs(draw.normal(size=n) * most / 6), most - 1).astype(np.uint8)
     codes[draw.random(n) < usual] = most // 2
-    data = _entropy.shorten(codes, width)
+    data = _codes.shorten(codes, width)
     stream = io.BytesIO(data)
-    np.testing.assert_array_equal(_entropy.lengthen(stream, n, width), codes)
+    np.testing.assert_array_equal(_codes.lengthen(stream, n, width), codes)
     assert not stream.read()
     least = n * entropy(np.bincount(codes)) / 8
     # A table of 2^width frequencies; and Golomb codes of gaps are up to 2 % above theirs.
@@ -266,9 +266,9 @@ def test_codes_of_any_length_and_frequency_come_back():
         n = int(draw.choice([0, 1, 2, 3, 7, 8, 9, 100, 1003, 5000]))
         p = draw.dirichlet(np.full(2**width, draw.choice([0.01, 0.1, 1.0])))
         codes = draw.choice(2**width, n, p=p).astype(np.uint8)
-        data = _entropy.shorten(codes, width)
+        data = _codes.shorten(codes, width)
         stream = io.BytesIO(data + b"more")
-        np.testing.assert_array_equal(_entropy.lengthen(stream, n, width), codes)
+        np.testing.assert_array_equal(_codes.lengthen(stream, n, width), codes)
         assert stream.tell() == len(data) <= 1 + _groups.pack(codes, width, np).size, trial
 
 

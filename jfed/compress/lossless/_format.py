@@ -17,8 +17,8 @@ from jax import lax
 
 from jfed.compress import _groups, sparse
 from jfed.compress._groups import Codes, Places
-from jfed.compress.lossless import _codes, _entropy
-from jfed.compress.lossless._entropy import lengthen, take
+from jfed.compress.lossless import _codes
+from jfed.compress.lossless._codes import lengthen, take
 from jfed.compress.message import Encoded, is_encoded
 from jfed.core import Tree
 
@@ -109,7 +109,7 @@ def by_byte(x: Any) -> bool:
     return np.dtype(x.dtype) in (np.uint8, np.uint16)
 
 
-_UNCHANGED = 4  # first byte of packed codes that are written unchanged; `_entropy.shorten` begins with less
+_UNCHANGED = 4  # first byte of packed codes that are written unchanged; `_codes.shorten` begins with less
 
 
 def writer(out: list[bytes], elias: bool) -> Coder:
@@ -131,7 +131,7 @@ def writer(out: list[bytes], elias: bool) -> Coder:
         x = np.asarray(x)
         if x.size:
             rows = without_empty(np.frombuffer(x.tobytes(), np.uint8).reshape(x.size, -1), live)
-            out.extend([_entropy.shorten(column, 8) for column in rows.T] if by_byte(x) else [rows.tobytes()])
+            out.extend([_codes.shorten(column, 8) for column in rows.T] if by_byte(x) else [rows.tobytes()])
         return x
 
     def packed(x: Any, packing: Codes, live: np.ndarray | None) -> np.ndarray:
@@ -142,9 +142,9 @@ def writer(out: list[bytes], elias: bool) -> Coder:
             return x
         codes = without_empty(codes, live)
         if elias and packing.levels:
-            out.append(_entropy.shorten_levels(codes, packing.levels))
+            out.append(_codes.shorten_levels(codes, packing.levels))
         else:
-            out.append(_entropy.shorten(codes, packing.width))
+            out.append(_codes.shorten(codes, packing.width))
         return x
 
     def places(x: Any, places: Places) -> tuple[np.ndarray, np.ndarray | None]:
@@ -157,9 +157,9 @@ def writer(out: list[bytes], elias: bool) -> Coder:
         if (np.diff(positions) > 0).all() and positions.size <= n * k:
             again, live = placed(positions, places)
             if live.sum() == positions.size and np.array_equal(again.reshape(x.shape), x):
-                out.append(_entropy.varint(1 + n * k - positions.size) + _codes.golomb(positions, n * b))
+                out.append(_codes.varint(1 + n * k - positions.size) + _codes.golomb(positions, n * b))
                 return x, live
-        out.append(_entropy.varint(0) + x.tobytes())
+        out.append(_codes.varint(0) + x.tobytes())
         return x, None
 
     return Coder(plain, packed, places)
@@ -199,7 +199,7 @@ def reader(stream: io.BytesIO) -> Coder:
 
     def places(x: Any, places: Places) -> tuple[Any, np.ndarray | None]:
         n, b, k = places
-        empty = _entropy.read_varint(stream)
+        empty = _codes.read_varint(stream)
         if not empty:
             return _array(take(stream, math.prod(x.shape)).reshape(x.shape)), None
         again, live = placed(_codes.read_golomb(stream, n * k + 1 - empty, n * b), places)
@@ -260,13 +260,13 @@ def estimator(sizes: list[Any]) -> Coder:
 
 
 def _shortened(codes: jax.Array, width: int, mask: jax.Array | None) -> jax.Array:
-    """Returns the bytes of `_entropy.shorten` for the codes where `mask` is True."""
+    """Returns the bytes of `_codes.shorten` for the codes where `mask` is True."""
     mask = jnp.ones(codes.shape, bool) if mask is None else mask
     counts = jnp.zeros(2**width, jnp.int32).at[codes].add(mask.astype(jnp.int32))
     n, usual = jnp.sum(counts), jnp.argmax(counts)
 
     def either(counts: jax.Array) -> jax.Array:
-        return 1 + jnp.minimum(_groups.nbytes(jnp.sum(counts), width), _entropy.entropy_nbytes(counts, jnp))
+        return 1 + jnp.minimum(_groups.nbytes(jnp.sum(counts), width), _codes.entropy_nbytes(counts, jnp))
 
     others = mask & (codes != usual)
     k = jnp.sum(others)
@@ -286,5 +286,5 @@ def _golomb(positions: jax.Array, held: jax.Array, d: Any) -> jax.Array:
 
 
 def _varint(n: jax.Array) -> jax.Array:
-    """Returns the bytes of `_entropy.varint`."""
+    """Returns the bytes of `_codes.varint`."""
     return 1 + (n >= 2**7) + (n >= 2**14) + (n >= 2**21) + (n >= 2**28)

@@ -8,13 +8,11 @@ so that peers with equal models keep them to the last bit.
 
     weights      rules for missing messages: own_instead  renormalised  nothing_instead  nothing
                  mass_returned  mass_replaced; the types Mixer and Mixing
-    one_device   dense  sparse  automatic
-    devices      on_mesh
+    devices      dense  sparse  automatic  on_mesh
 """
 
 from jfed import _moved
-from jfed.gossip.mix.devices import on_mesh
-from jfed.gossip.mix.one_device import automatic, dense, sparse
+from jfed.gossip.mix.devices import automatic, dense, on_mesh, sparse
 from jfed.gossip.mix.weights import (
     Coming,
     Lost,

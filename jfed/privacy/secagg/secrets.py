@@ -13,14 +13,14 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from jfed import _optional
+from jfed import _machine
 
 _PRIMITIVES = "cryptography.hazmat.primitives"
 
 
 def public_key(private: bytes) -> bytes:
     """The X25519 public key, 32 bytes, of a private one, any 32 bytes."""
-    x25519 = _optional.load(f"{_PRIMITIVES}.asymmetric.x25519", "privacy")
+    x25519 = _machine.optional(f"{_PRIMITIVES}.asymmetric.x25519", "privacy")
     return x25519.X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
@@ -34,7 +34,7 @@ def agree(private: bytes, public: bytes) -> bytes:
     >>> agree(one, public_key(other)) == agree(other, public_key(one))
     True
     """
-    x25519 = _optional.load(f"{_PRIMITIVES}.asymmetric.x25519", "privacy")
+    x25519 = _machine.optional(f"{_PRIMITIVES}.asymmetric.x25519", "privacy")
     return x25519.X25519PrivateKey.from_private_bytes(private).exchange(
         x25519.X25519PublicKey.from_public_bytes(public)
     )
@@ -42,8 +42,8 @@ def agree(private: bytes, public: bytes) -> bytes:
 
 def derive(secret: bytes, use: bytes) -> bytes:
     """A key of 32 bytes for one use of a secret, by HKDF with SHA-256."""
-    hashes = _optional.load(f"{_PRIMITIVES}.hashes", "privacy")
-    hkdf = _optional.load(f"{_PRIMITIVES}.kdf.hkdf", "privacy")
+    hashes = _machine.optional(f"{_PRIMITIVES}.hashes", "privacy")
+    hkdf = _machine.optional(f"{_PRIMITIVES}.kdf.hkdf", "privacy")
     return hkdf.HKDF(hashes.SHA256(), 32, salt=None, info=use).derive(secret)
 
 
@@ -52,14 +52,14 @@ def expand(key: bytes, words: int) -> np.ndarray:
 
     A key must be used once only. `chacha20.expand` computes the same words inside a compiled program.
     """
-    ciphers = _optional.load(f"{_PRIMITIVES}.ciphers", "privacy")
+    ciphers = _machine.optional(f"{_PRIMITIVES}.ciphers", "privacy")
     encryptor = ciphers.Cipher(ciphers.algorithms.ChaCha20(key, bytes(16)), mode=None).encryptor()
     return np.frombuffer(encryptor.update(bytes(4 * words)), "<u4")
 
 
 def seal(key: bytes, message: bytes) -> bytes:
     """Encrypts a message, with a tag that shows changes. The key must be used once only."""
-    aead = _optional.load(f"{_PRIMITIVES}.ciphers.aead", "privacy")
+    aead = _machine.optional(f"{_PRIMITIVES}.ciphers.aead", "privacy")
     return aead.ChaCha20Poly1305(key).encrypt(bytes(12), message, None)
 
 
@@ -69,8 +69,8 @@ def unseal(key: bytes, sealed: bytes) -> bytes:
     Raises:
       ValueError: if it was changed, or encrypted under another key.
     """
-    aead = _optional.load(f"{_PRIMITIVES}.ciphers.aead", "privacy")
-    exceptions = _optional.load("cryptography.exceptions", "privacy")
+    aead = _machine.optional(f"{_PRIMITIVES}.ciphers.aead", "privacy")
+    exceptions = _machine.optional("cryptography.exceptions", "privacy")
     try:
         return aead.ChaCha20Poly1305(key).decrypt(bytes(12), sealed, None)
     except exceptions.InvalidTag as error:
