@@ -33,10 +33,8 @@ def attacked(
       * Only clients present attack, and the attack sees only those.
       * Without malicious clients it equals the aggregator itself, except that the key is split.
 
-    Args:
-      aggregator: the aggregator under attack; `bucketing` works, too.
-      attack: such as `sign_flip()`.
-      is_malicious: ids [C] -> [C] bool, such as `lambda ids: ids < 5`; ids are slots if `update` receives none.
+    `is_malicious` maps ids [C] to [C] bool, such as `lambda ids: ids < 5`; ids are slots if `update` receives none.
+    `attack` is, for example, `sign_flip()`. The aggregator may be `bucketing`, too.
 
     >>> from jfed.aggregate import mean
     >>> agg = attacked(mean(), sign_flip(), lambda ids: ids == 3)
@@ -136,9 +134,8 @@ def mimic(target: int | None = None) -> Attack:
     No rule can tell the copies from honest messages. If clients' data differ, the copied client gets too much
     influence and the others too little. The paper searches for the most harmful client; here you name it.
 
-    Args:
-      target: id of the client to copy. By default, and if it is absent or malicious, the honest client present with
-        the lowest id. Without an honest client all malicious ones send zeros.
+    `target` is the id of the client to copy. By default, and if it is absent or malicious, they copy the honest client
+    present with the lowest id. Without an honest client all malicious ones send zeros.
 
     >>> ids = jnp.arange(3)
     >>> print(mimic()(jnp.array([1.0, 3.0, 9.0]), ids == 2, ids != 2, ids, None))

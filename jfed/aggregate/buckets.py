@@ -25,10 +25,8 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
       * Every client present counts once, in a bucket of `size` or in the last, which may be smaller.
       * `size=1` is the aggregator itself, with equal weights.
 
-    Args:
-      aggregator: receives means [B, ...] with weight 1, or 0 for an empty bucket; its ids are the numbers of the
-        buckets. Both have the same state.
-      size: s, clients a bucket; 2 is the paper's choice.
+    A bucket has s = `size` clients; the paper takes 2. `aggregator` receives the means [B, ...] with weight 1, or 0 for
+    an empty bucket, and the numbers of the buckets as ids. Its state is also the state of `bucketing`.
 
     >>> from jfed.aggregate import median
     >>> agg = bucketing(median(), size=2)

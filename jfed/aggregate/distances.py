@@ -51,9 +51,7 @@ def geometric_median(*, iterations: int = 8, smoothing: float = 1e-6) -> optax.G
     q / (1 - q): messages 1e6 times larger than honest ones, with q = 1/5, need ten iterations. The paper makes
     three, for less extreme ones.
 
-    Args:
-      iterations: passes over the messages.
-      smoothing: nu; smaller distances count as nu, so that no weight is infinite.
+    Each iteration is one pass over the messages. `smoothing` is nu, which keeps every weight finite.
 
     >>> agg = geometric_median(iterations=30)
     >>> aggregate, _ = agg.update(jnp.array([0.0, 1.0, 3.0, 9.0, 1e6]), agg.init(0.0), weights=jnp.ones(5))
@@ -94,9 +92,7 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
     The aggregate of one round is the centre of the next, so messages should change slowly: the paper combines it
     with momentum on the workers, in jfed `uplink=optax.ema(0.9, debias=False)`.
 
-    Args:
-      radius: tau, in units of the norm of a message.
-      iterations: how often v moves in a round.
+    `radius` is tau, in units of the norm of a message; v moves `iterations` times a round.
 
     >>> agg = centred_clipping(radius=2.0)
     >>> aggregate, state = agg.update(jnp.array([1.0, 2.0, 1e6]), agg.init(0.0), weights=jnp.ones(3))
@@ -130,14 +126,12 @@ _FAR = 1e13  # honest values are smaller, and squares of their differences stay 
 def krum(byzantine: int) -> optax.GradientTransformationExtraArgs:
     """Krum: the one message with the lowest score (Blanchard et al. 2017, arXiv:1703.02757).
 
+    `byzantine` is f, the largest number of malicious clients in a round. The paper asks for m > 2 f + 2. With fewer
+    than f + 3 clients present, one neighbour still counts.
+
     Guarantees:
       * The aggregate is exactly the message of one client.
       * It does not depend on the order of clients: among equal scores the lowest id wins.
-
-    The paper asks for m > 2 f + 2. With fewer than f + 3 clients present, one neighbour still counts.
-
-    Args:
-      byzantine: f, the largest number of malicious clients in a round.
 
     >>> agg = krum(byzantine=1)
     >>> aggregate, _ = jax.jit(agg.update)(jnp.array([1.0, 2.0, 2.5, 4.0, -99.0]), agg.init(0.0), weights=jnp.ones(5))
@@ -154,9 +148,7 @@ def multi_krum(byzantine: int, keep: int) -> optax.GradientTransformationExtraAr
       * `keep=1` is Krum; `byzantine=0` and `keep` at least m is the unweighted mean.
       * It does not depend on the order of clients: among equal scores the lowest id wins.
 
-    Args:
-      byzantine: f, the largest number of malicious clients in a round.
-      keep: the number of messages averaged; at most m - f, to exclude f malicious ones.
+    `byzantine` is f, as in `krum`. To exclude f malicious messages, `keep` must be at most m - f.
 
     >>> agg = multi_krum(byzantine=1, keep=2)
     >>> aggregate, _ = jax.jit(agg.update)(jnp.array([1.0, 2.0, 2.5, 4.0, -99.0]), agg.init(0.0), weights=jnp.ones(5))

@@ -45,13 +45,9 @@ def fedadam(
 ) -> Algorithm:
     """FedAdam: server Adam, `v <- b2 v + (1 - b2) Delta^2` (Reddi et al. 2021, Algorithm 2).
 
-    Args:
-      work: usually `local.sgd(...)`.
-      learning_rate: eta, on the server; a number, or a schedule of the round.
-      b1: decay of the first moment, in [0, 1].
-      b2: decay of the second moment, in [0, 1].
-      tau: adaptivity; the smaller, the more adaptive.
-      **options: those of `fedavg`.
+    `work` is usually `local.sgd(...)`. `learning_rate` is the server's eta, a number or a schedule of the round. `b1`
+    and `b2`, in [0, 1], are the decays of the first and second moment. The smaller `tau`, the more adaptive the steps.
+    Options are those of `fedavg`.
     """
     server = _server("fedadam", lambda v, d2: b2 * v + (1 - b2) * d2, learning_rate, b1, b2, tau)
     return specialised("fedadam", work, options, server=server)

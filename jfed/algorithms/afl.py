@@ -26,11 +26,8 @@ def afl(work: ClientWork, *, learning_rate: float, num_clients: int, **options) 
     ascent, whatever its weight in the cohort; the mixture starts uniform. With a part of the clients a
     round the mixture is normalised over those; its projection moves the shares of the absent as well.
 
-    Args:
-      work: `local.gradient(...)` or `local.sgd(...)`.
-      learning_rate: gamma_lambda, of the mixture.
-      num_clients: clients in the population, N.
-      **options: those of `fedavg`, without `normalise_by`, and `server`.
+    `learning_rate` is the mixture's, gamma_lambda, and `num_clients` the size of the population. `work` is
+    `local.gradient(...)` or `local.sgd(...)`. Options are `server` and those of `fedavg` except `normalise_by`.
     """
     _validate.at_least_one("afl", "num_clients", num_clients, "it is the number of clients in the population")
     _validate.positive("afl", "learning_rate", learning_rate, "0.1 is a good start")

@@ -19,14 +19,11 @@ from jfed.core import Algorithm, ClientWork, Tree
 def apfl(work: ClientWork, *, alpha: float, num_clients: int, alpha_learning_rate: float = 0.0, **options) -> Algorithm:
     """APFL: FedAvg, and for each client a personal mixture of the global and a local model.
 
-    A client's local model starts from the initial global one.
+    A client's local model starts from the initial global one. `alpha`, in [0, 1], is its initial weight in the mixture:
+    0 is FedAvg, 1 is training alone. The weight takes gradient steps at `alpha_learning_rate`; 0 keeps it fixed.
 
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)`.
-      alpha: weight of the own part, in [0, 1], at the start; 0 is FedAvg, 1 training alone.
-      num_clients: clients in the population, N.
-      alpha_learning_rate: rate of the weight's own gradient steps; 0 keeps it.
-      **options: those of `fedavg`, and `server`.
+    `work` is `local.sgd(...)` or `local.full_batch(...)`, and `num_clients` the size of the population. Options are
+    `server` and those of `fedavg`.
     """
     _validate.within("apfl", "alpha", alpha, 0.0, 1.0, "0.5 is a good start")
     _validate.at_least_zero("apfl", "alpha_learning_rate", alpha_learning_rate, "0 keeps alpha fixed")

@@ -15,10 +15,8 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
 
     `params` of its state is the mean of the clients' models; `personal` is a client's own.
 
-    Args:
-      work: usually `local.sgd(...)`; its carry has a field `params`.
-      num_clients: clients in the population, N.
-      **options: `client_map` of `federated`.
+    `work` is usually `local.sgd(...)`; its carry must have a field `params`. `num_clients` is the size of the
+    population. The only option is `client_map` of `federated`.
     """
     alone = seen_as(work, lambda shared, client: shared._replace(params=client.state))
 
@@ -34,11 +32,10 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
 def centralised(work: ClientWork, **options) -> Algorithm:
     """Centralised training on a population of one client (`pooled`), whose optimizer state persists.
 
-    Its rounds send nothing; what bringing the data there costs is `data.upload_bytes`.
+    Its rounds send nothing; `data.upload_bytes` counts the cost of pooling the data.
 
-    Args:
-      work: usually `local.sgd(...)`; its carry has a field `optimizer`. A round is its epochs.
-      **options: `client_map` of `federated`.
+    `work` is usually `local.sgd(...)`, whose epochs make a round; its carry must have a field `optimizer`. The only
+    option is `client_map` of `federated`.
     """
     lasting = remade("centralised", work, optimizer=_lasting)
 

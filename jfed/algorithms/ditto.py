@@ -24,16 +24,11 @@ class _Carry(NamedTuple):
 def ditto(work: ClientWork, *, strength: float, num_clients: int, **options) -> Algorithm:
     """Ditto: FedAvg, and personal models regularised towards the global model.
 
-    Both are trained on the same batches.
+    A personal model starts from the initial global one. `strength` is lambda, the pull towards the global model; the
+    paper tunes it in {0.05, 0.1, 0.2, 1, 2}. With 0 each personal model is trained as if alone.
 
-    With `strength=0` each client's own model is trained as if alone. A client's model starts as the
-    global one does.
-
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)`, for both models.
-      strength: lambda, of the pull to the global model; the paper tunes it in {0.05, 0.1, 0.2, 1, 2}.
-      num_clients: clients in the population, N.
-      **options: those of `fedavg`, and `server`.
+    `work`, `local.sgd(...)` or `local.full_batch(...)`, trains both models on the same batches. `num_clients` is the
+    size of the population. Options are `server` and those of `fedavg`.
     """
     _validate.at_least_zero("ditto", "strength", strength, "0 trains alone, 0.1 to 1 are usual")
     own = remade("ditto", work, optimizer=lambda optimizer: optax.chain(proximal(strength), optimizer))

@@ -45,13 +45,9 @@ def compressed_downlink(
       * With a compressor that leaves nothing out it is the method itself, up to rounding.
       * A client whose id is not below `num_clients` is dropped.
 
-    Args:
-      algorithm: a method whose state is a `FederatedState`.
-      compressor: a contraction of `jfed.compress`, such as `quantize(8, rounding="nearest")`.
-      num_clients: N.
-      whole: what the model is sent by, which must leave nothing out of it, such as `compress.nonzeros` of a pruned one;
-        by default it is sent uncompressed.
-      refuse: whether to refuse what is no contraction.
+    The state of `algorithm` must be a `FederatedState`. `compressor` is a contraction of `jfed.compress`, such as
+    `quantize(8, rounding="nearest")`; others are refused unless `refuse=False`. The whole model is sent uncompressed,
+    or by `whole`, which must leave nothing out, such as `compress.nonzeros` for a pruned model.
     """
     _validate.at_least_one("compressed_downlink", "num_clients", num_clients, "it is the number of clients")
     follow = compress.ef21(compressor, refuse=refuse)

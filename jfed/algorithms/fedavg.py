@@ -10,9 +10,8 @@ from jfed.core import Algorithm, ClientWork
 def fedavg(work: ClientWork, **options) -> Algorithm:
     """FedAvg: the new model is the mean of the clients' models, weighted by n_k (McMahan et al. 2017).
 
-    Args:
-      work: usually `local.sgd(...)`.
-      **options: `uplink`, `aggregator`, `client_map`, `num_clients`, `summed_as` and `normalise_by` of `federated`.
+    `work` is usually `local.sgd(...)`. Options are `uplink`, `aggregator`, `client_map`, `num_clients`, `summed_as` and
+    `normalise_by` of `federated`.
     """
     return specialised("fedavg", work, options, server=optax.sgd(1.0))
 
@@ -20,10 +19,8 @@ def fedavg(work: ClientWork, **options) -> Algorithm:
 def fedsgd(work: ClientWork, *, learning_rate: optax.ScalarOrSchedule, **options) -> Algorithm:
     """FedSGD: one step along the mean gradient of the cohort's examples (McMahan et al. 2017, section 2).
 
-    Args:
-      work: `local.gradient(loss)`.
-      learning_rate: eta, on the server; a number, or a schedule of the round.
-      **options: those of `fedavg`.
+    `work` is `local.gradient(loss)`. `learning_rate` is the server's eta, a number or a schedule of the round. Options
+    are those of `fedavg`.
     """
     _optimizer.check_rate("fedsgd", learning_rate, "a good start is 0.1")
     return specialised("fedsgd", work, options, server=optax.sgd(learning_rate))
@@ -34,11 +31,8 @@ def fedavgm(
 ) -> Algorithm:
     """FedAvgM: momentum on the server, `v <- beta v + Delta`, `w <- w - eta v` (Hsu et al. 2019, arXiv:1909.06335).
 
-    Args:
-      work: usually `local.sgd(...)`.
-      learning_rate: eta, on the server; a number, or a schedule of the round.
-      momentum: beta, in [0, 1].
-      **options: those of `fedavg`.
+    `learning_rate` is the server's eta, a number or a schedule of the round, and `momentum` is beta, in [0, 1]. Other
+    arguments are those of `fedavg`.
     """
     _optimizer.check_rate("fedavgm", learning_rate, "1.0 is FedAvg's")
     _validate.within("fedavgm", "momentum", momentum, 0.0, 1.0, "0.9 is usual")

@@ -21,11 +21,9 @@ def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options) -> Al
 
     Clients weigh alike, whatever the cohort's weights, as in the paper: only so is h what all of them leave over.
 
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)`.
-      alpha: strength of the regulariser; the paper uses 0.001 to 0.1.
-      num_clients: clients in the population, m.
-      **options: those of `fedavg`, without `normalise_by`.
+    `alpha` is the strength of the regulariser; the paper uses 0.001 to 0.1. `num_clients` is m, the size of the
+    population. `work` is `local.sgd(...)` or `local.full_batch(...)`. Options are those of `fedavg` except
+    `normalise_by`.
     """
     _validate.positive("feddyn", "alpha", alpha, "0.01 is a good start")
 

@@ -31,13 +31,12 @@ def fedema(
 ) -> Algorithm:
     """FedEMA; with `strength=0` it is FedAvg.
 
-    Args:
-      work: usually `local.sgd(...)` with a loss of `jfed.local.unlabelled`.
-      num_clients: clients in the population, N.
-      strength: lambda; by default each client's own, `first / |W - W_k|` with the global model W after its first round.
-        A client on a machine of its own (`jfed.deploy`) takes the W that it receives when it returns.
-      first: tau of the paper, 0.7 there.
-      **options: those of `fedavg`, and `server`.
+    `strength` is lambda. By default each client has its own, `first / |W - W_k|`, with the global model W after the
+    client's first round; `first` is the paper's tau, 0.7. A client on a machine of its own (`jfed.deploy`) takes the W
+    that it receives when it returns.
+
+    `work` is usually `local.sgd(...)` with a loss of `jfed.local.unlabelled`, and `num_clients` the size of the
+    population. Options are `server` and those of `fedavg`.
     """
     if strength is not None:
         _validate.at_least_zero("fedema", "strength", strength, "0 is FedAvg; leave it out to adapt it")

@@ -55,7 +55,7 @@ def fedmatch(
         up to 10, so learning rates are a tenth of the usual ones.
       logits: `(params, x [B, ...]) -> [B, K]`, such as `model.apply`.
       augment: `(key, x) -> x`, such as one of `jfed.data.augment`.
-      probes: [M, ...] random inputs; clients are alike if their models say the same about them.
+      probes: [M, ...] random inputs; clients are alike if their models predict the same on them.
       num_clients: clients in the population, N.
       helpers: H.
       every: rounds from one with helpers to the next.

@@ -23,10 +23,9 @@ def fednova(work: ClientWork, *, server: optax.GradientTransformation | None = N
     `|a_i|_1`, times the local rate, is measured rather than set in a formula: it is right
     for SGD, momentum, decaying rates and, with `local.proximal` in the client optimizer, for FedProx.
 
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)` with an optimizer linear in each number's gradients.
-      server: the server optimizer, which sees `tau_eff sum_i p_i d_i`; by default `optax.sgd(1.0)`.
-      **options: those of `fedavg`, without `normalise_by`.
+    `work` is `local.sgd(...)` or `local.full_batch(...)` with an optimizer that is linear in each parameter's
+    gradients. The `server` optimizer, by default `optax.sgd(1.0)`, sees `tau_eff sum_i p_i d_i`. Options are those of
+    `fedavg` except `normalise_by`.
     """
     server = server_of("fednova", server)
     inner, lengths = measured("fednova", work)

@@ -18,10 +18,8 @@ from jfed.local import proximal
 def fedprox(work: ClientWork, *, mu: float, **options) -> Algorithm:
     """FedProx: FedAvg with a proximal term in every local step; `mu=0` is FedAvg.
 
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)`.
-      mu: strength of the pull to the global model; the paper tunes it in {0.001, 0.01, 0.1, 1}.
-      **options: those of `fedavg`, and `server`.
+    `mu` is the strength of the pull towards the global model; the paper tunes it in {0.001, 0.01, 0.1, 1}. `work` is
+    `local.sgd(...)` or `local.full_batch(...)`. Options are `server` and those of `fedavg`.
     """
     pulled = remade("fedprox", work, optimizer=lambda optimizer: optax.chain(proximal(mu), optimizer))
     return federated(pulled, **options)

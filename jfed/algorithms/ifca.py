@@ -19,16 +19,12 @@ from jfed.core import Algorithm, ClientWork
 def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Algorithm:
     """IFCA: FedAvg with k models, each client training the one that fits it best.
 
-    `init` takes the params of all k, leaves [k, ...], which must differ.
+    `init` takes the params of all k = `clusters` models, leaves [k, ...], which must differ. `params` of its state is
+    the model that most clients took when they last took part; `personal` is the one a client took, before that the same
+    as `params`. Every client is sent all k models and sends one.
 
-    `params` of its state is the model that most clients took when they last took part; `personal` is the
-    one a client took, before that the same as `params`. Every client is sent all k models and sends one.
-
-    Args:
-      work: usually `local.sgd(...)`.
-      clusters: k.
-      num_clients: clients in the population, N.
-      **options: those of `fedavg`, without `aggregator` and `normalise_by`.
+    `work` is usually `local.sgd(...)`, and `num_clients` the size of the population. Options are those of `fedavg`
+    except `aggregator` and `normalise_by`.
 
     >>> from jfed import local, models
     >>> model = models.logistic_regression(2, 2)

@@ -48,12 +48,11 @@ class Adapted(NamedTuple):
 def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any) -> Algorithm:
     """Averages both factors by themselves (FedIT, Zhang et al. 2023, arXiv:2305.05644).
 
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)` for the whole model; only its factors are trained.
-      rank: r.
-      adapts: `path -> bool`: the matrices to adapt, by paths such as `"dense_0/kernel"`; by default all. An array of
-        more axes is adapted as the matrix with the fewest rows and columns that has its numbers in their order.
-      **options: those of `fedavg`, without `normalise_by`.
+    `work` is `local.sgd(...)` or `local.full_batch(...)` for the whole model; only the factors, of rank r = `rank`, are
+    trained. Options are those of `fedavg` except `normalise_by`.
+
+    `adapts(path) -> bool` selects the matrices to adapt, by paths such as `"dense_0/kernel"`; by default all. An array
+    of more axes is adapted as the matrix with the fewest rows and columns that has its numbers in their order.
     """
     return _lora("fedit", work, rank, adapts, lambda now, mean, key: now._replace(**mean), options, means=("a", "b"))
 

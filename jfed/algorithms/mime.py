@@ -30,10 +30,8 @@ def mimelite(work: ClientWork, **options) -> Algorithm:
     1 / (1 - b) times as large; Adam's second moment has a share 1 - b2 of the client's own gradient, which the
     paper's has not.
 
-    Args:
-      work: `local.sgd(...)` or `local.full_batch(...)`; its optimizer is the base method, such as
-        `optax.sgd(0.1, momentum=0.9)`, but not `optax.MultiSteps`.
-      **options: those of `fedavg`.
+    `work` is `local.sgd(...)` or `local.full_batch(...)`; its optimizer is the base method, such as
+    `optax.sgd(0.1, momentum=0.9)`, but not `optax.MultiSteps`. Options are those of `fedavg`.
     """
     whole = whole_of("mimelite", work)
     inner, base = _with_statistics("mimelite", work)

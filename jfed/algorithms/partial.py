@@ -42,11 +42,9 @@ def partially_local(work: ClientWork, *, is_local: Mask, num_clients: int, **opt
     `params` of its state is the shared part with the mean of the clients' local parts; `personal` is a
     client's own model. Local leaves cost no bytes.
 
-    Args:
-      work: usually `local.sgd(...)`; its carry has a field `params`.
-      is_local: whether a leaf is local, by its path, names joined by `/`.
-      num_clients: clients in the population, N.
-      **options: those of `fedavg`, and `server`.
+    `is_local` selects the local leaves by their paths, names joined by `/`. `work` is usually `local.sgd(...)`; its
+    carry must have a field `params`. `num_clients` is the size of the population. Options are `server` and those of
+    `fedavg`.
     """
     return _partially_local("partially_local", work, is_local, num_clients, options)
 

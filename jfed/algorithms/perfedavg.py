@@ -29,10 +29,8 @@ from jfed.local.gradients import mean_of
 def perfedavg(work: ClientWork, *, alpha: float, **options) -> Algorithm:
     """Per-FedAvg: MAML over clients, with exact Hessian-vector products.
 
-    Args:
-      work: `local.sgd(...)`; its optimizer, with the rate that the paper calls beta, descends the meta-loss.
-      alpha: rate of the inner step.
-      **options: those of `fedavg`, and `server`.
+    `alpha` is the rate of the inner step. `work` is `local.sgd(...)`; its optimizer, with the rate that the paper calls
+    beta, descends the meta-loss. Options are `server` and those of `fedavg`.
     """
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:

@@ -24,11 +24,9 @@ def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> A
     The paper draws clients by size and weights them alike, which is `sampling.by_size`; with any other
     sampler its weights are the p_k.
 
-    Args:
-      work: `local.sgd(...)`; with one full-batch step it is q-FedSGD, Algorithm 1.
-      q: how much fairness counts, at least 0.
-      learning_rate: 1 / L; the paper takes the rate of the clients' optimizer, tuned at q = 0.
-      **options: those of `fedavg`, without `normalise_by`.
+    `q`, at least 0, sets how much fairness counts. `learning_rate` is 1 / L; the paper takes the rate of the clients'
+    optimizer, tuned at q = 0. `work` is `local.sgd(...)`; with one full-batch step the method is q-FedSGD, Algorithm 1.
+    Options are those of `fedavg` except `normalise_by`.
     """
     _validate.at_least_zero("qfedavg", "q", q, "0 is FedAvg, 1 is a good start")
     _validate.positive("qfedavg", "learning_rate", learning_rate, "take the clients' rate")

@@ -32,12 +32,9 @@ def splitfed_v1(
 ) -> Algorithm:
     """SplitFed version 1: the server keeps an upper part for each client and averages them, as FedAvg does.
 
-    Args:
-      net: from `vertical.split`, with a single party and a label holder without columns.
-      optimizer: of clients and of the server's upper parts; its state starts anew each round.
-      batch_size: B.
-      epochs: passes over a client's examples, a round.
-      **options: those of `fedavg`.
+    `net` is from `vertical.split`, with a single party and a label holder without columns. `optimizer` trains both the
+    clients' and the server's parts; its state starts anew each round. A round makes `epochs` passes over a client's
+    examples. Options are those of `fedavg`.
     """
     _check("splitfed_v1", net)
     if options.get("uplink") is not None:

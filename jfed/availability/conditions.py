@@ -82,14 +82,12 @@ def bernoulli(probability: Any) -> Condition:
 def periodic(period: int, share: Any, *, phase: Any = None) -> Condition:
     """Each client is available at fixed hours of every period, for a share of it.
 
-    Client i is available in round t if `(t + phase_i) mod period < share_i * period`.
+    Client i is available in round t if `(t + phase_i) mod period < share_i * period`. `period` is in rounds, such as
+    those of a day. `share`, in [0, 1], and `phase` are one number for all clients or [N].
 
-    Args:
-      period: rounds, such as those of a day.
-      share: of the period, one for all clients or [N]; in [0, 1].
-      phase: rounds that a client's day is ahead, whole numbers of at least 0, one for all clients or [N]. By default
-        spread over the period by the golden ratio, so that at all times about the same share of clients is
-        available, also among clients with consecutive ids.
+    `phase` is the whole number of rounds, at least 0, that a client's day is ahead. By default phases are spread over
+    the period by the golden ratio, so that at all times about the same share of clients is available, also among
+    clients with consecutive ids.
 
     >>> print(periodic(4, 0.5, phase=[0, 1])(jax.random.key(0), jnp.arange(2), 1))
     [ True False]
@@ -109,11 +107,8 @@ def diurnal(period: int, *, low: Any, high: Any, phase: Any = None) -> Condition
 
     It is `low + (high - low) (1 + cos(2 pi (t + phase_i) / period)) / 2`, drawn anew in each round.
 
-    Args:
-      period: rounds of a day.
-      low: probability at the worst hour, one for all clients or [N]; in [0, 1].
-      high: probability at the best.
-      phase: as in `periodic`; 0 puts all clients into one time zone.
+    `low` and `high` are in [0, 1], one number for all clients or [N]. `period` and `phase` are those of `periodic`;
+    `phase=0` puts all clients into one time zone.
 
     >>> noon = diurnal(24, low=0.0, high=1.0, phase=[0, 12])
     >>> print(noon(jax.random.key(0), jnp.arange(2), 24))

@@ -119,10 +119,8 @@ def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.
     A share rounds to the nearest whole number of steps, and to at least one; a client whose share is 0, or
     NaN, is absent. Shares outside [0, 1] are taken as the nearest of the two.
 
-    Args:
-      sampler: draws the cohort.
-      draw: `(key, cohort) -> [C]`, shares in [0, 1]; `per_client` makes one that is independent of the
-        cohort's order. A client that occurs twice must have the same share both times.
+    `draw(key, cohort)` returns the shares [C] for the cohort of `sampler`; `per_client` makes one that is independent
+    of the cohort's order. A client that occurs twice must have the same share both times.
 
     >>> from jfed import core, sampling
     >>> population = core.Population((), jnp.arange(3), jnp.array([2, 4, 8]))

@@ -120,11 +120,9 @@ Numbers = Any
 def buyer(sampler: Sampler, auction: Auction, *, bids: Numbers, values: Numbers | None = None) -> Sampler:
     """A sampler that keeps the clients which an auction buys from; the others are absent.
 
-    Args:
-      sampler: offers clients; one that is drawn twice bids once.
-      auction: such as `proportional_share(budget)`, a budget for each round.
-      bids: what each client asks for taking part, in money, minutes or joules: [N], or `cohort -> [C]`.
-      values: what its part is worth; by default its number of examples.
+    `auction` is, for example, `proportional_share(budget)`, with a budget for each round. `bids` are the clients'
+    prices for taking part, in money, minutes or joules: [N], or `cohort -> [C]`. `values` are the worth of their work,
+    by default their numbers of examples. A client that `sampler` draws twice bids once.
 
     Raises:
       ValueError: in a round of a method with noise for the clients' privacy: a bid decides who else takes part.

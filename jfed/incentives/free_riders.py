@@ -33,11 +33,9 @@ def free_riding(
 ) -> optax.GradientTransformationExtraArgs:
     """An aggregator some of whose clients replace their updates.
 
-    Args:
-      aggregator: sees the replaced updates.
-      is_free_rider: ids [C] -> [C] bool.
-      sends: `"last"`, the aggregate of the round before, zeros in the first; or `"random"`, normal numbers.
-      noise: standard deviation of the numbers added, or of the random ones; the paper adds 0.001.
+    `is_free_rider` maps ids [C] to [C] bool. With `sends="last"` these clients send the previous round's aggregate,
+    zeros in the first round, plus noise; with `"random"` they send normal noise alone. `noise` is its standard
+    deviation; the paper adds 0.001.
     """
     _validate.at_least_zero("free_riding", "noise", noise, "0.001 is the paper's")
     if sends not in ("last", "random") or (sends == "random" and not noise):

@@ -116,15 +116,12 @@ def invert(
 def likelihood_ratio(observed: jax.Array, scores: jax.Array, member: jax.Array) -> jax.Array:
     """LiRA: how much likelier a score is if the example was trained on.
 
+    `observed`, [E], is the attacked model's score of each example, such as the logit of the true label's probability.
+    `scores`, [M, E], are those of the attacker's own models, and `member`, [M, E] bool, marks the examples that each
+    was trained on; every example must be a member of some models but not of all. Returns the logarithm of the ratio of
+    two normal densities, [E].
+
     Source: Carlini et al. 2022 (arXiv:2112.03570), Algorithm 1.
-
-    Args:
-      observed: [E], the attacked model's score of each example, such as the logit of the true label's probability.
-      scores: [M, E], those of the attacker's own models.
-      member: [M, E] bool, whether each of these models was trained on the example; both must occur for each example.
-
-    Returns:
-      [E], the logarithm of the ratio of two normal densities.
     """
 
     def log_density(where: jax.Array) -> jax.Array:
@@ -155,11 +152,8 @@ def canary_epsilon(trained: np.ndarray, left_out: np.ndarray, *, delta: float, c
     A correct method stays below its accountant's epsilon; a bug in clipping or noise shows as a larger value. The
     method is that of `jax-privacy` (`CanaryScoreAuditor`).
 
-    Args:
-      trained: scores of canaries in independent runs that trained on them; higher than the others, if anything leaks.
-      left_out: scores in runs that did not.
-      delta: as for the accountant.
-      confidence: the probability that the bound is right.
+    `trained` and `left_out` are the scores in independent runs with and without the canaries; the first are higher if
+    anything leaks. `delta` is the accountant's. The bound holds with probability `confidence`.
     """
     _validate.within("canary_epsilon", "confidence", confidence, 0.5, 1.0, "0.95 is usual")
     auditing = _machine.optional("jax_privacy.auditing", "privacy")

@@ -26,7 +26,7 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
     An example is in one batch of an epoch. If a client trains E epochs in each of R rounds, its examples have the
     guarantee `privacy.epsilon(noise=noise, rounds=E * R, delta=...)`; two data sets are neighbours if one example is
     replaced by an empty one. The loss that a round reports, the mean of its batches' losses, is not private, so the
-    client optimizer is not told it.
+    client optimizer does not receive it.
 
     Methods that use examples in another way than by one gradient a step refuse this work: Mime, MimeLite, q-FedAvg,
     AFL, IFCA, Per-FedAvg, FedMatch, pFedMe with several inner steps, and SemiFL with thresholds of each client.
@@ -101,7 +101,7 @@ def _guarded(remake: Callable, change: Callable) -> ClientWork:
 
 
 def _without_loss(optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-    """The same client optimizer, which is not told the loss: it has no noise."""
+    """The same client optimizer, which does not receive the loss: the loss has no noise."""
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, value: Any = None, **extra: Any) -> tuple:
         del value

@@ -39,12 +39,9 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float)
     The noise suffices if `fewest` clients report. In a round with fewer, the server has seen a sum with less
     noise; it discards this sum, which counts as 0. The metric `"too_few"` shows it.
 
-    Args:
-      clip: c.
-      noise: z; the sum has noise of standard deviation z c, and up to 4 % more for rounding. If more than `fewest`
-        clients report, it has more.
-      fewest: clients that report at least, usually 0.8 times `clients`.
-      clients: expected number of clients a round.
+    With c = `clip` and z = `noise`, the sum has noise of standard deviation z c, and up to 4 % more for rounding; it
+    has more if more than `fewest` clients report. `clients` is the expected number of clients a round, and `fewest`
+    usually 0.8 times that.
 
     Raises:
       ValueError: when traced, if the cohort has fewer than `fewest` places, its sum could overflow, or

@@ -66,10 +66,8 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
     nor are the local parts of methods such as FedPer. The server sees single updates; if `secure_sum(largest=1.0)`
     follows in a `chain`, it sees their sum.
 
-    Args:
-      clip: S, or an `AdaptiveClip`.
-      noise: z; the noise has standard deviation z S. 0 only clips.
-      clients: expected number of clients a round, q N.
+    `clip` is S, or an `AdaptiveClip`. `noise` is z: the noise has standard deviation z S, and 0 only clips. `clients`
+    is the expected number of clients a round, q N.
 
     Raises:
       ValueError: when traced, if the model keeps running statistics, or one client decides whether others count.
