@@ -24,17 +24,9 @@ MOST_EXPANSION = 1032
 def column(where: str, values: Any) -> np.ndarray:
     """Converts a column to types that JAX keeps: narrow numbers, and bytes for text.
 
-    Args:
-      where: file and column, for errors.
-      values: nested lists or an array, [E, ...].
-
-    Returns:
-      [E, ...]: float32 (float16 stays), integers of at most 32 bits, bool; text as uint8
-      [E, ..., longest], its UTF-8 bytes followed by zeros.
-
-    Raises:
-      ValueError: if rows differ in shape, an integer needs more than 32 bits, or the values are
-        neither numbers nor text.
+    Nested lists or an array [E, ...] become float32 (float16 stays), integers of at most 32 bits, or bool; text becomes
+    uint8 [E, ..., longest], its UTF-8 bytes followed by zeros. Rows of different shapes, wider integers and all other
+    values raise a `ValueError` that names `where`, the file and column.
 
     >>> column("file: y", [3, 1]).dtype, column("file: text", ["ab", "c"]).tolist()
     (dtype('int32'), [[97, 98], [99, 0]])
@@ -45,15 +37,8 @@ def column(where: str, values: Any) -> np.ndarray:
 def join(path: Any, clients: Iterable[tuple[str, Mapping[str, Any]]]) -> tuple[Population, list[str]]:
     """Joins named clients into a population, without clients that have no examples.
 
-    Args:
-      path: file of the clients, for errors.
-      clients: pairs of a name and its features, each [E_i, ...].
-
-    Returns:
-      `(population, names)`, in the order of the clients.
-
-    Raises:
-      ValueError: if there are no examples, or clients differ in their features, shapes or types.
+    `clients` are pairs of a name and its features, each [E_i, ...]; returns `(population, names)` in their order. No
+    examples at all, or clients that differ in features, shapes or types, raise a `ValueError` that names `path`.
 
     >>> population, names = join("file", [("ann", {"y": [3, 1]}), ("bob", {"y": []}), ("cy", {"y": [2]})])
     >>> print(names, population.size)

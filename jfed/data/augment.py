@@ -54,8 +54,7 @@ def shift(pixels: int) -> Augment:
 def crop(smallest: float = 0.5) -> Augment:
     """Cuts a square out of each image and enlarges it to the size of the image.
 
-    Args:
-      smallest: the least share of the image's side that a square has; each share up to 1 is equally likely.
+    The square's side is a share of the image's side, drawn uniformly between `smallest` and 1.
     """
     _validate.within("crop", "smallest", smallest, 0.0, 1.0, "0.5 keeps a quarter of the image")
 

@@ -99,7 +99,7 @@ def _batch(path: Path, labels: dict[str, bytes]) -> Split:
 
 
 class _Array:
-    """Stands in for numpy's arrays and dtypes: it keeps what the pickle says of them."""
+    """Stands in for numpy's arrays and dtypes: it keeps the pickle's description of them."""
 
     def __init__(self, *_: Any):
         self.state: Any = None

@@ -35,15 +35,12 @@ def shakespeare(
     This is the task of McMahan et al. 2017, arXiv:1602.05629. The edition is not LEAF's, so the numbers of
     clients differ.
 
-    Args:
-      window: characters in a window.
-      min_speeches: fewest speeches of a role; at least 2, so that both parts have one.
-      test_fraction: share of a role's speeches to test on, in (0, 1), rounded up.
+    A role needs `min_speeches` speeches, at least 2, so that both parts have one. `test_fraction` of them, in (0, 1),
+    are for testing, rounded up.
 
-    Returns:
-      `(train, test, vocabulary)`. Leaves `x` int32 [E, window], the characters, and `y` int32
-      [E, window], the one after each. Character `vocabulary[i]` has the number i + 1; 0 is the pad
-      symbol, so a model needs `len(vocabulary) + 1` = 76 symbols. Padding is 0 in `x`, -1 in `y`.
+    Returns `(train, test, vocabulary)`. Leaves are `x`, the characters, and `y`, the one after each, both int32
+    [E, window]. Character `vocabulary[i]` has the number i + 1; 0 is the pad symbol, so a model needs
+    `len(vocabulary) + 1` = 76 symbols. Padding is 0 in `x`, -1 in `y`.
 
     >>> train, test, vocabulary = shakespeare(min_speeches=200)
     >>> text = "".join(vocabulary[i - 1] for i in train.examples["x"][0].tolist())
@@ -163,12 +160,9 @@ def heart() -> tuple[Population, Population, list[str]]:
 def mnist_by_writer(*, embedded: bool = False, download: bool = False) -> tuple[Any, Any, Population]:
     """Loads MNIST with its 539 writers as clients.
 
-    Args:
-      embedded: take the part of Fashion-MNIST that comes with jfed instead, over 100 clients, for quick tests.
-      download: download MNIST if no copy is found (12 MB).
-
-    Returns:
-      `(train, test, clients)`: both parts as from `mnist`, and the training images by client.
+    Returns `(train, test, clients)`: both parts as from `mnist`, and the training images by client. `download=True`
+    downloads MNIST if no copy is found (12 MB). For quick tests, `embedded=True` takes the part of Fashion-MNIST that
+    comes with jfed instead, over 100 clients.
 
     >>> mnist_by_writer(embedded=True)[2].size.shape
     (100,)

@@ -204,13 +204,9 @@ def quantity_power_law(
 def natural(ids: Iterable[Hashable], names: Sequence[Hashable] = ()) -> tuple[np.ndarray, list]:
     """Numbers the owners given in the data, such as writers, users or hospitals; also labels that are text.
 
-    Args:
-      ids: [E] ids, an array or any hashable objects; none may be missing. The number 101 is the same id as "101".
-      names: ids that already have the numbers 0, 1, ... . For the test part pass the names of the training part, so
-        that an id has the same number in both; new ids follow.
-
-    Returns:
-      `(owner, names)`: [E] int32, and the N ids by number: first `names`, then new ids in order of appearance.
+    `ids`, [E], are an array or any hashable objects; none may be missing, and the number 101 is the same id as "101".
+    Returns `(owner, names)`: [E] int32, and the N ids by number, first the `names` given, then new ids in order of
+    appearance. For the test part pass the `names` of the training part, so that an id has the same number in both.
 
     >>> owner, names = natural(["ann", "bob", "ann"])
     >>> owner, names

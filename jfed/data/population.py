@@ -29,12 +29,9 @@ def population(
     in uint8 take a quarter of the memory, but a model hardly learns from inputs of 0 to 255: divide them by 255, here
     or in the model.
 
-    Args:
-      examples: tree of arrays [E, ...], client 0's rows first; columns of pandas or pyarrow work too.
-      size: [N] integers, rows of each client; they sum to E.
-      allow_empty: whether a client may have no rows.
-      num_classes: if given, the leaf `label` must hold labels in [0, num_classes), as `check_labels` has it.
-      label: name of the leaf of labels.
+    `examples` is a tree of arrays [E, ...], client 0's rows first; columns of pandas or pyarrow work too. `size`, [N]
+    integers that sum to E, counts the rows of each client; 0 needs `allow_empty`. With `num_classes`, the leaf named
+    `label` must hold labels in [0, num_classes), as in `check_labels`.
 
     >>> print(population({"x": np.ones((5, 2))}, [2, 3]).start)
     [0 2]
@@ -186,13 +183,9 @@ def align(*parts: tuple[Population, Sequence[str]]) -> tuple[Any, ...]:
     Readers leave out clients without examples, so parts may differ in their clients. But a personal model of client i
     must be evaluated on the examples of the same client.
 
-    Args:
-      *parts: pairs `(population, names)`, as `read_leaf`, `read_h5`, `read_sqlite` and `from_hugging_face` return.
-
-    Returns:
-      `(*populations, names)`, one population per part. The clients of the first part come first, then those that only
-      later parts have. A client that a part lacks has no rows there: a sampler makes it an empty slot, and evaluation
-      gives NaN.
+    Each part is a pair `(population, names)`, as from `read_leaf`, `read_h5`, `read_sqlite` or `from_hugging_face`.
+    Returns `(*populations, names)`: the clients of the first part, then those that only later parts have. A client has
+    no rows in a part that lacks it: a sampler makes it an empty slot, and evaluation gives NaN.
 
     >>> train = population({"y": np.array([1, 1, 5, 9])}, [2, 1, 1]), ["ann", "bob", "cy"]
     >>> test = population({"y": np.array([9, 1])}, [1, 1]), ["cy", "ann"]

@@ -79,14 +79,9 @@ def from_hugging_face(
     Any object with the interface of a data set works (`column_names`, `with_format`, indexing by a column), so the
     package `datasets` is not imported here. All images must have the same size and number of channels.
 
-    Args:
-      dataset: one split, of E rows.
-      client: column of client ids, numbers or text; None returns plain arrays.
-      columns: columns to take; by default all but `client`.
-
-    Returns:
-      A dict of arrays [E, ...]: float32, integers of at most 32 bits, text as uint8 bytes. With
-      `client`, `(population, names)`, the ids in sorted order; `align` the training and the test part.
+    `dataset` is one split, of E rows. Its `columns`, by default all but `client`, become a dict of arrays [E, ...]:
+    float32, integers of at most 32 bits, text as uint8 bytes. If `client` names a column of ids, numbers or text, the
+    result is `(population, names)`, the ids in sorted order; `align` the training and the test part.
     """
     names = getattr(dataset, "column_names", None)
     if not isinstance(names, list | tuple) or not hasattr(dataset, "with_format"):

@@ -83,12 +83,9 @@ _CIFAR = {
 def fashion_small() -> tuple[Split, Split]:
     """Loads the part of Fashion-MNIST that comes with jfed: 10,000 training and 2,000 test images.
 
-    These are the first 1,000 training and 200 test images of each of the 10 classes. The classes take
-    turns, row i holding class i mod 10, so that a prefix is balanced too. Source: Xiao, Rasul and
-    Vollgraf 2017, arXiv:1708.07747; MIT licence, (c) 2017 Zalando SE.
-
-    Returns:
-      `(train, test)`: `x` float32 [10000, 28, 28, 1] and [2000, 28, 28, 1], `y` int32.
+    These are the first 1,000 training and 200 test images of each of the 10 classes, 28 x 28 x 1 each. The classes take
+    turns, row i holding class i mod 10, so that a prefix is balanced too. Source: Xiao, Rasul and Vollgraf 2017,
+    arXiv:1708.07747; MIT licence, (c) 2017 Zalando SE.
 
     >>> train, test = fashion_small()
     >>> train["x"].shape, test["x"].shape, train["y"][:12].tolist()
@@ -107,14 +104,10 @@ def fashion_small() -> tuple[Split, Split]:
 def fashion_mnist(*, embedded: bool = False, download: bool = False) -> tuple[Split, Split]:
     """Loads Fashion-MNIST: 60,000 training and 10,000 test images of 10 kinds of clothing.
 
-    Source: Xiao et al. 2017, arXiv:1708.07747.
+    Returns `(train, test)`: `x` float32 [E, 28, 28, 1], `y` int32. `embedded=True` loads only the part that comes with
+    jfed, `fashion_small`.
 
-    Args:
-      embedded: load the part that comes with jfed, `fashion_small`, instead of the whole set.
-      download: download the set if no copy is found (31 MB).
-
-    Returns:
-      `(train, test)`: `x` float32 [60000, 28, 28, 1] and [10000, 28, 28, 1], `y` int32.
+    Source: Xiao et al. 2017, arXiv:1708.07747. The download has 31 MB.
     """
     return fashion_small() if embedded else _idx_set(_FASHION, download)
 
@@ -122,10 +115,9 @@ def fashion_mnist(*, embedded: bool = False, download: bool = False) -> tuple[Sp
 def mnist(*, download: bool = False) -> tuple[Split, Split]:
     """Loads MNIST: 60,000 training and 10,000 test images of handwritten digits.
 
-    Source: LeCun, Bottou, Bengio and Haffner 1998. The download has 12 MB.
+    Returns `(train, test)`: `x` float32 [E, 28, 28, 1], `y` int32.
 
-    Returns:
-      `(train, test)`: `x` float32 [60000, 28, 28, 1] and [10000, 28, 28, 1], `y` int32.
+    Source: LeCun, Bottou, Bengio and Haffner 1998. The download has 12 MB.
     """
     return _idx_set(_MNIST, download)
 
@@ -133,11 +125,8 @@ def mnist(*, download: bool = False) -> tuple[Split, Split]:
 def mnist_writers() -> tuple[np.ndarray, np.ndarray]:
     """Loads the writer of each MNIST digit, the set's natural clients: 539 in train and 297 in test.
 
-    Row i belongs to image i of `mnist()`. Ids are NIST's and have gaps; `partition.natural` numbers
-    them from 0. Source: QMNIST, Yadav and Bottou 2019, arXiv:1905.10498; BSD licence.
-
-    Returns:
-      `(train, test)`: int32 [60000] and [10000].
+    Returns `(train, test)`, int32 [60000] and [10000]; row i belongs to image i of `mnist()`. Ids are NIST's and have
+    gaps; `partition.natural` numbers them from 0. Source: QMNIST, Yadav and Bottou 2019, arXiv:1905.10498; BSD licence.
 
     >>> train, test = mnist_writers()
     >>> train.shape, len(np.unique(train)), len(np.unique(test))
@@ -150,15 +139,11 @@ def mnist_writers() -> tuple[np.ndarray, np.ndarray]:
 def emnist(split: str = "balanced", *, download: bool = False) -> tuple[Split, Split]:
     """Loads EMNIST: handwritten digits and letters.
 
-    Source: Cohen, Afshar, Tapson and van Schaik 2017, arXiv:1702.05373. NIST's files hold each image
-    transposed; here it is upright. The labels of "letters", 1 to 26 in the files, are 0 to 25 here.
+    Returns `(train, test)`: `x` float32 [E, 28, 28, 1], `y` int32. `split` is "balanced" (47 classes), "byclass" (62),
+    "bymerge" (47), "digits", "letters" (26) or "mnist". NIST's files hold each image transposed; here it is upright.
+    The labels of "letters", 1 to 26 in the files, are 0 to 25 here.
 
-    Args:
-      split: "balanced" (47 classes), "byclass" (62), "bymerge" (47), "digits", "letters" (26) or "mnist".
-      download: download all splits if no copy of this one is found (562 MB).
-
-    Returns:
-      `(train, test)`: `x` float32 [E, 28, 28, 1], `y` int32 [E].
+    Source: Cohen, Afshar, Tapson and van Schaik 2017, arXiv:1702.05373. The download holds all splits and has 562 MB.
     """
     if split not in _EMNIST_SPLITS:
         raise ValueError(f"emnist(split={split!r}): split must be one of {', '.join(_EMNIST_SPLITS)}.")
@@ -182,10 +167,9 @@ def emnist(split: str = "balanced", *, download: bool = False) -> tuple[Split, S
 def cifar10(*, download: bool = False) -> tuple[Split, Split]:
     """Loads CIFAR-10: 50,000 training and 10,000 test colour images of 10 classes.
 
-    Source: Krizhevsky 2009, "Learning multiple layers of features from tiny images". The download has 170 MB.
+    Returns `(train, test)`: `x` float32 [E, 32, 32, 3], `y` int32.
 
-    Returns:
-      `(train, test)`: `x` float32 [50000, 32, 32, 3] and [10000, 32, 32, 3], `y` int32.
+    Source: Krizhevsky 2009, "Learning multiple layers of features from tiny images". The download has 170 MB.
     """
     return _cifar_set("cifar10", "cifar-10-batches-py", download)
 
@@ -193,10 +177,8 @@ def cifar10(*, download: bool = False) -> tuple[Split, Split]:
 def cifar100(*, download: bool = False) -> tuple[Split, Split]:
     """Loads CIFAR-100: 50,000 training and 10,000 test colour images of 100 classes.
 
-    `read_cifar` returns the 20 superclasses too. The source is that of `cifar10`; the download has 169 MB.
-
-    Returns:
-      `(train, test)`: `x` float32 [50000, 32, 32, 3] and [10000, 32, 32, 3], `y` int32, the fine label.
+    Shapes and source are those of `cifar10`. `y` is the fine label; `read_cifar` returns the 20 superclasses too. The
+    download has 169 MB.
     """
     return _cifar_set("cifar100", "cifar-100-python", download)
 

@@ -38,9 +38,8 @@ def on_host(examples: Tree, size: Any) -> Source:
     Unlike `population`, it does not check values: a client with an infinity is dropped in training. Rows of another
     byte order are converted when they are loaded.
 
-    Args:
-      examples: tree of numpy arrays or `np.memmap`s [E, ...], client 0's rows first.
-      size: [N] integers, rows of each client, 0 allowed; they sum to E.
+    `examples` is a tree of numpy arrays or `np.memmap`s [E, ...], client 0's rows first. `size`, [N] integers that sum
+    to E, counts the rows of each client; 0 is allowed.
 
     >>> source = on_host({"y": np.arange(5)}, [2, 3])
     >>> source.load(1)["y"].tolist()
@@ -66,13 +65,12 @@ def on_host(examples: Tree, size: Any) -> Source:
 def from_loader(size: Any, load: Callable[[int], Tree]) -> Source:
     """Makes a source from a function that loads the examples of one client.
 
-    The first client that has rows is loaded at once, to find the shapes and dtypes of a row.
+    `size`, [N] integers, counts the rows of each client; some may be 0, but not all. The first client that has rows is
+    loaded at once, to find the shapes and dtypes of a row.
 
-    Args:
-      size: [N] integers, rows of each client, 0 allowed; at least one client has rows.
-      load: `(i) -> tree of numpy arrays [size[i], ...]`; called from another thread, one call at a
-        time, and never for a client without rows. Its errors reach the caller of the run unchanged, with
-        a note that names the client.
+    `load(i)` returns a tree of numpy arrays [size[i], ...]. It is called from another thread, one call at a time, and
+    never for a client without rows. Its errors reach the caller of the run unchanged, with a note that names the
+    client.
 
     >>> source = from_loader([1, 3], lambda i: {"x": np.full((2 * i + 1, 4), i)})
     >>> print(source.row["x"].shape)
@@ -91,10 +89,8 @@ def from_loader(size: Any, load: Callable[[int], Tree]) -> Source:
 def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> Source:
     """Writes clients one after another to files that `memory_mapped` opens, with one client in memory at a time.
 
-    Args:
-      folder: created if it does not exist; must be empty.
-      clients: trees of numpy arrays [n_i, ...] that differ only in n_i: a single array, or arrays in a
-        dict, nested or not. A generator works too.
+    `folder` must be empty, and is created if it does not exist. `clients` may be a generator. Each is a numpy array
+    [n_i, ...] or a dict of them, nested or not; clients differ only in n_i.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:

@@ -201,11 +201,7 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any]) 
 
 
 def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | None) -> list[str]:
-    """The words of a column, in alphabetical order.
-
-    Raises:
-      ValueError: if two of them are probably one, or they are amounts or dates.
-    """
+    """The words of a column, in alphabetical order; refuses amounts, dates, and two words that are probably one."""
     kinds = known if isinstance(known, list) else sorted(words)
     spelled: dict[str, str] = {}
     for kind in sorted({*kinds, *words}):

@@ -152,9 +152,8 @@ def whole(gradient: Gradient, batch_size: int) -> Callable[[Shared, Cohort, Tree
 def client_rows(client: Cohort, batch: jax.Array, batch_size: int) -> tuple[jax.Array, jax.Array]:
     """Rows of a client's `batch`-th run of examples in stored order.
 
-    Returns:
-      `(row, real)`: [B] int32 rows of the cohort's examples, and [B] bool, False past the client's end
-      (where `row` repeats a row of the client).
+    Returns `(row, real)`: [B] int32 rows of the cohort's examples, and [B] bool, False past the client's end, where
+    `row` repeats a row of the client.
     """
     place, real = places(client.size, batch, batch_size)
     return client.start + place, real

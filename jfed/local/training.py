@@ -96,12 +96,8 @@ def full_batch(
     `epochs * ceil(n / chunk_size)` local steps, and one stopped in the middle of a pass keeps the
     passes it completed.
 
-    Args:
-      loss: `(params, batch, key) -> [B]`; `jfed.local` lists other forms.
-      optimizer: as in `sgd`.
-      epochs: optimizer steps.
-      chunk_size: examples at once; it does not change the result of a loss that draws nothing and treats examples one
-        by one.
+    `loss` and `optimizer` are those of `sgd`. `chunk_size`, the examples computed at once, does not change the result
+    of a loss that draws nothing and treats examples one by one.
     """
     _validate.at_least_one("full_batch", "epochs", epochs, "a straggler does less by its cohort's `steps`")
     _validate.at_least_one("full_batch", "chunk_size", chunk_size, "a good start is 64")
@@ -135,12 +131,8 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
 def gradient(loss: Loss, *, chunk_size: int = 64) -> ClientWork:
     """The mean gradient over all the client's examples at the global model, and no training.
 
-    It keeps the gradient itself (FederatedSGD). A client stopped early averages the examples it saw.
-
-    Args:
-      loss: `(params, batch, key) -> [B]`; `jfed.local` lists other forms.
-      chunk_size: examples at once; it does not change the result of a loss that draws nothing and treats examples one
-        by one.
+    It keeps the gradient itself (FederatedSGD). A client stopped early averages the examples it saw. Arguments are
+    those of `full_batch`.
     """
     _validate.at_least_one("gradient", "chunk_size", chunk_size, "a good start is 64")
     sums_of = of_loss(loss)
@@ -163,12 +155,8 @@ def stochastic_gradient(loss: Loss, *, batch_size: int) -> ClientWork:
     """The mean gradient at the model over examples drawn without replacement, and no training: one step a round.
 
     It keeps the gradient itself, for a server to descend, or for a peer whose optimizer state persists from round to
-    round. A client of fewer than B examples takes all. Asked for more steps, it averages over as
-    many batches, which are an epoch's.
-
-    Args:
-      loss: `(params, batch, key) -> [B]`; `jfed.local` lists other forms.
-      batch_size: examples, B.
+    round. A client of fewer than B examples takes all. Asked for more steps, it averages over as many batches, which
+    are an epoch's. Arguments are those of `sgd`.
 
     >>> work = stochastic_gradient(lambda w, x, key: (w - x) ** 2, batch_size=2)
     >>> print(work.steps(jnp.array([4, 5, 0])))

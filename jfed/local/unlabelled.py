@@ -32,10 +32,8 @@ Augment = Callable[[jax.Array, jax.Array], jax.Array]
 def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss:
     """The normalised, temperature-scaled cross-entropy between two augmentations of each example.
 
-    Args:
-      encode: `(params, x [B, ...]) -> [B, D]`.
-      augment: makes an augmentation.
-      temperature: tau of the paper; lower ones weigh similar examples more.
+    `encode(params, x)` maps [B, ...] to [B, D]. `temperature` is the paper's tau; lower ones weigh similar examples
+    more.
     """
     _validate.positive("simclr", "temperature", temperature, "0.5 is usual in small batches")
     code = _with_key_and_real(encode)
@@ -55,10 +53,8 @@ def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss
 def simsiam(encode: Apply, predict: Apply, augment: Augment) -> Loss:
     """1 minus the cosine between the prediction from one augmentation and the code of the other.
 
-    Args:
-      encode: `(params["encoder"], x [B, ...]) -> [B, D]`; it should normalise over the batch, or codes become alike.
-      predict: `(params["predictor"], [B, D]) -> [B, D]`; in the papers it normalises over the batch as well.
-      augment: makes an augmentation.
+    `encode(params["encoder"], x)` maps [B, ...] to [B, D]; it should normalise over the batch, or codes become alike.
+    `predict(params["predictor"], codes)` maps [B, D] to [B, D]; in the papers it normalises over the batch as well.
     """
     return _with_real_if_needed(_mismatch(encode, predict, augment), encode, predict)
 
@@ -71,11 +67,7 @@ def byol(encode: Apply, predict: Apply, augment: Augment, *, decay: float = 0.99
     `algorithms.fedema` and `fedu` keep the target network on the client, as their papers do; `fedema(strength=0)` is
     FedAvg of the rest. Other methods send it and average it, like running statistics.
 
-    Args:
-      encode: as in `simsiam`.
-      predict: as in `simsiam`.
-      augment: makes an augmentation.
-      decay: of the running mean, in each local step.
+    The running mean decays by `decay` in each local step. Other arguments are those of `simsiam`.
     """
     _validate.within("byol", "decay", decay, 0.0, 1.0, "0.99 is usual")
     mismatch = _mismatch(encode, predict, augment)

@@ -34,11 +34,7 @@ _IN_TRAINING = {
 
 
 def package(name: str) -> Any:
-    """Imports and returns the module `flax.nnx` or `flax.linen`.
-
-    Raises:
-      ImportError: if flax is not installed, or does not work with the installed jax.
-    """
+    """Imports `flax.nnx` or `flax.linen`; an `ImportError` if flax is missing or does not suit the installed jax."""
     try:
         return importlib.import_module(f"flax.{name}")
     except (ImportError, AttributeError) as error:  # flax looks for names that jax no longer has

@@ -74,15 +74,9 @@ def conv2d(
     output. Forward mode (`jvp`, `jacfwd`, `hessian`) raises a TypeError: write Hessian-vector products as
     `grad(lambda w: vdot(grad(f)(w), v))`.
 
-    Args:
-      x: [B, H, W, I].
-      kernel: [h, w, I, O], any size, odd or even.
-      strides: steps of the window down and across; one number sets both.
-      padding: "SAME" (`H' = ceil(H / s)`, an odd row of zeros at the end), "VALID", or
-        `((top, bottom), (left, right))`.
-
-    Returns:
-      [B, H', W', O] with `H' = (H + top + bottom - h) // s + 1`.
+    `x` [B, H, W, I] and `kernel` [h, w, I, O], of any size, odd or even, give [B, H', W', O] with
+    `H' = (H + top + bottom - h) // s + 1`. `strides` are the steps s down and across; one number sets both. `padding`
+    is "SAME" (`H' = ceil(H / s)`, an odd row of zeros at the end), "VALID", or `((top, bottom), (left, right))`.
 
     >>> conv2d(jnp.ones((2, 28, 28, 1)), jnp.ones((5, 5, 1, 32)), strides=2).shape
     (2, 14, 14, 32)

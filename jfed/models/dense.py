@@ -32,12 +32,7 @@ def linear(x: jax.Array, kernel: jax.Array) -> jax.Array:
     `jax.experimental.jet`. Checkpoint policies that save dots do not recognise it. With more than 16 rows, with more
     axes, or in half precision, it is `x @ kernel`. `from_nnx` makes dense layers use it.
 
-    Args:
-      x: [B, K], or [..., K].
-      kernel: [K, N].
-
-    Returns:
-      [B, N], or [..., N].
+    `x` [B, K] and `kernel` [K, N] give [B, N]; `x` [..., K] gives [..., N].
 
     >>> print(linear(jnp.ones((2, 3)), jnp.ones((3, 1))))
     [[3.]

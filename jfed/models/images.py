@@ -19,11 +19,8 @@ from jfed.models.model import Model, from_pair
 def mlp(*sizes: int) -> Model:
     """Builds a multilayer perceptron: dense layers with ReLU between them, on the flattened input.
 
-    Args:
-      *sizes: inputs per example, units of each hidden layer, and outputs.
-
-    Returns:
-      A `Model`, [B, ...] to [B, outputs].
+    `sizes` are the inputs per example, the units of each hidden layer, and the outputs. The model maps [B, ...] to
+    [B, outputs].
 
     >>> params = jax.eval_shape(mlp(784, 50, 10).init, jax.random.key(0))
     >>> print(jax.tree.map(lambda leaf: leaf.shape, params)["dense_1"])

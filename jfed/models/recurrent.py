@@ -52,16 +52,10 @@ def gru_cell(u: jax.Array, hw: jax.Array, state: tuple[jax.Array]) -> tuple[jax.
 def recur(cell: Callable, u: jax.Array, w: jax.Array, state: tuple[jax.Array, ...]) -> jax.Array:
     """Runs a recurrent cell over all steps of a sequence.
 
+    `u` is [T, B, G], time first, `w` is [H, G], and the initial `state` has leaves [B, H]. `cell` is
+    `(u_t [B, G], h @ w [B, G], state) -> state`, with `state[0]` the output h. Returns h after every step, [T, B, H].
+
     It is differentiable in reverse mode, any number of times; forward mode (`jvp`) raises a TypeError.
-
-    Args:
-      cell: `(u_t [B, G], h @ w [B, G], state) -> state`, with `state[0]` the output h.
-      u: [T, B, G], time first.
-      w: [H, G].
-      state: the state before the first step, leaves [B, H].
-
-    Returns:
-      h after every step, [T, B, H].
 
     >>> u, w, zeros = jnp.ones((7, 2, 12)), jnp.ones((3, 12)), jnp.zeros((2, 3))
     >>> recur(lstm_cell, u, w, (zeros, zeros)).shape

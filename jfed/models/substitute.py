@@ -23,10 +23,8 @@ def fast_convolutions(module: Any) -> Any:
 
     It changes layers without groups, dilation, precision or preferred element type, with any strides, any dtype, and
     any padding except "SAME_LOWER". Parameters and their names stay, and outputs too, up to rounding. Forward-mode
-    derivatives are lost. A warning names each `nnx.Conv` that stays unchanged.
-
-    Args:
-      module: a `flax.nnx.Module`, changed in place.
+    derivatives are lost. A warning names each `nnx.Conv` that stays unchanged. The module, a `flax.nnx.Module`, is
+    changed in place.
 
     >>> from flax import nnx
     >>> from jfed import models

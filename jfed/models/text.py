@@ -46,13 +46,9 @@ def transformer(
 ) -> Model:
     """Builds a small decoder-only transformer: pre-norm, learned positions, GELU MLP of four times the width.
 
-    Args:
-      vocabulary_size: V.
-      width: width of the hidden states, a multiple of `heads`.
-      layers: number of blocks.
-      heads: attention heads per block.
-      context: length of the longest sequence, T <= context.
-      dropout: share of units dropped in training, in [0, 1], in embeddings and in each branch's output.
+    It has `layers` blocks with `heads` attention heads each; `width`, that of the hidden states, is a multiple of
+    `heads`. Sequences have T <= `context` tokens. In training, a share `dropout`, in [0, 1], of the units is dropped in
+    the embeddings and in each branch's output.
 
     >>> model = transformer(65, width=32, layers=2, heads=4, context=64)
     >>> sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(model.init, jax.random.key(0))))
@@ -126,14 +122,8 @@ def char_rnn(
 ) -> Model:
     """Builds an embedding, recurrent layers, and a dense layer to the logits of the next token.
 
-    Args:
-      vocabulary_size: V.
-      embedding: width of a token's embedding.
-      hidden: units per layer.
-      layers: number of recurrent layers.
-      cell: such as `jfed.models.recurrent.lstm_cell`.
-      gates: of the cell; 4 for an LSTM.
-      num_states: arrays in the cell's state; 2 for an LSTM.
+    Embeddings have the width `embedding`, and each recurrent layer has `hidden` units. `cell`, such as
+    `jfed.models.recurrent.lstm_cell`, has `gates` gates and a state of `num_states` arrays: 4 and 2 for an LSTM.
     """
 
     def init(keys: nn.Keys) -> Tree:

@@ -46,12 +46,7 @@ def matrices(r: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 def forward(x: jax.Array, kernel: jax.Array) -> jax.Array:
     """Computes a convolution without padding and with strides 1.
 
-    Args:
-      x: [B, H, W, I].
-      kernel: [r, r, I, O], r a key of `POINTS`.
-
-    Returns:
-      [B, H', W', O], H' = H + 1 - r.
+    `x` [B, H, W, I] and `kernel` [r, r, I, O], r a key of `POINTS`, give [B, H', W', O] with H' = H + 1 - r.
     """
     (r, _, inputs, outputs), (high, wide) = kernel.shape, (n + 1 - kernel.shape[0] for n in x.shape[1:3])
     data, taps, output = matrices(r)
@@ -73,12 +68,7 @@ def forward(x: jax.Array, kernel: jax.Array) -> jax.Array:
 def weights(x: jax.Array, dy: jax.Array) -> jax.Array:
     """Computes the gradient of `forward` with respect to its kernel.
 
-    Args:
-      x: [B, H, W, I].
-      dy: [B, H', W', O].
-
-    Returns:
-      [r, r, I, O], r = H + 1 - H'.
+    `x` [B, H, W, I] and `dy` [B, H', W', O] give [r, r, I, O] with r = H + 1 - H'.
     """
     high, wide = dy.shape[1:3]
     data, taps, output = matrices(x.shape[1] + 1 - high)

@@ -81,10 +81,8 @@ def blind_again(values: Iterable[bytes], key: bytes) -> list[bytes]:
 def common(order: Sequence[int], own: Sequence[bytes], others: Iterable[bytes]) -> list[int]:
     """The rows of a party whose ids the other has too, in an order that is the same for both.
 
-    Args:
-      order: the row of each id in the party's first message, from `blind`.
-      own: that message, raised to both secrets.
-      others: the other party's message, raised to both secrets.
+    `own` is the party's first message and `others` that of the other party, each raised to both secrets. `order`, from
+    `blind`, is the row of each id in `own`.
     """
     theirs = set(others)
     return [row for value, row in sorted(zip(own, order, strict=True)) if value in theirs]
@@ -95,16 +93,12 @@ def join_tables(
 ) -> dict[str, Any]:
     """Joins the tables of several parties by id, for simulations: one row for each person that has a label.
 
-    No id or label may be missing, no id may occur twice in a table, and each party needs an id that has a label.
+    `parties` maps each party to its ids and their rows, [E_p, ...]; `labels` are ids and their labels, [E]. No id or
+    label may be missing, no id may occur twice in a table, and each party needs an id that has a label. Ids without a
+    label are left out. The number 101 is the same id as the text "101".
 
-    Args:
-      parties: for each party its ids and their rows, [E_p, ...]. Ids without a label are left out. The number 101 is
-        the same id as the text "101".
-      labels: ids, and the label of each, [E].
-
-    Returns:
-      A batch for `vertical.split`: each party's rows, zeros for people whom it does not know; "y"; and "present",
-      `{party: [E] bool}`.
+    Returns a batch for `vertical.split`: each party's rows, zeros for people whom it does not know; "y"; and "present",
+    `{party: [E] bool}`.
 
     >>> table = join_tables({"bank": (["ada", "eve"], np.array([[1.0], [2.0]]))}, (["eve", "joe"], np.array([0, 1])))
     >>> table["bank"].ravel().tolist(), table["present"]["bank"].tolist()
