@@ -101,10 +101,8 @@ def traced(f: Callable, *args: Any, trips: int | None = None) -> Counted:
     the same. The jaxpr does not show collectives that the compiler adds for arrays sharded without `shard_map`;
     `compiled` counts them.
 
-    Args:
-      f: a function that calls `jax.shard_map` over all axes of a mesh or an `AbstractMesh`.
-      *args: its arguments, as arrays or `jax.ShapeDtypeStruct`s.
-      trips: number of iterations of each `while` loop that sends and does not count up to a constant.
+    `f` calls `jax.shard_map` over a mesh or an `AbstractMesh`; `args` are arrays or `jax.ShapeDtypeStruct`s. `trips` is
+    the number of iterations of each `while` loop that sends and does not count up to a constant.
 
     >>> from jfed import mesh
     >>> @mesh.shard_map(mesh=mesh.make((1,)), in_specs=PartitionSpec("clients"), out_specs=PartitionSpec("clients"))
@@ -143,9 +141,8 @@ def compiled(text: str, *, trips: int | None = None) -> Counted:
     Rounds are not counted, since the compiler schedules messages.
     Numbers count with the width that the compiler gives them; XLA:CPU widens bfloat16.
 
-    Args:
-      text: `jax.jit(f).lower(x).compile().as_text()`.
-      trips: number of iterations of each loop that sends and whose text does not contain it.
+    `text` is `jax.jit(f).lower(x).compile().as_text()`. `trips` is the number of iterations of each loop that sends and
+    whose text does not contain that number.
 
     >>> from jfed import mesh
     >>> one = mesh.shard_map(mesh=mesh.make((1,)), in_specs=PartitionSpec("clients"), out_specs=PartitionSpec())

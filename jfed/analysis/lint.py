@@ -39,9 +39,7 @@ class Finding(NamedTuple):
 def check(f: Callable, *args: Any) -> list[Finding]:
     """Returns the mistakes in a program's communication, each once, without running it.
 
-    Args:
-      f: a function that calls `jax.shard_map` over a mesh or an `AbstractMesh`.
-      *args: its arguments, as arrays or `jax.ShapeDtypeStruct`s.
+    `f` calls `jax.shard_map` over a mesh or an `AbstractMesh`; `args` are arrays or `jax.ShapeDtypeStruct`s.
 
     >>> import jax, jax.numpy as jnp
     >>> from jax.sharding import PartitionSpec as P

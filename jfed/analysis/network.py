@@ -107,11 +107,8 @@ def _lattice(rows: int, columns: int, alpha: float, beta: float, wraps: tuple[bo
 def hosts(count: int, devices: int, *, inside: tuple[float, float], across: tuple[float, float]) -> Network:
     """Connects devices by a switch within each host, and hosts by one network card each.
 
-    Args:
-      count: number of hosts.
-      devices: number of devices in each host, numbered host by host.
-      inside: alpha, seconds a message, and beta, seconds a byte, within a host.
-      across: alpha and beta between hosts; the devices of a host share its network card.
+    Each of the `count` hosts has `devices` devices, numbered host by host, which share its network card. `inside` and
+    `across` are `(alpha, beta)`, in seconds a message and seconds a byte, within a host and between hosts.
     """
     _check("hosts", inside, across, count=count, devices=devices)
     n = count * devices
@@ -130,9 +127,8 @@ def hosts(count: int, devices: int, *, inside: tuple[float, float], across: tupl
 def per_link(counted: Counted, network: Network) -> dict[Hashable, int]:
     """Returns the bytes that pass over each link.
 
-    Args:
-      counted: from `count.all_reduce` or `count.traced`; XLA's own collectives have no messages to route.
-      network: a network of as many devices.
+    `counted` is from `count.all_reduce` or `count.traced`, for as many devices as the network has. XLA's own
+    collectives have no messages to route.
 
     >>> from jfed.analysis import count
     >>> from jfed.collectives import ring_all_reduce

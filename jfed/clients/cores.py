@@ -35,9 +35,8 @@ def on_cores(inner: ClientMap, cores: int) -> ClientMap:
     In a function that you compile or vectorise yourself, on accelerators, and if clients call back to the host, the
     cores' clients train one core after another, with the same result.
 
-    Args:
-      inner: the client map each core runs, such as `lanes(1)`.
-      cores: n. The order of additions depends on it, and so do the last bits of the result.
+    Each core runs the client map `inner`, such as `lanes(1)`. The order of additions depends on the number of `cores`,
+    and so do the last bits of the result.
     """
     _validate.at_least_one("on_cores", "cores", cores, "os.cpu_count() is usual")
 

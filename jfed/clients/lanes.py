@@ -37,10 +37,9 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
 
     Reverse-mode differentiation through it is not defined; use `vectorised(max_steps=...)`.
 
-    Args:
-      width: lanes, L. More keep an accelerator busier and need more memory; one is usually best on a
-        CPU, for the clients of each core (`on_cores`). "auto" takes as many as fit a core's cache or an accelerator's
-        fast memory. `jfed.clients.explain` measures what each width costs.
+    More lanes, L = `width`, keep an accelerator busier and need more memory; on a CPU one for each core (`on_cores`) is
+    usually best. "auto" takes as many as fit a core's cache or an accelerator's fast memory. `jfed.clients.explain`
+    measures what each width costs.
     """
     if width != "auto":
         _validate.at_least_one("lanes", "width", width, "a good start is 16, and 'auto' goes by the model")
@@ -153,10 +152,9 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
     This is the reference for every other client map, and can be differentiated. Memory is C models; time is C times the
     longest client's steps.
 
-    Args:
-      max_steps: a static bound on local steps. With it the map is a scan and can be differentiated in
-        reverse; without it the longest client decides, at run time. It must not be below the
-        longest client's steps: where those are traced, a longer client would be cut short.
+    With `max_steps`, a static bound on local steps, the map is a scan and can be differentiated in reverse; without it
+    the longest client decides, at run time. The bound must not be below the longest client's steps: if those are
+    traced, a longer client is cut short.
     """
     if max_steps is not None:
         _validate.at_least_one("vectorised", "max_steps", max_steps, "leave it out to run every client to its end")

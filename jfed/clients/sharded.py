@@ -34,10 +34,7 @@ def sharded(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap
     Other axes of the mesh are the compiler's: the devices that share a place along `axis` train a client
     together, each on its part of whatever is split over them (`jfed.parallel.split_model`).
 
-    Args:
-      mesh: from `jfed.mesh.make`; may span processes.
-      inner: the client map each device runs, such as `lanes(16)`.
-      axis: name of the mesh axis that clients are assigned along.
+    `mesh`, from `jfed.mesh.make`, may span processes. Each device runs the client map `inner`, such as `lanes(16)`.
     """
     n = meshes.devices_along("sharded", mesh, axis)
 
@@ -115,14 +112,9 @@ def stationary(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Client
 def _in_blocks(
     inner: ClientMap, mesh: Mesh, axis: str, *, specs: Tree | None = None, handles: tuple[str, ...] | None = None
 ) -> ClientMap:
-    """Runs `inner` on each device for its block of the cohort.
+    """Runs `inner` on each device for its block of the cohort, which is split along `axis`.
 
-    Args:
-      inner: the client map.
-      mesh: the devices.
-      axis: the mesh axis along which clients are split.
-      specs: how `shared` lies on the devices; by default all of it is on each.
-      handles: the axes that do not belong to the compiler, by default all.
+    `specs` shard `shared`, by default not at all. `handles` are the axes not left to the compiler, by default all.
     """
     specs = P() if specs is None else specs
 
@@ -140,8 +132,7 @@ def _in_blocks(
 def assign(clients: Cohort, devices: int) -> tuple[Cohort, jax.Array]:
     """Assigns clients to devices as `deal` does.
 
-    Returns:
-      The slots of all devices, each with a client or absent, and the slot [C] of each client.
+    Returns the slots of all devices, each with a client or absent, and the slot [C] of each client.
     """
     count = clients.ids.shape[0]
     slots = min(2 * -(-count // devices), count)  # of a device
@@ -156,13 +147,8 @@ def assign(clients: Cohort, devices: int) -> tuple[Cohort, jax.Array]:
 def deal(steps: jax.Array, devices: int, slots: int) -> jax.Array:
     """Assigns clients to devices, longest first, each to the one with the fewest steps so far; 0 steps count as 1.
 
-    Args:
-      steps: [C] int32, local steps of each client.
-      devices: n, at least 1.
-      slots: clients a device may be assigned; `devices * slots` must be at least C.
-
-    Returns:
-      [C] int32: the slot of each client, device d having the slots `d * slots + [0, slots)`.
+    Maps local steps [C] to slots [C], both int32; device d has the slots `d * slots + [0, slots)`. `devices` must be at
+    least 1, and `devices * slots` at least C.
 
     >>> print(deal(jnp.array([1, 9, 4, 4]), devices=2, slots=3))
     [5 0 3 4]

@@ -74,12 +74,8 @@ def explain(
     `predicted_bytes`, temporaries and results of the compiled program; and `peak_growth_bytes`, by how
     much running it raised the highest memory seen: of the device if it reports memory, else of the process.
 
-    Args:
-      work: what a client does.
-      params: the model.
-      cohort: from a sampler or `core.make_cohort`; may not be traced.
-      widths: numbers of lanes to try beside the automatic one; those above the number of clients are left out.
-      repeats: timed runs of each, after one that compiles.
+    It tries the automatic width and those of `widths` that are not above the number of clients. Each is timed `repeats`
+    times, after one run that compiles. `cohort`, from a sampler or `core.make_cohort`, must not be traced.
 
     >>> from jfed import core, local
     >>> work = local.gradient(lambda w, x, key: (w - x) ** 2, chunk_size=1)

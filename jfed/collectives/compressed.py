@@ -53,9 +53,8 @@ def gathered(compressor: optax.GradientTransformation) -> AllReduce:
 
     On the wire: b(d) bytes from each device to each of n - 1 others.
 
-    Args:
-      compressor: a link of `jfed.compress` without state, or an `optax.chain` of several; wrap it in `over_tree` to
-        compress the model as one vector.
+    `compressor` is a link of `jfed.compress` without state, or an `optax.chain` of several; wrap it in `over_tree` to
+    compress the model as one vector.
 
     >>> from jfed import compress
     >>> total = gathered(compress.scaled_sign())

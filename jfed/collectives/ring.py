@@ -60,8 +60,7 @@ def scattered(
 ) -> list[jax.Array]:
     """Reduce-scatters one or two vectors of chunks, [size, ...] each, on a ring, the second in reverse direction.
 
-    Returns:
-      For each vector, the sum of the chunk whose index is this device's position, [...].
+    Returns for each vector the sum of the chunk whose index is this device's position, [...].
     """
     place = ring.place(axis_name)
 

@@ -131,13 +131,10 @@ def encode(
 ) -> dict[str, jax.Array]:
     """Codes an array: returns packed codes under `"codes"`, uint8, and its statistics, each [groups] float32.
 
-    Args:
-      x: any shape.
-      per: the group that shares statistics: None for the array, "row", or the length of a block.
-      width: bits of a code.
-      statistics: maps [..., B] to numbers [..., 1].
-      code: `(numbers [..., B], statistics [..., 1], noise [..., B]) -> codes`, uint8 below 2^width.
-      noise: `(shape, first) -> ` uniform numbers in [0, 1), from number `first` on; None if `code` uses none.
+    `x` has any shape. A group shares statistics: `per` is None for the array, "row", or the length of a block.
+    `statistics` maps a group [..., B] to numbers [..., 1], and `code(numbers [..., B], statistics, noise [..., B])`
+    returns uint8 codes of `width` bits. `noise(shape, first)` returns uniform numbers in [0, 1), from number `first`
+    on; it is None if `code` uses none.
     """
     flat, g = x.reshape(-1).astype(jnp.float32), group(width)
     whole = statistics(flat[None]) if per is None else None

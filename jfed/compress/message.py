@@ -177,7 +177,7 @@ def operator(
         if shares and round is None:
             raise ValueError(f"{name}(...).update(round=None): all senders share random numbers; pass round=.")
         message = compressed(updates, key, round)
-        # Arrays that are sent unchanged stay as they are: JAX would cut numpy's int64 to 32 bits.
+        # Arrays that are sent unchanged are not converted: JAX would cut numpy's int64 to 32 bits.
         return jax.tree.map(lambda x, sent: sent if is_encoded(sent) else x, updates, message, is_leaf=_as_one), state
 
     return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)

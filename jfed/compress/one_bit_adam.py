@@ -6,7 +6,7 @@ the gradient, and is compressed with error feedback twice: by each worker, and a
 
 There is no server: as in a two-shot all-reduce, every worker is the server of one chunk of the model.
 
-Notation of the paper: m the momentum, v the variance, delta a compression error. n workers, d numbers of the model,
+Notation of the paper: m the momentum, v the variance, delta a compression error. n workers, d parameters,
 c = ceil(d / n) of a chunk.
 """
 

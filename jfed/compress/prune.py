@@ -60,10 +60,8 @@ def prune(
     be larger, since a pruned weight stays zero even if the schedule falls. Of equal weights the last are pruned first,
     and at least one weight is left.
 
-    Args:
-      sparsity: the fraction of zeros, in [0, 1), or a schedule of it, such as `cubic`.
-      every: updates between prunings; the mask does not change in between.
-      which: `params -> ` a tree of bools that selects the leaves to prune.
+    `sparsity` is a fraction in [0, 1), or a schedule such as `cubic`. The mask changes only once in `every` updates.
+    `which(params)` returns a tree of bools that selects the leaves to prune.
 
     >>> half = prune(0.5)
     >>> w = jnp.array([[1.0, -3.0], [2.0, 0.5]])

@@ -45,11 +45,9 @@ def quantize(
 
     On the wire: b d bits, and 64 bits a group.
 
-    Args:
-      bits: b, 1 to 8.
-      rounding: `"stochastic"`, which needs `key` at `update`, or `"nearest"`.
-      per: the groups: None is the whole array, `"row"` each row along the last axis, a number the length of blocks.
-        Statistics of short groups take more bits than they save.
+    `bits` is b. Stochastic rounding needs `key` at `update`. `per` sets the groups: None is the whole array, `"row"`
+    each row along the last axis, a number the length of blocks. Statistics of short groups take more bits than they
+    save.
 
     >>> from jfed.compress import decode
     >>> nearest = quantize(2, rounding="nearest")
@@ -102,11 +100,9 @@ def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> 
 
     On the wire: `ceil(log2(2 s + 1))` bits a number and 32 a group; `lossless.encode` shortens them further.
 
-    Args:
-      levels: s, 1 to 127; 1, 3, 7, 15 ... use all codes of 2, 3, 4, 5 ... bits.
-      norm: divisor of magnitudes: `"l2"`, the Euclidean norm, as in the paper's analysis, or `"max"`, the largest
-        magnitude, as in its experiments.
-      per: groups with a norm of their own, see `quantize`.
+    `levels` is s, 1 to 127; 1, 3, 7, 15 ... use all codes of 2, 3, 4, 5 ... bits. Magnitudes are divided by `norm`:
+    `"l2"`, the Euclidean norm, as in the paper's analysis, or `"max"`, the largest magnitude, as in its experiments.
+    `per` sets the groups with a norm of their own, as in `quantize`.
 
     >>> signs = qsgd(1)
     >>> message, _ = signs.update(jnp.array([3.0, -4.0]), signs.init(jnp.zeros(2)), key=jax.random.key(0))

@@ -33,7 +33,7 @@ def rotate(
     Guarantees:
       * Orthogonal: lengths and inner products are preserved. With shared signs it is linear: the sum of messages
         decodes to the sum of updates.
-      * The number of elements stays the same. An array is cut into equal blocks, and the rest into powers of two.
+      * The number of elements stays the same.
 
     On the wire: the rotated numbers, which later links compress, and a seed of 64 bits.
 

@@ -38,11 +38,9 @@ def top_k(
 
     On the wire: k values, and k (floor(log2 d) + 1) or d bits of positions. Later links compress the values.
 
-    Args:
-      fraction: k / d, in (0, 1]; at least one number is kept.
-      block: keeps that fraction in each block of so many numbers, not in the whole array. The last block is padded
-        with zeros and has as many slots as the others.
-      method: `"exact"`, or `"sampled"`, which is faster for millions of numbers.
+    `fraction` is k / d, in (0, 1]; at least one number is kept. With `block`, that fraction is kept in each block of so
+    many numbers; the last block is padded with zeros and has as many slots as the others. `method="sampled"` is faster
+    for millions of numbers.
 
     >>> halves = top_k(0.5)
     >>> message, _ = halves.update(jnp.array([1.0, -3.0, 2.0, 0.0]), halves.init(jnp.zeros(4)))

@@ -160,10 +160,8 @@ def _average_then_descend(
 ) -> tuple[Tree, Tree, Tree, Tree]:
     """Averages the models of peers i and j, then descends the gradient of i from their mean.
 
-    A peer without a partner has j = i. `found` is the result of `of_peers` for i.
-
-    Returns:
-      All models with the running statistics that i measured, the mean, the new model of i, and its optimizer state.
+    A peer without a partner has j = i. `found` is the result of `of_peers` for i. Returns all models with the running
+    statistics that i measured, the mean, the new model of i, and its optimizer state.
     """
     g, sound, loss = found
     x, inner = now.params, now.optimizer

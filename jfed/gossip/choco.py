@@ -34,14 +34,12 @@ def choco(
     absent, is therefore ignored by all receivers, and its sender's public copy stays as it was. (Peers confirm what
     they received before they use it.)
 
-    Args:
-      work: as in `dpsgd`.
-      topology: static, undirected.
-      compressor: any of `jfed.compress`, without error feedback, which this method has itself. It receives `key`, the
-        peer's own, and `round`, and may have state.
-      step_size: gamma, in (0, 1]; the more the compressor leaves out, the smaller it must be. `choco_step_size` gives a
-        safe value, many thousand times smaller than a tuned one.
-      **options: those of `decentralised`.
+    The topology is static and undirected. `compressor` is any of `jfed.compress` without error feedback, which this
+    method has itself; it receives the peer's own `key` and `round`, and may have state. `work` is as in `dpsgd`, and
+    options are those of `decentralised`.
+
+    `step_size` is gamma, in (0, 1]; the more the compressor leaves out, the smaller it must be. `choco_step_size` gives
+    a safe value, many thousand times smaller than a tuned one.
     """
     return _choco("choco", work, topology, compressor, step_size, options)
 
@@ -59,10 +57,8 @@ def choco_gossip(
 def choco_step_size(topology: graph.Topology, *, quality: float) -> float:
     """The step size for which CHOCO provably converges (Theorem 2): linearly, at a rate of `delta^2 omega / 82`.
 
-    Args:
-      topology: static, undirected.
-      quality: omega, in (0, 1]: the compressor leaves out at most a fraction 1 - omega of the squared norm; k / d for
-        `top_k` and `random_k`.
+    The topology is static and undirected. `quality` is omega, in (0, 1]: the compressor leaves out at most a fraction
+    1 - omega of the squared norm. It is k / d for `top_k` and `random_k`.
 
     >>> from jfed.gossip.topology import complete
     >>> round(choco_step_size(complete(4), quality=1.0), 4)

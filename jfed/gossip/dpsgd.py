@@ -24,11 +24,9 @@ def dpsgd(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     Gradients are taken at the models before averaging. On the complete graph too it therefore differs from synchronous
     data-parallel SGD, which the other two orders are.
 
-    Args:
-      work: `local.sgd(...)` for local steps, or `local.stochastic_gradient(...)` for one gradient a round that
-        `optimizer` descends.
-      topology: rows must add up to 1; if columns do not, peers agree on a weighted mean.
-      **options: those of `decentralised`: `optimizer`, `client_map`, `mixing`, `lost`.
+    `work` is `local.sgd(...)` for local steps, or `local.stochastic_gradient(...)` for one gradient a round that
+    `optimizer` descends. The topology's rows must add up to 1; if its columns do not, peers agree on a weighted mean.
+    Options are those of `decentralised`: `optimizer`, `client_map`, `mixing`, `lost`.
 
     >>> import jax, jax.numpy as jnp, optax
     >>> from jfed import core, local

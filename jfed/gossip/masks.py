@@ -43,9 +43,8 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
     With S neighbours, each message needs S - 1 masks, so a peer draws S (S - 1) D numbers a round. Do not use it with
     epidemic methods: only some of the possible neighbours send, so messages are always missing.
 
-    Args:
-      mixing: brings the messages: `mix.sparse()`, `mix.on_mesh(...)`.
-      bound: the largest magnitude of a parameter. Larger ones are sent as the bound, and a NaN as 0.
+    `mixing`, `mix.sparse()` or `mix.on_mesh(...)`, carries the messages. `bound` is the largest magnitude of a
+    parameter: larger ones are sent as the bound, and a NaN as 0.
 
     Raises:
       ValueError: with a topology in which a peer has exactly one neighbour, whose model it would see; when traced, if

@@ -32,14 +32,11 @@ def quasi_global(
 ) -> Algorithm:
     """Decentralised SGD (adapt then combine) with quasi-global momentum; it sends no extra bytes.
 
-    Args:
-      work: as in `dpsgd`, usually one gradient a round.
-      topology: rows must add up to 1.
-      learning_rate: eta; it may be traced.
-      momentum: beta, in [0, 1).
-      buffer_momentum: mu, in [0, 1); by default beta.
-      nesterov: whether to look ahead, as in the paper's experiments.
-      **options: those of `decentralised` except `optimizer`, which this replaces.
+    `learning_rate` is eta, and may be traced. `momentum` is beta and `buffer_momentum` is mu, by default beta; both are
+    in [0, 1). The paper's experiments look ahead, `nesterov=True`.
+
+    `work` is as in `dpsgd`, usually one gradient a round, and the topology's rows must add up to 1. Options are those
+    of `decentralised` except `optimizer`, which this method replaces.
     """
     where = "quasi_global"
     mu = momentum if buffer_momentum is None else buffer_momentum

@@ -59,11 +59,9 @@ def robust(
 
     All messages of a round are in memory at once: S times the models of all peers.
 
-    Args:
-      mixing: brings the messages: `mix.sparse()`, `mix.on_mesh(...)`.
-      rule: `clipped(radius)`, `clipped_adaptive(...)`, `from_aggregator(aggregator)` or your own.
-      byzantine: ids of the Byzantine peers.
-      attack: computes their messages.
+    `mixing`, `mix.sparse()` or `mix.on_mesh(...)`, carries the messages. `rule` is `clipped(radius)`,
+    `clipped_adaptive(...)`, `from_aggregator(aggregator)` or your own. `attack` computes the messages of the peers
+    whose ids are in `byzantine`.
 
     Raises:
       ValueError: when traced, by a method that mixes changes instead of models, as `choco` does, or reads single
@@ -142,8 +140,7 @@ def clipped_adaptive(byzantine_weight: float) -> Rule:
     that excludes even the nearest, the radius is 0. If the weight of Byzantine peers is at most delta_max, then one
     that is farther away than all honest peers has no influence on the radius.
 
-    Args:
-      byzantine_weight: delta_max, in (0, 1]: the largest total weight of Byzantine messages at any peer.
+    `byzantine_weight` is delta_max, in (0, 1]: the largest total weight of Byzantine messages at any peer.
     """
     tiny = float(np.finfo(np.float32).tiny)
     cure = "it is the total weight of Byzantine messages at one peer"

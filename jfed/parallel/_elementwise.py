@@ -29,14 +29,10 @@ class _Sum(NamedTuple):
 def on_parts(program: ClosedJaxpr, given: Sequence[Any], *, sums: bool = False) -> list[Any] | None:
     """Evaluates an elementwise program on arrays of other shapes than it was traced for; None if it is not elementwise.
 
-    Args:
-      program: a traced function.
-      given: for each argument an array of any shape, a number, or None if no result may depend on it. Equal operations
-        on the same array run once, so all rows of a stack can be given as the stack.
-      sums: also evaluate sums over all arrays, such as the square of the model's norm.
-
-    Returns:
-      Arrays of the shapes given; numbers for results that depend on no array.
+    `given` has for each argument an array of any shape, a number, or None if no result may depend on it. Results have
+    the shapes given, or are numbers if they depend on no array. Equal operations on the same array run once, so all
+    rows of a stack can be given as the stack. With `sums`, it also evaluates sums over all arrays, such as the square
+    of the model's norm.
 
     >>> program = jax.make_jaxpr(lambda x, y: [x + 1, jnp.zeros(3)])(jnp.ones(3), jnp.ones(3))
     >>> print(*on_parts(program, [jnp.ones((1, 2)), None]))

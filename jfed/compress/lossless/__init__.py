@@ -46,15 +46,13 @@ __all__ = [
 def encode(message: Tree, *, levels: Literal["entropy", "elias"] = "entropy") -> bytes:
     """Encodes a message to bytes, which `decode` turns back into the same message, bit for bit.
 
-    Args:
-      message: a compressor's message of one update, with or without `Encoded` nodes. Positions and packed codes of a
-        message that is batched by `vmap` are written unchanged.
-      levels: code for the levels of `qsgd` and `terngrad`. `"elias"` is QSGD's own: the gaps between nonzeros, their
-        signs, and their levels in Elias' omega code. `"entropy"` is shorter from some dozens of bytes on.
+    `message` is a compressor's message of one update, with or without `Encoded` nodes. The bytes are a checksum of 4
+    bytes; Golomb codes of positions; packed codes, entropy-coded if that is shorter; codes of 8 and 16 bits the same
+    way, byte by byte; all other arrays unchanged. If `vmap` batched the message, positions and packed codes are
+    unchanged too.
 
-    Returns:
-      A checksum of 4 bytes; Golomb codes of positions; packed codes, entropy-coded if that is shorter; codes of 8 and
-      16 bits the same way, byte by byte; all other arrays unchanged.
+    `levels` is the code for the levels of `qsgd` and `terngrad`. `"elias"` is QSGD's own: the gaps between nonzeros,
+    their signs, and their levels in Elias' omega code. `"entropy"` is shorter from some dozens of bytes on.
 
     >>> from jfed import compress
     >>> largest = compress.ternary(0.01)

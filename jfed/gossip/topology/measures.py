@@ -84,12 +84,8 @@ def contraction(topology: Topology) -> float:
 def mixing_time(topology: Topology, epsilon: float = 1e-3) -> int | float:
     """Mixing time: the rounds after which the consensus distance is at most epsilon times the first, for any models.
 
-    Args:
-      topology: rows and columns must add up to 1. One that changes takes several matrices [n, n], however large.
-      epsilon: in [1e-12, 1].
-
-    Returns:
-      Rounds, 0 for a single peer; `math.inf` if the distance never becomes so small.
+    It is 0 for a single peer, and `math.inf` if the distance never becomes so small. `epsilon` is in [1e-12, 1]. The
+    topology's rows and columns must add up to 1; one that changes takes several matrices [n, n], however large n is.
 
     >>> from jfed.gossip import topology
     >>> print(mixing_time(topology.ring(16)), mixing_time(topology.one_peer_exponential(16)))

@@ -14,8 +14,8 @@ Source: Liu et al. 2023 (arXiv:2310.01889), rings; Milakov and Gimelshein 2018 (
 Dao 2023 (arXiv:2307.08691), the backward pass; Brandon et al. 2023 (arXiv:2311.09431), balance; Grattafiori et al. 2024
 (arXiv:2407.21783), section 3.3.2, the zigzag; Jacobs et al. 2023 (arXiv:2309.14509), all to all.
 
-Every function takes queries, keys and values [b, t, N, D] of this device's tokens, of which consecutive devices have
-consecutive ones, and returns an array like the queries; scores and sums are always float32. With `axis_name=None` there
+Every function takes queries, keys and values [b, t, N, D] of this device's tokens, and returns an array like the
+queries; consecutive devices have consecutive tokens. Scores and sums are always float32. With `axis_name=None` there
 is one device.
 
 Notation: b examples of T tokens, s devices, t = T / s tokens of each, N heads of D numbers.

@@ -36,10 +36,8 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
       * A device holds only its part, between rounds and within them, unless an operation needs a whole leaf: sorting or
         factoring one, as `compress.top_k` and `power_sgd` do, gathers that leaf.
 
-    Args:
-      algorithm: its `params(state)` must have the shapes of the params it is given.
-      mesh: from `jfed.mesh.make`; may span processes, which all call `init` with equal params.
-      specs: a tree like params, of `PartitionSpec`s.
+    `specs` is a tree like params, of `PartitionSpec`s. `algorithm.params(state)` must have the shapes of the params
+    given to `init`. `mesh`, from `jfed.mesh.make`, may span processes, which all call `init` with equal params.
 
     >>> import optax
     >>> from jfed import algorithms, local

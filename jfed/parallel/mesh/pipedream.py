@@ -49,13 +49,9 @@ def pipedream(
     Guarantees:
       * With one stage it equals training on one microbatch after another.
 
-    Args:
-      model: such as `transformer(...)`.
-      optimizer: an elementwise one that treats all blocks equally, such as sgd and adam. Embedding, blocks and head
-        each have a state of their own, for a device's part.
-      mesh: with an axis "pipe", and others of `layered.AXES`.
-      microbatches: m, of B / m examples each.
-      recompute: keep a stage's input only, and compute the rest again, with the stashed weights.
+    Arguments are as in `on_mesh`, but the mesh needs an axis "pipe", and `optimizer` must be elementwise and treat all
+    blocks equally, as sgd and adam do. Embedding, blocks and head each have an optimizer state of their own, for a
+    device's part. Each of the m microbatches has B / m examples. `recompute` uses the stashed weights.
 
     >>> from jfed import mesh
     >>> from jfed.parallel import transformer

@@ -48,17 +48,11 @@ def diloco(
     `round(state, batch, key)`: leaves of the batch are [n H b, ...], worker by worker and step by step. Metrics:
     `"loss"`, the mean over all steps.
 
-    Args:
-      loss: `(params, batch, key) -> [b]`, or their mean, or a pair `(total, count)` as in `data_parallel`. Each step
-        uses a batch of the worker's own, whose examples may influence each other; averages weight all steps and workers
-        equally.
-      inner: each worker's optimizer; AdamW in the paper.
-      outer: steps by the mean of `params - new params`; by default the paper's, SGD of rate 0.7 with Nesterov momentum
-        0.9.
-      workers: a mesh, or a number of workers to simulate.
-      steps: H; 500 in the paper.
-      all_reduce: as in `data_parallel`, of the changes.
-      uplink: as in `data_parallel`, of the changes.
+    Each worker takes H = `steps` steps with the optimizer `inner`; the paper takes 500 with AdamW. `outer` steps by the
+    mean of `params - new params`; by default it is the paper's, SGD of rate 0.7 with Nesterov momentum 0.9.
+
+    Other arguments are those of `data_parallel`; `all_reduce` and `uplink` apply to the changes. Each step uses a batch
+    [b] of the worker's own, whose examples may influence each other; averages weight all steps and workers equally.
 
     >>> method = diloco(lambda w, x, key: (w - x) ** 2 / 2, inner=optax.sgd(0.5), workers=2, steps=2)
     >>> state, _ = jax.jit(method.round)(method.init(0.0), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))

@@ -60,18 +60,12 @@ def zero1(
     Sent by a worker: 2 k (n - 1) / n bytes a step on a ring; with an optimizer that is not elementwise also the model,
     the gradient and the optimizer's state. `clip_norm` sends one number.
 
-    Args:
-      loss: as in `data_parallel`.
-      optimizer: any optax optimizer; it is also given `value`, the loss. To clip, take `clip_norm`: with
-        `optax.clip_by_global_norm` every worker gathers the whole state in every step.
-      workers: a mesh, or a number of workers to simulate.
-      reduce_scatter: `(x, axis_name)`, leaves [n, ...] to [...], such as `jfed.collectives.ring_reduce_scatter`; by
-        default JAX's own.
-      all_gather: `(x, axis_name)`, leaves [...] to [n, ...]; by default JAX's own.
-      accumulate: m.
-      clip_norm: the largest norm of the whole model's gradient, as by `optax.clip_by_global_norm` before the optimizer;
-        None clips nothing.
-      separate: as in `data_parallel`.
+    `loss`, `optimizer`, `workers`, `accumulate` and `separate` are those of `data_parallel`. `clip_norm`, if given,
+    bounds the norm of the whole model's gradient before the optimizer. Prefer it to the equivalent
+    `optax.clip_by_global_norm`, with which every worker gathers the whole state in every step.
+
+    `reduce_scatter(x, axis_name)`, such as `jfed.collectives.ring_reduce_scatter`, maps leaves [n, ...] to [...], and
+    `all_gather(x, axis_name)` maps [...] to [n, ...]; both are by default JAX's own.
 
     >>> method = zero1(lambda w, x, key: jnp.sum((w[None] - x) ** 2, 1) / 2, optax.adam(0.5), workers=2)
     >>> state, _ = jax.jit(method.round)(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))

@@ -60,11 +60,10 @@ def simulated(duration: Duration, bound: int | None = None) -> Arrivals:
     The duration of a worker's i-th gradient does not depend on the order of arrival: with one key, methods with
     different bounds see the same speeds.
 
-    Args:
-      duration: seconds from a worker's fetch to the arrival of its gradient (`jfed.availability`). It is called with a
-        cohort whose ids are the workers' numbers, with one step and one example each. Negative values count as 0, and
-        NaN as infinite: the worker never arrives. Once no worker arrives, `seconds` are infinite and the model is NaN.
-      bound: s; None for no bound.
+    `bound` is s, or None for no bound. `duration` (`jfed.availability`) gives the seconds from a worker's fetch to the
+    arrival of its gradient. It is called with a cohort whose ids are the workers' numbers, with one step and one
+    example each. Negative values count as 0, and NaN as infinite: the worker never arrives. Once no worker arrives,
+    `seconds` are infinite and the model is NaN.
 
     >>> from jfed import availability
     >>> slow_and_fast = availability.per_step([1.0, 0.25])

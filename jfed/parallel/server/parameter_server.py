@@ -137,18 +137,12 @@ def run_worker(
 ) -> int:
     """Runs a worker: computes gradients for the parameter server at `address` until training ends.
 
-    Args:
-      loss: `(params, batch, key) -> [B]`, or another as in `asynchronous`.
-      params: arrays of the model's shapes and dtypes; the values come from the server.
-      examples: the data from which `batch` draws; the same for all workers, if the run is to be replayed.
-      batch: `(examples, key, worker) -> batch`, as in `asynchronous`.
-      address: the server's `(host, port)`.
-      authkey: the secret shared with it.
-      worker: its number, from 0.
-      timeout: seconds to wait for the server to listen, and then for each of its messages.
+    `worker` is its number, from 0. `loss` and `batch` are those of `asynchronous`; `batch` draws from `examples`, which
+    must be the same for all workers if the run is to be replayed. `params` gives only shapes and dtypes; the values
+    come from the server. `address` and `authkey` are those of `run_server`.
 
-    Returns:
-      The number of its gradients that the server used.
+    It waits `timeout` seconds for the server to listen, and then for each of its messages. Returns the number of its
+    gradients that the server used.
 
     Raises:
       ConnectionError: if there is no such server, it rejects the worker, or the connection is lost.
