@@ -91,13 +91,8 @@ def among(devices: Sequence[int] | set[int], axis_name: str | tuple[str, ...]) -
 def joined(f: Callable[[jax.Array], jax.Array], tree: Tree, *, lead: int = 0) -> Tree:
     """Applies `f` to all leaves of one dtype as one array.
 
-    Args:
-      f: maps [*lead, d] to [*any, d]; it must be elementwise along the last axis.
-      tree: leaves [*lead, ...]; of empty ones only the leading axes change.
-      lead: leading axes that leaves share.
-
-    Returns:
-      Leaves [*any, ...].
+    The leaves, [*lead, ...], share their first `lead` axes and become [*any, ...]; of empty ones only these axes
+    change. `f` maps [*lead, d] to [*any, d] and must be elementwise along the last axis.
     """
     leaves, structure = jax.tree.flatten(tree)
     leaves = [jnp.asarray(x) for x in leaves]

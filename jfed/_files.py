@@ -44,8 +44,7 @@ def located(path: str | os.PathLike) -> Path:
 def opened(path: Path) -> Iterator[Any]:
     """Opens a file, and decompresses gzip, bzip2, xz and lzma, which are recognised by their first bytes.
 
-    Yields:
-      A binary file; an `io.BufferedReader` if it is not compressed.
+    Yields a binary file; an `io.BufferedReader` if it is not compressed.
 
     Raises:
       OSError: if the file cannot be opened.

@@ -63,16 +63,12 @@ _known: dict[int, bool] = {}  # answers, by the hash of the question
 def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tree, *rest: Tree) -> bool:
     """Whether examples of the batch influence each other in `function(params, batch, *rest)`.
 
-    Args:
-      function: returns a tree of arrays. Row i of one of shape [B, ...] may depend on example i alone; any other must
-        be a sum or mean over examples, plus what does not depend on the batch.
-      params: arrays, tracers or `jax.ShapeDtypeStruct`s; of all arguments only shapes and dtypes are used.
-      batch: leaves [B, ...].
-      *rest: further arguments, such as a key.
+    `function` returns a tree of arrays. Row i of an array [B, ...] may depend on example i alone; any other array must
+    be a sum or mean over examples, plus terms that do not depend on the batch. `batch` has leaves [B, ...], and `rest`
+    may hold a key. Only shapes and dtypes are used, so arguments may be tracers or `jax.ShapeDtypeStruct`s.
 
-    Returns:
-      True only if numbers showed an influence. False too where the function fails on made-up numbers, returns none that
-      are finite, has side effects, or has more than 10^8 parameters.
+    The result is True only if numbers showed an influence. It is False too if the function fails on made-up numbers,
+    returns none that are finite, has side effects, or has more than 10^8 parameters.
 
     >>> influence_each_other(lambda w, x: x * w, 1.0, jnp.ones(4))
     False

@@ -74,14 +74,10 @@ def is_key(x: Any) -> bool:
 
 
 def with_own_keys(state: Tree, key: jax.Array) -> Tree:
-    """The state of one client's optimizer or uplink, with keys of its own in place of those that it holds.
+    """The state of one client's optimizer or uplink, with its keys replaced by the client's own.
 
     Links such as `optax.add_noise` keep a key in their state. All clients start from one state, so they would draw the
-    same noise, which does not average out.
-
-    Args:
-      state: of the client.
-      key: of the client and the round.
+    same noise, which does not average out. `key` is that of the client and the round.
 
     >>> held = {"a": jax.random.key(0), "b": jax.random.key(0), "count": 3, "many": jax.random.split(jax.random.key(0))}
     >>> own = with_own_keys(held, jax.random.key(1))

@@ -111,8 +111,7 @@ def gaps(values: Any) -> np.ndarray:
 def ids(where: str, values: Iterable[Hashable], rows: Sequence[int] | None = None) -> list[Hashable]:
     """Returns one spelling of each id: 101, 101.0 and "101" are the same.
 
-    Raises:
-      ValueError: if an id is missing; `rows` gives the rows' numbers.
+    A missing id is an error, whose message takes the row's number from `rows`.
 
     >>> ids("f", [101.0, b"ann", (1, "a")])
     ['101', 'ann', (1, 'a')]

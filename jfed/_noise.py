@@ -55,7 +55,7 @@ def signs(words: jax.Array, d: int) -> jax.Array:
 
 
 def seeded(seed: int | jax.Array) -> np.uint32 | jax.Array:
-    """A whole number of any size as 32 bits; a `TypeError` if it is none. One that is traced is taken as it is."""
+    """A whole number of any size as 32 bits; a `TypeError` if it is none. One that is traced is returned unchanged."""
     if isinstance(seed, jax.Array):
         return seed.astype(jnp.uint32)
     return np.uint32(operator.index(seed) % 2**32)

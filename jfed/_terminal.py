@@ -23,13 +23,8 @@ def progress(
     Yields `advance(n=1, **metrics)`. Metrics may be arrays on a device: they are fetched only when
     shown, so that dispatch stays ahead.
 
-    Args:
-      total: how many units make the whole.
-      description: a word or two.
-      start: units done before, as in a resumed run; they do not count for the rate.
-      unit: what is counted.
-      seconds: between plain lines.
-      writer: False shows nothing; pass `run.writer`.
+    Of `total` units, `start` were done before, as in a resumed run; they do not count for the rate. `description` is a
+    word or two, and plain lines are `seconds` apart. `writer=False` shows nothing; pass `run.writer`.
 
     >>> with progress(200, "FedAvg", writer=False) as advance:
     ...     advance(10, loss=0.31)

@@ -177,7 +177,7 @@ class Line(Connection):
 
 
 def join(where: str, address: tuple[str, int], authkey: bytes, timeout: float, hello: tuple[int, float, bytes]) -> Line:
-    """Joins a server as the member with the number `hello[0]`; the server is also told the rest of `hello`.
+    """Joins a server as the member with the number `hello[0]`; it also sends the server the rest of `hello`.
 
     Waits `timeout` seconds until the server listens, even if it restarts meanwhile, and then for each of its messages.
 
@@ -295,7 +295,7 @@ class Members:
     def _accept(self, door: socket.socket) -> None:
         while self._door is not None:
             with contextlib.suppress(OSError):
-                # A thread for each, so that none waits for a stranger that says nothing.
+                # A thread for each, so that none waits for a stranger that sends nothing.
                 threading.Thread(target=self._let_in, args=(door.accept()[0],), daemon=True).start()
 
     def _let_in(self, plug: socket.socket) -> None:

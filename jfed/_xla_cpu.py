@@ -75,11 +75,8 @@ def is_finite(x: jax.Array) -> jax.Array:
 def computed_once(x: jax.Array) -> jax.Array:
     """Returns `x` behind an integer remainder, so that XLA:CPU computes it once.
 
-    Args:
-      x: floats, or unsigned integers in which the highest bit is not the only one set.
-
-    Returns:
-      x, except that -0.0 becomes 0.0; its derivative is 0.
+    `x` holds floats, or unsigned integers in which the highest bit is not the only one set. -0.0 becomes 0.0, and the
+    derivative is 0.
     """
     if not APPLIED:
         return jax.lax.stop_gradient(x)
@@ -91,12 +88,8 @@ def computed_once(x: jax.Array) -> jax.Array:
 def after(x: jax.Array, tree: Tree) -> jax.Array:
     """Returns `x`, which a CPU computes only after the leaves of `tree`.
 
-    Args:
-      x: [...] floats.
-      tree: what to wait for; only for leaves of floats, placed on devices as `x` is.
-
-    Returns:
-      x, bit for bit; its derivative is 0.
+    `x` holds floats and stays the same bit for bit; the derivative is 0. It waits only for leaves of floats that are
+    placed on devices as `x` is.
     """
 
     def waiting(x: jax.Array, leaves: list[jax.Array]) -> jax.Array:

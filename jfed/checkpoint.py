@@ -52,11 +52,8 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
       * Steps are never overwritten. Steps before the latest `keep` are removed, except folders without
         a manifest of jfed.
 
-    Args:
-      folder: created if it does not exist.
-      step: usually the rounds completed; must be above every step in the folder.
-      tree: leaves are JAX arrays (typed keys included), numpy arrays or Python numbers.
-      keep: number of steps to keep, at least 1.
+    `folder` is created if it does not exist. `step`, usually the rounds completed, must be above every step in it, and
+    `keep` at least 1. Leaves are JAX arrays (typed keys included), numpy arrays or Python numbers.
 
     Raises:
       ValueError: if `folder` cannot be written, or holds other files or a step that is not earlier.
@@ -125,10 +122,8 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     sharding, the mesh and the number of processes at the time of saving do not matter. A sharded leaf is read in parts,
     and each process needs memory only for its own parts.
 
-    Args:
-      folder: as given to `save`.
-      like: a pytree of arrays or of `ShapeDtypeStruct`s, as from `jax.eval_shape`.
-      step: the step to restore, which is returned with the tree; by default the newest.
+    `like` is a pytree of arrays or of `ShapeDtypeStruct`s, as from `jax.eval_shape`. Returns `(step, tree)`, by default
+    of the newest step.
 
     Raises:
       ValueError: if there is no such step, it is damaged, or its leaves are not those of `like`. It never

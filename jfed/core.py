@@ -160,15 +160,9 @@ def make_cohort(
 ) -> Cohort:
     """Makes a cohort of the clients `ids` of a population.
 
-    Args:
-      population: the data of all N clients.
-      ids: [C] integers; one outside [0, N) makes an empty slot.
-      steps: maps sizes [C] to local steps [C], usually `work.steps`.
-      weight: [C] aggregation weights; by default each client's number of examples. It becomes 0
-        where a client has no examples.
-
-    Returns:
-      A `Cohort` over the population's own examples (nothing is copied).
+    `ids` are [C] integers; one outside [0, N) makes an empty slot. `steps` maps sizes [C] to local steps [C], and is
+    usually `work.steps`. The aggregation `weight`, [C], is by default each client's number of examples; it becomes 0
+    for a client without any. The cohort shares the population's examples: nothing is copied.
 
     >>> population = Population(jnp.arange(5.0), jnp.array([0, 2]), jnp.array([2, 3]))
     >>> cohort = make_cohort(population, jnp.array([1, 2]), steps=lambda size: 4 * size)

@@ -66,10 +66,8 @@ def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str,
     A `ValueError`, a missing file or a failed download ends the script with a message of one line;
     JFED_TRACEBACK=1 shows where the error was raised.
 
-    Args:
-      main: runs the experiment.
-      options: a frozen dataclass derived from `Options`.
-      smoke: settings for `--smoke`; they replace settings that the command line does not give.
+    `options` is a frozen dataclass derived from `Options`. With `--smoke`, the settings in `smoke` replace those that
+    the command line does not give.
     """
     import tyro
 
@@ -102,9 +100,8 @@ def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str,
 def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tree]]:
     """Distributes clients over all devices, each of which runs `client_map`.
 
-    Returns:
-      `(client_map, place)`: the client map over all devices, and a function that copies a tree to each device.
-      Apply it to state, key and population before the first round. With a single device, both change nothing.
+    Returns `(client_map, place)`: the client map over all devices, and a function that copies a tree to each device.
+    Apply `place` to state, key and population before the first round. With a single device, both change nothing.
     """
     if jax.device_count() == 1:
         return client_map, lambda tree: tree
@@ -120,15 +117,11 @@ def over_seeds(
     A run that is resumed with more seeds adds them. An experiment that fails before it records anything
     leaves no folder behind.
 
-    Args:
-      name: name of the experiment, and start of its default folder.
-      options: options of the experiment; a resumed run must agree in all but `out`, `resume` and `seeds`.
-      one_seed: `(run folder, key) -> summary`; runs the experiment for one seed.
+    `one_seed(run folder, key)` runs one seed and returns its summary. The default folder's name starts with `name`. A
+    resumed run must agree in all `options` except `out`, `resume` and `seeds`.
 
-    Returns:
-      `(run, summary)`: the experiment's own folder, and the mean over seeds of every number. With several
-      seeds, `<name>_std` is its sample standard deviation. Pass both to `conclude` or `report.finish` at
-      the end.
+    Returns `(run, summary)`: the experiment's own folder, and the mean over seeds of every number. With several seeds,
+    `<name>_std` is its sample standard deviation. Pass both to `conclude` or `report.finish` at the end.
     """
     summaries = []
     with _opened(name, options, ("out", "resume", "seeds")) as (whole, settings):
@@ -149,10 +142,8 @@ def over_cells(
     that was killed resumes with the next cell.
 
     `cells` has a function for each cell, which returns numbers, words and lists of them, under the name of its folder.
-    `name` and `options` are those of `over_seeds`, but a resumed run must agree in `seeds` too.
-
-    Returns:
-      `(run, results)`: the experiment's own folder, and the result of each cell.
+    `name` and `options` are those of `over_seeds`, but a resumed run must agree in `seeds` too. Returns
+    `(run, results)`: the experiment's own folder, and the result of each cell.
     """
     if odd := [cell for cell in cells if Path(cell).name != cell or cell in (".", "..")]:
         raise ValueError(f"over_cells(cells={odd}): each names a folder; leave out slashes.")
@@ -173,15 +164,12 @@ def fairness(
 ) -> dict[str, float]:
     """Plots how accuracy is distributed over clients, and returns its fairness measures for the summary.
 
-    Args:
-      run: the seed's folder, which gets the plot `clients.png` and the table `accuracy_by_client.csv`.
-      accuracies: [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
-      evaluated_on: the examples of the evaluation, in words, such as `"the client's test images"`.
-      judged_on: another name of `evaluated_on`.
+    `accuracies` are [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
+    `evaluated_on` (or `judged_on`) names the examples in words, such as `"the client's test images"`. The seed's folder
+    `run` gets the plot `clients.png` and the table `accuracy_by_client.csv`.
 
-    Returns:
-      `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per cent;
-      see `report.fairness`. `conclude` shows them.
+    Returns `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per
+    cent; see `report.fairness`. `conclude` shows them.
     """
     examples = _validate.one_of("fairness", evaluated_on=evaluated_on, judged_on=judged_on)
     xlabel = "accuracy, %" if examples is None else f"accuracy on {examples}, %"
@@ -196,12 +184,9 @@ def fairness(
 def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[str, Any]) -> None:
     """Ends an experiment: prints a table of its results and its summary as one line of JSON.
 
-    Args:
-      run: the experiment's folder, from `over_seeds`.
-      title: title of the table.
-      shown: the rows of the table, as names and formatted values. Rows for fairness, privacy, costs until a
-        target (`report.costs_to`), bytes and time follow, if the summary has them, and the folder.
-      summary: the summary from `over_seeds`, which is written to `summary.json`.
+    `run` and `summary` are from `over_seeds`; the summary is written to `summary.json`. `shown` maps the names of the
+    table's rows to formatted values. Rows for fairness, privacy, costs until a target (`report.costs_to`), bytes and
+    time follow, if the summary has them, and then the folder.
     """
     own = {row: formatted(summary[name]) for name, (row, formatted) in _ROWS.items() if summary.get(name) is not None}
     rows = shown | own | {"plots and metrics": str(run.folder)} | shown  # the experiment's values, if both have a name

@@ -41,8 +41,7 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
     processes are ended. They are also ended if the caller is interrupted or terminated, provided that it runs this
     function in its main thread.
 
-    Returns:
-      0, or the exit code of the process that failed first; 128 + n if signal n ended it or the caller.
+    Returns 0, or the exit code of the process that failed first; 128 + n if signal n ended it or the caller.
     """
     for name, value in (("processes", processes), ("devices_per_process", devices_per_process)):
         _validate.at_least_one("launch", name, value, "2 is a rehearsal")

@@ -34,13 +34,9 @@ def empty(num_clients: int) -> Ledger:
 def add(ledger: Ledger, traffic: Traffic) -> Ledger:
     """Adds the traffic of one or more rounds to a ledger.
 
-    Args:
-      ledger: the ledger before these rounds.
-      traffic: traffic of one round, leaves [C], or of several, leaves [T, C]; ids outside [0, N) are empty slots.
-        Other uploads, such as those of `data.upload_bytes`, can be added in the same way.
-
-    Returns:
-      A new ledger. A client drawn twice in a round counts twice, though a node of `jfed.deploy` sends once.
+    `traffic` has leaves [C] for one round, or [T, C] for several; ids outside [0, N) are empty slots. Other uploads,
+    such as those of `data.upload_bytes`, can be added in the same way. The result is a new ledger. A client drawn twice
+    in a round counts twice, though a node of `jfed.deploy` sends once.
 
     >>> two = add(empty(3), Traffic(np.array([2, 3]), up=np.array([5, 0]), down=np.array([7, 0])))
     >>> print(two.up, two.down)
@@ -60,14 +56,9 @@ def add(ledger: Ledger, traffic: Traffic) -> Ledger:
 def by_edge(topology: Any, traffic: Traffic, *, start: int = 0) -> dict[tuple[int, int], int]:
     """Sums the bytes sent over each directed link between peers without a server.
 
-    Args:
-      topology: the topology of the rounds, from `jfed.gossip.topology`.
-      traffic: traffic of consecutive rounds, `edges` of shape [T, S, n], or of one round, [S, n]. The method must be
-        made with `by_edge=True`.
-      start: the number of the first round.
-
-    Returns:
-      `{(from, to): bytes received}`, without links that carried nothing.
+    Returns `{(from, to): bytes received}`, without links that carried nothing. `traffic` comes from a method made with
+    `by_edge=True` on this `topology`, of `jfed.gossip.topology`. Its `edges` are [T, S, n] for consecutive rounds from
+    round `start` on, or [S, n] for one round.
 
     >>> from jfed.gossip.topology import ring
     >>> one = Traffic(np.arange(3), np.full(3, 8), np.full(3, 8), np.full((2, 3), 4))

@@ -19,9 +19,7 @@ from jfed.core import Tree
 def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)) -> Mesh:
     """Makes a mesh over the devices of all processes.
 
-    Args:
-      shape: devices along each axis; by default all devices along a single axis.
-      names: one name per axis.
+    `shape` counts the devices along each axis, and `names` has one name per axis. By default all devices lie along one.
 
     >>> make((1,)).axis_names
     ('clients',)
@@ -49,8 +47,7 @@ def use_cores(count: int | None = None) -> None:
     In your own loop, read a result every few rounds: with more than a hundred programs in flight on several CPU
     devices XLA hangs. `run.iterate` does this for you.
 
-    Args:
-      count: number of devices; by default the number of cores that this process may use, if JAX has not started.
+    `count` is the number of devices; by default that of the cores this process may use, if JAX has not started.
     """
     _be_patient()
     if count is not None:

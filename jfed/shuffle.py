@@ -30,14 +30,10 @@ def draw(key: jax.Array) -> jax.Array:
 def position(words: jax.Array, index: jax.Array, size: jax.Array, *, epoch: jax.Array | int = 0) -> jax.Array:
     """Returns the position of `index` after a random permutation of `size` elements.
 
-    Args:
-      words: from `draw`; together with `epoch` they determine the permutation for each `size`.
-      index: int32, any shape, each in [0, size).
-      size: [] int32, at least 1; may be traced.
-      epoch: [] int32; each epoch has its own permutation, without a new draw.
-
-    Returns:
-      int32 of the shape of `index`; over all indices every number in [0, size) occurs once.
+    `index` is int32 of any shape, each in
+    [0, size), and so is the result; over all indices every position occurs once. `size`, [] int32, is at least 1 and
+    may be traced. `words`, from `draw`, and `epoch`, [] int32, determine the permutation for each size, so each epoch
+    has its own without a new draw.
 
     >>> print(sorted(position(draw(jax.random.key(0)), jnp.arange(5), 5).tolist()))
     [0, 1, 2, 3, 4]

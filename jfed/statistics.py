@@ -31,12 +31,7 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     """Returns `output`, and defines `old - new` as the gradient at `old`.
 
     A model calls it on its predictions in training, so that the gradient of any loss updates its running statistics.
-    It has no forward-mode derivative.
-
-    Args:
-      output: the predictions.
-      old: the value of a `Running` node.
-      new: the new statistics, of the same structure.
+    `old` is the value of a `Running` node, and `new` has the same structure. It has no forward-mode derivative.
 
     >>> print(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0)))(5.0))
     3.0

@@ -93,8 +93,7 @@ def wide(x: Tree) -> Tree:
 def wide_dtype(x: Any) -> np.dtype:
     """Float32, or the dtype of `x` if that is more precise; in fewer bits a long sum stops growing.
 
-    Args:
-      x: an array, a shape or a dtype.
+    `x` is an array, a shape or a dtype.
     """
     dtype = jnp.result_type(x)
     small = jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4  # JAX does not promote floats of 8 bits
@@ -108,9 +107,8 @@ def sum_and_gradient(total: Callable) -> Callable:
     sum is divided by a power of two near the count before it is differentiated, and the gradient multiplied in float32.
     Running statistics are multiplied by the count.
 
-    Args:
-      total: `(params, ...) -> (sum, count)`, [] float32 or better each, and what else is to be returned. The count is a
-        number of examples or tokens, or None for a mean, whose gradient stays a mean.
+    `total(params, ...)` returns `(sum, count)`, [] float32 or better each, and any further results. The count is a
+    number of examples or tokens, or None for a mean, whose gradient stays a mean.
 
     >>> half = lambda w, x: (jnp.sum(w * x, dtype=float), jnp.float32(x.size))
     >>> print(sum_and_gradient(half)(jnp.float16(1), jnp.full(4, 3e4, jnp.float16))[1])

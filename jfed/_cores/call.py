@@ -26,11 +26,7 @@ _KNOWN = 1024
 def jit(function: Callable, *, static: int = 0, donate: int | None = None, inline: bool = False) -> "Jitted":
     """Like `jax.jit`, and runs the parts of `side_by_side` maps on the cores of the CPU.
 
-    Args:
-      function: to compile.
-      static: the number of first arguments that are hashable and no arrays.
-      donate: the argument whose memory may be used for results.
-      inline: as in `jax.jit`.
+    The first `static` arguments are hashable and not arrays. Results may reuse the memory of argument `donate`.
     """
     return Jitted(function, static, donate, inline)
 

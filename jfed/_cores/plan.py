@@ -48,13 +48,7 @@ class Plan(NamedTuple):
 
 
 def compiled(body: Body, values: Sequence[Any], owned: Iterable[Place] = ()) -> Plan:
-    """Compiles a program as several.
-
-    Args:
-      body: its operations.
-      values: what it is given.
-      owned: inputs whose memory it may use for results.
-    """
+    """Compiles `body` for the inputs `values` as several programs; results may reuse the memory of `owned` inputs."""
     started: list[Future] = []
     with ThreadPoolExecutor(16, "jfed compiles") as threads:  # beside tracing
 

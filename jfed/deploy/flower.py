@@ -38,10 +38,8 @@ _AWAY = (3, 4, 5, 8)
 def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | None = None) -> Any:
     """A Flower `ClientApp` that runs `node_of(context)`.
 
-    Args:
-      node_of: makes the node; `context.node_config` has the settings of this machine.
-      memory: a folder to keep `node.memory` in, so that a SuperNode can be killed and started again. By default, Flower
-        keeps it as long as the SuperNode runs.
+    `context.node_config` has the settings of this machine. `memory` is a folder to keep `node.memory` in, so that a
+    SuperNode can be killed and started again. By default, Flower keeps it as long as the SuperNode runs.
     """
     flwr = _machine.optional("flwr.app", "flower")
     app = _machine.optional("flwr.clientapp", "flower").ClientApp()

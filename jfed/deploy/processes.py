@@ -34,11 +34,9 @@ def listen(address: Address, *, authkey: bytes, nodes: int, timeout: float = 600
     Nodes may leave and join again at any time; `run_node` connects them. They end with the `with` block; if it fails or
     is killed, they wait for the server to start again.
 
-    Args:
-      address: host and port, such as `("127.0.0.1", 47000)`; port 0 takes any free one, `transport.address`.
-      authkey: a secret that all nodes have, at least 16 bytes.
-      nodes: how many to wait for.
-      timeout: seconds to wait for them.
+    `address` is a host and port, such as `("127.0.0.1", 47000)`; port 0 takes any free one, see `transport.address`.
+    `authkey` is a secret of at least 16 bytes that all nodes have. `nodes` is how many to wait for, and `timeout` for
+    how many seconds.
 
     Raises:
       ValueError: if the address is taken, or too few nodes connect in time.

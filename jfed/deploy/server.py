@@ -43,9 +43,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
     and in a function that you compile yourself, the nodes are called from within the program, where those of `here`
     could not use JAX.
 
-    Args:
-      nodes: the transport, such as `deploy.listen(...)`.
-      timeout: seconds that a round waits; the time that nodes of `deploy.listen` need to compile does not count.
+    `nodes` is the transport, such as `deploy.listen(...)`. A round waits `timeout` seconds, not counting the time that
+    nodes of `deploy.listen` need to compile.
     """
     _validate.positive("over", "timeout", timeout, "600 seconds is the default")
     requests_so_far = _Requests()
@@ -144,7 +143,7 @@ class _Requests:
     def __init__(self) -> None:
         self.counted: dict[int, int] = {}  # number of the last request that did, for each client
         self._round, self._works = -1, list[str]()  # the last round, and the works that were asked for in it
-        self._none = 0  # what a client is told if none of its answers has counted
+        self._none = 0  # sent to a client if none of its answers has counted
 
     def next(self, t: int, work: str) -> int:
         """The number of a request for this work in round t."""
@@ -159,7 +158,7 @@ class _Requests:
         return number
 
     def used(self, client: int) -> int:
-        """Which answer of a client counted last, as its node is told."""
+        """The last answer of a client that counted, as reported to its node."""
         return self.counted.get(client, self._none)
 
 

@@ -48,14 +48,9 @@ class Run:
 def open_run(folder: str | os.PathLike, config: Any, *, resume: bool = False, writer: bool | None = None) -> Run:
     """Starts a run in a new folder, or resumes the run in an existing one.
 
-    Args:
-      folder: created if it does not exist.
-      config: a dict or dataclass of numbers, strings, lists and dicts.
-      resume: whether to resume the run in `folder`; without one, a new run starts.
-      writer: whether this process writes the files; by default only process 0 of `jax.distributed` does.
-
-    Returns:
-      A `Run`; check `run.finished` before you train.
+    `folder` is created if it does not exist. `config` is a dict or dataclass of numbers, strings, lists and dicts.
+    `resume=True` resumes the run in the folder, or starts one if it holds none; check `run.finished` before you train.
+    `writer` is whether this process writes the files; by default only process 0 of `jax.distributed` does.
 
     Raises:
       ValueError: if `folder` holds a run and `resume` is False, a run with another config, or other files;
@@ -129,10 +124,8 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
     """Writes the summary of a run and prints it as one line of JSON, the last line of an experiment's output.
 
     For a run that has finished before, `finish(run, run.summary)` prints the same line again and writes nothing.
-    `summary` holds numbers, strings, lists and dicts; `show=False` suits a run that is part of a larger one.
-
-    Returns:
-      The summary as JSON has it, in every process.
+    `summary` holds numbers, strings, lists and dicts; `show=False` suits a run that is part of a larger one. Every
+    process returns the summary as JSON has it.
     """
     plain: dict[str, Any] = _plain(summary, "summary")
     if run.writer:

@@ -64,9 +64,8 @@ def costs_to(
 
     Arguments are those of `rounds_to`, for the rows that `experiment.record` wrote.
 
-    Returns:
-      `rounds_to_target`, `bytes_up_to_target` and, if the run has them, `simulated_seconds_to_target`,
-      `joules_to_target` and `paid_to_target`; None if the target is never reached. `experiment.conclude` shows them.
+    Returns `rounds_to_target`, `bytes_up_to_target` and, if the run has them, `simulated_seconds_to_target`,
+    `joules_to_target` and `paid_to_target`; None if the target is never reached. `experiment.conclude` shows them.
 
     >>> rows = [{"round": 1, "accuracy": 0.5, "bytes_up": 10}, {"round": 2, "accuracy": 0.9, "bytes_up": 20}]
     >>> costs_to(rows, "accuracy", 0.7)

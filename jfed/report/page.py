@@ -44,9 +44,8 @@ class _Curve(NamedTuple):
 def write_page(folders: Sequence[str | os.PathLike], path: str | os.PathLike | None = None) -> Path:
     """Writes a page with the curves, clients, results and settings of one or more runs, side by side.
 
-    Args:
-      folders: run folders, or those of experiments with seeds or cells.
-      path: the HTML file, which is returned; by default `report.html` in the first folder.
+    `folders` are run folders, or those of experiments with seeds or cells. Returns the `path` of the HTML file, by
+    default `report.html` in the first folder.
 
     Raises:
       ValueError: if there is no folder, one holds no run or a damaged file, or the page cannot be written.

@@ -8,7 +8,7 @@ other, metrics must take an argument `real`, [B] bool, False for these rows.
 `batch_size` is the number of examples at once. `client_map` decides how clients or peers run, by default `lanes(16)`.
 
 Each call traces the metrics, in milliseconds, and compiles only if they compute something new. So a threshold that they
-read counts as it is now, and metrics may be made in a loop.
+read counts with its current value, and metrics may be made in a loop.
 
 Notation: N clients in the population, E examples, B examples at once, T positions in a sequence.
 """
@@ -70,10 +70,8 @@ def evaluate_clients(
     """Evaluates one model, or each client's personal model, on each client's examples.
 
     `metrics` are those of `evaluate`. `personal` is `(params, id) -> the model of client id`, such as
-    `algorithm.personal`, whose `params` is the algorithm's state.
-
-    Returns:
-      `{name: [N]}`; NaN for a client without examples.
+    `algorithm.personal`, whose `params` is the algorithm's state. Returns `{name: [N]}`, NaN for a client without
+    examples.
     """
     _validate.at_least_one("evaluate_clients", "batch_size", batch_size, "a good start is 32")
     model, personal = _model_of("evaluate_clients", personal, params, population.size.shape[0])
@@ -317,7 +315,7 @@ def _check_pairs(where: str, values: Any, batch_size: int) -> None:
 def _add(
     sums: dict[str, jax.Array], metrics: Traced, params: Tree, examples: Tree, row: jax.Array, real: jax.Array
 ) -> dict[str, jax.Array]:
-    """Adds a batch to the sums [2] of totals and counts: rows `row` [B], of which `real` [B] count."""
+    """Adds a batch to the sums [2] of totals and counts: the rows `row` [B] that `real` [B] marks."""
 
     def over_rows(x: Any) -> jax.Array:
         """Sums [B, ...], or one number per example, over the real examples."""

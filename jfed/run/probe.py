@@ -22,13 +22,9 @@ def linear_probe(
     It lies between 0 and 1. Compare it with that on the inputs themselves, `encode=lambda x: x`: an encoder that does
     worse has learnt nothing that a linear classifier can use.
 
-    Args:
-      encode: `x [E, ...] -> codes [E, ...]`.
-      examples: `{"x", "y"}` to train on, a few hundred or thousand; features are standardised over them. Those without
-        a label, -100, are left out.
-      unseen: `{"x", "y"}` to evaluate on.
-      num_classes: K.
-      penalty: half of it times the squared norm of the weights is added to the mean loss.
+    `encode` maps `x` [E, ...] to codes [E, ...]. The classifier trains on `examples`, a few hundred or thousand, and is
+    evaluated on `unseen`; both are `{"x", "y"}`. Features are standardised over `examples`, and those without a label,
+    -100, are left out. The mean loss gains `penalty / 2` times the squared norm of the weights.
 
     >>> blobs = {"x": jnp.array([[0.0], [0.1], [1.0], [0.9], [0.8]]), "y": jnp.array([0, 0, 1, 1, -100])}
     >>> linear_probe(lambda x: x, blobs, blobs, num_classes=2)

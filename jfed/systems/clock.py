@@ -227,8 +227,7 @@ def _cut_short(
 ) -> tuple[jax.Array, jax.Array, jax.Array, Trip]:
     """Stops clients that leave or would miss the deadline, and lets them send the update of their completed batches.
 
-    Returns:
-      `(steps, cut, needs, trip)`: the steps that each client completes, whether it was stopped, and its new times.
+    Returns `(steps, cut, needs, trip)`: the steps each client completes, whether it was stopped, and its new times.
     """
     ready, latest = needs - trip.computing - trip.sending, jnp.inf if deadline is None else deadline
     stops = jnp.minimum(leaves, latest - trip.sending)
