@@ -54,7 +54,7 @@ def widened(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientT
     """The same optimizer in float32 or better: in half precision squares of updates vanish, and long sums stall."""
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
-        return optimizer.update(tree.wide(updates), state, tree.wide(params), **extra_args)
+        return optimizer.update(tree.wide(updates), state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(lambda params: optimizer.init(tree.wide(params)), update_fn)
 

@@ -37,6 +37,7 @@ _FORMAT = 1
 _NUMBERS = bool | int | float | complex
 _STEP = re.compile(r"step_(\d{8,})")
 # A killed `save` may leave such folders behind: steps that were being written or deleted.
+_SUMS = re.compile(r"\.(server|memory)\b")  # of servers and peers, which older runs kept in the dtype of the model
 _LEFTOVER = re.compile(r"step_\d{8,}\.(saving|deleting)")
 
 
@@ -116,7 +117,7 @@ def latest(folder: str | os.PathLike) -> int | None:
 def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -> tuple[int, Tree]:
     """Restores a step, checked against its manifest, with the structure of `like`.
 
-    Leaves have the values that were saved; those of 16 bits become float32 where `like` has that. If a leaf of `like`
+    Leaves have the values that were saved; 16-bit sums of servers and peers become float32. If a leaf of `like`
     is committed to devices, or is a `ShapeDtypeStruct` with a sharding, the restored leaf gets the same sharding. Other
     arrays are uncommitted on the default device, like new ones. Numpy arrays and Python numbers keep their types. The
     sharding, the mesh and the number of processes at the time of saving do not matter. A sharded leaf is read in parts,
@@ -157,8 +158,8 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
                 cure = f"step {spare} is intact: use step={spare}, or move {_path(folder, step).name} away."
                 break
         raise ValueError(f"restore({folder}): step {step} {error}; {cure}") from error
-    single = {name for name, leaf in _named(like) if _kind(leaf)["dtype"] == "float32"}
-    for entry in leaves:  # older runs kept the sums of servers and peers in the dtype of the model
+    single = {name for name, leaf in _named(like) if _kind(leaf)["dtype"] == "float32" and _SUMS.search(name)}
+    for entry in leaves:
         if entry["path"] in single and entry["dtype"] in ("bfloat16", "float16"):
             entry["dtype"] = entry["stored"]["dtype"] = "float32"
     if difference := _difference(leaves, like):

@@ -132,8 +132,6 @@ def _child(address: str, processes: int, index: int, script: str, arguments: lis
     """Joins the other processes, runs the script like `python script.py`, and leaves together with them."""
     import jax
 
-    from jfed import _machine
-
     jax.distributed.initialize(
         address,
         num_processes=processes,

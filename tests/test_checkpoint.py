@@ -1,5 +1,6 @@
 """A checkpoint comes back bit for bit, or it says in one line why it cannot."""
 
+import collections
 import errno
 import hashlib
 import os
@@ -176,11 +177,13 @@ def test_another_tree_is_refused_by_its_first_difference(tmp_path, like, match):
 
 def test_sums_that_were_saved_in_half_precision_are_restored_in_single(tmp_path):
     values = np.arange(8, dtype=np.float32) / 8
-    checkpoint.save(tmp_path, 1, [values.astype(kind) for kind in (jnp.bfloat16, jnp.float16, jnp.bfloat16)])
+    half, Sums = values.astype(jnp.bfloat16), collections.namedtuple("Sums", "params server memory")
+    checkpoint.save(tmp_path, 1, Sums(half, [half, values.astype(np.float16)], half))
     split = NamedSharding(jax.sharding.Mesh(jax.devices()[:2], "peers"), PartitionSpec("peers"))
-    _, found = checkpoint.restore(tmp_path, [jnp.zeros(8), np.zeros(8, np.float32), jnp.zeros(8, device=split)])
-    for leaf in found:
+    like = Sums(half, [jnp.zeros(8), np.zeros(8, np.float32)], jnp.zeros(8, device=split))
+    for leaf in jax.tree.leaves(checkpoint.restore(tmp_path, like)[1][1:]):
         np.testing.assert_array_equal(leaf, values, strict=True)
+    refuses(tmp_path, ".params as bfloat16", lambda: checkpoint.restore(tmp_path, like._replace(params=values)))
 
 
 def test_a_key_of_another_generator_is_refused(tmp_path):

@@ -64,7 +64,8 @@ def federated(
 
     Args:
       work: keeps the pseudo-gradient and adds `{"loss", "examples"}`; see `jfed.local`.
-      server: any optax optimizer; sees the aggregated pseudo-gradient, in float32 or better; by default `sgd(1.0)`.
+      server: any optax optimizer; sees the aggregated pseudo-gradient; by default `optax.sgd(1.0)`. Without `message`,
+        both that and its state are in float32 or better.
       uplink: sees each client's pseudo-gradient once a round, and as its params the global model, or what `message`
         makes of it; its state is per client and persists. Its messages, see `jfed.compress`, are decoded before they
         are averaged. By default the pseudo-gradient is sent unchanged. Methods that send more than one tree of the

@@ -45,6 +45,10 @@ class Adapted(NamedTuple):
     b: Tree  # [r, n]
 
 
+Merge = Callable[[Adapted, dict, jax.Array], Adapted]
+"""`(adapted, means, key) -> adapted`: what the server makes of a round."""
+
+
 def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any) -> Algorithm:
     """Averages both factors by themselves (FedIT, Zhang et al. 2023, arXiv:2305.05644).
 
@@ -114,7 +118,7 @@ def _lora(
     work: ClientWork,
     rank: int,
     adapts: Callable[[str], bool] | None,
-    merge: Callable[[Adapted, dict, jax.Array], Adapted],  # (adapted, means, key): what the server makes of a round
+    merge: Merge,
     options: dict[str, Any],
     *,
     means: tuple[str, ...],  # over clients, that `merge` needs: of "a", "b" and "product"

@@ -15,7 +15,17 @@ import optax
 
 from jfed import _keys, _optimizer, tree
 from jfed._influence import OwnNoise
-from jfed.algorithms._work import SENDS_MORE, by_part, optimizer_of, remade, scaled, specialised, weighted_sum, whole_of
+from jfed.algorithms._work import (
+    SENDS_MORE,
+    by_part,
+    optimizer_of,
+    remade,
+    same,
+    scaled,
+    specialised,
+    weighted_sum,
+    whole_of,
+)
 from jfed.algorithms.federated import FederatedState
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -95,6 +105,7 @@ def mime(work: ClientWork, **options) -> Algorithm:
         summed_as=None,  # neither would apply to c, which is summed in `broadcast`
         normalise_by=None,
         server=optax.GradientTransformationExtraArgs(base.init, update_fn),
+        message=same,  # so the server's state, which clients are sent, has the dtypes of the model
         broadcast=broadcast,
     )
 

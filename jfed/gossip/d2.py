@@ -25,8 +25,8 @@ from jfed.gossip.topology import graph, measures
 def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """D2: decentralised SGD corrected by the previous round, so that differing data cause no bias.
 
-    It sends a model in float32 and needs twice D-PSGD's memory. A peer that does not train repeats its last update.
-    Lost messages and absent peers bring back a bias.
+    It needs twice the memory of D-PSGD and sends as many bytes, or twice as many for a model in half precision. A peer
+    that does not train repeats its last update. Lost messages and absent peers bring back a bias.
 
     The topology must be undirected and static, with eigenvalues above -1/3, which `topology.lazy` ensures. The learning
     rate of `optimizer` must stay constant, and `work` usually computes one gradient a round. Otherwise the arguments

@@ -30,13 +30,14 @@ def cross_entropy(model: Model) -> Callable:
     """Makes the softmax cross-entropy loss of a model, in nats: `loss(params, batch, key=None) -> [B]` float32.
 
     `batch["y"]` is integer, [B] for logits [B, V], or [B, T] for logits [B, T, V]. A sequence's loss is the mean over
-    its labelled positions; an example without labelled positions has loss 0.
+    its labelled positions; an example without labelled positions has loss 0, and still counts in the mean of its batch.
+    To average over labelled examples alone, as `metrics` do, train with `(loss(...), batch["y"] >= 0)` as floats.
 
     | label | in [B, T] | in [B] |
     |---|---|---|
     | 0 to V - 1 | class | class |
-    | -1 | padding, ignored | ignored; no class with two classes, whose labels are often -1 and 1 |
-    | -100 | ignored | ignored |
+    | -1 | padding, ignored | no label; no class with two classes, whose labels are often -1 and 1 |
+    | -100 | ignored | no label |
     | any other | no class | no class |
 
     A label that is no class is an error. A compiled program cannot raise one: there the example's loss, and every

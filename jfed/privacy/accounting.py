@@ -36,7 +36,8 @@ def epsilon(
       noise: z, as in `gaussian` or `discrete_gaussian`. For `correlated` noise, one round: `rounds=1`.
       rounds: T.
       delta: usually below 1 / N.
-      rate: q; or the sampler itself, `sampling.poisson` or `sampling.full`, also under `availability.dropout`.
+      rate: q; or the sampler itself, `sampling.poisson` or `sampling.full`, also under `availability.dropout`,
+        `distributed_steps` and `over_time`.
       accountant: `"pld"`, by the distribution of the privacy loss, is tighter than `"rdp"`, by Renyi divergences, which
         cannot count clients that a full cohort leaves out.
       clients: N; needed for `sampling.poisson`, where one client more can leave out another if its `capacity` is
@@ -137,16 +138,17 @@ def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Draw
     if not callable(rate):
         _validate.within("epsilon", "rate", rate, 0.0, 1.0, "it is the probability that a client takes part")
         return _Drawn(float(rate))
+    name = getattr(rate, "__qualname__", repr(rate)).split(".")[0].replace("_wrapped", "sampler")
     if (found := getattr(rate, "rate", None)) is None:
         raise ValueError(
-            "epsilon(rate=sampler): the accountant assumes that each client takes part independently of the others; "
+            f"epsilon(rate={name}): the accountant assumes that each client takes part independently of the others; "
             "take sampling.poisson or sampling.full."
         )
     if (capacity := getattr(rate, "capacity", None)) is None:
         return _Drawn(found)
     if clients is None:
         raise ValueError(
-            f"epsilon(rate=sampler): a round has at most {capacity} clients, and how often others are left out depends "
+            f"epsilon(rate={name}): a round has at most {capacity} clients, and how often others are left out depends "
             "on how many there are; give clients=N."
         )
     _validate.at_least_one("epsilon", "clients", clients, "it is the number of clients in the population")

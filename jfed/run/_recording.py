@@ -150,9 +150,9 @@ def record(
                 )
             row = {"round": moment.round} | results | _totals(moment.metrics) | added_up
             row |= _guarantee(moment, sampler, population.size.shape[0]) | results
-            if row.get("dropped") and row.get("reports") == 0:
+            if row.get("dropped") and np.isnan(row.get("train_loss", 0.0)):
                 cure = "count labels from 0, fill gaps in the examples, or lower the learning rate"
-                warnings.warn(f"record({run.folder}): no client's update is finite; {cure}.", stacklevel=2)
+                warnings.warn(f"record({run.folder}): all clients were dropped, as for a NaN; {cure}.", stacklevel=2)
             report.log(run, row)
             if track is not None and run.writer:
                 track(row)

@@ -91,3 +91,13 @@ def test_a_client_has_lower_thresholds_for_classes_that_it_seldom_predicts_and_t
     mean = jax.tree.map(lambda w, g: w - 0.5 * g, start, gradient)
     gradient = problem.numpy_gradient(mean, LABELLED["x"], LABELLED["y"])
     problem.close(method.params(state), jax.tree.map(lambda w, g: w - 0.5 * g, mean, gradient))
+
+
+def test_the_server_trains_a_model_in_half_precision_in_that_precision():
+    def loss(params, batch, key):
+        seen.add(params["w"].dtype.name)
+        return problem.loss(params, batch, key)
+
+    seen, half = set(), jax.tree.map(lambda x: x.astype(jnp.bfloat16), problem.PARAMS)
+    jax.eval_shape(lambda: round_of(semifl(at_server=local.full_batch(loss, optax.sgd(0.1))), params=half))
+    assert seen == {"bfloat16"}
