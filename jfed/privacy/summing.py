@@ -191,7 +191,12 @@ def _no_masks(*shape: int) -> dict[str, Any]:
 def _masked(codes: Tree, keys: jax.Array, signs: jax.Array, count: jax.Array | int) -> Tree:
     """Adds the masks of the first `count` keys, each times its sign, modulo 2^32."""
     flat, restore = ravel_pytree(codes)
-    return restore(lax.fori_loop(0, count, lambda i, x: x + signs[i] * chacha20.expand(keys[i], x.size), flat))
+    mask = lax.fori_loop(0, count, lambda i, x: x + signs[i] * chacha20.expand(keys[i], x.size), jnp.zeros_like(flat))
+    masks = restore(mask)
+    # Whole on each device: XLA would move their parts between all devices of a split model, which hangs in a lane.
+    if jax.sharding.get_abstract_mesh().auto_axes:
+        masks = lax.with_sharding_constraint(masks, jax.sharding.PartitionSpec())
+    return jax.tree.map(jnp.add, codes, masks)
 
 
 def _who(clients: Cohort) -> jax.Array:

@@ -117,8 +117,8 @@ def test_a_client_on_two_devices_trains_as_on_one(case):
     assert run.rounds._scan._cache_size() == programs
 
 
-# SplitFed has a model of its own structure, which `split_model` refuses.
-@pytest.mark.parametrize("name", marked([name for name in METHODS if name != "splitfed_v1"]))
+# SplitFed has a model of its own structure, which `split_model` refuses; the row of BYOL renames the leaves of `specs`.
+@pytest.mark.parametrize("name", marked([name for name in METHODS if name not in ("splitfed_v1", "fedema of BYOL")]))
 def test_every_method_trains_a_split_model_in_one_program(name):
     grid = devices()
     specs = {"w": P("model"), "b": P()}

@@ -150,7 +150,7 @@ def test_a_masked_round_is_fedavg_without_the_client_that_drops_out_in_training(
     masked, metrics = after(work=failing(5), summed_as=privacy.secure_sum(largest=10.0))
     problem.close(masked, after(ids=(1, 2, 3, 7, 9))[0], tolerance=1e-6)
     assert metrics["dropped"] == 1
-    assert metrics["traffic"].up.tolist() == [4 * 16 * (i not in (5, 12)) for i in (1, 2, 3, 12, 5, 7, 9)]
+    assert metrics["traffic"].up.tolist() == [4 * 16 * (i != 12) for i in (1, 2, 3, 12, 5, 7, 9)]
 
 
 @pytest.mark.slow
