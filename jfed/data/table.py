@@ -4,12 +4,13 @@ import itertools
 import os
 import re
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files
+from jfed import _files, _machine
 from jfed._labels import is_gap, spelt
 from jfed._validate import listed
 from jfed.data import _cells
@@ -130,11 +131,8 @@ def read_table(
         raise ValueError(f"{cells.where}: no column is left to learn from; leave out fewer.")
     absent = {name: np.nan for name in features if name not in cells.frame}
     cells = cells._replace(frame=cells.frame.assign(**absent))
-    columns = {
-        name: _column(cells, name, known.get(name), missing)
-        for name in dict.fromkeys([*ends, *features])
-        if name in cells.frame
-    }
+    held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
+    columns = dict(zip(held, _on_cores(lambda name: _column(cells, name, known.get(name), missing), held), strict=True))
     for name in ends:
         if name in columns and columns[name].gap.any():
             cure = "fill it in, delete the row if it holds totals or units, or take its word out of missing="
@@ -233,9 +231,15 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
 def _side_by_side(columns: list[np.ndarray]) -> np.ndarray:
     """Stacks F columns to [E, F] float32, in blocks of rows that stay in the processor's cache."""
     stacked = np.empty((len(columns[0]), len(columns)), np.float32)
-    for first in range(0, len(stacked), _BLOCK):
-        np.stack([one[first : first + _BLOCK] for one in columns], axis=1, out=stacked[first : first + _BLOCK])
+    blocks = [slice(first, first + _BLOCK) for first in range(0, len(stacked), _BLOCK)]
+    _on_cores(lambda rows: np.stack([one[rows] for one in columns], axis=1, out=stacked[rows]), blocks)
     return stacked
+
+
+def _on_cores(function: Callable[[Any], Any], parts: Iterable[Any]) -> list[Any]:
+    """Maps a function over parts by threads, as pandas reads a file; an error is that of the first part that fails."""
+    with ThreadPoolExecutor(_machine.usable_cores()) as threads:
+        return list(threads.map(function, parts))
 
 
 def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
