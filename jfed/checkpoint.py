@@ -36,8 +36,8 @@ from jfed.core import Tree
 _FORMAT = 1
 _NUMBERS = bool | int | float | complex
 _STEP = re.compile(r"step_(\d{8,})")
-# A killed `save` may leave such folders behind: steps that were being written or deleted.
 _SUMS = re.compile(r"\.(server|memory)\b")  # of servers and peers, which older runs kept in the dtype of the model
+# A killed `save` may leave such folders behind: steps that were being written or deleted.
 _LEFTOVER = re.compile(r"step_\d{8,}\.(saving|deleting)")
 
 

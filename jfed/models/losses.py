@@ -31,7 +31,8 @@ def cross_entropy(model: Model) -> Callable:
 
     `batch["y"]` is integer, [B] for logits [B, V], or [B, T] for logits [B, T, V]. A sequence's loss is the mean over
     its labelled positions; an example without labelled positions has loss 0, and still counts in the mean of its batch.
-    To average over labelled examples alone, as `metrics` do, train with `(loss(...), batch["y"] >= 0)` as floats.
+    To average over the labelled examples of [B] alone, as `metrics` do, train with a loss that returns the pair
+    `(loss(params, batch, key), (batch["y"] >= 0).astype(float))`.
 
     | label | in [B, T] | in [B] |
     |---|---|---|
