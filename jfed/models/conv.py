@@ -70,8 +70,8 @@ def conv2d(
 
     Values and reverse-mode derivatives of every order equal those of `jax.lax.conv_general_dilated` up to rounding. It
     works under `jit`, `scan` and `vmap`. On a CPU, between many channels, sums follow Winograd's order: errors of
-    float32 entries are within 1e-5 of the largest entry, and a value that is not finite may reach a neighbouring
-    output. Forward mode (`jvp`, `jacfwd`, `hessian`) raises a TypeError: write Hessian-vector products as
+    float32 entries are within 1e-5 of the largest entry, and a value that is not finite may reach the other outputs of
+    a 4 x 4 tile. Forward mode (`jvp`, `jacfwd`, `hessian`) raises a TypeError: write Hessian-vector products as
     `grad(lambda w: vdot(grad(f)(w), v))`.
 
     `x` [B, H, W, I] and `kernel` [h, w, I, O], of any size, odd or even, give [B, H', W', O] with

@@ -198,4 +198,4 @@ def _first_largest(x: jax.Array) -> tuple[jax.Array, jax.Array]:
     for at, entry in enumerate(entries[1:], 1):
         stays = (best >= entry) | jnp.isnan(best)
         best, place = jnp.where(stays, best, entry), jnp.where(stays, place, at)
-    return best, place
+    return jax.lax.optimization_barrier((best, place))  # else XLA searches again for each reader

@@ -23,10 +23,10 @@ def direct_weights(x, dy):
     return np.reshape(parts, (r, r, x.shape[3], dy.shape[3]))
 
 
-@pytest.mark.parametrize("r", winograd.POINTS)
-def test_the_matrices_multiply_polynomials_exactly(r):
-    data, kernel, output = winograd.matrices(r)
-    x, k = np.random.default_rng(0).normal(size=r + 1), np.random.default_rng(1).normal(size=r)
+@pytest.mark.parametrize(("r", "m"), [(3, 2), (3, 4), (5, 2)])
+def test_the_matrices_multiply_polynomials_exactly(r, m):
+    data, kernel, output = winograd.matrices(r, m)
+    x, k = np.random.default_rng(0).normal(size=r + m - 1), np.random.default_rng(1).normal(size=r)
     np.testing.assert_allclose(output @ ((kernel @ k) * (data @ x)), np.correlate(x, k), rtol=1e-12, atol=1e-12)
 
 
@@ -36,10 +36,12 @@ slow = pytest.mark.slow
 @pytest.mark.parametrize(
     ("r", "images", "high", "wide", "inputs", "outputs", "block"),
     [
-        (3, 3, 7, 6, 8, 6, 2),
+        (3, 3, 7, 6, 8, 6, 10_000),
+        (3, 3, 19, 16, 8, 6, 70_000),  # tiles of 4 x 4 outputs, the last ones cut
+        pytest.param(3, 8, 10, 10, 512, 512, None, marks=slow),
         pytest.param(5, 2, 8, 9, 8, 6, None, marks=slow),
-        pytest.param(5, 40, 14, 14, 32, 64, 16, marks=slow),
-        pytest.param(3, 40, 14, 14, 32, 64, 16, marks=slow),
+        pytest.param(5, 40, 14, 14, 32, 64, 6e6, marks=slow),
+        pytest.param(3, 40, 14, 14, 32, 64, 2e6, marks=slow),
     ],
 )
 def test_errors_are_within_a_hundred_thousandth_of_the_largest_entry(
@@ -49,8 +51,7 @@ def test_errors_are_within_a_hundred_thousandth_of_the_largest_entry(
     shapes = (images, high, wide, inputs), (r, r, inputs, outputs), (images, high + 1 - r, wide + 1 - r, outputs)
     x, kernel, dy = (rng.normal(size=shape).astype(np.float32) for shape in shapes)
     if block is not None:  # a few images at a time, the last time fewer
-        each = winograd._tile_bytes(r, *dy.shape[1:3], inputs + outputs, x.dtype)
-        monkeypatch.setattr(winograd, "BLOCK", block * each)
+        monkeypatch.setattr(winograd, "BLOCK", block)
     found = jax.jit(lambda x, k, dy: (winograd.forward(x, k), winograd.weights(x, dy)))(x, kernel, dy)
     for got, exact in zip(found, (direct(x, kernel), direct_weights(x, dy)), strict=True):
         assert got.shape == exact.shape
@@ -61,7 +62,7 @@ def test_errors_are_within_a_hundred_thousandth_of_the_largest_entry(
 def test_a_convolution_between_many_channels_takes_it_in_single_precision(dtype, taken):
     x, kernel = jnp.ones((1, 6, 6, 32), dtype), jnp.ones((3, 3, 32, 32), dtype)
     text = jax.jit(lambda x, k: conv2d(x, k, padding="VALID")).lower(x, kernel).as_text()
-    assert ("convolution" not in text) == taken and text.count("dot_general") == (16 if taken else 0)
+    assert ("convolution" not in text) == taken and text.count("dot_general") == taken
 
 
 @slow
