@@ -1,4 +1,4 @@
-"""The four models in plain JAX, as one would write them by hand.
+"""The five models in plain JAX, as one would write them by hand.
 
 Notation: B batch size, T time steps, H units.
 """
@@ -14,7 +14,7 @@ def losses_of(task: str, pooling: str, *, canonical: bool = False):
     """`losses(params, x, y) -> [B]`, the cross-entropy of each example; `y` is -1 where there is no label."""
     conv = canonical_conv if canonical else plain_conv
     pool = reshaped_pool if pooling == "reshape" else window_pool
-    forward = {"2nn": two_nn, "logreg": logreg, "lstm": lstm, "cnn": lambda p, x: cnn(p, x, conv, pool)}[task]
+    forward = {"2nn": two_nn, "logreg": logreg, "cnn": lambda p, x: cnn(p, x, conv, pool)}.get(task, recurrent)
 
     def losses(params, x, y):
         log_p = jax.nn.log_softmax(forward(params, x))
@@ -49,20 +49,27 @@ def cnn(p, x, conv, pool):
     return dense(p, "dense_1", jax.nn.relu(dense(p, "dense_0", x.reshape(x.shape[0], -1))))
 
 
-def lstm(p, x):
-    """[B, T] characters to logits [B, T, V]; the inputs' product is one matmul before the loop."""
+def recurrent(p, x):
+    """An LSTM or GRU from [B, T] characters to logits [B, T, V]; the inputs' product is one matmul before the loop."""
     u = p["embed/embedding"][x.T] @ p["layer_0/input"] + p["layer_0/bias"]
     w = p["layer_0/recurrent"]
 
-    def step(state, u_t):
+    def lstm(state, u_t):
         h, c = state
         i, f, g, o = jnp.split(u_t + h @ w, 4, axis=-1)
         c = jax.nn.sigmoid(f) * c + jax.nn.sigmoid(i) * jnp.tanh(g)
         h = jax.nn.sigmoid(o) * jnp.tanh(c)
         return (h, c), h
 
+    def gru(h, u_t):
+        (u_r, u_z, u_n), (r, z, n) = jnp.split(u_t, 3, axis=-1), jnp.split(h @ w, 3, axis=-1)
+        z = jax.nn.sigmoid(u_z + z)
+        h = (1 - z) * jnp.tanh(u_n + jax.nn.sigmoid(u_r + r) * n) + z * h
+        return h, h
+
     zeros = jnp.zeros((x.shape[0], w.shape[0]))
-    return jnp.swapaxes(dense(p, "out", lax.scan(step, (zeros, zeros), u)[1]), 0, 1)
+    step, state = (lstm, (zeros, zeros)) if w.shape[1] == 4 * w.shape[0] else (gru, zeros)
+    return jnp.swapaxes(dense(p, "out", lax.scan(step, state, u)[1]), 0, 1)
 
 
 def window_pool(x):

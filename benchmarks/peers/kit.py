@@ -16,8 +16,8 @@ from jfed.core import Tree
 
 # Clients training at once on each device.
 WIDTH = {
-    "cpu": {"2nn": 1, "cnn": 1, "lstm": 1, "logreg": 16},
-    "gpu": {"2nn": 64, "cnn": 64, "lstm": 64, "logreg": 1024},
+    "cpu": {"2nn": 1, "cnn": 1, "lstm": 1, "gru": 1, "logreg": 16},
+    "gpu": {"2nn": 64, "cnn": 64, "lstm": 64, "gru": 64, "logreg": 1024},
 }
 
 
@@ -77,8 +77,8 @@ def model_of(job: Job) -> models.Model:
         return models.two_nn()
     if job.task == "logreg":
         return models.logistic_regression(60, 10)
-    if job.task == "lstm":
-        return models.char_lstm(job.params["embed/embedding"].shape[0], hidden=128, layers=1)
+    if job.task in ("lstm", "gru"):
+        return getattr(models, f"char_{job.task}")(job.params["embed/embedding"].shape[0], hidden=128, layers=1)
 
     def pool(x):
         if job.pooling == "own":

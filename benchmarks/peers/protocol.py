@@ -29,7 +29,7 @@ EVALUATED = 5000  # examples whose losses are compared
 class Job(NamedTuple):
     """A task in the form that all peers receive."""
 
-    task: str  # 2nn, cnn, lstm or logreg
+    task: str  # 2nn, cnn, lstm, gru or logreg
     variant: str  # one of the peer's own variants
     pooling: str  # "own" or "reshape"
     batch_size: int

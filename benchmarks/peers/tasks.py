@@ -1,4 +1,4 @@
-"""The four tasks as arrays: examples, clients, cohorts and initial models.
+"""The five tasks as arrays: examples, clients, cohorts and initial models.
 
 Images are smooth random fields with the labels of a random linear teacher, so that losses fall; the text is the
 Shakespeare that comes with jfed, with a client for each role. Each task has clients of one size ("even") and of
@@ -41,7 +41,7 @@ def arrays(name: str, kind: str, rounds: int, *, small: bool = False, seed: int 
     task, rng = TASKS[name], np.random.default_rng(seed)
     count = task.clients // 20 if small else task.clients
     cohort = max(2, task.cohort // 20) if small else task.cohort
-    if name == "lstm":
+    if task.examples is roles:
         examples, size = roles(count, task.mean, kind, rng)
     else:
         size = np.full(count, task.mean) if kind == "even" else lognormal(count, task.mean, rng)
@@ -129,13 +129,14 @@ def cnn(rng: np.random.Generator) -> dict[str, np.ndarray]:
     return convs | dense(rng, "dense_0", 14 * 14 * 64, 128) | dense(rng, "dense_1", 128, 10)
 
 
-def lstm(rng: np.random.Generator, symbols: int = 76, embedding: int = 8, hidden: int = 128) -> dict[str, np.ndarray]:
-    """Embedding, one LSTM layer (gates in the order input, forget, cell, output), dense to the next character."""
+def recurrent(rng: np.random.Generator, gates: int) -> dict[str, np.ndarray]:
+    """Embedding, one LSTM or GRU layer with gates in PyTorch's order, dense to the next character."""
+    symbols, embedding, hidden = 76, 8, 128
     return {
         "embed/embedding": rng.normal(size=(symbols, embedding)) / np.sqrt(embedding),
-        "layer_0/input": rng.normal(size=(embedding, 4 * hidden)) / np.sqrt(embedding),
-        "layer_0/recurrent": rng.normal(size=(hidden, 4 * hidden)) / np.sqrt(hidden),
-        "layer_0/bias": np.zeros(4 * hidden),
+        "layer_0/input": rng.normal(size=(embedding, gates * hidden)) / np.sqrt(embedding),
+        "layer_0/recurrent": rng.normal(size=(hidden, gates * hidden)) / np.sqrt(hidden),
+        "layer_0/bias": np.zeros(gates * hidden),
         **dense(rng, "out", hidden, symbols),
     }
 
@@ -143,6 +144,7 @@ def lstm(rng: np.random.Generator, symbols: int = 76, embedding: int = 8, hidden
 TASKS = {
     "2nn": Task(1000, 100, 50, 0.1, flat(images(28, 7, 1)), two_nn),
     "cnn": Task(1000, 50, 50, 0.1, images(32, 4, 3), cnn, tolerance=0.3),  # as much as another round changes it
-    "lstm": Task(400, 10, 20, 0.5, roles, lstm),
+    "lstm": Task(400, 10, 20, 0.5, roles, lambda rng: recurrent(rng, 4)),
+    "gru": Task(400, 10, 20, 0.5, roles, lambda rng: recurrent(rng, 3)),
     "logreg": Task(10_000, 10, 1000, 0.1, vectors(60), lambda rng: dense(rng, "dense_0", 60, 10)),
 }

@@ -1,4 +1,4 @@
-"""The four models in PyTorch, and one client's training as one would write it by hand.
+"""The five models in PyTorch, and one client's training as one would write it by hand.
 
 Notation: B batch size, T time steps.
 """
@@ -47,34 +47,34 @@ class CNN(nn.Module):
         return self.layers[1](F.relu(self.layers[0](x.flatten(1))))
 
 
-class LSTM(nn.Module):
-    """Embedding, one LSTM layer, dense; PyTorch's second bias stays zero, so that parameters and steps match."""
+class Recurrent(nn.Module):
+    """Embedding, an LSTM or GRU, dense; PyTorch's second bias stays zero, so that parameters and steps match."""
 
-    def __init__(self, symbols: int, embedding: int, hidden: int):
+    def __init__(self, cell: type, symbols: int, embedding: int, hidden: int):
         super().__init__()
         self.embed = nn.Embedding(symbols, embedding)
-        self.lstm = nn.LSTM(embedding, hidden, batch_first=True)
-        self.lstm.bias_hh_l0.requires_grad_(False)
+        self.rnn = cell(embedding, hidden, batch_first=True)
+        self.rnn.bias_hh_l0.requires_grad_(False)
         self.out = nn.Linear(hidden, symbols)
 
     def forward(self, x):
         """[B, T] -> [B, T, symbols]."""
-        return self.out(self.lstm(self.embed(x))[0])
+        return self.out(self.rnn(self.embed(x))[0])
 
 
 def model_of(job: Job) -> nn.Module:
     """The task's model with the job's initial parameters."""
     p = {name: torch.from_numpy(value) for name, value in job.params.items()}
     dense = sorted(name.split("/")[0] for name in p if name.startswith("dense") and name.endswith("kernel"))
-    if job.task == "lstm":
+    if job.task in ("lstm", "gru"):
         (symbols, embedding), hidden = p["embed/embedding"].shape, p["layer_0/recurrent"].shape[0]
-        model = LSTM(symbols, embedding, hidden)
+        model = Recurrent(nn.LSTM if job.task == "lstm" else nn.GRU, symbols, embedding, hidden)
         pairs = [
             (model.embed.weight, p["embed/embedding"]),
-            (model.lstm.weight_ih_l0, p["layer_0/input"].T),
-            (model.lstm.weight_hh_l0, p["layer_0/recurrent"].T),
-            (model.lstm.bias_ih_l0, p["layer_0/bias"]),
-            (model.lstm.bias_hh_l0, torch.zeros(4 * hidden)),
+            (model.rnn.weight_ih_l0, p["layer_0/input"].T),
+            (model.rnn.weight_hh_l0, p["layer_0/recurrent"].T),
+            (model.rnn.bias_ih_l0, p["layer_0/bias"]),
+            (model.rnn.bias_hh_l0, torch.zeros_like(p["layer_0/bias"])),
             (model.out.weight, p["out/kernel"].T),
             (model.out.bias, p["out/bias"]),
         ]
@@ -100,9 +100,8 @@ def model_of(job: Job) -> nn.Module:
 def examples_of(job: Job) -> tuple[torch.Tensor, torch.Tensor]:
     """All examples in PyTorch's layout: channels first, labels int64."""
     x, y = torch.from_numpy(job.x), torch.from_numpy(job.y).long()
-    return (x.permute(0, 3, 1, 2).contiguous() if x.ndim == 4 else x.long() if job.task == "lstm" else x).to(
-        DEVICE
-    ), y.to(DEVICE)
+    x = x.permute(0, 3, 1, 2).contiguous() if x.ndim == 4 else x if x.is_floating_point() else x.long()
+    return x.to(DEVICE), y.to(DEVICE)
 
 
 def losses(logits: torch.Tensor, y: torch.Tensor) -> torch.Tensor:

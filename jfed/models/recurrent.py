@@ -86,23 +86,15 @@ def _recur_fwd(cell: Callable, u: jax.Array, w: jax.Array, state: tuple) -> tupl
 
 def _recur_bwd(cell: Callable, residuals: tuple, d_h: jax.Array) -> tuple:
     w, state, before, pulls = residuals
-    if not len(d_h):  # no step to slice
-        return None, None, None
     w_t = jax.lax.optimization_barrier(w.T)  # otherwise a product in the loop may read w against its layout
 
-    def stored(t: jax.Array | int) -> tuple:
-        return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, t, keepdims=False), (pulls, d_h))
-
-    # A step hands the next its inputs: XLA:CPU does not vectorise kernels that slice them out themselves.
-    def step(carry: tuple, t: jax.Array) -> tuple[tuple, tuple]:
-        d_after, (pull, d_h_t) = carry
+    def step(d_after: tuple, stored: tuple) -> tuple[tuple, tuple]:
+        pull, d_h_t = jax.lax.optimization_barrier(stored)  # XLA:CPU does not vectorise kernels that slice these
         d_u, d_hw, d_before = pull((d_after[0] + d_h_t, *d_after[1:]))
-        d_before = d_before[0] + d_hw @ w_t, *d_before[1:]
         # In an LSTM both are the same array, which is written once.
-        return (d_before, stored(t - 1)), (d_u, None if d_hw is d_u else d_hw)
+        return (d_before[0] + d_hw @ w_t, *d_before[1:]), (d_u, None if d_hw is d_u else d_hw)
 
-    last = jax.tree.map(jnp.zeros_like, state), stored(len(d_h) - 1)
-    (d_state, _), (d_u, d_hw) = jax.lax.scan(step, last, jnp.arange(len(d_h)), reverse=True)
+    d_state, (d_u, d_hw) = jax.lax.scan(step, jax.tree.map(jnp.zeros_like, state), (pulls, d_h), reverse=True)
     before, d_hw = (jax.lax.collapse(x, 0, 2) for x in (before, d_u if d_hw is None else d_hw))
     return d_u, before.T @ d_hw, d_state
 
