@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any, Literal
 
 import jax
-import numpy as np
 
-from jfed import _files, _machine, _validate, clients, mesh, plot, report
-from jfed.core import ClientMap, Tree
+from jfed import _files, _machine, _validate, mesh, report
+from jfed.clients.sharded import over_devices
 from jfed.report import _trackers
 from jfed.report._folder import of_seeds
-from jfed.run._recording import record
+from jfed.run._recording import fairness, record
+from jfed.run.comparing import compare as _compare
 
 __all__ = [
     "Options",
@@ -40,7 +40,6 @@ __all__ = [
 
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
 _PLOTS = (".png", ".pdf", ".svg")
-_BINS = np.linspace(0, 100, 21)  # per cent
 _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: its row in the table, and its format
     "clients_mean": ("mean of clients", "{:.1f} %".format),
     "clients_worst_tenth": ("worst 10 % of clients", "{:.1f} %".format),
@@ -71,6 +70,10 @@ class Options:
     """A quick test on embedded data, which takes a few seconds."""
     track: Literal["tensorboard", "wandb", "mlflow"] | None = dataclasses.field(default=None, kw_only=True)
     """Also send settings, metrics and results to this tracker."""
+
+    def named(self, *names: str) -> dict[str, Any]:
+        """Some options by their names, to pass them on: `compare(..., **options.named("rounds", "cohort"))`."""
+        return {name: getattr(self, name) for name in names}
 
 
 def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str, Any]) -> None:
@@ -131,18 +134,6 @@ def as_script(main: Callable[[], None]) -> None:
         os._exit(1)  # a normal exit would wait for the other processes, which may have ended
 
 
-def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tree]]:
-    """Distributes clients over all devices, each of which runs `client_map`.
-
-    Returns `(client_map, place)`: the client map over all devices, and a function that copies a tree to each device.
-    Apply `place` to state, key and population before the first round. With a single device, both change nothing.
-    """
-    if jax.device_count() == 1:
-        return client_map, lambda tree: tree
-    devices = mesh.make()
-    return clients.sharded(devices, client_map), lambda tree: mesh.replicate(tree, devices)
-
-
 def over_seeds(
     name: str, options: Options, one_seed: Callable[[report.Run, jax.Array], dict[str, Any]]
 ) -> tuple[report.Run, dict[str, Any]]:
@@ -197,32 +188,8 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
 
     Pass `result.run` to `conclude` or `report.finish` at the end.
     """
-    from jfed.run.comparing import compare
-
     with _opened(name, options, ("out", "resume", "seeds")) as (whole, _):
-        return compare(*arguments, seeds=options.seeds, out=whole, **values)
-
-
-def fairness(
-    run: report.Run, accuracies: Any, *, evaluated_on: str | None = None, judged_on: str | None = None
-) -> dict[str, float]:
-    """Plots how accuracy is distributed over clients, and returns its fairness measures for the summary.
-
-    `accuracies` are [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
-    `evaluated_on` (or `judged_on`) names the examples in words, such as `"the client's test images"`. The seed's folder
-    `run` gets the plot `clients.png` and the table `accuracy_by_client.csv`.
-
-    Returns `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per
-    cent; see `report.fairness`. `conclude` shows them.
-    """
-    examples = _validate.one_of("fairness", evaluated_on=evaluated_on, judged_on=judged_on)
-    xlabel = "accuracy, %" if examples is None else f"accuracy on {examples}, %"
-    percent = 100 * np.asarray(accuracies, float)
-    plot.plot_distribution(run.folder / "clients.png", percent, xlabel=xlabel, title="Clients", bins=_BINS)
-    if run.writer:
-        lines = [f"{i},{value:.5g}\n" for i, value in enumerate(percent) if np.isfinite(value)]
-        (run.folder / "accuracy_by_client.csv").write_text("client,accuracy\n" + "".join(lines), encoding="utf-8")
-    return {f"clients_{name}": value for name, value in report.fairness(percent).items()}
+        return _compare(*arguments, seeds=options.seeds, out=whole, **values)
 
 
 def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[str, Any]) -> None:
@@ -256,8 +223,8 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     try:
         yield whole, settings
     except (ValueError, OSError):
-        recorded = any(whole.folder.rglob("metrics.jsonl"))
-        if new and whole.writer and not recorded and not any(whole.folder.glob("*/summary.json")):
+        results = ("**/metrics.jsonl", "*/summary.json", "*/grid.json", "*/tuned.json")
+        if new and whole.writer and not any(any(whole.folder.glob(pattern)) for pattern in results):
             shutil.rmtree(whole.folder)
         raise
 

@@ -10,6 +10,7 @@ Notation: C clients in the cohort, N clients in the population, n devices.
 """
 
 import heapq
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
@@ -44,6 +45,18 @@ def sharded(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap
         return tree.take(kept, slot), added
 
     return map_fn
+
+
+def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tree]]:
+    """Distributes clients over all devices, each of which runs `client_map`.
+
+    Returns `(client_map, place)`: the client map over all devices, and a function that copies a tree to each device.
+    Apply `place` to state, key and population before the first round. With a single device, both change nothing.
+    """
+    if jax.device_count() == 1:
+        return client_map, lambda tree: tree
+    devices = meshes.make()
+    return sharded(devices, client_map), lambda tree: meshes.replicate(tree, devices)
 
 
 def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap:

@@ -13,11 +13,12 @@ name. With several processes only the first one writes.
 from jfed._terminal import human_bytes, human_seconds, progress, table
 from jfed.report._folder import Run, finish, log, open_run, rewind, rows, save, seed_folders, tensorboard
 from jfed.report._numbers import costs_to, fairness, mean_and_std, reached, rounds_to, spread, worst_tenth
-from jfed.report.comparison import Comparison, read_comparison
+from jfed.report.comparison import Comparison, Grid, read_comparison
 from jfed.report.page import write_page
 
 __all__ = [
     "Comparison",
+    "Grid",
     "Run",
     "costs_to",
     "fairness",

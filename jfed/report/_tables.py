@@ -72,7 +72,8 @@ def written(style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Colu
     entries = [_entries(cells, column) for column in columns]
     if len(columns) == 1 and settings != [""]:
         head, caption = ["method", *settings], f"{columns[0].title[0].upper()}{columns[0].title[1:]}. {caption}"
-        body = [[_Entry(m), *(entries[0][cells.index((m, s))] for s in settings)] for m in methods]
+        of_cell = dict(zip(cells, entries[0], strict=True))
+        body = [[_Entry(m), *(of_cell.get((m, s), _Entry("")) for s in settings)] for m in methods]
     else:
         head = ["setting", "method", *(column.title for column in columns)]
         body = [[_Entry(s), _Entry(m), *rest] for (m, s), *rest in zip(cells, *entries, strict=True)]

@@ -95,7 +95,7 @@ def usual(function: Callable, model: models.Model) -> Values:
     return values
 
 
-def takes(function: Callable) -> set[str]:
+def takes(function: Any) -> set[str]:
     """The names of the values that `call` gives to a function; none to a part that is made already."""
     if not callable(function):
         return set()

@@ -1,9 +1,8 @@
-"""A cell of a comparison, one method in one setting: its values, clients, algorithm, evaluation and tuning."""
+"""A cell of a comparison, one method in one setting: its values, clients, algorithm and evaluation."""
 
 import contextlib
 import functools
 import inspect
-import itertools
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -13,17 +12,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, algorithms, clients, data, local, mesh, models, sampling
+from jfed import _validate, algorithms, data, local, models, sampling
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
-from jfed.report._numbers import order_of
 from jfed.run import _by_name
 from jfed.run._by_name import Values
 from jfed.run.evaluation import evaluate, evaluate_clients
-from jfed.run.sweep import sweep
 
-_PARTITION, _TEST, _VALIDATION = 2, 3, 4  # streams of a seed's key; 0 and 1 draw the model and the rounds
-_HELD_OUT = 0.1  # of each client's training examples, to tune on
-_STRUCTURE = {"method", "model", "train", "test", "rounds", "every", "target", "tune", "validation"}
+_PARTITION, _TEST = 2, 3  # streams of a seed's key; 0 and 1 draw the model and the rounds
+GRIDS = ("tune", "grid")  # the values that hold lists of others
+_STRUCTURE = {"method", "model", "train", "test", "rounds", "every", "target", "validation", "pick", "summarise"}
+_STRUCTURE |= {"stop", *GRIDS}
 _HOOKS = ("work", "sampler", "evaluate")
 
 
@@ -37,7 +35,7 @@ def _uniform(work: ClientWork, cohort: int | None, num_clients: int = 1) -> Samp
     return sampling.uniform(cohort, steps=work.steps)
 
 
-def _evaluate(algorithm: Algorithm, state: Tree, examples: Tree, metrics: Callable) -> dict[str, jax.Array]:
+def evaluate_model(algorithm: Algorithm, state: Tree, examples: Tree, metrics: Callable) -> dict[str, jax.Array]:
     """Evaluates the model, or on the clients' own examples their personal models, weighted by examples."""
     if not isinstance(examples, Population):
         return evaluate(metrics, algorithm.params(state), examples)
@@ -48,7 +46,7 @@ def _evaluate(algorithm: Algorithm, state: Tree, examples: Tree, metrics: Callab
     return {name: jnp.sum(jnp.where(size > 0, size * x, 0.0)) / jnp.sum(size) for name, x in each.items()}
 
 
-_DEFAULTS = {"work": _sgd, "sampler": _uniform, "evaluate": _evaluate, "learning_rate": 0.05, "batch_size": 10}
+_DEFAULTS = {"work": _sgd, "sampler": _uniform, "evaluate": evaluate_model, "learning_rate": 0.05, "batch_size": 10}
 _DEFAULTS |= {"epochs": 1, "partition": "iid", "num_clients": 100}
 
 
@@ -59,11 +57,14 @@ class Made(NamedTuple):
     sampler: Sampler
     evaluate: Callable[..., dict[str, jax.Array]]  # (state, examples) -> means
     params: Callable[[Tree], Tree]  # state -> the global model
+    summarise: Callable[..., dict[str, Any]]  # (state, examples, population) -> results of a run's end
 
 
 def completed(given: Values) -> Values:
     """The values of a cell with all defaults, and a model for its name."""
     train = given["train"]
+    if callable(train) and not isinstance(train := train(0), Population):
+        raise ValueError(f"compare(train): its function returned a {type(train).__name__}; return a Population.")
     model = _by_name.model(given["model"], train)
     if not hasattr(model, "init"):
         raise ValueError(
@@ -86,18 +87,27 @@ def completed(given: Values) -> Values:
     values |= usual | given | {"model": model}
     if _takes_all(values):  # also beside methods that sample
         values["cohort"] = None
-    values["tune"] = {name: list(grid) for name, grid in values.get("tune", {}).items() if name in tunable(values)}
+    for kind in GRIDS:
+        values[kind] = {name: list(x) for name, x in values.get(kind, {}).items() if name in tunable(values)}
+    if values["grid"] and "every" not in given:  # runs side by side have no shorter last part
+        values["every"] = max(n for n in range(1, values["every"] + 1) if given["rounds"] % n == 0)
     return values
+
+
+def first(values: Values) -> Values:
+    """The values of a cell with the first of each list to try."""
+    return values | {name: grid[0] for kind in GRIDS for name, grid in values[kind].items()}
 
 
 def has_accuracy_by_client(values: Values) -> bool:
     """Whether a cell is evaluated by the kit's own metrics."""
-    return values["evaluate"] is _evaluate and values["metrics"] == models.metrics(values["model"])
+    return values["evaluate"] is evaluate_model and values["metrics"] == models.metrics(values["model"])
 
 
 def read_by(values: Values) -> set[str]:
     """The names of the values that have an effect on a cell."""
-    return _STRUCTURE | {*_HOOKS, "partition", "num_clients"} | tunable(values) | _by_name.takes(values["evaluate"])
+    results = _by_name.takes(values["evaluate"]) | _by_name.takes(values.get("summarise"))
+    return _STRUCTURE | {*_HOOKS, "partition", "num_clients"} | tunable(values) | results
 
 
 def tunable(values: Values) -> set[str]:
@@ -113,7 +123,9 @@ def _takes_all(values: Values) -> bool:
 def clients_of(values: Values, seed: int) -> tuple[Population, Tree]:
     """The clients of a seed, and the examples to test on."""
     key, population, test = jax.random.key(seed), values["train"], values["test"]
-    if not isinstance(population, Population):
+    if callable(population):
+        population = population(seed)
+    elif not isinstance(population, Population):
         count = values["num_clients"]
         owner = _by_name.owners(values["partition"], jax.random.fold_in(key, _PARTITION), population, count)
         population = data.by_owner(population, owner, num_clients=count)
@@ -142,7 +154,12 @@ def made(values: Values) -> Made:
             "algorithms.federated(work, ...)."
         )
     by_client = isinstance(values["test"], float | Population)
-    if algorithm.personal is not None and not by_client and "topology" not in known and values["evaluate"] is _evaluate:
+    if (
+        algorithm.personal is not None
+        and not by_client
+        and "topology" not in known
+        and values["evaluate"] is evaluate_model
+    ):
         raise ValueError(
             "compare(test): a method has personal models, which need each client's own test examples; give test=0.2, "
             "to hold out that share of them."
@@ -151,9 +168,12 @@ def made(values: Values) -> Made:
     def evaluate_fn(state: Tree, examples: Tree) -> dict[str, jax.Array]:
         return _by_name.call(values["evaluate"], known | {"algorithm": algorithm, "state": state, "examples": examples})
 
-    return Made(
-        algorithm._replace(params=_whole), _by_name.call(values["sampler"], known), evaluate_fn, algorithm.params
-    )
+    def summarise_fn(state: Tree, examples: Tree, population: Population) -> dict[str, Any]:
+        given = {"algorithm": algorithm, "state": state, "examples": examples, "population": population}
+        return _by_name.call(values["summarise"], known | given) if values.get("summarise") else {}
+
+    sampler = _by_name.call(values["sampler"], known)
+    return Made(algorithm._replace(params=_whole), sampler, evaluate_fn, algorithm.params, summarise_fn)
 
 
 def _whole(state: Tree) -> Tree:
@@ -165,61 +185,6 @@ def accuracy_by_client(values: Values, made: Made, state: Tree, population: Popu
     examples, personal = (test, made.algorithm.personal) if isinstance(test, Population) else (population, None)
     model = made.params(state) if personal is None else state
     return evaluate_clients(values["metrics"], model, examples, personal=personal)["accuracy"]
-
-
-def tuned(values: Values, metric: str, last: int) -> Values:
-    """The values of the grid that end best on validation data, with the clients and keys of seed 0."""
-    population, test = clients_of(values, 0)
-    if isinstance(validation := values.get("validation", _HELD_OUT), float):
-        key = jax.random.fold_in(jax.random.key(0), _VALIDATION)
-        population, held = data.split(population, 1 - validation, key=key)
-        validation = held if isinstance(test, Population) else held.examples
-    # Fractions are traced, so that their runs share one program; whole numbers and names may decide shapes.
-    fractions = {name: grid for name, grid in values["tune"].items() if np.asarray(grid).dtype.kind == "f"}
-    traced = {name: grid for name, grid in fractions.items() if name not in _by_name.takes(values["sampler"])}
-    others = {name: grid for name, grid in values["tune"].items() if name not in traced}
-    scores = []
-    for combination in itertools.product(*others.values()):
-        fixed = dict(zip(others, combination, strict=True))
-        settings, curves = _swept(values | fixed, traced, population, validation, last)
-        ends = curves[metric][:, 0, -last:].mean(1)
-        scores += [(end, fixed | setting) for end, setting in zip(ends, settings, strict=True) if np.isfinite(end)]
-    if not scores:
-        raise ValueError(f"compare(tune={values['tune']}): no run ended with a finite {metric}; try lower rates.")
-    _, best = order_of("compare", metric)(scores, key=lambda pair: pair[0])
-    return {name: best[name] for name in values["tune"]}
-
-
-def _swept(values: Values, grid: Values, population: Population, validation: Tree, last: int) -> tuple[list, dict]:
-    grid = grid or {"nothing": [0.0]}
-    devices = min(jax.local_device_count(), int(np.prod([len(x) for x in grid.values()])))
-    if devices > 1:
-        values = {"client_map": clients.lanes("auto"), **values}
-
-    def make(**setting: Any) -> Algorithm:
-        one = made(values | setting)
-        return one.algorithm._replace(params=functools.partial(one.evaluate, examples=validation))
-
-    rounds, every = values["rounds"], values["every"]
-    try:
-        found = sweep(
-            make,
-            grid,
-            init=values["model"].init,
-            sampler=made(values | {name: x[0] for name, x in grid.items()}).sampler,
-            population=population,
-            evaluate=_whole,
-            rounds=rounds,
-            every=every if last > 1 and rounds % every == 0 else rounds,
-            mesh=mesh.make((devices,)) if devices > 1 else None,
-            progress=False,
-        )
-    except jax.errors.JAXTypeError as error:
-        raise ValueError(
-            f"compare(tune={grid}): a value decides a shape or a branch, so runs cannot share a program; vary it in "
-            "`settings`."
-        ) from error
-    return found.settings, found.curves
 
 
 def described(value: Any, seen: set[int] | None = None) -> Any:

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, _validate, checkpoint, ledger, mesh, privacy, report
+from jfed import _files, _validate, checkpoint, ledger, mesh, plot, privacy, report
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
@@ -169,6 +169,30 @@ def record(
             shown = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
             advance(done, **shown)
             yield row, algorithm.params(moment.state)
+
+
+def fairness(
+    run: report.Run, accuracies: Any, *, evaluated_on: str | None = None, judged_on: str | None = None
+) -> dict[str, float]:
+    """Plots how accuracy is distributed over clients, and returns its fairness measures for the summary.
+
+    `accuracies` are [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
+    `evaluated_on` (or `judged_on`) names the examples in words, such as `"the client's test images"`. The seed's folder
+    `run` gets the plot `clients.png` and the table `accuracy_by_client.csv`.
+
+    Returns `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per
+    cent; see `report.fairness`. `conclude` shows them.
+    """
+    examples = _validate.one_of("fairness", evaluated_on=evaluated_on, judged_on=judged_on)
+    xlabel = "accuracy, %" if examples is None else f"accuracy on {examples}, %"
+    percent = 100 * np.asarray(accuracies, float)
+    plot.plot_distribution(
+        run.folder / "clients.png", percent, xlabel=xlabel, title="Clients", bins=np.linspace(0, 100, 21)
+    )
+    if run.writer:
+        lines = [f"{i},{value:.5g}\n" for i, value in enumerate(percent) if np.isfinite(value)]
+        (run.folder / "accuracy_by_client.csv").write_text("client,accuracy\n" + "".join(lines), encoding="utf-8")
+    return {f"clients_{name}": value for name, value in report.fairness(percent).items()}
 
 
 def _last_checkpoint(run: report.Run, state: Tree, key: jax.Array, num_clients: int) -> tuple[int, Tree, ledger.Ledger]:

@@ -4,6 +4,7 @@ out/cells.json             the methods and settings, in order, with their folder
 out/fedavg/seed_0/ ...     a run folder for each method, setting and seed (`jfed.report`)
 """
 
+import contextlib
 import itertools
 import os
 import re
@@ -15,11 +16,14 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _validate, clients, experiment, report
+from jfed import _files, _validate, clients, report
+from jfed.clients.sharded import over_devices
 from jfed.core import Population, Tree
 from jfed.report._folder import of_seeds
-from jfed.run import _by_name, _cell
+from jfed.report._numbers import order_of
+from jfed.run import _by_name, _cell, _grids
 from jfed.run._by_name import Values
+from jfed.run._recording import fairness, record
 
 _FOR_ALL = ("uplink", "aggregator", "summed_as", "server")  # a method without them would have an unfair advantage
 
@@ -41,8 +45,9 @@ def compare(
     seeds: int = 3,
     settings: Mapping[str, Any] | None = None,
     tune: Mapping[str, Sequence[Any]] | None = None,
+    grid: Mapping[str, Sequence[Any]] | None = None,
     metric: str = "accuracy",
-    last: int = 1,
+    last: float = 1,
     out: str | os.PathLike | report.Run | None = None,
     resume: bool = False,
     track: str | None = None,
@@ -62,9 +67,12 @@ def compare(
     | `topology` | `"ring"` | of decentralised methods |
     | `every` | a twentieth of `rounds` | rounds between evaluations |
     | `target` | None | of the metric, such as 0.8, for rounds and bytes until it is reached |
+    | `stop` | False | whether a run ends at the target; its curves then repeat their last point |
     | `loss`, `metrics` | cross-entropy, accuracy | as from `models.cross_entropy` and `models.metrics` |
     | `validation` | 0.1 | the share of each client's training examples to tune on, or examples |
     | `work`, `sampler`, `evaluate` | SGD, uniform, `metrics` | functions that replace these parts |
+    | `summarise` | None | like `evaluate`, but once after a run, on the host; it may also take `population` |
+    | `pick` | the best result | a function from a `report.Grid` to the index of the setting to show |
 
     Any other value, such as `mu=0.1`, goes to the methods that take it. All methods must take a shared `uplink`,
     `aggregator`, `summed_as` or `server`, so let your function pass `**options` on to `algorithms.federated`.
@@ -77,20 +85,25 @@ def compare(
     Args:
       methods: a list, or a dict by label. Each is a name of `algorithms` or `gossip`, such as `"fedprox:mu=0.1"`;
         `"file.py:function"`; a function that returns an `Algorithm`; or a dict of its own values, such as
-        `{"method": "fedadam", "tune": {"server_rate": [0.01, 0.1]}}`.
+        `{"method": "fedadam", "tune": {"server_rate": [0.01, 0.1]}}`. Under `"settings"` it may have dicts of
+        values that hold in one setting only, by the setting's label; None leaves a setting out.
       model: a `models.Model`, or the name of one, such as `"two_nn"` or `"mlp:64"`, which is sized for the data.
-      train: examples, which are partitioned anew for each seed, or a `Population`, which stays fixed.
+      train: examples, which are partitioned anew for each seed, a `Population`, which stays fixed, or a function from
+        the number of a seed to its `Population`.
       test: examples; a `Population` of the same clients; or a share of each client's examples to hold out, such as
         0.2. With the last two, methods that have personal models are evaluated with these.
       rounds: of each run.
       seeds: runs of each method in each setting.
       settings: lists of values, run in all combinations, such as `{"epochs": [1, 5]}`; or dicts of values by
-        label. They may also replace `model`, `train`, `test`, `rounds` and `tune`.
+        label. They may also replace `model`, `train`, `test`, `rounds`, `tune` and `grid`.
       tune: lists of values. In each setting a method tries all combinations of those that it takes, with the clients
         of seed 0, and keeps the one that ends best on validation data. It never sees the test examples. Fractions run
         side by side in one program, as far as memory allows.
+      grid: lists of values, for papers that show a whole grid or choose on the test set. After tuning, which takes
+        the first of each list, all combinations run with all seeds, fractions side by side. `result.grid(method)` has
+        their evaluations, bytes and simulated seconds. Figure and table show one of them, and the caption says so.
       metric: the one to tune by and to show.
-      last: evaluations whose mean is the result of a run.
+      last: the number, or the share, of evaluations whose mean is the result of a run.
       out: the folder; by default a new one under `runs/`.
       resume: continues the comparison in `out` to the same bits, and adds new methods, settings and seeds. It refuses
         a method whose values, data or source have changed; it cannot see a change of the functions and variables that
@@ -106,16 +119,18 @@ def compare(
     >>> result["fedavg"]["accuracy"].shape  # seeds, evaluations
     (1, 2)
     """
-    for name, value in (("seeds", seeds), ("last", last)):
-        _validate.at_least_one("compare", name, value, "1 is the least there is")
+    _validate.at_least_one("compare", "seeds", seeds, "1 is the least there is")
+    if not (isinstance(last, float) and 0 < last < 1):
+        _validate.at_least_one("compare", "last", last, "give a number of evaluations, or a share such as 0.25")
     if resume and out is None:
         raise ValueError("compare(resume=True, out=None): there is nothing to resume; give the folder as `out`.")
     if jax.process_count() > 1:
         raise ValueError("compare: it runs in one process; give each process its own methods and folder.")
-    common = {"model": model, "train": train, "test": test, "rounds": rounds, "tune": tune or {}} | values
+    common = {"model": model, "train": train, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}}
+    common |= values
     cells = _cells(methods, _settings(settings), common)
     for cell in cells:
-        _check(cell.values, metric)
+        _check(cell.values, metric, last)
     if not isinstance(out, report.Run):
         plain = {name: value for name, value in common.items() if isinstance(value, str | int | float)}
         plain.pop("target", None)  # which changes no run
@@ -134,9 +149,13 @@ def compare(
     for number, (cell, run, entry) in enumerate(zip(cells, runs, index, strict=True), 1):
         name = f"{number}/{len(cells)} {_label(cell.method, cell.setting)}"
         best = _tuned(run, cell.values, name, metric, last)
-        entry |= {"tuned": best, "at_grid_edge": _at_edge(best, cell.values["tune"])}
         cell.values.update(best)
-        _train(run, cell.values, name, seeds)
+        if cell.values["grid"]:
+            best |= _grids.picked(run, cell.values, name, seeds, metric, last)
+            cell.values.update(best)
+        else:
+            _train(run, cell.values, name, seeds, metric)
+        entry |= {"tuned": best, "at_grid_edge": _at_edge(best, cell.values["tune"] | cell.values["grid"])}
     report.save(out, cells=about | {"caption": _caption(cells, seeds, last)})
     result = report.read_comparison(out.folder)
     report.finish(out, result.summary, show=False)
@@ -178,14 +197,17 @@ def _cells(methods: Any, settings: dict[str, Values], common: Values) -> list[_C
         raise ValueError(f"compare(methods={[n for n, _ in named]}): each needs its own label; give a dict by label.")
     cells: list[_Cell] = []
     for (setting, of_setting), (label, own) in itertools.product(settings.items(), named):
-        given = common | of_setting | own
+        own = dict(own)
+        by_setting = own.pop("settings", {})
+        if odd := by_setting.keys() - settings.keys():
+            raise ValueError(f"compare({label}'s settings[{min(odd)!r}]): name one of the settings {list(settings)}.")
+        if (here := by_setting.get(setting, {})) is None:
+            continue
+        given = common | of_setting | own | here
         _validate.at_least_one("compare", "rounds", given["rounds"], "100 is a good start")
-        tune: Values = {}
-        for level in (common, of_setting, own):
-            tune = {name: grid for name, grid in tune.items() if name not in level} | dict(level.get("tune", {}))
-        _check_lists("tune", tune)
-        values = _cell.completed(given | {"tune": tune})
-        _check_read(own, [values], label)
+        values = _cell.completed(given | _lists(common, of_setting, own, here))
+        for level in (own, here):
+            _check_read(level, [values], label)
         shared = {name for name in _FOR_ALL if (common | of_setting).get(name) is not None}
         if left_out := shared - _cell.tunable(values) - getattr(own["method"], "keywords", {}).keys():
             raise ValueError(
@@ -196,21 +218,39 @@ def _cells(methods: Any, settings: dict[str, Values], common: Values) -> list[_C
         while folder in (cell.folder for cell in cells):
             folder += "-"
         cells.append(_Cell(label, setting, folder, values))
-    for level in (common, *settings.values()):
+    if not cells:
+        raise ValueError("compare(methods): each is left out of every setting; give values for one at least.")
+    for level in (common, *(settings[cell.setting] for cell in cells)):
         _check_read(level, [cell.values for cell in cells], "any method")
     return cells
 
 
+def _lists(*levels: Values) -> Values:
+    """The lists of `tune` and `grid`; a later level replaces a list by its own value or list of that name."""
+    found: Values = {kind: {} for kind in _cell.GRIDS}
+    for level in levels:
+        named = [name for kind in found for name in level.get(kind, {})]
+        if twice := {name for name in named if named.count(name) > 1}:
+            raise ValueError(f"compare(tune[{min(twice)!r}]): it is in `grid` too; leave out one of them.")
+        for kind, lists in found.items():
+            _check_lists(kind, level.get(kind, {}))
+            found[kind] = {n: x for n, x in lists.items() if n not in (*level, *named)} | dict(level.get(kind, {}))
+    return found
+
+
 def _check_read(given: Values, cells: list[Values], whom: str) -> None:
     read, tunable = (set().union(*map(names, cells)) for names in (_cell.read_by, _cell.tunable))
-    if odd := given.get("tune", {}).keys() - tunable:
-        hint = _by_name.hint(min(odd), tunable)
-        raise ValueError(f"compare(tune[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
+    for kind in _cell.GRIDS:
+        if odd := given.get(kind, {}).keys() - tunable:
+            hint = _by_name.hint(min(odd), tunable)
+            raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
+    if given.get("pick") and not any(values["grid"] for values in cells):
+        raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
     if odd := {name for name, value in given.items() if value is not None} - read:
         raise ValueError(f"compare({min(odd)}=...): this is no value of {whom}; {_by_name.hint(min(odd), read)}")
 
 
-def _check(values: Values, metric: str) -> None:
+def _check(values: Values, metric: str, last: float) -> None:
     """Makes a cell's clients and method and traces its evaluation, so that mistakes show before anything trains."""
     validation = values.get("validation", 0.1)
     if not isinstance(validation, float) and _cell.described(validation) == _cell.described(values["test"]):
@@ -218,7 +258,13 @@ def _check(values: Values, metric: str) -> None:
     if metric == "accuracy" and (values.get("target") or 0) > 1:
         raise ValueError(f"compare(target={values['target']}): accuracy is a share; write {values['target'] / 100:g}.")
     _validate.at_least_one("compare", "every", values["every"], "leave it out for twenty evaluations")
-    made = _cell.made(values | {name: grid[0] for name, grid in values["tune"].items()})
+    if values["grid"] and values["rounds"] % values["every"]:
+        raise ValueError(f"compare(every={values['every']}): with a grid it must divide the {values['rounds']} rounds.")
+    if values["grid"] and values.get("summarise"):
+        raise ValueError("compare(summarise=...): runs of a grid keep no state; compute the results in `evaluate`.")
+    if values.get("stop") and (values["grid"] or values.get("target") is None or last != 1):
+        raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
+    made = _cell.made(_cell.first(values))
     population, test = _cell.clients_of(values, 0)
     key = jax.random.key(0)
     jax.eval_shape(made.sampler, population, key, 0)
@@ -229,8 +275,10 @@ def _check(values: Values, metric: str) -> None:
         raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, means)}")
 
 
-def _opened(whole: report.Run, cell: _Cell, metric: str, last: int) -> report.Run:
-    read = _cell.read_by(cell.values) - {"target"} - cell.values["tune"].keys()
+def _opened(whole: report.Run, cell: _Cell, metric: str, last: float) -> report.Run:
+    read = _cell.read_by(cell.values) - {"target", "pick", *cell.values["tune"], *cell.values["grid"]}
+    read -= set() if cell.values["grid"] else {"grid"}
+    read |= {"target"} if cell.values.get("stop") else set()
     config = {name: _cell.described(value) for name, value in cell.values.items() if name in read}
     config |= {"tuned_by": [metric, last]} if cell.values["tune"] else {}
     folder = whole.folder / cell.folder
@@ -243,12 +291,12 @@ def _opened(whole: report.Run, cell: _Cell, metric: str, last: int) -> report.Ru
         raise ValueError(f"compare: {cell.method} has changed {changes}; remove {folder} to train it anew.") from None
 
 
-def _tuned(run: report.Run, values: Values, name: str, metric: str, last: int) -> Values:
+def _tuned(run: report.Run, values: Values, name: str, metric: str, last: float) -> Values:
     """The best values of a cell's grid, which are found once."""
     path = run.folder / "tuned.json"
     if values["tune"] and not path.exists():
         with report.progress(1, f"{name}, tuning", unit="grids") as advance:
-            report.save(run, tuned=_cell.tuned(values, metric, last))
+            report.save(run, tuned=_grids.tuned(values, metric, last))
             advance(1)
     return _files.read_json(path) if values["tune"] else {}
 
@@ -258,12 +306,12 @@ def _at_edge(best: Values, tune: Values) -> list[str]:
     return [name for name, grid in numbers.items() if best[name] in (min(grid), max(grid))]
 
 
-def _train(whole: report.Run, values: Values, name: str, seeds: int) -> None:
+def _train(whole: report.Run, values: Values, name: str, seeds: int, metric: str) -> None:
     """Trains the seeds of a cell that have not finished, all with one program, and on all devices."""
     place: Callable[[Tree], Tree] = lambda tree: tree  # noqa: E731
     if jax.device_count() > 1 and not {"client_map", "topology"} & values.keys():
         if "client_map" in _by_name.takes(values["method"]):
-            client_map, place = experiment.over_devices(clients.lanes("auto"))
+            client_map, place = over_devices(clients.lanes("auto"))
             values = values | {"client_map": client_map}
     made = _cell.made(values)
     for seed, run in enumerate(of_seeds(whole, seeds)):
@@ -271,7 +319,7 @@ def _train(whole: report.Run, values: Values, name: str, seeds: int) -> None:
             continue
         population, test = place(_cell.clients_of(values, seed))
         init_key, run_key = jax.random.split(jax.random.key(seed))
-        for row, state in experiment.record(
+        rows = record(
             run,
             made.algorithm,
             made.sampler,
@@ -282,26 +330,33 @@ def _train(whole: report.Run, values: Values, name: str, seeds: int) -> None:
             every=values["every"],
             evaluate=lambda state, test=test: made.evaluate(state, test),  # type: ignore[misc]
             description=f"{name}, seed {seed}",
-        ):
-            pass
+        )
+        with contextlib.closing(rows):  # type: ignore[type-var]
+            for row, state in rows:
+                if values.get("stop") and _reaches(row[metric], values["target"], metric):
+                    break
         if _cell.has_accuracy_by_client(values):
-            row = row | experiment.fairness(run, _cell.accuracy_by_client(values, made, state, population, test))
-        report.finish(run, row, show=False)
+            row = row | fairness(run, _cell.accuracy_by_client(values, made, state, population, test))
+        report.finish(run, row | made.summarise(state, test, population), show=False)
         shutil.rmtree(run.checkpoints)  # the states of many runs would fill a disk
+
+
+def _reaches(value: float | None, target: float, metric: str) -> bool:
+    return value is not None and np.isfinite(value) and order_of("compare", metric)(value, target) == value
 
 
 def _label(method: str, setting: str) -> str:
     return f"{method}, {setting}" if setting else method
 
 
-def _caption(cells: list[_Cell], seeds: int, last: int) -> str:
+def _caption(cells: list[_Cell], seeds: int, last: float) -> str:
     """How the results came about, in a few sentences."""
 
     def each(describe: Callable[[Values], Any]) -> str:
         return " or ".join(dict.fromkeys(str(describe(cell.values)) for cell in cells))
 
     def partition(values: Values) -> str:
-        return "the same for all seeds" if values["partition"] is None else "drawn anew for each seed"
+        return "the same for all seeds" if isinstance(values["train"], Population) else "drawn anew for each seed"
 
     text = f"Mean and standard deviation over {seeds} seeds. " if seeds > 1 else "One seed. "
     text += f"{each(lambda v: v['rounds'])} rounds with {each(lambda v: v['num_clients'])} clients"
@@ -311,9 +366,15 @@ def _caption(cells: list[_Cell], seeds: int, last: int) -> str:
     drawn = (cell.values["partition"] for cell in cells if cell.values["partition"] is not None)
     rules = ", ".join(dict.fromkeys(getattr(rule, "__name__", str(rule)) for rule in drawn))
     text += f". The partition is {each(partition)}{f' ({rules})' if rules else ''}."
-    text += f" A result is the mean of a run's last {last} evaluations." if last > 1 else ""
+    text += " Runs end at the target." if any(cell.values.get("stop") for cell in cells) else ""
+    if last != 1:
+        text += f" A result is the mean of a run's last {last if last > 1 else f'{100 * last:g} % of'} evaluations."
     if any(isinstance(cell.values["test"], float | Population) for cell in cells):
         text += " Clients are tested on examples of their own, with personal models where a method has them."
-    if names := dict.fromkeys(name.replace("_", " ") for cell in cells for name in cell.values["tune"]):
-        text += f" Tuned on validation data, for each method that takes it: {', '.join(names)}."
+    by_rule = any(cell.values.get("pick") or cell.values["evaluate"] is not _cell.evaluate_model for cell in cells)
+    chosen = "Chosen among all runs, without validation data" if by_rule else "Chosen on the test data"
+    for kind, how in (("tune", "Tuned on validation data"), ("grid", chosen)):
+        lists = (name for cell in cells for name, x in cell.values[kind].items() if kind == "tune" or len(x) > 1)
+        if names := dict.fromkeys(name.replace("_", " ") for name in lists):
+            text += f" {how}, for each method that takes it: {', '.join(names)}."
     return text

@@ -58,6 +58,8 @@ def sweep(
     axis: str = "clients",
     progress: bool = True,
     judge: Evaluate | None = None,
+    first_seed: int = 0,
+    costs: bool = False,
 ) -> Sweep:
     """Runs a method with every combination of hyperparameters in `grid`, over several seeds.
 
@@ -92,6 +94,9 @@ def sweep(
       axis: mesh axis that settings are assigned along.
       progress: whether to show a progress bar; with several processes only the first one does.
       judge: another name of `evaluate`.
+      first_seed: the number of the first of the K seeds.
+      costs: adds the curves `bytes_up`, `bytes_down` and `simulated_seconds` that `experiment.record` would write, to
+        seven digits, as far as the method counts them.
 
     Returns:
       A `Sweep`; see `sweep_table`, `best_setting` and `quickest_setting`.
@@ -135,53 +140,56 @@ def sweep(
     for setting in settings:
         make(**setting)
 
-    def one_run(setting: dict, seed: jax.Array, population: Population) -> tuple[dict, Tree]:
+    def one_run(setting: dict, seed: jax.Array, population: Population) -> tuple[Tree, Tree]:
         init_key, run_key = jax.random.split(jax.random.key(seed))
         algorithm = make(**setting)
 
-        def stretch(state: Tree, start: jax.Array) -> tuple[Tree, dict]:
-            state, _ = scan_rounds(algorithm, sampler, population, state, run_key, rounds=every, start=start)
-            return state, _scalars(evaluate(algorithm.params(state)))
+        def stretch(state: Tree, start: jax.Array) -> tuple[Tree, Tree]:
+            state, log = scan_rounds(algorithm, sampler, population, state, run_key, rounds=every, start=start)
+            return state, (_scalars(evaluate(algorithm.params(state))), _costs(log) if costs else {})
 
         state = algorithm.init(init(init_key))
         state, curves = jax.lax.scan(stretch, state, jnp.arange(0, rounds, every))
         return curves, algorithm.params(state) if keep_params else ()
 
-    all_runs = _all_seeds(one_run, seeds, seeds_at_once)
+    all_runs = _all_seeds(one_run, seeds_at_once)
     if mesh is not None:
         all_runs = shard_map(mesh=mesh, in_specs=(P(axis), P()), out_specs=P(None, axis))(all_runs)
     table = {name: np.array([setting[name] for setting in settings]) for name in grid}
-    population = jax.tree.map(jnp.asarray, population)
+    inputs = jax.tree.map(jnp.asarray, population), first_seed + jnp.arange(seeds)
 
     @functools.cache
     def program(size: int) -> Callable:
-        return jax.jit(all_runs).lower(_rows(table, np.arange(size) % len(settings)), population).compile()
+        return jax.jit(all_runs).lower(_rows(table, np.arange(size) % len(settings)), inputs).compile()
 
     # The CPU devices of a process share its memory.
     budget = memory or _machine.free_memory() / (devices if jax.default_backend() == "cpu" else 1)
     each = _largest_chunk(lambda each: _bytes(program, each * devices), -(-len(settings) // devices), budget)
     size = each * devices
-    curves, params = _run_chunks(program(size), size, table, population, len(settings), progress)
+    (curves, spent), params = _run_chunks(program(size), size, table, inputs, len(settings), progress)
+    curves = {name: np.cumsum(x, 2, float) for name, x in spent.items()} | curves
     programs = -(-len(settings) // size)
     return Sweep(settings, np.arange(every, rounds + 1, every), curves, params, programs)
 
 
-def _all_seeds(one_run: Callable, seeds: int, at_once: int) -> Callable[[dict, Population], tuple[dict, Tree]]:
-    """Makes the function `(settings, population) -> (curves, params)` of all seeds, leaves [K, settings, ...]."""
+def _all_seeds(one_run: Callable, at_once: int) -> Callable[[dict, Tree], tuple[dict, Tree]]:
+    """Makes the function `(settings, (population, seeds)) -> (curves, params)`, leaves [K, settings, ...]."""
 
-    def run(settings: dict, population: Population) -> tuple[dict, Tree]:
+    def run(settings: dict, inputs: Tree) -> tuple[dict, Tree]:
+        population, seeds = inputs
+
         def one_seed(seed: jax.Array) -> tuple[dict, Tree]:
             return jax.vmap(one_run, (0, None, None))(settings, seed, population)
 
         # A batch of one would still be a vmap, under which a client map cannot skip steps.
-        return jax.lax.map(one_seed, jnp.arange(seeds), batch_size=at_once if at_once > 1 else None)
+        return jax.lax.map(one_seed, seeds, batch_size=at_once if at_once > 1 else None)
 
     return run
 
 
 def _run_chunks(
-    program: Callable, size: int, table: dict[str, np.ndarray], population: Population, count: int, progress: bool
-) -> tuple[dict[str, np.ndarray], Tree]:
+    program: Callable, size: int, table: dict[str, np.ndarray], inputs: Tree, count: int, progress: bool
+) -> tuple[Tree, Tree]:
     """Runs `count` settings in chunks of `size`, and returns their curves and params on the host, [S, K, ...]."""
     found = []
     writer = progress and jax.process_index() == 0
@@ -189,7 +197,7 @@ def _run_chunks(
         for start in range(0, count, size):
             # The last setting pads the last chunk, so that one program runs all chunks.
             index = np.minimum(np.arange(start, start + size), count - 1)
-            result = program(_rows(table, index), population)
+            result = program(_rows(table, index), inputs)
             found.append(jax.tree.map(lambda x: np.swapaxes(np.asarray(x), 0, 1), result))
             advance(min(size, count - start))
     return jax.tree.map(lambda *chunks: np.concatenate(chunks)[:count], *found)
@@ -228,6 +236,13 @@ def _scalars(metrics: dict[str, jax.Array]) -> dict[str, jax.Array]:
                 "so take a mean."
             )
     return metrics
+
+
+def _costs(log: dict) -> dict[str, jax.Array]:
+    """Bytes and simulated seconds of some rounds."""
+    each = {"simulated_seconds": log["seconds"]} if "seconds" in log else {}
+    each |= {"bytes_up": log["traffic"].up, "bytes_down": log["traffic"].down} if "traffic" in log else {}
+    return {name: jnp.sum(x, dtype=float) for name, x in each.items()}
 
 
 def _bytes(program: Callable, size: int) -> float:

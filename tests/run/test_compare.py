@@ -11,9 +11,9 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import __main__, algorithms, clients, compress, data, local, models, plot, report, run, sampling
+from jfed import __main__, algorithms, clients, compress, data, experiment, local, models, plot, report, run, sampling
 from jfed.report import _tables
-from jfed.run import _by_name, _cell, comparing
+from jfed.run import _by_name, _cell, _grids, comparing
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(300, 4)).astype(np.float32)
@@ -87,13 +87,13 @@ def test_tuning_follows_the_validation_data_and_not_the_test_set(tmp_path):
     found = compared(["fedavg"], tmp_path, test=wrong, metric="loss", tune={"learning_rate": [1e-4, 0.5]})
     assert found.cells[0].tuned == {"learning_rate": 0.5} and "learning rate 0.5 (edge of grid)" in str(found)
     (cell,) = cells_of(["fedavg"], validation=wrong, tune={"learning_rate": [1e-4, 0.5]})
-    assert _cell.tuned(cell.values, "loss", 1) == {"learning_rate": 1e-4}
+    assert _grids.tuned(cell.values, "loss", 1) == {"learning_rate": 1e-4}
 
 
 @pytest.mark.slow
 def test_whole_numbers_are_tuned_one_after_another():
     (cell,) = cells_of(["fedavg"], tune={"epochs": [1, 4]})
-    assert _cell.tuned(cell.values, "loss", 1) == {"epochs": 4}
+    assert _grids.tuned(cell.values, "loss", 1) == {"epochs": 4}
 
 
 def test_a_method_is_tuned_over_the_values_that_it_takes_and_does_not_fix():
@@ -274,7 +274,7 @@ def test_a_comparison_is_read_from_a_copy_of_its_folder(result, tmp_path):
 
 
 def test_the_command_takes_a_method_from_a_file_and_ends_with_the_figure(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(comparing.experiment, "as_script", lambda main: main())
+    monkeypatch.setattr(experiment, "as_script", lambda main: main())
     (tmp_path / "mine.py").write_text(
         "from jfed import algorithms\ndef ours(work, pull):\n    return algorithms.fedprox(work, mu=pull)\n"
     )
