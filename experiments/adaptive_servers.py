@@ -16,16 +16,15 @@ Expected: with labels split by Dirichlet(.1), FedAdagrad reaches 80 % in about h
 """
 
 import dataclasses
-import functools
-import time
-from typing import Any, Literal, NamedTuple
+import itertools
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, mesh, models, plot, report, run, sampling
+from jfed import algorithms, clients, data, experiment, models, report
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,72 +69,53 @@ TEXT_RATES = {
 }
 
 
-class Task(NamedTuple):
-    """A population, a model, and the settings to try."""
-
-    population: core.Population
-    test: Any  # examples
-    model: models.Model
-    batch_size: int
-    rounds: int
-    every: int  # rounds between evaluations
-    target: float
-    rates: dict[str, tuple[float, ...]]
-    tau: tuple[float, ...]
-
-
 def main(config: Config) -> None:
     """Sweeps every method on every task, then shows the best settings and how much the learning rates matter."""
     tasks = {name: shakespeare(config) if name == "shakespeare" else images(config, name) for name in config.tasks}
-    cells = {
-        f"{name}_{method}": functools.partial(swept, config, task, method)
-        for name, task in tasks.items()
-        for method in METHODS
-    }
-    whole, found = experiment.over_cells("adaptive_servers", config, cells)
-    summary = {"seeds": config.seeds}
-    for name, task in tasks.items():
-        results = {method: found[f"{name}_{method}"] for method in METHODS}
-        rows = [row_of(task, METHODS[method], result, best_of(result)) for method, result in results.items()]
-        plain = best_of(results["fedavg"], server=1.0)
-        if plain is not None:
-            rows.insert(0, row_of(task, "FedAvg, server rate 1", results["fedavg"], plain))
-        print(report.table(f"{name}: {task.rounds} rounds", rows), "\n")
-        print(f"{name}: final accuracy, %, with a row for each client rate and a column for each server rate\n")
-        for method, result in results.items():
-            best = best_of(result)
-            tau = result["settings"][best].get("tau")
-            title = METHODS[method] if tau is None else f"{METHODS[method]}, tau {tau:g}"
-            print(report.table(title, robustness(result, tau)), "\n")
-            summary |= {
-                f"{name}_{method}_accuracy": result["accuracy"][best],
-                f"{name}_{method}_accuracy_std": result["accuracy_std"][best],
-                f"{name}_{method}_rounds": rounds_of(result["reached"][best]),
-                f"{name}_{method}_fewest_rounds": fewest(result),
-            }
-        if len(task.tau) > 1:
-            print(report.table(f"{name}: best accuracy by tau, %", by_tau(results)), "\n")
-        plot.plot_curves(
-            whole.folder / name / "accuracy.png",
-            {METHODS[method]: (result["at"], 100 * np.asarray(result["curve"])) for method, result in results.items()},
-            xlabel="round",
-            ylabel=f"test accuracy, %, mean of {config.seeds} seeds",
-            title=f"{name}: each method at its best rates",
-            reference={f"target {100 * task.target:.0f} %": 100 * task.target},
+    # With a server rate of 1, this is FedAvg as in its paper.
+    fedavg = lambda work, server_rate, **options: algorithms.federated(work, server=optax.sgd(server_rate), **options)  # noqa: E731
+    methods = {label: {"method": fedavg if name == "fedavg" else name} for name, label in METHODS.items()}
+    for name, label in METHODS.items():
+        methods[label]["settings"] = {}
+        for task in tasks:
+            rates = TEXT_RATES if task == "shakespeare" else IMAGE_RATES
+            grid = {"learning_rate": rates["client"][:: config.coarse], "server_rate": rates[name][:: config.coarse]}
+            if name not in ("fedavg", "fedavgm"):
+                grid["tau"] = config.tau if task == "skewed" else (config.tau[len(config.tau) // 2],)
+            methods[label]["settings"][task] = {"grid": grid}
+    given = {"settings": tasks, "cohort": config.cohort, "client_map": clients.lanes(1), "last": 0.25}
+    result = experiment.compare("adaptive_servers", config, methods, **tasks[config.tasks[0]], **given)
+    summary = {"seeds": config.seeds, "rounds": tasks[config.tasks[0]]["rounds"]}
+    fastest, within = {}, {}
+    for task, (name, label) in itertools.product(tasks, METHODS.items()):
+        grid = result.grid(label, task)
+        accuracy = grid.curves["accuracy"]
+        final = 100 * accuracy[:, :, -max(accuracy.shape[2] // 4, 1) :].mean((1, 2))
+        reached = [[report.reached(grid.rounds, c, tasks[task]["target"]) for c in seeds] for seeds in accuracy]
+        rounds = [None if None in seeds else np.mean(seeds) for seeds in reached]
+        fewest = min(filter(None, rounds), default=None)
+        fastest[label, task] = "not reached" if fewest is None else f"{fewest:.0f}"
+        within[label, task] = f"{np.mean(final > final.max() - 3):.0%}"
+        summary |= {f"{task}_{name}_accuracy_std": 0.0} | report.spread(
+            f"{task}_{name}_accuracy", result.final(label, task)
         )
-    first = config.tasks[0]
-    report.finish(
-        whole,
-        summary
-        | {
-            "accuracy": max(summary[f"{first}_{method}_accuracy"] for method in METHODS),
-            "rounds": tasks[first].rounds,
-            "seconds": sum(result["seconds"] for result in found.values()),
-        },
-    )
+        summary |= {f"{task}_{name}_rounds": rounds[final.argmax()], f"{task}_{name}_fewest_rounds": fewest}
+        rows: dict[tuple, dict] = {}
+        for setting, value, needed in zip(grid.settings, final, rounds, strict=True):
+            row = {key: setting[key] for key in ("tau", "learning_rate") if key in setting}
+            entry = f"{value:.1f}" if needed is None else f"{value:.1f} ({needed:.0f})"
+            rows.setdefault(tuple(row.values()), row)[f"{setting['server_rate']:g}"] = entry
+        title = f"{task}, {label}: final accuracy, % (rounds to the target), by server rate"
+        print(report.table(title, [rows[key] for key in sorted(rows)]), "\n")
+    beside = {"rounds, fastest setting": fastest, "settings within 3 points": within}
+    print(result.table(columns=["accuracy", "round_to_target", "tuned"], beside=beside), "\n")
+    for task in tasks:
+        result.figure(result.folder / task / "accuracy.png", settings=[task])
+    best = max(summary[f"{config.tasks[0]}_{name}_accuracy"] for name in METHODS)
+    report.finish(result.run, summary | {"accuracy": best, "seconds": result.seconds})
 
 
-def images(config, name) -> Task:
+def images(config: Config, name: str) -> dict[str, Any]:
     """Logistic regression on the images that come with jfed, with labels skewed over clients or IID."""
     train, test = data.fashion_small()
     key, labels = jax.random.key(0), train["y"]
@@ -143,154 +123,24 @@ def images(config, name) -> Task:
         owner = data.partition.dirichlet(key, labels, num_clients=config.num_clients, alpha=config.alpha)
     else:
         owner = data.partition.iid(key, len(labels), num_clients=config.num_clients)
-    rounds = 200 if config.rounds is None else config.rounds
-    return Task(
-        data.by_owner(train, owner, num_classes=10),
-        test,
-        models.logistic_regression(784, 10),
-        batch_size=20,
-        rounds=rounds,
-        every=5,
-        target=0.8 if name == "skewed" else 0.82,
-        rates=IMAGE_RATES,
-        tau=config.tau if name == "skewed" else middle(config.tau),
-    )
+    task = {"model": "logistic_regression", "train": data.by_owner(train, owner, num_classes=10), "test": test}
+    target = 0.8 if name == "skewed" else 0.82
+    return task | {"batch_size": 20, "rounds": config.rounds or 200, "every": 5, "target": target}
 
 
-def shakespeare(config) -> Task:
+def shakespeare(config: Config) -> dict[str, Any]:
     """Prediction of the next character from the last two; each client is a role. Rare characters: sparse gradients."""
     train, test, vocabulary = data.shakespeare()
     symbols = len(vocabulary) + 1
-    some = jax.random.permutation(jax.random.key(0), len(test.examples["y"]))[:500]
+    some = np.asarray(jax.random.permutation(jax.random.key(0), len(test.examples["y"]))[:500])
 
     def apply(params, x):
         before = jnp.pad(x, ((0, 0), (1, 0)))[:, :-1]
         return params["last"][x] + params["before"][before]
 
-    def init(key):
-        del key
-        return {name: jnp.zeros((symbols, symbols)) for name in ("last", "before")}
-
-    return Task(
-        train,
-        jax.tree.map(lambda leaf: leaf[np.asarray(some)], test.examples),
-        models.from_pair(init, apply),
-        batch_size=10,
-        rounds=60 if config.rounds is None else config.rounds,
-        every=2,
-        target=0.33,
-        rates=TEXT_RATES,
-        tau=middle(config.tau),
-    )
-
-
-def swept(config, task, method) -> dict:
-    """The final accuracy of every setting of a method, and the curve of the best setting."""
-    loss, metrics = models.cross_entropy(task.model), models.metrics(task.model)
-    client_map = clients.lanes(1)
-
-    def work_of(client):
-        return local.sgd(loss, optax.sgd(client), batch_size=task.batch_size)
-
-    def make(client, server, **tau):
-        work, options = work_of(client), {"client_map": client_map}
-        if method == "fedavg":  # as in its paper if the server rate is 1
-            return algorithms.federated(work, server=optax.sgd(server), **options)
-        return getattr(algorithms, method)(work, learning_rate=server, **tau, **options)
-
-    grid = {"client": task.rates["client"][:: config.coarse], "server": task.rates[method][:: config.coarse]}
-    if method not in ("fedavg", "fedavgm"):
-        grid["tau"] = task.tau
-    began = time.monotonic()
-    result = run.sweep(
-        make,
-        grid,
-        init=task.model.init,
-        sampler=sampling.uniform(config.cohort, steps=work_of(1.0).steps),
-        population=task.population,
-        evaluate=lambda params: run.evaluate(metrics, params, task.test, batch_size=250),
-        rounds=task.rounds,
-        every=task.every,
-        seeds=config.seeds,
-        mesh=mesh.make((min(jax.device_count(), len(grid["client"])),)),
-        progress=False,
-    )
-    curves = result.curves["accuracy"]  # [settings, seeds, points]
-    # Accuracy varies from round to round, so the final accuracy is the mean over the last quarter.
-    final = curves[:, :, -max(curves.shape[2] // 4, 1) :].mean(2)
-    return {
-        "settings": result.settings,
-        "accuracy": final.mean(1),
-        "accuracy_std": final.std(1, ddof=1) if config.seeds > 1 else np.zeros(len(final)),
-        "reached": [
-            [report.reached(result.rounds, curve, task.target) for curve in of_setting] for of_setting in curves
-        ],
-        "at": result.rounds,
-        "curve": curves[np.argmax(final.mean(1))].mean(0),
-        "seconds": round(time.monotonic() - began, 3),
-    }
-
-
-def best_of(result, **only) -> int | None:
-    """Index of the setting with the highest final accuracy among those that contain `only`; None if there is none."""
-    fitting = [i for i, setting in enumerate(result["settings"]) if only.items() <= setting.items()]
-    return max(fitting, key=lambda i: result["accuracy"][i], default=None)
-
-
-def rounds_of(reached) -> float | None:
-    """Mean rounds to the target over seeds; None unless all seeds reached it."""
-    return None if None in reached else float(np.mean(reached))
-
-
-def fewest(result) -> float | None:
-    """Rounds to the target in the fastest setting; None if no setting reached it."""
-    return min((r for r in map(rounds_of, result["reached"]) if r is not None), default=None)
-
-
-def row_of(task, name, result, i) -> dict[str, str]:
-    """A row of a task's table: a method at its setting `i`, beside its fastest setting."""
-
-    def written(rounds):
-        return f"{task.rounds}+" if rounds is None else f"{rounds:.0f}"
-
-    accuracy = 100 * np.asarray(result["accuracy"])
-    return {
-        "method": name,
-        "rates": ", ".join(f"{name} {value:g}" for name, value in result["settings"][i].items()),
-        "accuracy, %": f"{accuracy[i]:.1f} ± {100 * result['accuracy_std'][i]:.1f}",
-        f"rounds to {100 * task.target:.0f} %": written(rounds_of(result["reached"][i])),
-        "rounds, fastest setting": written(fewest(result)),
-        "settings within 3 points": f"{np.mean(accuracy > accuracy[i] - 3):.0%}",
-    }
-
-
-def robustness(result, tau) -> list[dict[str, str]]:
-    """Final accuracy by client and server learning rate, at one tau."""
-    rows: dict[float, dict[str, str]] = {}
-    for setting, accuracy in zip(result["settings"], result["accuracy"], strict=True):
-        if setting.get("tau") == tau:
-            row = rows.setdefault(setting["client"], {"": f"{setting['client']:g}"})
-            row[f"{setting['server']:g}"] = f"{100 * accuracy:.1f}"
-    return list(rows.values())
-
-
-def by_tau(results) -> list[dict[str, str]]:
-    """The best accuracy of each adaptive method at each tau."""
-    rows = []
-    for method, result in results.items():
-        best: dict[str, float] = {}
-        for setting, accuracy in zip(result["settings"], result["accuracy"], strict=True):
-            if "tau" in setting:
-                name = f"{setting['tau']:g}"
-                best[name] = max(best.get(name, 0.0), accuracy)
-        if best:
-            rows.append({"method": METHODS[method]} | {name: f"{100 * value:.1f}" for name, value in best.items()})
-    return rows
-
-
-def middle(values) -> tuple[float, ...]:
-    """A tuple of the middle value alone."""
-    return (values[len(values) // 2],)
+    model = models.from_pair(lambda key: {name: jnp.zeros((symbols, symbols)) for name in ("last", "before")}, apply)
+    task = {"model": model, "train": train, "test": jax.tree.map(lambda leaf: leaf[some], test.examples)}
+    return task | {"batch_size": 10, "rounds": config.rounds or 60, "every": 2, "target": 0.33}
 
 
 if __name__ == "__main__":

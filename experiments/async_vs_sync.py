@@ -16,30 +16,12 @@ Expected: FedBuff reaches 80 % about 40 times as fast as FedAvg.
 """
 
 import dataclasses
-import functools
-from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
-import numpy as np
-import optax
 
-from jfed import (
-    algorithms,
-    availability,
-    clients,
-    core,
-    data,
-    experiment,
-    local,
-    mesh,
-    models,
-    plot,
-    report,
-    run,
-    sampling,
-)
+from jfed import algorithms, availability, clients, core, data, experiment, report, run, sampling
 
 METHODS = ("FedAvg", "FedBuff", "FedAsync")
 
@@ -77,155 +59,59 @@ SMOKE = {
 }
 
 
-class Task(NamedTuple):
-    """The data and the model, the same for all methods."""
-
-    population: core.Population
-    test: core.Tree
-    model: models.Model
-
-
-class Method(NamedTuple):
-    """A method, the clients that it draws, and the updates that its server receives in a round."""
-
-    make: Callable[[float], core.Algorithm]  # from the clients' learning rate
-    sampler: core.Sampler
-    updates: int
-
-
 def main(config: Config) -> None:
     """Trains each method for the same number of updates, then shows the time to the target accuracy."""
-    task = task_of(config)
-    methods = methods_of(config, task.model)
-    cells = {name: functools.partial(trained, config, task, methods[name]) for name in config.methods}
-    folder, results = experiment.over_cells("async_vs_sync", config, cells)
-    summary = {"seeds": config.seeds, "target": config.target} | show(config, folder, results)
-    report.finish(folder, summary)
-
-
-def task_of(config: Config) -> Task:
-    """Fashion-MNIST, split over clients by label, and a network with one hidden layer."""
     train, test = data.fashion_small()
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha)
-    return Task(data.by_owner(train, owner, num_classes=10), test, models.mlp(784, 50, 10))
+    result = experiment.compare(
+        "async_vs_sync",
+        config,
+        {name: methods_of(config)[name] for name in config.methods},
+        "mlp:50",
+        data.by_owner(train, owner, num_classes=10),
+        test,
+        rounds=config.updates,
+        grid={"learning_rate": config.learning_rates},
+        pick=lambda grid: run.quickest_setting(grid, "accuracy", config.target, at="simulated_seconds").index,
+        client_map=clients.lanes(1),
+        **config.named("epochs", "batch_size", "target"),
+    )
+    summary = {"seeds": config.seeds, "target": config.target}
+    for name in config.methods:
+        summary |= report.spread(f"{name}_hours", result.to_target(name, cost="simulated_seconds") / 3600)
+        summary |= report.spread(f"{name}_accuracy", result.final(name))
+    result.figure(result.folder / "accuracy.png", x="simulated_seconds", log_x=True)
+    print(result.table(columns=["simulated_seconds_to_target", "accuracy", "simulated_seconds", "tuned"]), "\n")
+    report.finish(result.run, summary)
 
 
-def methods_of(config: Config, model: models.Model) -> dict[str, Method]:
+def methods_of(config: Config) -> dict[str, dict[str, Any]]:
     """The three methods, with clients of the same simulated speeds."""
-    loss = models.cross_entropy(model)
     pace = jnp.exp(config.sigma * jax.random.normal(jax.random.key(1), (config.num_clients,)))  # seconds a step
-
-    def work(learning_rate: float) -> core.ClientWork:
-        return local.sgd(loss, optax.sgd(learning_rate), batch_size=config.batch_size, epochs=config.epochs)
 
     def duration(key: jax.Array, cohort: core.Cohort) -> jax.Array:
         """Half-normal, times the client's own pace and its local steps."""
         chance = availability.per_client(jax.random.normal)(key, cohort)
         return cohort.steps * pace[jnp.minimum(cohort.ids, config.num_clients - 1)] * jnp.abs(chance)
 
-    steps = work(0.1).steps
-    many, few = config.concurrency, config.buffer
-    one_by_one = {"client_map": clients.lanes(1)}
-    asynchronous = {"concurrency": many, "duration": duration} | one_by_one
+    def fedavg(work, client_map):
+        return availability.timed(algorithms.fedavg(work, client_map=client_map), duration)
+
+    def alike(work, cohort):
+        return sampling.equally_weighted(sampling.uniform(cohort, steps=work.steps))
+
+    def receiving(updates: int) -> dict[str, int]:
+        """The length of a run whose server receives so many updates a round."""
+        every = max(config.updates // updates // config.points, 1)
+        return {"rounds": config.updates // updates // every * every, "every": every}
+
+    # Asynchronous methods draw clients for the places that become free: twice the updates, to fill all places soon.
+    timed, few = {"concurrency": config.concurrency, "duration": duration}, config.buffer
     return {
-        "FedAvg": Method(
-            lambda rate: availability.timed(algorithms.fedavg(work(rate), **one_by_one), duration),
-            sampling.uniform(many, steps=steps),
-            updates=many,
-        ),
-        # Asynchronous methods draw clients for the places that become free: twice the updates, to fill all places soon.
-        "FedBuff": Method(
-            lambda rate: algorithms.fedbuff(work(rate), buffer=few, **asynchronous),
-            sampling.equally_weighted(sampling.uniform(2 * few, steps=steps)),
-            updates=few,
-        ),
-        "FedAsync": Method(
-            lambda rate: algorithms.fedasync(work(rate), mixing=config.mixing, **asynchronous),
-            sampling.uniform(2, steps=steps),
-            updates=1,
-        ),
+        "FedAvg": {"method": fedavg, "cohort": config.concurrency} | receiving(config.concurrency),
+        "FedBuff": {"method": "fedbuff", "buffer": few, "cohort": 2 * few, "sampler": alike} | timed | receiving(few),
+        "FedAsync": {"method": "fedasync", "mixing": config.mixing, "cohort": 2} | timed | receiving(1),
     }
-
-
-def trained(config: Config, task: Task, method: Method) -> dict[str, Any]:
-    """Trains a method with all learning rates; returns the curves of the one that reaches the target first."""
-    metrics = models.metrics(task.model)
-    rounds = config.updates // method.updates
-    every = max(rounds // config.points, 1)
-
-    def evaluate(state: tuple[core.Tree, jax.Array]) -> dict[str, jax.Array]:
-        params, seconds = state
-        return {"accuracy": run.evaluate(metrics, params, task.test)["accuracy"], "seconds": seconds}
-
-    found = run.sweep(
-        lambda learning_rate: clocked(method.make(learning_rate)),
-        {"learning_rate": config.learning_rates},
-        init=task.model.init,
-        sampler=method.sampler,
-        population=task.population,
-        evaluate=evaluate,
-        rounds=rounds - rounds % every,
-        every=every,
-        seeds=config.seeds,
-        mesh=mesh.make((min(jax.device_count(), len(config.learning_rates)),)),
-        progress=False,
-    )
-    best = run.quickest_setting(found, "accuracy", config.target, at="seconds")
-    return {
-        "setting": best.setting,
-        "at_an_end": run.at_an_end(found, best.setting),
-        "reached": best.reached,
-        "accuracy": found.curves["accuracy"][best.index],
-        "seconds": found.curves["seconds"][best.index],
-    }
-
-
-def show(config: Config, folder: report.Run, results: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    """Shows all methods in a table and a plot of accuracy by time; returns their part of the summary."""
-    summary: dict[str, Any] = {}
-    rows, curves = [], {}
-    for name, result in results.items():
-        hours, accuracy = np.array(result["seconds"]) / 3600, np.array(result["accuracy"])  # [seeds, points]
-        reached = np.array([np.nan if r is None else r for r in result["reached"]]) / 3600
-        end = ", an end of the grid" if result["at_an_end"] else ""
-        rows.append(
-            {
-                "method": name,
-                "learning rate": f"{result['setting']['learning_rate']:g}{end}",
-                f"hours to {100 * config.target:.0f} %": report.mean_and_std(reached, 2),
-                "final accuracy, %": report.mean_and_std(100 * accuracy[:, -1]),
-                "hours in all": report.mean_and_std(hours[:, -1], 2),
-            }
-        )
-        all_reached = bool(np.all(np.isfinite(reached)))
-        summary |= report.spread(f"{name}_hours", reached) if all_reached else {f"{name}_hours": None}
-        summary |= report.spread(f"{name}_accuracy", accuracy[:, -1])
-        curves[name] = hours.mean(0), 100 * accuracy
-    plot.plot_curves(
-        folder.folder / "accuracy.png",
-        curves,
-        xlabel="simulated hours",
-        ylabel="test accuracy, %",
-        title=f"{config.updates} client updates, by simulated time",
-        reference={f"target {100 * config.target:.0f} %": 100 * config.target},
-    )
-    print(report.table(f"Simulated time of {config.updates} updates, mean ± standard deviation over seeds", rows), "\n")
-    return summary
-
-
-def clocked(algorithm: core.Algorithm) -> core.Algorithm:
-    """The same method with the sum of its rounds' `seconds` beside its model."""
-
-    def round_fn(state, cohort, key):
-        inner, seconds = state
-        inner, metrics = algorithm.round(inner, cohort, key)
-        return (inner, seconds + metrics["seconds"]), metrics
-
-    return algorithm._replace(
-        init=lambda params: (algorithm.init(params), jnp.zeros(())),
-        round=round_fn,
-        params=lambda state: (algorithm.params(state[0]), state[1]),
-    )
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, compress, core, data, experiment, local, models, plot, report, run, sampling, tree
+from jfed import algorithms, compress, core, data, experiment, local, models, plot, report, tree
 from jfed.compress import lossless
 
 NEAREST = {"rounding": "nearest"}
@@ -80,6 +80,7 @@ OTHERS = ("ef21_top_5", "dgc_top_5", "weights_top_20", "weights_top_10", "weight
 # A deeper network whose clients send the largest weights of the whole model instead of its largest changes.
 DEEP = ("deep_weights_top_20", "deep_weights_top_10", "deep_weights_top_5")
 CELLS = (*PLAIN, *(f"ef_{name}" for name in FED_BACK), *OTHERS, *DEEP)
+SIZES = ("dense", "message", "coded", "estimated")
 PUBLISHED = {"none": 93.14, "qsgd_4_bits": 93.03} | dict(zip(DEEP, (89.96, 61.25, 11.35), strict=True))  # accuracy, %
 
 
@@ -112,110 +113,65 @@ def main(config: Config) -> None:
     owner = data.partition.dirichlet(
         jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha, min_size=10
     )
-    population = data.by_owner(train, owner, num_classes=10)
-    cells = {name: lambda name=name: trained(config, population, test, name) for name in config.cells}
-    whole, results = experiment.over_cells("compression_frontier", config, cells)
-
-    rows, summary, points, curves = [], {"seeds": config.seeds}, {}, {}
-    half = config.rounds // config.every // 2
-    for name, found in results.items():
-        dense = tree.nbytes(jax.eval_shape(the_model(config, name).init, jax.random.key(0)))
-        accuracy = 100 * np.array(found["accuracy"])  # [seeds, points]
-        sent = {f"{name}_bytes_up": found["bytes_up"], f"{name}_bytes_down": found["bytes_down"]}
-        summary |= report.spread(name, accuracy[:, -1]) | sent
+    deep = {"model": models.mlp(784, *config.deep, 10)}
+    result = experiment.compare(
+        "compression_frontier",
+        config,
+        {name: {"method": method, "name": name} | (deep if name in DEEP else {}) for name in config.cells},
+        models.mlp(784, config.hidden, 10),
+        data.by_owner(train, owner, num_classes=10),
+        test,
+        work=lambda loss, learning_rate, epochs: local.full_batch(loss, optax.sgd(learning_rate), epochs=epochs),
+        summarise=sizes,
+        **config.named("rounds", "every", "cohort", "epochs", "learning_rate"),
+    )
+    rows, summary, points = [], {"seeds": config.seeds}, {}
+    for name in config.cells:
+        accuracy = 100 * result[name]["accuracy"]  # [seeds, points]
+        dense, message, coded, estimated = (result.final(name, metric=size).mean() for size in SIZES)
+        summary |= report.spread(name, accuracy[:, -1])
+        summary |= {f"{name}_{way}": int(result.final(name, metric=way).sum()) for way in ("bytes_up", "bytes_down")}
         rows.append(
             {
                 "": name,
                 "accuracy, %": report.mean_and_std(accuracy[:, -1]),
                 "published, on MNIST": PUBLISHED.get(name, ""),
-                "accuracy after half": report.mean_and_std(accuracy[:, half - 1]),
-                "a message": report.human_bytes(found["message"]),
-                "of all bytes": f"1/{dense / found['message']:.1f}",
-                "losslessly coded": report.human_bytes(found["coded"]),
-                "of all bytes ": f"1/{dense / found['coded']:.1f}",
-                "error of the estimate": f"{100 * (found['estimated'] / found['coded'] - 1):+.1f} %",
+                "accuracy after half": report.mean_and_std(accuracy[:, accuracy.shape[1] // 2 - 1]),
+                "a message": f"{report.human_bytes(message)}, 1/{dense / message:.1f}",
+                "losslessly coded": f"{report.human_bytes(coded)}, 1/{dense / coded:.1f}",
+                "error of the estimate": f"{100 * (estimated / coded - 1):+.1f} %",
             }
         )
-        if "weights_top_" in name:
-            curves[name] = ((1 + np.arange(accuracy.shape[1])) * config.every, accuracy)
-            continue
-        kind = "error feedback" if name.startswith(("ef", "dgc")) else "plain"
-        points.setdefault(kind, {})[name.removeprefix("ef_")] = (found["message"] / 1e3, accuracy[:, -1].mean())
+        if "weights_top_" not in name:
+            kind = "error feedback" if name.startswith(("ef", "dgc")) else "plain"
+            points.setdefault(kind, {})[name.removeprefix("ef_")] = (message / 1e3, accuracy[:, -1].mean())
     plot.plot_points(
-        whole.folder / "frontier.png",
+        result.folder / "frontier.png",
         points,
         xlabel="a client's message, kB",
         ylabel=f"test accuracy after {config.rounds} rounds, %",
         title="Compressed updates, MNIST, Dirichlet(.5)",
         log_x=True,
     )
-    if curves:
-        plot.plot_curves(
-            whole.folder / "collapse.png",
-            curves,
-            xlabel="round",
-            ylabel="test accuracy, %",
-            title="The largest weights sent, without error feedback",
-        )
+    if of_models := [name for name in config.cells if "weights_top_" in name]:
+        result.figure(result.folder / "collapse.png", methods=of_models)
     print(report.table(f"After {config.rounds} rounds", rows), "\n")
-    report.finish(whole, summary)
+    report.finish(result.run, summary)
 
 
-def the_model(config: Config, name: str) -> models.Model:
-    """A network with one hidden layer, or the deeper one for the cells in `DEEP`."""
-    hidden = config.deep if name in DEEP else (config.hidden,)
-    return models.mlp(784, *hidden, 10)
-
-
-def trained(config: Config, population: core.Population, test: dict, name: str) -> dict[str, Any]:
-    """The curves of a compressor, and the mean size of each client's last message."""
-    model = the_model(config, name)
-    work = local.full_batch(models.cross_entropy(model), optax.sgd(config.learning_rate), epochs=config.epochs)
-    client_map, place = experiment.over_devices(clients.lanes(1))
-    sampler, metrics = sampling.uniform(config.cohort, steps=work.steps), models.metrics(model)
-    options = {"client_map": client_map, "num_clients": config.num_clients}
-    algorithm = method(name, work, float(jnp.sum(population.size)), options)
-    curves, sizes, totals = [], [], np.zeros(2, np.int64)
-    for seed in range(config.seeds):
-        start, key = jax.random.split(jax.random.key(seed))
-        state, log = run.scan_rounds(
-            algorithm,
-            sampler,
-            place(population),
-            place(algorithm.init(model.init(start))),
-            place(key),
-            rounds=config.rounds,
-            every=config.every,
-            metrics=metrics,
-            examples=place(test),
-        )
-        curves.append(np.asarray(log["evaluation"]["accuracy"]).tolist())
-        messages, sent = jax.device_get(state.uplink["last"]), np.asarray(log["traffic"].up)
-        reported = np.unique(np.asarray(log["traffic"].ids))
-        totals += [np.asarray(x).sum(dtype=np.int64) for x in (log["traffic"].up, log["traffic"].down)]
-        sizes += [of_message(tree.take(messages, i)) for i in reported]
-    message, coded, estimated = np.mean(sizes, axis=0)
-    assert message == sent.max()
-    return {
-        "accuracy": curves,
-        "bytes_up": int(totals[0]),
-        "bytes_down": int(totals[1]),
-        "message": message,
-        "coded": coded,
-        "estimated": estimated,
-    }
-
-
-def of_message(message: Any) -> tuple[int, int, float]:
-    """Bytes of a message, its bytes after lossless coding, and the compiled program's estimate of the latter."""
-    message = jax.tree.map(np.asarray, message)
-    return compress.nbytes(message), len(lossless.encode(message)), float(estimate(message))
+def sizes(state: algorithms.FederatedState) -> dict[str, float]:
+    """Bytes of the model, and mean bytes of the clients' last messages: sent, losslessly coded, and so estimated."""
+    last, found = jax.device_get(state.uplink["last"]), []
+    for client in np.flatnonzero(state.uplink["sent"]):
+        message = jax.tree.map(lambda x, client=client: np.asarray(x[client]), last)
+        found.append((compress.nbytes(message), len(lossless.encode(message)), float(estimate(message))))
+    return dict(zip(SIZES, (tree.nbytes(state.params), *np.mean(found, 0)), strict=True))
 
 
 estimate = jax.jit(lossless.estimated_nbytes)
 
 
-def method(name: str, work: core.ClientWork, total_weight: float, options: dict[str, Any]) -> core.Algorithm:
+def method(work: core.ClientWork, name: str, train: core.Population, **options: Any) -> core.Algorithm:
     """The federated method of a cell."""
     server = optax.sgd(1.0)
     if "weights_top_" in name:
@@ -224,7 +180,7 @@ def method(name: str, work: core.ClientWork, total_weight: float, options: dict[
         options = options | {"decode": lambda sent, shared: jax.tree.map(jnp.subtract, shared.params, sent)}
     elif name == "ef21_top_5":
         uplink = compress.ef21(compress.top_k(0.05))
-        server = optax.chain(compress.ef21_server(total_weight), server)
+        server = optax.chain(compress.ef21_server(float(np.sum(train.size))), server)
     elif name == "dgc_top_5":
         uplink = compress.momentum_correction(compress.top_k(0.05), momentum=0.5)
     elif name.startswith("ef_"):
@@ -245,18 +201,22 @@ def of_weights(compressor: optax.GradientTransformation) -> optax.GradientTransf
 
 
 def remembering(uplink: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-    """The same uplink, whose state also holds the client's last message."""
+    """The same uplink, whose state also holds the client's last message, and whether it has sent one."""
     uplink = optax.with_extra_args_support(uplink)
 
     def init_fn(params):
         def sent(params):
             return uplink.update(params, uplink.init(params), params, key=jax.random.key(0), round=jnp.int32(0))[0]
 
-        return {"uplink": uplink.init(params), "last": tree.zeros(jax.eval_shape(sent, params))}
+        return {
+            "uplink": uplink.init(params),
+            "last": tree.zeros(jax.eval_shape(sent, params)),
+            "sent": jnp.array(False),
+        }
 
     def update_fn(updates, state, params=None, **extra_args):
         message, inner = uplink.update(updates, state["uplink"], params, **extra_args)
-        return message, {"uplink": inner, "last": message}
+        return message, {"uplink": inner, "last": message, "sent": jnp.array(True)}
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 

@@ -23,7 +23,7 @@ Expected: at alpha .01, D-PSGD on a ring ends 7 points below the all-reduce.
 
 import dataclasses
 import functools
-import time
+import itertools
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
@@ -31,13 +31,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import PartitionSpec as P
 
-from jfed import clients, core, data, experiment, gossip, local, mesh, models, plot, report, run, sampling
+from jfed import clients, core, data, experiment, gossip, local, models, report, run, sampling, tree
 from jfed.gossip import topology
 
 GROUP = 10  # peers among which classes are split at a time
 RATES = {"plain": (0.08, 0.2, 0.5, 1.2), "momentum": (0.02, 0.05, 0.12, 0.3)}  # learning rates of the all-reduce
+COLUMNS = ("accuracy", "worst_peer's_accuracy", "deviation_of_accuracy", "averaged_model's_accuracy")
 MEAN, DEVIATION = (0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010)  # of CIFAR-10's colours
 
 
@@ -88,19 +88,19 @@ def published(accuracies: tuple[float, ...], rates: tuple[float, ...]) -> dict[f
 
 METHODS = {
     "all_reduce": Method("all-reduce", all_reduce, False, 1, published((87.0,) * 3, (0.1,) * 3)),
-    "all_reduce_momentum": Method("+ momentum", all_reduce, True, 1, published((90.2,) * 3, (0.1,) * 3)),
+    "all_reduce_momentum": Method("all-reduce, momentum", all_reduce, True, 1, published((90.2,) * 3, (0.1,) * 3)),
     "relay": Method("RelaySGD, chain", relay, False, 5, published((87.3, 87.2, 86.5), (2, 2, 1))),
-    "relay_momentum": Method("+ local momentum", relay, True, 5, published((89.5, 89.2, 88.4), (0.5, 0.5, 0.125))),
+    "relay_momentum": Method("RelaySGD, momentum", relay, True, 5, published((89.5, 89.2, 88.4), (0.5, 0.5, 0.125))),
     "sgp": Method("SGP, exponential", sgp, False, 1, published((87.4, 86.7, 86.7), (0.4, 0.2, 0.2))),
-    "sgp_momentum": Method("+ local momentum", sgp, True, 1, published((89.5, 89.2, 87.5), (0.1, 0.1, 0.025))),
+    "sgp_momentum": Method("SGP, momentum", sgp, True, 1, published((89.5, 89.2, 87.5), (0.1, 0.1, 0.025))),
     "d2": Method("D2, ring", d2, False, 1, published((87.2, 84.0, 38.2), (0.2, 0.2, 0.1))),
-    "d2_momentum": Method("+ local momentum", d2, True, 1, published((88.2, 88.5, 61.0), (0.05, 0.05, 0.0125))),
+    "d2_momentum": Method("D2, momentum", d2, True, 1, published((88.2, 88.5, 61.0), (0.05, 0.05, 0.0125))),
     "dpsgd": Method("D-PSGD, ring", dpsgd, False, 1, published((87.4, 79.9, 53.9), (0.4, 0.1, 0.2))),
     "quasi_global": Method(
-        "+ quasi-global momentum", quasi_global, True, 0.5, published((89.5, 84.8, 63.3), (0.1, 0.025, 0.05))
+        "D-PSGD, quasi-global", quasi_global, True, 0.5, published((89.5, 84.8, 63.3), (0.1, 0.025, 0.05))
     ),
     # The paper's table leaves this out; the figure is of one run of its code with alpha .01.
-    "dpsgd_momentum": Method("+ local momentum", dpsgd, True, 0.5, {0.01: (46.3, 0.0125)}),
+    "dpsgd_momentum": Method("D-PSGD, momentum", dpsgd, True, 0.5, {0.01: (46.3, 0.0125)}),
 }
 
 
@@ -159,55 +159,87 @@ class Task(NamedTuple):
 def main(config: Config) -> None:
     """Trains by every method, then shows tables and plots."""
     check(config, "decentralised_noniid", METHODS)
+    methods, paper = {}, {}
+    for name, alpha in itertools.product(config.methods, config.alphas):
+        row, setting = METHODS[name], f"alpha {alpha:g}"
+        own = {"build": row.build, "momentum": config.momentum if row.momentum else None, "settings": {}}
+        methods.setdefault(row.title, own)["settings"][setting] = rates_of(config, row, alpha)
+        paper[row.title, setting] = row.published.get(alpha, [""])[0]
+    settings = {f"alpha {alpha:g}": {"alpha": alpha} for alpha in config.alphas}
+    result = compared("decentralised_noniid", config, methods, settings, paper)
+    summary: dict[str, Any] = {"seeds": config.seeds, "seconds": {}}
+    for alpha, setting in zip(config.alphas, settings, strict=True):
+        if names := [name for name in config.methods if result.has(METHODS[name].title, setting)]:
+            result.figure(result.folder / f"accuracy_{alpha:g}.png", settings=[setting])
+        for name in names:
+            summary |= report.spread(f"{name}_{alpha:g}", result.final(METHODS[name].title, setting))
+            summary["seconds"][f"{name}_{alpha:g}"] = result.final(METHODS[name].title, setting, metric="seconds").sum()
+    report.finish(result.run, summary)
+
+
+def rates_of(config: Config, method: Method, alpha: float) -> list[float]:
+    """Learning rates to try; none if the setting takes the paper's and the paper has none for this alpha."""
+    if config.rates or config.setting == "fashion":
+        return [method.scale * rate for rate in config.rates or RATES["momentum" if method.momentum else "plain"]]
+    return [float(method.published[alpha][1])] if alpha in method.published else []
+
+
+def compared(name: str, config: Training, methods: dict, settings: dict, paper: dict) -> report.Comparison:
+    """Trains each method in each setting with the rate that is best on the first seed, and shows the table.
+
+    A method has its `build`, its `momentum`, and under "settings" the rates to try in each. A setting has `alpha`, and
+    may have the probability `lost` of a message.
+    """
+    if not any(rates for own in methods.values() for rates in own["settings"].values()):
+        raise ValueError(f"{name}: no rates are published for these settings; give --rates, or choose others.")
     task = task_of(config)
+    count = len(task.train["y"])
+    per_epoch = count // (config.peers * config.batch_size)
+    sizes = [len(part) for part in np.array_split(np.arange(count), config.peers)]
 
-    @functools.cache  # one program for each method
-    def trainer_of(method):
-        momentum = config.momentum if METHODS[method].momentum else None
-        build = functools.partial(METHODS[method].build, peers=config.peers, momentum=momentum)
-        return trainer(config, task, build, lambda sampler: sampler)
+    def peers(alpha: float, seed: int) -> core.Population:
+        return data.population(
+            tree.take(task.train, order_for_peers(task.train["y"], config.peers, alpha, seed)), sizes
+        )
 
-    rates = {
-        (name, alpha): found
-        for name in config.methods
-        for alpha in config.alphas
-        if (found := rates_of(config, METHODS[name], alpha))
-    }
-    if not rates:
-        raise ValueError(f"decentralised_noniid(alphas={config.alphas}): no rates are published; give --rates.")
-    cells = {
-        f"{name}_{alpha:g}": lambda name=name, alpha=alpha, tried=tried: tuned(
-            trainer_of(name), task, tried, config.seeds, alpha
+    def work(loss):
+        def decayed(params, batch, key):
+            return loss(params, batch, key) + config.weight_decay / 2 * optax.tree.norm(params, squared=True)
+
+        return local.stochastic_gradient(decayed, batch_size=config.batch_size)
+
+    def method(work, build, learning_rate, momentum, rounds):
+        make = functools.partial(
+            build, work, config.peers, momentum=momentum, client_map=clients.vectorised(max_steps=1)
         )
-        for (name, alpha), tried in rates.items()
-    }
-    whole, results = experiment.over_cells("decentralised_noniid", config, cells)
-    summary: dict[str, Any] = {"seeds": config.seeds}
-    rows, details = [], []
-    for name in config.methods:
-        method, row = METHODS[name], {"": METHODS[name].title}
-        for alpha in (alpha for alpha in config.alphas if (name, alpha) in rates):
-            found = results[f"{name}_{alpha:g}"]
-            row[f"alpha {alpha:g}"] = final(found, "mean")
-            row[f"paper, {alpha:g}"] = f"{method.published[alpha][0]}" if alpha in method.published else ""
-            summary |= report.spread(f"{name}_{alpha:g}", np.array(found["mean"])[:, -1])
-            details.append({"": method.title, "alpha": f"{alpha:g}"} | described(found))
-        rows.append(row)
-    summary["seconds"] = {cell: found["seconds"] for cell, found in results.items()}
-    print(report.table("Test accuracy, %, mean of peers; the paper has VGG-11 on CIFAR-10", rows), "\n")
-    print(report.table("Accuracy over peers, and learning rates", details), "\n")
-    for alpha in config.alphas:
-        curves = {name: results[f"{name}_{alpha:g}"] for name in config.methods if (name, alpha) in rates}
-        if not curves:
-            continue
-        plot.plot_curves(
-            whole.folder / f"accuracy_{alpha:g}.png",
-            {name: (found["epochs"], 100 * np.array(found["mean"])) for name, found in curves.items()},
-            xlabel="epoch",
-            ylabel="test accuracy, mean of peers, %",
-            title=f"{config.peers} peers, Dirichlet({alpha:g})",
-        )
-    report.finish(whole, summary)
+
+        def round_fn(state, cohort, key):
+            return make(rate=learning_rate * factor(state.round, rounds)).round(state, cohort, key)
+
+        return make(rate=1.0)._replace(round=round_fn)
+
+    def sampler(work, lost=0.0):
+        all_peers = sampling.full(steps=work.steps)
+        return gossip.conditions.lost_messages(all_peers, rate=lost) if lost else all_peers
+
+    def evaluate(algorithm, state, examples, metrics):
+        scores = run.evaluate_peers(metrics, algorithm, state, examples, client_map=clients.vectorised())["accuracy"]
+        return dict(zip(COLUMNS, (scores.mean, scores.lowest, scores.spread, scores.averaged), strict=True))
+
+    def tried(rates: list[float]) -> dict[str, Any] | None:
+        if len(rates) < 2:  # a single run has checkpoints
+            return {"learning_rate": rates[0]} if rates else None
+        return {"grid": {"learning_rate": rates}, "pick": lambda grid: np.argmax(grid.curves["accuracy"][:, 0, -1])}
+
+    for own in methods.values():
+        own |= {"method": method, "settings": {label: tried(rates) for label, rates in own["settings"].items()}}
+    for own in settings.values():
+        own["train"] = functools.partial(peers, own.pop("alpha"))
+    length = {"rounds": task.epochs * per_epoch, "every": task.every * per_epoch}
+    parts = {"settings": settings, "work": work, "sampler": sampler, "evaluate": evaluate}
+    result = experiment.compare(name, config, methods, task.model, None, task.test, **length, **parts)
+    print(result.table(columns=[*COLUMNS, "tuned"], beside={"paper, VGG-11 on CIFAR-10": paper}), "\n")
+    return result
 
 
 def check(config: Training, where: str, methods: dict[str, Any]) -> None:
@@ -238,117 +270,6 @@ def task_of(config: Training) -> Task:
     if len(train["y"]) < config.peers * config.batch_size:
         raise ValueError(f"task(batch_size={config.batch_size}): {config.peers} peers have fewer images; lower it.")
     return Task(train, test, model, epochs, every)
-
-
-def rates_of(config: Config, method: Method, alpha: float) -> list[float]:
-    """Learning rates to try; none if the setting takes the paper's and the paper has none for this alpha."""
-    if config.rates or config.setting == "fashion":
-        grid = config.rates or RATES["momentum" if method.momentum else "plain"]
-        return [method.scale * rate for rate in grid]
-    return [method.published[alpha][1]] if alpha in method.published else []
-
-
-def tuned(train: Callable, task: Task, rates: list[float], seeds: int, alpha: float) -> dict[str, Any]:
-    """Tunes the learning rate on the first seed, by the mean accuracy of peers, and trains all others with it."""
-    began = time.monotonic()
-    at_first = train([(rate, 0) for rate in rates], alpha)
-    ends = [100 * curve["mean"][-1] for curve in at_first]
-    best = int(np.argmax(ends))
-    curves = [at_first[best], *train([(rates[best], seed) for seed in range(1, seeds)], alpha)]
-    return {
-        "rates": rates,
-        "accuracies": ends,
-        "rate": rates[best],
-        "epochs": list(range(task.every, task.epochs + 1, task.every)),
-        **{name: [curve[name] for curve in curves] for name in curves[0]},
-        "seconds": round(time.monotonic() - began, 1),
-    }
-
-
-def trainer(config: Training, task: Task, build: Callable, conditions: Callable) -> Callable:
-    """Makes a function that trains runs, each a learning rate and a seed, at one alpha, and returns their curves.
-
-    One run trains on each device at a time.
-
-    Args:
-      config: options of an experiment.
-      task: data, model and length of training.
-      build: `(work, rate=, client_map=) -> Algorithm`.
-      conditions: maps a sampler to one with lost messages or other failures.
-    """
-    loss, metrics = models.cross_entropy(task.model), models.metrics(task.model)
-    per_epoch = len(task.train["y"]) // (config.peers * config.batch_size)
-    total = task.epochs * per_epoch
-    parts = np.array_split(np.arange(len(task.train["y"])), config.peers)
-    start, size = (np.array([f(part) for part in parts], np.int32) for f in (np.min, np.size))
-
-    def decayed(params, batch, key):
-        squares = sum(jnp.sum(jnp.square(x)) for x in jax.tree.leaves(params))
-        return loss(params, batch, key) + config.weight_decay / 2 * squares
-
-    work = local.stochastic_gradient(decayed, batch_size=config.batch_size)
-    sampler = conditions(sampling.full(steps=work.steps))
-    make = functools.partial(build, work, client_map=clients.vectorised(max_steps=1))
-    template = make(rate=1.0)
-
-    def initial(seed):
-        return template.init(task.model.init(jax.random.split(jax.random.key(seed))[0]))
-
-    def stretch(state, rate, seed, rows, train, test, first):
-        population = core.Population(jax.tree.map(lambda x: jnp.take(x, rows, axis=0), train), start, size)
-
-        def round_fn(state, cohort, key):
-            return make(rate=rate * factor(state.round, total)).round(state, cohort, key)
-
-        state, history = run.scan_rounds(
-            template._replace(round=round_fn),
-            sampler,
-            population,
-            state,
-            jax.random.split(jax.random.key(seed))[1],
-            rounds=task.every * per_epoch,
-            start=first,
-        )
-        all_peers = clients.vectorised()
-        scores = run.evaluate_peers(metrics, template, state, test, client_map=all_peers)["accuracy"]
-        evaluated = {name: value for name, value in scores._asdict().items() if name != "each"}
-        return state, evaluated | {"consensus": history["consensus"][-1]}
-
-    devices = mesh.make()
-    initial = jax.jit(on_each(initial, devices, 1))
-    stretch = jax.jit(on_each(stretch, devices, 4), donate_argnums=0)
-    train, test = (mesh.replicate(part, devices) for part in (task.train, task.test))
-
-    def trained(runs: list[tuple[float, int]], alpha: float) -> list[dict[str, list[float]]]:
-        curves: list[dict[str, list[float]]] = []
-        count = devices.size
-        for here in (runs[i : i + count] for i in range(0, len(runs), count)):
-            filled = here + here[-1:] * (count - len(here))
-            rate, seed = np.array([r for r, _ in filled], np.float32), np.array([s for _, s in filled], np.int32)
-            rows = np.stack([order_for_peers(task.train["y"], config.peers, alpha, s) for s in seed])
-            state, points = initial(seed), []
-            for first in range(0, total, task.every * per_epoch):
-                state, evaluated = stretch(state, rate, seed, rows, train, test, np.int32(first))
-                points.append(jax.device_get(evaluated))
-            for i in range(len(here)):
-                curves.append({name: [float(point[name][i]) for point in points] for name in points[0]})
-        return curves
-
-    return trained
-
-
-def on_each(f: Callable, devices: Any, split: int) -> Callable:
-    """Runs `f` once on every device; the first `split` arguments and the result have a leading axis of devices."""
-
-    def one(*args):
-        own = [jax.tree.map(lambda x: x[0], arg) for arg in args[:split]]
-        return jax.tree.map(lambda x: x[None], f(*own, *args[split:]))
-
-    def all_of_them(*args):
-        specs = (P("clients"),) * split + (P(),) * (len(args) - split)
-        return mesh.shard_map(mesh=devices, in_specs=specs, out_specs=P("clients"))(one)(*args)
-
-    return all_of_them
 
 
 def factor(t: jax.Array, total: int) -> jax.Array:
@@ -383,24 +304,6 @@ def order_for_peers(labels: np.ndarray, peers: int, alpha: float, seed: int) -> 
                 sizes = np.array([sum(map(len, rows_of)) for rows_of in held])
         found += [np.concatenate(rows_of) for rows_of in held]
     return np.concatenate(found)
-
-
-def described(found: dict[str, Any]) -> dict[str, str]:
-    """A table row of a cell: accuracies over peers, and the learning rates tried."""
-    tried = zip(found["rates"], found["accuracies"], strict=True)
-    return {
-        "mean": final(found, "mean"),
-        "worst": final(found, "lowest"),
-        "deviation over peers": final(found, "spread", 2),
-        "averaged model": final(found, "averaged"),
-        "learning rate": f"{found['rate']:g}",
-        "learning rates tried: accuracy": ", ".join(f"{rate:g}: {accuracy:.1f}" for rate, accuracy in tried),
-    }
-
-
-def final(found: dict[str, Any], name: str, digits: int = 1) -> str:
-    """Mean and deviation over seeds of a final figure, in per cent."""
-    return report.mean_and_std(100 * np.array(found[name])[:, -1], digits)
 
 
 def vgg11() -> models.Model:

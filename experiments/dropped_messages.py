@@ -25,9 +25,7 @@ import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from jfed import experiment, gossip, plot, report
+from jfed import experiment, gossip, report
 from jfed.experiments import decentralised_noniid as noniid
 from jfed.gossip import mix, topology
 
@@ -120,69 +118,33 @@ SMOKE = {
 
 
 def main(config: Config) -> None:
-    """Trains by every method at every probability of loss, then shows tables and plots."""
+    """Trains by every method at every probability of loss, then shows a table and plots."""
     noniid.check(config, "dropped_messages", METHODS)
-    task = noniid.task_of(config)
-    # Without lost messages a variant equals its original.
-    rates = {
-        (name, loss): found
-        for loss in config.losses
-        for name in config.methods
-        if (loss or not METHODS[name].variant) and (found := rates_of(config, METHODS[name], loss))
-    }
-    if not rates:
-        raise ValueError(f"dropped_messages(losses={config.losses}): no rates are published; give --rates.")
-    cells = {
-        f"{name}_{loss:g}": functools.partial(cell, config, task, METHODS[name], loss, tried)
-        for (name, loss), tried in rates.items()
-    }
-    whole, results = experiment.over_cells("dropped_messages", config, cells)
-    summary: dict[str, Any] = {"seeds": config.seeds}
-    rows, details = [], []
-    for name in config.methods:
-        method = METHODS[name]
-        row = {"": method.title}
-        for loss in config.losses:
-            found = results.get(f"{name}_{loss:g}")
-            paper = method.published[LOSSES.index(loss)] if loss in LOSSES else ""
-            row |= {
-                f"{loss:.0%} lost": "" if found is None else noniid.final(found, "mean"),
-                f"paper, {loss:.0%}": paper,
-            }
-            if found is not None:
-                summary |= report.spread(f"{name}_{loss:g}", np.array(found["mean"])[:, -1])
-                details.append({"": method.title, "lost": f"{loss:.0%}"} | noniid.described(found))
-        rows.append(row)
-    summary["seconds"] = {name: found["seconds"] for name, found in results.items()}
-    title = f"Test accuracy, %, mean of {config.peers} peers with alpha {config.alpha:g}"
-    print(report.table(f"{title}; the paper has VGG-11 on CIFAR-10", rows), "\n")
-    print(report.table("Accuracy over peers, and learning rates", details), "\n")
-    for loss in config.losses:
-        curves = {name: results[f"{name}_{loss:g}"] for name, of in rates if of == loss}
-        if curves:
-            plot.plot_curves(
-                whole.folder / f"lost_{loss:g}.png",
-                {name: (found["epochs"], 100 * np.array(found["mean"])) for name, found in curves.items()},
-                xlabel="epoch",
-                ylabel="test accuracy, mean of peers, %",
-                title=f"{loss:.0%} of messages lost",
-            )
-    report.finish(whole, summary)
+    labels = {loss: f"{100 * loss:g} % lost" for loss in config.losses}
+    methods, paper = {}, {}
+    for row in map(METHODS.get, config.methods):
+        rates = {label: rates_of(config, row, loss) for loss, label in labels.items()}
+        methods[row.title] = {"build": row.build, "momentum": config.momentum, "settings": rates}
+        paper |= {(row.title, labels.get(loss)): text for loss, text in zip(LOSSES, row.published, strict=True)}
+    settings = {label: {"alpha": config.alpha, "lost": loss} for loss, label in labels.items()}
+    result = noniid.compared("dropped_messages", config, methods, settings, paper)
+    summary: dict[str, Any] = {"seeds": config.seeds, "seconds": {}}
+    for loss, label in labels.items():
+        if names := [name for name in config.methods if result.has(METHODS[name].title, label)]:
+            result.figure(result.folder / f"lost_{loss:g}.png", settings=[label])
+        for name in names:
+            summary |= report.spread(f"{name}_{loss:g}", result.final(METHODS[name].title, label))
+            summary["seconds"][f"{name}_{loss:g}"] = result.final(METHODS[name].title, label, metric="seconds").sum()
+    report.finish(result.run, summary)
 
 
 def rates_of(config: Config, method: Method, loss: float) -> list[float]:
     """Learning rates to try; none if the setting takes the paper's and the paper has none for this loss."""
+    if method.variant and not loss:  # it equals its original
+        return []
     if config.rates or config.setting == "fashion":
         return [method.scale * rate for rate in config.rates or RATES]
     return [method.rates[LOSSES.index(loss)]] if loss in LOSSES and method.rates else []
-
-
-def cell(config: Config, task: noniid.Task, method: Method, loss: float, rates: list[float]) -> dict[str, Any]:
-    """Trains a method at one probability of loss, with the learning rate that is best on the first seed."""
-    build = functools.partial(method.build, peers=config.peers, momentum=config.momentum)
-    conditions = functools.partial(gossip.conditions.lost_messages, rate=loss) if loss else lambda sampler: sampler
-    train = noniid.trainer(config, task, build, conditions)
-    return noniid.tuned(train, task, rates, config.seeds, config.alpha)
 
 
 if __name__ == "__main__":

@@ -19,28 +19,12 @@ Expected: at 90 % stragglers a gain of 20 points by the paper's reading of curve
 """
 
 import dataclasses
-import time
-from typing import Literal
+from typing import Any, Literal
 
 import jax
 import numpy as np
-import optax
 
-from jfed import (
-    algorithms,
-    availability,
-    clients,
-    data,
-    experiment,
-    local,
-    mesh,
-    models,
-    plot,
-    report,
-    run,
-    sampling,
-    tree,
-)
+from jfed import availability, clients, data, experiment, report, sampling, tree
 
 SETTINGS = {
     "iid": "Synthetic IID",
@@ -84,6 +68,12 @@ SMOKE = {
     "mnist_rounds": 20,
 }
 LAST = 10  # rounds over which the final accuracy and loss are averaged
+GAINS = {
+    "gain": "gain over FedAvg",
+    "partial_work_gain": "by partial work alone",
+    "gain_over_all_rounds": "over all rounds",
+    "gain_as_read": "by the paper's reading of curves",
+}
 
 
 def main(config: Config) -> None:
@@ -92,140 +82,90 @@ def main(config: Config) -> None:
         raise ValueError(f"fedprox_stragglers(mus={config.mus}): 0 and a number above 0 are compared; name both.")
     if not config.settings or not config.stragglers:
         raise ValueError("fedprox_stragglers: there is nothing to compare; name a setting and a share of stragglers.")
-    cells = {
-        cell(setting, fraction): lambda setting=setting, fraction=fraction: compare(config, setting, fraction)
-        for setting in config.settings
-        for fraction in config.stragglers
+    tasks = {name: task_of(config, name) for name in config.settings}
+    titles = {
+        (name, share): f"{SETTINGS[name]}, {share:.0%} stragglers" for name in tasks for share in config.stragglers
     }
-    whole, results = experiment.over_cells("fedprox_stragglers", config, cells)
 
-    rows, gains = [], {}
-    for setting in config.settings:
-        for fraction in config.stragglers:
-            name = cell(setting, fraction)
-            result = results[name]
-            best = best_mu(config, result)
-            three = {"FedAvg": result["fedavg"], "mu = 0": result["mu_0.0"], f"mu = {best:g}": result[f"mu_{best}"]}
-            end, read, all_rounds = (np.array([one[way] for one in three.values()]) for way in ("end", "read", "all"))
-            gains[setting, fraction] = {
-                "accuracy": end[2],
-                "gain": end[2] - end[0],
-                "partial_work_gain": end[1] - end[0],
-                "gain_over_all_rounds": all_rounds[2] - all_rounds[0],
-                "gain_as_read": read[2] - read[0],
-            }
-            rows.append(
-                {
-                    "data": SETTINGS[setting],
-                    "stragglers": f"{100 * fraction:.0f} %",
-                    "FedAvg": percent(end[0]),
-                    "FedProx, mu = 0": percent(end[1]),
-                    "FedProx, best mu": percent(end[2]),
-                    "best mu": f"{best:g}",
-                    "gain": percent(end[2] - end[0]),
-                    "gain over all rounds": percent(all_rounds[2] - all_rounds[0]),
-                    "FedAvg → FedProx as the paper reads": f"{100 * read[0].mean():.1f} → {100 * read[2].mean():.1f}",
-                }
-            )
-            draw(whole, name, f"{SETTINGS[setting]}, {100 * fraction:.0f} % stragglers", three)
-    print(report.table("Test accuracy in per cent, mean ± standard deviation over seeds", rows), "\n")
+    def dropped(work, cohort, stragglers):
+        return availability.drop(sampling.uniform(cohort, steps=work.steps), stragglers)
 
-    most = max(config.stragglers)
-    summary = {"seeds": config.seeds, "stragglers": most}
-    for name in ("accuracy", "gain", "partial_work_gain", "gain_over_all_rounds", "gain_as_read"):
-        values = np.mean([gains[setting, most][name] for setting in config.settings], 0)  # [seeds]
-        summary |= report.spread(name, values)
-    for setting in config.settings:
-        summary |= report.spread(f"gain_{setting}", gains[setting, most]["gain"])
-    summary |= {
-        name: float(np.mean([results[cell(setting, most)][name] for setting in config.settings]))
-        for name in ("rounds", "bytes_up", "bytes_down")
+    def partial(work, cohort, stragglers, epochs):
+        return availability.partial_work(sampling.uniform(cohort, steps=work.steps), stragglers, epochs)
+
+    def lowest_loss(grid):
+        return np.argmin(np.nan_to_num(grid.curves["train_loss"][:, :, -LAST:].mean((1, 2)), nan=np.inf))
+
+    methods = {
+        "FedAvg": {"method": "fedprox", "grid": {"mu": [0.0]}, "sampler": dropped},
+        "mu = 0": {"method": "fedprox", "grid": {"mu": [0.0]}},
+        "FedProx": {"method": "fedprox", "grid": {"mu": [mu for mu in config.mus if mu > 0]}, "pick": lowest_loss},
     }
-    summary["seconds"] = round(sum(result["seconds"] for result in results.values()), 3)
-    shown = {
-        f"FedProx with the best mu at {100 * most:.0f} % stragglers": f"{100 * summary['accuracy']:.1f} %",
-        "gain over FedAvg in the last rounds": f"{100 * summary['gain']:.1f} points",
-        "part of that gain by partial work alone": f"{100 * summary['partial_work_gain']:.1f} points",
-        "gain over all rounds": f"{100 * summary['gain_over_all_rounds']:.1f} points",
-        "gain by the paper's reading of curves": f"{100 * summary['gain_as_read']:.1f} points",
-        "gain in the paper, on its five data sets": "22 points",
+    result = experiment.compare(
+        "fedprox_stragglers",
+        config,
+        methods,
+        "logistic_regression",
+        settings={title: tasks[name] | {"stragglers": share} for (name, share), title in titles.items()},
+        sampler=partial,
+        every=1,
+        last=LAST,
+        client_map=clients.lanes(config.lanes),
+        **config.named("cohort", "epochs", "batch_size") | tasks[config.settings[0]],
+    )
+    gains = {title: gains_of(result, title) for title in titles.values()}
+    for (name, share), title in titles.items():
+        for metric, file in (("accuracy", "accuracy.png"), ("train_loss", "loss.png")):
+            result.figure(result.folder / f"{name}_{100 * share:g}" / file, metric=metric, settings=[title])
+    beside = {
+        words: {("FedProx", title): report.mean_and_std(100 * found[name]) for title, found in gains.items()}
+        for name, words in GAINS.items()
     }
-    experiment.conclude(whole, f"Mean of {len(config.settings)} data sets", shown, summary)
+    beside["as the paper reads"] = {cell[:2]: f"{100 * readings(cell.curves).mean():.1f}" for cell in result.cells}
+    print(result.table(columns=["accuracy", "tuned"], beside=beside), "\n")
+    most = {name: gains[titles[name, max(config.stragglers)]] for name in tasks}
+    summary = {"seeds": config.seeds, "stragglers": max(config.stragglers), "seconds": result.seconds}
+    for name in most[config.settings[0]]:
+        summary |= report.spread(name, np.mean([found[name] for found in most.values()], 0))
+    for name, found in most.items():
+        summary |= report.spread(f"gain_{name}", found["gain"])
+    shown = {f"FedProx at {summary['stragglers']:.0%} stragglers": f"{100 * summary['accuracy']:.1f} %"}
+    shown |= {words: f"{100 * summary[name]:.1f} points" for name, words in GAINS.items()}
+    shown["gain in the paper, on its five data sets"] = "22 points"
+    experiment.conclude(result.run, f"Mean of {len(tasks)} data sets", shown, summary)
 
 
-def compare(config: Config, setting: str, fraction: float) -> dict:
-    """FedAvg, which drops the stragglers, and FedProx with every mu, over all seeds."""
-    began = time.monotonic()
-    train, test = mnist(config) if setting == "mnist" else synthetic(config, setting)
-    is_mnist = setting == "mnist"
-    rounds = config.mnist_rounds if is_mnist else config.rounds
-    learning_rate = config.mnist_learning_rate if is_mnist else config.learning_rate
-    model = models.logistic_regression(train.examples["x"].shape[1], 10)
-    loss, metrics = models.cross_entropy(model), models.metrics(model)
-    rows = np.random.default_rng(0).permutation(len(train.examples["y"]))[: config.judged]
-    seen = tree.take(train.examples, rows)
+def task_of(config: Config, name: str) -> dict[str, Any]:
+    """The values of a data set."""
+    train, test = mnist(config) if name == "mnist" else synthetic(config, name)
+    seen = tree.take(train.examples, np.random.default_rng(0).permutation(len(train.examples["y"]))[: config.judged])
 
-    def evaluate(params):
+    def evaluate(algorithm, state, examples, metrics):
         """Takes all examples at once: for a small model one product compiles faster than a loop over batches."""
-        value, count = metrics(params, seen)["loss"]
-        hits, of = metrics(params, test.examples)["accuracy"]
-        return {"loss": value.sum() / count.sum(), "accuracy": hits.sum() / of.sum()}
+        value, count = metrics(algorithm.params(state), seen)["loss"]
+        hits, of = metrics(algorithm.params(state), examples)["accuracy"]
+        return {"train_loss": value.sum() / count.sum(), "accuracy": hits.sum() / of.sum()}
 
-    def work():
-        return local.sgd(loss, optax.sgd(learning_rate), batch_size=config.batch_size, epochs=config.epochs)
-
-    def sweep(mus, sampler):
-        return run.sweep(
-            lambda mu: algorithms.fedprox(work(), mu=mu, client_map=clients.lanes(config.lanes)),
-            {"mu": mus},
-            init=model.init,
-            sampler=sampler,
-            population=train,
-            evaluate=evaluate,
-            rounds=rounds,
-            every=1,
-            seeds=config.seeds,
-            mesh=mesh.make() if len(mus) > 1 else None,
-            progress=False,
-        )
-
-    cohorts = sampling.uniform(config.cohort, steps=work().steps)
-    fedprox = sweep(config.mus, availability.partial_work(cohorts, fraction, config.epochs))
-    found = {f"mu_{mu}": ends(fedprox, i) for i, mu in enumerate(config.mus)}
-    if fraction:
-        found["fedavg"] = ends(sweep((0.0,), availability.drop(cohorts, fraction)), 0)
-    else:  # without stragglers the two are the same
-        found["fedavg"] = found["mu_0.0"]
-    # Bytes of one run of FedProx. In FedAvg dropped clients send nothing.
-    sent = rounds * config.cohort * tree.nbytes(jax.eval_shape(model.init, jax.random.key(0)))
-    return found | {
-        "rounds": rounds,
-        "bytes_up": sent,
-        "bytes_down": sent,
-        "seconds": round(time.monotonic() - began, 3),
-    }
+    own = {"rounds": config.mnist_rounds, "learning_rate": config.mnist_learning_rate} if name == "mnist" else {}
+    return {"train": train, "test": test.examples, "evaluate": evaluate} | config.named("rounds", "learning_rate") | own
 
 
-def cell(setting: str, fraction: float) -> str:
-    """The name of a cell and of its folder."""
-    return f"{setting}_{100 * fraction:g}"
-
-
-def ends(result: run.Sweep, i: int) -> dict:
-    """Accuracies of setting `i` for each seed, and its mean curves.
-
-    `end` is the mean of the last ten rounds, `all` of all rounds, and `read` is the paper's reading.
-    """
-    loss, accuracy = result.curves["loss"][i], result.curves["accuracy"][i]  # [seeds, rounds]
+def gains_of(result: report.Comparison, setting: str) -> dict[str, np.ndarray]:
+    """FedProx's accuracy and costs in a setting, and its gains over FedAvg, for each seed."""
+    fedavg, fedprox = (result[name, setting] for name in ("FedAvg", "FedProx"))
     return {
-        "end": accuracy[:, -LAST:].mean(1),
-        "all": accuracy.mean(1),
-        "end_loss": loss[:, -LAST:].mean(1),
-        "read": [reading(*curves) for curves in zip(loss, accuracy, strict=True)],
-        "rounds": result.rounds,
-        "accuracy": accuracy.mean(0),
-        "loss": loss.mean(0),
-    }
+        "accuracy": result.final("FedProx", setting),
+        "gain": result.final("FedProx", setting) - result.final("FedAvg", setting),
+        "partial_work_gain": result.final("mu = 0", setting) - result.final("FedAvg", setting),
+        "gain_over_all_rounds": np.mean(fedprox["accuracy"] - fedavg["accuracy"], 1),
+        "gain_as_read": readings(fedprox) - readings(fedavg),
+        "rounds": fedprox["round"][:, -1],
+    } | {name: fedprox[name][:, -1] for name in ("bytes_up", "bytes_down")}
+
+
+def readings(curves: dict[str, np.ndarray]) -> np.ndarray:
+    """The `reading` of each seed."""
+    return np.array(list(map(reading, curves["train_loss"], curves["accuracy"])))
 
 
 def reading(loss: np.ndarray, accuracy: np.ndarray) -> float:
@@ -239,16 +179,6 @@ def reading(loss: np.ndarray, accuracy: np.ndarray) -> float:
     diverged = np.concatenate([np.zeros(10, bool), loss[10:] - loss[:-10] > 1.0])[: len(loss)]
     stops = np.flatnonzero(converged | diverged)
     return float(accuracy[stops[0] if stops.size else -1])
-
-
-def best_mu(config: Config, result: dict) -> float:
-    """The mu above 0 with the lowest final training loss; diverged runs count as infinite."""
-
-    def loss(mu):
-        value = np.mean(np.array(result[f"mu_{mu}"]["end_loss"], float))
-        return value if np.isfinite(value) else np.inf
-
-    return min((mu for mu in config.mus if mu > 0), key=loss)
 
 
 def synthetic(config: Config, setting: str):
@@ -296,23 +226,6 @@ def two_digits(rng: np.random.Generator, labels: np.ndarray, num_clients: int) -
         size = 5 + (left * shares / shares.sum()).astype(int)
         owner[rows[: size.sum()]] = np.repeat(users, size)
     return owner
-
-
-def draw(whole: report.Run, cell: str, title: str, methods: dict) -> None:
-    """Plots accuracy and training loss of the methods of a cell, means over seeds."""
-    for name, scale, label in (("accuracy", 100, "test accuracy, %"), ("loss", 1, "training loss")):
-        plot.plot_curves(
-            whole.folder / cell / f"{name}.png",
-            {method: (curves["rounds"], scale * np.array(curves[name], float)) for method, curves in methods.items()},
-            xlabel="round",
-            ylabel=label,
-            title=title,
-        )
-
-
-def percent(values: np.ndarray) -> str:
-    """Mean and standard deviation over seeds, in per cent."""
-    return report.mean_and_std(100 * values)
 
 
 if __name__ == "__main__":

@@ -14,15 +14,13 @@ Expected: with 100 people in common, an AUC of .89 instead of .86.
 """
 
 import dataclasses
-import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-import jax
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, models, plot, report, run, sampling, vertical
+from jfed import clients, core, data, experiment, local, models, plot, report, vertical
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,69 +47,51 @@ def main(config: Config) -> None:
     order = np.random.default_rng(0).permutation(len(train["y"]))
     train = {name: x[order] for name, x in train.items()}
     person, work = (models.mlp(train[name].shape[1], 64, 16) for name in ("person", "work"))
-    optimizer = optax.adam(config.learning_rate)
+    place = np.arange(len(train["y"]))
 
-    def trained(loss: Callable, init: Callable, rows: Mapping[str, Any], seed: int, evaluate: Callable) -> list[float]:
-        """The AUC at up to ten moments of the training."""
-        one = local.sgd(loss, optimizer, batch_size=min(config.batch_size, len(rows["y"])))
-        method = algorithms.centralised(one, client_map=clients.lanes(1))
-        keys = jax.random.split(jax.random.key(seed))
-        population = data.population(rows, [len(rows["y"])])
-        epochs = max(config.steps // int(one.steps(len(rows["y"]))), 1)
-        state, sampler, every, curve = method.init(init(keys[0])), sampling.full(steps=one.steps), -(-epochs // 10), []
-        for first in range(0, epochs - every + 1, every):
-            state, _ = run.scan_rounds(method, sampler, population, state, keys[1], rounds=every, start=first)
-            scores = evaluate(method.params(state))
-            curve.append(float(vertical.auc(scores[:, 1] - scores[:, 0], test["y"])))
-        return curve
-
-    def one(way: str, common: int) -> dict[str, Any]:
-        place = np.arange(len(train["y"]))
+    def values_of(way: str, common: int) -> dict[str, Any]:
         knows = {"person": (place < common) | (place % 2 == 0), "work": (place < common) | (place % 2 == 1)}
-        few = {name: x[:common] for name, x in train.items()}
-        found = []
-        for seed in range(config.seeds):
-            if way in WAYS[:2]:
-                net = vertical.split({"person": person, "work": work}, models.mlp(32, 32, 2))
-                rows = few if way == WAYS[0] else train | {"present": knows}
-                found.append(trained(net.loss, net.init, rows, seed, lambda params, net=net: net.apply(params, test)))
-            elif way == WAYS[2]:
-                alone = vertical.split({"work": work}, models.mlp(16, 32, 2))
-                found.append(
-                    trained(alone.loss, alone.init, few, seed, lambda params, net=alone: net.apply(params, test))
-                )
+        rows = train | {"present": knows} if way == WAYS[1] else {name: x[:common] for name, x in train.items()}
+        parties = {"work": work} if way == WAYS[2] else {"person": person, "work": work}
+        net: Any = vertical.split(parties, models.mlp(16 * len(parties), 32, 2))
+        if way == "transfer":
+            net, mine = vertical.transfer(person, work, gamma=config.gamma), knows["person"]
+            rows = {"source": train["person"][mine], "target": train["work"][mine], "y": train["y"][mine]}
+            rows["present"] = {"target": place[mine] < common}
+
+        def evaluate(algorithm: core.Algorithm, state: core.Tree, examples: core.Tree) -> dict[str, Any]:
+            params = algorithm.params(state)
+            if way == "transfer":
+                scores = net.apply(params, examples["work"], net.translator(params, rows["source"], rows["y"]))
             else:
-                pair = vertical.transfer(person, work, gamma=config.gamma)
-                mine = knows["person"]
-                rows = {"source": train["person"][mine], "target": train["work"][mine], "y": train["y"][mine]}
-                rows["present"] = {"target": place[mine] < common}
+                scores = net.apply(params, examples)
+            return {"auc": vertical.auc(scores[:, 1] - scores[:, 0], examples["y"])}
 
-                def scores(params: core.Tree, net: vertical.Transfer = pair, rows: Any = rows) -> jax.Array:
-                    return net.apply(params, test["work"], net.translator(params, rows["source"], rows["y"]))
+        count = len(rows["y"])
+        training = local.sgd(net.loss, optax.adam(config.learning_rate), batch_size=min(config.batch_size, count))
+        epochs = max(config.steps // int(training.steps(count)), 1)
+        every = -(-epochs // 10)
+        values = {"model": models.Model(net.init, net.apply), "train": data.population(rows, [count]), "work": training}
+        return values | {"evaluate": evaluate, "rounds": epochs // every * every, "every": every}
 
-                found.append(trained(pair.loss, pair.init, rows, seed, scores))
-        best = np.argmax(np.mean(found, axis=0))
-        return {"auc": [curve[best] for curve in found]}
-
-    cells: dict[str, Callable] = {
-        f"{way}, {common}": functools.partial(one, way, common) for way in WAYS for common in config.common
-    }
-    whole, results = experiment.over_cells("few_in_common", config, cells)
+    cells = {f"{way}, {n}": {"method": "centralised"} | values_of(way, n) for way in WAYS for n in config.common}
+    given = {"rounds": config.steps, "metric": "auc", "client_map": clients.lanes(1)}
+    result = experiment.compare("few_in_common", config, cells, None, None, test, **given)
+    results = {name: result[name]["auc"][:, result[name]["auc"].mean(0).argmax()] for name in cells}
     rows: list[Mapping[str, Any]] = [
-        {"people in common": common}
-        | {way: report.mean_and_std(np.array(results[f"{way}, {common}"]["auc"]), 3) for way in WAYS}
+        {"people in common": common} | {way: report.mean_and_std(results[f"{way}, {common}"], 3) for way in WAYS}
         for common in config.common
     ]
     print(report.table("AUC: of both parties together, and of the one without labels", rows), "\n")
     plot.plot_curves(
-        whole.folder / "auc.png",
-        {way: (config.common, np.transpose([results[f"{way}, {n}"]["auc"] for n in config.common])) for way in WAYS},
+        result.folder / "auc.png",
+        {way: (config.common, np.transpose([results[f"{way}, {n}"] for n in config.common])) for way in WAYS},
         xlabel="people in common",
         ylabel="AUC",
         title="Few people in common",
         log_x=True,
     )
-    report.finish(whole, {name: np.mean(found["auc"]) for name, found in results.items()})
+    report.finish(result.run, {name: np.mean(found) for name, found in results.items()})
 
 
 if __name__ == "__main__":

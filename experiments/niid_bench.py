@@ -21,10 +21,8 @@ import dataclasses
 from typing import Any, Literal
 
 import jax
-import numpy as np
-import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, mesh, models, plot, report, run, sampling
+from jfed import clients, core, data, experiment, report
 
 METHODS = ("FedAvg", "FedProx", "SCAFFOLD", "FedNova")
 SPLITS = {
@@ -72,33 +70,26 @@ def main(config: Config) -> None:
     train, test = data.fashion_mnist(download=config.download) if config.full else data.fashion_small()
     if config.model == "mlp":
         train, test = ({"x": data.downscale(part["x"], config.side), "y": part["y"]} for part in (train, test))
-    cells = {
-        f"{split}_{method}": lambda split=split, method=method: trained(
-            config, population_of(config, split, train), test, method
-        )
-        for split in config.splits
-        for method in config.methods
-    }
-    whole, results = experiment.over_cells("niid_bench", config, cells)
-    rows = []
+    result = experiment.compare(
+        "niid_bench",
+        config,
+        {name: name.lower() for name in config.methods},
+        {"mlp": "mlp:32", "2nn": "two_nn", "cnn": "fedavg_cnn"}[config.model],
+        train,
+        test,
+        settings={SPLITS[split]: {"train": population_of(config, split, train)} for split in config.splits},
+        grid={"learning_rate": config.learning_rates} | ({"mu": config.mus} if "FedProx" in config.methods else {}),
+        client_map=clients.lanes(1),
+        cohort=None,
+        **config.named("rounds", "every", "epochs", "batch_size", "momentum"),
+    )
     summary: dict[str, Any] = {"seeds": config.seeds}
     for split in config.splits:
-        found = {method: results[f"{split}_{method}"] for method in config.methods}
-        accuracy = {method: np.array(result["accuracy"]) for method, result in found.items()}  # [seeds, points]
-        rows.append(
-            {"": SPLITS[split]} | {name: report.mean_and_std(100 * curve[:, -1]) for name, curve in accuracy.items()}
-        )
-        for name, curve in accuracy.items():
-            summary |= report.spread(f"{split}_{name}", curve[:, -1])
-        plot.plot_curves(
-            whole.folder / f"{split}.png",
-            {name: (found[name]["rounds"], 100 * curve) for name, curve in accuracy.items()},
-            xlabel="round",
-            ylabel="test accuracy, %",
-            title=f"NIID-Bench, {SPLITS[split]}",
-        )
-    print(report.table(f"Test accuracy, %, after {config.rounds} rounds, mean ± deviation over seeds", rows), "\n")
-    report.finish(whole, summary)
+        result.figure(result.folder / f"{split}.png", settings=[SPLITS[split]])
+        for name in config.methods:
+            summary |= report.spread(f"{split}_{name}", result.final(name, SPLITS[split]))
+    print(result.table(columns=["accuracy"]), "\n")
+    report.finish(result.run, summary)
 
 
 def population_of(config: Config, split: str, train: dict) -> core.Population:
@@ -112,50 +103,6 @@ def population_of(config: Config, split: str, train: dict) -> core.Population:
         classes = {"three": 3, "two": 2, "one": 1}[split]
         owner = data.partition.classes(key, train["y"], num_clients=n, classes_per_client=classes)
     return data.by_owner(train, owner, num_classes=10)
-
-
-def trained(config: Config, population: core.Population, test: dict, method: str) -> dict[str, Any]:
-    """Tunes a method by final accuracy; returns the curves of all seeds in its best setting."""
-    model = {
-        "mlp": lambda: models.mlp(config.side**2, 32, 10),
-        "2nn": models.two_nn,
-        "cnn": models.fedavg_cnn,
-    }[config.model]()
-    loss, metrics = models.cross_entropy(model), models.metrics(model)
-    serial = {"client_map": clients.lanes(1)}
-
-    def work(learning_rate):
-        optimizer = optax.sgd(learning_rate, momentum=config.momentum)
-        return local.sgd(loss, optimizer, batch_size=config.batch_size, epochs=config.epochs)
-
-    make = {
-        "FedAvg": lambda learning_rate: algorithms.fedavg(work(learning_rate), **serial),
-        "FedProx": lambda learning_rate, mu: algorithms.fedprox(work(learning_rate), mu=mu, **serial),
-        "SCAFFOLD": lambda learning_rate: algorithms.scaffold(
-            work(learning_rate), num_clients=config.num_clients, **serial
-        ),
-        "FedNova": lambda learning_rate: algorithms.fednova(work(learning_rate), **serial),
-    }[method]
-    grid = {"learning_rate": config.learning_rates} | ({"mu": config.mus} if method == "FedProx" else {})
-    found = run.sweep(
-        make,
-        grid,
-        init=model.init,
-        sampler=sampling.full(steps=work(0.1).steps),
-        population=population,
-        evaluate=lambda params: {"accuracy": run.evaluate(metrics, params, test)["accuracy"]},
-        rounds=config.rounds,
-        every=config.every,
-        seeds=config.seeds,
-        mesh=mesh.make((min(jax.device_count(), len(config.learning_rates)),)),
-        progress=False,
-    )
-    best = run.best_setting(found, "accuracy")
-    return {
-        "setting": best,
-        "rounds": found.rounds,
-        "accuracy": found.curves["accuracy"][found.settings.index(best)],
-    }
 
 
 if __name__ == "__main__":

@@ -20,19 +20,19 @@ Expected: on MNIST, pFedMe's own models reach 96 %.
 """
 
 import dataclasses
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, mesh, models, plot, report, run, sampling
+from jfed import clients, data, experiment, local, report, run, sampling
 
 METHODS = ("alone", "FedAvg", "Per-FedAvg", "pFedMe", "Ditto", "APFL")
 TITLES = {"mnist": "MNIST, two digits a client", "synthetic": "Synthetic(.5, .5)"}
-KINDS = {"global": "global model", "adapted": "after a step", "own": "own model"}
-DECIDES = {"FedAvg": "global", "Per-FedAvg": "adapted"}  # the model by which a method is tuned and plotted; others: own
+STRENGTHS = {"mnist": 15.0, "synthetic": 20.0}  # pFedMe's lambda
+KINDS = ("global", "adapted")  # the global model, and that after a local step
+DECIDES = {"FedAvg": "global", "Per-FedAvg": "adapted"}  # the model whose accuracy counts; for others their own
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,137 +66,69 @@ SMOKE = {
 }
 
 
-class Task(NamedTuple):
-    """A population and the paper's settings for it."""
-
-    train: core.Population
-    test: core.Population  # of the same clients
-    model: models.Model
-    cohort: int  # clients a round
-    strength: float  # pFedMe's lambda
-
-
-def mnist(config: Config) -> Task:
+def mnist(config: Config) -> dict[str, Any]:
     """Twenty clients of two digits each."""
     train, _ = data.fashion_small() if config.smoke else data.mnist(download=config.download)
     owner = data.partition.classes(jax.random.key(0), train["y"], num_clients=20, classes_per_client=2)
     population = data.by_owner(train, owner, num_classes=10)
     kept, held = data.split(population, 0.75, key=jax.random.key(1))
-    return Task(kept, held, models.logistic_regression(784, 10), cohort=5, strength=15.0)
+    return {"train": kept, "test": held, "cohort": 5}
 
 
-def synthetic(config: Config) -> Task:
+def synthetic(config: Config) -> dict[str, Any]:
     """A hundred clients whose true models and inputs differ."""
     num_clients, factor = (20, 1) if config.smoke else (100, 5)
     train, test = data.synthetic(jax.random.key(0), 0.5, 0.5, num_clients=num_clients, size_factor=factor)
-    return Task(train, test, models.logistic_regression(60, 10), cohort=10, strength=20.0)
+    return {"train": train, "test": test, "cohort": 10}
 
 
 def main(config: Config) -> None:
     """Trains every method on both data sets, then shows accuracies of global and personal models."""
     tasks = {name: {"mnist": mnist, "synthetic": synthetic}[name](config) for name in config.sets}
-    cells = {
-        f"{where}_{name}": lambda where=where, name=name: trained(config, tasks[where], name)
-        for where in tasks
-        for name in config.methods
+    pfedme = {"learning_rate": config.pfedme_rates, "personal_learning_rate": config.personal_rates}
+    strengths = {TITLES[name]: {"strength": STRENGTHS[name]} for name in tasks}
+    methods = {
+        "alone": {"method": "local_only"},
+        "FedAvg": {"method": "fedavg"},
+        "Per-FedAvg": {"method": "perfedavg_hf", "alpha": config.adapting},
+        "pFedMe": {"method": "pfedme:inner_steps=5", "grid": pfedme, "settings": strengths},
+        "Ditto": {"method": "ditto", "grid": {"strength": config.strengths}},
+        "APFL": {"method": "apfl", "grid": {"alpha": config.alphas}},
     }
-    whole, results = experiment.over_cells("personalisation", config, cells)
+
+    def evaluate(algorithm, state, examples, train, loss, metrics, decides):
+        """Accuracy over all test examples of the global model, of that after a local step, and of personal models."""
+        params, share = algorithm.params(state), examples.size / jnp.sum(examples.size)
+        work = local.sgd(loss, optax.sgd(config.adapting), batch_size=config.batch_size)
+        each = {
+            "global": run.evaluate_clients(metrics, params, examples),
+            "adapted": run.evaluate_adapted(metrics, work, params, train, examples, jax.random.key(7), steps=1),
+        }
+        if algorithm.personal is not None:
+            each["own"] = run.evaluate_clients(metrics, state, examples, personal=algorithm.personal)
+        means = {kind: jnp.sum(jnp.where(share > 0, share * x["accuracy"], 0.0)) for kind, x in each.items()}
+        return {f"{kind}_accuracy": means[kind] for kind in KINDS} | {"accuracy": means[decides]}
+
+    result = experiment.compare(
+        "personalisation",
+        config,
+        {name: methods[name] | {"decides": DECIDES.get(name, "own")} for name in config.methods},
+        "logistic_regression",
+        settings={TITLES[name]: task for name, task in tasks.items()},
+        grid={"learning_rate": config.learning_rates},
+        sampler=lambda cohort: sampling.uniform(cohort, steps=lambda size: jnp.full(size.shape, config.steps)),
+        evaluate=evaluate,
+        client_map=clients.lanes(1),
+        **config.named("rounds", "every", "batch_size") | tasks[config.sets[0]],
+    )
     summary: dict[str, Any] = {"seeds": config.seeds}
     for where in tasks:
-        rows, curves = [], {}
+        result.figure(result.folder / f"{where}.png", settings=[TITLES[where]])
         for name in config.methods:
-            result = results[f"{where}_{name}"]
-            row = {"method": name}
-            for kind, title in KINDS.items():
-                final = [100 * curve[-1] for curve in result[kind]] if kind in result else [np.nan]
-                row[title] = report.mean_and_std(final)
-            at_ends = ", ".join(result["at_an_end"])
-            row["setting"] = ", ".join(f"{key} {value:g}" for key, value in result["setting"].items())
-            rows.append(row | {"at an end of its grid": at_ends})
-            accuracy = np.array(result[DECIDES.get(name, "own")])  # [seeds, points]
-            curves[name] = result["rounds"], 100 * accuracy
-            summary |= report.spread(f"{where}_{name}", accuracy[:, -1])
-        print(report.table(f"{TITLES[where]}: accuracy over all clients' test examples, %", rows), "\n")
-        plot.plot_curves(
-            whole.folder / f"{where}.png",
-            curves,
-            xlabel="round",
-            ylabel="test accuracy, %",
-            title=f"Personal models, {TITLES[where]}",
-        )
-    report.finish(whole, summary)
-
-
-def trained(config: Config, task: Task, name: str) -> dict[str, Any]:
-    """Tunes a method by final accuracy; returns the curves of all seeds in its best setting."""
-    loss, metrics = models.cross_entropy(task.model), models.metrics(task.model)
-    options: dict[str, Any] = {"client_map": clients.lanes(1)}
-    own = options | {"num_clients": task.train.size.shape[0]}
-
-    def work(learning_rate):
-        return local.sgd(loss, optax.sgd(learning_rate), batch_size=config.batch_size)
-
-    def pfedme(learning_rate, personal_rate):
-        return algorithms.pfedme(
-            work(learning_rate), strength=task.strength, personal_learning_rate=personal_rate, inner_steps=5, **own
-        )
-
-    rates = {"learning_rate": config.learning_rates}
-    make, grid = {
-        "alone": (lambda learning_rate: algorithms.local_only(work(learning_rate), **own), rates),
-        "FedAvg": (lambda learning_rate: algorithms.fedavg(work(learning_rate), **options), rates),
-        "Per-FedAvg": (
-            lambda learning_rate: algorithms.perfedavg_hf(work(learning_rate), alpha=config.adapting, **options),
-            rates,
-        ),
-        "pFedMe": (pfedme, {"learning_rate": config.pfedme_rates, "personal_rate": config.personal_rates}),
-        "Ditto": (
-            lambda learning_rate, strength: algorithms.ditto(work(learning_rate), strength=strength, **own),
-            rates | {"strength": config.strengths},
-        ),
-        "APFL": (
-            lambda learning_rate, alpha: algorithms.apfl(work(learning_rate), alpha=alpha, **own),
-            rates | {"alpha": config.alphas},
-        ),
-    }[name]
-    template = make(**{key: values[0] for key, values in grid.items()})
-
-    def evaluate(state):
-        """Accuracy over all test examples of the global model, of that after a local step, and of personal models."""
-        share = task.test.size / jnp.sum(task.test.size)
-
-        def over_all(found):
-            return jnp.sum(jnp.where(share > 0, share * found["accuracy"], 0.0))
-
-        params = template.params(state)
-        adapted = run.evaluate_adapted(
-            metrics, work(config.adapting), params, task.train, task.test, jax.random.key(7), steps=1
-        )
-        found = {
-            "global": over_all(run.evaluate_clients(metrics, params, task.test)),
-            "adapted": over_all(adapted),
-        }
-        if template.personal is not None:
-            found["own"] = over_all(run.evaluate_clients(metrics, state, task.test, personal=template.personal))
-        return found
-
-    found = run.sweep(
-        lambda **setting: make(**setting)._replace(params=lambda state: state),
-        grid,
-        init=task.model.init,
-        sampler=sampling.uniform(task.cohort, steps=lambda size: jnp.full(size.shape, config.steps)),
-        population=task.train,
-        evaluate=evaluate,
-        rounds=config.rounds,
-        every=config.every,
-        seeds=config.seeds,
-        mesh=mesh.make((min(jax.device_count(), len(config.learning_rates)),)),
-        progress=False,
-    )
-    best = run.best_setting(found, DECIDES.get(name, "own"))
-    place = found.settings.index(best)
-    curves = {kind: curve[place] for kind, curve in found.curves.items()}
-    return {"setting": best, "at_an_end": run.at_an_end(found, best), "rounds": found.rounds} | curves
+            summary |= report.spread(f"{where}_{name}", result.final(name, TITLES[where]))
+    print("Test accuracy is that of own models; for FedAvg of the global one, for Per-FedAvg after a step.")
+    print(result.table(columns=["accuracy", *(f"{kind}_accuracy" for kind in KINDS), "tuned"]), "\n")
+    report.finish(result.run, summary)
 
 
 if __name__ == "__main__":

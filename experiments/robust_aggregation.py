@@ -25,7 +25,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import aggregate, algorithms, clients, core, data, experiment, local, models, plot, report, run
+from jfed import aggregate, algorithms, clients, core, data, experiment, local, report, sampling
 
 ATTACKS = ("none", "label flip", "sign flip", "sign flip x 10", "IPM", "ALIE", "mimic")
 RULES = ("mean", "median", "trimmed mean", "Krum", "geometric median", "centred clipping")
@@ -88,7 +88,7 @@ def attack(number: jax.Array, config: Config) -> aggregate.Attack:
 
 
 def population_of(train: dict, split: str, config: Config) -> core.Population:
-    """Splits all examples over honest workers; Byzantine ones have random copies. Labels are [attack, E]."""
+    """Splits all examples over honest workers; Byzantine ones have copies, and "flipped" has their false labels."""
     split_key, extra_key = jax.random.split(jax.random.key(0))
     rows, n = len(train["y"]), config.honest
     if split == "iid":
@@ -100,86 +100,66 @@ def population_of(train: dict, split: str, config: Config) -> core.Population:
     row, owner = np.concatenate([np.arange(rows), extra]), np.concatenate([owner, n + again[extra]])
     clean = data.by_owner({name: leaf[row] for name, leaf in train.items()}, owner, num_classes=10)
     flipped = data.shift.flip_labels(clean, range(n, config.workers), num_classes=10)
-    labels = [(flipped if name == "label flip" else clean).examples["y"] for name in ATTACKS]
-    return clean._replace(examples=clean.examples | {"y": jnp.stack(labels)})
+    return clean._replace(examples=clean.examples | {"flipped": flipped.examples["y"]})
 
 
-def program(aggregator: optax.GradientTransformation, config: Config, test: dict) -> Callable:
-    """`(population, key) -> accuracies [attack, point]`: runs with all attacks in parallel, on the same batches."""
-    model = models.logistic_regression(784, 10) if config.model == "logistic" else models.two_nn()
-    work = local.sgd(models.cross_entropy(model), optax.sgd(1.0), batch_size=config.batch_size)
+def method(loss: Callable, aggregator: optax.GradientTransformation, number: jax.Array, config: Config):
+    """Training under the attack `ATTACKS[number]`; the number is traced, so that all attacks run side by side."""
 
-    def one_run(number: jax.Array, population: core.Population, key: jax.Array) -> jax.Array:
-        init_key, train_key = jax.random.split(key)
+    def on_labels(params, batch, key):
+        y = jnp.where(number == ATTACKS.index("label flip"), batch["flipped"], batch["y"])
+        return loss(params, {"x": batch["x"], "y": y}, key)
 
-        def all_workers(population: core.Population, key: jax.Array, t: jax.Array) -> core.Cohort:
-            ids = jnp.arange(config.workers)
-            weight = jnp.where((ids < config.honest) | (number > 0), 1.0, 0.0)
-            # With one local step and learning rate 1 the message is the gradient of a random batch.
-            return core.make_cohort(population, ids, steps=lambda size: jnp.minimum(size, 1), weight=weight)
+    algorithm = algorithms.federated(
+        # With one local step and learning rate 1 the message is the gradient of a random batch.
+        local.sgd(on_labels, optax.sgd(1.0), batch_size=config.batch_size),
+        uplink=optax.ema(config.momentum, debias=False),
+        aggregator=aggregate.attacked(aggregator, attack(jnp.int32(number), config), lambda ids: ids >= config.honest),
+        server=optax.sgd(config.learning_rate / (1 - config.momentum)),  # the paper's momentum is a sum, `ema` a mean
+        client_map=clients.vectorised(),
+        num_clients=config.workers,
+    )
 
-        algorithm = algorithms.federated(
-            work,
-            uplink=optax.ema(config.momentum, debias=False),
-            aggregator=aggregate.attacked(aggregator, attack(number, config), lambda ids: ids >= config.honest),
-            server=optax.sgd(
-                config.learning_rate / (1 - config.momentum)
-            ),  # the paper's momentum sums gradients, `ema` averages them
-            client_map=clients.vectorised(),
-            num_clients=config.workers,
-        )
-        state = algorithm.init(model.init(init_key))
-        how = {"rounds": config.rounds, "every": config.every, "metrics": models.metrics(model), "examples": test}
-        _, found = run.scan_rounds(algorithm, all_workers, population, state, train_key, **how)
-        return found["evaluation"]["accuracy"]
+    def round_fn(state, cohort, key):
+        weight = jnp.where((cohort.ids < config.honest) | (number > 0), 1.0, 0.0)
+        return algorithm.round(state, cohort._replace(weight=weight), key)
 
-    labels_of_attack = core.Population({"x": None, "y": 0}, None, None)
-    side_by_side = jax.jit(jax.vmap(one_run, (0, labels_of_attack, None)))
-    return lambda population, key: side_by_side(jnp.arange(len(ATTACKS)), population, key)
+    return algorithm._replace(round=round_fn)
 
 
 def main(config: Config) -> None:
     """Trains with every rule under every attack, then shows tables, and plots the worst attack."""
     train, test = data.fashion_small() if config.smoke else data.mnist(download=config.download)
-    populations = {split: population_of(train, split, config) for split in ("iid", "sorted")}
-    settings = {"iid": ("iid", 1), "sorted": ("sorted", 1), "sorted, buckets": ("sorted", config.bucket)}
+    settings = {split: {"train": population_of(train, split, config), "bucket": 1} for split in ("iid", "sorted")}
+    settings["sorted, buckets"] = settings["sorted"] | {"bucket": config.bucket}
 
-    # Made before any training, because a rule may reject this number of Byzantine workers.
-    rules = {
-        (setting, name): rule(name, config, bucket)
-        for setting, (_, bucket) in settings.items()
-        for name in config.rules
-    }
+    def attacked(loss, name, bucket, attack):
+        return method(loss, rule(name, config, bucket), attack, config)
 
-    def cell(setting: str, name: str) -> dict[str, Any]:
-        split, _ = settings[setting]
-        run_all = program(rules[setting, name], config, test)
-        found = np.stack([run_all(populations[split], jax.random.key(seed)) for seed in range(config.seeds)])
-        return {"accuracy": {attack: 100 * found[:, i] for i, attack in enumerate(ATTACKS)}}  # [seed, point]
-
-    cells = {f"{setting}, {name}": lambda setting=setting, name=name: cell(setting, name) for setting, name in rules}
-    whole, results = experiment.over_cells("robust_aggregation", config, cells)
-
+    result = experiment.compare(
+        "robust_aggregation",
+        config,
+        {name: {"method": attacked, "name": name} for name in config.rules},
+        "logistic_regression" if config.model == "logistic" else "two_nn",
+        None,
+        test,
+        settings=settings,
+        grid={"attack": np.arange(len(ATTACKS), dtype=float)},
+        pick=lambda grid: np.argmin(grid.curves["accuracy"][:, :, -1].mean(1)),
+        sampler=lambda: sampling.full(steps=lambda size: jnp.minimum(size, 1)),
+        **config.named("rounds", "every"),
+    )
     summary: dict[str, Any] = {"rounds": config.rounds, "seeds": config.seeds}
-    worst = {}
     for setting in settings:
         rows = []
         for name in config.rules:
-            curves = {attack: np.array(c) for attack, c in results[f"{setting}, {name}"]["accuracy"].items()}
-            rows.append({"": name} | {attack: report.mean_and_std(curve[:, -1]) for attack, curve in curves.items()})
-            summary |= {f"{setting}, {name}, {attack}": float(curve[:, -1].mean()) for attack, curve in curves.items()}
-            worst[setting, name] = np.min([curve.mean(axis=0) for curve in curves.values()], axis=0)
+            ends = dict(zip(ATTACKS, 100 * result.grid(name, setting).curves["accuracy"][:, :, -1], strict=True))
+            rows.append({"": name} | {attack: report.mean_and_std(end) for attack, end in ends.items()})
+            summary |= {f"{setting}, {name}, {attack}": end.mean() for attack, end in ends.items()}
         print(report.table(f"Test accuracy, %, {setting}", rows), "\n")
-    rounds = np.arange(config.every, config.rounds + 1, config.every)
-    for setting in settings:
-        plot.plot_curves(
-            whole.folder / f"{setting.replace(', ', '_')}.png",
-            {name: (rounds, worst[setting, name]) for name in config.rules},
-            xlabel="round",
-            ylabel="test accuracy under the worst attack, %",
-            title=f"{config.byzantine} of {config.workers} workers Byzantine, {setting}",
-        )
-    report.finish(whole, summary)
+        path = result.folder / f"{setting.replace(', ', '_')}.png"
+        result.figure(path, settings=[setting], ylabel="accuracy under the attack that ends worst, %")
+    report.finish(result.run, summary)
 
 
 if __name__ == "__main__":

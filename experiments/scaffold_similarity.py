@@ -16,14 +16,12 @@ Expected: SCAFFOLD needs about 50 rounds at 0 % similarity and E = 5.
 """
 
 import dataclasses
-import functools
-import time
+import itertools
 
 import jax
 import numpy as np
-import optax
 
-from jfed import algorithms, clients, data, experiment, local, mesh, models, plot, report, run, sampling
+from jfed import algorithms, clients, data, experiment, local, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -77,155 +75,83 @@ def main(config: Config) -> None:
             f"{len(config.similarities)} similarities needs its number of rounds."
         )
     train = {"x": data.downscale(train["x"][:used], config.side), "y": train["y"][:used]}
-    test = {"x": data.downscale(test["x"], config.side), "y": test["y"]}
-
-    cells = {}
-    for similarity, rounds in zip(config.similarities, config.rounds, strict=True):
-        owner = data.partition.similarity(
-            jax.random.key(0), train["y"], num_clients=config.num_clients, similarity=similarity
-        )
-        population = data.by_owner(train, owner, num_classes=10)
-        for method, epochs in rows_of(config):
-            cells[cell(method, epochs, similarity)] = functools.partial(
-                tuned, config, population, test, method, epochs, rounds
-            )
-    whole, found = experiment.over_cells("scaffold_similarity", config, cells)
-    draw(config, whole, found)
-    summary = summarise(config, found)
-    table = []
-    for method, epochs in rows_of(config):
-        row = {"method": METHODS.get(method, "SGD"), "epochs": str(epochs) if method in METHODS else "-"}
-        for similarity in config.similarities:
-            row[f"{100 * similarity:.0f} % similarity"] = written(found[cell(method, epochs, similarity)])
-        table.append(row | {"paper, 0 %: to 50 % on EMNIST": PAPER.get(method, {}).get(epochs, "")})
-    print(report.table(f"Rounds to {100 * config.target:.0f} % at the best learning rate", table), "\n")
-    report.finish(whole, summary)
-
-
-def tuned(config, population, test, method, epochs, rounds) -> dict:
-    """Rounds of a method to the target, by seed, at the learning rate that needs the fewest on average."""
-    model = models.logistic_regression(config.side**2, 10)
-    loss, metrics = models.cross_entropy(model), models.metrics(model)
-    client_map = clients.lanes(1)
-
-    def work_of(learning_rate):
-        if method == "sgd":
-            return local.gradient(loss, chunk_size=config.examples)
-        batch_size = config.examples // config.batches
-        return local.sgd(loss, optax.sgd(learning_rate), batch_size=batch_size, epochs=epochs)
-
-    def make(learning_rate):
-        work = work_of(learning_rate)
-        if method == "sgd":
-            return algorithms.fedsgd(work, learning_rate=learning_rate, client_map=client_map)
-        if method == "scaffold":
-            return algorithms.scaffold(work, num_clients=config.num_clients, client_map=client_map)
-        if method == "fedprox":
-            return algorithms.fedprox(work, mu=config.mu, client_map=client_map)
-        return algorithms.fedavg(work, client_map=client_map)
-
-    rates = config.sgd_learning_rates if method == "sgd" else config.learning_rates
-    began = time.monotonic()
-    result = run.sweep(
-        make,
-        {"learning_rate": rates},
-        init=model.init,
-        sampler=sampling.equally_weighted(sampling.uniform(config.cohort, steps=work_of(rates[0]).steps)),
-        population=population,
-        evaluate=lambda params: run.evaluate(metrics, params, test, batch_size=1000),
-        rounds=rounds,
-        every=config.every,
-        seeds=config.seeds,
-        mesh=mesh.make((min(jax.device_count(), len(rates)),)),
-        progress=False,
-    )
-    curves = result.curves["accuracy"]  # [rates, seeds, points]
-    best = run.quickest_setting(result, "accuracy", config.target)
-    return {
-        "learning_rate": best.setting["learning_rate"],
-        "at_an_end": bool(run.at_an_end(result, best.setting)),
-        "reached": best.reached,
-        "rounds": rounds,
-        "accuracy": curves[best.index, :, -1].mean(),
-        "curve": curves[best.index].mean(0),
-        "accuracy_by_rate": curves[:, :, -1].mean(1),
-        "seconds": round(time.monotonic() - began, 3),
+    settings = {}
+    for share, rounds in zip(config.similarities, config.rounds, strict=True):
+        key, count = jax.random.key(0), config.num_clients
+        owner = data.partition.similarity(key, train["y"], num_clients=count, similarity=share)
+        settings[titled(share)] = {"train": data.by_owner(train, owner, num_classes=10), "rounds": rounds}
+    methods = {label(name, e): {"method": name, "epochs": e} for name in METHODS for e in config.epochs}
+    sgd = {
+        "method": lambda work, learning_rate, **options: algorithms.fedsgd(
+            work, learning_rate=learning_rate, **options
+        ),
+        "work": lambda loss: local.gradient(loss, chunk_size=config.examples),
+        "grid": {"learning_rate": config.sgd_learning_rates},
     }
+    result = experiment.compare(
+        "scaffold_similarity",
+        config,
+        {"SGD": sgd} | methods,
+        "logistic_regression",
+        train,
+        {"x": data.downscale(test["x"], config.side), "y": test["y"]},
+        rounds=max(config.rounds),
+        settings=settings,
+        grid={"learning_rate": config.learning_rates},
+        pick=lambda grid: run.quickest_setting(grid, "accuracy", config.target).index,
+        sampler=lambda work, cohort: sampling.equally_weighted(sampling.uniform(cohort, steps=work.steps)),
+        batch_size=config.examples // config.batches,
+        client_map=clients.lanes(1),
+        **config.named("cohort", "every", "mu", "target"),
+    )
+    paper = {(label(name, e), titled(0)): rounds for name, row in PAPER.items() for e, rounds in row.items()}
+    paper = {cell: rounds for cell, rounds in paper.items() if result.has(*cell)}
+    print(result.table(columns=["round_to_target", "tuned"], beside={"paper, to 50 % on EMNIST": paper}), "\n")
+    report.finish(result.run, summary_of(config, result) | least_similar(config, result))
 
 
-def draw(config, whole, found) -> None:
-    """Plots rounds by local epochs, and accuracy at the most epochs, for the least similar clients."""
-    least, most = min(config.similarities), max(config.epochs)
-    title = f"{100 * least:.0f} % similarity, {config.cohort} of {config.num_clients} clients a round"
+def summary_of(config: Config, result: report.Comparison) -> dict:
+    """The accuracy of every cell and its rounds, which are None if a seed did not reach the target."""
+    summary = {"seeds": config.seeds, "target": config.target, "rounds": max(config.rounds), "seconds": result.seconds}
+    for method, epochs in [("sgd", 1), *itertools.product(METHODS, config.epochs)]:
+        for share in config.similarities:
+            name, cell = f"{method}_{epochs}_{100 * share:g}", (label(method, epochs), titled(share))
+            summary |= report.spread(f"{name}_rounds", result.to_target(*cell))
+            summary[f"{name}_accuracy"] = result.final(*cell).mean()
+    return summary
+
+
+def least_similar(config: Config, result: report.Comparison) -> dict:
+    """Plots accuracy, and rounds by local epochs, for the least similar clients; returns whether the claim holds."""
+    least, epochs = titled(min(config.similarities)), sorted(config.epochs)
+    longest = [label(name, epochs[-1]) for name in METHODS]
+    result.figure(result.folder / "accuracy.png", methods=[*longest, "SGD"], settings=[least])
+    rounds = {name: np.array([result.to_target(label(name, e), least).mean() for e in epochs]) for name in METHODS}
     plot.plot_curves(
-        whole.folder / "rounds.png",
-        {
-            name: (config.epochs, [mean_rounds(found[cell(method, epochs, least)]) for epochs in config.epochs])
-            for method, name in METHODS.items()
-        },
+        result.folder / "rounds.png",
+        {METHODS[name]: (epochs, found) for name, found in rounds.items()},
         xlabel="local epochs a round",
         ylabel=f"rounds to {100 * config.target:.0f} % test accuracy",
-        title=title,
-        reference={"SGD": sgd} if np.isfinite(sgd := mean_rounds(found[cell("sgd", 1, least)])) else {},
+        title=f"{least}, {config.cohort} of {config.num_clients} clients a round",
+        reference={"SGD": sgd} if np.isfinite(sgd := result.to_target("SGD", least).mean()) else {},
     )
-    curves = {}
-    for method, name in [*METHODS.items(), ("sgd", "SGD")]:
-        of_cell = found[cell(method, most if method in METHODS else 1, least)]
-        at = config.every * (1 + np.arange(len(of_cell["curve"])))
-        curves[name] = at, 100 * np.asarray(of_cell["curve"])
-    plot.plot_curves(
-        whole.folder / "accuracy.png",
-        curves,
-        xlabel="round",
-        ylabel=f"test accuracy, %, mean of {config.seeds} seeds",
-        title=f"{title}, {most} epochs",
-        reference={f"target {100 * config.target:.0f} %": 100 * config.target},
-    )
-
-
-def summarise(config, found) -> dict:
-    """The rounds of every cell, None if a seed did not reach the target, and whether the claim holds."""
-    summary = {"seeds": config.seeds, "target": config.target}
-    for name, of_cell in found.items():
-        all_reached = None not in of_cell["reached"]
-        summary |= report.spread(f"{name}_rounds", of_cell["reached"]) if all_reached else {f"{name}_rounds": None}
-        summary[f"{name}_accuracy"] = of_cell["accuracy"]
-
-    def least_similar(method):
-        return [found[cell(method, epochs, min(config.similarities))] for epochs in sorted(config.epochs)]
-
-    scaffold, fedavg = ([mean_rounds(c) for c in least_similar(method)] for method in ("scaffold", "fedavg"))
-    comparable = np.all(np.isfinite(fedavg)) and len(fedavg) > 1
-    return summary | {
+    comparable = np.all(np.isfinite(rounds["fedavg"])) and len(epochs) > 1
+    return {
         # A method that never reached the target counts as slower than one that did.
-        "scaffold_needs_fewer": all(s < (f if f == f else np.inf) for s, f in zip(scaffold, fedavg, strict=True)),
-        "fedavg_needs_more_with_epochs": bool(fedavg == sorted(fedavg)) if comparable else None,
-        "accuracy": least_similar("scaffold")[-1]["accuracy"],
-        "rounds": max(config.rounds),
-        "seconds": sum(of_cell["seconds"] for of_cell in found.values()),
+        "scaffold_needs_fewer": np.all(rounds["scaffold"] < np.nan_to_num(rounds["fedavg"], nan=np.inf)),
+        "fedavg_needs_more_with_epochs": np.all(np.diff(rounds["fedavg"]) >= 0) if comparable else None,
+        "accuracy": result.final(longest[0], least).mean(),
     }
 
 
-def mean_rounds(of_cell) -> float:
-    """Mean rounds over seeds; NaN if a seed did not reach the target."""
-    return float(np.mean([np.nan if r is None else r for r in of_cell["reached"]]))
+def label(method: str, epochs: int) -> str:
+    """The name of a row; SGD takes one step a round."""
+    return f"{METHODS[method]}, E = {epochs}" if method in METHODS else "SGD"
 
 
-def rows_of(config) -> list[tuple[str, int]]:
-    """Methods and epochs, in the order of the table; SGD takes one step a round."""
-    return [("sgd", 1), *((method, epochs) for method in METHODS for epochs in config.epochs)]
-
-
-def cell(method, epochs, similarity) -> str:
-    """The name of a cell and of its folder."""
-    return f"{method}_{epochs}_{100 * similarity:g}"
-
-
-def written(of_cell) -> str:
-    """Rounds and learning rate for the table; "300+" if a seed did not reach the target in 300 rounds."""
-    reached, rate = of_cell["reached"], of_cell["learning_rate"]
-    rounds = f"{of_cell['rounds']}+" if None in reached else report.mean_and_std(reached, 0)
-    return f"{rounds} at {rate:g}{', an end of the grid' if of_cell['at_an_end'] else ''}"
+def titled(similarity: float) -> str:
+    """The name of a setting."""
+    return f"{100 * similarity:g} % similarity"
 
 
 if __name__ == "__main__":

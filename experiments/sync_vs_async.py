@@ -23,16 +23,15 @@ import functools
 import multiprocessing
 import secrets
 import socket
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import availability, core, data, experiment, mesh, models, plot, report, run
-from jfed.parallel.server.arrivals import Arrivals, recorded, simulated
+from jfed import availability, core, data, experiment, models, plot, report, run
+from jfed.parallel.server.arrivals import recorded, simulated
 from jfed.parallel.server.asynchronous import adaptive_delay_compensation, asynchronous, random_batch, scale_by_age
 from jfed.parallel.server.parameter_server import run_server, run_worker
 
@@ -68,194 +67,126 @@ SMOKE = {
 }
 REAL = (("synchronous", 0, 2), ("asynchronous", None, 1))  # updates of real processes: name, bound, buffer
 RATE = 0.05  # learning rate of real processes
-
-
-class Task(NamedTuple):
-    """The data and the model, the same for all updates."""
-
-    population: core.Population  # one client with all examples
-    test: core.Tree
-    model: models.Model
-    loss: Callable
-    metrics: Callable
-    half_epoch: int  # in gradients
+OF_REAL = {
+    "seconds": "seconds an epoch",
+    "staleness": "mean staleness",
+    "accuracy": "accuracy",
+    "replayed": "of the simulation",
+    "difference": "largest difference of a loss",
+}
 
 
 def main(config: Config) -> None:
     """Trains by each kind of update, with each fixed staleness and by real processes, and shows tables and plots."""
-    task = task_of(config)
-    updates = updates_of(config, task)
-    cells = updates | {f"staleness {d}": functools.partial(with_staleness, config, task, d) for d in config.delays}
-    cells |= {f"real {name}": functools.partial(real, config, bound, buffer) for name, bound, buffer in REAL}
-    folder, results = experiment.over_cells("sync_vs_async", config, cells)
-
-    summary = {"seeds": config.seeds, "target": config.target}
-    summary |= show_updates(config, folder, {name: results[name] for name in updates})
-    summary |= show_staleness(config, folder, {d: results[f"staleness {d}"]["accuracy"] for d in config.delays})
-    summary |= show_real({name: results[f"real {name}"] for name, *_ in REAL})
-    report.finish(folder, summary)
-
-
-def task_of(config: Config) -> Task:
-    """Loads the images and makes the 2NN."""
     train, test = data.fashion_small()
-    num_examples = len(train["y"])
-    population = core.Population(train, jnp.array([0]), jnp.array([num_examples]))
-    model = models.two_nn()
-    half_epoch = max(num_examples // config.batch_size // 2, 1)
-    return Task(population, test, model, models.cross_entropy(model), models.metrics(model), half_epoch)
-
-
-def updates_of(config: Config, task: Task) -> dict[str, Callable[[], dict[str, Any]]]:
-    """Functions that train by each kind of update, for workers of heavy-tailed speeds."""
-    n = config.workers
-    median = jnp.exp(config.pace * jax.random.normal(jax.random.key(0), (n,)))
-    duration = availability.lognormal(median, sigma=config.sigma)
-    free = simulated(duration)
-    trained = functools.partial(compared, config, task)
-    return {
-        "synchronous": lambda: trained(simulated(duration, bound=0), factor=4, buffer=n),
-        **{f"bound {s}": lambda s=s: trained(simulated(duration, bound=s)) for s in config.bounds},
-        "asynchronous": lambda: trained(free),
-        "staleness-aware": lambda: trained(free, factor=4, correction=scale_by_age()),
-        "delay-compensated": lambda: trained(free, strengths=config.strengths),
+    half_epoch = max(len(train["y"]) // config.batch_size // 2, 1)  # in gradients
+    median = jnp.exp(config.pace * jax.random.normal(jax.random.key(0), (config.workers,)))
+    arrivals = functools.partial(simulated, availability.lognormal(median, sigma=config.sigma))
+    larger = {"grid": {"learning_rate": [4 * rate for rate in config.learning_rates]}}
+    updates = {
+        "synchronous": {"arrivals": arrivals(bound=0), "buffer": config.workers} | larger,
+        **{f"bound {s}": {"arrivals": arrivals(bound=s)} for s in config.bounds},
+        "asynchronous": {"arrivals": arrivals()},
+        "staleness-aware": {"arrivals": arrivals(), "correction": scale_by_age()} | larger,
+        "delay-compensated": {"arrivals": arrivals(), "grid": {"strength": config.strengths}},
     }
-
-
-def compared(config: Config, task: Task, arrivals: Arrivals, **options: Any) -> dict[str, Any]:
-    """Trains by one kind of update; returns curves of the best setting, and times to the target of the fastest."""
-    found = sweep(config, task, config.workers, arrivals, **options)
-    quickest = run.quickest_setting(found, "accuracy", config.target, at="seconds")
-    best = run.best_setting(found, "accuracy")
-    at = found.settings.index(best)
-    return {
-        "best": best,
-        "ends": run.at_an_end(found, best),
-        "quickest": quickest.setting,
-        "quickest_ends": run.at_an_end(found, quickest.setting),
-        "reached": quickest.reached,
-        "accuracy": found.curves["accuracy"][at],
-        "seconds": found.curves["seconds"][at],
-        "staleness": found.curves["staleness"][at, :, -1],
-        "oldest": found.curves["oldest"][at, :, -1],
-    }
-
-
-def with_staleness(config: Config, task: Task, delay: int) -> dict[str, Any]:
-    """Trains with gradients that are all `delay` steps old, from `delay + 1` workers of equal speed."""
-    found = sweep(config, task, delay + 1, simulated(availability.lognormal(1.0, sigma=0.0)))
-    return {"accuracy": found.curves["accuracy"][:, :, -1], "oldest": float(found.curves["oldest"].max())}
-
-
-def sweep(
-    config: Config,
-    task: Task,
-    workers: int,
-    arrivals: Arrivals,
-    factor: int = 1,
-    strengths: tuple[float, ...] = (),
-    **options: Any,
-) -> run.Sweep:
-    """Trains with all learning rates, times `factor`, and all strengths of compensation in one program."""
-
-    def make(learning_rate: float, strength: float | None = None) -> core.Algorithm:
-        compensated = {} if strength is None else {"correction": adaptive_delay_compensation(strength)}
-        optimizer, batch = optax.sgd(learning_rate), random_batch(config.batch_size)
-        settings = {"workers": workers, "arrivals": arrivals, "batch": batch} | compensated | options
-        return tallied(asynchronous(task.loss, optimizer, **settings))
-
-    def evaluate(state: tuple[core.Tree, dict[str, jax.Array]]) -> dict[str, jax.Array]:
-        params, tally = state
-        return {"accuracy": run.evaluate(task.metrics, params, task.test)["accuracy"]} | tally
-
-    rates = [rate * factor for rate in config.learning_rates]
-    return run.sweep(
-        make,
-        {"learning_rate": rates} | ({"strength": strengths} if strengths else {}),
-        init=task.model.init,
-        sampler=all_examples,
-        population=task.population,
+    # With d + 1 workers of equal speed, all gradients are d steps old.
+    alike = simulated(availability.lognormal(1.0, sigma=0.0))
+    delayed = {f"staleness {d}": {"arrivals": alike, "workers": d + 1} for d in config.delays}
+    result = experiment.compare(
+        "sync_vs_async",
+        config,
+        {name: {"method": method} | values for name, values in (updates | delayed).items()},
+        "two_nn",
+        data.population(train, [len(train["y"])]),
+        test,
+        rounds=2 * half_epoch * config.epochs,
+        every=half_epoch,
+        grid={"learning_rate": config.learning_rates},
+        sampler=lambda: all_examples,
         evaluate=evaluate,
-        rounds=2 * task.half_epoch * config.epochs,
-        every=task.half_epoch,
-        seeds=config.seeds,
-        mesh=mesh.make((min(jax.device_count(), len(rates)),)),
-        progress=False,
+        **config.named("workers", "batch_size", "target"),
     )
+    summary = {"seeds": config.seeds, "target": config.target} | show_updates(config, result, list(updates))
+    summary |= show_staleness(config, result)
+    found = {}
+    for name, bound, buffer in REAL:
+        own = report.open_run(result.folder / f"real {name}", result.run.config, resume=True)
+        found[name] = own.summary or report.finish(own, real(config, bound, buffer), show=False)
+    rows = [{"updates": name} | {words: one[key] for key, words in OF_REAL.items()} for name, one in found.items()]
+    print(report.table("Two workers in processes on this machine, and the simulation of their trace", rows), "\n")
+    summary |= {f"real {name}_{key}": one[key] for name, one in found.items() for key in OF_REAL}
+    report.finish(result.run, summary)
 
 
-def show_updates(config: Config, folder: report.Run, results: dict[str, dict[str, Any]]) -> dict[str, Any]:
+def method(loss, learning_rate, batch_size, workers, arrivals, buffer=1, correction=None, strength=None):
+    """A parameter server, which has the number, sum and maximum of all staleness beside its state."""
+    correction = correction if strength is None else adaptive_delay_compensation(strength)
+    options = {"workers": workers, "arrivals": arrivals, "buffer": buffer, "correction": correction}
+    server = asynchronous(loss, optax.sgd(learning_rate), batch=random_batch(batch_size), **options)
+
+    def round_fn(state, cohort, key):
+        inner, metrics = server.round(state[0], cohort, key)
+        (rounds, ages, oldest), age = state[1], metrics["staleness"].astype(jnp.float32)
+        return (inner, jnp.stack([rounds + 1, ages + age, jnp.maximum(oldest, age)])), metrics
+
+    return core.Algorithm(lambda params: (server.init(params), jnp.zeros(3)), round_fn, lambda s: server.params(s[0]))
+
+
+def evaluate(algorithm, state, examples, metrics):
+    """Test accuracy, and mean and largest staleness so far."""
+    accuracy, (rounds, ages, oldest) = run.evaluate(metrics, algorithm.params(state), examples)["accuracy"], state[1]
+    return {"accuracy": accuracy, "staleness": ages / rounds, "oldest": oldest}
+
+
+def show_updates(config: Config, result: report.Comparison, names: list[str]) -> dict[str, Any]:
     """Shows accuracy and time of each kind of update in a table and two plots; returns its part of the summary."""
     summary: dict[str, Any] = {}
-    rows, by_seconds, by_epochs = [], {}, {}
-    for name, result in results.items():
-        accuracy, seconds = np.array(result["accuracy"]), np.array(result["seconds"])  # [seeds, points]
-        reached = np.array([np.nan if r is None else r for r in result["reached"]])
-        of_epoch = seconds[:, -1] / config.epochs
+    rows = []
+    for name in names:
+        grid, of_epoch = result.grid(name), result.final(name, metric="simulated_seconds") / config.epochs
+        quickest = run.quickest_setting(grid, "accuracy", config.target, at="simulated_seconds")
+        reached = np.array(quickest.reached, float)
         rows.append(
             {
                 "updates": name,
                 "seconds an epoch": report.mean_and_std(of_epoch),
-                "mean staleness": report.mean_and_std(result["staleness"]),
-                "largest": f"{max(result['oldest']):.0f}",
-                f"accuracy after {config.epochs} epochs, %": report.mean_and_std(100 * accuracy[:, -1]),
-                "at learning rate": worded(result["best"], result["ends"]),
+                "mean staleness": report.mean_and_std(result.final(name, metric="staleness")),
+                "largest": f"{result.final(name, metric='oldest').max():.0f}",
+                f"accuracy after {config.epochs} epochs, %": report.mean_and_std(100 * result.final(name)),
+                "at learning rate": worded(grid, result.cell(name).tuned),
                 f"seconds to {100 * config.target:.0f} %": report.mean_and_std(reached),
-                "at learning rate ": worded(result["quickest"], result["quickest_ends"]),
+                "at learning rate ": worded(grid, quickest.setting),
             }
         )
-        summary |= report.spread(f"{name}_seconds_an_epoch", of_epoch)
-        summary |= report.spread(f"{name}_accuracy", accuracy[:, -1])
-        to_target = f"{name}_seconds_to_target"
-        summary |= report.spread(to_target, reached) if np.all(np.isfinite(reached)) else {to_target: None}
-        by_seconds[name] = seconds.mean(0), 100 * accuracy.mean(0)
-        by_epochs[name] = (np.arange(accuracy.shape[1]) + 1) / 2, 100 * accuracy.mean(0)
-    title = f"{config.workers} workers with heavy-tailed speeds; mean ± standard deviation over seeds"
-    print(report.table(title, rows))
-    print("* the lowest or highest value tried\n")
-
-    target = {f"target {100 * config.target:.0f} %": 100 * config.target}
-    for name, curves, xlabel, title in (
-        ("on_the_clock", by_seconds, "simulated seconds", "Accuracy by time"),
-        ("on_epochs", by_epochs, "epochs", "Accuracy by epochs"),
-    ):
-        labels = {"xlabel": xlabel, "ylabel": "test accuracy, %", "title": title}
-        plot.plot_curves(folder.folder / f"{name}.png", curves, reference=target, **labels)
+        for what, values in (("seconds_an_epoch", of_epoch), ("accuracy", result.final(name))):
+            summary |= report.spread(f"{name}_{what}", values)
+        summary |= report.spread(f"{name}_seconds_to_target", reached)
+    print(report.table(f"{config.workers} workers with heavy-tailed speeds; * is an end of the grid", rows), "\n")
+    result.figure(result.folder / "on_the_clock.png", x="simulated_seconds", methods=names)
+    result.figure(result.folder / "on_epochs.png", methods=names, xlabel="gradients")
     return summary
 
 
-def show_staleness(config: Config, folder: report.Run, accuracies: dict[int, Any]) -> dict[str, Any]:
-    """Shows accuracy by staleness in a table and a plot; returns its part of the summary.
-
-    Args:
-      config: the options.
-      folder: of the experiment.
-      accuracies: final accuracies [learning rates, seeds] for each staleness.
-    """
-    by_delay = {delay: 100 * np.array(accuracy) for delay, accuracy in accuracies.items()}
-    fresh = int(np.argmax(by_delay[min(config.delays)].mean(1)))  # the best learning rate without staleness
+def show_staleness(config: Config, result: report.Comparison) -> dict[str, Any]:
+    """Shows accuracy by staleness in a table and a plot; returns its part of the summary."""
+    ends = np.array([100 * result.grid(f"staleness {d}").curves["accuracy"][:, :, -1] for d in config.delays])
+    best = ends.mean(2).argmax(1)
+    fresh = best[np.argmin(config.delays)]
+    curves = {
+        "its best learning rate": ends[range(len(best)), best],
+        f"{config.learning_rates[fresh]:g}": ends[:, fresh],
+    }
     summary: dict[str, Any] = {}
-    rows, best_of, fixed = [], [], []
-    for delay, accuracy in by_delay.items():
-        best = int(np.argmax(accuracy.mean(1)))
-        best_of.append(accuracy[best].mean())
-        fixed.append(accuracy[fresh].mean())
-        rows.append(
-            {
-                "staleness": delay,
-                "accuracy at its best learning rate, %": report.mean_and_std(accuracy[best]),
-                "learning rate": f"{config.learning_rates[best]:g}",
-                f"accuracy at {config.learning_rates[fresh]:g}, %": report.mean_and_std(accuracy[fresh]),
-            }
-        )
-        summary |= report.spread(f"staleness {delay}_accuracy", accuracy[best] / 100)
+    rows = []
+    for i, delay in enumerate(config.delays):
+        row = {f"accuracy at {rate}, %": report.mean_and_std(values[i]) for rate, values in curves.items()}
+        rows.append({"staleness": delay, "best learning rate": config.learning_rates[best[i]]} | row)
+        summary |= report.spread(f"staleness {delay}_accuracy", result.final(f"staleness {delay}"))
     print(report.table(f"All gradients equally old; after {config.epochs} epochs", rows), "\n")
     plot.plot_curves(
-        folder.folder / "staleness.png",
-        {
-            "best learning rate": (config.delays, best_of),
-            f"learning rate {config.learning_rates[fresh]:g}": (config.delays, fixed),
-        },
+        result.folder / "staleness.png",
+        {f"at {rate}": (config.delays, values.T) for rate, values in curves.items()},
         xlabel="staleness of all gradients",
         ylabel="test accuracy, %",
         title=f"Accuracy after {config.epochs} epochs",
@@ -263,24 +194,9 @@ def show_staleness(config: Config, folder: report.Run, accuracies: dict[int, Any
     return summary
 
 
-def show_real(results: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    """Shows training by real processes beside the simulation of its trace; returns its part of the summary."""
-    summary: dict[str, Any] = {}
-    rows = []
-    for name, result in results.items():
-        rows.append(
-            {
-                "updates of two workers": name,
-                "seconds an epoch": f"{result['seconds']:.2f}",
-                "mean staleness": f"{result['staleness']:.2f}",
-                "accuracy, %": f"{100 * result['accuracy']:.1f}",
-                "accuracy of the simulation, %": f"{100 * result['replayed']:.1f}",
-                "largest difference of a loss": f"{result['difference']:.1e}",
-            }
-        )
-        summary |= {f"real {name}_{field}": result[field] for field in ("accuracy", "replayed", "difference")}
-    print(report.table("Processes on this machine, and the simulation of their trace", rows), "\n")
-    return summary
+def worded(grid: report.Grid, setting: dict[str, float]) -> str:
+    """A setting for a table; `*` marks the lowest or highest value tried."""
+    return ", ".join(f"{value:g}{'*' * (name in run.at_grid_edge(grid, setting))}" for name, value in setting.items())
 
 
 def real(config: Config, bound: int | None, buffer: int) -> dict[str, Any]:
@@ -332,40 +248,9 @@ def worker_process(address: tuple[str, int], authkey: bytes, worker: int, batch_
     run_worker(models.cross_entropy(model), params, train, batch=random_batch(batch_size), **join)
 
 
-def tallied(algorithm: core.Algorithm) -> core.Algorithm:
-    """The same method with the seconds so far, and the mean and largest staleness, beside its model."""
-
-    def init_fn(params):
-        return algorithm.init(params), {name: jnp.zeros(()) for name in ("seconds", "ages", "oldest", "rounds")}
-
-    def round_fn(state, cohort, key):
-        inner, tally = state
-        inner, metrics = algorithm.round(inner, cohort, key)
-        age = metrics["staleness"].astype(jnp.float32)
-        tally = {
-            "seconds": tally["seconds"] + metrics["seconds"],
-            "ages": tally["ages"] + age,
-            "oldest": jnp.maximum(tally["oldest"], age),
-            "rounds": tally["rounds"] + 1,
-        }
-        return (inner, tally), metrics
-
-    def params_fn(state):
-        inner, tally = state
-        mean = tally["ages"] / tally["rounds"]
-        return algorithm.params(inner), {"seconds": tally["seconds"], "staleness": mean, "oldest": tally["oldest"]}
-
-    return algorithm._replace(init=init_fn, round=round_fn, params=params_fn)
-
-
 def all_examples(population: core.Population, key: jax.Array, t: jax.Array) -> core.Tree:
     """A sampler of all examples, from which each worker draws its batches."""
     return population.examples
-
-
-def worded(setting: dict[str, float], ends: list[str]) -> str:
-    """A setting for a table; `*` marks the lowest or highest value tried."""
-    return ", ".join(f"{value:g}{'*' if name in ends else ''}" for name, value in setting.items())
 
 
 if __name__ == "__main__":
