@@ -2,7 +2,7 @@
 
 Claim: for ten thousand small images, federated learning takes 800 to 10,000 times the energy of central training, most
 of it for sending models. Few phones in a round and many local epochs take the least. It takes less than central
-training once the data are large, here from 37 GB on, since they would have to be uploaded.
+training once the data are large, here from 39 GB on, since they would have to be uploaded.
 
 Source: the comparison is that of Qiu et al. 2023 (arXiv:2102.07627), who find up to 100 times the carbon of central
 training, or about as much. The phones are those of `systems.phones`, and central training runs on a V100 of

@@ -16,7 +16,7 @@ graph that is their product. The paper's double binary trees are left out.
 
 Repeats: the table for VGG-11 and CIFAR-10 of Vogels et al. 2021.
 
-Command: python -m jfed decentralised_noniid  # seven minutes on two CPU cores; needs the Fashion-MNIST files
+Command: python -m jfed decentralised_noniid  # two CPU cores need a minute for each of 33 cells; needs Fashion-MNIST
 
 Expected: at alpha .01, D-PSGD on a ring ends 7 points below the all-reduce.
 """
@@ -162,19 +162,11 @@ def main(config: Config) -> None:
     methods, paper = {}, {}
     for name, alpha in itertools.product(config.methods, config.alphas):
         row, setting = METHODS[name], f"alpha {alpha:g}"
-        own = {"build": row.build, "momentum": config.momentum if row.momentum else None, "settings": {}}
+        own = {"key": name, "build": row.build, "momentum": config.momentum if row.momentum else None, "settings": {}}
         methods.setdefault(row.title, own)["settings"][setting] = rates_of(config, row, alpha)
         paper[row.title, setting] = row.published.get(alpha, [""])[0]
-    settings = {f"alpha {alpha:g}": {"alpha": alpha} for alpha in config.alphas}
-    result = compared("decentralised_noniid", config, methods, settings, paper)
-    summary: dict[str, Any] = {"seeds": config.seeds, "seconds": {}}
-    for alpha, setting in zip(config.alphas, settings, strict=True):
-        if names := [name for name in config.methods if result.has(METHODS[name].title, setting)]:
-            result.figure(result.folder / f"accuracy_{alpha:g}.png", settings=[setting])
-        for name in names:
-            summary |= report.spread(f"{name}_{alpha:g}", result.final(METHODS[name].title, setting))
-            summary["seconds"][f"{name}_{alpha:g}"] = result.final(METHODS[name].title, setting, metric="seconds").sum()
-    report.finish(result.run, summary)
+    settings = {f"alpha {alpha:g}": {"key": f"{alpha:g}", "alpha": alpha} for alpha in config.alphas}
+    compared("decentralised_noniid", config, methods, settings, paper, plots="accuracy")
 
 
 def rates_of(config: Config, method: Method, alpha: float) -> list[float]:
@@ -184,11 +176,11 @@ def rates_of(config: Config, method: Method, alpha: float) -> list[float]:
     return [float(method.published[alpha][1])] if alpha in method.published else []
 
 
-def compared(name: str, config: Training, methods: dict, settings: dict, paper: dict) -> report.Comparison:
-    """Trains each method in each setting with the rate that is best on the first seed, and shows the table.
+def compared(name: str, config: Training, methods: dict, settings: dict, paper: dict, plots: str) -> None:
+    """Trains each method in each setting with the rate that is best on the first seed, and shows table and plots.
 
     A method has its `build`, its `momentum`, and under "settings" the rates to try in each. A setting has `alpha`, and
-    may have the probability `lost` of a message.
+    may have the probability `lost` of a message. The `key` of each names it in the summary and in files.
     """
     if not any(rates for own in methods.values() for rates in own["settings"].values()):
         raise ValueError(f"{name}: no rates are published for these settings; give --rates, or choose others.")
@@ -231,6 +223,7 @@ def compared(name: str, config: Training, methods: dict, settings: dict, paper: 
             return {"learning_rate": rates[0]} if rates else None
         return {"grid": {"learning_rate": rates}, "pick": lambda grid: np.argmax(grid.curves["accuracy"][:, 0, -1])}
 
+    keys = {label: own.pop("key") for label, own in (methods | settings).items()}
     for own in methods.values():
         own |= {"method": method, "settings": {label: tried(rates) for label, rates in own["settings"].items()}}
     for own in settings.values():
@@ -239,7 +232,14 @@ def compared(name: str, config: Training, methods: dict, settings: dict, paper: 
     parts = {"settings": settings, "work": work, "sampler": sampler, "evaluate": evaluate}
     result = experiment.compare(name, config, methods, task.model, None, task.test, **length, **parts)
     print(result.table(columns=[*COLUMNS, "tuned"], beside={"paper, VGG-11 on CIFAR-10": paper}), "\n")
-    return result
+    summary: dict[str, Any] = {"seeds": config.seeds, "seconds": {}}
+    for cell in result.cells:
+        key = f"{keys[cell.method]}_{keys[cell.setting]}"
+        summary |= report.spread(key, result.final(*cell[:2]))
+        summary["seconds"][key] = round(result.final(*cell[:2], metric="seconds").sum(), 1)
+    for label in {cell.setting for cell in result.cells}:
+        result.figure(result.folder / f"{plots}_{keys[label]}.png", settings=[label])
+    report.finish(result.run, summary)
 
 
 def check(config: Training, where: str, methods: dict[str, Any]) -> None:

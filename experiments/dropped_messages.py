@@ -15,7 +15,7 @@ with quasi-global momentum diverges in the paper and not here, in 200 epochs nei
 
 Repeats: the table on unreliable networks of Vogels et al. 2021.
 
-Command: python -m jfed dropped_messages  # three minutes on two CPU cores; needs the Fashion-MNIST files
+Command: python -m jfed dropped_messages  # seven minutes on two CPU cores; needs the Fashion-MNIST files
 
 Expected: 84 % by RelaySGD with one message in ten lost.
 """
@@ -23,9 +23,9 @@ Expected: 84 % by RelaySGD with one message in ten lost.
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from jfed import experiment, gossip, report
+from jfed import experiment, gossip
 from jfed.experiments import decentralised_noniid as noniid
 from jfed.gossip import mix, topology
 
@@ -122,20 +122,13 @@ def main(config: Config) -> None:
     noniid.check(config, "dropped_messages", METHODS)
     labels = {loss: f"{100 * loss:g} % lost" for loss in config.losses}
     methods, paper = {}, {}
-    for row in map(METHODS.get, config.methods):
+    for name in config.methods:
+        row = METHODS[name]
         rates = {label: rates_of(config, row, loss) for loss, label in labels.items()}
-        methods[row.title] = {"build": row.build, "momentum": config.momentum, "settings": rates}
+        methods[row.title] = {"key": name, "build": row.build, "momentum": config.momentum, "settings": rates}
         paper |= {(row.title, labels.get(loss)): text for loss, text in zip(LOSSES, row.published, strict=True)}
-    settings = {label: {"alpha": config.alpha, "lost": loss} for loss, label in labels.items()}
-    result = noniid.compared("dropped_messages", config, methods, settings, paper)
-    summary: dict[str, Any] = {"seeds": config.seeds, "seconds": {}}
-    for loss, label in labels.items():
-        if names := [name for name in config.methods if result.has(METHODS[name].title, label)]:
-            result.figure(result.folder / f"lost_{loss:g}.png", settings=[label])
-        for name in names:
-            summary |= report.spread(f"{name}_{loss:g}", result.final(METHODS[name].title, label))
-            summary["seconds"][f"{name}_{loss:g}"] = result.final(METHODS[name].title, label, metric="seconds").sum()
-    report.finish(result.run, summary)
+    settings = {label: {"key": f"{loss:g}", "alpha": config.alpha, "lost": loss} for loss, label in labels.items()}
+    noniid.compared("dropped_messages", config, methods, settings, paper, plots="lost")
 
 
 def rates_of(config: Config, method: Method, loss: float) -> list[float]:

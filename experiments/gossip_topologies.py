@@ -17,14 +17,15 @@ Expected: the ring reaches a thousandth of its consensus distance in round 2149,
 
 import dataclasses
 import math
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import core, data, experiment, gossip, local, plot, report, run, sampling
+from jfed import core, data, experiment, gossip, local, models, plot, report, run, sampling
 from jfed.gossip import topology
 
 EPSILON = 1e-3  # consensus: this share of the first consensus distance
@@ -82,6 +83,31 @@ SMOKE = {
 }
 
 
+class Task(NamedTuple):
+    """The task that peers learn on all topologies."""
+
+    populations: list[core.Population]  # a split of the images over peers for each seed
+    test: core.Tree
+    model: models.Model
+    work: core.ClientWork
+    metrics: Callable
+    reader: core.Algorithm  # reads the peers' models from a state, whatever the topology
+
+
+def the_task(config: Config) -> Task:
+    """Images split into two shards a peer, sorted by label, so that most peers have two classes."""
+    train, test = data.fashion_small() if config.small else data.mnist(download=config.download)
+    model = models.logistic_regression(784, 10)
+    work = local.stochastic_gradient(models.cross_entropy(model), batch_size=config.batch_size)
+    owners = [
+        data.partition.shards(jax.random.key(seed), train["y"], num_clients=config.peers)
+        for seed in range(config.seeds)
+    ]
+    populations = [data.by_owner(train, owner, num_classes=10) for owner in owners]
+    reader = gossip.dpsgd(work, topology.ring(config.peers), optimizer=optax.sgd(config.learning_rate))
+    return Task(populations, test, model, work, models.metrics(model), reader)
+
+
 def main(config: Config) -> None:
     """Averages and trains on every topology, then shows tables and plots."""
     if odd := sorted(set(config.topologies) - set(MAKE)):
@@ -90,8 +116,9 @@ def main(config: Config) -> None:
         few = f"peers={config.peers}, drawn={config.drawn}"
         raise ValueError(f"gossip_topologies({few}): some graphs need 6 peers or more; a good start is 16.")
     graphs = {name: MAKE[name](config.peers) for name in config.topologies if exists(name, config.peers)}
-    result = trained(config, graphs)
-    results = {name: consensus(config, graph) | learning(config, result, name) for name, graph in graphs.items()}
+    task = the_task(config)
+    cells = {name: lambda g=graph: consensus(config, g) | training(config, task, g) for name, graph in graphs.items()}
+    whole, results = experiment.over_cells("gossip_topologies", config, cells)
 
     agreed, learned, summary = [], [], {"seeds": config.seeds}
     points: dict[str, list[tuple[float, float, float]]] = {}  # gap, pulled apart, accuracy
@@ -137,45 +164,24 @@ def main(config: Config) -> None:
     summary["ranks_pulled_apart"] = np.corrcoef(-pulled, accuracy)[0, 1]
     correlations = f"gap {summary['ranks_gap']:.2f}, pulled apart {-summary['ranks_pulled_apart']:.2f}"
     print(f"rank correlation with the peers' accuracy: {correlations}\n")
-    plots(config, result.run, graphs, results, points)
-    report.finish(result.run, summary)
+    plots(config, whole, graphs, results, points)
+    report.finish(whole, summary)
 
 
-def trained(config: Config, graphs: dict[str, topology.Topology]) -> report.Comparison:
-    """Trains by D-PSGD on every graph. Each peer has two shards of images sorted by label, so most have two classes."""
-    train, test = data.fashion_small() if config.small else data.mnist(download=config.download)
-
-    def evaluate(algorithm, state, examples, metrics):
-        scores = run.evaluate_peers(metrics, algorithm, state, examples)["accuracy"]
-        found = {kind: getattr(scores, kind) for kind in ("mean", "lowest", "averaged")}
-        return found | {"accuracy": scores.mean, "consensus": gossip.consensus_distance(state.params)}
-
-    def dpsgd(work, topology):
-        return gossip.dpsgd(work, topology, optimizer=optax.sgd(config.learning_rate))
-
-    def peers(seed):
-        owner = data.partition.shards(jax.random.key(seed), train["y"], num_clients=config.peers)
-        return data.by_owner(train, owner, num_classes=10)
-
-    return experiment.compare(
-        "gossip_topologies",
-        config,
-        {name: {"method": dpsgd, "topology": graph} for name, graph in graphs.items()},
-        "logistic_regression",
-        peers,
-        test,
-        rounds=config.rounds,
-        every=config.rounds,
-        work=lambda loss: local.stochastic_gradient(loss, batch_size=config.batch_size),
-        evaluate=evaluate,
-    )
-
-
-def learning(config: Config, result: report.Comparison, name: str) -> dict[str, Any]:
-    """The results of each seed on a graph, and the bytes that peers sent in a round."""
-    by_peer = report.seed_folders(result.cell(name).folder)[0] / "bytes_by_client.csv"
-    sent = np.loadtxt(by_peer, delimiter=",", skiprows=1)[:, 1] / config.rounds
-    found = {kind: result.final(name, metric=kind) for kind in ("mean", "lowest", "averaged", "consensus")}
+def training(config: Config, task: Task, graph: topology.Topology) -> dict[str, Any]:
+    """Trains by D-PSGD; returns the accuracy of the peers' own models and the bytes that they sent."""
+    algorithm = gossip.dpsgd(task.work, graph, optimizer=optax.sgd(config.learning_rate))
+    sampler = sampling.full(steps=task.work.steps)
+    found: dict[str, Any] = {"mean": [], "lowest": [], "averaged": [], "consensus": []}
+    for seed, population in enumerate(task.populations):
+        start, key = jax.random.split(jax.random.key(seed))
+        state = algorithm.init(task.model.init(start))
+        state, metrics = run.scan_rounds(algorithm, sampler, population, state, key, rounds=config.rounds)
+        scores = run.evaluate_peers(task.metrics, task.reader, state, task.test)["accuracy"]
+        found["consensus"].append(float(metrics["consensus"][-1]))
+        for kind in ("mean", "lowest", "averaged"):
+            found[kind].append(float(getattr(scores, kind)))
+    sent = np.asarray(metrics["traffic"].up, float).mean(0)
     return found | {"sent": sent.mean(), "busiest": sent.max()}
 
 

@@ -16,12 +16,14 @@ Expected: 84 % for the whole model.
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import jax
+import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, models, report, run, sampling
+from jfed import algorithms, clients, core, data, experiment, local, models, plot, report, run, sampling
 
 
 def is_head(path: str) -> bool:
@@ -65,8 +67,11 @@ def main(config: Config) -> None:
     train, test = data.fashion_small()
     known = train["y"] < 5
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=0.5)
+    population = data.by_owner(train, owner, num_classes=10)
     model = models.two_nn()
-    before = local.sgd(models.cross_entropy(model), optax.sgd(0.05), batch_size=config.batch_size)
+    loss, metrics = models.cross_entropy(model), models.metrics(model)
+
+    before = local.sgd(loss, optax.sgd(0.05), batch_size=config.batch_size)
     centralised = algorithms.centralised(before, client_map=clients.lanes(1))
     pretrained, _ = run.scan_rounds(
         centralised,
@@ -77,22 +82,60 @@ def main(config: Config) -> None:
         rounds=config.pretraining,
     )
     initial = centralised.params(pretrained)
-    factors = {name: {"rank": config.rank} for name in WAYS if name not in ("head", "whole")}
-    result = experiment.compare(
-        "lora",
-        config,
-        {name: {"method": WAYS[name]} | factors.get(name, {}) for name in config.ways},
-        model._replace(init=lambda key: initial),
-        data.by_owner(train, owner, num_classes=10),
-        test,
-        grid={"learning_rate": config.learning_rates},
-        **config.named("rounds", "cohort", "epochs", "batch_size"),
+
+    def way(name: str) -> dict[str, Any]:
+        factors = {"rank": config.rank, "num_clients": config.num_clients}
+        options = factors if "LoRA" in name or name == "FedIT" else {}
+        best: dict[str, Any] = {"accuracy": [[-np.inf]]}
+        for rate in config.learning_rates:
+            work = local.sgd(loss, optax.sgd(rate), batch_size=config.batch_size, epochs=config.epochs)
+            method = WAYS[name](work, **options)
+            sampler = sampling.uniform(config.cohort, steps=work.steps)
+            curves = []
+            for seed in range(config.seeds):
+                _, log = run.scan_rounds(
+                    method,
+                    sampler,
+                    population,
+                    method.init(initial),
+                    jax.random.key(10 + seed),
+                    rounds=config.rounds,
+                    every=max(config.rounds // 10, 1),
+                    metrics=metrics,
+                    examples=test,
+                )
+                curves.append((100 * log["evaluation"]["accuracy"]).tolist())
+            if np.mean([curve[-1] for curve in curves]) > np.mean([curve[-1] for curve in best["accuracy"]]):
+                traffic = log["traffic"]
+                sent = (np.sum(np.asarray(way_, float)) for way_ in (traffic.up, traffic.down))
+                best = {"accuracy": curves, "rate": rate, "bytes": sum(sent)}
+        return best
+
+    cells: dict[str, Callable] = {name: functools.partial(way, name) for name in config.ways}
+    whole, results = experiment.over_cells("lora", config, cells)
+    start = float(run.evaluate(metrics, initial, test)["accuracy"])
+    rows: list[Mapping[str, Any]] = [
+        {
+            "trained": name,
+            "accuracy, %": report.mean_and_std(np.array(found["accuracy"])[:, -1]),
+            "sent": report.human_bytes(found["bytes"]),
+            "learning rate": f"{found['rate']:g}",
+        }
+        for name, found in results.items()
+    ]
+    print(report.table(f"From a model that has {100 * start:.1f} %, {config.rounds} rounds", rows), "\n")
+    every = max(config.rounds // 10, 1)
+    plot.plot_curves(
+        whole.folder / "accuracy.png",
+        {
+            name: (np.arange(1, 1 + len(found["accuracy"][0])) * every, found["accuracy"])
+            for name, found in results.items()
+        },
+        xlabel="round",
+        ylabel="test accuracy, %",
+        title="A pretrained model, trained further",
     )
-    start = 100 * float(run.evaluate(models.metrics(model), initial, test)["accuracy"])
-    print(result.table(columns=["accuracy", "bytes_up", "bytes_down", "tuned"]))
-    print(f"The pretrained model has {start:.1f} %.\n")
-    result.figure(result.folder / "accuracy.png")
-    report.finish(result.run, {"pretrained": start} | {name: 100 * result.final(name).mean() for name in config.ways})
+    report.finish(whole, {"pretrained": 100 * start} | {n: np.mean(f["accuracy"], 0)[-1] for n, f in results.items()})
 
 
 if __name__ == "__main__":

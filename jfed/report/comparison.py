@@ -5,6 +5,7 @@ Notation: S settings of a grid, K seeds, P evaluations.
 
 import dataclasses
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -207,7 +208,9 @@ class Comparison:
         if not name.endswith(_TO_TARGET):
             label, factor = _unit(name)
             values = [factor * self.final(*cell[:2], metric=name) for cell in self.cells]
-            order = min if _is_cost(name) else order_of("table", name)
+            order = (
+                min if _is_cost(name) or re.search("deviation|variance|consensus", name) else order_of("table", name)
+            )
             return _tables.Column(label, values, order, "diverged")
         cost = name.removesuffix(_TO_TARGET)
         values = [_unit(cost)[1] * self.to_target(*cell[:2], cost=cost) for cell in self.cells]
