@@ -249,8 +249,8 @@ FAULTS = [
     Fault(
         "the gradient of a recurrent layer loses the state's own carry",
         "jfed/models/recurrent.py",
-        "d_before = d_before[0] + d_hw @ w_t, *d_before[1:]",
-        "d_before = d_hw @ w_t, *d_before[1:]",
+        "return (d_before[0] + d_hw @ w_t, *d_before[1:])",
+        "return (d_hw @ w_t, *d_before[1:])",
         "tests/models/test_text.py",
     ),
     Fault(
@@ -395,7 +395,7 @@ FAULTS = [
     ),
     Fault(
         "clients without examples shift the ids of the others in accuracy_by_client.csv",
-        "jfed/experiment.py",
+        "jfed/run/_recording.py",
         "for i, value in enumerate(percent) if np.isfinite(value)]",
         "for i, value in enumerate(percent[np.isfinite(percent)])]",
         "tests/test_experiment.py",
