@@ -70,7 +70,7 @@ class Line(Connection):
             if hasattr(socket, name):
                 plug.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         super().__init__(plug.detach())
-        self._sending = threading.Lock()
+        self._sending, self._closing = threading.Lock(), threading.Lock()
         self.unanswered = 0  # requests sent that have no answer yet
         self.too_late: Callable[[int], None] = lambda number: None  # called when the other end's `give_up` is read
         self.be_patient(patience)
@@ -84,10 +84,11 @@ class Line(Connection):
 
     def close(self) -> None:
         """Closes the connection; a thread that waits for the other process returns at once."""
-        if not self.closed:
-            with contextlib.suppress(OSError), self._plug() as plug:
-                plug.shutdown(socket.SHUT_RDWR)
-        super().close()
+        with self._closing:  # that thread may close it too
+            if not self.closed:
+                with contextlib.suppress(OSError), self._plug() as plug:
+                    plug.shutdown(socket.SHUT_RDWR)
+            super().close()
 
     @contextlib.contextmanager
     def _plug(self) -> Iterator[socket.socket]:
