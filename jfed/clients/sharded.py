@@ -48,7 +48,7 @@ def sharded(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap
 
 
 def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tree]]:
-    """Distributes clients over all devices, each of which runs `client_map`.
+    """Assigns clients to all devices; each device runs `client_map`.
 
     Returns `(client_map, place)`: the client map over all devices, and a function that copies a tree to each device.
     Apply `place` to state, key and population before the first round. With a single device, both change nothing.

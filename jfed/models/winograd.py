@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 OUTPUTS = 2  # the least m
-# The n - 1 points at which polynomials are multiplied, besides infinity. With more, float32 is too coarse.
+# The n - 1 points at which polynomials are multiplied, besides infinity.
 # With the least m, n - 1 is r, so the keys are also the kernel sizes that are supported.
 POINTS = {3: (0.0, 1.0, -1.0), 5: (0.0, 1.0, -1.0, 0.5, -2.0)}
 BLOCK = 40e6  # bytes of transformed tiles that are processed at once: more do not fit into the caches
