@@ -3,6 +3,7 @@
 Notation: n devices on the axis, d numbers.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 
 import jax
@@ -44,6 +45,17 @@ def vary(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:
         return differing(x, axis_name)
 
     return jax.tree.map(one, tree)
+
+
+def vary_alike(*arrays: jax.Array) -> list[jax.Array]:
+    """Gives arrays the same varying type inside `shard_map`, as JAX's own operations do with their operands."""
+    names = sorted(frozenset().union(*map(_varying, arrays)))
+    return functools.reduce(vary, names, list(arrays))
+
+
+def is_sharded_explicitly(*arrays: jax.Array) -> bool:
+    """Whether the type of any of these arrays says that one of its axes is split over devices."""
+    return any(axis for x in arrays for axis in jax.typeof(x).sharding.spec)
 
 
 def differing(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:

@@ -81,7 +81,7 @@ def cache_reads_back() -> bool:
     """
     import jax
 
-    if _accelerated(jax.config) or not (0, 9, 1) <= jax.__version_info__ < (0, 12, 1):
+    if is_accelerated(jax.config) or not (0, 9, 1) <= jax.__version_info__ < (0, 12, 1):
         return True
     cpu = Path("/proc/cpuinfo")
     text = cpu.read_text(encoding="utf-8", errors="replace") if cpu.exists() else ""
@@ -97,12 +97,13 @@ def avoid_hanging_cache() -> None:
     import jax
     from jax.experimental.compilation_cache import compilation_cache
 
-    if jax.__version_info__ >= (0, 11) and jax.distributed.is_initialized() and not _accelerated(jax.config):
+    if jax.__version_info__ >= (0, 11) and jax.distributed.is_initialized() and not is_accelerated(jax.config):
         jax.config.update("jax_enable_compilation_cache", False)
         compilation_cache.reset_cache()  # JAX decides at the first compilation whether to use the cache: decide again
 
 
-def _accelerated(config: Any) -> bool:
+def is_accelerated(config: Any) -> bool:
+    """Whether JAX has a plugin for accelerators, and `jax.config` lets it use them; this starts no backend."""
     plugins = list(metadata.entry_points(group="jax_plugins")) or util.find_spec("libtpu")
     return bool(plugins) and config.jax_platforms != "cpu"
 
