@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _keys, _optimizer, _validate, compress, tree
+from jfed._xla_cpu import computed_once
 from jfed.core import ClientWork, Cohort, Shared, Summation, Traffic, Tree
 
 
@@ -183,7 +184,8 @@ def _receive(options: Options, shared: Shared, client: Cohort, sent: Sent) -> tu
     sound = sent.finite & tree.all_finite(weighted) & jnp.isfinite(client.weight) & (client.weight >= 0)
     if jax.tree.leaves(before) and options.num_clients is not None:
         sound &= client.ids < options.num_clients
-    reports = sound & (client.weight > 0)
+    # Else XLA repeats the checks of all leaves in the kernel of each, which takes long to compile for deep models.
+    reports = computed_once((sound & (client.weight > 0)).astype(jnp.uint8)) > 0
 
     def if_(condition: jax.Array, value: Any) -> Any:
         return tree.select(condition, value, jax.tree.map(jnp.zeros_like, value))
