@@ -2,15 +2,17 @@
 
 from jfed import _moved
 from jfed.models.conv import conv2d
+from jfed.models.convnets import lenet5, pfllib_cnn, tff_cnn, vgg11, vgg16
 from jfed.models.dense import linear
 from jfed.models.images import fedavg_cnn, lenet_gn, logistic_regression, mlp, two_nn
 from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, metrics, squared_error
-from jfed.models.model import Model, chain, from_linen, from_nnx, from_pair
+from jfed.models.model import Model, chain, classifier, from_linen, from_nnx, from_pair
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
 from jfed.models.published.generation import generate
 from jfed.models.published.loading import Pretrained, pretrained
 from jfed.models.published.saving import save_adapter, save_pretrained
+from jfed.models.resnets import resnet, resnet10, resnet18, resnet20, resnet32, resnet34, resnet50, resnet56
 from jfed.models.substitute import fast_convolutions
 from jfed.models.text import char_gru, char_lstm, transformer
 
@@ -22,6 +24,7 @@ __all__ = [
     "chain",
     "char_gru",
     "char_lstm",
+    "classifier",
     "conv2d",
     "cross_entropy",
     "fast_convolutions",
@@ -30,6 +33,7 @@ __all__ = [
     "from_nnx",
     "from_pair",
     "generate",
+    "lenet5",
     "lenet_gn",
     "linear",
     "logistic_regression",
@@ -38,14 +42,26 @@ __all__ = [
     "metrics",
     "mlp",
     "only",
+    "pfllib_cnn",
     "pretrained",
+    "resnet",
+    "resnet10",
+    "resnet18",
+    "resnet20",
+    "resnet32",
+    "resnet34",
+    "resnet50",
+    "resnet56",
     "save_adapter",
     "save_pretrained",
     "soft_prompt",
     "squared_error",
+    "tff_cnn",
     "together",
     "transformer",
     "two_nn",
+    "vgg11",
+    "vgg16",
 ]
 
 _moved.old_paths(__name__)

@@ -204,10 +204,10 @@ def _told(kind: type) -> type:
     """Makes a subclass of a layer's class whose masks leave out padding rows."""
     by_mask = next((k for k in kind.__mro__ if "__call__" in vars(k) and takes(vars(k)["__call__"], "mask")), None)
     if by_mask is None:
-        return _subclass((kind,), _call_unless_masked)
+        return subclass((kind,), _call_unless_masked)
     told = _with_mask(by_mask)
     # Python then finds `told` between `kind` and `by_mask`, so a user's subclass of BatchNorm need not handle masks.
-    return told if kind is by_mask else _subclass((kind, told))
+    return told if kind is by_mask else subclass((kind, told))
 
 
 @functools.cache
@@ -215,10 +215,11 @@ def _with_mask(kind: type) -> type:
     def call(self: Any, x: jax.Array, *args: Any, mask: jax.Array | None = None, **rest: Any) -> jax.Array:
         return kind.__call__(self, x, *args, mask=_mask(self, x, mask), **rest)
 
-    return _subclass((kind,), call)
+    return subclass((kind,), call)
 
 
-def _subclass(bases: tuple[type, ...], call: Callable | None = None) -> type:
+def subclass(bases: tuple[type, ...], call: Callable | None = None) -> type:
+    """Makes a class of the same name as its first base, with `call` as its `__call__`."""
     return types.new_class(bases[0].__name__, bases, {}, lambda body: body.update({"__call__": call} if call else {}))
 
 

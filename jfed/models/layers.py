@@ -5,6 +5,7 @@ Names, shapes and initial values are those of flax NNX, whose layers draw a key 
 Notation: B examples in a batch, C channels.
 """
 
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator
@@ -14,8 +15,9 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _validate
-from jfed._xla_cpu import computed_once
+from jfed._xla_cpu import computed_once, on_cpu
 from jfed.core import Tree
+from jfed.models import _norms
 from jfed.models.conv import conv2d
 from jfed.models.dense import linear
 from jfed.tree import wide
@@ -104,10 +106,8 @@ def layer_norm(layer: Tree, x: jax.Array) -> jax.Array:
 
 def group_norm(layer: Tree, x: jax.Array, groups: int) -> jax.Array:
     """Normalises each example over the positions and channels of a group: [B, H, W, C] -> [B, H, W, C]."""
-    b, _, _, channels = x.shape
-    moments = _moments(x.reshape(*x.shape[:3], groups, -1), (1, 2, 4))
-    mean, variance = (jnp.repeat(m, channels // groups, 1).reshape(b, 1, 1, channels) for m in moments)
-    return _normalised(layer, x, mean, variance)
+    y = _norms.group_norm(x, layer["scale"], layer["bias"], groups=groups, epsilon=1e-6)
+    return y.astype(jnp.result_type(x, layer["scale"], layer["bias"]))
 
 
 def _moments(x: jax.Array, axes: tuple[int, ...]) -> tuple[jax.Array, jax.Array]:
@@ -193,9 +193,66 @@ def _pool_jvp(primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
 def _first_largest(x: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Finds the largest entry of each window, or NaN, and its position in the window, row by row."""
     window = x.shape[2]
-    entries = [x[:, :, i, :, j] for i in range(window) for j in range(window)]
+    return _first_largest_of([x[:, :, i, :, j] for i in range(window) for j in range(window)])
+
+
+def _first_largest_of(entries: list[jax.Array]) -> tuple[jax.Array, jax.Array]:
     best, place = entries[0], jnp.zeros(entries[0].shape, jnp.int32)
     for at, entry in enumerate(entries[1:], 1):
         stays = (best >= entry) | jnp.isnan(best)
         best, place = jnp.where(stays, best, entry), jnp.where(stays, place, at)
     return jax.lax.optimization_barrier((best, place))  # else XLA searches again for each reader
+
+
+def window_max(x: jax.Array, *, window: tuple, strides: tuple, padding: tuple) -> jax.Array:
+    """Takes the maximum over windows that may overlap, with the values and gradient of `jax.lax.reduce_window`.
+
+    A CPU compares the entries of a window one by one, as `max_pool` does. Other devices run `reduce_window`.
+
+    Args:
+      x: images [B, H, W, C] of floats.
+      window: its height and width.
+      strides: down and across.
+      padding: `((top, bottom), (left, right))`, which is filled with minus infinity.
+
+    Returns:
+      Images [B, H', W', C].
+
+    >>> print(window_max(jnp.arange(5.0).reshape(1, 1, 5, 1), window=(1, 3), strides=(1, 2), padding=((0, 0), (1, 1))))
+    [[[[1.]
+       [3.]
+       [4.]]]]
+    """
+    edges = ((0, 0), *padding, (0, 0))
+
+    def by_xla(x: jax.Array) -> jax.Array:
+        return jax.lax.reduce_window(x, -jnp.inf, jax.lax.max, (1, *window, 1), (1, *strides, 1), edges)
+
+    def one_by_one(x: jax.Array) -> jax.Array:
+        if any(map(any, padding)):
+            x = jax.lax.pad(x, jnp.array(-jnp.inf, x.dtype), [(*edge, 0) for edge in edges])
+        return max_pool(x, window[0]) if len({*window, *strides}) == 1 else _overlapping(x, window, strides)
+
+    is_empty = any(n + sum(edge) < side for n, edge, side in zip(x.shape[1:3], padding, window, strict=True))
+    return by_xla(x) if is_empty else on_cpu(x, cpu=one_by_one, default=by_xla)
+
+
+@functools.partial(jax.custom_jvp, nondiff_argnums=(1, 2))
+def _overlapping(x: jax.Array, window: tuple, strides: tuple) -> jax.Array:
+    return _first_largest_of(_entries(x, window, strides))[0]
+
+
+@_overlapping.defjvp
+def _overlapping_jvp(window: tuple, strides: tuple, primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
+    y, place = _first_largest_of(_entries(*primals, window, strides))
+    chosen = [jnp.where(place == at, entry, 0) for at, entry in enumerate(_entries(*tangents, window, strides))]
+    return y, sum(chosen[1:], chosen[0])
+
+
+def _entries(x: jax.Array, window: tuple, strides: tuple) -> list[jax.Array]:
+    """Each entry of all windows, row by row: [B, H', W', C]."""
+    b, height, width, c = x.shape
+    return [
+        jax.lax.slice(x, (0, i, j, 0), (b, height - window[0] + i + 1, width - window[1] + j + 1, c), (1, *strides, 1))
+        for i, j in itertools.product(*map(range, window))
+    ]

@@ -10,23 +10,28 @@ If examples of a batch influence each other in training, as in batch normalisati
 
 Adapters make models of flax NNX modules (`from_nnx`), of flax Linen modules (`from_linen`), or of two functions
 (`from_pair`, or `Model(init, apply)` itself).
+
+A classifier also has a head, its last layers, whose input are the features. It is a `Model` like any other, and offers
+`features_and_logits` and `is_head`. All classifiers of jfed do; yours does with `head=` in an adapter, or by
+`classifier`.
 """
 
 import contextlib
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from jfed import _kernels
 from jfed._validate import takes
 from jfed.core import Tree
-from jfed.models import _flax
+from jfed.models import _flax, _flax_head, _flax_norms, _rewrite
 from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
-from jfed.models.substitute import slow_convolutions, use_linear
+from jfed.models.substitute import use_linear
 from jfed.statistics import Running, is_running, measure
+from jfed.tree import has_running
 
 
 class Model(NamedTuple):
@@ -39,6 +44,92 @@ class Model(NamedTuple):
 
     init: Callable
     apply: Callable
+
+    def features_and_logits(
+        self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        """Computes the input of a classifier's head and its logits in one pass.
+
+        Args:
+          params: the model's parameters.
+          x: inputs [B, ...].
+          key: for training, as in `apply`; None means evaluation.
+          real: [B] bool, False for the padding rows of a short batch; only batch statistics depend on it.
+
+        Returns:
+          `(features, logits)`: [B, ..., features], and what `apply` returns.
+        """
+        return _with_real(_head_of(self).features_and_logits, params, x, key, real)
+
+    def is_head(self, path: str) -> bool:
+        """Whether the parameter at a path, such as "head/kernel", belongs to a classifier's head."""
+        return f"{path}/".startswith(f"{_head_of(self).path}/")
+
+
+class _Head(NamedTuple):
+    """What a classifier knows beyond `init` and `apply`. It is an attribute of `apply`, so a `Model` stays a pair."""
+
+    path: str
+    features_and_logits: Callable
+
+
+def _head_of(model: Model) -> _Head:
+    if not hasattr(model.apply, "head"):
+        raise ValueError(
+            "This model does not say which layer is its head; name it, as in models.from_nnx(make, head='fc') or "
+            "models.from_linen(module, x, head='Dense_1'), or build the model with models.classifier."
+        )
+    return model.apply.head
+
+
+def _with_real(function: Callable, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> Tree:
+    """Calls a function like `apply`, with `real` if it takes that."""
+    told = {"real": real} if real is not None and takes(function, "real") else {}
+    return function(params, x, key, **told)
+
+
+def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
+    """Declares the head of a model whose `apply` was just made, and returns the model.
+
+    Args:
+      model: its `apply` must be a function that no other model uses.
+      features_and_logits: as in `classifier`.
+      head: as in `classifier`.
+    """
+    model.apply.head = _Head(head, features_and_logits)  # type: ignore[attr-defined]
+    return model
+
+
+def classifier(init: Callable, features_and_logits: Callable, *, head: str) -> Model:
+    """Makes a classifier of two functions.
+
+    Args:
+      init: `(key) -> params`.
+      features_and_logits: `(params, x, key) -> (features, logits)`, where a key of None means evaluation. With batch
+        statistics it has a fourth argument `real`, as `apply` does.
+      head: the path in `params` below which the parameters of the head are, such as "head" or "mlp/dense_1".
+
+    Returns:
+      A `Model` whose `apply` returns the logits.
+
+    >>> def both(params, x, key):
+    ...     features = jnp.tanh(x @ params["body"])
+    ...     return features, features @ params["head"]
+    >>> model = classifier(lambda key: {"body": jnp.ones((3, 4)), "head": jnp.ones((4, 2))}, both, head="head")
+    >>> print([a.shape for a in model.features_and_logits(model.init(None), jnp.ones((5, 3)))], model.is_head("body"))
+    [(5, 4), (5, 2)] False
+    """
+
+    def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> jax.Array:
+        return features_and_logits(params, x, key)[1]
+
+    def apply_to_real_fn(
+        params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
+    ) -> jax.Array:
+        return features_and_logits(params, x, key, real=real)[1]
+
+    model = Model(init, apply_to_real_fn if takes(features_and_logits, "real") else apply_fn)
+    return with_head(model, features_and_logits, head)
 
 
 def from_pair(init: Callable, apply: Callable) -> Model:
@@ -62,6 +153,8 @@ def from_pair(init: Callable, apply: Callable) -> Model:
 def chain(*models: Model) -> Model:
     """Builds a model that applies several in order; its params are theirs, `{"0": ..., "1": ...}`.
 
+    Its head is that of the last model, if this has one.
+
     >>> from jfed.models import mlp
     >>> body, head = mlp(784, 32), mlp(32, 10)
     >>> sorted(jax.eval_shape(chain(body, head).init, jax.random.key(0)))
@@ -74,22 +167,39 @@ def chain(*models: Model) -> Model:
         return {str(i): model.init(k) for i, (model, k) in enumerate(zip(models, _keys(key, models), strict=True))}
 
     def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None) -> Tree:
-        keys = [None] * len(models) if key is None else _keys(key, models)
-        for i, (model, k) in enumerate(zip(models, keys, strict=True)):
-            told = {"real": real} if real is not None and takes(model.apply, "real") else {}
-            x = model.apply(params[str(i)], x, k, **told)
-        return x
+        return _chained(models, models[-1].apply, params, x, key, real)
 
     if any(takes(model.apply, "real") for model in models):
-        return Model(init_fn, apply_fn)
-    return Model(init_fn, lambda params, x, key=None: apply_fn(params, x, key))
+        chained = Model(init_fn, apply_fn)
+    else:
+        chained = Model(init_fn, lambda params, x, key=None: apply_fn(params, x, key))
+    if not hasattr(models[-1].apply, "head"):
+        return chained
+    path, features_and_logits = _head_of(models[-1])
+    return with_head(chained, functools.partial(_chained, models, features_and_logits), f"{len(models) - 1}/{path}")
+
+
+def _chained(
+    models: tuple[Model, ...],
+    last: Callable,
+    params: Tree,
+    x: Tree,
+    key: jax.Array | None,
+    real: jax.Array | None = None,
+) -> Tree:
+    """Applies models in order, the last one by the function `last`."""
+    keys = [None] * len(models) if key is None else _keys(key, models)
+    functions = [*(model.apply for model in models[:-1]), last]
+    for i, (function, k) in enumerate(zip(functions, keys, strict=True)):
+        x = _with_real(function, params[str(i)], x, k, real)
+    return x
 
 
 def _keys(key: jax.Array, models: tuple[Model, ...]) -> list[jax.Array]:
     return [jax.random.fold_in(key, i) for i in range(len(models))]
 
 
-def from_nnx(make: Callable[[Any], Any]) -> Model:
+def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
     """Makes a model of a flax NNX module.
 
     `params` is a plain nested dict of the module's `nnx.Param` leaves (keys are strings), and of its running statistics
@@ -97,9 +207,13 @@ def from_nnx(make: Callable[[Any], Any]) -> Model:
     streams from its key. With a key the module runs in `train()` mode, without one in `eval()` mode; an argument
     `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too.
 
+    Convolutions, max pools, GroupNorm and BatchNorm train as fast as in jfed's own models, with the same results up to
+    rounding. Convolutions with groups or dilation stay XLA's, which trains them slowly on a CPU.
+
     Args:
       make: `(rngs: nnx.Rngs) -> nnx.Module`, a function and not a module, so that `init` is pure and
         can be vmapped over keys. If the module's `__call__` needs several inputs, `x` is a tuple or dict of them.
+      head: of a classifier, the submodule whose input are the features, such as "fc" or "classifier/layers/2".
 
     Returns:
       A `Model`. If there are running statistics, `apply(params, x, key=None, real=None)` measures them over the rows
@@ -121,13 +235,8 @@ def from_nnx(make: Callable[[Any], Any]) -> Model:
             "module; write from_nnx(lambda rngs: MyModule(rngs=rngs))."
         )
     module = nnx.eval_shape(lambda: make(nnx.Rngs(0)))  # allocates nothing and starts no backend
-    if slow := slow_convolutions(module):
-        warnings.warn(
-            f"from_nnx: {', '.join(slow)} run XLA's convolution, slow to train inside a compiled loop and with one "
-            "kernel per client; write from_nnx(lambda rngs: models.fast_convolutions(MyModule(rngs=rngs))).",
-            stacklevel=2,
-        )
     use_linear(module)
+    _flax_norms.use_in_nnx(module)
     tell_nnx_layers(module)
     graphdef, state = nnx.split(module)
     leaves = tuple(nnx.to_flat_state(state))
@@ -137,8 +246,7 @@ def from_nnx(make: Callable[[Any], Any]) -> Model:
     def init_fn(key: jax.Array) -> Tree:
         return plain_params(nnx.state(make(nnx.Rngs(key)), nnx.Any(nnx.Param, nnx.BatchStat)))
 
-    def run(params: Tree, x: Tree, key: jax.Array | None) -> tuple[Tree, Tree]:
-        """Returns the predictions and the updated running statistics."""
+    def run(params: Tree, x: Tree, key: jax.Array | None, head: str | None) -> _Pass:
         stream_key = jax.random.key(0) if key is None else key
         state: dict = {}
         for i, (path, leaf) in enumerate(leaves):
@@ -153,24 +261,35 @@ def from_nnx(make: Callable[[Any], Any]) -> Model:
         module = nnx.merge(graphdef, state, copy=True)
         module.eval() if key is None else module.train()
         begin_trace(module)
+        watched = head and _flax_head.watch_nnx(module, head)
         args, named = _flax.inputs(module, x)
         out = module(*args, **named, **_flax.mode(module, training=key is not None))
-        return out, plain_params(nnx.state(module, nnx.BatchStat))
+        features = _flax_head.kept_in_nnx(watched, head) if head else None
+        return _Pass(features, out, plain_params(nnx.state(module, nnx.BatchStat)))
 
-    return Model(init_fn, _with_statistics(run, any(isinstance(leaf, nnx.BatchStat) for _, leaf in leaves)))
+    shapes = plain_params(nnx.state(module, nnx.Param))
+    model, run_fn = _adapted(init_fn, run, shapes, any(isinstance(leaf, nnx.BatchStat) for _, leaf in leaves))
+    if head is None:
+        return model
+    head = _flax_head.checked("from_nnx", head, shapes)
+    return with_head(model, functools.partial(_measured, run_fn, head), head)
 
 
-def from_linen(module: Any, sample: Tree) -> Model:
+def from_linen(module: Any, sample: Tree, *, head: str | None = None) -> Model:
     """Makes a model of a flax Linen module.
 
     With a key the module trains: the stream `"dropout"` gets the key, and other streams get keys made from it. Without
     a key it evaluates. An argument of the module's `__call__`, or a boolean field, named `train`, `training`,
     `is_training`, `deterministic` or `use_running_average` is set accordingly.
 
+    Convolutions, max pools, GroupNorm and BatchNorm train as fast as in jfed's own models, with the same results up to
+    rounding. Convolutions with groups or dilation stay XLA's, which trains them slowly on a CPU.
+
     Args:
       module: a `flax.linen.Module`.
       sample: an input [B, ...] for the initialisation; only its shape and dtype matter. If the module's `__call__`
         needs several inputs, a tuple or dict of them.
+      head: of a classifier, the submodule whose input are the features, such as "Dense_1".
 
     Returns:
       A `Model` whose params are the collection `"params"`. If the module keeps running statistics, as BatchNorm does,
@@ -215,42 +334,67 @@ def from_linen(module: Any, sample: Tree) -> Model:
         params = variables.get("params", {})
         return {"params": params, "batch_stats": Running(variables["batch_stats"])} if has_statistics else params
 
-    def run(params: Tree, x: Tree, key: jax.Array | None) -> tuple[Tree, Tree]:
-        """Returns the predictions and the updated running statistics."""
+    def run(params: Tree, x: Tree, key: jax.Array | None, head: str | None) -> _Pass:
         variables = {"params": params}
         if has_statistics:
             old = jax.lax.stop_gradient(params["batch_stats"].value)
             variables = {"params": params["params"], "batch_stats": old}
         args, named = _flax.inputs(module, x)
-        if key is None:
-            return evaluated.apply(variables, *args, **named, **_flax.mode(evaluated, training=False)), None
-        rngs = {"dropout": key, "params": jax.random.fold_in(key, 0)}  # flax draws from "params" for all other streams
-        with linen_layers_told() if has_statistics else contextlib.nullcontext():
-            out, changed = trained.apply(
-                variables, *args, **named, **_flax.mode(trained, training=True), rngs=rngs, mutable=["batch_stats"]
-            )
-        return out, {"batch_stats": Running(changed["batch_stats"])} if has_statistics else None
+        called = evaluated if key is None else trained
+        named = named | _flax.mode(called, training=key is not None) | {"mutable": [_flax_head.COLLECTION]}
+        if key is not None:  # flax draws from "params" for all other streams
+            named |= {"rngs": {"dropout": key, "params": jax.random.fold_in(key, 0)}}
+            named["mutable"].append("batch_stats")
+        measures = has_statistics and key is not None
+        with linen_layers_told() if measures else contextlib.nullcontext():
+            with _flax_head.watched_in_linen(head), _flax_norms.used_in_linen():
+                out, changed = called.apply(variables, *args, **named)
+        features = _flax_head.kept_in_linen(changed, head) if head else None
+        return _Pass(features, out, {"batch_stats": Running(changed["batch_stats"])} if measures else None)
 
-    return Model(init_fn, _with_statistics(run, has_statistics))
+    shapes = collections.get("params", {})
+    model, run_fn = _adapted(init_fn, run, shapes, has_statistics)
+    if head is None:
+        return model
+    head = _flax_head.checked("from_linen", head, shapes)
+    return with_head(model, functools.partial(_measured, run_fn, head), f"params/{head}" if has_statistics else head)
 
 
-def _with_statistics(run: Callable, has_statistics: bool) -> Callable:
-    """Makes the `apply` of a model from `(params, x, key) -> (predictions, params with new running statistics)`."""
+class _Pass(NamedTuple):
+    """What a flax module computes: `run(params, x, key, head)` returns it."""
+
+    features: jax.Array | None  # the input of `head`, if that was named
+    predictions: Tree
+    statistics: Tree  # the `Running` nodes of params after this batch
+
+
+def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) -> tuple[Model, Callable]:
+    """Makes the model of a flax module whose parameters have these shapes; also returns `run` as the model calls it."""
+    if _rewrite.has_convolutions(shapes):
+        _kernels.prepare()
+        init, run = _rewrite.quickly_compiled(init, shapes), _rewrite.rewritten(run)
 
     def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> Tree:
-        return run(params, x, key)[0]
+        return run(params, x, key, None).predictions
 
     def apply_and_measure_fn(
         params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> Tree:
-        if key is None:
-            return run(params, x, key)[0]
-        with counting(real):
-            out, new = run(params, x, key)
-        old, new = ([n.value for n in jax.tree.leaves(t, is_leaf=is_running) if is_running(n)] for t in (params, new))
-        return measure(out, old, jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(new)))
+        return _measured(run, None, params, x, key, real)[1]
 
-    return apply_and_measure_fn if has_statistics else apply_fn
+    return Model(init, apply_and_measure_fn if has_statistics else apply_fn), run
+
+
+def _measured(
+    run: Callable, head: str | None, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None
+) -> tuple[jax.Array | None, Tree]:
+    """Returns features and predictions; in training their gradient updates the running statistics."""
+    if key is None or not has_running(params):
+        return run(params, x, key, head)[:2]
+    with counting(real):
+        features, out, new = run(params, x, key, head)
+    old, new = ([n.value for n in jax.tree.leaves(t, is_leaf=is_running) if is_running(n)] for t in (params, new))
+    return measure((features, out), old, jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(new)))
 
 
 def _refuse_other_state(nnx: Any, path: tuple, leaf: Any) -> None:

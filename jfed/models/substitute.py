@@ -1,9 +1,8 @@
-"""Replaces the convolutions and dense products of flax models by the fast ones of jfed.
+"""Replaces the convolutions and dense products of NNX layers by those of jfed.
 
-`nnx.Conv` calls `lax.conv_general_dilated`, which is slow to train inside compiled loops and with one kernel per client
-(see `jfed.models.conv`). It accepts another function for this call, and so does `nnx.Linear`. A layer keeps its class,
-its parameters and their names, and computes with `conv2d` or `linear`. Dense layers lose nothing, so `from_nnx` always
-changes them. Convolutions lose forward mode, so the user must ask for it.
+`nnx.Conv` and `nnx.Linear` accept another function for their product. A layer keeps its class, its parameters and their
+names, and computes with `conv2d` or `linear`. `from_nnx` changes the dense layers in this way, and the convolutions in
+the traced program (`jfed.models._rewrite`).
 """
 
 import warnings
@@ -21,10 +20,12 @@ from jfed.models.dense import linear
 def fast_convolutions(module: Any) -> Any:
     """Makes every 2-D `nnx.Conv` of a module compute with `jfed.models.conv2d`, which trains faster.
 
+    `from_nnx` does not need it. It is for modules that you call yourself, and for GPUs, where `conv2d` multiplies
+    patches instead of running a grouped convolution if each client has a kernel of its own.
+
     It changes layers without groups, dilation, precision or preferred element type, with any strides, any dtype, and
-    any padding except "SAME_LOWER". Parameters and their names stay, and outputs too, up to rounding. Forward-mode
-    derivatives are lost. A warning names each `nnx.Conv` that stays unchanged. The module, a `flax.nnx.Module`, is
-    changed in place.
+    any padding except "SAME_LOWER". Parameters and their names stay, and outputs too, up to rounding. A warning names
+    each `nnx.Conv` that stays unchanged. The module, a `flax.nnx.Module`, is changed in place.
 
     >>> from flax import nnx
     >>> from jfed import models

@@ -195,6 +195,7 @@ def described(value: Any, seen: set[int] | None = None) -> Any:
         is_key = jnp.issubdtype(value.dtype, jax.dtypes.extended)
         array = np.asarray(jax.random.key_data(jnp.asarray(value)) if is_key else value)
         return array.item() if array.size == 1 else f"{list(array.shape)} {zlib.crc32(array.tobytes()):08x}"
+    value = getattr(value, "computes_as", value)  # of a wrapper that changes only the speed
     name = getattr(value, "__name__", type(value).__name__)
     if id(value) in (seen := seen or set()):  # a function that calls itself
         return name

@@ -1,0 +1,127 @@
+"""Replaces XLA's convolutions and max pools in the traced program of a flax module by those of jfed.
+
+It works on the jaxpr and not on layers, since a pool is a plain function, and since a module may call `jax.lax` itself
+or hold layers inside `jit`, `scan` or `remat`. Programs for accelerators still end up with XLA's own operations.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
+
+from jfed import _validate
+from jfed.core import Tree
+from jfed.models import conv, layers
+
+_CHANNELS_LAST = jax.lax.ConvDimensionNumbers((0, 3, 1, 2), (3, 2, 0, 1), (0, 3, 1, 2))  # NHWC, HWIO, NHWC
+_HOLD_PROGRAMS = {"jit", "pjit", "closed_call", "scan", "while", "cond", "checkpoint", "remat2"}
+_WINDOW = 25  # entries of a pool, each of which adds to the program
+_LARGE = 5 * 10**7  # parameters that an unoptimised program would take longer to draw than an optimised one to compile
+
+
+def has_convolutions(params: Tree) -> bool:
+    """Whether some parameter has the four axes of a 2-D kernel, or five like a stack of such."""
+    return any(len(x.shape) in (4, 5) for x in jax.tree.leaves(params))
+
+
+def rewritten(function: Callable[..., Tree]) -> Callable[..., Tree]:
+    """Returns a function that, inside a compiled program, computes its convolutions and max pools by jfed's."""
+
+    def rewritten_fn(*args: Any) -> Tree:
+        if not _is_compiling():  # where the module may print values, or branch on them
+            return function(*args)
+        program, shapes = jax.make_jaxpr(lambda: function(*args), return_shape=True)()
+        return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(_replaced(program))())
+
+    return _as(function, rewritten_fn)
+
+
+def quickly_compiled(init: Callable[[jax.Array], Tree], params: Tree) -> Callable[[jax.Array], Tree]:
+    """Returns an `init` that on a CPU is one program without optimisation, unless `params` (shapes) are very large.
+
+    XLA's optimiser takes about a second for the random numbers of each shape of kernel.
+    """
+    if sum(x.size for x in jax.tree.leaves(params)) > _LARGE:
+        return init
+    compiled = jax.jit(init, compiler_options={"xla_backend_optimization_level": 0})
+
+    def init_fn(key: jax.Array) -> Tree:
+        at_once = _validate.is_concrete(key) and not _is_compiling() and jax.default_backend() == "cpu"
+        return compiled(key) if at_once else init(key)
+
+    return _as(init, init_fn)
+
+
+def _as(function: Callable, faster: Callable) -> Callable:
+    """Marks `faster` as computing what `function` does, so that `compare` takes a run of either for the same run."""
+    faster.computes_as = function  # type: ignore[attr-defined]
+    return faster
+
+
+def _is_compiling() -> bool:
+    return not _validate.is_concrete(jnp.zeros(()))
+
+
+def _replaced(value: Any) -> Any:
+    """A jaxpr, or a parameter of an operation, with jfed's operations in it; the same object if nothing changes."""
+    if type(value) is tuple:
+        parts = tuple(map(_replaced, value))
+        return value if all(new is old for new, old in zip(parts, value, strict=True)) else parts
+    if isinstance(value, Jaxpr):
+        eqns = list(map(_operation, value.eqns))
+        return value if all(new is old for new, old in zip(eqns, value.eqns, strict=True)) else value.replace(eqns=eqns)
+    if isinstance(value, ClosedJaxpr):
+        inner = _replaced(value.jaxpr)
+        return value if inner is value.jaxpr else ClosedJaxpr(inner, value.consts)
+    return value
+
+
+def _operation(eqn: JaxprEqn) -> JaxprEqn:
+    if eqn.primitive.name in _HOLD_PROGRAMS:
+        given = tuple(eqn.params.values())
+        found = _replaced(given)
+        return eqn if found is given else eqn.replace(params=dict(zip(eqn.params, found, strict=True)))
+    replace = _REPLACEMENTS.get(eqn.primitive.name)
+    function = replace and replace(*(v.aval for v in eqn.invars), **eqn.params)
+    if function is None:
+        return eqn
+    (call,) = jax.make_jaxpr(function)(*(v.aval for v in eqn.invars)).eqns
+    return eqn.replace(primitive=call.primitive, params=call.params)
+
+
+def _convolution(x: Any, kernel: Any, **of: Any) -> Callable | None:
+    """The compiled function for a convolution in NHWC/HWIO without groups and dilation; None for any other."""
+    plain = of["feature_group_count"] == of["batch_group_count"] == 1 and of["dimension_numbers"] == _CHANNELS_LAST
+    plain &= of["lhs_dilation"] == of["rhs_dilation"] == (1, 1) and of.get("out_sharding") is None
+    floats = jnp.issubdtype(x.dtype, jnp.floating) and (of["preferred_element_type"] or x.dtype) == x.dtype
+    first, second = of["precision"] or (None, None)
+    if not plain or not floats or first != second:
+        return None
+    precision = None if first is None else first.name.lower()
+    window = conv.Window(x.shape[1:3], kernel.shape[:2], of["window_strides"], of["padding"], precision, False)
+    return _compiled(conv.convolve, window=window)
+
+
+def _max_pool(x: Any, **of: Any) -> Callable | None:
+    """The compiled function for a maximum over windows of rows and columns in NHWC; None for any other."""
+    if x.ndim != 4 or not jnp.issubdtype(x.dtype, jnp.floating):
+        return None
+    window, strides, padding = of["window_dimensions"], of["window_strides"], of["padding"]
+    plain = window[::3] == strides[::3] == (1, 1) and padding[::3] == ((0, 0), (0, 0))
+    if not plain or {*of["base_dilation"], *of["window_dilation"]} != {1} or window[1] * window[2] > _WINDOW:
+        return None
+    return _compiled(layers.window_max, window=window[1:3], strides=strides[1:3], padding=padding[1:3])
+
+
+@functools.cache  # so that layers of one shape are traced and differentiated once
+def _compiled(function: Callable, **static: Any) -> Callable:
+    return jax.jit(functools.partial(function, **static))
+
+
+_REPLACEMENTS: dict[str, Callable[..., Callable | None]] = {
+    "conv_general_dilated": _convolution,
+    "reduce_window_max": _max_pool,
+}
