@@ -108,14 +108,13 @@ def norm_layer(norm: Norm, channels: int) -> Tree:
     return {"bias": zeros, "scale": ones} | statistics
 
 
-def is_initial(node: Any) -> bool:
-    """Whether a node of a layout is a leaf; for `jax.tree.map(..., is_leaf=is_initial)`."""
+def _is_initial(node: Any) -> bool:
     return isinstance(node, Initial)
 
 
 def drawn(layout: Tree, key: jax.Array) -> Tree:
     """Draws the float32 parameters of a layout as one vector, since XLA compiles a draw for each shape."""
-    leaves, structure = jax.tree.flatten(layout, is_initial)
+    leaves, structure = jax.tree.flatten(layout, _is_initial)
     sizes = [math.prod(leaf.shape) if leaf.deviation else 0 for leaf in leaves]
     numbers = computed_once(jax.random.normal(key, (sum(sizes),), jnp.float32))
 
@@ -136,6 +135,11 @@ class Mode(NamedTuple):
     norm: Norm
     trains: bool
     real: jax.Array | None  # [B] bool, the images that count in batch statistics; None for all
+
+
+def mode_of(norm: Norm, key: jax.Array | None, real: jax.Array | None) -> Mode:
+    """The mode for the arguments of `apply`; if no image is real, all count."""
+    return Mode(norm, key is not None, None if real is None else real | ~jnp.any(real))
 
 
 def normalised(mode: Mode, layer: Tree, x: jax.Array) -> jax.Array:
@@ -170,19 +174,18 @@ def model(layout: Tree, forward: Callable, norm: Norm | None = None) -> Model:
     """
     _kernels.prepare()
     init = jax.jit(functools.partial(drawn, layout))
-    return classifier(init, forward if norm is None else with_mode(forward, norm), head="head")
+    return classifier(init, forward if norm is None else _with_mode(forward, norm), head="head")
 
 
-def with_mode(forward: Callable, norm: Norm) -> Callable:
+def _with_mode(forward: Callable, norm: Norm) -> Callable:
     """Makes the `features_and_logits` of `classifier` from a function `(params, x, mode)`."""
 
     def by_image(params: Tree, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-        return forward(params, x, Mode(norm, key is not None, None))
+        return forward(params, x, mode_of(norm, key, None))
 
     def by_batch(
         params: Tree, x: jax.Array, key: jax.Array | None, real: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
-        counted = None if real is None else real | ~jnp.any(real)
-        return forward(params, x, Mode(norm, key is not None, counted))
+        return forward(params, x, mode_of(norm, key, real))
 
     return by_batch if norm.kind == "batch" else by_image

@@ -3,6 +3,7 @@
 Every function returns a `Model` that maps images [B, height, width, channels], floats or bytes, to logits [B, classes].
 `num_features` is the number of inputs per example, the product of its shape.
 Kernels start LeCun normal, biases at zero. No example of a batch influences another.
+The head of each is its last dense layer.
 """
 
 import math
@@ -11,10 +12,10 @@ import warnings
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _kernels, _validate
 from jfed.core import Tree
 from jfed.models import layers
-from jfed.models.model import Model, from_pair
+from jfed.models.model import Model, from_pair, with_head
 
 
 def mlp(*sizes: int) -> Model:
@@ -33,17 +34,22 @@ def mlp(*sizes: int) -> Model:
         _validate.at_least_one("mlp", "*sizes", size, "it is a number of inputs, units or outputs")
 
     def apply(params: Tree, x: jax.Array) -> jax.Array:
-        found = [params[name]["kernel"].shape for name in sorted(params)] if isinstance(params, dict) else []
-        if sorted(found) != sorted(zip(sizes[:-1], sizes[1:], strict=True)):
-            raise ValueError(f"mlp{sizes}: params hold kernels of shapes {found}; make them with this model's init.")
-        if (inputs := math.prod(x.shape[1:])) != sizes[0]:
-            raise ValueError(
-                f"mlp{sizes}: x of shape {x.shape} has {inputs} inputs an example, not {sizes[0]}; build the model "
-                f"with {inputs} as its first size or num_features, and keep examples on the first axis."
-            )
-        return _mlp(params, x)
+        return _checked_mlp(sizes, params, x)[1]
 
-    return from_pair(layers.initialiser(lambda keys: _new_mlp(keys, *sizes)), apply)
+    model = from_pair(layers.initialiser(lambda keys: _new_mlp(keys, *sizes)), apply)
+    return with_head(model, lambda params, x, key: _checked_mlp(sizes, params, x), f"dense_{len(sizes) - 2}")
+
+
+def _checked_mlp(sizes: tuple[int, ...], params: Tree, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    found = [params[name]["kernel"].shape for name in sorted(params)] if isinstance(params, dict) else []
+    if sorted(found) != sorted(zip(sizes[:-1], sizes[1:], strict=True)):
+        raise ValueError(f"mlp{sizes}: params hold kernels of shapes {found}; make them with this model's init.")
+    if (inputs := math.prod(x.shape[1:])) != sizes[0]:
+        raise ValueError(
+            f"mlp{sizes}: x of shape {x.shape} has {inputs} inputs an example, not {sizes[0]}; build the model "
+            f"with {inputs} as its first size or num_features, and keep examples on the first axis."
+        )
+    return _mlp(params, x)
 
 
 def logistic_regression(num_features: int, num_classes: int) -> Model:
@@ -128,12 +134,13 @@ def _check_images(shape: tuple[int, ...], image_shape: tuple[int, int, int], poo
     raise ValueError(f"conv_net(x of shape {shape}): the model takes images of shape {tuple(image_shape)}; {cure}.")
 
 
-def _mlp(params: Tree, x: jax.Array) -> jax.Array:
+def _mlp(params: Tree, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Returns the input of the last dense layer, and its output."""
     _warn_of_bytes(x)
     x = x.reshape(x.shape[0], -1)
-    for i in range(len(params)):
-        x = layers.dense(params[f"dense_{i}"], x if i == 0 else jax.nn.relu(x))
-    return x
+    for i in range(len(params) - 1):
+        x = jax.nn.relu(layers.dense(params[f"dense_{i}"], x))
+    return x, layers.dense(params[f"dense_{len(params) - 1}"], x)
 
 
 def conv_net(
@@ -160,14 +167,25 @@ def conv_net(
         return params | {"mlp": _new_mlp(keys, height * width * features, *hidden, num_classes)}
 
     def apply(params: Tree, x: jax.Array) -> jax.Array:
-        _warn_of_bytes(x)
-        _check_images(x.shape, image_shape, len(channels))
-        for i in range(len(channels)):
-            x = layers.conv(params[f"conv_{i}"], x)
-            if groups is not None:
-                x = layers.group_norm(params[f"norm_{i}"], x, groups)
-            # max and relu commute: pooling first leaves relu a quarter of the values.
-            x = jax.nn.relu(layers.max_pool(x))
-        return _mlp(params["mlp"], x)
+        return _conv_net(image_shape, len(channels), groups, params, x)[1]
 
-    return from_pair(layers.initialiser(init), apply)
+    def features_and_logits(params: Tree, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+        return _conv_net(image_shape, len(channels), groups, params, x)
+
+    if channels:
+        _kernels.prepare()
+    return with_head(from_pair(layers.initialiser(init), apply), features_and_logits, f"mlp/dense_{len(hidden)}")
+
+
+def _conv_net(
+    image_shape: tuple[int, int, int], blocks: int, groups: int | None, params: Tree, x: jax.Array
+) -> tuple[jax.Array, jax.Array]:
+    _warn_of_bytes(x)
+    _check_images(x.shape, image_shape, blocks)
+    for i in range(blocks):
+        x = layers.conv(params[f"conv_{i}"], x)
+        if groups is not None:
+            x = layers.group_norm(params[f"norm_{i}"], x, groups)
+        # max and relu commute: pooling first leaves relu a quarter of the values.
+        x = jax.nn.relu(layers.max_pool(x))
+    return _mlp(params["mlp"], x)

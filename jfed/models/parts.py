@@ -41,6 +41,7 @@ class Part:
       frozen: its parameters.
       into: (parameters of the model, of the part) -> parameters of the model with the part in them.
       trains: paths of the model's own parameters that are in the part.
+      in_model: the path of a parameter of the part -> the path in the model at which it acts.
     """
 
     init: Callable
@@ -48,6 +49,7 @@ class Part:
     frozen: Tree
     into: Callable
     trains: tuple[str, ...]
+    in_model: Callable[[str], str] = str
 
     def __repr__(self) -> str:
         return f"Part(of {self.model!r})"
@@ -55,6 +57,26 @@ class Part:
     def apply(self, params: Tree, x: Tree, key: jax.Array | None = None) -> Tree:
         """Predicts as the model does, with the part in it."""
         return self.model.apply(self.into(self.frozen, params), x, key)
+
+    def features_and_logits(
+        self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        """Computes the input of the model's head and the logits in one pass, with the part in the model.
+
+        Args:
+          params: those of the part.
+          x: the model's inputs.
+          key: for training; None means evaluation.
+          real: as in `Model.features_and_logits`.
+
+        Returns:
+          `(features, logits)`.
+        """
+        return self.model.features_and_logits(self.into(self.frozen, params), x, key, real)
+
+    def is_head(self, path: str) -> bool:
+        """Whether the parameter of the part at a path belongs to the model's head, or adapts it."""
+        return self.model.is_head(self.in_model(path))
 
     def merged(self, params: Tree) -> Tree:
         """Returns parameters for `model` that predict the same, with factors added to their matrices.
@@ -232,7 +254,11 @@ def together(**parts: Part) -> Part:
             whole = parts[name].into(whole, params[name])
         return whole
 
-    return Part(init, first.model, first.frozen, into, tuple(trains))
+    def in_model(path: str) -> str:
+        name, _, rest = path.partition("/")
+        return parts[name].in_model(rest)
+
+    return Part(init, first.model, first.frozen, into, tuple(trains), in_model)
 
 
 def published(where: str, model: Any) -> tuple[Pretrained, Callable[[Tree], Tree]]:
@@ -244,7 +270,7 @@ def published(where: str, model: Any) -> tuple[Pretrained, Callable[[Tree], Tree
 
 def _published_model(where: str, model: Any) -> Pretrained:
     if not isinstance(model, Pretrained):
-        raise ValueError(f"{where}(model={type(model).__name__}): it needs a model of models.pretrained(name).")
+        raise ValueError(f"{where}(model={type(model).__name__}): it needs a transformer of models.pretrained(name).")
     return model
 
 

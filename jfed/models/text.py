@@ -7,6 +7,7 @@ no labelled position depends on the padding.
 Notation: B sequences of T tokens, V tokens in the vocabulary, H units or width, G gate inputs.
 """
 
+import functools
 from collections.abc import Callable
 
 import jax
@@ -15,7 +16,7 @@ import jax.numpy as jnp
 from jfed import _validate
 from jfed.core import Tree
 from jfed.models import layers as nn
-from jfed.models.model import Model, from_pair
+from jfed.models.model import Model, from_pair, with_head
 from jfed.models.recurrent import gru_cell, lstm_cell, recur
 
 
@@ -72,19 +73,28 @@ def transformer(
         return blocks | {"embed": embedding, "positions": positions} | ends
 
     def apply(params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
-        if x.shape[1] > context:
-            raise ValueError(
-                f"transformer(context={context}): the sequence has {x.shape[1]} tokens, at most {context} "
-                "have a position; cut the sequence or build the model with a longer context."
-            )
-        at_embedding, *at_blocks = _dropout_keys(key, layers)
-        h = nn.embed(params["embed"], x) + params["positions"][None, : x.shape[1]]
-        h = nn.dropout(at_embedding[0], dropout, h)
-        for i, keys in enumerate(at_blocks):
-            h = block(params[f"block_{i}"], h, heads, dropout, keys)
-        return nn.dense(params["out"], nn.layer_norm(params["norm"], h))
+        return _transformer(layers, heads, context, dropout, params, x, key)[1]
 
-    return Model(nn.initialiser(init), apply)
+    features_and_logits = functools.partial(_transformer, layers, heads, context, dropout)
+    return with_head(Model(nn.initialiser(init), apply), features_and_logits, "out")
+
+
+def _transformer(
+    layers: int, heads: int, context: int, dropout: float, params: Tree, x: jax.Array, key: jax.Array | None
+) -> tuple[jax.Array, jax.Array]:
+    """Returns the last hidden states [B, T, H] and the logits."""
+    if x.shape[1] > context:
+        raise ValueError(
+            f"transformer(context={context}): the sequence has {x.shape[1]} tokens, at most {context} "
+            "have a position; cut the sequence or build the model with a longer context."
+        )
+    at_embedding, *at_blocks = _dropout_keys(key, layers)
+    h = nn.embed(params["embed"], x) + params["positions"][None, : x.shape[1]]
+    h = nn.dropout(at_embedding[0], dropout, h)
+    for i, keys in enumerate(at_blocks):
+        h = block(params[f"block_{i}"], h, heads, dropout, keys)
+    h = nn.layer_norm(params["norm"], h)
+    return h, nn.dense(params["out"], h)
 
 
 def new_block(keys: nn.Keys, width: int) -> Tree:
@@ -133,15 +143,32 @@ def char_rnn(
         return params | {"out": nn.new_dense(keys, hidden, vocabulary_size)}
 
     def apply(params: Tree, x: jax.Array) -> jax.Array:
-        # A row for each position: with more axes, XLA:CPU copies the operands of the gradients' products.
-        h = nn.embed(params["embed"], x.T.reshape(-1))
-        for i in range(layers):
-            layer = params[f"layer_{i}"]
-            u = (h @ layer["input"]).reshape(*x.T.shape, gates * hidden)
-            h = run_recurrent(cell, num_states, layer, u).reshape(-1, hidden)
-        return jnp.swapaxes(nn.dense(params["out"], h).reshape(*x.T.shape, vocabulary_size), 0, 1)
+        h = _last_states(cell, gates, num_states, hidden, layers, params, x)
+        return _by_sequence(nn.dense(params["out"], h), x, vocabulary_size)
 
-    return from_pair(nn.initialiser(init), apply)
+    def features_and_logits(params: Tree, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+        h = _last_states(cell, gates, num_states, hidden, layers, params, x)
+        return _by_sequence(h, x, hidden), _by_sequence(nn.dense(params["out"], h), x, vocabulary_size)
+
+    return with_head(from_pair(nn.initialiser(init), apply), features_and_logits, "out")
+
+
+def _last_states(
+    cell: Callable, gates: int, num_states: int, hidden: int, layers: int, params: Tree, x: jax.Array
+) -> jax.Array:
+    """Returns the outputs [T B, H] of the last recurrent layer for tokens [B, T]."""
+    # A row for each position: with more axes, XLA:CPU copies the operands of the gradients' products.
+    h = nn.embed(params["embed"], x.T.reshape(-1))
+    for i in range(layers):
+        layer = params[f"layer_{i}"]
+        u = (h @ layer["input"]).reshape(*x.T.shape, gates * hidden)
+        h = run_recurrent(cell, num_states, layer, u).reshape(-1, hidden)
+    return h
+
+
+def _by_sequence(rows: jax.Array, x: jax.Array, width: int) -> jax.Array:
+    """Arranges rows [T B, width] like the tokens `x`: [B, T, width]."""
+    return jnp.swapaxes(rows.reshape(*x.T.shape, width), 0, 1)
 
 
 def new_recurrent(keys: nn.Keys, inputs: int, hidden: int, gates: int) -> Tree:

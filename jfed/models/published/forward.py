@@ -271,16 +271,31 @@ def _rotated(architecture: Architecture, x: jax.Array, positions: jax.Array) -> 
     return jnp.concatenate([first * cos - second * sin, second * cos + first * sin], -1).astype(x.dtype)
 
 
-def _patches(architecture: Architecture, params: Tree, images: jax.Array) -> jax.Array:
-    """Embeds images [B, height, width, 1 or 3] as the class token and one vector for each patch."""
+def normalised_images(images: jax.Array, side: int, mean: tuple, deviation: tuple) -> jax.Array:
+    """Prepares images as a pretrained model expects them.
+
+    Args:
+      images: [B, height, width, 1 or 3], bytes or numbers in [0, 1].
+      side: to which they are resized.
+      mean: of each of the three channels, which is subtracted.
+      deviation: of each, which divides it.
+
+    Returns:
+      Images [B, side, side, 3].
+    """
     if images.ndim != 4 or images.shape[-1] not in (1, 3):
         raise ValueError(
             f"x of shape {images.shape}: images are [B, height, width, 1 or 3]; move or add the last axis."
         )
-    b, side, s = len(images), architecture.side, architecture.patch
     x = images / 255 if jnp.issubdtype(images.dtype, jnp.integer) else wide(images)
-    x = jax.image.resize(x, (b, side, side, x.shape[-1]), "linear")
-    x = (x - np.reshape(architecture.mean, (1, 1, 1, 3))) / np.reshape(architecture.deviation, (1, 1, 1, 3))
+    x = jax.image.resize(x, (len(x), side, side, x.shape[-1]), "linear")
+    return (x - np.reshape(mean, (1, 1, 1, 3))) / np.reshape(deviation, (1, 1, 1, 3))
+
+
+def _patches(architecture: Architecture, params: Tree, images: jax.Array) -> jax.Array:
+    """Embeds images [B, height, width, 1 or 3] as the class token and one vector for each patch."""
+    x = normalised_images(images, architecture.side, architecture.mean, architecture.deviation)
+    b, side, s = len(x), architecture.side, architecture.patch
     x = x.reshape(b, side // s, s, side // s, s, 3).swapaxes(2, 3).reshape(b, -1, s * s * 3)
     h = dense(params["patches"], x.astype(params["positions"].dtype))
     h = jnp.concatenate([jnp.broadcast_to(params["class_token"], (b, 1, h.shape[-1])).astype(h.dtype), h], 1)

@@ -235,7 +235,7 @@ def architecture_of(where: str, config: Config) -> Architecture:
     """Reads config.json, and raises a `ValueError` for a model that `forward` would compute wrongly."""
     kind = config.get("model_type")
     if not isinstance(kind, str) or kind not in KINDS:
-        raise ValueError(f"{where}: its model_type is {kind!r}; take a model of one of {', '.join(KINDS)}.")
+        raise ValueError(f"{where}: its model_type is {kind!r}; take a model of one of {', '.join(KINDS)}, resnet.")
     try:
         for name, value in _FIXED.items():
             if config.get(name) not in (value, None):

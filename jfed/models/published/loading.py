@@ -1,4 +1,4 @@
-"""Loads a published transformer from config.json and safetensors files, without PyTorch.
+"""Loads a pretrained transformer or ResNet from config.json and safetensors files, without PyTorch.
 
 Notation: B examples of T tokens or patches, H the width, V tokens in the vocabulary.
 """
@@ -16,7 +16,8 @@ import numpy as np
 
 from jfed import _hub, _machine, _validate, tree
 from jfed.core import Tree
-from jfed.models.published import forward, kinds
+from jfed.models.model import Model
+from jfed.models.published import _resnets, forward, kinds
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -64,6 +65,34 @@ class Pretrained:
         """Computes the vector of each example that a classifier reads: [B, H], and [B, 2 H] for DINOv2."""
         return forward.features(self.architecture, params, self._blocks(params, x, None))
 
+    def features_and_logits(
+        self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        """Computes the input of the head and the logits in one pass.
+
+        Args:
+          params: the model's parameters.
+          x: tokens or images.
+          key: for dropout; None means evaluation.
+          real: as in `Model.features_and_logits`; no example of a transformer's batch influences another.
+
+        Returns:
+          What `features` returns, or for a head of tokens what `hidden` does, and what `apply` returns.
+        """
+        del real
+        if self.architecture.head == "none":
+            raise ValueError(f"{self} has no head that jfed computes; load it with classes=, their number.")
+        state = self._blocks(params, x, key)
+        if self.architecture.head == "classes":
+            features = forward.features(self.architecture, params, state)
+            return features, forward.class_logits(self.architecture, params, state)
+        logits = forward.token_logits(*forward.before_logits(self.architecture, params, state.h))
+        return forward.hidden(self.architecture, params, state.h), logits
+
+    def is_head(self, path: str) -> bool:
+        """Whether the parameter at a path belongs to the head; a table that it shares with the embedding does not."""
+        return path.startswith("head/")
+
     @property
     def before_logits(self) -> Callable | None:
         """`(params, x, key) -> (input of the last layer, that layer)` if the model predicts tokens, else None."""
@@ -82,13 +111,17 @@ def pretrained(
     dtype: Any = jnp.float32,
     dropout: float = 0.0,
     side: int | None = None,
-    recompute: bool = True,
+    recompute: bool | None = None,
     revision: str | None = None,
-) -> tuple[Pretrained, Tree]:
-    """Loads a published transformer, and returns `(model, params)`.
+) -> tuple[Pretrained | Model, Tree]:
+    """Loads a pretrained transformer or ResNet, and returns `(model, params)`.
 
     It reads GPT-2, BERT, DistilBERT, RoBERTa, Llama, Mistral, Qwen2, ViT and DINOv2, each with the head for tokens or
     for the classes of an example that its files have. It needs `pip install "jfed[pretrained]"`.
+
+    It also reads the ResNets of transformers, such as "microsoft/resnet-50", and timm's resnet18 to resnet152, such as
+    "timm/resnet18.a1_in1k". These are a plain `Model` with the parameters of `resnet(stem="imagenet", norm="batch")`.
+    Like ViT, they take bytes or numbers in [0, 1], and resize and normalise them.
 
     Args:
       name: on huggingface.co, such as "distilbert/distilgpt2", or a folder with config.json and model.safetensors.
@@ -96,17 +129,19 @@ def pretrained(
       classes: puts a new head for so many classes on the model; it is drawn as by `model.init(jax.random.key(0))`.
       dtype: of the published parameters and of activations, such as `jnp.bfloat16`. Norms, sums, logits and a head for
         classes are float32.
-      dropout: the share of units that training drops in the embeddings and in each branch's output.
+      dropout: the share of units that training drops in the embeddings and in each branch's output, or in a
+        ResNet's features.
       side: in pixels, to which images are resized; by default the model's own. Fewer pixels take less time.
       recompute: gradients keep only the input of each block and compute the rest again, which takes more time and far
-        less memory.
+        less memory. By default transformers do so, and ResNets do not.
       revision: a branch, tag or commit on huggingface.co.
 
     Raises:
       ValueError: if the model cannot be downloaded, is of another kind, or its files are damaged.
     """
     _validate.within("pretrained", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
-    _validate.flags("pretrained", recompute=recompute)
+    if recompute is not None:
+        _validate.flags("pretrained", recompute=recompute)
     if classes is not None:
         _validate.whole_number("pretrained", "classes", classes, "leave it out to keep the published head", low=2)
     if dtype not in (jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
@@ -115,6 +150,12 @@ def pretrained(
     if (folder / "adapter_config.json").exists() and not (folder / "config.json").exists():
         raise ValueError(f"{where}: this is an adapter, which jfed does not read; merge it, by models.save_pretrained.")
     config = _hub.settings(_hub.needed(where, folder / "config.json"))
+    if _resnets.is_resnet(config):
+        about = _resnets.described(where, config, _hub.settings(folder / "preprocessor_config.json"), side)
+        stored = _stored(where, _hub.folder("pretrained", name, _hub.WEIGHTS, revision))
+        options = {"classes": classes, "dtype": dtype, "dropout": dropout, "recompute": bool(recompute)}
+        return _resnets.load(where, about, stored, **options)
+    recompute = True if recompute is None else recompute
     architecture = _for_images(kinds.architecture_of(where, config), folder, side)  # before gigabytes are downloaded
     folder = _hub.folder("pretrained", name, _hub.WEIGHTS, revision)
     kind, stored = kinds.KINDS[config["model_type"]], _stored(where, folder)

@@ -1,6 +1,6 @@
 """Makes the tiny models in this folder, each with what transformers computes for it.
 
-    python tests/models/published/make.py   # needs torch and transformers; the tests need neither
+    python tests/models/published/make.py   # needs torch, transformers and timm; the tests need neither
 
 All parameters are random, also the scales of norms: with 1 and 0 a swapped norm would go unseen.
 """
@@ -98,6 +98,50 @@ def write_real():
     np.savez_compressed(HERE / "real.npz", **kept)
 
 
+RESNET = {"embedding_size": 4, "num_labels": 3}
+RESNETS = {
+    "basic": RESNET | {"layer_type": "basic", "hidden_sizes": [4, 8], "depths": [1, 2]},
+    "bottleneck": RESNET | {"layer_type": "bottleneck", "hidden_sizes": [8, 16], "depths": [2, 1]},
+}
+
+
+def write_resnets():
+    """Tiny ResNets with their logits in evaluation and in training, and the logits of real ones."""
+    import numpy as np
+    import timm
+    import torch
+    import transformers
+
+    def given(x, mean, deviation):
+        return torch.tensor((x - mean) / deviation).float().permute(0, 3, 1, 2)
+
+    for name, settings in RESNETS.items():
+        torch.manual_seed(0)
+        folder = HERE / "resnets" / name
+        model = transformers.ResNetForImageClassification(transformers.ResNetConfig(**settings))
+        for path, x in model.state_dict().items():
+            if x.ndim:
+                x.copy_(0.3 * torch.randn_like(x) + (x.ndim == 1 and not path.endswith(("bias", "mean"))))
+        model.save_pretrained(folder)
+        (folder / "preprocessor_config.json").write_text(json.dumps(COLOURS | {"size": {"shortest_edge": 18}}))
+        x = np.random.default_rng(0).uniform(size=(3, 18, 18, 3)).astype(np.float32)
+        pixels = given(x, COLOURS["image_mean"], COLOURS["image_std"])
+        kept = {"x": x, "logits": model.eval()(pixels).logits.detach().numpy()}
+        kept["training_logits"] = model.train()(pixels).logits.detach().numpy()
+        norm = model.resnet.encoder.stages[1].layers[0].shortcut.normalization
+        kept |= {"next_mean": norm.running_mean.numpy(), "next_var": norm.running_var.numpy()}
+        np.savez_compressed(folder / "expected.npz", **kept)
+
+    x = np.random.default_rng(0).uniform(size=(1, 224, 224, 3)).astype(np.float32)
+    pixels = given(x, [0.485, 0.456, 0.406], [0.229, 0.224, 0.225])
+    kept = {}
+    for name in ("timm/resnet18.a1_in1k", "timm/resnet50.a1_in1k"):
+        kept[name] = timm.create_model(f"hf-hub:{name}", pretrained=True).eval()(pixels).detach().numpy()
+    model = transformers.AutoModelForImageClassification.from_pretrained("microsoft/resnet-50")
+    kept["microsoft/resnet-50"] = model.eval()(pixels).logits.detach().numpy()
+    np.savez_compressed(HERE / "resnets" / "real.npz", **kept)
+
+
 def main():
     import numpy as np
     import torch
@@ -137,3 +181,4 @@ def main():
 if __name__ == "__main__":
     main()
     write_real()
+    write_resnets()
