@@ -1,24 +1,20 @@
 """Reads the Python version of CIFAR-10 and CIFAR-100, whose files are pickles.
 
-A pickle is a program, and a downloaded one is not trusted: it gets stand-ins for the functions that it may name, so
-that it can call only code of this file.
+No code of a pickle is run.
 
 Source: Krizhevsky 2009, "Learning multiple layers of features from tiny images".
 
 Notation: E examples.
 """
 
-import io
 import os
-import pickle
-import pickletools
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from jfed import _files
+from jfed.data import _pickles
 
 Split = dict[str, np.ndarray]
 
@@ -77,12 +73,7 @@ def _batches(folder: Path, names: Sequence[str], labels: dict[str, bytes]) -> li
 
 def _batch(path: Path, labels: dict[str, bytes]) -> Split:
     try:
-        content = path.read_bytes()
-        # The unpickler reserves memory up to the largest memo index, which writers count from 0 or 1.
-        for opcode, index, _ in pickletools.genops(content):
-            if opcode.name in ("PUT", "BINPUT", "LONG_BINPUT") and index > len(content):
-                raise ValueError(f"memo index {index} in a file of {len(content)} bytes")
-        batch = _Unpickler(io.BytesIO(content), encoding="bytes").load()
+        batch = _pickles.load(path.read_bytes())
         # Batches written by Python 3 have str keys.
         batch = {key.encode() if isinstance(key, str) else key: value for key, value in batch.items()}
         _, shape, _, by_column, pixels = batch[b"data"].state
@@ -96,22 +87,3 @@ def _batch(path: Path, labels: dict[str, bytes]) -> Split:
         return part
     except Exception as error:  # a damaged pickle can raise any error
         raise ValueError(f"{path}: is no CIFAR batch, or is damaged ({type(error).__name__}: {error}).") from error
-
-
-class _Array:
-    """Stands in for numpy's arrays and dtypes: it keeps the pickle's description of them."""
-
-    def __init__(self, *_: Any):
-        self.state: Any = None
-
-    def __setstate__(self, state: Any) -> None:
-        self.state = state
-
-
-class _Unpickler(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        if module.split(".")[0] == "numpy" and name in ("_reconstruct", "ndarray", "dtype"):
-            return _Array
-        if (module, name) == ("_codecs", "encode"):  # by which Python 3 writes bytes in the protocols of Python 2
-            return lambda text, codec: text.encode("latin1")
-        raise ValueError(f"refused to load {module}.{name}, which no CIFAR batch needs")

@@ -1,0 +1,51 @@
+"""Loads pickles of numpy arrays without running their code.
+
+A pickle is a program, and a downloaded one is not trusted: it gets stand-ins for the functions that it may name, so
+that it can call only code of this file.
+"""
+
+import io
+import pickle
+import pickletools
+import re
+from typing import Any
+
+import numpy as np
+
+
+class Described:
+    """Stands in for numpy's arrays and dtypes: it keeps the pickle's description of them."""
+
+    def __init__(self, *arguments: Any):
+        self.arguments = arguments
+        self.state: Any = None
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+
+def load(content: bytes) -> Any:
+    """Loads a pickle, with a `Described` for each array. A damaged pickle can raise any error."""
+    # The unpickler reserves memory up to the largest memo index, which writers count from 0 or 1.
+    for opcode, index, _ in pickletools.genops(content):
+        if opcode.name in ("PUT", "BINPUT", "LONG_BINPUT") and isinstance(index, int) and index > len(content):
+            raise ValueError(f"memo index {index} in a file of {len(content)} bytes")
+    return _Unpickler(io.BytesIO(content), encoding="bytes").load()
+
+
+def numbers(array: Described) -> np.ndarray:
+    """Builds an array of integers or floats that Python 3 has pickled."""
+    _, shape, dtype, by_column, content = array.state
+    code, byte_order = dtype.arguments[0], dtype.state[1]
+    if not re.fullmatch("[<>|=][iuf][1248]", byte_order + code):
+        raise ValueError(f"an array holds {code}, not numbers")
+    return np.frombuffer(content, byte_order + code).reshape(shape, order="F" if by_column else "C")
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if module.split(".")[0] == "numpy" and name in ("_reconstruct", "ndarray", "dtype"):
+            return Described
+        if (module, name) == ("_codecs", "encode"):  # by which Python 3 writes bytes in the protocols of Python 2
+            return lambda text, codec: text.encode("latin1")
+        raise ValueError(f"refused to load {module}.{name}, which no array needs")
