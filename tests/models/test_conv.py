@@ -6,9 +6,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from convolution import Sum
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+from jfed.models import _conv_ways as ways
 from jfed.models import conv, conv2d
 from jfed.models.modules import Conv
 
@@ -33,38 +35,6 @@ def draw(*shapes):
     return [rng.normal(size=shape).astype(np.float32) for shape in shapes]
 
 
-class Sum:
-    """A convolution and its two gradients, as sums over the positions of the kernel."""
-
-    def __init__(self, image, kernel, padding, strides=(1, 1)):
-        self.pads = padding if isinstance(padding, tuple) else jax.lax.padtype_to_pads(image, kernel, strides, padding)
-        self.out = [(n + sum(p) - k) // s + 1 for n, k, s, p in zip(image, kernel, strides, self.pads, strict=True)]
-        self.kernel, self.strides = kernel, strides
-
-    def seen(self, x):
-        """A view of the padded images for each position (i, j) of the kernel."""
-        (high, wide), (down, across) = self.out, self.strides
-        for i, j in np.ndindex(*self.kernel):
-            yield (i, j), x[:, i : i + (high - 1) * down + 1 : down, j : j + (wide - 1) * across + 1 : across]
-
-    def padded(self, x):
-        return np.pad(np.asarray(x, float), ((0, 0), *self.pads, (0, 0)))
-
-    def forward(self, x, k):
-        return sum(part @ k[at] for at, part in self.seen(self.padded(x)))
-
-    def input(self, dy, k, like):
-        dx = self.padded(np.zeros_like(like))
-        for at, part in self.seen(dx):
-            part += dy @ k[at].T
-        (top, _), (left, _) = self.pads
-        return dx[:, top : top + like.shape[1], left : left + like.shape[2]]
-
-    def weights(self, x, dy):
-        parts = [np.einsum("bhwi,bhwo->io", part, dy) for _, part in self.seen(self.padded(x))]
-        return np.reshape(parts, (*self.kernel, x.shape[3], dy.shape[3]))
-
-
 def close(found, expected):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-4), found, expected)
 
@@ -77,7 +47,7 @@ def test_every_lowering_and_the_first_and_second_derivatives_equal_the_sum(kerne
     exact = Sum((6, 7), kernel_size, padding, strides)
     images, kernels, outputs = (2, 6, 7, channels), (*kernel_size, channels, 4), (2, *exact.out, 4)
     x, k, dy, v, w = draw(images, kernels, outputs, images, kernels)
-    window = conv._Window((6, 7), kernel_size, strides, conv._pairs(padding, (6, 7), kernel_size, strides))
+    window = ways.Window((6, 7), kernel_size, strides, conv._pairs(padding, (6, 7), kernel_size, strides))
 
     def gradients(x, k, dy):
         return jax.vjp(lambda x, k: conv2d(x, k, strides=strides, padding=padding), x, k)[1](dy)
@@ -91,9 +61,9 @@ def test_every_lowering_and_the_first_and_second_derivatives_equal_the_sum(kerne
         dx, dk = gradients(x, k, dy)
         return (
             [conv2d(x, k, strides=strides, padding=padding)]
-            + [f(x, k, window) for f in (conv._convolve, conv._matmul_forward)],
-            [dx] + [f(dy, k, window) for f in (conv._input_convolution, conv._matmul_input)],
-            [dk] + [f(x, dy, window) for f in (conv._weights_convolution, conv._matmul_weights)],
+            + [f(x, k, window) for f in (ways.xla_forward, ways.cpu_forward, ways.matmul_forward)],
+            [dx] + [f(dy, k, window) for f in (ways.xla_input, ways.cpu_input, ways.matmul_input)],
+            [dk] + [f(x, dy, window) for f in (ways.xla_weights, ways.cpu_weights, ways.matmul_weights)],
             jax.grad(slope, (0, 1, 2))(x, k, dy),
         )
 
@@ -101,7 +71,7 @@ def test_every_lowering_and_the_first_and_second_derivatives_equal_the_sum(kerne
     for found, expected in zip(
         lowerings, (exact.forward(x, k), exact.input(dy, k, x), exact.weights(x, dy)), strict=True
     ):
-        close(found, [expected] * 3)
+        close(found, [expected] * 4)
     close(second, (exact.input(dy, w, x), exact.weights(v, dy), exact.forward(x, w) + exact.forward(v, k)))
 
 
@@ -178,10 +148,44 @@ def test_what_is_no_convolution_is_refused_with_the_cure(x, options, message):
         conv2d(x, jnp.ones((3, 3, 1, 1)), **options)
 
 
-def test_forward_mode_is_refused():
-    x, kernel = draw((1, 4, 4, 1), (2, 2, 1, 1))
-    with pytest.raises(TypeError):
-        jax.jvp(functools.partial(total, conv2d, x), (kernel,), (kernel,))
+def test_forward_mode_and_its_product_with_the_hessian_equal_those_of_lax():
+    x, kernel, v, w = draw(*[(1, 4, 4, 2), (2, 2, 2, 3)] * 2)
+
+    def derivatives(conv):
+        value = functools.partial(total, conv)
+        return jax.jvp(value, (x, kernel), (v, w)), jax.jvp(jax.grad(value, (0, 1)), (x, kernel), (v, w))
+
+    close(*(jax.jit(functools.partial(derivatives, f))() for f in (conv2d, reference)))
+
+
+@pytest.mark.parametrize("axes", [(None, 0), pytest.param((0, None), marks=pytest.mark.slow)])
+def test_the_gradient_of_what_clients_share_is_the_sum_over_clients(axes):
+    x, kernel = (a if axis == 0 else a[0] for a, axis in zip(draw((3, 2, 4, 4, 2), (3, 2, 2, 2, 3)), axes, strict=True))
+
+    def gradients(conv):
+        return jax.jit(jax.grad(lambda x, k: jax.vmap(functools.partial(total, conv), axes)(x, k).sum(), (0, 1)))
+
+    close(gradients(conv2d)(x, kernel), gradients(reference)(x, kernel))
+
+
+def test_a_replicated_kernel_in_shard_map_gets_the_gradient_of_all_devices():
+    x, kernel = draw((8, 4, 4, 2), (2, 2, 2, 3))
+    mesh = jax.make_mesh((8,), ("images",), axis_types=(jax.sharding.AxisType.Auto,))
+    gradient = jax.grad(functools.partial(total, conv2d), 1)
+    sharded = jax.shard_map(gradient, mesh=mesh, in_specs=(P("images"), P()), out_specs=P())
+    close(jax.jit(sharded)(x, kernel), jax.jit(gradient)(x, kernel))
+
+
+@pytest.mark.parametrize("kind", ["Auto", "Explicit"])
+def test_images_that_are_split_over_devices_stay_split(kind):
+    x, kernel = draw((8, 4, 4, 2), (2, 2, 2, 3))
+    mesh = jax.make_mesh((8,), ("images",), axis_types=(getattr(jax.sharding.AxisType, kind),))
+    with jax.set_mesh(mesh):
+        split = jax.device_put(x, jax.NamedSharding(mesh, P("images")))
+        compiled = jax.jit(conv2d).lower(split, kernel).compile()
+        found = compiled(split, kernel)
+    assert "all-gather" not in compiled.as_text()
+    close(found, Sum((4, 4), (2, 2), "SAME").forward(x, kernel))
 
 
 @pytest.mark.parametrize("kernel_size", [pytest.param(3, marks=pytest.mark.slow), (2, 5)])

@@ -31,6 +31,11 @@ ZOO = {
     "two_nn": Row(models.two_nn(), (3, 28, 28, 1), (3, 10), 199_210),
     "fedavg_cnn": Row(models.fedavg_cnn(), (3, 28, 28, 1), (3, 10), 1_663_370),
     "lenet_gn": Row(models.lenet_gn(), (3, 28, 28, 1), (3, 10), 114_410),
+    "resnet20": Row(models.resnet20(), (3, 32, 32, 3), (3, 10), 269_722),
+    "vgg11": Row(models.vgg11(), (3, 32, 32, 3), (3, 10), 9_231_114),
+    "pfllib_cnn": Row(models.pfllib_cnn(), (3, 28, 28, 1), (3, 10), 582_026),
+    "tff_cnn": Row(models.tff_cnn(), (3, 28, 28, 1), (3, 10), 1_199_882),
+    "lenet5": Row(models.lenet5(), (3, 28, 28, 1), (3, 10), 44_426),
     "char_lstm": Row(
         models.char_lstm(11, **TEXT), (3, 6), (3, 6, 11), 11 * 3 + (3 + 4 + 1) * 16 + (4 + 4 + 1) * 16 + 5 * 11
     ),

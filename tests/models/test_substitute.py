@@ -60,15 +60,8 @@ def test_a_substituted_model_with_one_kernel_per_client_has_no_grouped_convoluti
     params = jax.eval_shape(jax.vmap(ours.init), jax.random.split(jax.random.key(0), 5))
     x = jax.ShapeDtypeStruct((5, 2, 8, 8, 2), jnp.float32)
     text = jax.jit(jax.vmap(jax.grad(lambda p, x: ours.apply(p, x).sum()))).lower(params, x).as_text()
-    assert "stablehlo.convolution" in text
+    assert "stablehlo.while" in text
     assert "group_count = 5" not in text
-
-
-def test_from_nnx_warns_once_of_a_flax_convolution_and_names_the_cure():
-    with pytest.warns(UserWarning, match=r"first, rest\.layers\.0, rest\.layers\.2 run.*fast_convolutions") as record:
-        model = from_nnx(Net)
-        jax.eval_shape(lambda: model.apply(model.init(jax.random.key(0)), jnp.ones((1, 8, 8, 2))))
-    assert len(record) == 1 and "\n" not in str(record[0].message)
 
 
 @pytest.mark.parametrize("kind", OTHERS)

@@ -59,7 +59,8 @@ def test_errors_are_within_a_hundred_thousandth_of_the_largest_entry(
 
 
 @pytest.mark.parametrize(("dtype", "taken"), [(jnp.float32, True), (jnp.bfloat16, False), (jnp.int32, False)])
-def test_a_convolution_between_many_channels_takes_it_in_single_precision(dtype, taken):
+def test_without_kernels_a_convolution_between_many_channels_takes_it_in_single_precision(dtype, taken, monkeypatch):
+    monkeypatch.setenv("JFED_KERNELS", "0")
     x, kernel = jnp.ones((1, 6, 6, 32), dtype), jnp.ones((3, 3, 32, 32), dtype)
     text = jax.jit(lambda x, k: conv2d(x, k, padding="VALID")).lower(x, kernel).as_text()
     assert ("convolution" not in text) == taken and text.count("dot_general") == taken
@@ -67,7 +68,9 @@ def test_a_convolution_between_many_channels_takes_it_in_single_precision(dtype,
 
 @slow
 @pytest.mark.parametrize(("r", "padding"), [(3, "VALID"), (5, "SAME"), (3, ((0, 2), (3, 1)))])
-def test_conv2d_between_many_channels_has_the_derivatives_of_lax(r, padding):
+@pytest.mark.parametrize("kernels", "01")
+def test_conv2d_between_many_channels_has_the_derivatives_of_lax(r, padding, kernels, monkeypatch):
+    monkeypatch.setenv("JFED_KERNELS", kernels)
     x, kernel = (
         jax.random.normal(jax.random.key(0), (2, 7, 6, 32)),
         jax.random.normal(jax.random.key(1), (r, r, 32, 32)),

@@ -1,0 +1,122 @@
+"""Every classifier gives the input of its head with its logits, and says which parameters are the head."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import tiny
+from flax import linen, nnx
+
+from jfed import models, tree
+from jfed.run import _cell
+
+KEY = jax.random.key(0)
+IMAGES = np.random.default_rng(0).uniform(size=(3, 16, 16, 1)).astype(np.float32)
+TOKENS = np.random.default_rng(0).integers(0, 11, (3, 6))
+
+
+class Nnx(nnx.Module):
+    def __init__(self, rngs):
+        self.conv, self.norm = nnx.Conv(1, 4, (1, 1), rngs=rngs), nnx.BatchNorm(4, momentum=0.5, rngs=rngs)
+        self.top = nnx.Sequential(nnx.Linear(4, 6, rngs=rngs), nnx.relu, nnx.Linear(6, 5, rngs=rngs))
+
+    def __call__(self, x):
+        return nnx.jit(lambda top, x: top(x))(self.top, self.norm(self.conv(x)).mean((1, 2)))
+
+
+class Linen(linen.Module):
+    @linen.compact
+    def __call__(self, x, train):
+        x = linen.BatchNorm(not train, momentum=0.5)(linen.Conv(4, (1, 1))(x)).mean((1, 2))
+        return linen.Dense(5, name="fc")(linen.relu(linen.Dense(6, name="fc1")(x)))
+
+
+# The model, its inputs, and the path of its head, which is a dense layer.
+CLASSIFIERS = {
+    "mlp": (models.mlp(256, *[3] * 10, 5), IMAGES, "dense_10"),
+    "nnx": (models.from_nnx(Nnx, head="top.layers.2"), IMAGES, "top/layers/2"),
+    "linen": (models.from_linen(Linen(), IMAGES, head="fc"), IMAGES, "params/fc"),
+    "tff_cnn": (models.tff_cnn((16, 16, 1)), IMAGES, "head"),
+    "chain": (models.chain(models.mlp(256, 4), models.mlp(4, 3, 2)), IMAGES, "1/dense_1"),
+}
+MORE = {
+    "logistic_regression": (models.logistic_regression(256, 5), IMAGES, "dense_0"),
+    "lenet_gn": (models.lenet_gn((16, 16, 1)), IMAGES, "mlp/dense_1"),
+    "resnet20": (models.resnet20((16, 16, 1), norm="batch"), IMAGES, "head"),
+    "vgg11": (models.vgg11((16, 16, 1)), IMAGES, "head"),
+    "lenet5": (models.lenet5((16, 16, 1)), IMAGES, "head"),
+    "char_gru": (models.char_gru(11, embedding=3, hidden=4), TOKENS, "out"),
+    "transformer": (models.transformer(11, width=8, layers=1, heads=2, context=9, dropout=0.5), TOKENS, "out"),
+}
+
+
+def drawn(model):
+    rng = np.random.default_rng(1)
+    return jax.tree.map(lambda x: rng.normal(0.1, 0.3, x.shape).astype(x.dtype), jax.eval_shape(model.init, KEY))
+
+
+def assert_head_reads_features(model, params, x, head):
+    (features, logits), applied = jax.jit(lambda *args: (model.features_and_logits(*args), model.apply(*args)))(
+        params, x, KEY
+    )
+    arrays = tree.by_path(params)
+    assert set(filter(model.is_head, arrays)) == {f"{head}/kernel", f"{head}/bias"}
+    tiny.assert_same_logits(logits, np.asarray(applied), 1e-6)
+    tiny.assert_same_logits(
+        logits, np.asarray(features) @ arrays[f"{head}/kernel"] + np.asarray(arrays[f"{head}/bias"])
+    )
+
+
+@pytest.mark.parametrize("name", [*CLASSIFIERS, *(pytest.param(name, marks=pytest.mark.slow) for name in MORE)])
+def test_the_logits_are_those_of_apply_and_those_of_the_head_on_the_features(name):
+    model, x, head = (CLASSIFIERS | MORE)[name]
+    assert len(model) == 2  # still a pair
+    assert_head_reads_features(model, drawn(model), x, head)
+
+
+def test_a_pretrained_model_and_adapters_of_it_have_a_head_too():
+    (model, params), (x, _) = tiny.load("vit", classes=4), tiny.expected("vit")
+    assert_head_reads_features(model, jax.tree.map(np.asarray, params), x, "head/out")
+    both = models.together(a=models.lora(model, params, rank=1, trains=()), b=models.only(model, params, "head"))
+    assert_head_reads_features(both, tiny.trained(both), x, "b/head/out")
+
+
+@pytest.mark.parametrize("name", ["nnx", "linen"])
+def test_a_loss_on_the_features_alone_updates_running_statistics_once_without_padding_rows(name):
+    model, x, _ = CLASSIFIERS[name]
+    params, padded = drawn(model), np.concatenate([x, 9 * x[:1]])
+    by_features = jax.grad(lambda p: model.features_and_logits(p, padded, KEY, jnp.arange(4) < 3)[0].sum())
+    by_logits = jax.grad(lambda p: model.apply(p, x, KEY).sum())
+    found, wanted = (tree.by_path(jax.jit(gradient)(params)) for gradient in (by_features, by_logits))
+    for path in (path for path in wanted if "mean" in path or "var" in path):
+        assert np.all(wanted[path])
+        np.testing.assert_allclose(found[path], wanted[path], rtol=1e-5)
+
+
+def test_a_model_without_a_head_and_a_head_that_is_none_are_refused_with_the_fix():
+    with pytest.raises(ValueError, match=r"from_nnx\(make, head='fc'\)"):
+        models.from_nnx(Nnx).is_head("top/layers/2/bias")
+    with pytest.raises(ValueError, match=r"from_nnx\(head='fc'\).*one of conv, norm, top"):
+        models.from_nnx(Nnx, head="fc")
+    with pytest.raises(ValueError, match="top/layers.*did not call it"):
+        model = models.from_nnx(Nnx, head="top/layers")
+        jax.eval_shape(model.features_and_logits, drawn(model), IMAGES)
+
+
+def test_compare_takes_the_released_models_for_the_same_as_before():
+    released = {
+        "two_nn": models.two_nn(),
+        "lenet_gn": models.lenet_gn(),
+        "char_gru": models.char_gru(11),
+        "transformer": models.transformer(11, width=8, layers=1, heads=2, context=9),
+        "chain": models.chain(models.mlp(3, 4), models.mlp(4, 2)),
+        "linen": models.from_linen(linen.Sequential([linen.Conv(2, (1, 1)), linen.BatchNorm(False)]), IMAGES),
+    }
+    assert {name: _cell.described(model.apply) for name, model in released.items()} == {
+        "two_nn": "apply_fn 8ca9a524",
+        "lenet_gn": "apply_fn 5fa9e739",
+        "char_gru": "apply_fn 25bb8930",
+        "transformer": "apply 7f83d351",
+        "chain": "<lambda> ac4c2104",
+        "linen": "apply_and_measure_fn 44944f75",
+    }
