@@ -2,6 +2,7 @@
 
 Claim: on one machine's CPU, a round of FedAvg takes less time in jfed, with its defaults, than in FedJAX, pfl-research,
 BlazeFL and Flower for most tasks, with clients of one size and of many. jfed compiles nothing after its first round.
+ResNets, also as plain flax modules, train faster than in PyTorch.
 
 Command: python benchmarks/simulation.py  # hours on two cores, half an hour with --tasks 2nn logreg lstm --slow 4
 
@@ -27,10 +28,14 @@ from jfed import report
 sys.path.insert(0, str(Path(__file__).parent / "peers"))
 import process as processes
 import tasks
+from protocol import RESNETS
 
 CORES = 2
 REFERENCE = "jfed"
+OTHER = "jfed, other checkout"
 SIZES = ("even", "heavy")
+ALL = tuple(tasks.TASKS)
+SMALL = tuple(name for name in ALL if name not in RESNETS)
 
 
 class Row(NamedTuple):
@@ -39,12 +44,15 @@ class Row(NamedTuple):
     script: str
     variant: str = ""
     environment: str | None = None  # None is this interpreter
-    tasks: tuple[str, ...] = tuple(tasks.TASKS)
+    tasks: tuple[str, ...] = SMALL
 
 
 ROWS = {
-    REFERENCE: Row("kit", "default"),
-    "jfed, by hand": Row("kit", "by hand"),
+    REFERENCE: Row("kit", "default", None, ALL),
+    "jfed, by hand": Row("kit", "by hand", None, ALL),
+    "jfed, NNX": Row("kit", "nnx", None, tuple(RESNETS)),
+    "jfed, Linen": Row("kit", "linen", None, tuple(RESNETS)),
+    OTHER: Row("kit", "default", None, ALL),
     "FedJAX": Row("fedjax_peer", "jit", "fedjax"),
     "FedJAX, pmap": Row("fedjax_peer", "pmap", "fedjax"),
     "pfl, 1 process": Row("pfl_peer", "1", "pfl"),
@@ -53,14 +61,15 @@ ROWS = {
     "Flower, as its tutorial": Row("flower_peer", "tutorial", "flower"),
     "PyTorch loop, 1 thread": Row("torch_loop", "1", "torch"),
     "PyTorch loop, 2 threads": Row("torch_loop", "2", "torch"),
-    "PyTorch, clients on 2 threads": Row("torch_threads", "pool", "torch"),
+    "PyTorch, clients on 2 threads": Row("torch_threads", "pool", "torch", ALL),
     "BlazeFL": Row("torch_threads", "blazefl", "torch"),
     "PyTorch vmap": Row("torch_vmap", "", "torch"),
     "JAX scan": Row("jax_scan", "plain"),
     "JAX scan, best": Row("jax_scan", "best", None, ("cnn",)),
     "JAX vmap": Row("jax_vmap"),
 }
-SMOKE_ROWS = ("jfed", "jfed, by hand", "JAX scan", "JAX scan, best", "JAX vmap")
+COLUMNS = ("best", "median", "median / jfed's", "first", "with imports", "peak memory", "loss")
+SMOKE_ROWS = ("jfed", "jfed, by hand", "jfed, NNX", "jfed, Linen", "JAX scan", "JAX scan, best", "JAX vmap")
 
 
 def measure(name: str, kind: str, options: argparse.Namespace) -> dict[str, dict]:
@@ -71,7 +80,8 @@ def measure(name: str, kind: str, options: argparse.Namespace) -> dict[str, dict
     averaged with weights by examples. While one peer trains, a signal stops the others.
 
     Returns:
-      For each row `first`, the seconds of the first round, and `seconds`, those of all later ones. Peers that finished
+      For each row `starting`, the seconds until its process had its packages and arrays, `first`, those of the first
+      round, `seconds`, those of all later ones, and `peak`, the most bytes that its process held. Peers that finished
       add `rounds`, `loss`, `reference_loss` (jfed's after as many rounds) and `differs`, jfed also `compiled_later`,
       `initial_loss` and `losses`. Peers that failed have an `error`.
     """
@@ -84,12 +94,16 @@ def measure(name: str, kind: str, options: argparse.Namespace) -> dict[str, dict
             folder = Path(scratch) / str(len(found))
             found[row] = {"seconds": []}
             script, variant, environment, _ = ROWS[row]
+            where = {"venvs": options.venvs} | ({"checkout": options.other} if row == OTHER else {})
             running[row] = processes.start(
-                script, environment, spec | {"variant": variant}, folder, venvs=options.venvs, patience=options.patience
+                script, environment, spec | {"variant": variant}, folder, patience=options.patience, **where
             )
+            found[row]["starting"] = running[row].starting
 
         def train(row: str, done: int) -> None:
-            seconds = processes.ask(running[row], "round")["seconds"]
+            answer = processes.ask(running[row], "round")
+            seconds = answer["seconds"]
+            found[row]["peak"] = answer.get("peak")
             if done == 1:
                 found[row]["first"] = seconds
             else:
@@ -161,7 +175,7 @@ def shown(found: dict[str, dict]) -> list[Mapping[str, Any]]:
     base = statistics.median(found.get(REFERENCE, {}).get("seconds") or [float("nan")])
     rows: list[Mapping[str, Any]] = []
     for row, result in found.items():
-        line = {"peer": row} | dict.fromkeys(("best", "median", "median / jfed's", "first", "loss"), "–")
+        line = {"peer": row} | dict.fromkeys(COLUMNS, "–")
         if result["seconds"]:
             median = statistics.median(result["seconds"])
             line |= {
@@ -169,6 +183,8 @@ def shown(found: dict[str, dict]) -> list[Mapping[str, Any]]:
                 "median": report.human_seconds(median),
                 "median / jfed's": f"{median / base:.2f}",
                 "first": report.human_seconds(result["first"]),
+                "with imports": report.human_seconds(result["starting"] + result["first"]),
+                "peak memory": report.human_bytes(result["peak"]) if result["peak"] else "–",
                 "loss": f"{result.get('loss', float('nan')):.4f}",
             }
         notes = [
@@ -213,6 +229,7 @@ def main() -> None:
         default=Path(__file__).parents[1] / ".venv-peers",
         help="folder of the peers' environments",
     )
+    parser.add_argument("--other", type=Path, help="another checkout of jfed, to take turns with this one")
     parser.add_argument("--patience", type=float, default=900, help="seconds until a peer counts as hung")
     parser.add_argument("--slow", type=float, default=30, help="a peer whose rounds take more seconds is timed twice")
     parser.add_argument("--out", type=Path, help="JSON file for the raw numbers")
@@ -222,6 +239,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.smoke:
         options.repeats, options.peers = 2, [row for row in options.peers if row in SMOKE_ROWS]
+    options.peers = [row for row in options.peers if row != OTHER] + ([OTHER] if options.other else [])
     if hasattr(os, "sched_setaffinity"):  # so that peers see a machine with `CORES` cores
         os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that stopped peers do not outlive this process

@@ -29,6 +29,13 @@ def test_peers_of_a_round_agree(tmp_path):
     assert found["jfed"]["compiled_later"] == 0
 
 
+def test_a_resnet_of_jfed_and_plain_flax_modules_agree(tmp_path):
+    smoke("simulation.py", "--tasks", "resnet20", "--sizes", "even", "--out", tmp_path / "found.json")
+    (found,) = json.loads((tmp_path / "found.json").read_text()).values()
+    losses = [found[row]["loss"] for row in ("jfed", "jfed, by hand", "jfed, NNX", "jfed, Linen")]
+    assert losses == pytest.approx([found["jfed"]["losses"][-1]] * 4, rel=1e-3)
+
+
 def test_devices_and_processes_end_at_one_loss():
     *_, one, two, two_processes = smoke("scaling.py").splitlines()
     assert one.split()[-1] == two.split()[-1] == two_processes.split()[-1]

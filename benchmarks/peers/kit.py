@@ -2,19 +2,20 @@
 
 Variant "default" is a plain script, which gives no client map. Variant "by hand" is the fastest setting found for the
 task: clients are assigned to one CPU device for each core, except for small models whose clients all take equally many
-steps, which train in parallel without a schedule.
+steps, which train in parallel without a schedule. Variants "nnx" and "linen" are the default with a ResNet that is a
+plain flax module.
 """
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from protocol import Job, Peer, mean_over, serve
+from protocol import RESNETS, Job, Peer, mean_over, serve
 
-from jfed import algorithms, clients, core, local, mesh, models, run, sampling
+from jfed import algorithms, clients, core, local, mesh, models, run, sampling, tree
 from jfed.core import Tree
 
-# Clients training at once on each device.
+# Clients training at once on each device; one for the ResNets.
 WIDTH = {
     "cpu": {"2nn": 1, "cnn": 1, "lstm": 1, "gru": 1, "logreg": 16},
     "gpu": {"2nn": 64, "cnn": 64, "lstm": 64, "gru": 64, "logreg": 1024},
@@ -28,21 +29,22 @@ def build(job: Job) -> Peer:
     if by_hand and not alike:
         jax.config.update("jax_num_cpu_devices", job.cores)
     model = model_of(job)
+    first = filled(model, job.params) if job.task in RESNETS else tree_of(job.params)
     loss = models.cross_entropy(model)
     work = local.sgd(loss, optax.sgd(job.learning_rate), batch_size=job.batch_size)
-    client_map = clients.vectorised() if alike else clients.lanes(WIDTH[jax.default_backend()][job.task])
+    client_map = clients.vectorised() if alike else clients.lanes(WIDTH[jax.default_backend()].get(job.task, 1))
     devices = mesh.make() if by_hand else None
     if by_hand and devices.size > 1:
         client_map = clients.sharded(devices, client_map)
     fedavg = algorithms.fedavg(work, client_map=client_map if by_hand else None)
 
-    def place(tree: Tree) -> Tree:
-        return mesh.replicate(tree, devices) if by_hand else jax.tree.map(jnp.asarray, tree)
+    def place(arrays: Tree) -> Tree:
+        return mesh.replicate(arrays, devices) if by_hand else jax.tree.map(jnp.asarray, arrays)
 
     sampler = sampling.schedule(job.cohorts, steps=work.steps)
     population = core.Population({"x": job.x, "y": job.y}, job.start, job.size)
     population, key = place(population), place(jax.random.key(0))
-    now = {"round": 0, "state": place(fedavg.init(tree_of(job.params)))}
+    now = {"round": 0, "state": place(fedavg.init(first))}
     compiled: list[int] = []  # the round during which each program was compiled
     jax.monitoring.register_event_duration_secs_listener(
         lambda event, *_, **__: compiled.append(now["round"]) if "backend_compile" in event else None
@@ -66,13 +68,15 @@ def build(job: Job) -> Peer:
         return value
 
     def report() -> dict:
-        return {"compiled_later": sum(r > 0 for r in compiled), "initial_loss": loss_of(tree_of(job.params))}
+        return {"compiled_later": sum(r > 0 for r in compiled), "initial_loss": loss_of(first)}
 
     return Peer(one_round, total_loss, report)
 
 
 def model_of(job: Job) -> models.Model:
     """The task's model from `jfed.models`, or written here if there is none."""
+    if job.task in RESNETS:
+        return resnet_of(job)
     if job.task == "2nn":
         return models.two_nn()
     if job.task == "logreg":
@@ -101,16 +105,31 @@ def model_of(job: Job) -> models.Model:
     return models.from_pair(lambda key: tree_of(job.params), apply)
 
 
+def resnet_of(job: Job) -> models.Model:
+    """The ResNet of jfed, or that of flax which the variant names."""
+    net = RESNETS[job.task]
+    if job.variant not in ("nnx", "linen"):
+        return models.resnet(net.depth, norm=net.norm)
+    import flax_resnets  # only here, since the others do not load flax
+
+    if job.variant == "nnx":
+        return models.from_nnx(lambda rngs: flax_resnets.NnxResNet(net, rngs))
+    return models.from_linen(flax_resnets.LinenResNet(net), np.asarray(job.x[:1]))
+
+
+def filled(model: models.Model, params: dict[str, np.ndarray]) -> Tree:
+    """The given parameters and running statistics in the structure of a model's."""
+
+    def at(path: tuple, _: jax.ShapeDtypeStruct) -> jax.Array:
+        names = [name for name in tree.name_of(path).split("/") if name not in ("params", "batch_stats", "value")]
+        return jax.device_put(np.asarray(params["/".join(names)]))
+
+    return jax.tree.map_with_path(at, jax.eval_shape(model.init, jax.random.key(0)))
+
+
 def tree_of(params: dict[str, np.ndarray]) -> dict:
     """Nests parameters as `jfed.models` does."""
-    tree: dict = {}
-    for path, value in params.items():
-        *parents, name = path.split("/")
-        at = tree
-        for parent in parents:
-            at = at.setdefault(parent, {})
-        at[name] = jnp.asarray(value)
-    return tree
+    return tree.nested({path: jnp.asarray(value) for path, value in params.items()})
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import selectors
 import signal
 import subprocess
 import sys
+import time
 import venv
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,7 +25,6 @@ ENVIRONMENTS = {
 """The packages that pip installs into each environment."""
 
 SETTINGS = {
-    "PYTHONPATH": str(HERE.parents[1]),
     # Threads that spin while they wait take cores from working ones.
     "OMP_WAIT_POLICY": "passive",
     "FLWR_TELEMETRY_ENABLED": "0",
@@ -42,9 +42,19 @@ class Process(NamedTuple):
     popen: subprocess.Popen
     log: Path  # its stderr
     patience: float  # seconds it may be silent
+    starting: float = 0.0  # seconds that it took to import its packages and to open the arrays
 
 
-def start(script: str, environment: str | None, spec: dict[str, Any], folder: Path, *, venvs: Path, patience: float):
+def start(
+    script: str,
+    environment: str | None,
+    spec: dict[str, Any],
+    folder: Path,
+    *,
+    venvs: Path,
+    patience: float,
+    checkout: Path = HERE.parents[1],
+):
     """Starts `peers/<script>.py` and waits until it has its arrays.
 
     Args:
@@ -54,6 +64,7 @@ def start(script: str, environment: str | None, spec: dict[str, Any], folder: Pa
       folder: for its files; must not exist.
       venvs: folder of the environments, which are made if they are missing.
       patience: seconds until a silent peer counts as hung.
+      checkout: from which the peer imports jfed. Its cache is empty.
 
     Returns:
       A `Process`.
@@ -64,20 +75,21 @@ def start(script: str, environment: str | None, spec: dict[str, Any], folder: Pa
     python = _python_of(environment, venvs)
     folder.mkdir()
     (folder / "spec.json").write_text(json.dumps(spec))
+    began = time.perf_counter()
     with open(folder / "stderr.txt", "w") as log:
         popen = subprocess.Popen(
             [str(python), str(HERE / f"{script}.py"), str(folder / "spec.json")],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
-            env=os.environ | SETTINGS,
+            env=os.environ | SETTINGS | {"PYTHONPATH": str(checkout.absolute()), "JFED_CACHE": str(folder / "cache")},
             text=True,
             cwd=folder,
             start_new_session=True,
         )
     process = Process(popen, folder / "stderr.txt", patience)
     _receive(process)
-    return process
+    return process._replace(starting=time.perf_counter() - began)
 
 
 def ask(process: Process, command: str) -> dict:

@@ -3,7 +3,7 @@
 The command line names a JSON file with the task's numbers and the folder of its arrays. Then commands and answers take
 one line each:
 
-    round     trains the next cohort; answered by `{"seconds"}`
+    round     trains the next cohort; answered by `{"seconds", "peak"}`, the latter the most bytes held so far
     loss      answered by `{"loss"}`, the mean cross-entropy of the global model over `EVALUATED` examples
     finish    as `loss`, and ends the peer
 
@@ -15,6 +15,7 @@ Notation: N clients, C clients in a cohort, E examples, S steps, B batch size, T
 
 import json
 import os
+import resource
 import sys
 import time
 from collections.abc import Callable
@@ -26,10 +27,28 @@ import numpy as np
 EVALUATED = 5000  # examples whose losses are compared
 
 
+class ResNet(NamedTuple):
+    """The model of a task for 32 x 32 x 3 images."""
+
+    depth: int
+    norm: str  # "group", with two groups, or "batch"
+    widths: tuple[int, ...]  # of the stages
+    blocks: int  # in each stage
+    pads: bool  # whether a shortcut that changes the shape pads with zeros, instead of a 1 x 1 convolution
+
+
+RESNETS = {
+    "resnet20": ResNet(20, "group", (16, 32, 64), 3, pads=True),
+    "resnet20_bn": ResNet(20, "batch", (16, 32, 64), 3, pads=True),
+    "resnet18": ResNet(18, "group", (64, 128, 256, 512), 2, pads=False),
+    "resnet18_bn": ResNet(18, "batch", (64, 128, 256, 512), 2, pads=False),
+}
+
+
 class Job(NamedTuple):
     """A task in the form that all peers receive."""
 
-    task: str  # 2nn, cnn, lstm, gru or logreg
+    task: str  # 2nn, cnn, lstm, gru, logreg, or a key of `RESNETS`
     variant: str  # one of the peer's own variants
     pooling: str  # "own" or "reshape"
     batch_size: int
@@ -87,12 +106,18 @@ def serve(build: Callable[[Job], Peer]) -> None:
             began = time.perf_counter()
             peer = peer or build(job)
             peer.round(job.cohorts[done])
-            send({"seconds": time.perf_counter() - began})
+            send({"seconds": time.perf_counter() - began, "peak": _peak_memory()})
             done += 1
         else:
             send({"loss": peer.loss()} | (peer.report() if command == "finish" else {}))
             if command == "finish":
                 return
+
+
+def _peak_memory() -> int:
+    if sys.platform == "linux":  # where `ru_maxrss` starts at the peak of the parent process
+        return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 def padded(job: Job, ids: np.ndarray, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -113,8 +138,9 @@ def padded(job: Job, ids: np.ndarray, rng: np.random.Generator) -> tuple[np.ndar
     return rows.reshape(shape).astype(np.int32), real.reshape(shape), (-(-size // batch)).astype(np.int32)
 
 
-def mean_over(job: Job, losses: Callable[[np.ndarray, np.ndarray], np.ndarray], chunk: int = 500) -> float:
+def mean_over(job: Job, losses: Callable[[np.ndarray, np.ndarray], np.ndarray]) -> float:
     """The mean of `losses(x, y)`, [B], over `EVALUATED` evenly spaced examples, or over all if there are fewer."""
+    chunk = job.batch_size if job.task in RESNETS else 500  # so that training, not evaluation, sets the peak of memory
     rows = np.linspace(0, len(job.x) - 1, min(EVALUATED, len(job.x))).astype(int)
     parts = [rows[i : i + chunk] for i in range(0, len(rows), chunk)]
     return sum(float(np.sum(losses(job.x[part], job.y[part]), dtype=np.float64)) for part in parts) / len(rows)

@@ -1,4 +1,4 @@
-"""The five tasks as arrays: examples, clients, cohorts and initial models.
+"""The tasks as arrays: examples, clients, cohorts and initial models.
 
 Images are smooth random fields with the labels of a random linear teacher, so that losses fall; the text is the
 Shakespeare that comes with jfed, with a client for each role. Each task has clients of one size ("even") and of
@@ -10,9 +10,11 @@ Notation: N clients, C clients in a cohort, E examples, T rounds.
 from collections.abc import Callable
 from typing import NamedTuple
 
+import jax
 import numpy as np
+from protocol import RESNETS
 
-from jfed import data
+from jfed import data, models, tree
 
 
 class Task(NamedTuple):
@@ -39,7 +41,7 @@ def arrays(name: str, kind: str, rounds: int, *, small: bool = False, seed: int 
       seed: of all random numbers.
     """
     task, rng = TASKS[name], np.random.default_rng(seed)
-    count = task.clients // 20 if small else task.clients
+    count = max(2, task.clients // 20) if small else task.clients
     cohort = max(2, task.cohort // 20) if small else task.cohort
     if task.examples is roles:
         examples, size = roles(count, task.mean, kind, rng)
@@ -141,10 +143,23 @@ def recurrent(rng: np.random.Generator, gates: int) -> dict[str, np.ndarray]:
     }
 
 
+def resnet(name: str) -> Callable:
+    """The initial parameters and running statistics of one of `RESNETS`, as jfed draws them."""
+
+    def make(rng: np.random.Generator) -> dict[str, np.ndarray]:
+        model = models.resnet(RESNETS[name].depth, norm=RESNETS[name].norm)
+        params = tree.by_path(model.init(jax.random.key(rng.integers(2**31))))
+        return {path.removesuffix("/value"): np.asarray(x) for path, x in params.items()}
+
+    return make
+
+
 TASKS = {
     "2nn": Task(1000, 100, 50, 0.1, flat(images(28, 7, 1)), two_nn),
     "cnn": Task(1000, 50, 50, 0.1, images(32, 4, 3), cnn, tolerance=0.3),  # as much as another round changes it
     "lstm": Task(400, 10, 20, 0.5, roles, lambda rng: recurrent(rng, 4)),
     "gru": Task(400, 10, 20, 0.5, roles, lambda rng: recurrent(rng, 3)),
     "logreg": Task(10_000, 10, 1000, 0.1, vectors(60), lambda rng: dense(rng, "dense_0", 60, 10)),
+    **{name: Task(10, 100, 10, 0.01, images(32, 4, 3), resnet(name), 50, 0.3) for name in ("resnet20", "resnet20_bn")},
+    **{name: Task(4, 100, 4, 0.01, images(32, 4, 3), resnet(name), 50, 0.3) for name in ("resnet18", "resnet18_bn")},
 }

@@ -1,13 +1,14 @@
-"""The five models in PyTorch, and one client's training as one would write it by hand.
+"""The models in PyTorch, and one client's training as one would write it by hand.
 
 Notation: B batch size, T time steps.
 """
 
 import functools
+from collections import OrderedDict
 
 import numpy as np
 import torch
-from protocol import Job, load, mean_over
+from protocol import RESNETS, Job, ResNet, load, mean_over
 from torch import nn
 from torch.nn import functional as F
 
@@ -62,9 +63,59 @@ class Recurrent(nn.Module):
         return self.out(self.rnn(self.embed(x))[0])
 
 
+class Block(nn.Module):
+    """Two convolutions with their norms, and a shortcut."""
+
+    def __init__(self, net: ResNet, inputs: int, outputs: int):
+        super().__init__()
+        stride = 1 if inputs == outputs else 2
+        self.unit_0, self.unit_1 = unit(net, inputs, outputs, 3, stride), unit(net, outputs, outputs, 3, 1)
+        self.shortcut = unit(net, inputs, outputs, 1, 2) if stride > 1 and not net.pads else None
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """[B, inputs, H, W] -> [B, outputs, H', W']."""
+        y = self.unit_1(self.unit_0(x).relu_())
+        if self.shortcut is not None:
+            x = self.shortcut(x)
+        elif x.shape != y.shape:
+            x = F.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, y.shape[1] // 4, y.shape[1] // 4))
+        return y.add_(x).relu_()
+
+
+def unit(net: ResNet, inputs: int, outputs: int, side: int, stride: int) -> nn.Module:
+    """A convolution and its norm."""
+    conv = nn.Conv2d(inputs, outputs, side, stride, side // 2, bias=False)
+    norm = nn.BatchNorm2d(outputs) if net.norm == "batch" else nn.GroupNorm(2, outputs)
+    return nn.Sequential(OrderedDict(conv=conv, norm=norm))
+
+
+def resnet(net: ResNet, params: dict[str, torch.Tensor]) -> nn.Module:
+    """A ResNet, channels last, with the given parameters and running statistics."""
+    layers = OrderedDict(stem=unit(net, 3, net.widths[0], 3, 1), relu=nn.ReLU(inplace=True))
+    for stage, width in enumerate(net.widths):
+        inputs = [net.widths[max(stage - 1, 0)]] + [width] * (net.blocks - 1)
+        blocks = OrderedDict((f"block_{i}", Block(net, given, width)) for i, given in enumerate(inputs))
+        layers[f"stage_{stage}"] = nn.Sequential(blocks)
+    layers |= {"mean": nn.AdaptiveAvgPool2d(1), "flat": nn.Flatten(), "head": nn.Linear(net.widths[-1], 10)}
+    model = nn.Sequential(layers).to(params["head/bias"].dtype)
+    names = {"kernel": "weight", "scale": "weight", "bias": "bias", "mean": "running_mean", "var": "running_var"}
+    state = model.state_dict()
+    for path, x in params.items():
+        *layer, leaf = path.split("/")
+        state[".".join([*layer, names[leaf]])].copy_(x.permute(3, 2, 0, 1) if x.ndim == 4 else x.t())
+    return model.to(DEVICE, memory_format=torch.channels_last)
+
+
+def averaged(model: nn.Module) -> list[torch.Tensor]:
+    """The trained parameters and the running statistics."""
+    return [p for p in model.parameters() if p.requires_grad] + [x for x in model.buffers() if x.is_floating_point()]
+
+
 def model_of(job: Job) -> nn.Module:
     """The task's model with the job's initial parameters."""
     p = {name: torch.from_numpy(value) for name, value in job.params.items()}
+    if job.task in RESNETS:
+        return resnet(RESNETS[job.task], p)
     dense = sorted(name.split("/")[0] for name in p if name.startswith("dense") and name.endswith("kernel"))
     if job.task in ("lstm", "gru"):
         (symbols, embedding), hidden = p["embed/embedding"].shape, p["layer_0/recurrent"].shape[0]
@@ -98,8 +149,10 @@ def model_of(job: Job) -> nn.Module:
 
 
 def examples_of(job: Job) -> tuple[torch.Tensor, torch.Tensor]:
-    """All examples in PyTorch's layout: channels first, labels int64."""
+    """All examples in PyTorch's layout: channels first, labels int64. For ResNets, memory stays channels last."""
     x, y = torch.from_numpy(job.x), torch.from_numpy(job.y).long()
+    if job.task in RESNETS:
+        return x.permute(0, 3, 1, 2).to(DEVICE), y.to(DEVICE)
     x = x.permute(0, 3, 1, 2).contiguous() if x.ndim == 4 else x if x.is_floating_point() else x.long()
     return x.to(DEVICE), y.to(DEVICE)
 
@@ -121,7 +174,10 @@ def total_loss(job: Job, model: nn.Module) -> float:
         x, y = examples_of(part)
         return losses(model(x), y).cpu().numpy()
 
-    return mean_over(job, of)
+    model.eval()
+    loss = mean_over(job, of)
+    model.train()
+    return loss
 
 
 class Client:

@@ -5,6 +5,7 @@ Variant "pool" is written by hand. Variant "blazefl" is BlazeFL (Azuma and Nishi
 """
 
 import copy
+import functools
 import queue
 import threading
 from collections.abc import Callable
@@ -13,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import torch
 from protocol import Job, Peer, serve
-from torch_models import Client, synchronize, total_loss
+from torch_models import Client, averaged, synchronize, total_loss
 
 
 def build(job: Job) -> Peer:
@@ -39,23 +40,25 @@ def another(client: Client) -> Client:
 def by_hand(job: Job, server: Client, free: queue.SimpleQueue) -> Callable[[np.ndarray], None]:
     """Threads train the clients of a cohort, longest first, and add their models to a sum."""
     threads, lock = ThreadPoolExecutor(job.cores), threading.Lock()
+    at_server = averaged(server.model)
+    at_client = functools.cache(lambda client: averaged(client.model))
 
     def one_round(ids: np.ndarray) -> None:
-        total = [torch.zeros_like(p) for p in server.trained]
+        total = [torch.zeros_like(p) for p in at_server]
         whole = int(job.size[ids].sum())
 
         def train(i: int) -> None:
             client = free.get()
             with torch.no_grad():
-                torch._foreach_copy_(client.trained, server.trained)
+                torch._foreach_copy_(at_client(client), at_server)
             client.train(i)
             with lock, torch.no_grad():
-                torch._foreach_add_(total, client.trained, alpha=int(job.size[i]) / whole)
+                torch._foreach_add_(total, at_client(client), alpha=int(job.size[i]) / whole)
             free.put(client)
 
         list(threads.map(train, ids[np.argsort(-job.size[ids], kind="stable")]))
         with torch.no_grad():
-            torch._foreach_copy_(server.trained, total)
+            torch._foreach_copy_(at_server, total)
         synchronize()
 
     return one_round
