@@ -74,14 +74,20 @@ def listing(root: Path, layout: str | None, asked: Parts) -> Listing:
     train, test = ([file for file in labelled if name(file, "part") == part] for part in parts)
     classes, clients = (_numbered({name(file, level) for file in train + test}) for level in ("class", "client"))
 
+    if layout is None and len(classes) == 1:
+        raise ValueError(
+            f"{root}: its only class would be {next(iter(classes))!r}; name the folder with a folder for each class, "
+            f"or give layout={'/'.join(levels)!r} if there is one class."
+        )
+    if test and {name(file, "class") for file in train}.isdisjoint(name(file, "class") for file in test):
+        notes.append(f"no class of {parts.test!r} is in {parts.train!r}; name their folders alike if they are the same")
+
+    def example(file: _File) -> Example:
+        picture = _pixels.Picture(str(file.path), file.path)
+        return Example(picture, classes[name(file, "class")], clients[name(file, "client")])
+
     def examples(part: list[_File]) -> list[Example]:
-        found = [
-            Example(
-                _pixels.Picture(str(file.path), file.path), classes[name(file, "class")], clients[name(file, "client")]
-            )
-            for file in part
-        ]
-        return sorted(found, key=lambda example: (example.client, example.label))
+        return sorted(map(example, part), key=lambda one: (one.client, one.label))
 
     return Listing(examples(train), examples(test), list(classes), list(clients) if "client" in levels else [], notes)
 

@@ -18,7 +18,7 @@ from jfed.data._listing import Example, Listing, Parts
 MOST_CLASSES = 1_000_000
 
 _SHARD = re.compile(r"(?P<part>.+)-(?P<number>\d+)-of-(?P<count>\d+)(-\w+)?")
-_ROWS_A_BATCH = 256  # pyarrow cannot hold more than 2 GiB of a nested column in one batch
+_ROWS_A_BATCH = 32  # pyarrow cannot hold more than 2 GiB of a nested column in one batch
 
 
 class Columns(NamedTuple):
@@ -41,7 +41,7 @@ class _Shard(NamedTuple):
 
 def files_in(folder: Path) -> list[Path]:
     """Lists the Parquet files with images in a folder and in its subfolders."""
-    found = sorted(path for pattern in ("*.parquet", "*/*.parquet") for path in folder.glob(pattern))
+    found = sorted(path for pattern in ("*.parquet", "*/*.parquet", "*/*/*.parquet") for path in folder.glob(pattern))
     visible = [path for path in found if not any(name.startswith(".") for name in path.relative_to(folder).parts)]
     # A folder of image files may have a table beside them.
     return [path for path in visible if path.stem != "metadata" and _image_columns(_schema(path))]
@@ -59,7 +59,7 @@ def listing(source: Path, files: Sequence[Path], columns: Columns, asked: Parts)
     Returns:
       Examples in the order of their clients, files and rows.
     """
-    paths = {"train": [source]} if source.is_file() else _by_part(source, files)
+    paths = {"train": [source]} if source.is_file() else _by_part(source, files, asked)
     shards = {part: [_shard(path, columns) for path in own] for part, own in paths.items()}
     labelled = {part for part, own in shards.items() if any(y is not None for shard in own for y in shard.labels)}
     if not labelled:
@@ -89,18 +89,22 @@ def listing(source: Path, files: Sequence[Path], columns: Columns, asked: Parts)
     return Listing(examples(train), examples(test), classes, clients, notes)
 
 
-def _by_part(source: Path, files: Sequence[Path]) -> dict[str, list[Path]]:
-    """Groups files by the part that their name or their folder has; files without one are the training part."""
+def _part(source: Path, path: Path) -> str:
+    """The name of a file's folder if that is a part, and else its own name without the number of a shard."""
+    if path.parent != source and _listing.is_part(path.parent.name):
+        return path.parent.name
+    shard = _SHARD.fullmatch(path.stem)
+    return shard["part"] if shard else re.sub(r"(?<=\D)[-_.]\d+$", "", path.stem)
+
+
+def _by_part(source: Path, files: Sequence[Path], asked: Parts) -> dict[str, list[Path]]:
+    """Groups files by part. If no name is that of a part, all files are the training part."""
     parts: dict[str, list[Path]] = {}
     for path in files:
-        shard = _SHARD.fullmatch(path.stem)
-        if path.parent != source and _listing.is_part(path.parent.name):
-            part = path.parent.name
-        elif shard:
-            part = shard["part"]
-        else:
-            part = re.sub(r"[-_.]*\d+$", "", path.stem) if _listing.is_part(path.stem) else "train"
-        parts.setdefault(part, []).append(path)
+        parts.setdefault(_part(source, path), []).append(path)
+    has_splits = len(parts) > 1 and any(_SHARD.fullmatch(path.stem) for path in files)
+    if asked == Parts() and not has_splits and not any(map(_listing.is_part, parts)):
+        parts = {"train": list(files)}
     for part, paths in parts.items():
         if len(folders := sorted({path.parent for path in paths})) > 1:
             raise ValueError(f"{source}: both {folders[0]} and {folders[1]} hold a part {part!r}; name one of them.")

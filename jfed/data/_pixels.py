@@ -9,9 +9,8 @@ Notation: E images of H rows, W columns and C channels.
 import contextlib
 import functools
 import io
+import itertools
 import math
-import sys
-import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -55,7 +54,7 @@ class Picture(NamedTuple):
     """An encoded image."""
 
     name: str  # for messages
-    content: Path | bytes | Callable[[], bytes]
+    content: Path | bytes
 
 
 class _Header(NamedTuple):
@@ -78,7 +77,7 @@ def decode(pictures: Sequence[Picture], side: int | None = None, channels: int |
     with warnings.catch_warnings():
         # Pillow warns of odd metadata and of large images, without their names. Damaged pixels raise errors.
         warnings.filterwarnings("ignore", module=r"PIL\.")
-        headers = in_threads("images opened", len(pictures), lambda i: _header(pictures[i]))
+        headers = _in_threads("images opened", len(pictures), lambda i: _header(pictures[i]))
         for picture, header in zip(pictures, headers, strict=True):
             if side is None and sorted(header.size) != sorted(headers[0].size):
                 raise _unequal(first, headers[0].size, picture, header.size)
@@ -93,7 +92,7 @@ def decode(pictures: Sequence[Picture], side: int | None = None, channels: int |
                 raise _unequal(first, (width, height), pictures[i], image.size)
             x[i] = np.asarray(image).reshape(x.shape[1:])
 
-        in_threads("images decoded", len(pictures), fill)
+        _in_threads("images decoded", len(pictures), fill)
     return x
 
 
@@ -138,35 +137,18 @@ def is_image(path: Path) -> bool:
         return False
 
 
-def in_threads(what: str, count: int, work: Callable[[int], Result]) -> list[Result]:
-    """Computes `work(i)` for each i below `count`, and reports the progress of long work on stderr.
-
-    Args:
-      what: the words after the numbers in a line of progress.
-      count: the number of calls.
-      work: if several calls raise an error, that of the smallest i is raised.
-
-    Returns:
-      The results in order.
-    """
+def _in_threads(what: str, count: int, work: Callable[[int], Result]) -> list[Result]:
+    """Lists `work(i)` for each i below `count`. If several calls raise an error, that of the smallest i is raised."""
 
     def task(start: int) -> list[Result]:
         return [work(i) for i in range(start, min(start + _IMAGES_A_TASK, count))]
 
-    results: list[Result] = []
-    began = reported = time.monotonic()
     pool = ThreadPoolExecutor(min(_machine.usable_cores(), _MOST_THREADS))
     try:
-        for some in pool.map(task, range(0, count, _IMAGES_A_TASK)):
-            results += some
-            now = time.monotonic()
-            if now - reported >= download.SECONDS_BETWEEN_LINES:
-                reported = now
-                left = (count - len(results)) * (now - began) / len(results)
-                print(f"  {len(results)} of {count} {what}, {left:.0f} s left", file=sys.stderr, flush=True)
+        results = itertools.chain.from_iterable(pool.map(task, range(0, count, _IMAGES_A_TASK)))
+        return list(download.with_progress(results, count, what))
     finally:
         pool.shutdown(cancel_futures=True)
-    return results
 
 
 @functools.cache
@@ -182,9 +164,11 @@ def _opened(picture: Picture) -> Iterator["Image"]:
     """Opens an image, and names it in every error that its use raises."""
     from PIL import Image
 
+    content = picture.content
     try:
-        content = picture.content() if callable(picture.content) else picture.content
-        with Image.open(io.BytesIO(content) if isinstance(content, bytes) else content, formats=_formats()) as image:
+        # Given a path, Pillow maps the file into memory, and then scrambles a TIFF that has an orientation.
+        file = io.BytesIO(content) if isinstance(content, bytes) else open(content, "rb")
+        with file, Image.open(file, formats=_formats()) as image:
             if image.width * image.height > MOST_PIXELS:
                 raise Image.DecompressionBombError
             yield image
@@ -226,7 +210,8 @@ def _in_bytes(image: "Image") -> "Image":
 
     if not image.mode.startswith(("I", "F")):
         return image
-    if not image.mode.startswith("I;16") and image.format != "PPM" or image.mode == "F":
+    is_16_bits = image.mode.startswith("I;16") or (image.mode, image.format) == ("I", "PPM")
+    if not is_16_bits:
         raise ValueError("its pixels are signed or have 32 bits, so that white is unknown; 8 and 16 bits are read")
     return Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
 

@@ -15,12 +15,14 @@ import time
 import urllib.request
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 SECONDS_BETWEEN_LINES = 10.0  # between two lines of progress
 _BLOCK = 1 << 16
+
+Item = TypeVar("Item")
 
 
 class Source(NamedTuple):
@@ -89,6 +91,26 @@ def _blocks(url: str) -> Iterator[bytes]:
                     print(line, file=sys.stderr, flush=True)
     except (OSError, http.client.HTTPException) as error:  # URLError and timeouts are OSErrors
         raise ConnectionError(f"{url}: cannot be fetched ({error}); try again later, or fetch it by hand.") from error
+
+
+def with_progress(items: Iterable[Item], count: int, what: str) -> Iterator[Item]:
+    """Reports on stderr how far a long loop has come, as a download does.
+
+    Args:
+      items: what the loop goes over.
+      count: their number.
+      what: the words after the numbers in a line, such as "images decoded".
+
+    Yields:
+      The items.
+    """
+    start = reported = time.monotonic()
+    for done, item in enumerate(items, 1):
+        yield item
+        now = time.monotonic()
+        if now - reported >= SECONDS_BETWEEN_LINES:
+            reported, left = now, (count - done) * (now - start) / done
+            print(f"  {done} of {count} {what}, {left:.0f} s left", file=sys.stderr, flush=True)
 
 
 def fetch_members(source: Source, folder: Path, wanted: Callable[[str], bool]) -> None:

@@ -13,7 +13,7 @@ Notation: E examples.
 
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -140,11 +140,30 @@ def read_h5(path: str | os.PathLike, *, features: Sequence[str] | None = None) -
       FileNotFoundError: if there is no such file.
       ValueError: if the file is not TFF's HDF5, is damaged, or points at other files.
     """
+    return h5_clients(_files.located(path), features, list, dict)
+
+
+def h5_clients(
+    path: Path,
+    features: Sequence[str] | None,
+    choose: Callable[[list[str]], list[str]],
+    convert: Callable[[dict[str, np.ndarray]], Mapping[str, Any]],
+) -> tuple[Population, list[str]]:
+    """Reads some clients of an HDF5 file, and converts each at once, so that the whole file is never in memory.
+
+    Args:
+      path: the file, as for `read_h5`.
+      features: those to read; None reads all.
+      choose: selects the clients to read from the sorted names of all.
+      convert: makes a client's examples of its features.
+
+    Returns:
+      `(population, names)`.
+    """
     try:
         import h5py
     except ImportError as error:
         raise ImportError('read_h5 needs h5py; install it with: pip install "jfed[h5]"') from error
-    path = _files.located(path)
     if not path.is_file():
         raise FileNotFoundError(f"read_h5({str(path)!r}): there is no such file.")
 
@@ -167,10 +186,10 @@ def read_h5(path: str | os.PathLike, *, features: Sequence[str] | None = None) -
         if "examples" not in file:
             raise ValueError(f"{path}: has no group `examples`; it is not TFF's HDF5.")
         examples = member(file, "examples", h5py.Group)
-        for name in sorted(examples):
+        for name in choose(sorted(examples)):
             group = member(examples, name, h5py.Group)
             keys = select(f"{path}: client {name!r}", dict.fromkeys(group), features)
-            yield name, {key: read(member(group, key, h5py.Dataset)) for key in keys}
+            yield name, convert({key: read(member(group, key, h5py.Dataset)) for key in keys})
 
     with _files.unpacked(path) as plain:
         left = plain.stat().st_size * MOST_EXPANSION

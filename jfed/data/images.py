@@ -72,7 +72,7 @@ def read_images(
     a test part without labels beside a validation part. A warning names any other images that are left out.
 
     **Limits.** An image may have 175 million pixels, and all images together 256 GiB. Both are checked before memory is
-    allocated for pixels. A read of more than ten seconds reports its progress on stderr.
+    allocated for pixels. For PFLlib the limit is 4 GiB a file. A long read reports its progress on stderr.
 
     Args:
       source: a folder, or a Parquet file. Parquet needs `pip install "jfed[tables]"`.

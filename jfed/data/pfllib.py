@@ -15,9 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from jfed import _files
+from jfed import _files, _validate
 from jfed.core import Population
-from jfed.data import _pickles, _pixels
+from jfed.data import _pickles, _pixels, download
 from jfed.data._columns import column
 from jfed.data.cifar import Split
 from jfed.data.population import from_clients
@@ -35,6 +35,7 @@ def read_pfllib(folder: str | os.PathLike) -> tuple[Population, Population | Non
 
     Args:
       folder: the folder of the set, such as dataset/Cifar10, with train/0.npz, train/1.npz, ... and the same in test.
+        If it has a config.json, only its `num_clients` are read; further files are left from an earlier generation.
 
     Returns:
       `(train, test)`, in both of which client i is that of i.npz; `test` is None without such files. `y` is int32 [E].
@@ -86,16 +87,17 @@ def read_bytes(folder: Path, side: int | None, channels: int | None) -> tuple[Po
 
 def _read(folder: Path, convert: Callable[[Path, np.ndarray], np.ndarray]) -> tuple[Population, Population | None]:
     in_train, in_test = _numbers(folder / "train"), _numbers(folder / "test")
-    count = max(in_train | in_test, default=0) + 1
+    count = _configured_clients(folder / "config.json") or max(in_train | in_test, default=0) + 1
 
     def part(name: str, numbers: set[int]) -> Population:
-        if len(numbers) < count:
-            missing = next(number for number in range(count) if number not in numbers)
+        missing = next((number for number in range(count) if number not in numbers), None)
+        if missing is not None:
             raise FileNotFoundError(
                 f"{folder / name}: has no {missing}.npz; name the folder that PFLlib generated, or generate it again."
             )
         clients = []
-        for path in (folder / name / f"{number}.npz" for number in range(count)):
+        for number in download.with_progress(range(count), count, f"clients of {name} read"):
+            path = folder / name / f"{number}.npz"
             examples = _client(path)
             clients.append({"x": convert(path, examples["x"]), "y": examples["y"]})
         try:
@@ -104,6 +106,13 @@ def _read(folder: Path, convert: Callable[[Path, np.ndarray], np.ndarray]) -> tu
             raise ValueError(f"{folder / name}: {error}") from error
 
     return part("train", in_train), part("test", in_test) if in_test else None
+
+
+def _configured_clients(path: Path) -> int | None:
+    """The number of clients of the last generation. PFLlib leaves the files of an earlier one with more clients."""
+    config = _files.read_json(path) if path.is_file() else None
+    count = config.get("num_clients") if isinstance(config, dict) else None
+    return count if _validate.is_whole(count, 1) else None
 
 
 def _numbers(folder: Path) -> set[int]:

@@ -11,15 +11,15 @@ Notation: E examples.
 
 import hashlib
 import lzma
-import os
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _files, _machine, _validate
+from jfed import _validate
+from jfed.data import _copies
 from jfed.data import download as _download
 from jfed.data.cifar import CIFAR_10_FILES, CIFAR_100_FILES, Split, read_cifar_10, read_cifar_100
 from jfed.data.readers import read_idx
@@ -151,17 +151,17 @@ def emnist(split: str = "balanced", *, download: bool = False) -> tuple[Split, S
         f"emnist-{split}-{part}-{kind}-ubyte" for part in ("train", "test") for kind in ("images-idx3", "labels-idx1")
     ]
 
-    def read(folder: Path) -> Raw | None:
+    def read(folder: Path) -> tuple[Split, Split] | None:
         if (raw := _read_idx_files(folder, stems)) is None:
             return None
         first = 1 if split == "letters" else 0
-        return [raw[0].transpose(0, 2, 1), raw[1] - first, raw[2].transpose(0, 2, 1), raw[3] - first]
+        return _splits([raw[0].transpose(0, 2, 1), raw[1] - first, raw[2].transpose(0, 2, 1), raw[3] - first])
 
     def fetch(folder: Path) -> None:
         _download.fetch_members(_EMNIST, folder, lambda name: name.startswith("emnist-") and name.endswith("-ubyte.gz"))
 
-    places = [*_places("emnist", "", "gzip"), *_torchvision("EMNIST/raw", "EMNIST/raw/gzip")]
-    return _load("emnist", f"{stems[0]}.gz and its like", places, read, fetch if download else None)
+    places = [*_copies.own_places("emnist", "", "gzip"), *_copies.torchvision_places("EMNIST/raw", "EMNIST/raw/gzip")]
+    return _copies.first_good("emnist", f"{stems[0]}.gz and its like", places, read, fetch if download else None)
 
 
 def cifar10(*, download: bool = False) -> tuple[Split, Split]:
@@ -200,45 +200,8 @@ def downscale(images: np.ndarray, side: int) -> np.ndarray:
     return np.asarray(images).reshape(count, side, height // side, side, width // side, channels).mean((2, 4))
 
 
-def _places(name: str, *below: str) -> list[Path]:
-    """Lists jfed's own folders for a set, and folders below each of them."""
-    root = os.environ.get("JFED_DATA")
-    own = [_files.located(root) / name, _files.located(root)] if root else []
-    return [folder / part for folder in (*own, _machine.cache_folder() / name) for part in below]
-
-
-def _torchvision(*below: str) -> list[Path]:
-    return [root / part for root in (Path("data"), Path.home() / "data") for part in below]
-
-
-def _load(
-    name: str,
-    files: str,
-    places: Sequence[Path],
-    read: Callable[[Path], Raw | None],
-    fetch: Callable[[Path], None] | None,
-    hint: str = "",
-) -> tuple[Split, Split]:
-    """Returns the first good copy of a set, and else downloads it by `fetch(folder)`, if there is one.
-
-    `read(folder)` returns None without a copy, and raises a `ValueError` for a damaged one. `files` says in words what
-    belongs in `$JFED_DATA/name`.
-    """
-    looked = []
-    for folder in places:
-        try:
-            if (raw := read(folder)) is not None:
-                return _split(*raw[:2]), _split(*raw[2:])
-            looked.append(str(folder))
-        except (ValueError, OSError) as error:
-            looked.append(f"{folder}  [found, but {error}]")
-    if fetch is not None:
-        fetch(_places(name, "")[0])
-        return _load(name, files, places, read, None, hint)
-    raise FileNotFoundError(
-        f"{name} was not found. Looked in:\n  " + "\n  ".join(looked) + f"\nPut {files} in $JFED_DATA/{name}, or call "
-        f"with download=True (in an experiment: --download).{hint}"
-    )
+def _splits(raw: Raw) -> tuple[Split, Split]:
+    return _split(*raw[:2]), _split(*raw[2:])
 
 
 def _split(images: np.ndarray, labels: np.ndarray) -> Split:
@@ -256,41 +219,41 @@ def _read_idx_files(folder: Path, stems: Sequence[str]) -> Raw | None:
 
 
 def _idx_set(known: _Idx, download: bool) -> tuple[Split, Split]:
-    def read(folder: Path) -> Raw | None:
+    def read(folder: Path) -> tuple[Split, Split] | None:
         raw = _read_idx_files(folder, _IDX_STEMS)
         for array, stem, checksum in zip(raw or (), _IDX_STEMS, known.sha256, strict=False):
             # The checksum is that of the uncompressed file.
             content = struct.pack(f">4B{array.ndim}I", 0, 0, 8, array.ndim, *array.shape) + array.tobytes()
             if (found := hashlib.sha256(content).hexdigest()) != checksum:
                 raise ValueError(f"{stem} is not the canonical file: its sha256 is {found}, not {checksum}")
-        return raw
+        return None if raw is None else _splits(raw)
 
     def fetch(folder: Path) -> None:
         for stem, checksum in zip(_IDX_STEMS, known.sha256, strict=True):
             source = _download.Source(f"{known.url}{stem}.gz", "sha256", checksum, unpacked=True)
             _download.fetch(source, folder / f"{stem}.gz")
 
-    places = [*_places(known.folder, ""), *_torchvision(f"{known.torchvision}/raw")]
+    places = [*_copies.own_places(known.folder, ""), *_copies.torchvision_places(f"{known.torchvision}/raw")]
     hint = " 12,000 of its images come with jfed: fashion_small()." if known is _FASHION else ""
     files = f"{_IDX_STEMS[0]}.gz and the three other files"
-    return _load(known.folder, files, places, read, fetch if download else None, hint)
+    return _copies.first_good(known.folder, files, places, read, fetch if download else None, hint)
 
 
 def _cifar_set(name: str, folder: str, download: bool) -> tuple[Split, Split]:
     # Only the layout of `name` counts: one folder may hold both sets.
     names, reader = (CIFAR_10_FILES, read_cifar_10) if name == "cifar10" else (CIFAR_100_FILES, read_cifar_100)
 
-    def read(place: Path) -> Raw | None:
+    def read(place: Path) -> tuple[Split, Split] | None:
         if not any((place / file).is_file() for file in names):
             return None
         train, test = reader(place)
         if (rows := (len(train["y"]), len(test["y"]))) != _CIFAR_ROWS:
             raise ValueError(f"it has {rows[0]} and {rows[1]} images, not the set's 50000 and 10000")
-        return [train["x"], train["y"], test["x"], test["y"]]
+        return _splits([train["x"], train["y"], test["x"], test["y"]])
 
     def fetch(target: Path) -> None:
         _download.fetch_members(_CIFAR[folder], target / folder, {*names}.__contains__)
 
-    places = [*_places(name, folder, ""), *_torchvision(folder)]
+    places = [*_copies.own_places(name, folder, ""), *_copies.torchvision_places(folder)]
     files = f"the folder {folder} of the Python version"
-    return _load(name, files, places, read, fetch if download else None)
+    return _copies.first_good(name, files, places, read, fetch if download else None)
