@@ -3,9 +3,8 @@
 A partitioner is a pure function of a random key, the labels, [E] integers of any values but -100, which means no label,
 or only their number E, and keyword-only hyperparameters. It returns the owner of each row, [E] int32;
 `jfed.data.by_owner` makes a population of them. Every partitioner assigns every row to exactly one of the N clients and
-finishes in O(E log E + K N) for any arguments. Where it guarantees a smallest size `min_size`, it moves rows instead of
-drawing again; 0 allows empty clients. Partitioners work in numpy, seeded by the JAX key, so that millions of rows need
-no compile.
+finishes for any arguments. Where it guarantees a smallest size `min_size`, it moves rows and never draws without end; 0
+allows empty clients. Partitioners work in numpy, seeded by the JAX key, so that millions of rows need no compile.
 
 Sources: McMahan et al. 2017 (arXiv:1602.05629) for `shards`; Karimireddy et al. 2020 (arXiv:1910.06378) for
 `similarity`; Yurochkin et al. 2019 (arXiv:1905.12022) for `dirichlet` and Li et al. 2022 (arXiv:2102.02079)
@@ -21,6 +20,7 @@ import jax
 import numpy as np
 
 from jfed import _labels, _validate
+from jfed.data import _dirichlet
 from jfed.data._checks import as_array, native, numpy_generator, unmasked
 
 
@@ -136,11 +136,9 @@ def classes(key: jax.Array, labels: Any, *, num_clients: int, classes_per_client
 def dirichlet(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, min_size: int = 1) -> np.ndarray:
     """Splits examples among clients with class shares drawn from a Dirichlet distribution.
 
-    Two partitions have this name. This is the more common one: for each class, shares over the N
-    clients are drawn from a symmetric Dirichlet distribution (Yurochkin et al. 2019; Li et al. 2022), so
-    that sizes differ too. Hsu et al. 2019 (arXiv:1909.06335) instead draw each client's mixture over
-    classes, with equal sizes. Unlike the published code, this function does not exclude clients that have
-    reached E / N rows from further classes, and does not draw again until every client is large enough.
+    For each class, shares over the N clients are drawn from a symmetric Dirichlet distribution (Yurochkin et al. 2019;
+    Li et al. 2022), so that sizes differ too. Papers give this name to three partitions: the code of those two is
+    `dirichlet_capped`, and `dirichlet_equal` draws each client's shares over classes.
 
     Guarantees:
       * Every row has one owner, every client at least `min_size` rows.
@@ -163,9 +161,64 @@ def dirichlet(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, mi
     by_class = np.split(shuffled[np.argsort(label[shuffled], kind="stable")], np.cumsum(count)[:-1])
     owner = np.empty(labels.size, np.int32)
     for rows in by_class:
-        shares = np.exp(_log_dirichlet(rng, float(alpha), num_clients))
+        shares = np.exp(_dirichlet.log_shares(rng, float(alpha), num_clients))
         owner[rows] = np.repeat(np.arange(num_clients), _apportion(rng, shares, rows.size))
     return _fill_up(rng, owner, num_clients, min_size)
+
+
+def dirichlet_capped(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, min_size: int = 10) -> np.ndarray:
+    """Splits examples by the Dirichlet partition of MOON and PFLlib, which caps the size of clients.
+
+    Each class, from the lowest label, is divided by Dirichlet shares among the clients that are still below the mean
+    size E / N. All is drawn again until every client has `min_size` rows. Their code may draw for ever; this function
+    draws at most 1000 times, fewer if K N is large, then warns and fills small clients from the largest ones.
+
+    Args:
+      key: a random key.
+      labels: [E] integers.
+      num_clients: N.
+      alpha: the concentration; a smaller one gives more label skew.
+      min_size: the rows of the smallest client; MOON takes 10, and PFLlib 40.
+
+    Returns:
+      The owner of each row, [E] int32.
+
+    >>> np.bincount(dirichlet_capped(jax.random.key(0), np.arange(400) % 4, num_clients=4, alpha=1e-9)).tolist()
+    [100, 100, 100, 100]
+    """
+    labels = _classes("dirichlet_capped", labels)
+    _validate.positive("dirichlet_capped", "alpha", alpha, "0.5 is usual, smaller is more skewed")
+    _check("dirichlet_capped", labels.size, num_clients, min_size)
+    rng = numpy_generator("dirichlet_capped", key)
+    place, count = _sorted_by_class(rng, labels)
+    owner = _dirichlet.capped(rng, count, num_clients, float(alpha), min_size)
+    return _fill_up(rng, owner[place].astype(np.int32), num_clients, min_size)
+
+
+def dirichlet_equal(key: jax.Array, labels: Any, *, num_clients: int, alpha: float) -> np.ndarray:
+    """Splits examples by the Dirichlet partition of FedDyn and FedDC, in which sizes differ by at most one row.
+
+    Each client draws Dirichlet shares over the classes. Then, row by row, a random client that is not full draws a
+    class by its shares, among the classes that have rows left.
+
+    Args:
+      key: a random key.
+      labels: [E] integers.
+      num_clients: N.
+      alpha: the concentration of each class; that of Hsu et al. 2019 (arXiv:1909.06335) is K times as large.
+
+    Returns:
+      The owner of each row, [E] int32.
+
+    >>> np.bincount(dirichlet_equal(jax.random.key(0), np.arange(100) % 4, num_clients=3, alpha=0.3)).tolist()
+    [34, 33, 33]
+    """
+    labels = _classes("dirichlet_equal", labels)
+    _validate.positive("dirichlet_equal", "alpha", alpha, "0.3 and 0.6 are usual, smaller is more skewed")
+    _check("dirichlet_equal", labels.size, num_clients, 1, None)
+    rng = numpy_generator("dirichlet_equal", key)
+    place, count = _sorted_by_class(rng, labels)
+    return _dirichlet.equal(rng, count, num_clients, float(alpha))[place]
 
 
 def quantity_lognormal(
@@ -256,6 +309,12 @@ def _classes(where: str, labels: Any) -> np.ndarray:
     return labels
 
 
+def _sorted_by_class(rng: np.random.Generator, labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Returns each row's place [E] in an order by label that is random within a label, and the rows [K] by label."""
+    order = np.lexsort((rng.random(labels.size), labels))
+    return np.argsort(order), np.unique(labels, return_counts=True)[1]
+
+
 def _check(where: str, num_examples: int, num_clients: int, each: int, name: str | None = "min_size") -> None:
     _validate.at_least_one(where, "num_examples", num_examples, "there must be rows to assign")
     _validate.at_least_one(where, "num_clients", num_clients, "100 is usual")
@@ -285,20 +344,6 @@ def _owners_of_labels(rng: np.random.Generator, owners: np.ndarray, num_clients:
             taken, queue = np.concatenate([taken, queue[new]]), np.delete(queue, new)
         chosen[j] = rng.permutation(taken)
     return chosen
-
-
-def _log_dirichlet(rng: np.random.Generator, alpha: float, n: int) -> np.ndarray:
-    """Draws the logarithm of a symmetric Dirichlet variable [n], up to a constant; its largest entry is about 0.
-
-    A Gamma(alpha) variable is Gamma(alpha + 1) * U ** (1 / alpha) (Marsaglia and Tsang 2000, section 6).
-    Logarithms do not underflow, and the differences are taken before the division by alpha, so that an
-    overflow can only make an entry -inf, never NaN.
-    """
-    log_gamma = np.log(np.maximum(rng.standard_gamma(alpha + 1.0, n), np.finfo(float).tiny))
-    log_u = -rng.standard_exponential(n)
-    best = int(np.argmax(alpha * log_gamma + log_u)) if alpha < 1 else int(np.argmax(log_gamma + log_u / alpha))
-    with np.errstate(over="ignore"):
-        return log_gamma - log_gamma[best] + (log_u - log_u[best]) / alpha
 
 
 def _apportion(rng: np.random.Generator, shares: np.ndarray, total: int) -> np.ndarray:

@@ -10,6 +10,8 @@ from scipy import stats
 from jfed.data import partition
 from jfed.data.population import by_owner
 
+pytestmark = pytest.mark.filterwarnings("ignore:dirichlet_capped")  # where no draw is large enough
+
 # A new partitioner joins by one row: (key, labels, num_clients, min_size) -> owner; whether it takes min_size.
 PARTITIONERS = {
     "iid": (lambda k, y, n, m: partition.iid(k, len(y), num_clients=n), False),
@@ -26,6 +28,17 @@ PARTITIONERS = {
     "dirichlet 1e8": (lambda k, y, n, m: partition.dirichlet(k, y, num_clients=n, alpha=1e8, min_size=m), True),
     "dirichlet tiny": (lambda k, y, n, m: partition.dirichlet(k, y, num_clients=n, alpha=5e-324, min_size=m), True),
     "dirichlet huge": (lambda k, y, n, m: partition.dirichlet(k, y, num_clients=n, alpha=1e308, min_size=m), True),
+    **{
+        f"capped {a}": (
+            lambda k, y, n, m, a=a: partition.dirichlet_capped(k, y, num_clients=n, alpha=a, min_size=m),
+            True,
+        )
+        for a in (0.5, 5e-324)
+    },
+    **{
+        f"equal {a}": (lambda k, y, n, m, a=a: partition.dirichlet_equal(k, y, num_clients=n, alpha=a), False)
+        for a in (0.5, 5e-324, 1e308)
+    },
     "lognormal": (
         lambda k, y, n, m: partition.quantity_lognormal(k, len(y), num_clients=n, sigma=2.0, min_size=m),
         True,
