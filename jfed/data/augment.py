@@ -1,6 +1,7 @@
-"""Random augmentations of images and text, for learning from few labels or none.
+"""Random augmentations of images and text, for `local.sgd(augment=...)` and for learning from few labels or none.
 
-    shift  crop  flip  hole  brighten     images [B, H, W] or [B, H, W, channels]
+    shift  crop  flip  hole  brighten     images [B, H, W] or [B, H, W, channels], floats or bytes
+    crop_flip                             the usual one for CIFAR
     blank  replace                        text, as tokens [B, T]
     chain                                 one after another
 
@@ -70,7 +71,7 @@ def crop(smallest: float = 0.5) -> Augment:
             moved = jax.image.scale_and_translate(
                 image, image.shape, (0, 1), larger, -start * larger, "linear", antialias=False
             )
-            return moved.astype(image.dtype)
+            return _as_pixels(moved, image.dtype)
 
         return jax.vmap(cut)(x, share[:, 0], corner)
 
@@ -85,6 +86,15 @@ def flip() -> Augment:
         return tree.select(jax.random.bernoulli(key, 0.5, x.shape[:1]), x[:, :, ::-1], x)
 
     return augmented
+
+
+def crop_flip(padding: int = 4) -> Augment:
+    """Pads each image with zeros, cuts out a random part of its old size, and flips half of the images.
+
+    This is the usual augmentation of CIFAR, torchvision's `RandomCrop(32, padding=4)` and `RandomHorizontalFlip()`.
+    """
+    _validate.at_least_one("crop_flip", "padding", padding, "4 is usual for images of 32 pixels")
+    return chain(shift(padding), flip())
 
 
 def hole(pixels: int) -> Augment:
@@ -108,9 +118,7 @@ def brighten(strength: float) -> Augment:
     def augmented(key: jax.Array, x: jax.Array) -> jax.Array:
         factor = 1 + strength * jax.random.uniform(key, x.shape[:1], minval=-1.0)
         bright = x * jnp.expand_dims(factor, range(1, x.ndim))
-        if jnp.issubdtype(x.dtype, jnp.integer):
-            bright = jnp.minimum(bright, jnp.iinfo(x.dtype).max)
-        return bright.astype(x.dtype)
+        return _as_pixels(bright, x.dtype)
 
     return augmented
 
@@ -132,6 +140,14 @@ def replace(rate: float, *, num_tokens: int) -> Augment:
         return jnp.where(jax.random.bernoulli(keys[1], rate, x.shape), drawn, x)
 
     return augmented
+
+
+def _as_pixels(values: jax.Array, dtype: jnp.dtype) -> jax.Array:
+    """Converts floats to the dtype of images; a plain cast would darken bytes by rounding down, or wrap around."""
+    if jnp.issubdtype(dtype, jnp.integer):
+        limits = jnp.iinfo(dtype)
+        values = jnp.clip(jnp.round(values), float(limits.min), float(limits.max))
+    return values.astype(dtype)
 
 
 def _sides(where: str, x: jax.Array) -> tuple[int, int, int]:

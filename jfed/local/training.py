@@ -6,6 +6,7 @@ paper splits a client's examples into batches once, and here every epoch splits 
 Notation: n examples of the client, B batch size.
 """
 
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import jax
@@ -13,10 +14,13 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _keys, _validate, shuffle, statistics, tree
+from jfed._influence import influence_each_other
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Loss, Sums, client_rows, num_batches, of_loss, places, whole
 from jfed.local.links import accumulates, client_optimizer
+
+_AUGMENT = 2**31 - 2  # the stream of a batch's key that augments it; losses and methods fold in other numbers
 
 
 class Carry(NamedTuple):
@@ -39,7 +43,14 @@ class Carry(NamedTuple):
     examples: jax.Array
 
 
-def sgd(loss: Loss, optimizer: optax.GradientTransformation, *, batch_size: int, epochs: int = 1) -> ClientWork:
+def sgd(
+    loss: Loss,
+    optimizer: optax.GradientTransformation,
+    *,
+    batch_size: int,
+    epochs: int = 1,
+    augment: Callable[[jax.Array, jax.Array], jax.Array] | None = None,
+) -> ClientWork:
     """Local SGD: epochs of mini-batch training with any optax optimizer.
 
     Each epoch visits every example once in a new random order; the last batch of an epoch holds
@@ -53,9 +64,16 @@ def sgd(loss: Loss, optimizer: optax.GradientTransformation, *, batch_size: int,
         makes a client's last step.
       batch_size: examples a local step, B.
       epochs: passes over the client's examples.
+      augment: `(key, x) -> x`, such as `data.augment.crop_flip()`. It replaces the `"x"` of each batch, or a batch that
+        is one array, before the gradient, so all terms of a loss and of a method see the same view. Each step, client
+        and round draws a new view, by another key than the loss's. `work.whole`, the training loss over all examples
+        that Mime, q-FedAvg and others read, draws a view of its own in each round. Evaluation is never augmented.
+
+    Returns:
+      The work of a client, for any method of `jfed.algorithms` or `jfed.gossip`.
 
     Raises:
-      ValueError: when traced, if the loss cannot be trained with short batches.
+      ValueError: when traced, if the loss cannot be trained with short batches, or if `augment` mixes examples.
 
     >>> work = sgd(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1), batch_size=2, epochs=3)
     >>> print(work.steps(jnp.array([4, 5])))
@@ -63,11 +81,40 @@ def sgd(loss: Loss, optimizer: optax.GradientTransformation, *, batch_size: int,
     """
     _validate.at_least_one("sgd", "batch_size", batch_size, "10 is FedAvg's choice; full_batch uses every example")
     _validate.at_least_one("sgd", "epochs", epochs, "a straggler does less by its cohort's `steps`")
-    return _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batch_size, epochs)
+    if augment is not None and not callable(augment):
+        raise ValueError(f"sgd(augment={_validate.shown(augment)}): give a function, such as data.augment.crop_flip().")
+
+    def view(batch: Batch) -> Batch:
+        if augment is None:
+            return batch
+        examples, key = batch.examples, jax.random.fold_in(batch.key, _AUGMENT)
+        has_x = isinstance(examples, Mapping) and "x" in examples
+        if not has_x and not hasattr(examples, "shape"):
+            raise ValueError(
+                'sgd(augment=...): the examples are no array and have no "x"; give their inputs that name.'
+            )
+        x = examples["x"] if has_x else examples
+        # Padding rows would count, and DP-SGD would not bound the influence of an example.
+        if influence_each_other(lambda params, x, key: augment(key, x), (), x, key):
+            raise ValueError("sgd(augment=...): it mixes the examples of a batch; do that in a loss that takes `real`.")
+        augmented = augment(key, x)
+        return batch._replace(examples={**examples, "x": augmented} if has_x else augmented)
+
+    return _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batch_size, epochs, view)
 
 
-def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size: int, epochs: int) -> ClientWork:
+def _sgd(
+    gradient_of: Gradient,
+    optimizer: optax.GradientTransformation,
+    batch_size: int,
+    epochs: int,
+    view: Callable[[Batch], Batch],
+) -> ClientWork:
     optimizer = statistics.beside(optimizer)
+
+    def sums_of(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
+        # Around all that `remake` adds, so that a method that reads a batch sees what the loss sees.
+        return gradient_of(shared, client, params, lambda ahead: view(batch(ahead)))
 
     def start_fn(shared: Shared, client: Cohort) -> Carry:
         # Drawn once a client: drawing in every step would cost a small model more than its training.
@@ -91,7 +138,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size:
         start=start_fn,
         step=step_fn,
         finish=_finish,
-        remake=lambda change: _sgd(*change(sums_of, optimizer), batch_size, epochs),
+        remake=lambda change: _sgd(*change(gradient_of, optimizer), batch_size, epochs, view),
         whole=whole(sums_of, batch_size),
     )
 

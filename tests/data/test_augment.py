@@ -71,3 +71,17 @@ def test_a_share_of_the_tokens_changes():
 def test_flat_images_are_refused():
     with pytest.raises(ValueError, match="images are"):
         augment.shift(1)(KEY, jnp.ones((3, 784)))
+
+
+def test_crop_flip_cuts_each_of_the_162_views_out_of_the_padded_image():
+    image = np.arange(1, 145, dtype=np.uint8).reshape(12, 12, 1)
+    padded = np.pad(image, [(4, 4), (4, 4), (0, 0)])
+    views = {padded[i : i + 12, j : j + 12][:, ::way].tobytes() for i in range(9) for j in range(9) for way in (1, -1)}
+    assert {view.tobytes() for view in augmented(augment.crop_flip(), np.tile(image, (2000, 1, 1, 1)))} == views
+
+
+@pytest.mark.parametrize("function", [augment.crop(), augment.brighten(0.9), augment.hole(4)])
+def test_bytes_are_the_rounded_result_of_floats(function):
+    x = np.random.default_rng(0).choice(np.array([0, 7, 200, 255], np.uint8), IMAGES.shape)
+    found, exact = augmented(function, x), augmented(function, x.astype(np.float32))
+    assert found.dtype == np.uint8 and np.abs(found - np.minimum(exact, 255)).max() <= 0.501
