@@ -5,6 +5,7 @@ from jfed.models.conv import conv2d
 from jfed.models.convnets import lenet5, pfllib_cnn, tff_cnn, vgg11, vgg16
 from jfed.models.dense import linear
 from jfed.models.images import fedavg_cnn, lenet_gn, logistic_regression, mlp, two_nn
+from jfed.models.inputs import standardised
 from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, metrics, squared_error
 from jfed.models.model import Model, chain, classifier, from_linen, from_nnx, from_pair
@@ -56,6 +57,7 @@ __all__ = [
     "save_pretrained",
     "soft_prompt",
     "squared_error",
+    "standardised",
     "tff_cnn",
     "together",
     "transformer",
