@@ -12,6 +12,7 @@ from jfed import _optimizer, _validate, statistics, tree
 from jfed._influence import OwnNoise, check_examples
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Tree
+from jfed.local.regularisers import switched_off
 
 _SMALL = 2.0**-10
 """The gradient that measures a path: so small that no link clips it."""
@@ -190,7 +191,7 @@ def measured(where: str, work: ClientWork) -> tuple[ClientWork, Callable[[Tree],
         return sums._replace(gradient={"model": sums.gradient, "length": ahead})
 
     # Apart, so that a link that looks at all of a tree, as clipping by its norm does, does not see the number.
-    both = remade(where, work, gradient=gradient_fn, optimizer=lambda o: side_by_side(model=o, length=o))
+    both = remade(where, work, gradient=gradient_fn, optimizer=lambda o: side_by_side(model=o, length=switched_off(o)))
     both = seen_as(
         both, lambda shared, client: shared._replace(params={"model": shared.params, "length": lengths(shared.params)})
     )

@@ -15,12 +15,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, tree
+from jfed import _optimizer, _validate, tree
 from jfed._influence import check_examples
 from jfed.algorithms._work import optimizer_of, remade, seen_as, side_by_side, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums
+from jfed.local.regularisers import Switch
 
 
 def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed: int = 0, **options: Any) -> Algorithm:
@@ -114,7 +115,8 @@ def _check_linear(optimizer: optax.GradientTransformationExtraArgs, params: Tree
         for _ in range(2):  # a schedule may start at 0
             updates, state = optimizer.update(optax.tree.scale(size, ones), state, ones, **given)
         rates += [x.ravel()[0] / size for x in jax.tree.leaves(updates)]
-    if _validate.is_concrete(rates) and not np.allclose(rates, rates[0], rtol=1e-4, atol=0):
+    unequal = _validate.is_concrete(rates) and not np.allclose(rates, rates[0], rtol=1e-4, atol=0)
+    if unequal or _optimizer.state_has(optimizer, ones, Switch):  # the latter also where rates are traced
         raise ValueError(
             "fedkseed(work): Adam, clipping, weight decay and the like leave the directions; take optax.sgd."
         )

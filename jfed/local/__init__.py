@@ -7,6 +7,7 @@ training, and their number.
     training      epochs of mini-batches, full batches, a gradient alone
     gradients     sums over the examples of a batch, and the changes methods make to them
     links         optax transforms for the client optimizer
+    regularisers  gradient clipping and weight decay, as `run.compare` applies them
     unlabelled    losses that need no labels
 
 A loss is `loss(params, batch, key)` and returns one value an example, [B]. The gradient is that of their mean.

@@ -21,6 +21,7 @@ import numpy as np
 
 from jfed import _files, algorithms, availability, data, gossip, local, models, tree
 from jfed.core import Population, Tree
+from jfed.models.images import conv_net
 
 Values = dict[str, Any]
 
@@ -48,11 +49,23 @@ _USUAL: dict[str, Values] = {  # values of the papers for arguments that have no
     "relay": {"topology": "binary_tree"},
     **{f"perfedavg{kind}": {"alpha": 0.01} for kind in ("", "_fo", "_hf")},
 }
-_PARTITIONS = ("iid", "dirichlet", "classes", "shards", "similarity", "quantity_lognormal", "quantity_power_law")
-_MODELS = ("logistic_regression", "two_nn", "mlp", "fedavg_cnn", "lenet_gn", "char_lstm", "char_gru", "transformer")
+_PARTITIONS = (
+    *("iid", "dirichlet", "dirichlet_capped", "dirichlet_equal", "classes", "shards", "similarity"),
+    *("quantity_lognormal", "quantity_power_law"),
+)
+_AUGMENTS = ("crop_flip", "shift", "crop", "flip", "hole", "brighten", "blank", "replace")
+_FOR_ALL_LABELS = (  # with a logit for the test labels too; other models keep the shapes that their folders have
+    *("resnet10", "resnet18", "resnet20", "resnet32", "resnet34", "resnet50", "resnet56"),
+    *("vgg11", "vgg16", "pfllib_cnn", "tff_cnn", "lenet5"),
+)
+_MODELS = (
+    *("logistic_regression", "two_nn", "mlp", "fedavg_cnn", "lenet_gn", "char_lstm", "char_gru", "transformer"),
+    *_FOR_ALL_LABELS,
+)
 _SETS = (
     *("fashion_small", "fashion_mnist", "mnist", "mnist_by_writer", "emnist", "cifar10", "cifar100"),
     *("shakespeare", "heart", "adult", "synthetic", "synthetic_iid"),
+    *("tiny_imagenet", "svhn", "femnist"),
 )
 
 
@@ -106,6 +119,11 @@ def takes(function: Any) -> set[str]:
     return names - {_spelled(function, name) for name in getattr(function, "keywords", ())}
 
 
+def takes_work(function: Callable, values: Values) -> bool:
+    """Whether `call` gives the work to a method."""
+    return "work" in takes(function) or any(name not in values for name in _required(function)[:1])
+
+
 def call(function: Callable, values: Values) -> Any:
     """Calls a function with those of the values that it names; a first argument of another name is the work."""
     own = {_spelled(function, name): name for name in inspect.signature(function).parameters}
@@ -138,14 +156,38 @@ def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: i
     return _made("partition", given, _functions(data.partition, _PARTITIONS), known)
 
 
-def model(given: Any, train: Tree) -> models.Model:
+def augment(given: Any) -> Callable | None:
+    """An augmentation `(key, x) -> x`, if `given` is the name of one; a function of a file is one itself."""
+    if given is not None and not isinstance(given, str) and not callable(given):
+        raise ValueError(f"compare(augment={given!r}): give a name, such as 'crop_flip', or a function (key, x) -> x.")
+    kit = _functions(data.augment, _AUGMENTS)
+    if any(given is factory for factory in kit.values()):
+        raise ValueError(f"compare(augment={given.__name__}): this makes an augmentation; call it, or give its name.")
+    if not isinstance(given, str):
+        return given
+    if ".py:" not in given:
+        return _made("augment", given, kit, {})
+    function, unnamed, named = _found("augment", given, kit)
+    try:
+        inspect.signature(function).bind("key", "x", *unnamed, **named)
+    except TypeError as error:
+        raise ValueError(f"compare(augment={given!r}): {error}; write a function (key, x) -> x.") from None
+    return lambda key, x: function(key, x, *unnamed, **named)
+
+
+def model(given: Any, train: Tree, test: Any = None, *, of_images: bool = False) -> models.Model:
     """A model for the inputs and classes of these examples, if `given` is the name of one."""
     if not isinstance(given, str):
         return given
     examples = train.examples if isinstance(train, Population) else train
     shape, classes = examples["x"].shape[1:], int(np.max(examples["y"])) + 1
-    known: Values = {"num_features": math.prod(shape), "num_classes": classes, "image_shape": shape}
     function, unnamed, named = _found("model", given, _functions(models, _MODELS))
+    tested = test.examples if isinstance(test, Population) else test
+    if (of_images or function in _functions(models, _FOR_ALL_LABELS).values()) and isinstance(tested, Mapping):
+        classes = max(classes, int(np.max(tested["y"])) + 1)
+    known: Values = {"num_features": math.prod(shape), "num_classes": classes, "image_shape": shape}
+    if of_images and function is models.fedavg_cnn and not unnamed and not named:
+        return conv_net(shape, (32, 64), (512,), classes, groups=None)  # its layers, for images of any shape
     if function is models.mlp:
         if named:
             raise ValueError(f"compare(model={given!r}): give the hidden layers' sizes without names, as in mlp:64,32.")
@@ -158,13 +200,32 @@ def model(given: Any, train: Tree) -> models.Model:
 
 
 def data_set(given: str, *, download: bool) -> tuple[Tree, Tree]:
-    """The examples to train on, or their clients where a data set has its own, and those to test on."""
-    found = _made("data", given, _functions(data, _SETS), {"key": _key(), "download": download})
+    """The examples to train on, or their clients where a data set has its own, and those to test on.
+
+    Images that stay bytes come as a `data.Images`, with None for the second.
+    """
+    kit = _functions(data, _SETS)
+    known: Values = {"key": _key(), "download": download}
+    if ".py:" not in given:
+        function, unnamed, named = _found("data", given, kit)
+        if function is data.femnist and not unnamed and "writers" not in named:
+            known["key"] = None  # it draws a number of writers, and all of them need no key
+    found = _made("data", given, kit, known)
+    if isinstance(found, data.Images):
+        return found, None
     if given.startswith("mnist_by_writer"):
         return found[2], found[1]
     if given == "adult":
         found = [{"x": np.hstack([part["person"], part["work"]]), "y": part["y"]} for part in found[:2]]
     return found[0], found[1]
+
+
+def is_path(given: str) -> bool:
+    """Whether the data are meant to be a folder or a file; the name of a data set keeps its meaning."""
+    name = given.partition(":")[0].lower().replace("-", "_")
+    if name in _SETS or ".py:" in given or given.endswith(".py"):
+        return False
+    return _files.located(given).exists() or "/" in given or given.endswith(".parquet")
 
 
 def literal(text: str) -> Any:

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import inspect
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import jax
@@ -14,7 +14,8 @@ import optax
 
 from jfed import _validate, algorithms, data, local, models, sampling
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
-from jfed.run import _by_name
+from jfed.models.inputs import normalises_itself
+from jfed.run import _by_name, _recipe
 from jfed.run._by_name import Values
 from jfed.run.evaluation import evaluate, evaluate_clients
 
@@ -60,18 +61,31 @@ class Made(NamedTuple):
     summarise: Callable[..., dict[str, Any]]  # (state, examples, population) -> results of a run's end
 
 
-def completed(given: Values) -> Values:
-    """The values of a cell with all defaults, and a model for its name."""
+def completed(given: Values, recipe: Set[str] = frozenset(), *, of_images: bool = False) -> Values:
+    """The values of a cell with all defaults, and a model for its name.
+
+    `recipe` names the values that are meant for the recipe, and `of_images` is whether the data are a `data.Images`.
+    """
     train = given["train"]
+    if isinstance(train, data.Images):
+        raise ValueError("compare(settings): only the shared `train` may be a data.Images; give its .train and .test.")
     if callable(train) and not isinstance(train := train(0), Population):
         raise ValueError(f"compare(train): its function returned a {type(train).__name__}; return a Population.")
-    model = _by_name.model(given["model"], train)
+    model: Any = _by_name.model(given["model"], train, given["test"], of_images=of_images)
     if not hasattr(model, "init"):
         raise ValueError(
             f"compare(model): a {type(model).__name__} is no model of jfed; give a name such as 'two_nn', or wrap it "
             "with models.from_nnx, from_linen or from_pair."
         )
+    usual = _by_name.usual(given["method"], model)
     values: Values = dict(_DEFAULTS)
+    values[_recipe.TAKEN] = recipe & {*_recipe.OF_MODEL}
+    if recipe & {*_recipe.OF_WORK} and _recipe.has_default_work(usual | given):
+        values |= {"work": _recipe.work(recipe), _recipe.TAKEN: recipe}
+    if _recipe.standardises(values | given):
+        model = _recipe.standardised(model, train, given)
+    elif of_images and isinstance(given["model"], str) and not normalises_itself(model):
+        model = models.standardised(model, 0.0, 1.0)  # not all models divide bytes by 255
     if isinstance(train, Population):
         if given.get("num_clients", len(train.size)) != len(train.size) or "partition" in given:
             raise ValueError(
@@ -83,7 +97,6 @@ def completed(given: Values) -> Values:
     _validate.at_least_one("compare", "num_clients", count, "100 is usual")
     values |= {"cohort": min(count, max(10, count // 10)), "every": max(1, given["rounds"] // 20)}
     values |= {"loss": models.cross_entropy(model), "metrics": models.metrics(model)}
-    usual = _by_name.usual(given["method"], model)
     values |= usual | given | {"model": model}
     if _takes_all(values):  # also beside methods that sample
         values["cohort"] = None
@@ -107,7 +120,7 @@ def has_accuracy_by_client(values: Values) -> bool:
 def read_by(values: Values) -> set[str]:
     """The names of the values that have an effect on a cell."""
     results = _by_name.takes(values["evaluate"]) | _by_name.takes(values.get("summarise"))
-    return _STRUCTURE | {*_HOOKS, "partition", "num_clients"} | tunable(values) | results
+    return _STRUCTURE | {*_HOOKS, "partition", "num_clients"} | tunable(values) | results | values[_recipe.TAKEN]
 
 
 def tunable(values: Values) -> set[str]:

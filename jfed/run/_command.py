@@ -4,19 +4,22 @@ import argparse
 from typing import Any
 
 from jfed import _files, experiment, report
-from jfed.core import Population
+from jfed.core import Population, Tree
+from jfed.data.images import Images, read_images
 from jfed.run import _by_name
 from jfed.run.comparing import compare
 
 _MORE = """Any other value of run.compare or of a method is an option too, such as --mu 0.1 or --server-rate 0.03.
 Several values of an option make a setting of each: --partition iid dirichlet:0.1 --epochs 1 5.
-A method, model, partition or data set of your own is file.py:function. A label stands first: FedAvg=fedavg.
+A method, model, partition, augmentation or data set of your own is file.py:function.
+A label stands first: FedAvg=fedavg.
 
-example:
-  python -m jfed compare --methods fedavg scaffold fedprox --data fashion_small --partition dirichlet:0.1 --seeds 3"""
+examples:
+  python -m jfed compare --methods fedavg scaffold fedprox --data fashion_small --partition dirichlet:0.1 --seeds 3
+  python -m jfed compare --methods fedavg --model resnet20 --data images/ --augment crop_flip --weight-decay 1e-3"""
 _VALUES = {
-    "model": "a name, such as two_nn (the default), logistic_regression, mlp:64, fedavg_cnn or char_lstm",
-    "partition": "a name, such as iid (the default), dirichlet:0.1, classes:2 or shards",
+    "model": "a name, such as two_nn (the default), mlp:64, fedavg_cnn, resnet20, resnet18:norm=batch or char_lstm",
+    "partition": "such as iid (the default), dirichlet:0.1, dirichlet_capped:0.1, dirichlet_equal:0.3 or classes:2",
     "num-clients": "default 100",
     "cohort": "clients a round; default a tenth, at least 10",
     "rounds": "default 100",
@@ -25,6 +28,14 @@ _VALUES = {
     "learning-rate": "of the clients; default 0.05",
     "target": "an accuracy, such as 0.75, for rounds and bytes until it is reached",
     "test": "a share of each client's examples to test on, such as 0.2, for personal models",
+}
+_RECIPE = {
+    "momentum": "of the clients' SGD, such as 0.9; it starts at 0 in each round",
+    "weight-decay": "of the clients' SGD, as in PyTorch, such as 1e-3",
+    "decay": "the factor by which the clients' learning rate falls in each round, such as 0.998",
+    "clip": "the largest global norm of a local step's gradient, such as 10",
+    "augment": "of training batches, such as crop_flip (CIFAR's), shift:2, or mine.py:function of (key, x)",
+    "side": "resize the images of a folder to so many pixels a side",
 }
 
 
@@ -48,9 +59,15 @@ def _parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("--methods", nargs="+", required=True, metavar="NAME", help="such as fedavg, fedprox:mu=0.1, mine.py:my_method")
-    add("--data", default="fashion_small", metavar="NAME", help="such as fashion_small (the default), mnist or heart")
+    sources = "a name, such as fashion_small (the default), cifar10 or heart; a folder of images; or a Parquet file"
+    add("--data", default="fashion_small", metavar="NAME", help=sources)
     for name, text in _VALUES.items():
         add(f"--{name}", nargs="+", metavar="X", help=text)
+    for name, text in _RECIPE.items():
+        add(f"--{name}", nargs="+", action="extend", metavar="X", help=text)
+    by_channel = "standardise inputs by channel, with the mean and deviation of the training examples"
+    add("--standardise", nargs="*", action="extend", metavar="True|False", help=by_channel)
+    add("--standardize", nargs="*", action="extend", metavar="True|False", help="the same")
     add("--seeds", type=int, default=3, metavar="N", help="default 3")
     add("--tune", nargs="+", default=[], metavar="NAME=A,B", help="values to try, such as learning_rate=0.01,0.03,0.1")
     add("--out", metavar="FOLDER", help="by default a new one under runs/")
@@ -60,12 +77,26 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _read(source: str, sides: list[str]) -> Tree:
+    if len(sides) > 1:
+        raise ValueError(f"compare(--side {' '.join(sides)}): images are read once; give one side.")
+    return read_images(source, side=_by_name.literal(sides[0]))
+
+
 def _compare(methods: list[str], data: str, tune: list[str], download: bool, **options: Any) -> None:
-    train, test = _by_name.data_set(data, download=download)
+    if _by_name.is_path(data):
+        train, test = _read(data, options.pop("side", ["None"])), None
+    elif "side" in options and not any(".py:" in method for method in methods):  # a user's method may take it
+        raise ValueError(f"compare(--side): it resizes a folder or a Parquet file, not the set {data}; leave it out.")
+    else:
+        train, test = _by_name.data_set(data, download=download)
+    options |= {name: ["True"] for name in ("standardise", "standardize") if options.get(name) == []}
     lists = {name: list(map(_by_name.literal, x)) for name, x in options.items() if isinstance(x, list)}
     settings = {name: x for name, x in lists.items() if len(x) > 1}
-    is_text = (train.examples if isinstance(train, Population) else train)["y"].ndim > 1
-    values = {"model": "char_gru:8,128" if is_text else "two_nn", "test": test, "rounds": 100}
+    is_text = (
+        not isinstance(train, Images) and (train.examples if isinstance(train, Population) else train)["y"].ndim > 1
+    )
+    values: dict[str, Any] = {"model": "char_gru:8,128" if is_text else "two_nn", "test": test, "rounds": 100}
     values |= {n: x for n, x in options.items() if n not in lists} | {n: x[0] for n, x in lists.items() if len(x) == 1}
     grids = [word.partition("=") for word in tune]
     grid = {name.replace("-", "_"): [_by_name.literal(x) for x in tried.split(",") if x] for name, _, tried in grids}

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _validate, clients, report
+from jfed import _files, _validate, clients, data, report
 from jfed.clients.sharded import over_devices
 from jfed.core import Population, Tree
 from jfed.report._folder import of_seeds
 from jfed.report._numbers import order_of
-from jfed.run import _by_name, _cell, _grids
+from jfed.run import _by_name, _cell, _grids, _images, _recipe
 from jfed.run._by_name import Values
 from jfed.run._recording import fairness, record
 
@@ -63,6 +63,11 @@ def compare(
     | `partition`, `num_clients` | `"iid"`, 100 | a function of `data.partition` by name, such as `"dirichlet:0.1"` |
     | `cohort` | a tenth, at least 10 | clients a round; None takes all, as decentralised methods always do |
     | `learning_rate`, `momentum`, `batch_size`, `epochs` | 0.05, None, 10, 1 | of the clients' SGD |
+    | `decay` | None | round t, from 0, has the rate `learning_rate * decay**t`; such as 0.998 |
+    | `clip` | None | the largest global norm of a local step's gradient, a method's terms included; such as 10.0 |
+    | `weight_decay` | None | times the weights, is added to the gradient after `clip`, as in PyTorch's SGD |
+    | `augment` | None | of training batches: `"crop_flip"`, `"shift:2"`, `"file.py:function"` or `(key, x) -> x` |
+    | `standardise` | False | whether the model standardises inputs by channel, with the mean and deviation of `train` |
     | `server_rate`, `server_momentum` | by method | `learning_rate` and `momentum` of FedAvgM, FedAdam and the like |
     | `topology` | `"ring"` | of decentralised methods |
     | `every` | a twentieth of `rounds` | rounds between evaluations |
@@ -82,16 +87,21 @@ def compare(
     {name: number}` to evaluate. The sampler takes its steps from `work`, so change batches and epochs there and not
     inside a method. If a method has a default for `learning_rate` or `momentum`, they are its server's.
 
+    If a function has an argument `decay`, `clip`, `weight_decay`, `augment` or `standardise`, a shared value of that
+    name goes only to such functions. Other methods then take it as their own value: `"fedavg:decay=0.998"`.
+
     Args:
       methods: a list, or a dict by label. Each is a name of `algorithms` or `gossip`, such as `"fedprox:mu=0.1"`;
         `"file.py:function"`; a function that returns an `Algorithm`; or a dict of its own values, such as
         `{"method": "fedadam", "tune": {"server_rate": [0.01, 0.1]}}`. Under `"settings"` it may have dicts of
         values that hold in one setting only, by the setting's label; None leaves a setting out.
-      model: a `models.Model`, or the name of one, such as `"two_nn"` or `"mlp:64"`, which is sized for the data.
+      model: a `models.Model`, or the name of one, such as `"mlp:64"` or `"resnet18:norm=batch"`, sized for the data.
       train: examples, which are partitioned anew for each seed, a `Population`, which stays fixed, or a function from
-        the number of a seed to its `Population`.
+        the number of a seed to its `Population`. Or the result of `data.read_images`: a model given by name then sees
+        its bytes as [0, 1], and `partition` or `num_clients` pools the clients that it has and partitions them anew.
       test: examples; a `Population` of the same clients; or a share of each client's examples to hold out, such as
-        0.2. With the last two, methods that have personal models are evaluated with these.
+        0.2. With the last two, methods that have personal models are evaluated with these. With `data.read_images`,
+        None takes its test part, or else holds out a fifth of each class, the same for all methods and seeds.
       rounds: of each run.
       seeds: runs of each method in each setting.
       settings: lists of values, run in all combinations, such as `{"epochs": [1, 5]}`; or dicts of values by
@@ -126,9 +136,12 @@ def compare(
         raise ValueError("compare(resume=True, out=None): there is nothing to resume; give the folder as `out`.")
     if jax.process_count() > 1:
         raise ValueError("compare: it runs in one process; give each process its own methods and folder.")
+    of_images, held_out = isinstance(train, data.Images), ""
+    if of_images:
+        train, test, held_out = _images.parts(train, test)
     common = {"model": model, "train": train, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}}
     common |= values
-    cells = _cells(methods, _settings(settings), common)
+    cells = _cells(methods, _settings(settings), common, of_images=of_images)
     for cell in cells:
         _check(cell.values, metric, last)
     if not isinstance(out, report.Run):
@@ -144,7 +157,8 @@ def compare(
         {"method": method, "setting": setting, "folder": folder, "target": own.get("target"), "tuned": {}}
         for method, setting, folder, own in cells
     ]
-    about = {"metric": metric, "last": last, "seeds": seeds, "caption": _caption(cells, seeds, last), "cells": index}
+    caption = _caption(cells, seeds, last) + held_out
+    about = {"metric": metric, "last": last, "seeds": seeds, "caption": caption, "cells": index}
     report.save(out, cells=about)
     for number, (cell, run, entry) in enumerate(zip(cells, runs, index, strict=True), 1):
         name = f"{number}/{len(cells)} {_label(cell.method, cell.setting)}"
@@ -156,7 +170,7 @@ def compare(
         else:
             _train(run, cell.values, name, seeds, metric)
         entry |= {"tuned": best, "at_grid_edge": _at_edge(best, cell.values["tune"] | cell.values["grid"])}
-    report.save(out, cells=about | {"caption": _caption(cells, seeds, last)})
+    report.save(out, cells=about | {"caption": _caption(cells, seeds, last) + held_out})
     result = report.read_comparison(out.folder)
     report.finish(out, result.summary, show=False)
     return result
@@ -187,7 +201,7 @@ def _check_lists(where: str, grid: Mapping[str, Any]) -> None:
             )
 
 
-def _cells(methods: Any, settings: dict[str, Values], common: Values) -> list[_Cell]:
+def _cells(methods: Any, settings: dict[str, Values], common: Values, *, of_images: bool = False) -> list[_Cell]:
     """Every method in every setting; a method's own values come before the setting's, and these before the rest."""
     if isinstance(methods, Mapping):
         named = [(str(label), _by_name.method(one)[1]) for label, one in methods.items()]
@@ -196,6 +210,7 @@ def _cells(methods: Any, settings: dict[str, Values], common: Values) -> list[_C
     if not named or len(dict(named)) < len(named):
         raise ValueError(f"compare(methods={[n for n, _ in named]}): each needs its own label; give a dict by label.")
     cells: list[_Cell] = []
+    claimed = _named_by_functions(common, settings, [own for _, own in named])
     for (setting, of_setting), (label, own) in itertools.product(settings.items(), named):
         own = dict(own)
         by_setting = own.pop("settings", {})
@@ -205,7 +220,16 @@ def _cells(methods: Any, settings: dict[str, Values], common: Values) -> list[_C
             continue
         given = common | of_setting | own | here
         _validate.at_least_one("compare", "rounds", given["rounds"], "100 is a good start")
-        values = _cell.completed(given | _lists(common, of_setting, own, here))
+        given |= _lists(common, of_setting, own, here)
+        for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
+        recipe = _recipe.set_in(given) - _recipe.named_by(given) - for_others
+        given = _images.pooled_for_partition(given) if of_images else given
+        values = _cell.completed(given, recipe, of_images=of_images)
+        if left_out := recipe - values[_recipe.TAKEN]:
+            raise ValueError(
+                f"compare({min(left_out)}=...): {label} has its own work, which does not take it; give the value to "
+                f"single methods, as in fedavg:{min(left_out)}=..., or build it into that work."
+            )
         for level in (own, here):
             _check_read(level, [values], label)
         shared = {name for name in _FOR_ALL if (common | of_setting).get(name) is not None}
@@ -223,6 +247,12 @@ def _cells(methods: Any, settings: dict[str, Values], common: Values) -> list[_C
     for level in (common, *(settings[cell.setting] for cell in cells)):
         _check_read(level, [cell.values for cell in cells], "any method")
     return cells
+
+
+def _named_by_functions(common: Values, settings: dict[str, Values], methods: list[Values]) -> set[str]:
+    """The names of the values that any function of a comparison takes itself."""
+    by_setting = [here for own in methods for here in own.get("settings", {}).values() if here]
+    return set().union(*map(_recipe.named_by, (common, *settings.values(), *methods, *by_setting)))
 
 
 def _lists(*levels: Values) -> Values:
@@ -247,7 +277,8 @@ def _check_read(given: Values, cells: list[Values], whom: str) -> None:
     if given.get("pick") and not any(values["grid"] for values in cells):
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
     if odd := {name for name, value in given.items() if value is not None} - read:
-        raise ValueError(f"compare({min(odd)}=...): this is no value of {whom}; {_by_name.hint(min(odd), read)}")
+        hint = _by_name.hint(min(odd), {*read, *_recipe.OF_WORK, "standardise"})
+        raise ValueError(f"compare({min(odd)}=...): this is no value of {whom}; {hint}")
 
 
 def _check(values: Values, metric: str, last: float) -> None:
@@ -266,6 +297,7 @@ def _check(values: Values, metric: str, last: float) -> None:
         raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
     made = _cell.made(_cell.first(values))
     population, test = _cell.clients_of(values, 0)
+    _recipe.check_augment(values, population)
     key = jax.random.key(0)
     jax.eval_shape(made.sampler, population, key, 0)
     means = jax.eval_shape(
@@ -366,6 +398,7 @@ def _caption(cells: list[_Cell], seeds: int, last: float) -> str:
     drawn = (cell.values["partition"] for cell in cells if cell.values["partition"] is not None)
     rules = ", ".join(dict.fromkeys(getattr(rule, "__name__", str(rule)) for rule in drawn))
     text += f". The partition is {each(partition)}{f' ({rules})' if rules else ''}."
+    text += _recipe.caption([cell.method for cell in cells], [cell.values for cell in cells])
     text += " Runs end at the target." if any(cell.values.get("stop") for cell in cells) else ""
     if last != 1:
         text += f" A result is the mean of a run's last {last if last > 1 else f'{100 * last:g} % of'} evaluations."
