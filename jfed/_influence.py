@@ -61,6 +61,15 @@ _SOON = {"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes
 _known: dict[int, bool] = {}  # answers, by the hash of the question
 
 
+def declare_independent(function: Callable[..., Tree], *, like: Callable[..., Tree] | None = None) -> None:
+    """Spares a function the probe, which for a deep model takes a second; a test must show that the probe agrees.
+
+    With `like`, it does so only if that function was declared.
+    """
+    if like is None or getattr(like, "independent", None) is like:
+        function.independent = function  # type: ignore[attr-defined]
+
+
 def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tree, *rest: Tree) -> bool:
     """Whether examples of the batch influence each other in `function(params, batch, *rest)`.
 
@@ -76,6 +85,8 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     >>> influence_each_other(lambda w, x: x - jnp.mean(x), 1.0, jnp.ones(4))
     True
     """
+    if getattr(function, "independent", None) is function:  # and not a wrapper that copied its attributes
+        return False
     params, batch, rest = jax.eval_shape(lambda *given: given, params, batch, rest)
     sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
     if len(sizes) != 1 or sizes <= {(), (0,), (1,)} or sum(x.size for x in jax.tree.leaves(params)) > _LARGE:

@@ -22,12 +22,12 @@ class Sum:
         return np.pad(np.asarray(x, float), ((0, 0), *self.pads, (0, 0)))
 
     def forward(self, x, k):
-        return sum(part @ k[at] for at, part in self.seen(self.padded(x)))
+        return sum(part @ np.float64(k[at]) for at, part in self.seen(self.padded(x)))
 
     def input(self, dy, k, like):
         dx = self.padded(np.zeros_like(like))
         for at, part in self.seen(dx):
-            part += dy @ k[at].T
+            part += np.float64(dy) @ k[at].T
         (top, _), (left, _) = self.pads
         return dx[:, top : top + like.shape[1], left : left + like.shape[2]]
 

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import jax
+import jax.export
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -50,7 +51,7 @@ PATCHES = [
     ((3, 17, 14, 37), (3, 2), 101, (2, 1), ((2, 0), (1, 3))),  # several spans and panels, no whole vectors
     ((11, 9, 9, 3), (7, 7), 20, (2, 2), ((3, 3), (3, 3))),  # several images in a task of the input's gradient
     ((2, 7, 8, 16), (1, 1), 32, (3, 2), "VALID"),  # pixels that nothing sees
-    ((1, 1, 1, 1), (3, 3), 1, (1, 1), "SAME"),
+    ((2, 1, 2, 1), (3, 5), 1, (1, 2), ((1, 1), (1, 2))),  # taps that see only padding
 ]
 
 
@@ -83,6 +84,10 @@ def test_random_shapes_equal_the_sums(seed):
     assert_equals_the_sums(
         (int(rng.integers(1, 12)), *sides, int(channels[0])), kernel_size, channels[1], strides, padding
     )
+
+
+def test_half_precision_is_added_up_in_single():
+    assert_equals_the_sums(*PATCHES[0], dtype=np.float16, tolerance=2**-11)
 
 
 def test_a_value_that_is_not_finite_stays_in_its_image():

@@ -44,12 +44,15 @@ def call(name: str, shapes: Any, settings: Sequence[int], *arrays: jax.Array) ->
       name: of the kernel, as kernels.c exports it.
       shapes: a `jax.ShapeDtypeStruct` for the result, or a list with one for each result.
       settings: the kernel's static arguments.
-      *arrays: its operands, all float32 or all float64 and none empty.
+      *arrays: its operands, of one floating dtype and none empty. Half precision is computed in float32.
 
     Returns:
       An array, or a list of arrays.
     """
-    return jax.ffi.ffi_call(_target(name, arrays[0].dtype.name), shapes)(np.array([*settings, 0], np.int32), *arrays)
+    dtype = _computed_in(arrays[0].dtype.name)
+    kernel = jax.ffi.ffi_call(_target(name, dtype), jax.tree.map(lambda shape: shape.update(dtype=dtype), shapes))
+    found = kernel(np.array([*settings, 0], np.int32), *(x.astype(dtype) for x in arrays))  # no operand may be empty
+    return jax.tree.map(lambda y: y.astype(arrays[0].dtype), found)
 
 
 def lowering(native: Callable, plain: Callable, *, multiple_results: bool = False) -> Callable:
@@ -65,7 +68,7 @@ def lowering(native: Callable, plain: Callable, *, multiple_results: bool = Fals
     """
 
     def rule(context: Any, *operands: Any, **parameters: Any) -> Any:
-        usable = _can_call(context) and is_available(context.avals_in[0].dtype.name)
+        usable = _can_call(context) and is_available(_computed_in(context.avals_in[0].dtype.name))
         return mlir.lower_fun(native if usable else plain, multiple_results)(context, *operands, **parameters)
 
     return rule
@@ -97,9 +100,15 @@ def prepare() -> None:
 def _can_call(context: Any) -> bool:
     """Whether a program may hold a kernel: XLA cannot partition one, and an exported program runs without jfed."""
     module = context.module_context
+    if module.lowering_parameters.for_export:
+        return False
     on_one_device = getattr(module.axis_context, "num_devices", 1) == 1  # inside `shard_map` it has no such attribute
     empty = any(aval.size == 0 for aval in (*context.avals_in, *context.avals_out))
-    return not module.lowering_parameters.for_export and on_one_device and not empty
+    return on_one_device and not empty
+
+
+def _computed_in(dtype: str) -> str:
+    return "float32" if dtype in ("float16", "bfloat16") else dtype
 
 
 def _target(name: str, dtype: str) -> str:

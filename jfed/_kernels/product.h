@@ -46,6 +46,7 @@ OUT_OF_LINE void product(Int rows, Int depth, Int width, Matrix a, const real *b
   for (; REGISTERS == 32 && j + 4 * LANES <= width; j += 4 * LANES) {
     product_columns(6, 4, rows, depth, a, b + j, c + j, width, add);
   }
-  for (; j + 2 * LANES <= width; j += 2 * LANES) product_columns(PAIR_ROWS, 2, rows, depth, a, b + j, c + j, width, add);
+  for (; j + 2 * LANES <= width; j += 2 * LANES)
+    product_columns(PAIR_ROWS, 2, rows, depth, a, b + j, c + j, width, add);
   if (j < width) product_columns(8, 1, rows, depth, a, b + j, c + j, width, add);
 }

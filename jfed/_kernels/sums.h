@@ -51,8 +51,13 @@ static void sums_task(const void *job, Int task, real *scratch) {
 static bool pixel_sums(const Call *call) {
   const XLA_FFI_Buffer *a = operand(call, 0);
   Sums s = {
-      .images = a->dims[0], .pixels = a->dims[1] * a->dims[2], .channels = a->dims[3],
-      .a = a->data, .x = operand(call, 1)->data, .sums = result(call, 0)->data, .products = result(call, 1)->data,
+      .images = a->dims[0],
+      .pixels = a->dims[1] * a->dims[2],
+      .channels = a->dims[3],
+      .a = a->data,
+      .x = operand(call, 1)->data,
+      .sums = result(call, 0)->data,
+      .products = result(call, 1)->data,
   };
   s.images_of_task = divided_up(TASK_NUMBERS, s.pixels * s.channels);
   return run(call, sums_task, &s, divided_up(s.images, s.images_of_task), 0);

@@ -41,7 +41,7 @@ class Window(NamedTuple):
         return tuple(map(f, self.kernel, self.strides, self.image, self.out, self.padding))
 
     @property
-    def out(self) -> tuple[int, int]:
+    def out(self) -> tuple[int, ...]:
         """The size of the output: H', W'."""
         sizes = zip(self.image, self.kernel, self.strides, self.padding, strict=True)
         return tuple(max((n + sum(pad) - k) // s + 1, 0) for n, k, s, pad in sizes)
@@ -91,14 +91,14 @@ def xla_weights(x: jax.Array, dy: jax.Array, window: Window) -> jax.Array:
 
 def cpu_forward(x: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
     """The output, by the operations of XLA that are fastest on a CPU."""
-    if _winograd_pays(x, *kernel.shape[2:], window):
+    if _winograd_pays(x, kernel.shape[2], kernel.shape[3], window):
         return winograd.forward(_padded(x, window.padding), kernel)
     return (matmul_forward if _narrow(x.shape[3], window) else xla_forward)(x, kernel, window)
 
 
 def cpu_input(dy: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
     """The input's gradient, by the operations of XLA that are fastest on a CPU."""
-    if _winograd_pays(dy, *kernel.shape[2:], window):
+    if _winograd_pays(dy, kernel.shape[2], kernel.shape[3], window):
         return winograd.forward(_padded(dy, window.each(_around)), _turned(kernel))
     return (xla_input if window.strides == (1, 1) else matmul_input)(dy, kernel, window)
 
@@ -128,8 +128,8 @@ def cpu_weights(x: jax.Array, dy: jax.Array, window: Window) -> jax.Array:
     # Channels first and rows next, so that the shifts copy whole rows and the products run along them.
     x = jnp.transpose(_padded(x, window.padding), (3, 1, 0, 2))  # [I, H + top + bottom, B, W + left + right]
     (down, across), (high, wide) = window.strides, window.out
-    columns = [x[..., j : j + (wide - 1) * across + 1 : across] for j in range(window.kernel[1])]
-    columns = jnp.concatenate(columns)  # [w I, ..., B, W']
+    shifted = [x[..., j : j + (wide - 1) * across + 1 : across] for j in range(window.kernel[1])]
+    columns = jnp.concatenate(shifted)  # [w I, ..., B, W']
     dy = jnp.transpose(dy, (1, 0, 2, 3)).reshape(-1, dy.shape[3])
     rows = [columns[:, i : i + (high - 1) * down + 1 : down] for i in range(window.kernel[0])]
     rows = [row.reshape(columns.shape[0], -1) @ dy for row in rows]
@@ -169,7 +169,8 @@ def matmul_input(dy: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
         share = shares[:, :, :, tap[0], tap[1]]
         return jax.lax.pad(share, jnp.zeros((), dy.dtype), ((0, 0, 0), *edges, (0, 0, 0)))
 
-    return sum(placed(i, j) for i, j in window.taps)
+    first, *others = (placed(i, j) for i, j in window.taps)
+    return sum(others, first)
 
 
 def matmul_weights(x: jax.Array, dy: jax.Array, window: Window) -> jax.Array:
@@ -184,18 +185,45 @@ def matmul_weights(x: jax.Array, dy: jax.Array, window: Window) -> jax.Array:
 
 def native_forward(x: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
     """The output, by jfed's kernel."""
+    window, unused = _without_unused_taps(window)
+    kernel = _cut(kernel, unused)
     return _native("conv_forward", (len(x), *window.out, kernel.shape[3]), x, kernel, window, kernel.shape[2:])
 
 
 def native_input(dy: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
     """The input's gradient, by jfed's kernel."""
+    window, unused = _without_unused_taps(window)
+    kernel = _cut(kernel, unused)
     return _native("conv_input", (len(dy), *window.image, kernel.shape[2]), dy, kernel, window, kernel.shape[2:])
 
 
 def native_weights(x: jax.Array, dy: jax.Array, window: Window) -> jax.Array:
     """The kernel's gradient, by jfed's kernel."""
+    window, unused = _without_unused_taps(window)
     channels = x.shape[3], dy.shape[3]
-    return _native("conv_weights", (*window.kernel, *channels), x, dy, window, channels)
+    gradient = _native("conv_weights", (*window.kernel, *channels), x, dy, window, channels)
+    return jnp.pad(gradient, (*unused, (0, 0), (0, 0)))
+
+
+def _without_unused_taps(window: Window) -> tuple[Window, tuple]:
+    """Leaves out the rows and columns of the kernel that see only padding, as eight taps do on an image of one pixel.
+
+    Returns the smaller window, and how many were left out: `((top, bottom), (left, right))`.
+    """
+
+    def unused(k: int, s: int, n: int, m: int, pad: tuple[int, int]) -> tuple[int, int]:
+        before, after = max(pad[0] - (m - 1) * s, 0), max(k - n - pad[0], 0)
+        return (before, after) if before + after < k else (0, 0)
+
+    edges = window.each(unused)
+    kernel = tuple(k - sum(edge) for k, edge in zip(window.kernel, edges, strict=True))
+    padding = tuple((pad[0] - edge[0], pad[1] - edge[1]) for pad, edge in zip(window.padding, edges, strict=True))
+    return window._replace(kernel=kernel, padding=padding), edges  # type: ignore[arg-type]
+
+
+def _cut(kernel: jax.Array, edges: tuple) -> jax.Array:
+    (top, bottom), (left, right) = edges
+    return kernel[top : kernel.shape[0] - bottom, left : kernel.shape[1] - right]
 
 
 def _native(name: str, shape: tuple, a: jax.Array, b: jax.Array, window: Window, channels: tuple) -> jax.Array:

@@ -39,7 +39,7 @@ def _batch_norm(layer: Any, x: Any, scale: Any, bias: Any, mask: Any, old: tuple
     """The result of a BatchNorm in training, and its next running mean and variance; None if it is not a usual one."""
     if not _is_usual(layer, x, scale, bias, *old) or layer.axis not in (-1, 3):
         return None
-    if mask is not None and jnp.shape(mask) != (len(x), 1, 1, 1):
+    if mask is not None and jnp.shape(mask) != (x.shape[0], 1, 1, 1):
         return None
     real = None if mask is None else jnp.asarray(mask, bool).reshape(-1)
     y, *moments = _norms.batch_norm(x, scale, bias, real, epsilon=layer.epsilon)
@@ -68,7 +68,8 @@ def _nnx_kinds() -> dict[type, type]:
         return [None if variable is None else variable[...] for variable in variables]
 
     def group_norm(self: Any, x: jax.Array, *, mask: Any = None) -> jax.Array:
-        y = _group_norm(self, x, *values(self.scale, self.bias), mask, self.num_groups)  # type: ignore[call-arg]
+        scale, bias = values(self.scale, self.bias)
+        y = _group_norm(self, x, scale, bias, mask, self.num_groups)
         return nnx.GroupNorm.__call__(self, x, mask=mask) if y is None else y
 
     def batch_norm(self: Any, x: jax.Array, use_running_average: bool | None = None, *, mask: Any = None) -> jax.Array:

@@ -29,7 +29,7 @@ from jfed.tree import wide
 def group_norm(x: jax.Array, scale: jax.Array, bias: jax.Array, *, groups: int, epsilon: float) -> jax.Array:
     """Normalises each image of `x` [B, H, W, C] over the pixels and channels of a group; float32 or better."""
     x = wide(x)
-    images, channels = len(x), x.shape[3]
+    images, channels = x.shape[0], x.shape[3]
 
     def over_group(by_channel: jax.Array) -> jax.Array:
         return jnp.repeat(by_channel.reshape(images, groups, channels // groups).mean(2), channels // groups, 1)
@@ -80,7 +80,7 @@ def _normalised(
     if _axis.is_sharded_explicitly(x, offset):  # only JAX's own operations have rules for that
         return _plain_affine(offset, factor, x)
     dtype = jnp.result_type(x, offset)
-    offset, factor = (jnp.broadcast_to(c, (len(x), x.shape[3])).astype(dtype) for c in (offset, factor))
+    offset, factor = (jnp.broadcast_to(c, (x.shape[0], x.shape[3])).astype(dtype) for c in (offset, factor))
     return _affine.bind(*_axis.vary_alike(offset, factor, x.astype(dtype)))
 
 
@@ -92,7 +92,7 @@ def _plain_sums(a: jax.Array, x: jax.Array) -> list[jax.Array]:
 
 
 def _native_sums(a: jax.Array, x: jax.Array) -> list[jax.Array]:
-    return _kernels.call("pixel_sums", [jax.ShapeDtypeStruct((len(x), x.shape[3]), x.dtype)] * 2, (), a, x)
+    return _kernels.call("pixel_sums", [jax.ShapeDtypeStruct((x.shape[0], x.shape[3]), x.dtype)] * 2, (), a, x)
 
 
 def _plain_affine(offset: jax.Array, factor: jax.Array, x: jax.Array) -> jax.Array:

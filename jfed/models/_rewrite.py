@@ -84,11 +84,15 @@ def _operation(eqn: JaxprEqn) -> JaxprEqn:
         given = tuple(eqn.params.values())
         found = _replaced(given)
         return eqn if found is given else eqn.replace(params=dict(zip(eqn.params, found, strict=True)))
-    replace = _REPLACEMENTS.get(eqn.primitive.name)
-    function = replace and replace(*(v.aval for v in eqn.invars), **eqn.params)
+    if eqn.primitive.name not in _REPLACEMENTS:
+        return eqn
+    operands: list[Any] = [v.aval for v in eqn.invars]
+    if not all(isinstance(size, int) for x in operands for size in x.shape):  # symbolic, for `jax.export`
+        return eqn
+    function = _REPLACEMENTS[eqn.primitive.name](*operands, **eqn.params)
     if function is None:
         return eqn
-    (call,) = jax.make_jaxpr(function)(*(v.aval for v in eqn.invars)).eqns
+    (call,) = jax.make_jaxpr(function)(*operands).eqns
     return eqn.replace(primitive=call.primitive, params=call.params)
 
 

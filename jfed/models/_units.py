@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _kernels, _validate
+from jfed import _influence, _kernels, _validate
 from jfed._xla_cpu import computed_once
 from jfed.core import Tree
 from jfed.models import _norms
@@ -123,7 +123,7 @@ def drawn(layout: Tree, key: jax.Array) -> Tree:
             return jnp.full(leaf.shape, leaf.constant, jnp.float32)
         return leaf.deviation * numbers[end - math.prod(leaf.shape) : end].reshape(leaf.shape)
 
-    return structure.unflatten(map(one, leaves, np.cumsum(sizes).tolist()))
+    return jax.tree.unflatten(structure, map(one, leaves, np.cumsum(sizes).tolist()))
 
 
 # Forward passes.
@@ -159,7 +159,7 @@ def normalised(mode: Mode, layer: Tree, x: jax.Array) -> jax.Array:
 def _measured(x: jax.Array, scale: jax.Array, bias: jax.Array, old: tuple, real: jax.Array | None) -> jax.Array:
     y, mean, variance = _norms.batch_norm(x, scale, bias, real, epsilon=_EPSILON)
     count = (len(x) if real is None else jnp.sum(real, dtype=mean.dtype)) * x.shape[1] * x.shape[2]
-    unbiased = variance * count / jnp.maximum(count - 1, 1)
+    unbiased = jnp.where(count > 1, variance * count / jnp.maximum(count - 1, 1), old[1])  # one pixel tells nothing
     new = tuple(held + _MOMENTUM * (found - held) for held, found in zip(old, (mean, unbiased), strict=True))
     return measure(y, old, new)
 
@@ -174,7 +174,10 @@ def model(layout: Tree, forward: Callable, norm: Norm | None = None) -> Model:
     """
     _kernels.prepare()
     init = jax.jit(functools.partial(drawn, layout))
-    return classifier(init, forward if norm is None else _with_mode(forward, norm), head="head")
+    made = classifier(init, forward if norm is None else _with_mode(forward, norm), head="head")
+    if norm is None or norm.kind == "group":
+        _influence.declare_independent(made.apply)
+    return made
 
 
 def _with_mode(forward: Callable, norm: Norm) -> Callable:

@@ -13,6 +13,8 @@ So three primitives give derivatives of every order and mode. Each is lowered by
   * GPU, not measured: XLA's convolutions. With one kernel per client, `conv2d` takes patches and one batched matrix
     product, because cuDNN is reported to run grouped convolutions slowly. It holds h w copies of its input.
 
+Outside a compiled program they are XLA's convolutions.
+
 Notation: B images of height H, width W and I channels, H' and W' after the convolution; kernels of h x w
 from I to O channels; strides s.
 """
@@ -114,7 +116,7 @@ def _bilinear(
 
     def abstract(a: Any, b: Any, *, window: Window, mapped: _Mapped) -> Any:
         sizes = iter(a.shape), iter(b.shape)
-        leading = [max(next(of) for of, has in zip(sizes, level, strict=True) if has) for level in mapped]
+        leading = [[next(of) for of, has in zip(sizes, level, strict=True) if has][0] for level in mapped]
         return a.update(shape=(*leading, *shape(a.shape[-4:], b.shape[-4:], window)), weak_type=False)
 
     def batch(operands: tuple, axes: tuple, *, window: Window, mapped: _Mapped) -> tuple[jax.Array, int]:
@@ -130,8 +132,7 @@ def _bilinear(
         way = matmul if window.patches_on_gpu and max(by_client, default=1) > 1 else xla
         return _over(jax.vmap, way)(a, b, window=window, mapped=mapped)
 
-    # The compiled function is the same for all calls, so that `jit` finds its programs again.
-    primitive.def_impl(jax.jit(primitive.bind, static_argnames=("window", "mapped")))
+    primitive.def_impl(_over(jax.vmap, xla))
     primitive.def_abstract_eval(abstract)
     batching.primitive_batchers[primitive] = batch
     mlir.register_lowering(primitive, mlir.lower_fun(on_gpu, multiple_results=False))

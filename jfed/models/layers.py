@@ -244,8 +244,8 @@ def _overlapping(x: jax.Array, window: tuple, strides: tuple) -> jax.Array:
 
 @_overlapping.defjvp
 def _overlapping_jvp(window: tuple, strides: tuple, primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
-    y, place = _first_largest_of(_entries(*primals, window, strides))
-    chosen = [jnp.where(place == at, entry, 0) for at, entry in enumerate(_entries(*tangents, window, strides))]
+    y, place = _first_largest_of(_entries(primals[0], window, strides))
+    chosen = [jnp.where(place == at, entry, 0) for at, entry in enumerate(_entries(tangents[0], window, strides))]
     return y, sum(chosen[1:], chosen[0])
 
 

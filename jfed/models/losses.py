@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _labels
+from jfed import _influence, _labels
 from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _vocabulary
@@ -143,6 +143,7 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
     ) -> jax.Array:
         return per_example(model.apply(params, batch["x"], key, real=real), batch["y"])
 
+    _influence.declare_independent(loss_fn, like=model.apply)
     return loss_of_real_fn if takes(model.apply, "real") else loss_fn
 
 

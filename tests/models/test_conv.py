@@ -151,11 +151,11 @@ def test_what_is_no_convolution_is_refused_with_the_cure(x, options, message):
 def test_forward_mode_and_its_product_with_the_hessian_equal_those_of_lax():
     x, kernel, v, w = draw(*[(1, 4, 4, 2), (2, 2, 2, 3)] * 2)
 
-    def derivatives(conv):
+    def derivatives(conv, x, kernel):
         value = functools.partial(total, conv)
         return jax.jvp(value, (x, kernel), (v, w)), jax.jvp(jax.grad(value, (0, 1)), (x, kernel), (v, w))
 
-    close(*(jax.jit(functools.partial(derivatives, f))() for f in (conv2d, reference)))
+    close(*(jax.jit(functools.partial(derivatives, f))(x, kernel) for f in (conv2d, reference)))
 
 
 @pytest.mark.parametrize("axes", [(None, 0), pytest.param((0, None), marks=pytest.mark.slow)])
@@ -166,6 +166,14 @@ def test_the_gradient_of_what_clients_share_is_the_sum_over_clients(axes):
         return jax.jit(jax.grad(lambda x, k: jax.vmap(functools.partial(total, conv), axes)(x, k).sum(), (0, 1)))
 
     close(gradients(conv2d)(x, kernel), gradients(reference)(x, kernel))
+
+
+def test_without_jit_it_still_computes_and_debug_nans_names_the_convolution():
+    x, kernel = draw((1, 4, 4, 1), (2, 2, 1, 1))
+    with jax.disable_jit():
+        close(conv2d(x, kernel), Sum((4, 4), (2, 2), "SAME").forward(x, kernel))
+    with jax.debug_nans(True), pytest.raises(FloatingPointError, match="conv"):
+        jax.jit(conv2d)(np.inf * x, kernel)
 
 
 def test_a_replicated_kernel_in_shard_map_gets_the_gradient_of_all_devices():

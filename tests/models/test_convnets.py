@@ -1,15 +1,19 @@
 """ResNets, VGG and the small CNNs: published sizes, and their layers against plain loops in numpy."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 from convolution import Sum
 
-from jfed import models
+from jfed import _influence, models
+from jfed.models import _units
 from jfed.statistics import is_running
 
 KEY = jax.random.key(0)
+DECLARED = models.resnet20, models.vgg11, models.tff_cnn, models.pfllib_cnn
 CIFAR, TINY = (32, 32, 3), (64, 64, 3)
 
 
@@ -146,6 +150,32 @@ def test_kernels_start_independent_with_the_variance_of_he_et_al_and_norms_as_th
     np.testing.assert_allclose([a.var(), b.var()], 2 / (9 * 64), rtol=4 * np.sqrt(2 / a.size))
     assert abs(np.corrcoef(a, b[: a.size])[0, 1]) < 4 / np.sqrt(a.size)
     assert [np.unique(x).item() for x in jax.tree.leaves(first["norm"])] == [0, 0, 1, 1]  # bias, mean, scale, var
+
+
+@pytest.mark.parametrize("make", [models.lenet5, *(pytest.param(f, marks=pytest.mark.slow) for f in DECLARED)])
+def test_the_probe_agrees_that_examples_do_not_influence_each_other_and_still_sees_a_loss_around_the_model(make):
+    model = make((16, 16, 1))
+    loss, given = (
+        models.cross_entropy(model),
+        (drawn(model), {"x": np.ones((4, 16, 16, 1), "f4"), "y": np.arange(4)}, KEY),
+    )
+    centred = functools.wraps(loss)(
+        lambda params, batch, key: loss(params, batch | {"x": batch["x"] - batch["x"].mean(0)[None]}, key)
+    )
+    assert loss.independent is loss
+    assert not _influence.influence_each_other(lambda *args: loss(*args), *given)
+    assert _influence.influence_each_other(centred, *given)
+
+
+def test_a_batch_of_one_pixel_leaves_the_running_variance_and_has_a_finite_gradient():
+    mode = _units.Mode(_units.Norm("batch", None), True, np.array([True, False]))
+    layer = _units.drawn(_units.norm_layer(mode.norm, 3), KEY)
+    x = 50 * np.random.default_rng(0).normal(size=(2, 1, 1, 3)).astype(np.float32)
+    change, dx = jax.jit(jax.grad(lambda layer, x: jnp.sin(_units.normalised(mode, layer, x))[0].sum(), (0, 1)))(
+        layer, x
+    )
+    np.testing.assert_allclose(change["mean"].value, -0.1 * x[0, 0, 0], rtol=1e-6)
+    assert not change["var"].value.any() and np.abs(dx).max() < 0.1
 
 
 def applied(model, *shape):

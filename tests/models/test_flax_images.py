@@ -4,6 +4,7 @@ import functools
 import re
 
 import jax
+import jax.export
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -110,6 +111,13 @@ def test_forward_mode_still_works():
         jax.jit(lambda p: jax.jvp(model.apply, (p, X), (p, X[::-1])))(params),
         jax.jvp(model.apply, (params, X), (params, X[::-1])),
     )
+
+
+@slow
+def test_a_module_can_still_be_exported_for_any_batch_size():
+    model, _ = KINDS["linen"]
+    params, images = drawn(model), jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 8, 7, 2"), np.float32)
+    close(jax.export.export(jax.jit(model.apply))(params, images).call(params, X), jax.jit(model.apply)(params, X))
 
 
 def test_outside_a_compiled_program_a_module_may_branch_on_values():

@@ -68,6 +68,12 @@ def test_many_large_images_keep_the_precision_of_their_sums():
     np.testing.assert_allclose(variance, x.var((0, 1, 2), dtype=float), rtol=2e-5)
 
 
+def test_constant_images_whose_variance_rounds_below_zero_stay_finite():
+    x = np.broadcast_to(np.linspace(100, 900, 64, dtype=np.float32), (3, 9, 8, 64))
+    y, _, variance = _norms.batch_norm(x, np.ones(64, np.float32), np.zeros(64, np.float32), None, epsilon=1e-5)
+    assert variance.min() == 0 and np.isfinite(y).all()
+
+
 @pytest.mark.parametrize("how", ["shard_map", "explicit"])
 def test_images_on_several_devices_give_the_same_gradient(how):
     (x, scale, bias), (norm, formula) = draw(0, (8, 2, 2, 4)), NORMS["group"]

@@ -93,7 +93,7 @@ def _of_transformers(config: Config, preprocessor: Config) -> Described:
     bottleneck = {"basic": False, "bottleneck": True}[config.get("layer_type", "bottleneck")]
     design = Design(blocks, channels, config["embedding_size"], bottleneck, stem="imagenet")
     size = preprocessor.get("size", 224)
-    side = size.get("shortest_edge", size.get("height")) if isinstance(size, dict) else size
+    side: Any = size.get("shortest_edge", size.get("height")) if isinstance(size, dict) else size
     if not preprocessor.get("do_normalize", True):
         return Described(design, _in_transformers, side, (0.0,) * 3, (1.0,) * 3)
     mean, deviation = (tuple(preprocessor.get(name, [0.5] * 3)) for name in ("image_mean", "image_std"))
@@ -167,7 +167,9 @@ def load(
         features = layers.dropout(key, dropout, features)
         return features, layers.dense(params["head"], features)
 
-    return classifier(init, features_and_logits, head="head"), init(jax.random.key(0))
+    model = classifier(init, features_and_logits, head="head")
+    model.apply.normalises_images = True  # type: ignore[attr-defined]
+    return model, init(jax.random.key(0))
 
 
 def _new_head(key: jax.Array, inputs: int, classes: int) -> Tree:
@@ -208,6 +210,6 @@ def _read(
         unread.discard(name)
     if unread:
         raise ValueError(
-            f"{where}: its tensor {min(unread)!r} is no part of the model that config.json describes; take another model."
+            f"{where}: its tensor {min(unread)!r} is no part of the model in config.json; take another model."
         )
     return tree.nested(found)

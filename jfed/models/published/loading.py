@@ -16,7 +16,6 @@ import numpy as np
 
 from jfed import _hub, _machine, _validate, tree
 from jfed.core import Tree
-from jfed.models.model import Model
 from jfed.models.published import _resnets, forward, kinds
 
 
@@ -113,7 +112,7 @@ def pretrained(
     side: int | None = None,
     recompute: bool | None = None,
     revision: str | None = None,
-) -> tuple[Pretrained | Model, Tree]:
+) -> tuple[Any, Tree]:
     """Loads a pretrained transformer or ResNet, and returns `(model, params)`.
 
     It reads GPT-2, BERT, DistilBERT, RoBERTa, Llama, Mistral, Qwen2, ViT and DINOv2, each with the head for tokens or
@@ -135,6 +134,9 @@ def pretrained(
       recompute: gradients keep only the input of each block and compute the rest again, which takes more time and far
         less memory. By default transformers do so, and ResNets do not.
       revision: a branch, tag or commit on huggingface.co.
+
+    Returns:
+      The model, a `Pretrained` for a transformer and a `Model` for a ResNet, and its parameters.
 
     Raises:
       ValueError: if the model cannot be downloaded, is of another kind, or its files are damaged.
