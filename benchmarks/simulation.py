@@ -83,7 +83,7 @@ def measure(name: str, kind: str, options: argparse.Namespace) -> dict[str, dict
       For each row `starting`, the seconds until its process had its packages and arrays, `first`, those of the first
       round, `seconds`, those of all later ones, and `peak`, the most bytes that its process held. Peers that finished
       add `rounds`, `loss`, `reference_loss` (jfed's after as many rounds) and `differs`, jfed also `compiled_later`,
-      `initial_loss` and `losses`. Peers that failed have an `error`.
+      `initial_loss` and `losses` by round. Peers that failed have an `error`.
     """
     rounds = options.repeats + 1
     found, running = {}, {}
@@ -108,12 +108,16 @@ def measure(name: str, kind: str, options: argparse.Namespace) -> dict[str, dict
                 found[row]["first"] = seconds
             else:
                 found[row]["seconds"].append(seconds)
-            if row == REFERENCE:
-                found[row].setdefault("losses", []).append(processes.ask(running[row], "loss")["loss"])
             if done == rounds or (done >= 3 and seconds > options.slow):
                 found[row].update(processes.ask(running[row], "finish"), rounds=done)
                 processes.kill(running.pop(row))
             print(f"{name} {kind}, round {done}, {row}: {seconds:.4f} s", file=sys.stderr)
+
+        def evaluate(done: int) -> None:
+            """Asks for jfed's loss if a peer has just finished; not earlier, since that takes memory."""
+            if any(result.get("rounds") == done for result in found.values()):
+                answer = processes.ask(running[REFERENCE], "loss") if REFERENCE in running else found[REFERENCE]
+                found[REFERENCE].setdefault("losses", {})[done] = answer.get("loss", float("nan"))
 
         try:
             for row in options.peers:
@@ -122,6 +126,8 @@ def measure(name: str, kind: str, options: argparse.Namespace) -> dict[str, dict
             for done in range(1, rounds + 1):
                 for row in list(running):
                     _or_note(found, running, row, train, row, done)
+                if REFERENCE in found:
+                    _or_note(found, running, REFERENCE, evaluate, done)
         finally:
             for process in running.values():
                 processes.kill(process)
@@ -153,8 +159,8 @@ def compare(found: dict[str, dict], tolerance: float) -> None:
     """
     jfed = found.get(REFERENCE, {})
     for result in found.values():
-        if "loss" in result and len(jfed.get("losses", ())) >= result["rounds"]:
-            reference = jfed["losses"][result["rounds"] - 1]
+        if "loss" in result and result["rounds"] in jfed.get("losses", ()):
+            reference = jfed["losses"][result["rounds"]]
             fall = jfed.get("initial_loss", float("nan")) - reference
             differs = not abs(result["loss"] - reference) <= tolerance * fall
             result.update(reference_loss=reference, differs=differs)

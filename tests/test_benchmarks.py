@@ -33,7 +33,7 @@ def test_a_resnet_of_jfed_and_plain_flax_modules_agree(tmp_path):
     smoke("simulation.py", "--tasks", "resnet20", "--sizes", "even", "--out", tmp_path / "found.json")
     (found,) = json.loads((tmp_path / "found.json").read_text()).values()
     losses = [found[row]["loss"] for row in ("jfed", "jfed, by hand", "jfed, NNX", "jfed, Linen")]
-    assert losses == pytest.approx([found["jfed"]["losses"][-1]] * 4, rel=1e-3)
+    assert losses == pytest.approx([found["jfed"]["reference_loss"]] * 4, rel=1e-3)
 
 
 def test_devices_and_processes_end_at_one_loss():

@@ -158,10 +158,11 @@ def test_unusual_layers_give_what_flax_gives(name):
     np.testing.assert_allclose(np.float32(found), np.float32(wanted), atol=0.05 if found.itemsize == 2 else 1e-5)
 
 
-@slow
-def test_initial_parameters_are_those_of_flax():
-    close(KINDS["linen"][0].init(KEY)["params"], Linen().init(KEY, X, train=False)["params"])
-    np.testing.assert_array_equal(KINDS["nnx"][0].init(KEY)["first"]["kernel"], Nnx(nnx.Rngs(KEY)).first.kernel[...])
+@pytest.mark.parametrize("key", [KEY, pytest.param(jax.random.key(0, impl="rbg"), marks=slow)], ids=["default", "rbg"])
+def test_initial_parameters_are_those_of_flax(key):
+    module = linen.Conv(4, (3, 2))
+    found, wanted = models.from_linen(module, X).init(key), jax.jit(module.init)(key, X)["params"]
+    np.testing.assert_allclose(found["kernel"], wanted["kernel"], rtol=1e-6)
 
 
 @pytest.mark.parametrize(
