@@ -23,7 +23,7 @@ import api  # noqa: E402
 import make  # noqa: E402
 from sphinx.cmd.build import build_main  # noqa: E402
 
-PAGES = ("compare", "coming_from", "methods", "pretrained", "privacy", "deployment", "scale_out")
+PAGES = ("compare", "coming_from", "methods", "images", "pretrained", "privacy", "deployment", "scale_out")
 PAGES += ("slow_links", "architecture", "contributing")
 TOUR = (
     *("quickstart", "your_own_model", "your_own_method", "three_methods"),

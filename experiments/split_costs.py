@@ -91,7 +91,8 @@ def main(config: Config) -> None:
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=1.0)
     population = data.by_owner(train, owner, num_classes=10)
     everything = data.population(train, [len(train["y"])])
-    optimizer, options = optax.sgd(config.learning_rate), {"batch_size": config.batch_size}
+    optimizer = optax.sgd(config.learning_rate)
+    options: dict[str, Any] = {"batch_size": config.batch_size}
 
     def curve(net: vertical.Split, method: core.Algorithm, rows: core.Population, sampler: core.Sampler) -> dict:
         """Accuracy and bytes every few rounds, means over seeds, and the last model."""

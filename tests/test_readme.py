@@ -67,6 +67,11 @@ def test_the_experiment_beside_other_frameworks_learns(tmp_path):
     assert float(re.search(r"accuracy\D*([\d.]+)", printed(HOUSE / "docs" / "coming_from.md", tmp_path))[1]) > 0.5
 
 
+@pytest.mark.slow
+def test_the_resnet_of_the_manual_learns(tmp_path):
+    assert float(re.search(r"accuracy\D*([\d.]+)", printed(HOUSE / "docs" / "images.md", tmp_path))[1]) > 0.3
+
+
 def test_the_code_of_the_manual_runs():
     work = run(HOUSE / "docs" / "methods.md")["work"]
     names = run(HOUSE / "docs" / "contributing.md")
@@ -145,6 +150,7 @@ def test_no_other_page_has_code_that_is_not_run():
     assert with_code == {
         *("README.md", "compare.md", "coming_from.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
+        "images.md",
     }
 
 

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _influence, _validate
 from jfed.core import Tree
 from jfed.models.model import Model, with_head
 from jfed.models.parts import Part
@@ -53,6 +53,7 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
         return model.apply(params, _standardise(x, means, deviations), key, real=real)
 
     wrapped = Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
+    _influence.declare_independent(wrapped.apply, like=model.apply)
     if not hasattr(model.apply, "head"):
         return wrapped
 
@@ -65,8 +66,9 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
 
 
 def normalises_itself(model: Any) -> bool:
-    """Whether a model is a pretrained transformer, or a part of one."""
-    return isinstance(model.model if isinstance(model, Part) else model, Pretrained)
+    """Whether a model is one of `pretrained`, or a part of one."""
+    whole = model.model if isinstance(model, Part) else model
+    return isinstance(whole, Pretrained) or hasattr(whole.apply, "normalises_images")
 
 
 def _by_channel(name: str, given: ByChannel) -> np.ndarray:

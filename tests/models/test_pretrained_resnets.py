@@ -85,6 +85,11 @@ def test_side_dtype_dropout_and_recompute_take_effect():
     assert program.out_avals[0].dtype == params["stem"]["norm"]["var"].value.dtype == jnp.float32
 
 
+def test_images_are_not_standardised_twice():
+    with pytest.raises(ValueError, match="normalises its inputs itself"):
+        models.standardised(models.pretrained(FOLDER / "basic")[0], 0.5, 0.5)
+
+
 TIMM = {"model_type": None, "pretrained_cfg": {}}
 
 
