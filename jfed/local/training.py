@@ -7,7 +7,7 @@ Notation: n examples of the client, B batch size.
 """
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -83,10 +83,11 @@ def sgd(
     _validate.at_least_one("sgd", "epochs", epochs, "a straggler does less by its cohort's `steps`")
     if augment is not None and not callable(augment):
         raise ValueError(f"sgd(augment={_validate.shown(augment)}): give a function, such as data.augment.crop_flip().")
+    plain = _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batch_size, epochs)
+    if augment is None:
+        return plain
 
     def view(batch: Batch) -> Batch:
-        if augment is None:
-            return batch
         examples, key = batch.examples, jax.random.fold_in(batch.key, _AUGMENT)
         has_x = isinstance(examples, Mapping) and "x" in examples
         if not has_x and not hasattr(examples, "shape"):
@@ -100,21 +101,22 @@ def sgd(
         augmented = augment(key, x)
         return batch._replace(examples={**examples, "x": augmented} if has_x else augmented)
 
-    return _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batch_size, epochs, view)
+    def on_views(gradient_of: Gradient) -> Gradient:
+        def sums_of(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
+            return gradient_of(shared, client, params, lambda ahead: view(batch(ahead)))
 
+        return sums_of
 
-def _sgd(
-    gradient_of: Gradient,
-    optimizer: optax.GradientTransformation,
-    batch_size: int,
-    epochs: int,
-    view: Callable[[Batch], Batch],
-) -> ClientWork:
-    optimizer = statistics.beside(optimizer)
-
-    def sums_of(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
+    def augmenting(work: Any) -> ClientWork:
         # Around all that `remake` adds, so that a method that reads a batch sees what the loss sees.
-        return gradient_of(shared, client, params, lambda ahead: view(batch(ahead)))
+        viewing = work.remake(lambda gradient_of, optimizer: (on_views(gradient_of), optimizer))
+        return viewing._replace(remake=lambda change: augmenting(work.remake(change)))
+
+    return augmenting(plain)
+
+
+def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size: int, epochs: int) -> ClientWork:
+    optimizer = statistics.beside(optimizer)
 
     def start_fn(shared: Shared, client: Cohort) -> Carry:
         # Drawn once a client: drawing in every step would cost a small model more than its training.
@@ -138,7 +140,7 @@ def _sgd(
         start=start_fn,
         step=step_fn,
         finish=_finish,
-        remake=lambda change: _sgd(*change(gradient_of, optimizer), batch_size, epochs, view),
+        remake=lambda change: _sgd(*change(sums_of, optimizer), batch_size, epochs),
         whole=whole(sums_of, batch_size),
     )
 

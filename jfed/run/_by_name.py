@@ -116,6 +116,8 @@ def takes(function: Any) -> set[str]:
     names = {_spelled(function, name) for name, one in parameters.items() if one.kind != one.VAR_KEYWORD}
     if len(names) < len(parameters):
         names |= {"client_map"} if "topology" in names else set(_OPTIONS)
+    if getattr(function, "func", function) is local.sgd:  # as the user's work; a shared `augment` is that of a method
+        names.discard("augment")
     return names - {_spelled(function, name) for name in getattr(function, "keywords", ())}
 
 

@@ -238,6 +238,8 @@ def _parts(value: Any) -> Sequence[Any]:
         return value
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
+    if value is local.sgd:  # folders hold its checksum without `augment`, whose default changes nothing
+        return [{name: x for name, x in (value.__kwdefaults__ or {}).items() if name != "augment"}]
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
     parts: list[Any] = [x for x in (value.__defaults__, value.__kwdefaults__) if x]

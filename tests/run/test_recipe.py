@@ -1,5 +1,7 @@
 """The training recipe of `run.compare` equals plain loops, and takes no value that a function names."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -120,10 +122,24 @@ def test_a_value_that_a_function_names_goes_to_no_recipe():
     assert "decays by a factor of 0.9 a round (only fedavg:decay=0.9)." in comparing._caption(cells, 1, 1)
 
 
+@pytest.mark.parametrize("work", [local.sgd, functools.partial(local.sgd, optimizer=optax.sgd(0.1))])
+def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work(work):
+    def semi_supervised(work, augment):
+        return algorithms.fedavg(work)
+
+    assert taken_by_work(cells_of([semi_supervised, "fedavg"], work=work, augment=data.augment.flip())) == [set()] * 2
+
+
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():
     (cell,) = cells_of(["fedavg"], momentum=0.9, clip=None)
     assert _cell.described(cell.values["work"]) == "_sgd eda6819f"
     assert "clip" not in _cell.read_by(cell.values) and "Local training" not in comparing._caption([cell], 1, 1)
+
+
+def test_work_without_augmentation_keeps_the_checksum_of_released_folders():
+    loss = models.cross_entropy(models.two_nn(16, 3))
+    assert _cell.described(local.sgd(loss, optax.sgd(0.1), batch_size=2)) == "ClientWork f89b110e"
+    assert _cell.described(local.sgd) == "sgd c253c123"
 
 
 def test_an_augmentation_is_a_name_a_function_of_a_file_or_a_function(tmp_path):
