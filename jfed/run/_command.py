@@ -13,6 +13,8 @@ _MORE = """Any other value of run.compare or of a method is an option too, such 
 Several values of an option make a setting of each: --partition iid dirichlet:0.1 --epochs 1 5.
 A method, model, partition, augmentation or data set of your own is file.py:function.
 A label stands first: FedAvg=fedavg.
+With a folder or a Parquet file, the arguments of data.read_images are options too, such as --layout client/class,
+--channels 1, --test val or --label fine_label.
 
 examples:
   python -m jfed compare --methods fedavg scaffold fedprox --data fashion_small --partition dirichlet:0.1 --seeds 3
@@ -27,7 +29,7 @@ _VALUES = {
     "batch-size": "default 10",
     "learning-rate": "of the clients; default 0.05",
     "target": "an accuracy, such as 0.75, for rounds and bytes until it is reached",
-    "test": "a share of each client's examples to test on, such as 0.2, for personal models",
+    "test": "a share of each client's examples to test on, such as 0.2, for personal models; or a folder's part",
 }
 _RECIPE = {
     "momentum": "of the clients' SGD, such as 0.9; it starts at 0 in each round",
@@ -37,6 +39,7 @@ _RECIPE = {
     "augment": "of training batches, such as crop_flip (CIFAR's), shift:2, or mine.py:function of (key, x)",
     "side": "resize the images of a folder to so many pixels a side",
 }
+_OF_READER = ("side", "channels", "layout", "train", "test", "image", "label", "client")
 
 
 def main(arguments: list[str]) -> None:
@@ -77,15 +80,23 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _read(source: str, sides: list[str]) -> Tree:
-    if len(sides) > 1:
-        raise ValueError(f"compare(--side {' '.join(sides)}): images are read once; give one side.")
-    return read_images(source, side=_by_name.literal(sides[0]))
+def _read(source: str, options: dict[str, Any]) -> tuple[Tree, dict[str, Any]]:
+    """Reads images with the options that `read_images` takes, and returns them with the other options."""
+    own = {name: options[name] for name in _OF_READER if name in options}
+    if all(isinstance(_by_name.literal(word), float) for word in own.get("test", [])):
+        own.pop("test", None)  # a share is a value of `compare`
+    arguments: dict[str, Any] = {}
+    for name, words in own.items():
+        if len(words) > 1:
+            raise ValueError(f"compare(--{name} {' '.join(words)}): images are read once; give one value.")
+        arguments[name] = _by_name.literal(words[0]) if name in ("side", "channels") else words[0]
+    return read_images(source, **arguments), {name: x for name, x in options.items() if name not in own}
 
 
 def _compare(methods: list[str], data: str, tune: list[str], download: bool, **options: Any) -> None:
     if _by_name.is_path(data):
-        train, test = _read(data, options.pop("side", ["None"])), None
+        train, options = _read(data, options)
+        test = None
     elif "side" in options and not any(".py:" in method for method in methods):  # a user's method may take it
         raise ValueError(f"compare(--side): it resizes a folder or a Parquet file, not the set {data}; leave it out.")
     else:

@@ -1,6 +1,7 @@
 """A `data.Images` as the data of a comparison: its test part, and its clients where a partition replaces them."""
 
 import sys
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
@@ -8,6 +9,8 @@ import numpy as np
 
 from jfed import data
 from jfed.core import Population, Tree
+from jfed.models.inputs import normalises_itself
+from jfed.run import _recipe
 from jfed.run._by_name import Values
 
 if TYPE_CHECKING:  # the readers load on first use
@@ -26,6 +29,11 @@ class Parts(NamedTuple):
 
 def parts(images: "Images", test: Any) -> Parts:
     """Chooses the examples to test on: `test`, else the test part of the images, else a share of each class."""
+    if isinstance(test, data.Images):
+        raise ValueError(
+            "compare(test): images that are read apart may number their classes differently; read the folder that "
+            "holds both train/ and test/, and give test=None."
+        )
     if test is not None or images.test is not None:
         return Parts(images.train, images.test if test is None else test)
     train: Tree = images.train
@@ -72,6 +80,21 @@ def pooled_for_partition(given: Values) -> Values:
     if "partition" not in given and given.get("num_clients", len(train.size)) == len(train.size):
         return given
     return given | {"train": train.examples, "test": _examples(given["test"])}
+
+
+def note_bytes(cells: Sequence[Values]) -> None:
+    """Says so if a model gets images as bytes; one that expects [0, 1] would train badly without an error."""
+    for values in cells:
+        examples = _examples(values["train"])
+        x: Any = examples.get("x") if isinstance(examples, Mapping) else None
+        are_bytes = getattr(x, "ndim", 0) == 4 and x.dtype == np.uint8
+        if are_bytes and not _recipe.standardises(values) and not normalises_itself(values["model"]):
+            print(
+                "jfed: The model gets the images as bytes from 0 to 255. Unless it scales them itself, give "
+                "standardise=True, or the model as models.standardised(model, 0.0, 1.0).",
+                file=sys.stderr,
+            )
+            return
 
 
 def _examples(part: Tree) -> Tree:

@@ -138,9 +138,8 @@ def moments(train: Tree) -> tuple[np.ndarray, np.ndarray]:
     scale = 255 if x.dtype == np.uint8 else 1
     deviation = np.sqrt(np.maximum(square - offset**2, 0))
     is_constant = deviation <= 1e-7 * np.abs(origin)
-    return ((origin + offset) / scale).astype(np.float32), np.where(is_constant, 1, deviation / scale).astype(
-        np.float32
-    )
+    mean, deviation = (origin + offset) / scale, np.where(is_constant, 1, deviation / scale)
+    return mean.astype(np.float32), deviation.astype(np.float32)
 
 
 def _inputs(train: Tree) -> np.ndarray:

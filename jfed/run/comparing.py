@@ -90,6 +90,9 @@ def compare(
     If a function has an argument `decay`, `clip`, `weight_decay`, `augment` or `standardise`, a shared value of that
     name goes only to such functions. Other methods then take it as their own value: `"fedavg:decay=0.998"`.
 
+    `standardise` computes its mean and deviation once for all seeds, so they include the rows of `train` that a share
+    such as `test=0.2` holds out later. Test examples that you give, and those of `data.read_images`, never count.
+
     Args:
       methods: a list, or a dict by label. Each is a name of `algorithms` or `gossip`, such as `"fedprox:mu=0.1"`;
         `"file.py:function"`; a function that returns an `Algorithm`; or a dict of its own values, such as
@@ -98,7 +101,8 @@ def compare(
       model: a `models.Model`, or the name of one, such as `"mlp:64"` or `"resnet18:norm=batch"`, sized for the data.
       train: examples, which are partitioned anew for each seed, a `Population`, which stays fixed, or a function from
         the number of a seed to its `Population`. Or the result of `data.read_images`: a model given by name then sees
-        its bytes as [0, 1], and `partition` or `num_clients` pools the clients that it has and partitions them anew.
+        its bytes as [0, 1], and a `models.Model` gets the bytes, which `models.standardised` scales. `partition` or
+        `num_clients` pools the clients that the images have, and partitions them anew.
       test: examples; a `Population` of the same clients; or a share of each client's examples to hold out, such as
         0.2. With the last two, methods that have personal models are evaluated with these. With `data.read_images`,
         None takes its test part, or else holds out a fifth of each class, the same for all methods and seeds.
@@ -144,6 +148,8 @@ def compare(
     cells = _cells(methods, _settings(settings), common, of_images=of_images)
     for cell in cells:
         _check(cell.values, metric, last)
+    if not (of_images and isinstance(model, str)):
+        _images.note_bytes([cell.values for cell in cells])
     if not isinstance(out, report.Run):
         plain = {name: value for name, value in common.items() if isinstance(value, str | int | float)}
         plain.pop("target", None)  # which changes no run

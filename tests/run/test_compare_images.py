@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from jfed import __main__, data, models
-from jfed.run import _by_name, _cell, _images, comparing
+from jfed.run import _by_name, _cell, _command, _images, comparing
 
 KEY = jax.random.key(0)
 Y = np.repeat(np.arange(4), [30, 10, 2, 1]).astype(np.int32)
@@ -70,6 +70,31 @@ def test_a_set_of_bytes_is_treated_like_a_folder_and_draws_only_some_writers(nam
     monkeypatch.setattr(data, "femnist", femnist)
     images, test = _by_name.data_set(name, download=False)
     assert images.train is DOMAINS and test is None
+
+
+def test_the_command_has_the_arguments_that_the_errors_of_the_reader_name(tmp_path):
+    image = pytest.importorskip("PIL.Image")
+    for folder in ("fit/cat/x", "fit/dog/y", "check/cat/x"):
+        (tmp_path / folder).mkdir(parents=True)
+        image.new("RGB", (4, 4)).save(tmp_path / folder / "a.png")
+    options = {"layout": ["part/class"], "train": ["fit"], "channels": ["1"], "mu": ["0.1"]}
+    images, others = _command._read(str(tmp_path), options | {"test": ["check"]})
+    assert images.classes == ["cat", "dog"] and images.test["x"].shape == (1, 4, 4, 1) and others == {"mu": ["0.1"]}
+    with pytest.warns(UserWarning, match="left out"):
+        assert _command._read(str(tmp_path), options | {"test": ["0.2"]})[1]["test"] == ["0.2"]
+
+
+def test_test_images_that_were_read_apart_are_refused():
+    images = data.Images(EXAMPLES, None, [], [])
+    with pytest.raises(ValueError, match="both train/ and test/"):
+        _images.parts(images, images)
+
+
+@pytest.mark.parametrize("standardise", [False, True])
+def test_the_user_is_told_if_a_model_object_gets_bytes(standardise, capsys):
+    cell = cell_of(data.Images(EXAMPLES, EXAMPLES, [], []), model=models.mlp(768, 4, 4), standardise=standardise)
+    _images.note_bytes([cell, cell])
+    assert capsys.readouterr().err.count("as bytes") == (not standardise)
 
 
 @pytest.mark.slow
