@@ -62,9 +62,10 @@ _known: dict[int, bool] = {}  # answers, by the hash of the question
 
 
 def declare_independent(function: Callable[..., Tree], *, like: Callable[..., Tree] | None = None) -> None:
-    """Spares a function the probe, which for a deep model takes a second; a test must show that the probe agrees.
+    """Declares that the examples of a batch do not influence each other in a function, so that it is not probed.
 
-    With `like`, it does so only if that function was declared.
+    The probe takes a second for a deep model; a test must show that it agrees. With `like`, the function is declared
+    only if that one is.
     """
     if like is None or getattr(like, "independent", None) is like:
         function.independent = function  # type: ignore[attr-defined]

@@ -528,7 +528,7 @@ FAULTS = [
     ),
     Fault(
         "a layer whose name begins like the head's belongs to it",
-        "jfed/models/model.py",
+        "jfed/models/interface.py",
         'startswith(f"{_head_of(self).path}/")',
         "startswith(_head_of(self).path)",
         "tests/models/test_heads.py",
@@ -620,8 +620,8 @@ FAULTS = [
     Fault(
         "work that is remade augments twice",
         "jfed/local/training.py",
-        "_sgd(*change(gradient_of, optimizer), ",
-        "_sgd(*change(sums_of, optimizer), ",
+        "augmenting(work.remake(change))",
+        "augmenting(viewing.remake(change))",
         "tests/test_local_augment.py",
     ),
     Fault(

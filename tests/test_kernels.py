@@ -158,6 +158,19 @@ def test_without_a_working_compiler_one_line_says_so_and_xla_computes(compiler, 
 
 
 @slow
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_process_that_is_forked_during_the_build_has_the_kernels(tmp_path):
+    code = """
+import os, sys, time
+from jfed import _kernels
+_kernels.prepare()
+time.sleep(0.1)
+sys.exit(os.wait()[1] > 0 if os.fork() else not _kernels.is_available("float32"))
+"""
+    subprocess.run([sys.executable, "-c", code], env=os.environ | {"JFED_CACHE": str(tmp_path)}, check=True, timeout=60)
+
+
+@slow
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the flags are those of x86")
 @pytest.mark.parametrize("flags", ["-mno-avx512f", "-mno-avx"])
 def test_narrower_vectors_give_the_same_results(flags):

@@ -3,6 +3,7 @@
 import ast
 import functools
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -113,8 +114,9 @@ print(json.dumps([share, list(xla_bridge._backends), list(sys.modules)]))
 
 
 def test_importing_jfed_is_quick_starts_no_backend_and_leaves_heavy_packages_alone():
+    env = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}  # as for jax, whose bytecode pip wrote
     for _ in range(3):  # times vary
-        done = subprocess.run([sys.executable, "-c", FRESH], capture_output=True, text=True, check=True)
+        done = subprocess.run([sys.executable, "-c", FRESH], capture_output=True, text=True, check=True, env=env)
         share, backends, modules = json.loads(done.stdout)
         assert backends == []
         heavy = {"orbax", "matplotlib", "h5py", "rich", "tyro", "flax", "jfed.data.sets", "jfed.data.readers"}

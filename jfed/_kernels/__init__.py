@@ -35,6 +35,8 @@ _C_TYPES = {"float32": "float", "float64": "double"}
 _FLAGS = ("-std=gnu11", "-O2", "-ffp-contract=fast", "-shared", "-fPIC", "-pthread")
 _PATIENCE = 120  # seconds for the compiler
 _lock = threading.Lock()  # so that a thread waits for a library that another builds
+if hasattr(os, "register_at_fork"):  # a child has no thread that would release it
+    os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
 def call(name: str, shapes: Any, settings: Sequence[int], *arrays: jax.Array) -> Any:

@@ -6,9 +6,10 @@ from jfed.models.convnets import lenet5, pfllib_cnn, tff_cnn, vgg11, vgg16
 from jfed.models.dense import linear
 from jfed.models.images import fedavg_cnn, lenet_gn, logistic_regression, mlp, two_nn
 from jfed.models.inputs import standardised
+from jfed.models.interface import Model, chain, classifier, from_pair
 from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, metrics, squared_error
-from jfed.models.model import Model, chain, classifier, from_linen, from_nnx, from_pair
+from jfed.models.model import from_linen, from_nnx
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
 from jfed.models.published.generation import generate
 from jfed.models.published.loading import Pretrained, pretrained

@@ -62,6 +62,8 @@ def xla_forward(x: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
 
 def xla_input(dy: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
     """The input's gradient, by XLA's convolution."""
+    if not dy.size:
+        return jnp.zeros((dy.shape[0], *window.image, kernel.shape[2]), dy.dtype)
     return jax.lax.conv_general_dilated(
         dy, _turned(kernel), (1, 1), window.each(_around), lhs_dilation=window.strides, dimension_numbers=LAYOUT
     )
@@ -78,6 +80,8 @@ def _turned(kernel: jax.Array) -> jax.Array:
 
 def xla_weights(x: jax.Array, dy: jax.Array, window: Window) -> jax.Array:
     """The kernel's gradient, by XLA's convolution."""
+    if not dy.size:
+        return jnp.zeros((*window.kernel, x.shape[3], dy.shape[3]), dy.dtype)
 
     def around(k: int, s: int, n: int, m: int, pad: tuple[int, int]) -> tuple[int, int]:
         return pad[0], k + (m - 1) * s - n - pad[0]

@@ -29,14 +29,14 @@ def checked(where: str, head: Any, params: Tree) -> str:
     if not found:
         some = sorted(layers, key=lambda path: path.count("/"))[:12]
         raise ValueError(
-            f"{where}(head={head!r}): the module has no such submodule with parameters; name the one whose input are "
-            f"the features, such as one of {', '.join(some)}."
+            f"{where}(head={head!r}): the module has no such submodule with parameters; name the one that takes the "
+            f"features as input, such as one of {', '.join(some)}."
         )
     return found[0]
 
 
 def _missing(head: str) -> ValueError:
-    return ValueError(f"head={head!r}: the module did not call it; name the submodule whose input are the features.")
+    return ValueError(f"head={head!r}: the module did not call it; name the submodule that takes the features.")
 
 
 # NNX: the class of the head is replaced.
@@ -78,6 +78,11 @@ def watched_in_linen(head: str | None) -> Iterator[None]:
     def intercept(call: Any, args: tuple, rest: dict, context: Any) -> Any:
         layer = context.module
         if context.method_name == "__call__" and layer.scope is not None and "/".join(layer.path) == head:
+            if not layer.is_mutable_collection(COLLECTION):
+                raise ValueError(
+                    f"head={head!r}: the features cannot leave flax's vmap or scan; put that into a plain module, and "
+                    "name this as the head."
+                )
             layer.put_variable(COLLECTION, COLLECTION, (*args, *rest.values())[0])
         return call(*args, **rest)
 

@@ -82,7 +82,7 @@ def _nnx_kinds() -> dict[type, type]:
         return y
 
     calls = {nnx.GroupNorm: group_norm, nnx.BatchNorm: batch_norm}
-    return {kind: _flax.subclass((kind,), call) for kind, call in calls.items()}  # type: ignore[arg-type]
+    return {kind: _flax.subclass((kind,), call) for kind, call in calls.items()}
 
 
 # Linen: calls are intercepted.

@@ -9,6 +9,9 @@ the transpose of the other for a fixed x:
 Groups, masks and running statistics are then arithmetic on arrays [B, C], and derivatives of every order and mode
 follow. On a CPU `sums` is a kernel of jfed. `affine` is always XLA's, which fuses it with the activation after it.
 
+As in PyTorch, the result is `t + s x` and not `(x - mean) s`, so its rounding error is that of `s x`: in float32
+about 1e-7 of the mean over the deviation.
+
 Notation: B images of H x W pixels and C channels.
 """
 

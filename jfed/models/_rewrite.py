@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
 
-from jfed import _validate
+from jfed import _cores, _validate
 from jfed.core import Tree
 from jfed.models import conv, layers
 
@@ -33,8 +33,17 @@ def rewritten(function: Callable[..., Tree]) -> Callable[..., Tree]:
     def rewritten_fn(*args: Any) -> Tree:
         if not _is_compiling():  # where the module may print values, or branch on them
             return function(*args)
-        program, shapes = jax.make_jaxpr(lambda: function(*args), return_shape=True)()
-        return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(_replaced(program))())
+        returned = []
+
+        def arrays() -> list[jax.Array]:
+            returned.append(function(*args))
+            return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.Array)]
+
+        program = jax.make_jaxpr(arrays)()
+        leaves, structure = jax.tree.flatten(returned[0])
+        if len(leaves) > len(program.out_avals):  # texts, or objects that may hold values of this trace
+            return function(*args)
+        return jax.tree.unflatten(structure, jaxpr_as_fun(_replaced(program))())
 
     return _as(function, rewritten_fn)
 
@@ -46,13 +55,20 @@ def quickly_compiled(init: Callable[[jax.Array], Tree], params: Tree) -> Callabl
     """
     if sum(x.size for x in jax.tree.leaves(params)) > _LARGE:
         return init
-    compiled = jax.jit(init, compiler_options={"xla_backend_optimization_level": 0})
 
     def init_fn(key: jax.Array) -> Tree:
-        at_once = _validate.is_concrete(key) and not _is_compiling() and jax.default_backend() == "cpu"
-        return compiled(key) if at_once else init(key)
+        is_key = isinstance(key, jax.Array) and _validate.is_concrete(key)
+        if not is_key or _is_compiling() or jax.default_backend() != "cpu":
+            return init(key)
+        traced = _cores.Traced(init, key)  # in each call, since it may read a file or draw from numpy
+        return jax.tree.unflatten(jax.tree.structure(traced.result), _unoptimised(traced, key))
 
     return _as(init, init_fn)
+
+
+@functools.partial(jax.jit, static_argnums=0, compiler_options={"xla_backend_optimization_level": 0})
+def _unoptimised(traced: _cores.Traced, key: jax.Array) -> list[jax.Array]:
+    return jaxpr_as_fun(traced.program)(key)
 
 
 def _as(function: Callable, faster: Callable) -> Callable:
@@ -101,10 +117,10 @@ def _convolution(x: Any, kernel: Any, **of: Any) -> Callable | None:
     plain = of["feature_group_count"] == of["batch_group_count"] == 1 and of["dimension_numbers"] == _CHANNELS_LAST
     plain &= of["lhs_dilation"] == of["rhs_dilation"] == (1, 1) and of.get("out_sharding") is None
     floats = jnp.issubdtype(x.dtype, jnp.floating) and (of["preferred_element_type"] or x.dtype) == x.dtype
-    first, second = of["precision"] or (None, None)
-    if not plain or not floats or first != second:
+    precisions = of["precision"] or (None, None)
+    if not plain or not floats or not isinstance(precisions, tuple) or precisions[0] != precisions[1]:
         return None
-    precision = None if first is None else first.name.lower()
+    precision = precisions[0] and precisions[0].name.lower()
     window = conv.Window(x.shape[1:3], kernel.shape[:2], of["window_strides"], of["padding"], precision, False)
     return _compiled(conv.convolve, window=window)
 

@@ -19,7 +19,7 @@ from jfed import _influence, _kernels, _validate
 from jfed._xla_cpu import computed_once
 from jfed.core import Tree
 from jfed.models import _norms
-from jfed.models.model import Model, classifier
+from jfed.models.interface import Model, classifier
 from jfed.statistics import Running, measure
 
 ImageShape = tuple[int, int, int]
@@ -160,7 +160,8 @@ def _measured(x: jax.Array, scale: jax.Array, bias: jax.Array, old: tuple, real:
     y, mean, variance = _norms.batch_norm(x, scale, bias, real, epsilon=_EPSILON)
     count = (len(x) if real is None else jnp.sum(real, dtype=mean.dtype)) * x.shape[1] * x.shape[2]
     unbiased = jnp.where(count > 1, variance * count / jnp.maximum(count - 1, 1), old[1])  # one pixel tells nothing
-    new = tuple(held + _MOMENTUM * (found - held) for held, found in zip(old, (mean, unbiased), strict=True))
+    pairs = zip(old, (mean, unbiased), strict=True)
+    new = tuple((held + _MOMENTUM * (found - held)).astype(held.dtype) for held, found in pairs)
     return measure(y, old, new)
 
 
@@ -175,6 +176,7 @@ def model(layout: Tree, forward: Callable, norm: Norm | None = None) -> Model:
     _kernels.prepare()
     init = jax.jit(functools.partial(drawn, layout))
     made = classifier(init, forward if norm is None else _with_mode(forward, norm), head="head")
+    made.apply.scales_bytes = True  # type: ignore[attr-defined]
     if norm is None or norm.kind == "group":
         _influence.declare_independent(made.apply)
     return made

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jfed import _kernels, _validate
 from jfed.core import Tree
 from jfed.models import layers
-from jfed.models.model import Model, from_pair, with_head
+from jfed.models.interface import Model, from_pair, with_head
 
 
 def mlp(*sizes: int) -> Model:

@@ -10,7 +10,7 @@ import numpy as np
 
 from jfed import _influence, _validate
 from jfed.core import Tree
-from jfed.models.model import Model, with_head
+from jfed.models.interface import Model, with_head
 from jfed.models.parts import Part
 from jfed.models.published.loading import Pretrained
 
@@ -53,6 +53,7 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
         return model.apply(params, _standardise(x, means, deviations), key, real=real)
 
     wrapped = Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
+    wrapped.apply.scales_bytes = True  # type: ignore[attr-defined]
     _influence.declare_independent(wrapped.apply, like=model.apply)
     if not hasattr(model.apply, "head"):
         return wrapped
@@ -69,6 +70,12 @@ def normalises_itself(model: Any) -> bool:
     """Whether a model is one of `pretrained`, or a part of one."""
     whole = model.model if isinstance(model, Part) else model
     return isinstance(whole, Pretrained) or hasattr(whole.apply, "normalises_images")
+
+
+def scales_bytes(model: Any) -> bool:
+    """Whether a model, or the model of a part, is known to divide bytes by 255."""
+    whole = model.model if isinstance(model, Part) else model
+    return normalises_itself(whole) or hasattr(whole.apply, "scales_bytes")
 
 
 def _by_channel(name: str, given: ByChannel) -> np.ndarray:

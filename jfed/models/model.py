@@ -1,20 +1,4 @@
-"""The model interface, a pair of pure functions, and adapters for flax modules.
-
-A model is `init(key) -> params` and `apply(params, x, key=None) -> predictions`. `params`, a plain pytree of
-arrays, holds all that a client learns, sends and averages. Nothing else persists between calls, so a model runs
-under `jit`, `grad`, and `vmap` over clients or seeds. `key=None` means evaluation: no dropout, and running
-statistics instead of those of the batch.
-
-If examples of a batch influence each other in training, as in batch normalisation, `apply` takes a fourth argument
-`real`, [B] bool, which excludes the padding rows of a short batch. Losses of `jfed.models` pass it on.
-
-Adapters make models of flax NNX modules (`from_nnx`), of flax Linen modules (`from_linen`), or of two functions
-(`from_pair`, or `Model(init, apply)` itself).
-
-A classifier also has a head, its last layers, whose input are the features. It is a `Model` like any other, and offers
-`features_and_logits` and `is_head`. All classifiers of jfed do; yours does with `head=` in an adapter, or by
-`classifier`.
-"""
+"""Adapters that make a `Model` (`jfed.models.interface`) of a flax module, NNX or Linen."""
 
 import contextlib
 import functools
@@ -25,178 +9,15 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _kernels
-from jfed._validate import takes
 from jfed.core import Tree
 from jfed.models import _flax, _flax_head, _flax_norms, _rewrite
 from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
+from jfed.models.interface import Model, chain, from_pair, with_head
 from jfed.models.substitute import use_linear
 from jfed.statistics import Running, is_running, measure
 from jfed.tree import has_running
 
-
-class Model(NamedTuple):
-    """A model as two pure functions; B examples in a batch.
-
-    Attributes:
-      init: (key) -> params.
-      apply: (params, x [B, ...], key=None) -> predictions [B, ...]; key=None: evaluation.
-    """
-
-    init: Callable
-    apply: Callable
-
-    def features_and_logits(
-        self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
-    ) -> tuple[jax.Array, jax.Array]:
-        """Computes the input of a classifier's head and its logits in one pass.
-
-        Args:
-          params: the model's parameters.
-          x: inputs [B, ...].
-          key: for training, as in `apply`; None means evaluation.
-          real: [B] bool, False for the padding rows of a short batch; only batch statistics depend on it.
-
-        Returns:
-          `(features, logits)`: [B, ..., features], and what `apply` returns.
-        """
-        return _with_real(_head_of(self).features_and_logits, params, x, key, real)
-
-    def is_head(self, path: str) -> bool:
-        """Whether the parameter at a path, such as "head/kernel", belongs to a classifier's head."""
-        return f"{path}/".startswith(f"{_head_of(self).path}/")
-
-
-class _Head(NamedTuple):
-    """What a classifier knows beyond `init` and `apply`. It is an attribute of `apply`, so a `Model` stays a pair."""
-
-    path: str
-    features_and_logits: Callable
-
-
-def _head_of(model: Model) -> _Head:
-    if not hasattr(model.apply, "head"):
-        raise ValueError(
-            "This model does not say which layer is its head; name it, as in models.from_nnx(make, head='fc') or "
-            "models.from_linen(module, x, head='Dense_1'), or build the model with models.classifier."
-        )
-    return model.apply.head
-
-
-def _with_real(function: Callable, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> Tree:
-    """Calls a function like `apply`, with `real` if it takes that."""
-    told = {"real": real} if real is not None and takes(function, "real") else {}
-    return function(params, x, key, **told)
-
-
-def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
-    """Declares the head of a model whose `apply` was just made, and returns the model.
-
-    Args:
-      model: its `apply` must be a function that no other model uses.
-      features_and_logits: as in `classifier`.
-      head: as in `classifier`.
-    """
-    model.apply.head = _Head(head, features_and_logits)  # type: ignore[attr-defined]
-    return model
-
-
-def classifier(init: Callable, features_and_logits: Callable, *, head: str) -> Model:
-    """Makes a classifier of two functions.
-
-    Args:
-      init: `(key) -> params`.
-      features_and_logits: `(params, x, key) -> (features, logits)`, where a key of None means evaluation. With batch
-        statistics it has a fourth argument `real`, as `apply` does.
-      head: the path in `params` below which the parameters of the head are, such as "head" or "mlp/dense_1".
-
-    Returns:
-      A `Model` whose `apply` returns the logits.
-
-    >>> def both(params, x, key):
-    ...     features = jnp.tanh(x @ params["body"])
-    ...     return features, features @ params["head"]
-    >>> model = classifier(lambda key: {"body": jnp.ones((3, 4)), "head": jnp.ones((4, 2))}, both, head="head")
-    >>> print([a.shape for a in model.features_and_logits(model.init(None), jnp.ones((5, 3)))], model.is_head("body"))
-    [(5, 4), (5, 2)] False
-    """
-
-    def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> jax.Array:
-        return features_and_logits(params, x, key)[1]
-
-    def apply_to_real_fn(
-        params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
-    ) -> jax.Array:
-        return features_and_logits(params, x, key, real=real)[1]
-
-    model = Model(init, apply_to_real_fn if takes(features_and_logits, "real") else apply_fn)
-    return with_head(model, features_and_logits, head)
-
-
-def from_pair(init: Callable, apply: Callable) -> Model:
-    """Makes a model of two functions, `init(key)` and `apply(params, x)`, without randomness in `apply`.
-
-    If training draws at random (dropout), write `apply(params, x, key=None)` and use
-    `Model(init, apply)` directly.
-
-    >>> line = from_pair(lambda key: jnp.zeros((2, 1)), lambda w, x: x @ w)
-    >>> print(line.apply(line.init(jax.random.key(0)), jnp.ones((3, 2))).shape)
-    (3, 1)
-    """
-
-    def apply_fn(params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
-        del key
-        return apply(params, x)
-
-    return Model(init, apply_fn)
-
-
-def chain(*models: Model) -> Model:
-    """Builds a model that applies several in order; its params are theirs, `{"0": ..., "1": ...}`.
-
-    Its head is that of the last model, if this has one.
-
-    >>> from jfed.models import mlp
-    >>> body, head = mlp(784, 32), mlp(32, 10)
-    >>> sorted(jax.eval_shape(chain(body, head).init, jax.random.key(0)))
-    ['0', '1']
-    """
-    if not models:
-        raise ValueError("chain(): give at least one model.")
-
-    def init_fn(key: jax.Array) -> Tree:
-        return {str(i): model.init(k) for i, (model, k) in enumerate(zip(models, _keys(key, models), strict=True))}
-
-    def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None) -> Tree:
-        return _chained(models, models[-1].apply, params, x, key, real)
-
-    if any(takes(model.apply, "real") for model in models):
-        chained = Model(init_fn, apply_fn)
-    else:
-        chained = Model(init_fn, lambda params, x, key=None: apply_fn(params, x, key))
-    if not hasattr(models[-1].apply, "head"):
-        return chained
-    path, features_and_logits = _head_of(models[-1])
-    return with_head(chained, functools.partial(_chained, models, features_and_logits), f"{len(models) - 1}/{path}")
-
-
-def _chained(
-    models: tuple[Model, ...],
-    last: Callable,
-    params: Tree,
-    x: Tree,
-    key: jax.Array | None,
-    real: jax.Array | None = None,
-) -> Tree:
-    """Applies models in order, the last one by the function `last`."""
-    keys = [None] * len(models) if key is None else _keys(key, models)
-    functions = [*(model.apply for model in models[:-1]), last]
-    for i, (function, k) in enumerate(zip(functions, keys, strict=True)):
-        x = _with_real(function, params[str(i)], x, k, real)
-    return x
-
-
-def _keys(key: jax.Array, models: tuple[Model, ...]) -> list[jax.Array]:
-    return [jax.random.fold_in(key, i) for i in range(len(models))]
+__all__ = ["Model", "chain", "from_linen", "from_nnx", "from_pair", "plain_params"]
 
 
 def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
@@ -207,13 +28,14 @@ def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
     streams from its key. With a key the module runs in `train()` mode, without one in `eval()` mode; an argument
     `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too.
 
-    Convolutions, max pools, GroupNorm and BatchNorm train as fast as in jfed's own models, with the same results up to
-    rounding. Convolutions with groups or dilation stay XLA's, which trains them slowly on a CPU.
+    2-D convolutions, max pools, GroupNorm and BatchNorm on images with channels last train as fast as in jfed's own
+    models, with the same results up to rounding. Other convolutions, such as those with groups or dilation, stay XLA's,
+    which trains them slowly on a CPU. Subclasses of norms, and norms with unusual settings, run flax's own code.
 
     Args:
       make: `(rngs: nnx.Rngs) -> nnx.Module`, a function and not a module, so that `init` is pure and
         can be vmapped over keys. If the module's `__call__` needs several inputs, `x` is a tuple or dict of them.
-      head: of a classifier, the submodule whose input are the features, such as "fc" or "classifier/layers/2".
+      head: of a classifier, the submodule that takes the features as input, such as "fc" or "top/layers/2".
 
     Returns:
       A `Model`. If there are running statistics, `apply(params, x, key=None, real=None)` measures them over the rows
@@ -282,14 +104,15 @@ def from_linen(module: Any, sample: Tree, *, head: str | None = None) -> Model:
     a key it evaluates. An argument of the module's `__call__`, or a boolean field, named `train`, `training`,
     `is_training`, `deterministic` or `use_running_average` is set accordingly.
 
-    Convolutions, max pools, GroupNorm and BatchNorm train as fast as in jfed's own models, with the same results up to
-    rounding. Convolutions with groups or dilation stay XLA's, which trains them slowly on a CPU.
+    2-D convolutions, max pools, GroupNorm and BatchNorm on images with channels last train as fast as in jfed's own
+    models, with the same results up to rounding. Other convolutions, such as those with groups or dilation, stay XLA's,
+    which trains them slowly on a CPU. Subclasses of norms, and norms with unusual settings, run flax's own code.
 
     Args:
       module: a `flax.linen.Module`.
       sample: an input [B, ...] for the initialisation; only its shape and dtype matter. If the module's `__call__`
         needs several inputs, a tuple or dict of them.
-      head: of a classifier, the submodule whose input are the features, such as "Dense_1".
+      head: of a classifier, the submodule that takes the features as input, such as "Dense_1".
 
     Returns:
       A `Model` whose params are the collection `"params"`. If the module keeps running statistics, as BatchNorm does,

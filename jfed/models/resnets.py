@@ -20,7 +20,7 @@ import jax
 from jfed.core import Tree
 from jfed.models import _residual, _units, layers
 from jfed.models._units import ImageShape, Mode
-from jfed.models.model import Model
+from jfed.models.interface import Model
 
 
 def resnet(

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jfed import _validate
 from jfed.core import Tree
 from jfed.models import layers as nn
-from jfed.models.model import Model, from_pair, with_head
+from jfed.models.interface import Model, from_pair, with_head
 from jfed.models.recurrent import gru_cell, lstm_cell, recur
 
 

@@ -9,8 +9,7 @@ import numpy as np
 
 from jfed import data
 from jfed.core import Population, Tree
-from jfed.models.inputs import normalises_itself
-from jfed.run import _recipe
+from jfed.models.inputs import scales_bytes
 from jfed.run._by_name import Values
 
 if TYPE_CHECKING:  # the readers load on first use
@@ -88,7 +87,7 @@ def note_bytes(cells: Sequence[Values]) -> None:
         examples = _examples(values["train"])
         x: Any = examples.get("x") if isinstance(examples, Mapping) else None
         are_bytes = getattr(x, "ndim", 0) == 4 and x.dtype == np.uint8
-        if are_bytes and not _recipe.standardises(values) and not normalises_itself(values["model"]):
+        if are_bytes and not scales_bytes(values["model"]):
             print(
                 "jfed: The model gets the images as bytes from 0 to 255. Unless it scales them itself, give "
                 "standardise=True, or the model as models.standardised(model, 0.0, 1.0).",

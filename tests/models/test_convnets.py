@@ -178,6 +178,14 @@ def test_a_batch_of_one_pixel_leaves_the_running_variance_and_has_a_finite_gradi
     assert not change["var"].value.any() and np.abs(dx).max() < 0.1
 
 
+def test_a_batch_norm_in_half_precision_has_gradients_of_that_precision():
+    mode = _units.Mode(_units.Norm("batch", None), True, None)
+    given = jax.eval_shape(lambda: (_units.drawn(_units.norm_layer(mode.norm, 3), KEY), jnp.ones((2, 2, 2, 3))))
+    half = jax.tree.map(lambda x: jnp.ones(x.shape, jnp.bfloat16), given)
+    gradients = jax.eval_shape(jax.grad(lambda given: _units.normalised(mode, *given).sum()), half)
+    assert {x.dtype.name for x in jax.tree.leaves(gradients)} == {"bfloat16"}
+
+
 def applied(model, *shape):
     return jax.eval_shape(model.apply, jax.eval_shape(model.init, KEY), jnp.ones(shape))
 

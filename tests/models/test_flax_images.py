@@ -120,6 +120,28 @@ def test_a_module_can_still_be_exported_for_any_batch_size():
     close(jax.export.export(jax.jit(model.apply))(params, images).call(params, X), jax.jit(model.apply)(params, X))
 
 
+def test_init_takes_a_seed_and_runs_the_users_code_in_every_call():
+    def make(rngs):
+        return nnx.Conv(
+            2, 3, (1, 1), kernel_init=lambda key, shape, dtype: jnp.full(shape, next(count), dtype), rngs=rngs
+        )
+
+    count = iter(range(9))
+    model = models.from_nnx(make)
+    assert [model.init(key)["kernel"].max() for key in (KEY, KEY, 0)] == [1, 2, 3]
+
+
+def test_a_module_may_return_what_is_no_array_and_compute_under_a_preset_of_precision():
+    class Named(linen.Conv):
+        def __call__(self, x):
+            return {"y": super().__call__(x), "name": "a"}
+
+    named, plain = (models.from_linen(kind(2, (1, 1)), X) for kind in (Named, linen.Conv))
+    assert jax.eval_shape(lambda params: named.apply(params, X)["y"], drawn(named)).shape == X.shape
+    with jax.default_matmul_precision("F32_F32_F32"):
+        assert jax.eval_shape(plain.apply, drawn(plain), X).shape == X.shape
+
+
 def test_outside_a_compiled_program_a_module_may_branch_on_values():
     class Branching(linen.Conv):
         def __call__(self, x):

@@ -13,7 +13,7 @@ from jfed import _kernels, _validate, tree
 from jfed.core import Tree
 from jfed.models import _residual, _units, layers
 from jfed.models._residual import Design
-from jfed.models.model import Model, classifier
+from jfed.models.interface import Model, classifier
 from jfed.models.published import forward
 from jfed.statistics import Running
 

@@ -1,0 +1,193 @@
+"""The model interface, a pair of pure functions, and models that are made of functions or of other models.
+
+A model is `init(key) -> params` and `apply(params, x, key=None) -> predictions`. `params`, a plain pytree of
+arrays, holds all that a client learns, sends and averages. Nothing else persists between calls, so a model runs
+under `jit`, `grad`, and `vmap` over clients or seeds. `key=None` means evaluation: no dropout, and running
+statistics instead of those of the batch.
+
+If examples of a batch influence each other in training, as in batch normalisation, `apply` takes a fourth argument
+`real`, [B] bool, which excludes the padding rows of a short batch. Losses of `jfed.models` pass it on.
+
+Adapters make models of flax NNX modules (`from_nnx`), of flax Linen modules (`from_linen`), or of two functions
+(`from_pair`, or `Model(init, apply)` itself).
+
+A classifier is a `Model` that knows its head, the layer that turns features into logits, and so offers
+`features_and_logits` and `is_head`. All classifiers of jfed do; yours does with `head=` in an adapter, or by
+`classifier`.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+
+from jfed._validate import takes
+from jfed.core import Tree
+
+
+class Model(NamedTuple):
+    """A model as two pure functions; B examples in a batch.
+
+    Attributes:
+      init: (key) -> params.
+      apply: (params, x [B, ...], key=None) -> predictions [B, ...]; key=None: evaluation.
+    """
+
+    init: Callable
+    apply: Callable
+
+    def features_and_logits(
+        self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        """Computes the input of a classifier's head and its logits in one pass.
+
+        Args:
+          params: the model's parameters.
+          x: inputs [B, ...].
+          key: for training, as in `apply`; None means evaluation.
+          real: [B] bool, False for the padding rows of a short batch; only batch statistics depend on it.
+
+        Returns:
+          `(features, logits)`: [B, ..., features], and what `apply` returns.
+        """
+        return _with_real(_head_of(self).features_and_logits, params, x, key, real)
+
+    def is_head(self, path: str) -> bool:
+        """Whether the parameter at a path, such as "head/kernel", belongs to a classifier's head."""
+        return f"{path}/".startswith(f"{_head_of(self).path}/")
+
+
+class _Head(NamedTuple):
+    """What a classifier knows beyond `init` and `apply`. It is an attribute of `apply`, so a `Model` stays a pair."""
+
+    path: str
+    features_and_logits: Callable
+
+
+def _head_of(model: Model) -> _Head:
+    if not hasattr(model.apply, "head"):
+        raise ValueError(
+            "This model does not say which layer is its head; name it, as in models.from_nnx(make, head='fc') or "
+            "models.from_linen(module, x, head='Dense_1'), or build the model with models.classifier."
+        )
+    return model.apply.head
+
+
+def _with_real(function: Callable, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> Tree:
+    """Calls a function like `apply`, with `real` if it takes that."""
+    told = {"real": real} if real is not None and takes(function, "real") else {}
+    return function(params, x, key, **told)
+
+
+def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
+    """Declares the head of a model whose `apply` was just made, and returns the model.
+
+    Args:
+      model: its `apply` must be a function that no other model uses.
+      features_and_logits: as in `classifier`.
+      head: as in `classifier`.
+    """
+    model.apply.head = _Head(head, features_and_logits)  # type: ignore[attr-defined]
+    return model
+
+
+def classifier(init: Callable, features_and_logits: Callable, *, head: str) -> Model:
+    """Makes a classifier of two functions.
+
+    Args:
+      init: `(key) -> params`.
+      features_and_logits: `(params, x, key) -> (features, logits)`, where a key of None means evaluation. With batch
+        statistics it has a fourth argument `real`, as `apply` does.
+      head: the path in `params` below which the parameters of the head are, such as "head" or "mlp/dense_1".
+
+    Returns:
+      A `Model` whose `apply` returns the logits.
+
+    >>> import jax.numpy as jnp
+    >>> def both(params, x, key):
+    ...     features = jnp.tanh(x @ params["body"])
+    ...     return features, features @ params["head"]
+    >>> model = classifier(lambda key: {"body": jnp.ones((3, 4)), "head": jnp.ones((4, 2))}, both, head="head")
+    >>> print([a.shape for a in model.features_and_logits(model.init(None), jnp.ones((5, 3)))], model.is_head("body"))
+    [(5, 4), (5, 2)] False
+    """
+
+    def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> jax.Array:
+        return features_and_logits(params, x, key)[1]
+
+    def apply_to_real_fn(
+        params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
+    ) -> jax.Array:
+        return features_and_logits(params, x, key, real=real)[1]
+
+    model = Model(init, apply_to_real_fn if takes(features_and_logits, "real") else apply_fn)
+    return with_head(model, features_and_logits, head)
+
+
+def from_pair(init: Callable, apply: Callable) -> Model:
+    """Makes a model of two functions, `init(key)` and `apply(params, x)`, without randomness in `apply`.
+
+    If training draws at random (dropout), write `apply(params, x, key=None)` and use
+    `Model(init, apply)` directly.
+
+    >>> import jax.numpy as jnp
+    >>> line = from_pair(lambda key: jnp.zeros((2, 1)), lambda w, x: x @ w)
+    >>> print(line.apply(line.init(jax.random.key(0)), jnp.ones((3, 2))).shape)
+    (3, 1)
+    """
+
+    def apply_fn(params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
+        del key
+        return apply(params, x)
+
+    return Model(init, apply_fn)
+
+
+def chain(*models: Model) -> Model:
+    """Builds a model that applies several in order; its params are theirs, `{"0": ..., "1": ...}`.
+
+    Its head is that of the last model, if this has one.
+
+    >>> from jfed.models import mlp
+    >>> body, head = mlp(784, 32), mlp(32, 10)
+    >>> sorted(jax.eval_shape(chain(body, head).init, jax.random.key(0)))
+    ['0', '1']
+    """
+    if not models:
+        raise ValueError("chain(): give at least one model.")
+
+    def init_fn(key: jax.Array) -> Tree:
+        return {str(i): model.init(k) for i, (model, k) in enumerate(zip(models, _keys(key, models), strict=True))}
+
+    def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None) -> Tree:
+        return _chained(models, models[-1].apply, params, x, key, real)
+
+    if any(takes(model.apply, "real") for model in models):
+        chained = Model(init_fn, apply_fn)
+    else:
+        chained = Model(init_fn, lambda params, x, key=None: apply_fn(params, x, key))
+    if not hasattr(models[-1].apply, "head"):
+        return chained
+    path, features_and_logits = _head_of(models[-1])
+    return with_head(chained, functools.partial(_chained, models, features_and_logits), f"{len(models) - 1}/{path}")
+
+
+def _chained(
+    models: tuple[Model, ...],
+    last: Callable,
+    params: Tree,
+    x: Tree,
+    key: jax.Array | None,
+    real: jax.Array | None = None,
+) -> Tree:
+    """Applies models in order, the last one by the function `last`."""
+    keys = [None] * len(models) if key is None else _keys(key, models)
+    functions = [*(model.apply for model in models[:-1]), last]
+    for i, (function, k) in enumerate(zip(functions, keys, strict=True)):
+        x = _with_real(function, params[str(i)], x, k, real)
+    return x
+
+
+def _keys(key: jax.Array, models: tuple[Model, ...]) -> list[jax.Array]:
+    return [jax.random.fold_in(key, i) for i in range(len(models))]
