@@ -1,6 +1,6 @@
 """Ways to compute a convolution and its two gradients for one client, and the choice among them on a CPU.
 
-The choices were compared by benchmarks/convolutions.py:
+The choices were compared by benchmarks/convolutions.py and benchmarks/simulation.py:
 
   * By jfed's kernels (`jfed/_kernels/conv.h`), wherever a CPU can run them.
   * By XLA's operations on a CPU. Square kernels of 3 or 5 between many channels, strides 1: Winograd's algorithm

@@ -49,7 +49,7 @@ class Part:
     frozen: Tree
     into: Callable
     trains: tuple[str, ...]
-    in_model: Callable[[str], str] = str
+    in_model: Callable[[str], str] = dataclasses.field(default_factory=lambda: str)
 
     def __repr__(self) -> str:
         return f"Part(of {self.model!r})"
