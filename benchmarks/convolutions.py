@@ -4,7 +4,7 @@ Claim: `models.conv2d` trains the two usual CNNs fastest, for one client and for
 
 Command: taskset -c 0 python benchmarks/convolutions.py
 
-Expected: a layer from 32 to 64 channels trains 30 times as fast as with XLA's own gradients.
+Expected: a layer from 32 to 64 channels trains more than 30 times as fast as with XLA's own gradients.
 """
 
 import time
