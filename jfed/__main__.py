@@ -29,7 +29,7 @@ def main(arguments: list[str]) -> int:
     if name == "report":
         return _report(options)
     if name == "compare":
-        from jfed.run import _command
+        from jfed.experiment import _command
 
         _command.main(options)
         return 0

@@ -2,6 +2,8 @@
 
 import importlib
 import sys
+import types
+from typing import Any
 
 MOVED = (
     # the package, or module that was a package; names of modules that it had; their path today, "*" being the name
@@ -45,10 +47,16 @@ MOVED = (
     ("jfed.privacy.attacks", "gradients inversion membership quality", "jfed.privacy.attacks"),
     ("jfed.privacy.secagg", "ciphers shamir", "jfed.privacy.secagg.secrets"),
     ("jfed.privacy.secagg", "client neighbours server", "jfed.privacy.secagg.protocol"),
-    ("jfed.run", "choose", "jfed.run.sweep"),
     ("jfed.systems", "charging", "jfed.systems.fleet"),
     ("jfed.systems", "measured workers", "jfed.systems.energy"),
     ("jfed.vertical", "alike crossing", "jfed.vertical.split"),
+)
+
+_SWEEPS = "Quickest Sweep at_an_end at_grid_edge best_setting quickest_setting sweep sweep_table"
+ABOVE = (
+    # the package; names of modules that it had; names that it still offers; their module, which imports the package
+    ("jfed.run", "choose sweep", _SWEEPS, "jfed.experiment.sweeps"),
+    ("jfed.run", "comparing", "compare", "jfed.experiment.comparing"),
 )
 
 
@@ -64,3 +72,31 @@ def old_paths(package: str) -> None:
             sys.modules[f"{package}.{name}"] = module
             if not hasattr(sys.modules[package], name):
                 setattr(sys.modules[package], name, module)
+    for _, names, offered, today in (row for row in ABOVE if row[0] == package):
+        for name in names.split():
+            sys.modules[f"{package}.{name}"] = module = _loaded_on_use(f"{package}.{name}", today)
+            if name not in offered.split():
+                setattr(sys.modules[package], name, module)
+
+
+def name_above(package: str, name: str) -> Any:
+    """Loads a name that `package` offers and a module in a higher layer defines; for the package's `__getattr__`."""
+    for owner, _, offered, today in ABOVE:
+        if owner == package and name in offered.split():
+            return getattr(importlib.import_module(today), name)
+    raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+
+def _loaded_on_use(path: str, today: str) -> types.ModuleType:
+    """A module whose names are those of the module `today`, which is imported when one of them is asked for."""
+
+    def attribute(name: str) -> Any:
+        if name == "__all__":
+            return [one for one in vars(importlib.import_module(today)) if not one.startswith("_")]
+        if name.startswith("_"):  # tools ask all loaded modules for such names
+            raise AttributeError(f"module {path!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(today), name)
+
+    module = types.ModuleType(path)
+    module.__getattr__ = attribute  # type: ignore[method-assign]
+    return module

@@ -381,7 +381,7 @@ FAULTS = [
     ),
     Fault(
         "all seeds of an experiment get one key",
-        "jfed/experiment.py",
+        "jfed/experiment/script.py",
         "one_seed(run, jax.random.key(seed))",
         "one_seed(run, jax.random.key(0))",
         "tests/test_experiment.py",
@@ -395,7 +395,7 @@ FAULTS = [
     ),
     Fault(
         "clients without examples shift the ids of the others in accuracy_by_client.csv",
-        "jfed/run/_recording.py",
+        "jfed/experiment/recording.py",
         "for i, value in enumerate(percent) if np.isfinite(value)]",
         "for i, value in enumerate(percent[np.isfinite(percent)])]",
         "tests/test_experiment.py",
@@ -629,21 +629,21 @@ FAULTS = [
         "jfed/algorithms/_work.py",
         "length=switched_off(o)",
         "length=o",
-        "tests/run/test_recipe.py",
+        "tests/experiment/test_recipe.py",
     ),
     Fault(
         "weight decay is clipped with the gradient",
-        "jfed/run/_recipe.py",
+        "jfed/experiment/_recipe.py",
         "links.append(regularisers.decay_weights(weight_decay))",
         "links.insert(0, regularisers.decay_weights(weight_decay))",
-        "tests/run/test_recipe.py",
+        "tests/experiment/test_recipe.py",
     ),
     Fault(
         "the recipe takes a value that is meant for another method",
-        "jfed/run/comparing.py",
+        "jfed/experiment/comparing.py",
         " - _recipe.named_by(given) - for_others",
         " - _recipe.named_by(given)",
-        "tests/run/test_recipe.py",
+        "tests/experiment/test_recipe.py",
     ),
     Fault(
         "a standardised model counts the rows that fill a short batch",
@@ -654,10 +654,10 @@ FAULTS = [
     ),
     Fault(
         "held-out images stay among those to train on",
-        "jfed/run/_images.py",
+        "jfed/experiment/_images.py",
         "Parts(part(~held), ",
         "Parts(part(held | ~held), ",
-        "tests/run/test_compare_images.py",
+        "tests/experiment/test_compare_images.py",
     ),
 ]
 

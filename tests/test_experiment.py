@@ -17,7 +17,7 @@ from jfed import _machine, checkpoint, data, experiment, local, privacy, report,
 from jfed.algorithms import fedavg
 from jfed.clients import vectorised
 from jfed.core import Algorithm, Population, Traffic
-from jfed.run import _recording
+from jfed.experiment import recording
 
 KEY = jax.random.key(2)
 WORK = local.gradient(problem.loss)
@@ -173,7 +173,7 @@ def test_what_fails_in_the_background_is_told(tmp_path, monkeypatch):
 
 
 def test_a_run_interrupted_while_it_waits_for_a_checkpoint_saves_its_last_after_that(tmp_path, monkeypatch):
-    order, go_on, wait, waits = [], threading.Event(), _recording.wait, []
+    order, go_on, wait, waits = [], threading.Event(), recording.wait, []
 
     def save(folder, step, state):
         order.append(step)
@@ -188,8 +188,8 @@ def test_a_run_interrupted_while_it_waits_for_a_checkpoint_saves_its_last_after_
         return wait(futures)
 
     monkeypatch.setattr(checkpoint, "save", save)
-    monkeypatch.setattr(_recording, "wait", interrupted_once)
-    with pytest.raises(KeyboardInterrupt), _recording.Saver(tmp_path, 2) as saver:
+    monkeypatch.setattr(recording, "wait", interrupted_once)
+    with pytest.raises(KeyboardInterrupt), recording.Saver(tmp_path, 2) as saver:
         for step in range(1, 5):
             saver.show(step, {})
     assert order == [1, 1, 2, 2, 3, 3]
@@ -445,7 +445,7 @@ def test_a_lost_process_is_named_with_what_resumes_the_run(tmp_path, monkeypatch
 
     with pytest.raises(RuntimeError, match="Gloo"):  # alone, it is what it is
         run_it(tmp_path / "alone")
-    monkeypatch.setattr(experiment.jax, "process_count", lambda: 2)
+    monkeypatch.setattr(jax, "process_count", lambda: 2)
     with pytest.raises(
         ConnectionError, match="another process of this run is gone.*reset by peer.*--resume, from round 0"
     ):

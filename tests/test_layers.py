@@ -49,7 +49,7 @@ MAY_IMPORT = (
         }
         for room in TOP
     }
-    | {room: DOORS | {"report", "run"} for room in DOORS}
+    | {room: DOORS | {"experiment", "report"} for room in DOORS}
 )
 FILES = sorted(path for path in HOUSE.rglob("*.py") if path != HOUSE / "__init__.py")
 

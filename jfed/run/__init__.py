@@ -1,4 +1,4 @@
-"""Runs algorithms for many rounds, evaluates models, sweeps hyperparameters, and compares methods."""
+"""Runs algorithms for many rounds and evaluates models; also offers the sweeps and comparisons of `jfed.experiment`."""
 
 from typing import Any
 
@@ -7,7 +7,6 @@ from jfed.run.evaluation import Scores, evaluate, evaluate_adapted, evaluate_cli
 from jfed.run.probe import linear_probe
 from jfed.run.rounds import Moment, iterate, scan_rounds
 from jfed.run.stream import stream, stream_clients
-from jfed.run.sweep import Quickest, Sweep, at_an_end, at_grid_edge, best_setting, quickest_setting, sweep, sweep_table
 
 __all__ = [
     "Moment",
@@ -34,16 +33,12 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Loads `compare` on first use, since it needs all methods, models and data sets."""
-    if name != "compare":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from jfed.run.comparing import compare
-
-    return compare
+    """Loads comparisons and sweeps on first use, since they need all methods, models and data sets."""
+    return _moved.name_above(__name__, name)
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), "compare"})
+    return sorted({*globals(), *__all__})
 
 
 _moved.old_paths(__name__)

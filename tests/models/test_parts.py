@@ -25,8 +25,8 @@ from jfed import (
     sampling,
     tree,
 )
+from jfed.experiment._cell import described
 from jfed.models.published import forward
-from jfed.run._cell import described
 
 KEY = jax.random.key(0)
 PARTS = {

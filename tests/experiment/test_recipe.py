@@ -9,7 +9,7 @@ import optax
 import pytest
 
 from jfed import algorithms, clients, data, local, models, run
-from jfed.run import _by_name, _cell, _recipe, comparing
+from jfed.experiment import _by_name, _cell, _recipe, comparing
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)

@@ -14,9 +14,9 @@ import optax
 
 from jfed import _validate, algorithms, data, local, models, sampling
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
+from jfed.experiment import _by_name, _recipe
+from jfed.experiment._by_name import Values
 from jfed.models.inputs import normalises_itself
-from jfed.run import _by_name, _recipe
-from jfed.run._by_name import Values
 from jfed.run.evaluation import evaluate, evaluate_clients
 
 _PARTITION, _TEST = 2, 3  # streams of a seed's key; 0 and 1 draw the model and the rounds

@@ -19,11 +19,11 @@ import numpy as np
 from jfed import _files, _validate, clients, data, report
 from jfed.clients.sharded import over_devices
 from jfed.core import Population, Tree
+from jfed.experiment import _by_name, _cell, _grids, _images, _recipe
+from jfed.experiment._by_name import Values
+from jfed.experiment.recording import fairness, record
 from jfed.report._folder import of_seeds
 from jfed.report._numbers import order_of
-from jfed.run import _by_name, _cell, _grids, _images, _recipe
-from jfed.run._by_name import Values
-from jfed.run._recording import fairness, record
 
 _FOR_ALL = ("uplink", "aggregator", "summed_as", "server")  # a method without them would have an unfair advantage
 

@@ -13,12 +13,12 @@ import numpy as np
 
 from jfed import _files, clients, data, mesh, report
 from jfed.core import Algorithm, Population, Tree
+from jfed.experiment import _by_name, _cell
+from jfed.experiment._by_name import Values
+from jfed.experiment.sweeps import sweep
 from jfed.report._folder import of_seeds
 from jfed.report._numbers import order_of
 from jfed.report.comparison import Grid, ending, read_grid
-from jfed.run import _by_name, _cell
-from jfed.run._by_name import Values
-from jfed.run.sweep import sweep
 
 _VALIDATION = 4  # the stream of a seed's key that holds examples out; `_cell` has the others
 _HELD_OUT = 0.1  # of each client's training examples, to tune on

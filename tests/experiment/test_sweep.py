@@ -13,7 +13,7 @@ from jfed import local, mesh, run, sampling
 from jfed.algorithms import fedavgm
 from jfed.clients import lanes, vectorised
 from jfed.core import Algorithm
-from jfed.run.sweep import _largest_chunk
+from jfed.experiment.sweeps import _largest_chunk
 
 WORK = local.sgd(problem.loss, optax.sgd(1.0), batch_size=4)
 SAMPLER = sampling.uniform(5, steps=WORK.steps)
@@ -97,7 +97,7 @@ def test_settings_dealt_to_devices_end_as_on_one():
 
 def test_settings_that_do_not_fit_are_dealt_to_equal_programs_with_the_same_result(monkeypatch):
     """Five settings in two programs of three: the last place of the second is filled up, and dropped."""
-    module, needed = sys.modules["jfed.run.sweep"], {}
+    module, needed = sys.modules["jfed.experiment.sweeps"], {}
     bytes_of = module._bytes
 
     def record(program, size):

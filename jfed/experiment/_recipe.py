@@ -22,9 +22,9 @@ import optax
 from jfed import _validate, local, models
 from jfed.core import ClientWork, Population, Tree
 from jfed.data._checks import owned_rows
+from jfed.experiment import _by_name
+from jfed.experiment._by_name import Values
 from jfed.local import regularisers
-from jfed.run import _by_name
-from jfed.run._by_name import Values
 
 OF_WORK = ("augment", "weight_decay", "decay", "clip")
 OF_MODEL = ("standardise", "standardize")

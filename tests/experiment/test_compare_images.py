@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from jfed import __main__, data, models
-from jfed.run import _by_name, _cell, _command, _images, comparing
+from jfed.experiment import _by_name, _cell, _command, _images, comparing
 
 KEY = jax.random.key(0)
 Y = np.repeat(np.arange(4), [30, 10, 2, 1]).astype(np.int32)

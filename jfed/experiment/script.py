@@ -19,24 +19,9 @@ from typing import Any, Literal
 import jax
 
 from jfed import _files, _machine, _validate, mesh, report
-from jfed.clients.sharded import over_devices
+from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
 from jfed.report._folder import of_seeds
-from jfed.run._recording import fairness, record
-from jfed.run.comparing import compare as _compare
-
-__all__ = [
-    "Options",
-    "as_script",
-    "cli",
-    "compare",
-    "conclude",
-    "fairness",
-    "over_cells",
-    "over_devices",
-    "over_seeds",
-    "record",
-]
 
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
 _PLOTS = (".png", ".pdf", ".svg")

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from jfed import algorithms, availability, data, report, run
+from jfed.experiment import _grids
 from jfed.report.comparison import ending
-from jfed.run import _grids
-from tests.run.test_compare import TRAIN, cells_of, compared
+from tests.experiment.test_compare import TRAIN, cells_of, compared
 
 RATES = [1e-4, 0.1]
 GRID = {"grid": {"learning_rate": RATES}, "metric": "loss"}

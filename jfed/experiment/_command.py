@@ -3,11 +3,11 @@
 import argparse
 from typing import Any
 
-from jfed import _files, experiment, report
+from jfed import _files, report
 from jfed.core import Population, Tree
 from jfed.data.images import Images, read_images
-from jfed.run import _by_name
-from jfed.run.comparing import compare
+from jfed.experiment import _by_name, script
+from jfed.experiment.comparing import compare
 
 _MORE = """Any other value of run.compare or of a method is an option too, such as --mu 0.1 or --server-rate 0.03.
 Several values of an option make a setting of each: --partition iid dirichlet:0.1 --epochs 1 5.
@@ -49,7 +49,7 @@ def main(arguments: list[str]) -> None:
         if name not in parser._option_string_actions:
             parser.add_argument(name, nargs="+", action="extend", dest=name[2:].replace("-", "_"))
     options = {name: x for name, x in vars(parser.parse_args(arguments)).items() if x is not None}
-    experiment.as_script(lambda: _compare(**options))
+    script.as_script(lambda: _compare(**options))
 
 
 def _parser() -> argparse.ArgumentParser:

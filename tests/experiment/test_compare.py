@@ -12,8 +12,8 @@ import optax
 import pytest
 
 from jfed import __main__, algorithms, clients, compress, data, experiment, local, models, plot, report, run, sampling
+from jfed.experiment import _by_name, _cell, _grids, comparing
 from jfed.report import _tables
-from jfed.run import _by_name, _cell, _grids, comparing
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(300, 4)).astype(np.float32)
@@ -274,7 +274,7 @@ def test_a_comparison_is_read_from_a_copy_of_its_folder(result, tmp_path):
 
 
 def test_the_command_takes_a_method_from_a_file_and_ends_with_the_figure(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(experiment, "as_script", lambda main: main())
+    monkeypatch.setattr(experiment.script, "as_script", lambda main: main())
     (tmp_path / "mine.py").write_text(
         "from jfed import algorithms\ndef ours(work, pull):\n    return algorithms.fedprox(work, mu=pull)\n"
     )

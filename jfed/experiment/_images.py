@@ -9,8 +9,8 @@ import numpy as np
 
 from jfed import data
 from jfed.core import Population, Tree
+from jfed.experiment._by_name import Values
 from jfed.models.inputs import scales_bytes
-from jfed.run._by_name import Values
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.images import Images

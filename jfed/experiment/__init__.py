@@ -1,0 +1,18 @@
+"""Experiments: recorded runs, sweeps, comparisons of methods, and the command line of scripts."""
+
+from jfed.clients.sharded import over_devices
+from jfed.experiment.recording import fairness, record
+from jfed.experiment.script import Options, as_script, cli, compare, conclude, over_cells, over_seeds
+
+__all__ = [
+    "Options",
+    "as_script",
+    "cli",
+    "compare",
+    "conclude",
+    "fairness",
+    "over_cells",
+    "over_devices",
+    "over_seeds",
+    "record",
+]
