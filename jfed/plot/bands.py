@@ -23,6 +23,7 @@ class Panel(NamedTuple):
     curves: Mapping[str, tuple[Any, Any]]  # {name: (x [P], y [K, P])}
     target: float | None = None  # a y that is drawn as a line
     reached: Mapping[str, float] | None = None  # the x at which each curve reaches it; NaN if it does not
+    notes: Mapping[str, str] | None = None  # stand beside names in the legend, such as "diverged"
 
 
 def plot_bands(
@@ -70,8 +71,19 @@ def plot_bands(
     if any(panel.target is None for panel in panels.values()):
         beside = {"loc": "outside upper center", "ncols": min(len(names), 6)}
         parent, where = (axes, {"loc": "best"}) if len(panels) == 1 else (figure, beside)
-        add_legend(parent, [lines[name] for name in names], names, fontsize=7, **where)
+        add_legend(
+            parent, [lines[name] for name in names], [_noted(name, panels) for name in names], fontsize=7, **where
+        )
     save(figure, path, description)
+
+
+def _noted(name: str, panels: Mapping[str, Panel]) -> str:
+    """A name for the legend of all panels, with its notes and the panels that they are about."""
+    notes = {title: note for title, panel in panels.items() if (note := (panel.notes or {}).get(name))}
+    if not notes:
+        return name
+    about = [f"{title}: {note}" if len(panels) > 1 else note for title, note in notes.items()]
+    return f"{name} ({'; '.join(about)})"
 
 
 def _smoothed(y: np.ndarray, window: int) -> np.ndarray:
@@ -87,7 +99,9 @@ def _draw_target(axes: Any, panel: Panel, lines: Mapping[str, Any], unit: str) -
     for name in panel.curves:
         at = (panel.reached or {}).get(name, np.nan)
         axes.plot(at, panel.target, "o", color=lines[name].get_color(), markersize=4, markeredgecolor="white", mew=0.5)
-        labels.append(f"{name} ({at:.{0 if at >= 10 else 1 if at >= 1 else 3}f})" if np.isfinite(at) else f"{name} (–)")
+        where = f"{at:.{0 if at >= 10 else 1 if at >= 1 else 3}f}" if np.isfinite(at) else ""
+        said = ", ".join(filter(None, [where, (panel.notes or {}).get(name)]))
+        labels.append(f"{name} ({said or '–'})")
     heading = {
         "title": f"reaches {panel.target:g}{unit} at",
         "title_fontsize": 7,

@@ -1,26 +1,86 @@
-"""Numbers that summarise curves, seeds and clients."""
+"""Numbers that summarise curves, seeds and clients.
+
+Notation: S settings of a grid, K seeds, P evaluations.
+"""
 
 import math
-import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-_LESS_IS_BETTER = {"loss", "losses", "perplexity", "nll", "error", "errors", "mse", "mae", "rmse"}
+from jfed.report._orders import known_order as known_order
+from jfed.report._orders import order_of as order_of
 
 
-def order_of(where: str, metric: str, order: Callable | None = None) -> Callable:
-    """`max` if more of a metric is better, `min` if less is; unless given, as a word in its name tells.
+def ending(curves: np.ndarray, last: float) -> np.ndarray:
+    """The mean of the `last` evaluations, a number or a share of them: [..., P] -> [...]."""
+    return curves[..., -max(int(last if last >= 1 else last * curves.shape[-1]), 1) :].mean(-1)
 
-    >>> order_of("rounds_to", "accuracy"), order_of("rounds_to", "test_loss")
-    (<built-in function max>, <built-in function min>)
+
+def diverged(curves: Mapping[str, Any]) -> np.ndarray:
+    """Whether each run has diverged, from its curves by name: [..., P] -> [...].
+
+    It has if, at its last evaluation, "loss" is not finite, "diverged" is positive, or all clients were dropped, so
+    that "train_loss" is NaN and "dropped" is positive.
+
+    >>> diverged({"accuracy": [[0.5, 0.9], [0.5, 0.9]], "loss": [[1.0, 0.3], [1.0, math.nan]]}).tolist()
+    [False, True]
     """
-    if order is None:
-        return min if _LESS_IS_BETTER & set(re.findall("[a-z]+", metric.lower())) else max
-    if order not in (max, min):
-        raise ValueError(f"{where}(order={order!r}): order must be max or min; max if more of it is better.")
-    return order
+    return diverged_from(curves)[..., -1]
+
+
+def diverged_from(curves: Mapping[str, Any]) -> np.ndarray:
+    """True from the evaluation on after which a run shows a sign of `diverged` without a break, [..., P]."""
+
+    def curve(name: str) -> np.ndarray:
+        return np.asarray(curves.get(name, 0.0), float)
+
+    all_dropped = np.isnan(curve("train_loss")) & (curve("dropped") > 0)
+    signs = ~np.isfinite(curve("loss")) | (curve("diverged") > 0) | all_dropped
+    signs = np.broadcast_to(signs, np.broadcast_shapes(*map(np.shape, curves.values())))
+    return np.logical_and.accumulate(signs[..., ::-1], -1)[..., ::-1]
+
+
+def best_index(curves: Mapping[str, Any], metric: str, order: Callable, last: float = 1) -> int | None:
+    """Finds the setting with the best mean over seeds, among those whose seeds all have a finite result.
+
+    A setting with a seed that has `diverged` is never the best. A loss that is NaN at every evaluation of every
+    setting is no sign of divergence, since labels that the model has no class for cause that.
+
+    Args:
+      curves: [S, K, P] by name.
+      metric: the name of the curve that decides.
+      order: `max` if more of it is better, `min` if less is.
+      last: the number, or the share, of evaluations whose mean is the result of a run.
+
+    Returns:
+      The index of the setting, the first of equal ones; None if no setting has a result.
+
+    >>> best_index({"accuracy": [[[0.9]], [[0.7]]], "loss": [[[math.nan]], [[0.6]]]}, "accuracy", max)
+    1
+    """
+    with np.errstate(over="ignore", invalid="ignore"):
+        results = ending(np.asarray(curves[metric], float), last).mean(1)
+    if "loss" in curves and np.isnan(curves["loss"]).all():
+        curves = {**curves, "loss": np.zeros(np.shape(curves["loss"]))}
+    sound = np.isfinite(results) & ~diverged(curves).any(1)
+    return order(np.flatnonzero(sound).tolist(), key=results.__getitem__, default=None)
+
+
+def at_edge(tried: Mapping[str, Sequence], chosen: Mapping[str, Any]) -> list[str]:
+    """The names whose `chosen` value is the lowest or highest of several numbers that were `tried`.
+
+    >>> at_edge({"rate": [0.1, 1.0], "mu": [0, 1, 2], "norm": ["a", "b"]}, {"rate": 1.0, "mu": 1, "norm": "a"})
+    ['rate']
+    """
+    arrays = {name: np.asarray(values) for name, values in tried.items() if all(map(_is_real, values))}
+    edges = {name: (x.min(), x.max()) for name, x in arrays.items() if len(np.unique(x)) > 1}
+    return [name for name, ends in edges.items() if name in chosen and chosen[name] in ends]
+
+
+def _is_real(value: Any) -> bool:
+    return not isinstance(value, Sequence) and np.ndim(value) == 0 and np.asarray(value).dtype.kind in "iuf"
 
 
 def rounds_to(rows: list[dict[str, Any]], name: str, target: float, *, order: Callable | None = None) -> float | None:

@@ -31,9 +31,10 @@ class Column(NamedTuple):
     """A quantity of all cells."""
 
     title: str
-    values: list[Any]  # for each cell a number for each seed, or without an `order` a text
+    values: list[Any]  # for each cell a text, or with an `order` also a number for each seed
     order: Callable | None = None  # `max` or `min`, which finds the best
     missing: str = ""  # says why a seed has no number
+    diverged: list[np.ndarray] | None = None  # for each cell, whether each seed has
 
 
 class _Entry(NamedTuple):
@@ -64,6 +65,17 @@ def with_deviation(values: Any) -> str:
     return " ± ".join(f"{round(x, places):.{max(places, 0)}f}" for x in shown)
 
 
+def in_seeds(what: str, holds: np.ndarray) -> str:
+    """Says in how many seeds something `holds`; empty if in none.
+
+    >>> in_seeds("diverged", np.array([True, True])), in_seeds("diverged", np.array([True, False]))
+    ('diverged', 'diverged in 1 of 2')
+    """
+    if not holds.any():
+        return ""
+    return what if holds.all() else f"{what} in {holds.sum()} of {len(holds)}"
+
+
 def written(style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Column], caption: str) -> str:
     """The table of `cells`, pairs of method and setting."""
     if style == "csv":
@@ -85,14 +97,21 @@ def written(style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Colu
 def _entries(cells: Sequence[tuple[str, str]], column: Column) -> list[_Entry]:
     if column.order is None:
         return [_Entry(text) for text in column.values]
+    diverged = column.diverged or [np.zeros(1, bool)] * len(cells)
+    texts, means = [], []
+    for values, lost in zip(column.values, diverged, strict=True):
+        if isinstance(values, str):
+            texts.append(values)
+        elif np.isfinite(values).all():
+            texts.append(with_deviation(values))
+        else:
+            texts.append(in_seeds("diverged", lost) or in_seeds(column.missing, ~np.isfinite(values)))
+        means.append(None if isinstance(values, str) else math.nan if lost.any() else values.mean())
     found = []
-    for (_, setting), values in zip(cells, column.values, strict=True):
-        if missing := int(np.sum(~np.isfinite(values))):
-            found.append(_Entry(column.missing + f" in {missing} of {len(values)}" * (missing < len(values))))
-            continue
-        rivals = [x.mean() for (_, s), x in zip(cells, column.values, strict=True) if s == setting]
-        best = column.order(filter(np.isfinite, rivals))
-        found.append(_Entry(with_deviation(values), bool(values.mean() == best) and len(set(rivals)) > 1))
+    for (_, setting), text, mean in zip(cells, texts, means, strict=True):
+        rivals = [x for (_, s), x in zip(cells, means, strict=True) if s == setting and x is not None]
+        best = column.order(filter(np.isfinite, rivals), default=math.nan)
+        found.append(_Entry(text, bool(mean == best) and any(x != best for x in rivals)))
     return found
 
 
@@ -133,13 +152,15 @@ def _csv(cells: Sequence[tuple[str, str]], columns: Sequence[Column]) -> str:
     def plain(text: str) -> str:
         return re.sub(r"^(?=[=+@-])", "'", escape_controls(text))  # else a spreadsheet takes it for a formula
 
-    def numbers(values: np.ndarray) -> list[str]:
+    def numbers(values: np.ndarray | str) -> list[str]:
+        if isinstance(values, str):
+            return ["", ""]
         found = values.mean(), values.std(ddof=1) if len(values) > 1 else math.nan
         return [f"{x:.6g}" if math.isfinite(x) else "" for x in found]
 
     rows = [["method", "setting"], *([plain(method), plain(setting)] for method, setting in cells)]
-    for title, values, order, _ in columns:
-        rows[0] += [plain(title), plain(f"{title}, deviation")] if order else [title]
+    for title, values, order, *_ in columns:
+        rows[0] += [plain(title), plain(f"{title}, deviation")] if order else [plain(title)]
         for row, value in zip(rows[1:], values, strict=True):
             row += numbers(value) if order else [plain(value)]
     csv.writer(text := io.StringIO(), lineterminator="\n").writerows(rows)

@@ -1,21 +1,21 @@
 """The results of `run.compare`: curves by seed, and the figure and the table of a paper.
 
-Notation: S settings of a grid, K seeds, P evaluations.
+Every result, also that of the page, is computed here. Notation: K seeds, P evaluations.
 """
 
 import dataclasses
 import os
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from jfed import _files, _validate, plot
 from jfed.report import _tables
-from jfed.report._folder import Run, rows, seed_folders
-from jfed.report._numbers import order_of, reached, spread
+from jfed.report._cells import Cell, Grid, Plan, read_cell, read_grid, read_plans
+from jfed.report._folder import Run
+from jfed.report._numbers import diverged_from, ending, order_of, reached, spread
 
 _UNITS = {  # of a column of the metrics: its label, and the factor to that unit
     "round": ("round", 1.0),
@@ -27,27 +27,7 @@ _UNITS = {  # of a column of the metrics: its label, and the factor to that unit
     "simulated_seconds": ("simulated time, s", 1.0),
 }
 _TO_TARGET = "_to_target"
-
-
-class Cell(NamedTuple):
-    """One method in one setting."""
-
-    method: str
-    setting: str  # "" if the comparison has only one
-    curves: dict[str, np.ndarray]  # [K, P] for each column of the metrics, such as "round", "accuracy" and "bytes_up"
-    target: float | None  # of the comparison's metric
-    tuned: dict[str, Any]  # the values that tuning chose
-    at_grid_edge: list[str]  # those of them beyond which a better one may lie
-    folder: Path
-
-
-class Grid(NamedTuple):
-    """All runs of a method's `grid`; `run.best_setting`, `quickest_setting` and `sweep_table` take it as a sweep."""
-
-    settings: list[dict[str, Any]]  # S
-    rounds: np.ndarray  # [P]
-    curves: dict[str, np.ndarray]  # [S, K, P] for each metric and cost
-    seconds: np.ndarray  # [K], wall time of all settings
+_ORDERS = {"min": min, "max": max}
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -55,7 +35,8 @@ class Comparison:
     """The results of `run.compare`; printing it shows the table.
 
     `result["fedavg"]`, or `result["fedavg", setting]`, has the curves of a method: [K, P] for each column of the
-    metrics, and [K, 1] for results of a run's end. `final` and `to_target` give one number for each seed.
+    metrics, and [K, 1] for results of a run's end. `final` and `to_target` give one number for each seed. A seed that
+    has `diverged` keeps its curves and costs, but has no result.
 
     Attributes:
       run: the folder of the comparison.
@@ -63,6 +44,9 @@ class Comparison:
       metric: the one that tables and figures show by default.
       last: the number, or the share, of evaluations whose mean is the result of a run.
       caption: says how the results came about, for the paper.
+      orders: `"min"` or `"max"` for the metrics that declare whether less or more is better.
+      finished: False if jobs are still working on it; `cells` then has only the finished seeds, and no empty cell.
+      plans: all cells that are to run, each with its number of `seeds`.
     """
 
     run: Run
@@ -70,6 +54,9 @@ class Comparison:
     metric: str
     last: float
     caption: str
+    orders: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    finished: bool = True
+    plans: tuple[Plan, ...] = ()
 
     def __getitem__(self, key: str | tuple[str, str]) -> dict[str, np.ndarray]:
         return self.cell(*((key,) if isinstance(key, str) else key)).curves
@@ -84,27 +71,42 @@ class Comparison:
 
     @property
     def summary(self) -> dict[str, Any]:
-        """The result of each cell, as mean and `_std` over seeds."""
-        found: dict[str, Any] = {"seeds": len(self.cells[0].curves["round"])}
-        for cell in self.cells:
-            found |= spread(", ".join(filter(None, cell[:2])), self.final(*cell[:2]))
+        """The result of each cell, as mean and `_std` over seeds; NaN if one has diverged."""
+        found: dict[str, Any] = {"seeds": max((len(cell.curves["round"]) for cell in self.cells), default=0)}
+        for cell in self._with(self.metric):
+            found |= spread(", ".join(filter(None, _key(cell))), self.final(*_key(cell)))
         return found
 
     @property
     def seconds(self) -> float:
-        """The wall time of all runs, without tuning."""
-        return round(sum(float(cell.curves["seconds"][:, -1].sum()) for cell in self.cells), 3)
+        """The wall time of all runs, with compilation and without tuning."""
+        return round(sum(float(c.curves["seconds"][:, -1].sum()) for c in self.cells if "seconds" in c.curves), 3)
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The number of runs that are done, and that of all runs."""
+        done = sum(len(cell.curves["round"]) for cell in self.cells)
+        return done, sum(plan.seeds for plan in self.plans) or done
+
+    def order(self, metric: str | None = None) -> Callable:
+        """`min` if less of a metric or cost is better, `max` if more is: as declared, or else as its name says."""
+        metric = metric or self.metric
+        if metric in self.orders:
+            return _ORDERS[self.orders[metric]]
+        return min if _is_cost(metric) else order_of("comparison", metric)
 
     def has(self, method: str, setting: str = "") -> bool:
         """Whether a method ran in a setting."""
-        return any(cell[:2] == (method, setting) for cell in self.cells)
+        return any(_key(cell) == (method, setting) for cell in self.cells)
 
     def cell(self, method: str, setting: str = "") -> Cell:
         """A method in a setting, with its `tuned` values, those `at_grid_edge`, and its `folder`."""
         for cell in self.cells:
-            if cell[:2] == (method, setting):
+            if _key(cell) == (method, setting):
                 return cell
-        methods, settings = (list(dict.fromkeys(names)) for names in zip(*(c[:2] for c in self.cells), strict=True))
+        if (method, setting) in self._keys():
+            raise ValueError(f"comparison[{method!r}, {setting!r}]: no seed of it has finished; read it again later.")
+        methods, settings = (list(dict.fromkeys(names)) for names in zip(*self._keys(), strict=True))
         if method in methods and setting in settings:
             raise ValueError(f"comparison[{method!r}, {setting!r}]: it was left out of this setting; choose another.")
         raise ValueError(f"comparison[{method!r}, {setting!r}]: choose a method of {methods}, a setting of {settings}.")
@@ -116,22 +118,29 @@ class Comparison:
             raise ValueError(f"comparison.grid({method!r}): it has none; give compare(..., grid={{name: values}}).")
         return read_grid(cell.folder / "grid.json", len(cell.curves["round"]))
 
+    def diverged(self, method: str, setting: str = "") -> np.ndarray:
+        """Whether each seed has diverged, [K]: its loss or parameters are not finite, or all clients were dropped."""
+        return _after_divergence(self.cell(method, setting))[:, -1]
+
     def final(self, method: str, setting: str = "", *, metric: str | None = None) -> np.ndarray:
-        """The metric at the end of each seed, [K]: the mean of the `last` evaluations, or of a cost its total."""
+        """The metric at the end of each seed, [K]: the mean of the `last` evaluations, or of a cost its total.
+
+        The metric of a seed that has diverged is NaN.
+        """
         metric = metric or self.metric
-        curves = self._column(self.cell(method, setting), metric)
+        curves = _sound(self.cell(method, setting), metric)
         return ending(curves, 1 if _is_cost(metric) else self.last)
 
     def to_target(self, method: str, setting: str = "", *, cost: str = "round") -> np.ndarray:
         """The rounds, or a `cost` such as `"bytes_up"`, until each seed reaches the target, [K]; NaN if it does not.
 
-        Curves are interpolated as in `report.reached`.
+        Curves are interpolated as in `report.reached`, and end where a seed diverges.
         """
         cell = self.cell(method, setting)
         if cell.target is None:
             raise ValueError("to_target: the comparison has no target; give one, as in compare(..., target=0.8).")
-        curves = zip(self._column(cell, cost), cell.curves[self.metric], strict=True)
-        return np.array([reached(*c, cell.target, order=order_of("to_target", self.metric)) for c in curves], float)
+        curves = zip(_column(cell, cost), _sound(cell, self.metric), strict=True)
+        return np.array([reached(at, values, cell.target, order=self.order()) for at, values in curves], float)
 
     def figure(
         self,
@@ -147,20 +156,18 @@ class Comparison:
 
         The ending of `path` chooses PDF, SVG or PNG; the file's description is the caption. `methods` are by default
         all. `look` has arguments of `plot.plot_bands`, such as `log_x`, `smooth`, `size` and `ylim`. Returns the path.
+        A curve ends where one of its seeds diverges, and the legend says so.
         """
         metric = metric or self.metric
-        (xlabel, per_x), (ylabel, per_y) = _unit(x), _unit(metric)
-        panels: dict[str, plot.Panel] = {}
-        for setting in dict.fromkeys(cell.setting for cell in self.cells) if settings is None else settings:
-            asked = methods or list(dict.fromkeys(cell.method for cell in self.cells))
-            elsewhere = {c.method for c in self.cells if not self.has(c.method, setting)}
-            cells = [self.cell(method, setting) for method in [m for m in asked if m not in elsewhere] or asked]
-            curves = {c.method: (per_x * self._column(c, x).mean(0), per_y * self._column(c, metric)) for c in cells}
-            panels[setting] = plot.Panel(curves)
-            if metric == self.metric and (target := cells[0].target) is not None:
-                at = {c.method: per_x * self.to_target(*c[:2], cost=x).mean() for c in cells if c.target == target}
-                panels[setting] = plot.Panel(curves, per_y * target, at)
-        plot.plot_bands(path, panels, **{"xlabel": xlabel, "ylabel": ylabel, "description": self.caption} | look)
+        drawn = [cell for cell in self._with(metric) if _key(cell) in map(_key, self._with(x))]
+        panels = {}
+        for setting in dict.fromkeys(setting for _, setting in self._keys()) if settings is None else settings:
+            if cells := self._chosen(drawn, setting, methods):
+                panels[setting] = self._panel(cells, metric, x)
+        if not panels and not self.finished:
+            panels[""] = plot.Panel({"waiting": ([np.nan], [[np.nan]])})
+        labels: dict[str, Any] = {"xlabel": _unit(x)[0], "ylabel": _unit(metric)[0], "description": self._caption()}
+        plot.plot_bands(path, panels, **labels | look)
         return _files.located(path)
 
     def table(
@@ -181,96 +188,152 @@ class Comparison:
         style = _tables.style_of(path, style)
         if columns is None:
             columns = [self.metric]
-            if all(cell.target is not None for cell in self.cells):
-                columns += [f"round{_TO_TARGET}", f"bytes_up{_TO_TARGET}"]
+            if all(cell.target is not None for cell in self.plans or self.cells):
+                costs = [x for x in ("round", "bytes_up") if any(x in cell.curves for cell in self.cells)]
+                columns += [cost + _TO_TARGET for cost in costs]
             columns += ["tuned"] * any(cell.tuned for cell in self.cells)
         found = [self._values(name) for name in _validate.listed(columns)]
-        for title, own in (beside or {}).items():
-            if own and not any(c[:2] in own or c.method in own for c in self.cells):
-                raise ValueError(
-                    f"table(beside[{title!r}]): no key names a row; use {self.cells[0][:2]} or its method."
-                )
-            found.append(
-                _tables.Column(
-                    title, ["" if (x := own.get(c[:2], own.get(c.method))) is None else str(x) for c in self.cells]
-                )
-            )
-        text = _tables.written(style, [cell[:2] for cell in self.cells], found, self.caption)
+        found += [self._own(title, own) for title, own in (beside or {}).items()]
+        if style == "csv":
+            found += self._notes()
+        text = _tables.written(style, self._keys(), found, self._caption())
         if path is not None:
             file = _files.located(path).absolute()
             file.parent.mkdir(parents=True, exist_ok=True)
             _files.write(file, text + "\n")
         return text
 
+    def _keys(self) -> list[tuple[str, str]]:
+        """Method and setting of each row of a table, also of those that are waiting."""
+        return [_key(cell) for cell in (self.cells if self.finished else self.plans)]
+
+    def _with(self, name: str) -> list[Cell]:
+        """The cells that have a column. One that no cell of a finished comparison has is a mistake."""
+        cells = [cell for cell in self.cells if name in cell.curves]
+        if not cells and self.finished:
+            _column(self.cells[0], name)
+        return cells
+
+    def _caption(self) -> str:
+        done, runs = self.progress
+        return self.caption if self.finished else f"{self.caption} Not finished: {done} of {runs} runs are done."
+
+    def _chosen(self, cells: list[Cell], setting: str, methods: Sequence[str] | None) -> list[Cell]:
+        """Those of the `cells` in a setting that have one of the `methods`, in their order."""
+        keys = self._keys()
+        known = list(dict.fromkeys(method for method, _ in keys))
+        asked = methods or known
+        here = [method for method in asked if (method, setting) in keys]
+        for mistaken in [method for method in asked if method not in known or not here]:
+            self.cell(mistaken, setting)  # which raises an error with the choices
+        return [cell for method in here for cell in cells if _key(cell) == (method, setting)]
+
+    def _panel(self, cells: list[Cell], metric: str, x: str) -> plot.Panel:
+        per_x, per_y = _unit(x)[1], _unit(metric)[1]
+        curves = {c.method: (per_x * _column(c, x).mean(0), per_y * _sound(c, metric)) for c in cells}
+        notes = {c.method: _tables.in_seeds("diverged", self.diverged(*_key(c))) for c in cells}
+        target = cells[0].target
+        if metric != self.metric or target is None:
+            return plot.Panel(curves, notes=notes)
+        at = {c.method: per_x * self.to_target(*_key(c), cost=x).mean() for c in cells if c.target == target}
+        return plot.Panel(curves, per_y * target, at, notes)
+
     def _values(self, name: str) -> _tables.Column:
         if name == "tuned":
-            return _tables.Column("tuned", [_tuned(cell) for cell in self.cells])
+            return _tables.Column("tuned", [_tuned(self.cell(*key)) if self.has(*key) else "" for key in self._keys()])
         if not name.endswith(_TO_TARGET):
             label, factor = _unit(name)
-            values = [factor * self.final(*cell[:2], metric=name) for cell in self.cells]
-            order = (
-                min if _is_cost(name) or re.search("deviation|variance|consensus", name) else order_of("table", name)
-            )
-            return _tables.Column(label, values, order, "diverged")
+            values = {_key(cell): factor * self.final(*_key(cell), metric=name) for cell in self._with(name)}
+            return self._numbers(label, values, self.order(name), "not finite")
         cost = name.removesuffix(_TO_TARGET)
-        values = [_unit(cost)[1] * self.to_target(*cell[:2], cost=cost) for cell in self.cells]
+        cells = [cell for cell in self._with(cost) if self.metric in cell.curves]
+        cells = [cell for cell in cells if cell.target is not None] or cells  # `to_target` says how to give one
+        values = {_key(cell): _unit(cost)[1] * self.to_target(*_key(cell), cost=cost) for cell in cells}
         label, factor = _unit(self.metric)
-        targets = {f"{factor * (cell.target or 0):g}{' %' * label.endswith('%')}" for cell in self.cells}
+        targets = {f"{factor * (cell.target or 0):g}{' %' * label.endswith('%')}" for cell in cells}
         what = {"round": "rounds", "bytes_up": "MB sent"}.get(cost, _unit(cost)[0] + ",")
-        return _tables.Column(
-            f"{what} to {min(targets) if len(targets) == 1 else 'target'}", values, min, "not reached"
-        )
+        return self._numbers(f"{what} to {min(targets) if len(targets) == 1 else 'target'}", values, min, "not reached")
 
-    def _column(self, cell: Cell, name: str) -> np.ndarray:
-        if name not in cell.curves:
-            raise ValueError(f"comparison: {cell.method} has no {name!r}; choose among {', '.join(cell.curves)}.")
-        return cell.curves[name]
+    def _numbers(self, title: str, values: Mapping[Any, np.ndarray], order: Callable, missing: str) -> _tables.Column:
+        """A column of `values` by method and setting, in which other cells are empty or waiting."""
+        keys = self._keys()
+        entries = [values.get(key, "" if self.has(*key) else "waiting") for key in keys]
+        diverged = [self.diverged(*key) if self.has(*key) else np.zeros(0, bool) for key in keys]
+        return _tables.Column(title, entries, order, missing, diverged)
+
+    def _own(self, title: str, own: Mapping[Any, Any]) -> _tables.Column:
+        keys = self._keys()
+        if own and not any((method, setting) in own or method in own for method, setting in keys):
+            raise ValueError(f"table(beside[{title!r}]): no key names a row; use {keys[0]} or its method.")
+        values = [own.get((method, setting), own.get(method)) for method, setting in keys]
+        return _tables.Column(title, ["" if value is None else str(value) for value in values])
+
+    def _notes(self) -> list[_tables.Column]:
+        """What other styles say in place of numbers and in the caption, as columns for CSV."""
+        seeds = [self.diverged(*key) if self.has(*key) else np.zeros(0, bool) for key in self._keys()]
+        found = []
+        if any(diverged.any() for diverged in seeds):
+            found.append(_tables.Column("note", [_tables.in_seeds("diverged", diverged) for diverged in seeds]))
+        if not self.finished:
+            done = [f"{len(own)} of {plan.seeds}" for own, plan in zip(seeds, self.plans, strict=True)]
+            found.append(_tables.Column("seeds done", done))
+        return found
 
 
-def read_comparison(folder: str | os.PathLike) -> Comparison:
-    """Reads the folder of a finished `run.compare`, to draw its figure and table anew.
+def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comparison:
+    """Reads the folder of a `run.compare`, to draw its figure and table anew.
+
+    With `partial=True` it also reads a comparison that jobs are still working on. Each cell then has only its finished
+    seeds, whose numbers are its `seeds`; tables show the other cells as waiting, and say how many runs are done.
 
     Raises:
-      ValueError: if the folder holds no comparison, or one that has not finished.
+      ValueError: if the folder holds no comparison, or without `partial` one that has not finished.
     """
     folder = _files.located(folder).absolute()
     if not (folder / "cells.json").is_file():
         raise ValueError(f"read_comparison({folder}): holds no comparison; give the folder `out` of run.compare.")
     try:
-        about, cells = _files.read_json(folder / "cells.json"), []
-        for one in about["cells"]:
-            seeds = seed_folders(folder / one["folder"])[: about["seeds"]]
-            if sum((seed / "summary.json").exists() for seed in seeds) < about["seeds"] or "at_grid_edge" not in one:
-                break
-            tables = [rows(seed) for seed in seeds]
-            tables = [t + t[-1:] * (max(map(len, tables)) - len(t)) for t in tables]  # runs may stop at the target
-            curves = {name: np.array([[row.get(name) for row in t] for t in tables], float) for name in tables[0][-1]}
-            ends = [_files.read_json(seed / "summary.json") for seed in seeds]
-            numbers = [n for n, x in ends[0].items() if isinstance(x, int | float | None) and n not in curves]
-            curves |= {name: np.array([[end.get(name)] for end in ends], float) for name in numbers}
-            own = (one[name] for name in ("target", "tuned", "at_grid_edge"))
-            cells.append(Cell(one["method"], one["setting"], curves, *own, folder / one["folder"]))  # type: ignore[call-arg]
-        else:
-            run = Run(folder, _files.read_json(folder / "config.json")["config"], writer=True)
-            return Comparison(run, cells, about["metric"], about["last"], about["caption"])
+        index = _files.read_json(folder / "cells.json")
+        plans = read_plans(folder, index)
+        cells = [cell for cell in map(read_cell, plans) if cell is not None]
+        all_done = sum(len(cell.seeds) for cell in cells) == sum(plan.seeds for plan in plans)
+        finished = all_done and all(plan.at_grid_edge is not None for plan in plans)
+        run = Run(folder, _files.read_json(folder / "config.json")["config"], writer=True)
+        orders = {name: _ORDERS[order].__name__ for name, order in index.get("orders", {}).items()}
+        result = Comparison(run, cells, index["metric"], index["last"], index["caption"], orders, finished, plans)
     except _files.MISFIT as error:
         raise ValueError(f"read_comparison({folder}): a file is damaged ({error}); restore it.") from error
-    raise ValueError(f"read_comparison({folder}): it has not finished; run it again with resume=True or --resume.")
+    if not (finished or partial):
+        raise ValueError(
+            f"read_comparison({folder}): it has not finished; run it again with resume=True or --resume, or read what "
+            "is done with partial=True."
+        )
+    return result
 
 
-def ending(curves: np.ndarray, last: float) -> np.ndarray:
-    """The mean of the `last` evaluations, a number or a share of them: [..., P] -> [...]."""
-    return curves[..., -max(int(last if last >= 1 else last * curves.shape[-1]), 1) :].mean(-1)
+def _key(cell: Cell | Plan) -> tuple[str, str]:
+    return cell.method, cell.setting
 
 
-def read_grid(path: Path, seeds: int | None = None) -> Grid:
-    """Reads the first `seeds` of a cell's `grid.json`."""
-    try:
-        grid = Grid(**_files.read_json(path))
-        curves = {name: np.array(x, float)[:, :seeds] for name, x in grid.curves.items()}
-    except _files.MISFIT as error:
-        raise ValueError(f"{path} is damaged ({error}); restore it, or remove its folder to train anew.") from error
-    return Grid(grid.settings, np.array(grid.rounds), curves, np.array(grid.seconds)[:seeds])
+def _column(cell: Cell, name: str) -> np.ndarray:
+    if name not in cell.curves:
+        raise ValueError(f"comparison: {cell.method} has no {name!r}; choose among {', '.join(cell.curves)}.")
+    return cell.curves[name]
+
+
+def _after_divergence(cell: Cell) -> np.ndarray:
+    """Whether a seed has diverged by each evaluation, [K, P]."""
+    if cell.diverged_at is None:
+        return diverged_from(cell.curves)
+    return cell.curves["round"] >= cell.diverged_at[:, None]
+
+
+def _sound(cell: Cell, name: str) -> np.ndarray:
+    """The curves of a metric with NaN from where a seed has diverged, or those of a cost as they are."""
+    curves = _column(cell, name)
+    if _is_cost(name):
+        return curves
+    return np.where(_after_divergence(cell)[:, -curves.shape[1] :], np.nan, curves)
 
 
 def _is_cost(name: str) -> bool:

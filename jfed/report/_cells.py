@@ -1,0 +1,158 @@
+"""Reads the folder of a comparison: what `cells.json` plans, and the seeds of each cell that have finished.
+
+Notation: S settings of a grid, K seeds, P evaluations.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jfed import _files
+from jfed.report._folder import rows
+from jfed.report._numbers import diverged_from
+
+_Row = dict[str, Any]
+
+
+class Cell(NamedTuple):
+    """One method in one setting."""
+
+    method: str
+    setting: str  # "" if the comparison has only one
+    curves: dict[str, np.ndarray]  # [K, P] for each column of the metrics, such as "round", "accuracy" and "bytes_up"
+    target: float | None  # of the comparison's metric
+    tuned: dict[str, Any]  # the values that tuning chose
+    at_grid_edge: list[str]  # those of them beyond which a better one may lie
+    folder: Path
+    seeds: tuple[int, ...] = ()  # the number of each of the K seeds
+    diverged_at: np.ndarray | None = None  # [K], the round from which a seed has diverged, or infinity
+
+
+class Grid(NamedTuple):
+    """All runs of a method's `grid`; `run.best_setting`, `quickest_setting` and `sweep_table` take it as a sweep."""
+
+    settings: list[dict[str, Any]]  # S
+    rounds: np.ndarray  # [P]
+    curves: dict[str, np.ndarray]  # [S, K, P] for each metric and cost
+    seconds: np.ndarray  # [K], wall time of all settings
+
+
+class Plan(NamedTuple):
+    """A cell as `cells.json` lists it, whether or not it has run."""
+
+    method: str
+    setting: str
+    folder: Path
+    seeds: int
+    target: float | None
+    tuned: dict[str, Any]
+    at_grid_edge: list[str] | None  # None until the cell has finished
+    rounds: int | None  # that a finished seed has
+    every: int | None  # rounds between evaluations
+
+
+class _Seed(NamedTuple):
+    number: int
+    rows: list[_Row]
+    summary: _Row
+
+
+def read_plans(folder: Path, index: Mapping[str, Any]) -> tuple[Plan, ...]:
+    """The cells in the `index`, which is the content of the folder's `cells.json`."""
+    return tuple(
+        Plan(
+            method=str(one["method"]),
+            setting=str(one["setting"]),
+            folder=folder / one["folder"],
+            seeds=int(one["seeds"] if "seeds" in one else index["seeds"]),
+            target=None if one["target"] is None else float(one["target"]),
+            tuned=dict(one["tuned"]),
+            at_grid_edge=one.get("at_grid_edge"),
+            rounds=one.get("rounds"),
+            every=one.get("every"),
+        )
+        for one in index["cells"]
+    )
+
+
+def folders_of(plan: Plan) -> list[Path]:
+    """The folder of each planned seed, which may not exist yet. A single seed may lie in the folder of its cell."""
+    folders = [plan.folder / f"seed_{number}" for number in range(plan.seeds)]
+    if (plan.folder / "metrics.jsonl").exists() and not (plan.folder / "seed_0" / "config.json").exists():
+        folders[0] = plan.folder
+    return folders
+
+
+def read_cell(plan: Plan) -> Cell | None:
+    """The finished seeds of a cell; None if there are none."""
+    found = (_finished(plan, number, folder) for number, folder in enumerate(folders_of(plan)))
+    seeds = [seed for seed in found if seed is not None]
+    if not seeds:
+        return None
+    curves = _curves(_aligned([seed.rows for seed in seeds]))
+    for name, value in (item for seed in seeds for item in seed.summary.items()):
+        if name not in curves and name != "diverged" and isinstance(value, int | float | None):
+            curves[name] = np.array([[seed.summary.get(name)] for seed in seeds], float)
+    return Cell(
+        plan.method,
+        plan.setting,
+        curves,
+        plan.target,
+        plan.tuned,
+        plan.at_grid_edge or [],
+        plan.folder,
+        tuple(seed.number for seed in seeds),
+        np.array([_diverged_at(seed) for seed in seeds]),
+    )
+
+
+def read_grid(path: Path, seeds: int | None = None) -> Grid:
+    """Reads the first `seeds` of a cell's `grid.json`."""
+    try:
+        grid = Grid(**_files.read_json(path))
+        curves = {name: np.array(x, float)[:, :seeds] for name, x in grid.curves.items()}
+    except _files.MISFIT as error:
+        raise ValueError(f"{path} is damaged ({error}); restore it, or remove its folder to train anew.") from error
+    return Grid(grid.settings, np.array(grid.rounds), curves, np.array(grid.seconds)[:seeds])
+
+
+def _finished(plan: Plan, number: int, folder: Path) -> _Seed | None:
+    try:
+        summary = dict(_files.read_json(folder / "summary.json"))
+    except FileNotFoundError:
+        return None
+    if plan.rounds is not None and summary.get("round", 0) < plan.rounds:
+        return None
+    *earlier, last = rows(folder)
+    if plan.every:  # a run that was given more rounds has a row at its old end, which a run in one piece lacks
+        earlier = [row for row in earlier if row["round"] % plan.every == 0]
+    return _Seed(number, [*earlier, last], summary)
+
+
+def _aligned(tables: Sequence[list[_Row]]) -> list[list[_Row]]:
+    """The rows at the rounds that all seeds have; a seed that has stopped at the target repeats its last row."""
+    by_round = [{row["round"]: row for row in table} for table in tables]
+    ends = [table[-1]["round"] for table in tables]
+    rounds = sorted(set().union(*by_round))
+    shared = [t for t in rounds if all(t in own or t > end for own, end in zip(by_round, ends, strict=True))]
+    return [[own[min(t, end)] for t in shared] for own, end in zip(by_round, ends, strict=True)]
+
+
+def _curves(tables: Sequence[list[_Row]]) -> dict[str, np.ndarray]:
+    names = dict.fromkeys(name for table in tables for name in table[-1])
+    return {name: np.array([[row.get(name) for row in table] for table in tables], float) for name in names}
+
+
+def _diverged_at(seed: _Seed) -> float:
+    """From the seed's own rows, so that a column which only other seeds have is not taken for a NaN."""
+    stated = seed.summary.get("diverged")
+    if stated is False:
+        return math.inf
+    curves = _curves([seed.rows])
+    rounds = curves["round"][diverged_from(curves)]
+    if len(rounds):
+        return float(rounds[0])
+    return float(seed.rows[-1]["round"]) if stated is True else math.inf
