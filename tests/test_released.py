@@ -1,4 +1,4 @@
-"""A program written against a released commit, 17a483d or 32eecbb, finds what it used, and its runs go on."""
+"""A program written against a released commit (17a483d, 32eecbb, 3ddd1f5) finds what it used, and its runs go on."""
 
 import importlib
 import json
@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import problem
 import pytest
-from released import runs
+from released import comparisons, runs
 from released.surface import described
 
 from jfed import checkpoint, ledger, report
@@ -78,7 +78,7 @@ def test_a_parameter_lost_moved_or_newly_required_is_noticed(now, wrong):
     assert bool(missing("loss optimizer * batch_size epochs=", now)) == wrong
 
 
-@pytest.fixture(params=["17a483d", "32eecbb"])
+@pytest.fixture(params=["17a483d", "32eecbb", "3ddd1f5"])
 def left(request, tmp_path):
     """Runs of a released commit, stopped after two rounds of four, and the models that it ended with."""
     shutil.unpack_archive(RELEASED / f"runs_{request.param}.zip", tmp_path)
@@ -122,3 +122,62 @@ def test_a_checkpoint_of_the_released_kit_trains_on(name, left):
     method, _, _, params = runs.CHECKPOINTED[name]()
     step, state = checkpoint.restore(folder / name, method.init(params))
     same(method.params(runs.train(name, state, step, runs.ROUNDS)), ends[name])
+
+
+@pytest.fixture
+def compared(tmp_path):
+    """Folders of `run.compare` at 3ddd1f5, and by name the results that it ended with, also with one more seed."""
+    shutil.unpack_archive(RELEASED / "comparisons_3ddd1f5.zip", tmp_path)
+    return tmp_path, json.loads((tmp_path / "ends.json").read_text())
+
+
+def same_results(comparison, end):
+    """Whether a comparison has the cells, tuned values and curves that were stored; it may have more columns."""
+    found = comparisons.results(comparison)
+    assert list(found) == list(end)
+    for label, cell in end.items():
+        assert found[label]["tuned"] == cell["tuned"]
+        for name, curve in cell["curves"].items():
+            np.testing.assert_allclose(found[label]["curves"][name], curve, rtol=1e-4, atol=1e-5, err_msg=label + name)
+
+
+def finished_rows(folder):
+    """The rows of each finished run, as text; their wall time tells whether it was trained again."""
+    runs = [path for path in folder.rglob("metrics.jsonl") if path.with_name("summary.json").exists()]
+    return {path.read_text() for path in runs}
+
+
+@pytest.mark.parametrize("name", comparisons.FOLDERS)
+def test_a_comparison_of_the_released_kit_opens(name, compared):
+    folder, ends = compared
+    page = report.write_page(folder / name).read_text(encoding="utf-8")
+    assert ("<small>not finished" in page) == (name not in ends)
+    if name in ends:
+        same_results(report.read_comparison(folder / name), ends[name][0])
+    else:
+        with pytest.raises(ValueError, match="has not finished"):
+            report.read_comparison(folder / name)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] * (name not in ("two_seeds", "grid")))
+        for name in comparisons.FOLDERS
+    ],
+)
+def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, compared):
+    folder, ends = compared
+    before = finished_rows(folder / name)
+    same_results(comparisons.compare(folder / name), ends[name.removesuffix("_killed")][0])
+    assert before <= finished_rows(folder / name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", comparisons.FOLDERS)
+def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, compared):
+    folder, ends = compared
+    before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
+    same_results(comparisons.compare(folder / name, more_seeds=1), longer)
+    same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
+    assert before <= finished_rows(folder / name) or not same_pick
