@@ -9,7 +9,7 @@ from types import ModuleType
 
 ROOMS = (
     *("core", "algorithms", "local", "clients", "sampling", "availability", "aggregate", "compress", "data"),
-    *("local.unlabelled", "data.partition", "data.augment", "models", "run", "experiment"),
+    *("local.unlabelled", "data.partition", "data.augment", "models", "run", "experiment", "declare"),
     *("report", "ledger", "checkpoint", "launch", "plot", "mesh"),
     *("deploy", "privacy", "privacy.secagg", "privacy.attacks", "systems", "systems.traces", "incentives"),
     *("vertical", "vertical.trees"),

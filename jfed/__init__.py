@@ -18,9 +18,10 @@
     analysis      what compiled programs send, how long it takes, and lints for programs of many devices
     data          populations, partitions, data sets and readers
     models        small models, losses and metrics, adapters for flax
+    declare       what methods and metrics say about themselves, for comparisons
     deploy        simulated methods on machines of their own
-    run           many rounds as one program, evaluation, sweeps, streaming
-    experiment    command lines, seeds and run folders of experiment scripts
+    run           many rounds as one program, evaluation, streaming
+    experiment    recorded runs, sweeps, comparisons, and the command lines of experiments
     report, ledger, checkpoint, plot            run folders, bytes by client, resuming, plots
     launch        runs a script as several processes
     mesh, tree, shuffle, statistics             device meshes, pytrees, orders of examples, running statistics
@@ -34,7 +35,7 @@ from typing import Any
 __version__ = "0.1.0"
 
 _MODULES = (
-    "aggregate algorithms analysis availability checkpoint clients collectives compress core data deploy "
+    "aggregate algorithms analysis availability checkpoint clients collectives compress core data declare deploy "
     "experiment gossip incentives launch ledger local mesh models parallel plot privacy report run sampling "
     "shuffle statistics systems tree vertical "
 ).split()

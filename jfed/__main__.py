@@ -1,76 +1,50 @@
-"""`python -m jfed` lists the experiments; `python -m jfed NAME ...` runs one with the options of its script.
+"""The command `jfed`, or `python -m jfed`: it compares methods, lists names, writes pages and runs experiments."""
 
-`python -m jfed compare --methods ...` compares methods; `python -m jfed report RUN ...` makes a page of run folders.
-"""
-
-import argparse
 import ast
 import difflib
-import os
 import pkgutil
 import runpy
 import sys
 from pathlib import Path
 
-from jfed import experiments
+from jfed import __version__, experiments
+
+_COMMANDS = {"compare": "compare", "list": "list_names", "report": "write_report"}  # their functions
+_USAGE = """usage: jfed COMMAND [--help] [options], or python -m jfed COMMAND ...
+
+commands:
+  compare --methods NAME ...   compares methods over seeds, with a figure and tables
+  list [methods ...]           lists methods, models, data sets, partitions and topologies, with their usual values
+  report [NAME=]RUN ...        writes a page of one or more runs, by their folders
+  --version                    prints the version"""
 
 
-def main(arguments: list[str]) -> int:
-    """Lists the experiments, or runs the first argument with the rest; returns the exit code."""
+def main(arguments: list[str] | None = None) -> int:
+    """Runs the command or the experiment that the first argument names; returns the exit code."""
+    arguments = sys.argv[1:] if arguments is None else arguments
     scripts = _scripts()
     if not arguments or arguments[0] in ("-h", "--help"):
-        print("usage: python -m jfed NAME [--help] [options]")
+        print(_USAGE)
         _list(scripts)
-        print("\nEach takes --smoke, a short run on little data, and --help.")
-        print("\npython -m jfed compare --methods NAME ... compares methods over seeds, with a figure and tables.")
-        print("python -m jfed report [NAME=]RUN ... [--live] writes a page of one or more runs, by their folders.")
+        print("\nEach takes --smoke, a short run on little data, --config FILE and --help.")
         return 0
     name, *options = arguments
-    if name == "report":
-        return _report(options)
-    if name == "compare":
-        from jfed.experiment import _command
-
-        _command.main(options)
+    if name in ("--version", "-V"):
+        print(f"jfed {__version__}")
         return 0
+    if name in _COMMANDS:
+        from jfed.experiment import command
+
+        return getattr(command, _COMMANDS[name])(options) or 0
     name = name.removesuffix(".py").replace("-", "_")
     if name not in scripts:
-        close = difflib.get_close_matches(name, scripts, n=1)
+        close = difflib.get_close_matches(name, [*scripts, *_COMMANDS], n=1)
         hint = f"do you mean {close[0]}?" if close else "python -m jfed lists them."
         print(f"error: there is no experiment {arguments[0]!r}; {hint}", file=sys.stderr)
         return 2
     sys.argv = [f"python -m jfed {name}", *options]  # which is what --help shows as its usage
     runpy.run_path(str(scripts[name]), run_name="__main__")
     return 0
-
-
-def _report(arguments: list[str]) -> int:
-    """Writes the page of some runs; returns the exit code."""
-    parser = argparse.ArgumentParser(
-        "python -m jfed report", description="Writes an HTML page of one or more runs, side by side."
-    )
-    parser.add_argument("runs", nargs="+", metavar="[NAME=]RUN", help="a run folder, and its name on the page")
-    parser.add_argument("--out", metavar="FILE", help="the page; by default report.html in the first folder")
-    parser.add_argument("--live", action="store_true", help="keeps the page up to date until the runs end, or Ctrl-C")
-    options = parser.parse_intermixed_args(arguments)
-    from jfed.report import page
-
-    try:
-        if options.live:
-            page._watch(list(map(_named, options.runs)), options.out)
-        else:
-            print(page.write_page(list(map(_named, options.runs)), options.out))
-    except ValueError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 1
-    return 0
-
-
-def _named(word: str) -> str | tuple[str, str]:
-    """A folder, or `NAME=FOLDER` as a pair; names and folders may have a "=" of their own."""
-    pairs = [(word[:i], word[i + 1 :]) for i, letter in enumerate(word) if letter == "="]
-    found = [(name, folder) for name, folder in [("", word), *pairs] if os.path.isdir(os.path.expanduser(folder))]
-    return found[0] if found else word
 
 
 def _scripts() -> dict[str, Path]:
@@ -90,4 +64,4 @@ def _list(scripts: dict[str, Path]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

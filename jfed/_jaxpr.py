@@ -1,10 +1,14 @@
 """Evaluates jaxprs operation by operation, and reads the operations that they hold."""
 
+import enum
 import functools
+import hashlib
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
 CALLS = {"pjit", "jit", "closed_call", "core_call", "custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"}
@@ -80,3 +84,59 @@ def scanned(eqn: JaxprEqn) -> tuple[int, int]:
     parts = eqn.params["ft_in"].update(list(range(len(eqn.invars)))).unpack()  # from jax 0.12
     consts, carry, _ = (len(list(part)) for part in parts)
     return consts, carry
+
+
+def digest(closed: ClosedJaxpr) -> str:
+    """A checksum of what a program computes, with all its constants, which is the same in every process.
+
+    It does not depend on names, on the order of operations, on calls, or on operations whose results are not used.
+
+    >>> half, third = (digest(jax.make_jaxpr(lambda x: x / n)(1.0)) for n in (2, 3))
+    >>> half == digest(jax.make_jaxpr(jax.jit(lambda y: y / 2))(1.0)) != third
+    True
+    """
+    known: dict[Any, Any] = {}  # of jaxprs and arrays, by their ids; each is alive as long as `closed` is
+
+    def hashed(*parts: Any) -> str:
+        return hashlib.blake2b(repr(parts).encode(), digest_size=8).hexdigest()
+
+    def of_results(body: ClosedJaxpr | Jaxpr, operands: Sequence[str]) -> list[str]:
+        key = id(body), *operands
+        if key not in known:
+            constants = map(described, getattr(body, "consts", ()))
+            jaxpr = getattr(body, "jaxpr", body)
+            known[key] = evaluate(jaxpr, [*constants, *operands], of_operation, lambda atom: described(atom.val))
+        return known[key]
+
+    def of_operation(eqn: JaxprEqn, operands: list[str]) -> list[str]:
+        if (body := callee(eqn)) is not None:
+            return of_results(body, operands)
+        parameters = sorted((name, described(x)) for name, x in eqn.params.items() if name != "name")
+        whole = hashed(eqn.primitive.name, parameters, operands)
+        return [f"{whole}{place}" for place in range(len(eqn.outvars))]
+
+    def described(value: Any) -> str:
+        if isinstance(value, ClosedJaxpr | Jaxpr):
+            jaxpr = getattr(value, "jaxpr", value)
+            inputs = [*jaxpr.constvars[len(getattr(value, "consts", ())) :], *jaxpr.invars]
+            return hashed(of_results(value, [hashed(i, _kind(v.aval)) for i, v in enumerate(inputs)]))
+        if isinstance(value, tuple | list):
+            return hashed(*map(described, value))
+        if value is None or isinstance(value, bool | int | float | complex | str | enum.Enum | np.dtype):
+            return str(value)
+        if hasattr(value, "shape") and hasattr(value, "dtype") and hasattr(value, "__array__"):
+            return checksum(value)
+        return type(value).__name__  # of a function, a mesh or a sharding
+
+    return described(closed)
+
+
+def checksum(array: Any) -> str:
+    """The shape of an array, and a checksum of its bytes; keys of `jax.random` are arrays too."""
+    is_key = jax.dtypes.issubdtype(array.dtype, jax.dtypes.extended)
+    numbers = np.asarray(jax.random.key_data(array) if is_key else array)
+    return f"{list(numbers.shape)} {zlib.crc32(numbers.tobytes()):08x}"
+
+
+def _kind(aval: Any) -> str:
+    return f"{getattr(aval, 'dtype', '')}{getattr(aval, 'shape', '')}"

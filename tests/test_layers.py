@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 HOUSE = Path(__file__).parents[1] / "jfed"
-GROUND = {"core", "tree", "mesh", "shuffle", "statistics"} | {
+GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
         *("axis", "clock", "cores", "influence", "jaxpr", "keys", "labels", "machine", "moved", "noise", "optimizer"),

@@ -20,11 +20,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _validate
+from jfed import _optimizer, _validate, declare
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, ClientWork, Tree
 
 
+@declare.method(
+    "FedAdagrad", paper="Reddi et al. 2021, arXiv:2003.00295", usual={"server_rate": 0.03}, at_server=("learning_rate",)
+)
 def fedadagrad(work: ClientWork, *, learning_rate: optax.ScalarOrSchedule, tau: float = 1e-3, **options) -> Algorithm:
     """FedAdagrad: server Adagrad, `v <- v + Delta^2` (Reddi et al. 2021, Algorithm 2).
 
@@ -34,6 +37,9 @@ def fedadagrad(work: ClientWork, *, learning_rate: optax.ScalarOrSchedule, tau: 
     return specialised("fedadagrad", work, options, server=server)
 
 
+@declare.method(
+    "FedAdam", paper="Reddi et al. 2021, arXiv:2003.00295", usual={"server_rate": 0.01}, at_server=("learning_rate",)
+)
 def fedadam(
     work: ClientWork,
     *,
@@ -53,6 +59,9 @@ def fedadam(
     return specialised("fedadam", work, options, server=server)
 
 
+@declare.method(
+    "FedYogi", paper="Reddi et al. 2021, arXiv:2003.00295", usual={"server_rate": 0.01}, at_server=("learning_rate",)
+)
 def fedyogi(
     work: ClientWork,
     *,

@@ -11,13 +11,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import by_part, equally_weighted, scaled, server_of, specialised, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort
 
 
+@declare.method(
+    "AFL", paper="Mohri et al. 2019, arXiv:1902.00146", usual={"server_rate": 0.1}, at_server=("learning_rate",)
+)
 def afl(work: ClientWork, *, learning_rate: float, num_clients: int, **options) -> Algorithm:
     """AFL: trains on a mixture of the clients' losses whose weights grow for clients with a high loss.
 

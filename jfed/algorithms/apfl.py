@@ -11,11 +11,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms._work import remade, scaled, seen_as, side_by_side, specialised
 from jfed.core import Algorithm, ClientWork, Tree
 
 
+@declare.method("APFL", paper="Deng et al. 2020, arXiv:2003.13461", usual={"alpha": 0.5}, tested="personal")
 def apfl(work: ClientWork, *, alpha: float, num_clients: int, alpha_learning_rate: float = 0.0, **options) -> Algorithm:
     """APFL: FedAvg, and for each client a personal mixture of the global and a local model.
 

@@ -5,11 +5,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.algorithms._work import NO_MESSAGE, optimizer_of, personalised, remade, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Population, Traffic
 
 
+@declare.method("Local training", tested="personal", global_model=False)
 def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
     """Local training only: every client trains its own model, and none is sent.
 
@@ -29,6 +30,7 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
     return _without_traffic(inner)._replace(params=lambda state: jax.tree.map(lambda x: jnp.mean(x, 0), state.memory))
 
 
+@declare.method("Centralised training", clients="pooled")
 def centralised(work: ClientWork, **options) -> Algorithm:
     """Centralised training on a population of one client (`pooled`), whose optimizer state persists.
 

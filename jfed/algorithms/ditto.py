@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import optax
 
-from jfed import _validate
+from jfed import _validate, declare
 from jfed.algorithms._work import personalised, remade
 from jfed.core import Algorithm, ClientWork, Tree
 from jfed.local import proximal
@@ -21,6 +21,7 @@ class _Carry(NamedTuple):
     personal: Tree  # carry of the work on v_k
 
 
+@declare.method("Ditto", paper="Li et al. 2021, arXiv:2012.04221", usual={"strength": 0.1}, tested="personal")
 def ditto(work: ClientWork, *, strength: float, num_clients: int, **options) -> Algorithm:
     """Ditto: FedAvg, and personal models regularised towards the global model.
 

@@ -5,12 +5,17 @@ from collections.abc import Callable
 import jax
 import optax
 
-from jfed import _validate
+from jfed import _validate, availability, declare
 from jfed.algorithms.fedbuff import asynchronous
 from jfed.availability import Duration
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method(
+    "FedAsync",
+    paper="Xie et al. 2019, arXiv:1903.03934",
+    usual={"concurrency": 10, "mixing": 0.6, "duration": availability.exponential(1.0)},
+)
 def fedasync(
     work: ClientWork,
     *,

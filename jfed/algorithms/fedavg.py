@@ -2,11 +2,12 @@
 
 import optax
 
-from jfed import _optimizer, _validate
+from jfed import _optimizer, _validate, declare, local
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method("FedAvg", paper="McMahan et al. 2017, arXiv:1602.05629")
 def fedavg(work: ClientWork, **options) -> Algorithm:
     """FedAvg: the new model is the mean of the clients' models, weighted by n_k (McMahan et al. 2017).
 
@@ -16,6 +17,9 @@ def fedavg(work: ClientWork, **options) -> Algorithm:
     return specialised("fedavg", work, options, server=optax.sgd(1.0))
 
 
+@declare.method(
+    "FedSGD", paper="McMahan et al. 2017, arXiv:1602.05629", usual={"work": lambda loss: local.gradient(loss)}
+)
 def fedsgd(work: ClientWork, *, learning_rate: optax.ScalarOrSchedule, **options) -> Algorithm:
     """FedSGD: one step along the mean gradient of the cohort's examples (McMahan et al. 2017, section 2).
 
@@ -26,6 +30,7 @@ def fedsgd(work: ClientWork, *, learning_rate: optax.ScalarOrSchedule, **options
     return specialised("fedsgd", work, options, server=optax.sgd(learning_rate))
 
 
+@declare.method("FedAvgM", paper="Hsu et al. 2019, arXiv:1909.06335", at_server=("learning_rate", "momentum"))
 def fedavgm(
     work: ClientWork, *, learning_rate: optax.ScalarOrSchedule = 1.0, momentum: float = 0.9, **options
 ) -> Algorithm:

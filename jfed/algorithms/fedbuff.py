@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _clock, _keys, _validate, tree
+from jfed import _clock, _keys, _validate, availability, declare, tree
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration
@@ -64,6 +64,11 @@ class AsynchronousState(NamedTuple):
     steps: jax.Array  # [] int32, steps of the server
 
 
+@declare.method(
+    "FedBuff",
+    paper="Nguyen et al. 2022, arXiv:2106.06639",
+    usual={"concurrency": 10, "buffer": 10, "duration": availability.exponential(1.0)},
+)
 def fedbuff(
     work: ClientWork,
     *,

@@ -13,12 +13,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, tree
+from jfed import _keys, _optimizer, declare, tree
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, Cohort, Tree
 
 
+@declare.method("FedDF", paper="Lin et al. 2020, arXiv:2006.07242")
 def feddf(
     kinds: Sequence[Kind],
     *,

@@ -11,11 +11,12 @@ P_t cohort.
 import jax
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms._work import corrected, equally_weighted, specialised
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method("FedDyn", paper="Acar et al. 2021, arXiv:2111.04263", usual={"alpha": 0.01})
 def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options) -> Algorithm:
     """FedDyn: FedAvg with dynamic regularisation.
 

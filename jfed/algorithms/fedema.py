@@ -20,12 +20,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cores, _validate, tree
+from jfed import _cores, _validate, declare, tree
 from jfed.algorithms._work import chosen, merged, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.statistics import Running, is_running
 
 
+@declare.method("FedEMA", paper="Zhuang et al. 2022, arXiv:2204.04385")
 def fedema(
     work: ClientWork, *, num_clients: int, strength: float | None = None, first: float = 0.7, **options: Any
 ) -> Algorithm:
@@ -59,6 +60,7 @@ def fedema(
     return _keeping("fedema", work, mixed, {"strength": jnp.zeros(())}, num_clients, options)
 
 
+@declare.method("FedU", paper="Zhuang et al. 2021, arXiv:2108.06492")
 def fedu(
     work: ClientWork, *, is_predictor: Callable[[str], bool], threshold: float, num_clients: int, **options: Any
 ) -> Algorithm:

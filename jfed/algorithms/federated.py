@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _cores, _keys, _optimizer, _validate, statistics, tree
+from jfed import _cores, _keys, _optimizer, _validate, declare, statistics, tree
 from jfed.algorithms import _stages
 from jfed.algorithms._stages import FederatedState
 from jfed.clients.cores import by_default
@@ -24,6 +24,7 @@ from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Summatio
 __all__ = ["FederatedState", "federated"]
 
 
+@declare.method("The federated round")
 def federated(
     work: ClientWork,
     *,

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _optimizer, _validate, tree
+from jfed import _optimizer, _validate, declare, tree
 from jfed._influence import check_examples
 from jfed.algorithms._work import optimizer_of, remade, seen_as, side_by_side, specialised
 from jfed.algorithms.federated import FederatedState
@@ -24,6 +24,7 @@ from jfed.local.gradients import Gradient, Sums
 from jfed.local.regularisers import Switch
 
 
+@declare.method("FedKSeed", paper="Qin et al. 2024, arXiv:2312.06353")
 def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed: int = 0, **options: Any) -> Algorithm:
     """FedKSeed: clients descend along K shared random directions, and send how far they went along each.
 

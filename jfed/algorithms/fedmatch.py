@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from optax.tree import add, scale
 
-from jfed import _cores, _labels, _validate, tree
+from jfed import _cores, _labels, _validate, declare, tree
 from jfed._influence import check_examples
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import equally_weighted, remade, scaled, specialised
@@ -29,6 +29,7 @@ from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 
 
+@declare.method("FedMatch", paper="Jeong et al. 2021, arXiv:2006.12097")
 def fedmatch(
     work: ClientWork,
     *,

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _optimizer, tree
+from jfed import _keys, _optimizer, declare, tree
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import NO_MESSAGE, same, specialised, weighted_sum
@@ -22,6 +22,7 @@ from jfed.clients.cores import by_default
 from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
 
 
+@declare.method("FedMD", paper="Li and Wang 2019, arXiv:1910.03581", global_model=False)
 def fedmd(
     kinds: Sequence[Kind],
     *,

@@ -12,11 +12,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.algorithms._work import by_part, measured, per_array, scaled, server_of, specialised
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method("FedNova", paper="Wang et al. 2020, arXiv:2007.07481")
 def fednova(work: ClientWork, *, server: optax.GradientTransformation | None = None, **options) -> Algorithm:
     """FedNova: FedAvg with normalised averaging; with equal local steps it is FedAvg.
 

@@ -9,12 +9,14 @@ Notation of the paper: w_t global model, F_k loss of client k, mu.
 
 import optax
 
+from jfed import declare
 from jfed.algorithms._work import remade
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientWork
 from jfed.local import proximal
 
 
+@declare.method("FedProx", paper="Li et al. 2020, arXiv:1812.06127", usual={"mu": 0.01})
 def fedprox(work: ClientWork, *, mu: float, **options) -> Algorithm:
     """FedProx: FedAvg with a proximal term in every local step; `mu=0` is FedAvg.
 

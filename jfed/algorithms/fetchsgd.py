@@ -4,12 +4,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.algorithms._work import specialised
 from jfed.compress import count_sketch, fetch_sgd, over_tree, undecoded
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method("FetchSGD", paper="Rothchild et al. 2020, arXiv:2007.07682", at_server=("learning_rate", "momentum"))
 def fetchsgd(
     work: ClientWork,
     *,

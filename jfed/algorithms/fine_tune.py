@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.algorithms._stages import sending
 from jfed.algorithms._work import chosen, merged, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
@@ -18,6 +18,7 @@ from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums
 
 
+@declare.method("Federated fine-tuning")
 def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any) -> Algorithm:
     """FedAvg of some leaves of a model; the others stay as they are, and are neither trained nor sent.
 

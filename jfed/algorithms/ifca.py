@@ -10,12 +10,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method("IFCA", paper="Ghosh et al. 2020, arXiv:2006.04088", tested="personal", global_model=False)
 def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Algorithm:
     """IFCA: FedAvg with k models, each client training the one that fits it best.
 

@@ -32,7 +32,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _validate, declare, tree
 from jfed.algorithms._stages import sending
 from jfed.algorithms._work import chosen, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
@@ -53,6 +53,7 @@ Merge = Callable[[Adapted, dict, jax.Array], Adapted]
 """`(adapted, means, key) -> adapted`: what the server makes of a round."""
 
 
+@declare.method("FedIT", paper="Zhang et al. 2023, arXiv:2305.05644")
 def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any) -> Algorithm:
     """Averages both factors by themselves (FedIT, Zhang et al. 2023, arXiv:2305.05644).
 
@@ -65,6 +66,7 @@ def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | No
     return _lora("fedit", work, rank, adapts, lambda now, mean, key: now._replace(**mean), options, means=("a", "b"))
 
 
+@declare.method("FFA-LoRA", paper="Sun et al. 2024, arXiv:2403.12313")
 def ffa_lora(
     work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any
 ) -> Algorithm:
@@ -75,6 +77,7 @@ def ffa_lora(
     return _lora("ffa_lora", work, rank, adapts, lambda now, mean, key: now._replace(**mean), options, means=("b",))
 
 
+@declare.method("FedEx-LoRA", paper="Singhal et al. 2024, arXiv:2410.09432")
 def fedex_lora(
     work: ClientWork,
     *,
@@ -104,6 +107,7 @@ def fedex_lora(
     )
 
 
+@declare.method("FLoRA", paper="Wang et al. 2024, arXiv:2409.05976")
 def flora(
     work: ClientWork,
     *,

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, tree
+from jfed import _keys, _optimizer, declare, tree
 from jfed._influence import OwnNoise
 from jfed.algorithms._work import (
     SENDS_MORE,
@@ -32,6 +32,7 @@ from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import mean_of
 
 
+@declare.method("MimeLite", paper="Karimireddy et al. 2020, arXiv:2008.03606")
 def mimelite(work: ClientWork, **options) -> Algorithm:
     """MimeLite: clients step with the server's optimizer state, which stays fixed in a round.
 
@@ -64,6 +65,7 @@ def mimelite(work: ClientWork, **options) -> Algorithm:
     )
 
 
+@declare.method("Mime", paper="Karimireddy et al. 2020, arXiv:2008.03606")
 def mime(work: ClientWork, **options) -> Algorithm:
     """Mime: MimeLite with variance-reduced gradients, `grad f_i(y) - grad f_i(x) + c`, all on one batch.
 

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms._work import merged, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -25,6 +25,9 @@ from jfed.statistics import is_running
 
 Mask = Callable[[str], bool]
 """Whether a leaf is local, by its path, such as `"dense/kernel"`."""
+
+_THE_BODY = declare.Derived(lambda is_head: lambda path: not is_head(path), "all but the head")
+_ONE_MORE = declare.Derived(lambda head_epochs=1: head_epochs + 1, "head_epochs+1")
 
 
 def is_normalisation(path: str) -> bool:
@@ -36,6 +39,7 @@ def is_normalisation(path: str) -> bool:
     return "norm" in path.lower()
 
 
+@declare.method("Partially local FedAvg", usual={"is_local": declare.THE_HEAD}, tested="personal", global_model=False)
 def partially_local(work: ClientWork, *, is_local: Mask, num_clients: int, **options) -> Algorithm:
     """Partially local models: FedAvg over shared leaves, while each client keeps its local ones.
 
@@ -95,6 +99,13 @@ def _partially_local(
     )
 
 
+@declare.method(
+    "FedPer",
+    paper="Arivazhagan et al. 2019, arXiv:1912.00818",
+    usual={"is_local": declare.THE_HEAD},
+    tested="personal",
+    global_model=False,
+)
 def fedper(work: ClientWork, *, is_local: Mask, num_clients: int, **options) -> Algorithm:
     """FedPer: the personalisation layers, usually the last, are local.
 
@@ -103,6 +114,13 @@ def fedper(work: ClientWork, *, is_local: Mask, num_clients: int, **options) -> 
     return _partially_local("fedper", work, is_local, num_clients, options)
 
 
+@declare.method(
+    "LG-FedAvg",
+    paper="Liang et al. 2020, arXiv:2001.01523",
+    usual={"is_local": _THE_BODY},
+    tested="personal",
+    global_model=False,
+)
 def lg_fedavg(work: ClientWork, *, is_local: Mask, num_clients: int, **options) -> Algorithm:
     """LG-FedAvg: the representation, the first layers, is local, and the head is shared.
 
@@ -111,6 +129,7 @@ def lg_fedavg(work: ClientWork, *, is_local: Mask, num_clients: int, **options) 
     return _partially_local("lg_fedavg", work, is_local, num_clients, options)
 
 
+@declare.method("FedBN", paper="Li et al. 2021, arXiv:2102.07623", tested="personal", global_model=False)
 def fedbn(work: ClientWork, *, num_clients: int, is_local: Mask = is_normalisation, **options) -> Algorithm:
     """FedBN: normalisation layers are local.
 
@@ -121,6 +140,22 @@ def fedbn(work: ClientWork, *, num_clients: int, is_local: Mask = is_normalisati
     return _partially_local("fedbn", work, is_local, num_clients, options, local_statistics=True)
 
 
+def _check_epochs(epochs: int, head_epochs: int) -> None:
+    if epochs <= head_epochs:
+        raise ValueError(
+            f"fedrep(epochs={epochs}, head_epochs={head_epochs}): no epoch is left for the shared layers, so they "
+            f"would never train; write fedrep:epochs={head_epochs + 1}."
+        )
+
+
+@declare.method(
+    "FedRep",
+    paper="Collins et al. 2021, arXiv:2102.07078",
+    usual={"is_local": declare.THE_HEAD, "head_epochs": 1, "epochs": _ONE_MORE},
+    tested="personal",
+    global_model=False,
+    check=_check_epochs,
+)
 def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: int, **options) -> Algorithm:
     """FedRep: trains the local head in the first epochs of a round, the shared part in the others.
 

@@ -17,8 +17,9 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed._influence import check_examples
 from jfed.algorithms._work import remade, scaled
 from jfed.algorithms.federated import federated
@@ -26,6 +27,18 @@ from jfed.core import Algorithm, ClientWork, Tree
 from jfed.local.gradients import mean_of
 
 
+def _inner_step(work: ClientWork, alpha: float) -> ClientWork:
+    """The work whose first step is the one that the model was trained for."""
+    return remade("perfedavg", work, optimizer=lambda _: optax.with_extra_args_support(optax.sgd(alpha)))
+
+
+@declare.method(
+    "Per-FedAvg",
+    paper="Fallah et al. 2020, arXiv:2002.07948",
+    usual={"alpha": 0.01},
+    tested="adapted",
+    adapt=_inner_step,
+)
 def perfedavg(work: ClientWork, *, alpha: float, **options) -> Algorithm:
     """Per-FedAvg: MAML over clients, with exact Hessian-vector products.
 
@@ -40,6 +53,13 @@ def perfedavg(work: ClientWork, *, alpha: float, **options) -> Algorithm:
     return _meta("perfedavg", work, alpha, product, options)
 
 
+@declare.method(
+    "Per-FedAvg (FO)",
+    paper="Fallah et al. 2020, arXiv:2002.07948",
+    usual={"alpha": 0.01},
+    tested="adapted",
+    adapt=_inner_step,
+)
 def perfedavg_fo(work: ClientWork, *, alpha: float, **options) -> Algorithm:
     """First-order Per-FedAvg: MAML without the Hessian term.
 
@@ -48,6 +68,13 @@ def perfedavg_fo(work: ClientWork, *, alpha: float, **options) -> Algorithm:
     return _meta("perfedavg_fo", work, alpha, None, options)
 
 
+@declare.method(
+    "Per-FedAvg (HF)",
+    paper="Fallah et al. 2020, arXiv:2002.07948",
+    usual={"alpha": 0.01},
+    tested="adapted",
+    adapt=_inner_step,
+)
 def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **options) -> Algorithm:
     """Hessian-free Per-FedAvg: the Hessian's product as a difference of two gradients.
 

@@ -11,13 +11,19 @@ Notation of the paper: w local version of the global model, theta personal model
 import jax
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed._influence import check_examples
 from jfed.algorithms._work import personalised, remade, scaled, seen_as, side_by_side
 from jfed.core import Algorithm, ClientWork
 from jfed.local.gradients import mean_of
 
 
+@declare.method(
+    "pFedMe",
+    paper="Dinh et al. 2020, arXiv:2006.08848",
+    usual={"strength": 15.0, "personal_learning_rate": 0.01},
+    tested="personal",
+)
 def pfedme(
     work: ClientWork,
     *,

@@ -11,13 +11,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.core import Algorithm, ClientWork
 
 _TINY = 1e-10  # added to a loss before it is raised to a negative power, as the authors' code does
 
 
+@declare.method("q-FedAvg", paper="Li et al. 2020, arXiv:1905.10497", usual={"q": 1.0})
 def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> Algorithm:
     """q-FedAvg: FedAvg with each client reweighted by its loss, `F_k^q`; `q=0` is FedAvg with the cohort's weights.
 

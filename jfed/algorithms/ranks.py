@@ -26,7 +26,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _validate, declare, tree
 from jfed.algorithms._work import by_part, equally_weighted, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -47,6 +47,7 @@ class Rule(NamedTuple):
     whole_model: bool = False  # the columns that a client does not train are in its model
 
 
+@declare.method("HetLoRA", paper="Cho et al. 2024, arXiv:2401.06432")
 def hetlora(work: ClientWork, *, ranks: Ranks, keep: float = 1.0, strength: float = 0.0, **options: Any) -> Algorithm:
     """HetLoRA: clients train the first columns of shared factors (Cho et al. 2024, arXiv:2401.06432).
 
@@ -77,6 +78,7 @@ def hetlora(work: ClientWork, *, ranks: Ranks, keep: float = 1.0, strength: floa
     return equally_weighted(by_rule("hetlora", work, ranks, Rule(summand, merge), options, pruning=(keep, strength)))
 
 
+@declare.method("FlexLoRA", paper="Bai et al. 2024, arXiv:2402.11505")
 def flexlora(work: ClientWork, *, ranks: Ranks, **options: Any) -> Algorithm:
     """FlexLoRA: the server splits the mean of the clients' products by an SVD (Bai et al. 2024, arXiv:2402.11505).
 

@@ -11,11 +11,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.algorithms._work import by_part, corrected, equally_weighted, measured, per_array, server_of, specialised
 from jfed.core import Algorithm, ClientWork
 
 
+@declare.method("SCAFFOLD", paper="Karimireddy et al. 2020, arXiv:1910.06378")
 def scaffold(
     work: ClientWork, *, num_clients: int, server: optax.GradientTransformation | None = None, **options
 ) -> Algorithm:

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _validate, declare, tree
 from jfed._influence import check_examples
 from jfed.algorithms._work import remade, server_of, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -26,6 +26,7 @@ from jfed.local.gradients import Batch, Gradient, Sums, client_rows, num_batches
 _CHUNK = 64
 
 
+@declare.method("SemiFL", paper="Diao et al. 2022, arXiv:2106.01432")
 def semifl(
     work: ClientWork,
     *,

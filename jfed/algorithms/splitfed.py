@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, local, shuffle, tree
+from jfed import _keys, _optimizer, declare, local, shuffle, tree
 from jfed.algorithms._work import side_by_side
 from jfed.algorithms.fedavg import fedavg
 from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
@@ -27,6 +27,7 @@ class SplitFedState(NamedTuple):
     round: jax.Array  # [] int32, rounds completed
 
 
+@declare.method("SplitFed V1", paper="Thapa et al. 2020, arXiv:2004.12088")
 def splitfed_v1(
     net: Split, optimizer: optax.GradientTransformation, *, batch_size: int, epochs: int = 1, **options: Any
 ) -> Algorithm:
@@ -49,6 +50,7 @@ def splitfed_v1(
     return method._replace(round=round_fn)
 
 
+@declare.method("SplitFed V2", paper="Thapa et al. 2020, arXiv:2004.12088")
 def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_size: int, epochs: int = 1) -> Algorithm:
     """SplitFed version 2: the server trains one upper part on the clients' batches in turn, in random order.
 

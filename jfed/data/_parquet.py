@@ -44,7 +44,7 @@ def files_in(folder: Path) -> list[Path]:
     found = sorted(path for pattern in ("*.parquet", "*/*.parquet", "*/*/*.parquet") for path in folder.glob(pattern))
     visible = [path for path in found if not any(name.startswith(".") for name in path.relative_to(folder).parts)]
     # A folder of image files may have a table beside them.
-    return [path for path in visible if path.stem != "metadata" and _image_columns(_schema(path))]
+    return [path for path in visible if path.stem != "metadata" and holds_images(path)]
 
 
 def listing(source: Path, files: Sequence[Path], columns: Columns, asked: Parts) -> Listing:
@@ -128,6 +128,11 @@ def _opened(path: Path) -> Iterator[Any]:
             raise ValueError(
                 f"{path}: is no Parquet file, or is damaged ({error}); fetch it again, in a clone by `git lfs pull`."
             ) from error
+
+
+def holds_images(path: Path) -> bool:
+    """Whether a Parquet file has a column of encoded images."""
+    return bool(_image_columns(_schema(path)))
 
 
 def _schema(path: Path) -> Any:

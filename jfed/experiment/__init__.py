@@ -1,6 +1,7 @@
 """Experiments: recorded runs, sweeps, comparisons of methods, and the command line of scripts."""
 
 from jfed.clients.sharded import over_devices
+from jfed.experiment.kept import load_model
 from jfed.experiment.recording import fairness, record
 from jfed.experiment.script import Options, as_script, cli, compare, conclude, over_cells, over_seeds
 
@@ -11,6 +12,7 @@ __all__ = [
     "compare",
     "conclude",
     "fairness",
+    "load_model",
     "over_cells",
     "over_devices",
     "over_seeds",

@@ -1,98 +1,178 @@
 """Grids of a comparison's values, which run side by side: to tune on validation data, or to keep all their curves.
 
+    tuned.json, tuning.json     in the folder of a cell: the values that tuning chose, and how it chose them
+    grid.json                   the curves of all settings in the first seeds
+    grid_4.json                 those of a seed that a job has run before all earlier ones were done
+
 Notation: S settings of a grid, K seeds, P evaluations.
 """
 
-import functools
-import itertools
+import contextlib
 import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import jax
 import numpy as np
 
-from jfed import _files, clients, data, mesh, report
+from jfed import _files, clients, mesh, report
 from jfed.core import Algorithm, Population, Tree
-from jfed.experiment import _by_name, _cell
+from jfed.experiment import _folder, _format1
 from jfed.experiment._by_name import Values
-from jfed.experiment.sweeps import sweep
-from jfed.report._folder import of_seeds
-from jfed.report._numbers import order_of
-from jfed.report.comparison import Grid, ending, read_grid
-
-_VALIDATION = 4  # the stream of a seed's key that holds examples out; `_cell` has the others
-_HELD_OUT = 0.1  # of each client's training examples, to tune on
+from jfed.experiment._training import Goal
+from jfed.experiment.cell import Cell, Lists, has_diverged, initial
+from jfed.experiment.sweeps import Sweep, sweep
+from jfed.report._numbers import best_index, diverged, ending
+from jfed.report.comparison import Grid, read_grid
 
 
-def tuned(values: Values, metric: str, last: float) -> Values:
-    """The values of `tune` that end best on validation data, with the clients and keys of seed 0."""
-    population, test = _cell.clients_of(values, 0)
-    if isinstance(validation := values.get("validation", _HELD_OUT), float):
-        key = jax.random.fold_in(jax.random.key(0), _VALIDATION)
-        population, held = data.split(population, 1 - validation, key=key)
-        validation = held if isinstance(test, Population) else held.examples
-    every = values["every"] if last != 1 and values["rounds"] % values["every"] == 0 else values["rounds"]
-    grid = _swept(_cell.first(values), values["tune"], population, validation, every=every)
-    if (best := _best(grid, metric, last)) is None:
-        raise ValueError(f"compare(tune={values['tune']}): no run ended with a finite {metric}; try lower rates.")
+def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, int]:
+    """The values of `tune` that end best on validation data in seed 0, and the rounds of those runs.
+
+    They are found once; the caller holds the lock of the cell.
+    """
+    order = (goal.order or max).__name__
+    if not (run.folder / "tuned.json").exists():
+        with report.progress(1, f"{title}, tuning", unit="grids") as advance:
+            report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best_on_validation(cell, goal))
+            advance(1)
+    if not (run.folder / "tuning.json").exists():
+        ran = [row["round"] for row in report.rows(_folder.seed_folder(run.folder, 0))[-1:] if not cell.stop]
+        is_done = (_folder.seed_folder(run.folder, 0) / "summary.json").exists()
+        rounds = ran[0] if ran and is_done else cell.rounds
+        report.save(run, tuning={"rounds": rounds, "order": _format1.order(goal.metric).__name__})
+    tuning = _files.read_json(run.folder / "tuning.json")
+    if tuning["order"] != order:
+        raise ValueError(
+            f"compare: {cell.label} has changed (it was tuned for the {tuning['order']} of {goal.metric}, not the "
+            f"{order}); remove {run.folder} to tune it anew, or give order={tuning['order']}."
+        )
+    return _files.read_json(run.folder / "tuned.json"), tuning["rounds"]
+
+
+def best_on_validation(cell: Cell, goal: Goal) -> Values:
+    """Runs all combinations of `tune`, and returns the best."""
+    population, validation = cell.clients.for_tuning()
+    every = cell.every if goal.last != 1 and cell.rounds % cell.every == 0 else cell.rounds
+    grid = _swept(cell.first(), cell.tune, population, validation, every=every)
+    best = _best(grid, cell, goal, lambda: (population, validation))
+    if best is None:
+        raise ValueError(f"compare(tune={cell.tune}): no run ended with a finite {goal.metric}; try lower rates.")
     return grid.settings[best]
 
 
-def picked(run: report.Run, values: Values, name: str, seeds: int, metric: str, last: float) -> Values:
-    """Runs a cell's `grid` for the seeds that it lacks, and records the runs of the setting that it picks."""
-    path = run.folder / "grid.json"
-    done = len(read_grid(path).seconds) if path.exists() else 0
-    same_clients = isinstance(values["train"], Population) and not isinstance(values["test"], float)
-    with report.progress(seeds, f"{name}, grid", start=min(done, seeds), unit="seeds") as advance:
-        while done < seeds:
-            count = seeds - done if same_clients else 1
-            options = {"every": values["every"], "seeds": count, "first_seed": done, "costs": True}
-            grid = _swept(values, values["grid"], *_cell.clients_of(values, done), **options)
-            if done:
-                before = read_grid(path)
-                curves = jax.tree.map(lambda *parts: np.concatenate(parts, 1), before.curves, grid.curves)
-                grid = grid._replace(curves=curves, seconds=np.append(before.seconds, grid.seconds))
-            report.save(run, grid=grid)
-            done += count
-            advance(count)
-    grid = read_grid(path, seeds)
-    best = values["pick"](grid) if values.get("pick") else _best(grid, metric, last) or 0
+def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], title: str, *, wait: bool) -> bool:
+    """Runs a cell's `grid` for those of the seeds that lack it; returns whether all have it."""
+
+    def is_mine(seed: int, locks: contextlib.ExitStack, wait: bool) -> bool:
+        lock = _folder.locked(run.folder.parent, _folder.seed_lock(run.folder.name, seed), wait=wait)
+        return seed in seeds and locks.enter_context(lock) and not _has(run, cell, seed)
+
+    done = sum(_has(run, cell, seed) for seed in seeds)
+    with report.progress(len(seeds), f"{title}, grid", start=done, unit="seeds") as advance:
+        for seed in seeds:
+            with contextlib.ExitStack() as locks:
+                if not is_mine(seed, locks, wait):
+                    continue
+                count = 1
+                while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
+                    count += 1
+                options = {"every": cell.every, "seeds": count, "first_seed": seed}
+                grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), **options)
+                for i in range(count):
+                    curves = {name: curve[:, i : i + 1] for name, curve in grid.curves.items()}
+                    report.save(
+                        run, **{f"grid_{seed + i}": grid._replace(curves=curves, seconds=grid.seconds[i : i + 1])}
+                    )
+                advance(count)
+    return all(_has(run, cell, seed) for seed in seeds)
+
+
+def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None:
+    """Picks a setting of the grid and records its runs; None while seeds are missing; needs the cell's lock."""
+    grid = _gathered(run, cell)
+    if grid is None or len(grid.seconds) < seeds:
+        return None
+    grid = read_grid(run.folder / "grid.json", seeds)
+    best = cell.pick(grid) if cell.pick else _best(grid, cell, goal, lambda: cell.clients.of_seed(0)) or 0
     if not isinstance(best, int | np.integer) or not 0 <= best < len(grid.settings):
         raise ValueError(f"compare(pick): it returned {best!r}; return an index into the grid's `settings`.")
-    for seed, one in enumerate(of_seeds(run, seeds)):
-        _record(one, grid, int(best), seed)
+    for seed in range(seeds):
+        _record(_folder.open_seed(run, seed), grid, int(best), seed)
     return grid.settings[best]
+
+
+def _read(path: Path, cell: Cell) -> Grid | None:
+    """A file of a grid, unless it is missing or has fewer rounds than the cell."""
+    with contextlib.suppress(FileNotFoundError):
+        grid = read_grid(path)
+        return grid if grid.rounds[-1] == cell.rounds else None
+    return None
+
+
+def _has(run: report.Run, cell: Cell, seed: int) -> bool:
+    if _read(run.folder / f"grid_{seed}.json", cell) is not None:  # first, since it moves into the other file
+        return True
+    grid = _read(run.folder / "grid.json", cell)
+    return grid is not None and seed < len(grid.seconds)
+
+
+def _gathered(run: report.Run, cell: Cell) -> Grid | None:
+    """Moves the files of single seeds into that of the first seeds, as far as none is missing."""
+    grid = _read(run.folder / "grid.json", cell)
+    while True:
+        path = run.folder / f"grid_{0 if grid is None else len(grid.seconds)}.json"
+        more = _read(path, cell)
+        if more is None:
+            return grid
+        if grid is not None:
+            curves = {name: np.concatenate([x, more.curves[name]], 1) for name, x in grid.curves.items()}
+            more = more._replace(curves=curves, seconds=np.append(grid.seconds, more.seconds))
+        grid = more
+        report.save(run, grid=grid)
+        path.unlink()
 
 
 def _record(run: report.Run, grid: Grid, setting: int, seed: int) -> None:
     """Writes the rows of one run of a grid, unless the folder has them."""
-    path = run.folder / "summary.json"
-    if path.exists() and _files.read_json(path).get("picked") == grid.settings[setting]:
+    if (run.summary or {}).get("picked") == grid.settings[setting] and _folder.has_finished(
+        run.folder, grid.rounds[-1]
+    ):
         return
-    path.unlink(missing_ok=True)
+    (run.folder / "summary.json").unlink(missing_ok=True)
     report.rewind(run, 0)
+    curves = {name: curve[setting, seed] for name, curve in grid.curves.items()}
     for point, t in enumerate(grid.rounds):
-        row = {"round": int(t)} | {name: curve[setting, seed, point] for name, curve in grid.curves.items()}
+        row = {"round": int(t)} | {name: curve[point] for name, curve in curves.items() if name != "diverged"}
         report.log(run, row)
-    report.finish(run, row | {"seconds": grid.seconds[seed], "picked": grid.settings[setting]}, show=False)
+    summary = {"seconds": grid.seconds[seed], "picked": grid.settings[setting], "diverged": bool(diverged(curves))}
+    report.finish(run, row | summary, show=False)
 
 
-def _best(grid: Grid, metric: str, last: float) -> int | None:
-    """The setting with the best mean over seeds and the last evaluations; None if all have diverged."""
-    ends = ending(grid.curves[metric], last).mean(1)
-    return order_of("compare", metric)(np.flatnonzero(np.isfinite(ends)), key=ends.__getitem__, default=None)
+def _best(
+    grid: Grid, cell: Cell, goal: Goal, clients_and_examples: Callable[[], tuple[Population, Tree]]
+) -> int | None:
+    """The best setting. If nothing says whether more is better, that is refused where training lowers the metric."""
+    if goal.order is None and len(grid.settings) > 1:
+        population, examples = clients_and_examples()
+        made = cell.first().made()
+        untrained = made.evaluation.means(made.algorithm.init(initial(cell, 0)[0]), examples, population)[goal.metric]
+        ends = ending(grid.curves[goal.metric], goal.last).mean(1)
+        if np.sum(ends < untrained) > np.sum(ends > untrained):
+            raise ValueError(
+                f"compare(metric={goal.metric!r}): training lowers it, and nothing says whether less of it is better; "
+                "give order=min if it is, or order=max."
+            )
+    return best_index(grid.curves, goal.metric, goal.order or max, goal.last)
 
 
-def _swept(values: Values, lists: Values, population: Population, examples: Tree, **options: Any) -> Grid:
+def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, **options: Any) -> Grid:
     """Runs all combinations of `lists` and evaluates them on `examples`; options are those of `sweep`."""
-    # Fractions are traced, so that their runs share one program; whole numbers and names may decide shapes.
-    fractions = {name: grid for name, grid in lists.items() if np.asarray(grid).dtype.kind == "f"}
-    traced = {name: grid for name, grid in fractions.items() if name not in _by_name.takes(values["sampler"])}
-    others = {name: grid for name, grid in lists.items() if name not in traced}
+    traced = cell.fractions(lists) or {"nothing": [0.0]}
     settings, curves, began = [], [], time.monotonic()
-    for combination in itertools.product(*others.values()):
-        fixed = dict(zip(others, combination, strict=True))
-        found = _side_by_side(values | fixed, traced or {"nothing": [0.0]}, population, examples, options)
+    for fixed in cell.programs(lists):
+        found = _side_by_side(cell.with_values(fixed), traced, population, examples, options)
         settings += [{name: (fixed | setting)[name] for name in lists} for setting in found.settings]
         curves.append(found.curves)
     seeds = options.get("seeds", 1)
@@ -100,26 +180,32 @@ def _swept(values: Values, lists: Values, population: Population, examples: Tree
     return Grid(settings, found.rounds, jax.tree.map(lambda *parts: np.concatenate(parts), *curves), seconds)
 
 
-def _side_by_side(values: Values, traced: Values, population: Population, examples: Tree, options: Values) -> Any:
+def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: Tree, options: Values) -> Sweep:
     devices = min(jax.local_device_count(), int(np.prod([len(x) for x in traced.values()])))
     if jax.local_device_count() > 1:
-        values = {"client_map": clients.lanes("auto"), **values}
+        cell = cell.with_values({"client_map": clients.lanes("auto"), **cell.values})
 
     def make(**setting: Any) -> Algorithm:
-        one = _cell.made(values | setting)
-        return one.algorithm._replace(params=functools.partial(one.evaluate, examples=examples))
+        return cell.with_values(setting).made().algorithm
+
+    def evaluate(state: Tree, **setting: Any) -> dict[str, jax.Array]:
+        made = cell.with_values(setting).made()
+        flag = {"diverged": has_diverged(made.algorithm, state).astype(float)}
+        return flag | made.evaluation.means(state, examples, population)
 
     try:
         return sweep(
             make,
             traced,
-            init=values["model"].init,
-            sampler=_cell.made(values | {name: x[0] for name, x in traced.items()}).sampler,
+            init=cell.model.init,
+            sampler=cell.with_values({name: x[0] for name, x in traced.items()}).made().sampler,
             population=population,
-            evaluate=lambda means: means,
-            rounds=values["rounds"],
+            evaluate=evaluate,
+            rounds=cell.rounds,
             mesh=mesh.make((devices,)) if devices > 1 else None,
             progress=False,
+            costs=True,
+            of_state=True,
             **options,
         )
     except jax.errors.JAXTypeError as error:

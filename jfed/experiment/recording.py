@@ -42,6 +42,7 @@ def record(
     save_every: int | None = None,
     judge: Callable[[Tree], dict[str, Any]] | None = None,
     track: Callable[[dict[str, Any]], None] | None = None,
+    of_state: bool = False,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -95,6 +96,7 @@ def record(
       judge: another name of `evaluate`.
       track: is given each new row, by one process; for example `report.tensorboard(folder)`, or
         `lambda row: wandb.log(row, step=row["round"])`.
+      of_state: whether `evaluate` gets the algorithm's whole state, and that is yielded, instead of its model.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -123,12 +125,13 @@ def record(
     if save_every is not None:
         _validate.at_least_one("record", "save_every", save_every, "leave it out to save by time")
     evaluate = _validate.one_of("record", evaluate=evaluate, judge=judge) or (lambda params: {})
+    shown_of = (lambda state: state) if of_state else algorithm.params
     start, state, sent = _last_checkpoint(run, algorithm.init(params), key, population.size.shape[0])
     report.rewind(run, start)
     row = {"round": 0, "bytes_up": 0, "bytes_down": 0, "seconds": 0.0}
     if start:
         row = report.rows(run.folder)[-1]
-        yield row, algorithm.params(state)
+        yield row, shown_of(state)
     if start == rounds:
         return
     if run.writer and not start:
@@ -147,7 +150,7 @@ def record(
                 if "answered" in moment.metrics:  # by the nodes of a deployment
                     traffic = traffic._replace(up=np.where(moment.metrics["answered"], traffic.up, 0))
                 sent = ledger.add(sent, traffic)
-            results = {name: float(value) for name, value in evaluate(algorithm.params(moment.state)).items()}
+            results = {name: float(value) for name, value in evaluate(shown_of(moment.state)).items()}
             added_up = _accounts(moment, before, sent, began)
             if taken := results.keys() & added_up.keys():
                 raise ValueError(
@@ -168,7 +171,7 @@ def record(
             saver.show(moment.round, now, must=moment.round == rounds)
             shown = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
             advance(done, **shown)
-            yield row, algorithm.params(moment.state)
+            yield row, shown_of(moment.state)
 
 
 def fairness(

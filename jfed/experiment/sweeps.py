@@ -24,10 +24,10 @@ from jax.sharding import PartitionSpec as P
 from jfed import _machine, _validate, report
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.mesh import devices_along, shard_map
-from jfed.report._numbers import order_of
+from jfed.report._numbers import at_edge, best_index, order_of
 from jfed.run.rounds import scan_rounds
 
-Evaluate = Callable[[Tree], dict[str, jax.Array]]
+Evaluate = Callable[..., dict[str, jax.Array]]
 
 
 class Sweep(NamedTuple):
@@ -60,6 +60,7 @@ def sweep(
     judge: Evaluate | None = None,
     first_seed: int = 0,
     costs: bool = False,
+    of_state: bool = False,
 ) -> Sweep:
     """Runs a method with every combination of hyperparameters in `grid`, over several seeds.
 
@@ -97,6 +98,8 @@ def sweep(
       first_seed: the number of the first of the K seeds.
       costs: adds the curves `bytes_up`, `bytes_down` and `simulated_seconds` that `experiment.record` would write, to
         seven digits, as far as the method counts them.
+      of_state: calls `evaluate(state, **setting)` with the algorithm's whole state, and adds the curves `train_loss`
+        and `dropped` of `experiment.record`.
 
     Returns:
       A `Sweep`; see `sweep_table`, `best_setting` and `quickest_setting`.
@@ -146,7 +149,8 @@ def sweep(
 
         def stretch(state: Tree, start: jax.Array) -> tuple[Tree, Tree]:
             state, log = scan_rounds(algorithm, sampler, population, state, run_key, rounds=every, start=start)
-            return state, (_scalars(evaluate(algorithm.params(state))), _costs(log) if costs else {})
+            means = _training(log) | evaluate(state, **setting) if of_state else evaluate(algorithm.params(state))
+            return state, (_scalars(means), _costs(log) if costs else {})
 
         state = algorithm.init(init(init_key))
         state, curves = jax.lax.scan(stretch, state, jnp.arange(0, rounds, every))
@@ -236,6 +240,12 @@ def _scalars(metrics: dict[str, jax.Array]) -> dict[str, jax.Array]:
                 "so take a mean."
             )
     return metrics
+
+
+def _training(log: dict) -> dict[str, jax.Array]:
+    """The last loss of some rounds, and the clients that were dropped in them."""
+    found = {"train_loss": log["loss"][-1]} if "loss" in log else {}
+    return found | ({"dropped": jnp.sum(log["dropped"])} if "dropped" in log else {})
 
 
 def _costs(log: dict) -> dict[str, jax.Array]:
@@ -339,9 +349,7 @@ def at_grid_edge(result: Sweep, setting: dict[str, float]) -> list[str]:
     >>> at_grid_edge(Sweep([{"mu": m, "rate": 0.1} for m in (0.0, 0.1, 0.2)], (), {}, (), 1), {"mu": 0.2, "rate": 0.1})
     ['mu']
     """
-    tried = {name: {one[name] for one in result.settings} for name in setting}
-    ends = {name: (min(values), max(values)) for name, values in tried.items() if len(values) > 1}
-    return [name for name, value in setting.items() if value in ends.get(name, ())]
+    return at_edge({name: [one[name] for one in result.settings] for name in setting}, setting)
 
 
 at_an_end = at_grid_edge
@@ -374,10 +382,7 @@ def sweep_table(result: Sweep, metric: str, *, order: Callable | None = None, ti
 
 def _best(where: str, result: Sweep, metric: str, order: Callable | None) -> int | None:
     _check_metric(where, result, metric)
-    order = order_of(where, metric, order)
-    means = result.curves[metric][:, :, -1].mean(1)
-    sound = [i for i, mean in enumerate(means) if np.isfinite(mean)]
-    return order(sound, key=lambda i: means[i]) if sound else None
+    return best_index(result.curves, metric, order_of(where, metric, order))
 
 
 def _check_metric(where: str, result: Sweep, metric: str) -> None:

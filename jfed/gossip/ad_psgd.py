@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _clock, _keys, _optimizer, _validate, tree
+from jfed import _clock, _keys, _optimizer, _validate, declare, tree
 from jfed.availability import Duration
 from jfed.availability.stragglers import exponential
 from jfed.clients import vectorised
@@ -59,6 +59,9 @@ class _Event(NamedTuple):
     staleness: jax.Array  # [] int32, changes of the model since the gradient was started
 
 
+@declare.method(
+    "AD-PSGD", paper="Lian et al. 2018, arXiv:1710.06952", clients="all", tested="peers", global_model=False
+)
 def ad_psgd(
     work: ClientWork,
     topology: graph.Topology,

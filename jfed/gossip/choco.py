@@ -17,13 +17,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _optimizer, _validate, compress, tree
+from jfed import _keys, _optimizer, _validate, compress, declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
 from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph, measures
 
 
+@declare.method(
+    "CHOCO-SGD", paper="Koloskova et al. 2019, arXiv:1902.00340", clients="all", tested="peers", global_model=False
+)
 def choco(
     work: ClientWork, topology: graph.Topology, *, compressor: optax.GradientTransformation, step_size: float, **options
 ) -> Algorithm:

@@ -16,12 +16,20 @@ Notation: W the mixing matrix, x a peer's model, u its update, c its correction.
 
 import optax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import minus, plus, with_options
-from jfed.gossip.topology import graph, measures
+from jfed.gossip.topology import graph, lazy, measures, ring
 
 
+@declare.method(
+    "D²",
+    paper="Tang et al. 2018, arXiv:1803.07068",
+    usual={"topology": lambda num_clients: lazy(ring(num_clients))},
+    clients="all",
+    tested="peers",
+    global_model=False,
+)
 def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """D2: decentralised SGD corrected by the previous round, so that differing data cause no bias.
 

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cores, _keys, _optimizer, _validate, statistics, tree
+from jfed import _cores, _keys, _optimizer, _validate, declare, statistics, tree
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix
@@ -60,6 +60,7 @@ class Net(NamedTuple):
         return self.hear
 
 
+@declare.method("The decentralised round", clients="all", tested="peers", global_model=False)
 def decentralised(
     where: str,
     work: ClientWork | None,

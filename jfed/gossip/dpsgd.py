@@ -12,12 +12,13 @@ three settle away from the optimum, farther on graphs with a smaller spectral ga
 Notation: W the mixing matrix, x_i a peer's model, g_i its gradient, eta the learning rate.
 """
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import adapt_then_mix, plus, with_options
 from jfed.gossip.topology import graph
 
 
+@declare.method("D-PSGD", paper="Lian et al. 2017, arXiv:1705.09056", clients="all", tested="peers", global_model=False)
 def dpsgd(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """Decentralised parallel SGD: each peer trains its own model and averages it with its neighbours.
 
@@ -50,6 +51,9 @@ def dpsgd(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     return with_options("dpsgd", work, topology, options, step=step)
 
 
+@declare.method(
+    "Diffusion (ATC)", paper="Chen and Sayed 2012, arXiv:1111.0034", clients="all", tested="peers", global_model=False
+)
 def adapt_then_combine(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """Diffusion, adapt then combine: each peer descends its gradient, then averages with its neighbours.
 
@@ -62,6 +66,9 @@ def adapt_then_combine(work: ClientWork, topology: graph.Topology, **options) ->
     return with_options("adapt_then_combine", work, topology, options, step=adapt_then_mix)
 
 
+@declare.method(
+    "Diffusion (CTA)", paper="Chen and Sayed 2012, arXiv:1111.0034", clients="all", tested="peers", global_model=False
+)
 def combine_then_adapt(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """Diffusion, combine then adapt: each peer averages with its neighbours, then descends its gradient there.
 

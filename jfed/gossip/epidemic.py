@@ -9,13 +9,16 @@ Notation: n peers, s receivers of each peer's model.
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _validate, declare
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
 from jfed.gossip.decentralised import adapt_then_mix, with_options
 from jfed.gossip.topology.kinds import complete
 
 
+@declare.method(
+    "Epidemic learning", paper="de Vos et al. 2023, arXiv:2310.01972", clients="all", tested="peers", global_model=False
+)
 def epidemic(work: ClientWork | None, peers: int, *, fanout: int, **options) -> Algorithm:
     """EL-Local (Algorithm 3): each peer draws `fanout` receivers by itself, so the number of models received varies.
 
@@ -33,6 +36,13 @@ def epidemic(work: ClientWork | None, peers: int, *, fanout: int, **options) -> 
     return _epidemic("epidemic", work, peers, fanout, draw, options)
 
 
+@declare.method(
+    "Epidemic learning (oracle)",
+    paper="de Vos et al. 2023, arXiv:2310.01972",
+    clients="all",
+    tested="peers",
+    global_model=False,
+)
 def epidemic_oracle(work: ClientWork | None, peers: int, *, fanout: int, **options) -> Algorithm:
     """EL-Oracle (Algorithm 2): a random graph in which each peer sends to, and receives from, exactly `fanout` others.
 

@@ -9,12 +9,15 @@ which D-PSGD does not reach. Pu and Nedić 2018 (arXiv:1805.11454, equation 2), 
 Notation: W the mixing matrix, x a peer's model, y its estimate of the mean gradient, g its own gradient.
 """
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph
 
 
+@declare.method(
+    "Gradient tracking", paper="Pu and Nedić 2018, arXiv:1805.11454", clients="all", tested="peers", global_model=False
+)
 def gradient_tracking(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """Gradient tracking: decentralised SGD along an estimate of the mean gradient, which peers send with their models.
 

@@ -8,12 +8,15 @@ from collections.abc import Callable
 
 import jax
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.core import Algorithm, ClientWork, Tree
 from jfed.gossip.decentralised import plus, with_options
 from jfed.gossip.topology import graph
 
 
+@declare.method(
+    "Partially local D-PSGD", usual={"is_local": declare.THE_HEAD}, clients="all", tested="peers", global_model=False
+)
 def personalised(
     work: ClientWork, topology: graph.Topology, *, is_local: Callable[[str], bool], **options
 ) -> Algorithm:

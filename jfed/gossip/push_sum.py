@@ -12,7 +12,7 @@ Notation of the paper: P the mixing matrix, x what is sent, w the push-sum weigh
 import jax
 import jax.numpy as jnp
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
 from jfed.gossip.decentralised import adapt_then_mix, plus, with_options
@@ -20,6 +20,13 @@ from jfed.gossip.mix import column
 from jfed.gossip.topology import graph
 
 
+@declare.method(
+    "Stochastic gradient push",
+    paper="Assran et al. 2019, arXiv:1811.10792",
+    clients="all",
+    tested="peers",
+    global_model=False,
+)
 def push_sum(work: ClientWork | None, topology: graph.Topology, **options) -> Algorithm:
     """Stochastic gradient push (SGP) for directed graphs; with `work=None` push-sum averaging (Kempe et al. 2003).
 
@@ -56,6 +63,13 @@ def push_sum(work: ClientWork | None, topology: graph.Topology, **options) -> Al
     return with_options("push_sum", work, topology, options, before=before, step=step, memory=memory, model=_quotient)
 
 
+@declare.method(
+    "Biased gradient push",
+    paper="Assran et al. 2019, arXiv:1811.10792",
+    clients="all",
+    tested="peers",
+    global_model=False,
+)
 def biased_push(work: ClientWork | None, topology: graph.Topology, **options) -> Algorithm:
     """Push-sum without its weights, as a baseline: if rows do not add up to 1, peers do not agree on the mean.
 

@@ -14,12 +14,21 @@ Notation of the paper: W the mixing matrix, x a peer's model, m its momentum buf
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import _validate, declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import with_options
 from jfed.gossip.topology import graph
 
 
+@declare.method(
+    "Quasi-global momentum",
+    paper="Lin et al. 2021, arXiv:2102.04761",
+    usual={"server_rate": 1.0},
+    at_server=("learning_rate", "momentum"),
+    clients="all",
+    tested="peers",
+    global_model=False,
+)
 def quasi_global(
     work: ClientWork,
     topology: graph.Topology,

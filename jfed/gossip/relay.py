@@ -18,13 +18,21 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import tree
+from jfed import declare, tree
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import plus, with_options
 from jfed.gossip.mix import column, own_instead
 from jfed.gossip.topology import graph, measures
 
 
+@declare.method(
+    "RelaySGD",
+    paper="Vogels et al. 2021, arXiv:2110.04175",
+    usual={"topology": "binary_tree"},
+    clients="all",
+    tested="peers",
+    global_model=False,
+)
 def relay(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """RelaySGD: averaging over all peers of a tree by relayed sums; it sends one number a message more than D-PSGD.
 

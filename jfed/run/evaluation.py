@@ -71,26 +71,36 @@ def evaluate_clients(
     batch_size: int = 32,
     client_map: ClientMap | None = None,
     personal: Callable[[Tree, jax.Array], Tree] | None = None,
+    pooled: bool = False,
 ) -> dict[str, jax.Array]:
     """Evaluates one model, or each client's personal model, on each client's examples.
 
-    `metrics` are those of `evaluate`. `personal` is `(params, id) -> the model of client id`, such as
-    `algorithm.personal`, whose `params` is the algorithm's state. Returns `{name: [N]}`, NaN for a client without
-    examples.
+    Args:
+      metrics: `(params, batch) -> {name: (total [B, ...], count [B, ...])}`.
+      params: the model; with `personal`, usually the algorithm's state.
+      population: the examples of each client.
+      batch_size: examples at once.
+      client_map: how the clients run.
+      personal: `(params, id) -> the model of client id`, such as `algorithm.personal`.
+      pooled: whether to return one number for each metric, the totals of all clients over their counts.
+
+    Returns:
+      `{name: [N]}`, NaN for a client without examples; with `pooled`, `{name: []}`.
     """
     _validate.at_least_one("evaluate_clients", "batch_size", batch_size, "a good start is 32")
     _validate.parts("evaluate_clients", population=population)
     model, personal = _model_of("evaluate_clients", personal, params, population.size.shape[0])
     now = as_now("evaluate_clients", metrics, model, population.examples, batch_size)
-    return _evaluate_clients(now, batch_size, client_map, personal, params, population)
+    return _evaluate_clients(now, batch_size, client_map, personal, pooled, params, population)
 
 
-@functools.partial(jax.jit, static_argnums=(0, 1, 2, 3))
+@functools.partial(jax.jit, static_argnums=range(5))
 def _evaluate_clients(
     metrics: Traced,
     batch_size: int,
     client_map: ClientMap | None,
     personal: Traced | None,
+    pooled: bool,
     params: Tree,
     population: Population,
 ) -> dict[str, jax.Array]:
@@ -112,7 +122,7 @@ def _evaluate_clients(
     cohort = make_cohort(population, jnp.arange(population.size.shape[0]), steps=work.steps)
     shared = Shared(params, cohort.examples, key=jax.random.key(0), round=jnp.zeros((), jnp.int32))
     sums, _ = (client_map or lanes(16))(work, shared, cohort._replace(examples=()))
-    return _means(sums)
+    return _means(tree.total(sums) if pooled else sums)
 
 
 class Scores(NamedTuple):
@@ -174,15 +184,28 @@ def evaluate_adapted(
     batch_size: int = 32,
     client_map: ClientMap | None = None,
     personal: Callable[[Tree, jax.Array], Tree] | None = None,
+    pooled: bool = False,
 ) -> dict[str, jax.Array]:
     """Evaluates a model on each client's test examples after the client has trained it on its own training examples.
 
     Per-FedAvg is evaluated in this way, after one local step, and so are models that each client fine-tunes. The
     training is always that of round 0: `local.scale_by_round` scales by `factor(0)`.
 
-    `train` and `test` hold the same N clients. Each trains for `steps` local steps, by default those of `work`, whose
-    carry must have a field `params`; a client without training examples is evaluated without training. The other
-    arguments and the result are those of `evaluate_clients`.
+    Args:
+      metrics: `(params, batch) -> {name: (total [B, ...], count [B, ...])}`.
+      work: the local training; its carry must have a field `params`.
+      params: the model; with `personal`, usually the algorithm's state.
+      train: the examples to adapt on; a client without any is evaluated without training.
+      test: the examples to evaluate on, of the same N clients.
+      key: draws the batches of the training.
+      steps: local steps of each client; by default those of `work`.
+      batch_size: test examples at once.
+      client_map: how the clients run.
+      personal: `(params, id) -> the model from which client id starts`, such as `algorithm.personal`.
+      pooled: whether to return one number for each metric, the totals of all clients over their counts.
+
+    Returns:
+      `{name: [N]}`, NaN for a client without test examples; with `pooled`, `{name: []}`.
     """
     _validate.at_least_one("evaluate_adapted", "batch_size", batch_size, "a good start is 32")
     if steps is not None:
@@ -195,10 +218,10 @@ def evaluate_adapted(
         )
     model, personal = _model_of("evaluate_adapted", personal, params, n)
     now = as_now("evaluate_adapted", metrics, model, test.examples, batch_size)
-    return _evaluate_adapted(now, work, steps, batch_size, client_map, personal, params, train, test, key)
+    return _evaluate_adapted(now, work, steps, batch_size, client_map, personal, pooled, params, train, test, key)
 
 
-@functools.partial(jax.jit, static_argnums=range(6))
+@functools.partial(jax.jit, static_argnums=range(7))
 def _evaluate_adapted(
     metrics: Traced,
     work: ClientWork,
@@ -206,6 +229,7 @@ def _evaluate_adapted(
     batch_size: int,
     client_map: ClientMap | None,
     personal: Traced | None,
+    pooled: bool,
     params: Tree,
     train: Population,
     test: Population,
@@ -244,7 +268,7 @@ def _evaluate_adapted(
     examples = {"train": train.examples, "test": test.examples}
     shared = Shared(params, examples, key, jnp.zeros((), jnp.int32))
     sums, _ = (client_map or lanes(16))(adapting, shared, clients)
-    return _means(sums)
+    return _means(tree.total(sums) if pooled else sums)
 
 
 def _model_of(where: str, personal: Callable | None, params: Tree, clients: int) -> tuple[Tree, Traced | None]:

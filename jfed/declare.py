@@ -1,0 +1,139 @@
+"""What methods and metrics say about themselves, beside their code, for `run.compare` and `jfed list`.
+
+A declaration is an attribute of the function, which is otherwise unchanged. A model declares its head with
+`models.classifier`, or with `head=` in an adapter.
+"""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, NamedTuple, TypeVar, get_args
+
+_Function = TypeVar("_Function", bound=Callable)
+
+Clients = Literal["sampled", "all", "pooled"]
+"""Who takes part in a round: a sampled cohort, all clients, or one client that holds the examples of all."""
+
+Tested = Literal["global", "personal", "adapted", "peers"]
+"""Which model is tested: the global one, each client's own, the global one after a local step, or that of each peer."""
+
+
+class Derived(NamedTuple):
+    """A usual value that is computed from others, which its function names as arguments.
+
+    It may name any value of `run.compare`, and `is_head`, which tells whether a path belongs to the model's head.
+    """
+
+    function: Callable
+    text: str  # describes the value in `jfed list`, such as "the head"
+
+
+THE_HEAD = Derived(lambda is_head: is_head, "the head")
+"""The usual value of an argument that selects the head of a model by the paths of its parameters."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Method:
+    """The declaration of a method; `method` describes its fields."""
+
+    name: str
+    paper: str = ""
+    usual: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    at_server: tuple[str, ...] = ()
+    clients: Clients = "sampled"
+    tested: Tested | None = None
+    global_model: bool = True
+    adapt: Callable | None = None
+    check: Callable | None = None
+
+
+def method(
+    name: str,
+    *,
+    paper: str = "",
+    usual: Mapping[str, Any] | None = None,
+    at_server: tuple[str, ...] = (),
+    clients: Clients = "sampled",
+    tested: Tested | None = None,
+    global_model: bool = True,
+    adapt: Callable | None = None,
+    check: Callable | None = None,
+) -> Callable[[_Function], _Function]:
+    """Declares a function that returns an `Algorithm` as a method.
+
+    Args:
+      name: as papers write it, such as "FedProx".
+      paper: authors, year and identifier, such as "Li et al. 2020, arXiv:1812.06127".
+      usual: values that `run.compare` takes unless others are given. They are those of the function's arguments, or of
+        the comparison, such as `epochs`, `work` or `sampler`. A `Derived` is computed from other values.
+      at_server: which of the arguments `learning_rate` and `momentum` are the server's. A comparison calls these
+        `server_rate` and `server_momentum`, and keeps the plain names for the clients.
+      clients: who takes part in a round; see `Clients`.
+      tested: which model the paper tests; see `Tested`. By default it is "personal" if the `Algorithm` has personal
+        models, and else "global".
+      global_model: whether `algorithm.params(state)` is a model that the method trains. If it is, and personal models
+        are tested, a comparison also reports it, as `global_accuracy`.
+      adapt: for `tested="adapted"`, a function that names the values it needs, and returns the `ClientWork` whose first
+        step adapts the global model to a client.
+      check: a function that names values, and raises a `ValueError` if the method cannot learn with them.
+
+    Returns:
+      A decorator, which returns its function.
+
+    >>> import optax
+    >>> from jfed import algorithms
+    >>> @method("FedSlow", usual={"server_rate": 0.5}, at_server=("learning_rate",))
+    ... def fedslow(work, learning_rate, **options):
+    ...     return algorithms.federated(work, server=optax.sgd(learning_rate), **options)
+    >>> of(fedslow).usual
+    {'server_rate': 0.5}
+    """
+    if not isinstance(name, str):
+        raise ValueError('declare.method: it needs the name of the method; write @declare.method("FedMine").')
+    if clients not in get_args(Clients):
+        raise ValueError(f"declare.method(clients={clients!r}): choose among {', '.join(get_args(Clients))}.")
+    if tested is not None and tested not in get_args(Tested):
+        raise ValueError(f"declare.method(tested={tested!r}): choose among {', '.join(get_args(Tested))}.")
+    if (tested == "adapted") != (adapt is not None):
+        raise ValueError(f"declare.method(tested={tested!r}): give `adapt` and tested='adapted' together, or neither.")
+    if not set(at_server) <= {"learning_rate", "momentum"}:
+        raise ValueError(f"declare.method(at_server={at_server!r}): give a tuple of 'learning_rate' and 'momentum'.")
+    declared = Method(name, paper, dict(usual or {}), tuple(at_server), clients, tested, global_model, adapt, check)
+    return _marked("declared_method", declared)
+
+
+def of(function: Any) -> Method | None:
+    """Returns the declaration of a method, also through `functools.partial`; None if it has none."""
+    return _mark_of(function, "declared_method")
+
+
+def metrics(**orders: Callable) -> Callable[[_Function], _Function]:
+    """Declares for each result of a function whether less (`min`) or more (`max`) of it is better.
+
+    It decorates the `metrics`, `evaluate` or `summarise` of a comparison.
+
+    >>> @metrics(brier=min)
+    ... def calibration(params, batch): ...
+    >>> orders_of(calibration)
+    {'brier': <built-in function min>}
+    """
+    for name, order in orders.items():
+        if order not in (min, max):
+            raise ValueError(f"declare.metrics({name}={order!r}): give min if less is better, or max if more is.")
+    return _marked("declared_orders", orders)
+
+
+def orders_of(function: Any) -> dict[str, Callable]:
+    """Returns `min` or `max` for each metric that a function has declared."""
+    return dict(_mark_of(function, "declared_orders") or {})
+
+
+def _marked(attribute: str, value: Any) -> Callable[[_Function], _Function]:
+    def decorate(function: _Function) -> _Function:
+        setattr(function, attribute, value)
+        return function
+
+    return decorate
+
+
+def _mark_of(function: Any, attribute: str) -> Any:
+    return getattr(function, attribute, None) or getattr(getattr(function, "func", None), attribute, None)

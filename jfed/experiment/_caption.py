@@ -1,0 +1,202 @@
+"""The caption of a comparison: how its results came about, in the sentences that a reviewer asks for.
+
+Each cell has facts, which are short texts by name. The index keeps them, so a caption also covers the cells of other
+calls. Where the facts of methods differ, the caption says whose they are.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jfed import declare
+from jfed.core import Population
+from jfed.experiment import _by_name, _private, _recipe
+from jfed.experiment._checks import Traced
+from jfed.experiment._data import Data
+from jfed.experiment._folder import Entry
+from jfed.experiment.cell import Cell
+
+_SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so is a sentence without any
+    "[Data: {data}.]",
+    "[{note}]",
+    "[Model: {model}.]",
+    "[{rounds} rounds][ with {clients} clients][, {cohort} a round].",
+    "[The partition is {partition}.]",
+    "[Clients run SGD with {sgd}.]",
+    "[Local training has {recipe}.]",
+    "[Inputs are {standardised}.]",
+    "[Hyperparameters: {hyperparameters}.]",
+    "[User-level differential privacy with {privacy}.]",
+    "[Tested: {tested}][, on {test}].",
+    "[Runs end {stop}.]",
+    "[Tuned on {validation}][, for each method that takes it: {tuned}].",
+    "[Chosen {chosen}][, for each method that takes it: {grid}].",
+    "[An earlier call says: {caption}]",
+)
+_LISTS = ("tuned", "grid", "recipe", "hyperparameters")  # facts that are several, each with its own methods
+_OF_RECIPE = {
+    "augment": "augmentation {}",
+    "momentum": "momentum {}",
+    "weight_decay": "weight decay {}",
+    "decay": "a learning rate that decays by a factor of {} a round",
+    "clip": "gradients clipped to norm {}",
+}
+_OF_SGD = {"epochs": "{} local epochs", "batch_size": "batch size {}", "learning_rate": "learning rate {}"}
+_TESTED = {
+    "global": "the global model",
+    "personal": "each client's personal model",
+    "adapted": "the global model after one local step of adaptation",
+    "peers": "each peer's own model, as a mean over peers",
+}
+
+
+def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
+    """The facts of a cell that are known before it trains."""
+    values = {name: x for name, x in cell.first().by_name().items() if name not in (*cell.tune, *cell.grid)}
+    is_shared = cell.clients.train is examples.train or examples.kind != "arrays"
+    name = f"{examples.name}, " if examples.name and is_shared else ""
+    model = f"{cell.blueprint.name}, " if cell.blueprint.name else ""
+    found = {
+        "data": f"{name}{traced.examples[0]:,} training examples",
+        "note": examples.note,
+        "model": f"{model}{traced.parameters:,} parameters",
+        "rounds": str(cell.rounds),
+        "clients": str(cell.clients.number),
+        "cohort": _cohort(cell, values),
+        "partition": _partition(cell),
+        "standardised": "standardised by channel" if cell.blueprint.inputs else "",
+        "hyperparameters": _hyperparameters(cell, values),
+        "tested": _tested(cell, traced),
+        "test": _test(cell, traced),
+        "stop": "at the target" if cell.stop else "",
+    }
+    found |= _training(cell, values) | _choice(cell)
+    if cell.method is _private.dp_fedavg:
+        found["privacy"] = f"ε = {values['epsilon']:g} and δ = {_private.delta_of(cell.clients.number):.2g}"
+        found["privacy"] += ", which do not cover the choice of hyperparameters" * bool(cell.tune or cell.grid)
+    return {name: text for name, text in found.items() if text}
+
+
+def tuned_with(cell: Cell, rounds: int) -> dict[str, str]:
+    """The fact that says what a cell was tuned on, in runs of so many rounds."""
+    share = cell.clients.validation
+    what = f"{100 * share:g} % of the training examples of seed 0" if isinstance(share, float) else "given examples"
+    return {"validation": f"validation data, {what}" + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
+
+
+def caption(entries: Sequence[Entry], last: float) -> str:
+    """The sentences of all cells whose facts are known."""
+    known = [entry for entry in entries if entry.facts]
+    seeds = _each([(entry, str(entry.seeds)) for entry in entries], entries)
+    sentences = ["One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds."]
+
+    def filled(part: re.Match) -> str:
+        before, name, after = re.split("[{}]", part[1])
+        having = [(entry, entry.facts[name]) for entry in known if entry.facts.get(name)]
+        return f"{before}{_fact(name, having, known)}{after}" if having else ""
+
+    sentences += [re.sub(r"\[(.*?)\]", filled, sentence) for sentence in _SENTENCES]
+    if last == 1:
+        sentences.append("A result is that of the last round.")
+    else:
+        sentences.append(
+            f"A result is the mean of a run's last {last if last > 1 else f'{100 * last:g} % of'} evaluations."
+        )
+    return " ".join(sentence for sentence in sentences if sentence.strip("."))
+
+
+def _fact(name: str, having: list[tuple[Entry, str]], entries: Sequence[Entry]) -> str:
+    if name not in _LISTS:
+        return _each(having, [entry for entry, _ in having] if name in ("validation", "chosen", "note") else entries)
+    items = [(entry, item) for entry, text in having for item in text.split("; ")]
+    if name in ("tuned", "grid"):
+        return ", ".join(dict.fromkeys(item for _, item in items))
+    return _each(items, entries, between=", ", only="only " * (name == "recipe"))
+
+
+def _each(having: Sequence[tuple[Entry, str]], entries: Sequence[Entry], between: str = " or ", only: str = "") -> str:
+    """The texts of some cells, each with the methods that have it unless all do."""
+    everyone = {entry.method for entry in entries}
+    methods: dict[str, dict[str, None]] = {}
+    for entry, text in having:
+        methods.setdefault(text, {})[entry.method] = None
+    if between == " or " and len(methods) == 1:
+        only = "only "
+    own = {text: f" ({only}{', '.join(some)})" if len(some) < len(everyone) else "" for text, some in methods.items()}
+    is_partition = between == " or " and sum(map(len, methods.values())) == len(everyone) and len(methods) > 1
+    largest = max(methods, key=lambda text: len(methods[text]))
+    if is_partition and len(methods[largest]) > 2 and set().union(*methods.values()) == everyone:
+        own.pop(largest)
+        own[largest] = " (the other methods)"
+    if len(methods) == 1 and not own[largest] and len(having) < len(entries):
+        own[largest] = " (in some settings)"
+    return between.join(text + whose for text, whose in own.items())
+
+
+def _cohort(cell: Cell, values: Mapping[str, Any]) -> str:
+    if cell.declared.clients == "all":
+        return "all"
+    taken = _by_name.takes(cell.sampler) | _by_name.takes(cell.method)
+    if cell.declared.clients == "pooled" or "cohort" not in taken or "concurrency" in taken or "cohort" not in values:
+        return ""
+    is_sampled = values["cohort"] not in (None, cell.clients.number)
+    return f"{values['cohort']}{' on average' * (cell.method is _private.dp_fedavg)}" if is_sampled else "all"
+
+
+def _partition(cell: Cell) -> str:
+    rule = cell.clients.partition
+    if isinstance(cell.clients.train, Population):
+        return "given with the data, the same for all seeds"
+    return "drawn anew for each seed" + (f" ({_word(rule)})" if rule is not None else "")
+
+
+def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
+    """The values of local training, if the kit makes it."""
+    if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
+        return {}
+    sgd = [text.format(_word(values[name])) for name, text in _OF_SGD.items() if name in values]
+    names = [name for name in _OF_RECIPE if name in {*cell.recipe, "momentum"} and values.get(name) is not None]
+    recipe = [_OF_RECIPE[name].format(_word(values[name])) for name in names]
+    return {"sgd": re.sub(r"^1 local epochs", "1 local epoch", ", ".join(sgd)), "recipe": "; ".join(recipe)}
+
+
+def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
+    """The numbers and names that a declared method takes itself."""
+    said = {"epsilon", "rounds", "cohort", "num_clients", *_OF_SGD} if cell.method is _private.dp_fedavg else set()
+    names = _by_name.named(cell.method).keys() - said - {"num_clients", *_recipe.OF_MODEL}
+    own = {name: x for name, x in values.items() if name in names and isinstance(x, str | int | float)}
+    return "; ".join(f"{name.replace('_', ' ')} {x}" for name, x in own.items()) if declare.of(cell.method) else ""
+
+
+def _tested(cell: Cell, traced: Traced) -> str:
+    if traced.tested == "function":
+        name = _by_name.name_of(cell.evaluate)
+        return "the results of a custom evaluation" + f", {name}" * name.isidentifier()
+    if traced.tested == "global" and cell.declared.clients == "all" and traced.has_personal:
+        return "the average of the peers' models, which no peer holds"
+    if traced.tested == "global" and (cell.clients.have_own_tests or cell.declared.tested == "adapted"):
+        return f"{_TESTED['global']} without adaptation"
+    return _TESTED[traced.tested]
+
+
+def _test(cell: Cell, traced: Traced) -> str:
+    test, count = cell.clients.test, traced.examples[1]
+    if isinstance(test, float):
+        drawn = "the same examples for all seeds" if cell.clients.same_test else "drawn anew for each seed"
+        return f"the {100 * test:g} % of each client's examples that are held out, {drawn}"
+    if isinstance(test, Population):
+        return f"each client's own test examples, {count:,} in all"
+    return f"{count:,} test examples" if count else ""
+
+
+def _choice(cell: Cell) -> dict[str, str]:
+    """What was tuned, and what was chosen without validation data."""
+    tuned = [name.replace("_", " ") for name in cell.tune]
+    grid = [name.replace("_", " ") for name, tried in cell.grid.items() if len(tried) > 1]
+    how = "among all runs, without validation data" if cell.pick or cell.evaluate else "on the test data"
+    found = {"tuned": "; ".join(tuned), "grid": "; ".join(grid), "chosen": how if grid else ""}
+    return found | (tuned_with(cell, cell.rounds) if tuned else {})
+
+
+def _word(value: Any) -> str:
+    return _by_name.name_of(value) if callable(value) else str(value)

@@ -1,0 +1,129 @@
+"""Notices whether a cell computes something else than the runs in its folder did.
+
+The evidence is the traced program of a run: the initial model, a round and an evaluation, with all constants, wherever
+these come from. Other versions of JAX or the kit trace the same method to another program, so there the values decide,
+and a program that differs is a warning.
+"""
+
+import functools
+import warnings
+import zlib
+from collections.abc import Iterable, Mapping
+from importlib import metadata
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from jfed import _machine, declare
+from jfed.experiment import _by_name, _described
+from jfed.experiment._described import described
+from jfed.experiment.cell import FUNCTIONS, Cell
+from jfed.report._folder import _flat, _plain
+
+_NOT_TRACED = {"train", "test", "validation", "partition", "summarise"}
+
+
+class Fingerprint(NamedTuple):
+    """What a cell computes, beyond its values; its folder holds this."""
+
+    program: str  # "" if it is not known
+    traced_with: str  # the versions and the machine on which `program` depends
+    clients: dict[str, str]  # a checksum of the examples of each seed, if a function of the user's makes them
+    summarise: dict[str, Any]  # what this function, which is not traced, reads from its module
+
+
+def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
+    """The values that have an effect on the runs of a cell, as JSON."""
+    read = cell.reads - {"target", "pick", *cell.tune, *cell.grid} - (set() if cell.grid else {"grid"})
+    read |= {"target"} if cell.stop else set()
+    values = cell.first().by_name() | {"model": cell.blueprint.name or cell.model}
+    found = {name: described(value) for name, value in values.items() if name in read}
+    return _plain(found | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
+
+
+def fingerprint(cell: Cell, program: str, seeds: Iterable[int]) -> Fingerprint:
+    """The fingerprint of a cell whose runs have this checksum of their program."""
+    partition = cell.clients.partition
+    by_function = callable(cell.clients.train) or callable(partition) or ".py:" in str(partition)
+    clients = {str(seed): _described.checksum(described(cell.clients.of_seed(seed))) for seed in seeds if by_function}
+    cores = "" if "client_map" in _by_name.takes(cell.method) else f", {_machine.usable_cores()} cores"
+    return Fingerprint(
+        program, _versions() + cores, clients, _plain(_described.read_by(cell.summarise), "read", nonfinite=str)
+    )
+
+
+def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, Any], *prints: Fingerprint) -> None:
+    """Raises a `ValueError` unless a cell may continue the runs in its folder.
+
+    Args:
+      cell: as it is now.
+      folder: its folder.
+      was: the config that the folder holds.
+      now: the config of the cell.
+      *prints: the fingerprint that the folder holds, and that of the cell.
+    """
+    old, new = prints
+    is_same_program = old.program == new.program
+    is_comparable = is_same_program or (bool(old.program) and old.traced_with == new.traced_with)
+    was, now = _without_harmless(cell, dict(was), dict(now), is_same_program)
+    changes = _differences(was, now)
+    changes += [
+        f"the clients of seed {seed}" for seed in old.clients if seed in new.clients and _differ(seed, old, new)
+    ]
+    if is_comparable and not is_same_program and not changes:
+        changes = ["its rounds or its evaluation compute something else, by a function or a variable that they read"]
+    if changes:
+        raise ValueError(
+            f"compare: {cell.label} has changed ({', '.join(changes)}); remove {folder} to train it anew, or give the "
+            "new version a label of its own."
+        )
+    cure = f"remove {folder} to train it anew"
+    if old.program and not is_comparable:
+        warnings.warn(
+            f"compare: the runs of {cell.label} were made with {old.traced_with}, and this is {new.traced_with}. Its "
+            f"values are the same; if a function or a variable that it reads has changed, {cure}.",
+            stacklevel=2,
+        )
+    elif old.program and (read := _differences(old.summarise, new.summarise)):
+        warnings.warn(f"compare: what `summarise` reads has changed ({', '.join(read)}); {cure}.", stacklevel=2)
+
+
+def _differ(seed: str, old: Fingerprint, new: Fingerprint) -> bool:
+    return old.clients[seed] != new.clients[seed]
+
+
+def _without_harmless(cell: Cell, was: dict, now: dict, is_same_program: bool) -> tuple[dict, dict]:
+    """Leaves out the differences of two configs that change no result."""
+    values = cell.first().by_name() | {"model": cell.blueprint.name or cell.model}
+    for name in (now.keys() & was.keys() & values.keys()) - _NOT_TRACED:
+        value = values[name]
+        if _described.is_plain(value):
+            continue
+        is_the_kits = name not in cell.given or (declare.of(value) and str(value.__module__).startswith("jfed."))
+        if is_same_program or (is_the_kits and _name_in(was[name]) == _name_in(now[name])):
+            was[name] = now[name]  # the text of a function has changed, or the kit's own code
+    uses_rounds = any("rounds" in _by_name.takes(values.get(name)) for name in FUNCTIONS)
+    if was.get("rounds", cell.rounds) < cell.rounds and (is_same_program or not uses_rounds):
+        was["rounds"] = cell.rounds
+        was["every"] = cell.every if cell.grid else was.get("every")  # a grid keeps no state, and starts anew
+    return was, now
+
+
+def _name_in(description: Any) -> str:
+    return str(description).partition(" ")[0]
+
+
+def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+    was, now = _flat(dict(was)), _flat(dict(now))
+    return [f"{n} was {was.get(n)!r}, is {now.get(n)!r}" for n in {**was, **now} if was.get(n) != now.get(n)]
+
+
+@functools.cache
+def _versions() -> str:
+    """What a traced program depends on, besides the method."""
+    source = 0
+    for path in sorted(Path(__file__).parents[1].rglob("*.py")):
+        source = zlib.crc32(path.read_bytes(), source)
+    versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("jax", "optax", "flax"))
+    return f"jfed {source:08x}, {versions}, {jax.device_count()} {jax.default_backend()}"

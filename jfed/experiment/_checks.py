@@ -1,0 +1,99 @@
+"""Traces a cell before anything is written or trained, so that mistakes show at once."""
+
+import warnings
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import _jaxpr, _validate, clients
+from jfed.core import Population, Tree
+from jfed.experiment import _by_name, _described, registry
+from jfed.experiment._clients import checksums, examples_of, length
+from jfed.experiment._described import described
+from jfed.experiment._evaluation import Tested
+from jfed.experiment.cell import Cell
+
+
+class Traced(NamedTuple):
+    """What tracing a cell shows."""
+
+    program: str  # the checksum of all that its runs compute
+    tested: Tested
+    has_personal: bool
+    parameters: int  # of the model
+    examples: tuple[int, int]  # to train and to test on, in seed 0
+
+
+def traced(cell: Cell, metric: str, last: float) -> Traced:
+    """Checks a cell, and traces the initial model, a round and an evaluation of each of its programs."""
+    _check_values(cell, metric, last)
+    population, test = cell.clients.of_seed(0)
+    _check_validation(cell, test)
+    first = cell.first()
+    if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
+        first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
+    digests = []
+    for values in cell.programs({**cell.tune, **cell.grid}):
+        one = first.with_values(values)
+        _check_declared(one)
+        _check_augment(one, population)
+        made = one.made()
+
+        def run(key: jax.Array, t: jax.Array, population: Population, test: Tree, made: Any = made) -> Tree:
+            state = made.algorithm.init(cell.model.init(key))
+            state, log = made.algorithm.round(state, made.sampler(population, key, t), key)
+            return state, log, made.evaluation.means(state, test, population)
+
+        program, (_, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+        if metric not in means:
+            raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, means)}")
+        digests.append([_jaxpr.digest(program), sorted(means)])
+    parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
+    tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
+    has_personal = made.algorithm.personal is not None
+    examples = int(population.size.sum()), tested
+    return Traced(_described.checksum(digests), made.evaluation.tested, has_personal, parameters, examples)
+
+
+def _check_values(cell: Cell, metric: str, last: float) -> None:
+    if metric == "accuracy" and (cell.target or 0) > 1:
+        raise ValueError(f"compare(target={cell.target}): accuracy is a share; write {(cell.target or 0) / 100:g}.")
+    _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")
+    if cell.grid and cell.rounds % cell.every:
+        raise ValueError(f"compare(every={cell.every}): with a grid it must divide the {cell.rounds} rounds.")
+    if cell.grid and cell.summarise:
+        raise ValueError("compare(summarise=...): runs of a grid keep no state; compute the results in `evaluate`.")
+    if cell.stop and (cell.grid or cell.target is None or last != 1):
+        raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
+
+
+def _check_validation(cell: Cell, test: Tree) -> None:
+    validation = cell.clients.validation
+    if isinstance(validation, float):
+        return
+    if described(validation) == described(cell.clients.test):
+        raise ValueError("compare(validation=test): tuning on the test examples flatters methods; leave it out.")
+    if cell.tune and test is not None:
+        shared = np.isin(checksums(examples_of(validation)), checksums(examples_of(test)))
+        if shared.any():
+            warnings.warn(
+                f"compare(validation): {shared.sum()} of its {shared.size} examples equal a test example, which "
+                "flatters tuned methods; leave it out to tune on a share of the training examples.",
+                stacklevel=2,
+            )
+
+
+def _check_declared(cell: Cell) -> None:
+    """Calls the method's own check, if the cell reads all values that it names."""
+    check, values = cell.declared.check, cell.by_name()
+    if check is not None and _by_name.takes(check) <= cell.reads & values.keys():
+        _by_name.call(check, values)
+
+
+def _check_augment(cell: Cell, population: Population) -> None:
+    """Traces the augmentation alone, whose errors are clearer there."""
+    augment = registry.augment(cell.values.get("augment")) if "augment" in cell.recipe else None
+    if augment is not None and isinstance(population.examples, Mapping) and "x" in population.examples:
+        jax.eval_shape(augment, jax.random.key(0), jax.tree.map(lambda x: x[:2], population.examples["x"]))

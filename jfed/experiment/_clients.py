@@ -1,0 +1,119 @@
+"""The clients of each seed of a comparison, and the examples on which it tunes and tests.
+
+Notation: E examples.
+"""
+
+import zlib
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import algorithms, data
+from jfed.core import Population, Tree
+from jfed.data._checks import owned_rows
+from jfed.experiment import registry
+
+_PARTITION, _TEST, _VALIDATION = 2, 3, 4  # streams of a seed's key; 0 and 1 draw the model and the rounds
+
+
+class Clients(NamedTuple):
+    """How the clients of a seed come about."""
+
+    train: Any  # examples, a `Population`, or a function from the number of a seed to one
+    test: Any  # examples, a `Population` of the same clients, or the share of each client's examples to hold out
+    number: int
+    partition: str | Callable | None  # None if `train` has its clients
+    validation: Any = 0.1  # the share of each client's training examples to tune on, or examples
+    pooled: bool = False  # whether one client trains on the examples of all
+    same_test: bool = False  # whether all seeds hold out the rows that seed 0 does, so that tuning sees none of them
+
+    @property
+    def have_own_tests(self) -> bool:
+        """Whether each client is tested on examples of its own."""
+        return isinstance(self.test, float | Population)
+
+    @property
+    def are_fixed(self) -> bool:
+        """Whether all seeds have the same training and test examples at the same clients."""
+        return isinstance(self.train, Population) and (self.same_test or not isinstance(self.test, float))
+
+    def of_seed(self, seed: int) -> tuple[Population, Tree]:
+        """The clients of a seed, and the examples to test on."""
+        population, test = self._population(seed), self.test
+        if isinstance(test, float) and self.same_test and seed:
+            population, test = self._split_like_seed_0(population, seed)
+        elif isinstance(test, float):
+            population, test = data.split(population, 1 - test, key=_key(seed, _TEST))
+        if self.pooled:
+            population = algorithms.pooled(population)
+        return jax.tree.map(jnp.asarray, (population, test))
+
+    def for_tuning(self) -> tuple[Population, Tree]:
+        """The clients of seed 0 without their validation examples, and these."""
+        population, _ = self.of_seed(0)
+        if not isinstance(self.validation, float):
+            return population, self.validation
+        population, held = data.split(population, 1 - self.validation, key=_key(0, _VALIDATION))
+        return population, held if self.have_own_tests else held.examples
+
+    def _population(self, seed: int) -> Population:
+        if isinstance(self.train, Population):
+            return self.train
+        if callable(self.train):
+            return self.train(seed)
+        return data.by_owner(self.train, self._owners(seed), num_clients=self.number)
+
+    def _owners(self, seed: int) -> np.ndarray:
+        assert self.partition is not None
+        return registry.owners(self.partition, _key(seed, _PARTITION), self.train, self.number)
+
+    def _split_like_seed_0(self, population: Population, seed: int) -> tuple[Population, Population]:
+        """Holds out the examples that seed 0 holds out; those that it does not have are split at random."""
+        first = self._population(0)
+        trained, tested = (self._identities(first, 0)[rows] for rows in self._split_rows(first, 0))
+        who, rows = owned_rows("compare", population)
+        identities = self._identities(population, seed)[rows]
+        is_drawn = np.isin(rows, self._split_rows(population, seed)[1])
+        is_test = ~np.isin(identities, trained) & (np.isin(identities, tested) | is_drawn)
+
+        def part(chosen: np.ndarray) -> Population:
+            examples = jax.tree.map(lambda x: np.asarray(x)[rows[chosen]], population.examples)
+            return data.by_owner(examples, who[chosen], num_clients=len(population.size), allow_empty=True)
+
+        return part(~is_test), part(is_test)
+
+    def _split_rows(self, population: Population, seed: int) -> list[np.ndarray]:
+        """The rows that `data.split` trains on, and those that it holds out."""
+        numbered = population._replace(examples=np.arange(length(population.examples)))
+        return [np.asarray(part.examples) for part in data.split(numbered, 1 - self.test, key=_key(seed, _TEST))]
+
+    def _identities(self, population: Population, seed: int) -> np.ndarray:
+        """A number for each row of a seed's population, [E], by which the same example is found in another seed."""
+        if isinstance(self.train, Population):
+            return np.arange(length(population.examples))
+        if callable(self.train):
+            return checksums(population.examples)
+        return np.asarray(data.by_owner(np.arange(length(self.train)), self._owners(seed)).examples)
+
+
+def examples_of(part: Tree) -> Tree:
+    """The examples of a population, or the examples themselves."""
+    return part.examples if isinstance(part, Population) else part
+
+
+def length(examples: Tree) -> int:
+    """The number of rows."""
+    return len(jax.tree.leaves(examples)[0])
+
+
+def checksums(examples: Tree) -> np.ndarray:
+    """A checksum of each row, [E]."""
+    leaves = [np.asarray(leaf) for leaf in jax.tree.leaves(examples)]
+    return np.array([zlib.crc32(b"".join(x.tobytes() for x in row)) for row in zip(*leaves, strict=True)], np.int64)
+
+
+def _key(seed: int, stream: int) -> jax.Array:
+    return jax.random.fold_in(jax.random.key(seed), stream)

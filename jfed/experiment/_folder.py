@@ -1,0 +1,198 @@
+"""The folder of a comparison, which several processes may work on at the same time.
+
+    out/cells.json              the index: methods and settings in order, with their folders and tuned values
+    out/fedavg/config.json      the values of a cell, and what it computes
+    out/fedavg/seed_0/ ...      a run folder for each seed (`jfed.report`); that of a single seed is the cell's
+    out/.locks/                 files that a process locks while it changes the index, tunes a cell or trains a seed
+
+The system releases the locks of a process that is killed.
+"""
+
+import contextlib
+import dataclasses
+import json
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import filelock
+
+from jfed import _files, report
+from jfed.experiment._changes import Fingerprint
+from jfed.experiment._models import Blueprint
+from jfed.experiment.cell import Cell
+from jfed.report._folder import of_seeds
+
+_NAMES_OF_FILES = re.compile(r".*\.(json|yaml|tex|md|csv|txt|png|pdf|svg|html)")
+
+
+@dataclasses.dataclass(frozen=True)
+class Entry:
+    """A cell in the index."""
+
+    method: str
+    setting: str
+    folder: str
+    seeds: int
+    rounds: int | None = None  # after which a run is finished; None if its summary says so
+    every: int | None = None  # rounds between evaluations
+    target: float | None = None
+    tuned: dict[str, Any] = dataclasses.field(default_factory=dict)
+    at_grid_edge: list[str] | None = None  # None until the tuned values are known
+    facts: dict[str, str] = dataclasses.field(default_factory=dict)  # for the caption
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """Its method and its setting."""
+        return self.method, self.setting
+
+
+class Held(NamedTuple):
+    """What the folder of a cell says about the runs in it."""
+
+    config: dict[str, Any]
+    fingerprint: Fingerprint
+    format: int = 2  # in which its runs were begun
+    same_test: bool = False  # as in `Clients`
+    blueprint: Blueprint | None = None
+    key: tuple[str, str] | None = None
+
+
+@contextlib.contextmanager
+def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
+    """Locks the index, or the part of a comparison that has a name; yields False if another process has it."""
+    lock = filelock.FileLock(out / ".locks" / f"{name}.lock")
+    try:
+        lock.acquire(blocking=wait)
+    except filelock.Timeout:
+        yield False
+        return
+    except (OSError, NotImplementedError):  # a file system without locks still serves one process at a time
+        pass
+    try:
+        yield True
+    finally:
+        lock.release()
+
+
+def seed_lock(folder: str, seed: int) -> str:
+    """The name of a seed's lock."""
+    return f"{folder}+{seed}"
+
+
+def read_index(out: Path) -> tuple[list[Entry], dict[str, Any]]:
+    """The entries of the index, and its other keys; none for a new folder."""
+    if not (out / "cells.json").exists():
+        return [], {}
+    names = {field.name for field in dataclasses.fields(Entry)}
+    try:
+        about = _files.read_json(out / "cells.json")
+        shared = {"seeds": about.get("seeds", 1), "facts": {"caption": about.get("caption", "")}}
+        return [Entry(**shared | {n: x for n, x in one.items() if n in names}) for one in about.pop("cells")], about
+    except _files.MISFIT as error:
+        raise ValueError(f"compare({out}): cells.json is damaged ({error}); restore or remove it.") from error
+
+
+def write_index(whole: report.Run, entries: Sequence[Entry], about: dict[str, Any]) -> None:
+    """Replaces the index; the caller holds its lock."""
+    cells = [dataclasses.asdict(entry) for entry in entries]
+    cells = [{name: x for name, x in one.items() if x is not None or name == "target"} for one in cells]
+    report.save(whole, cells=about | {"seeds": max(entry.seeds for entry in entries), "cells": cells})
+
+
+def merged(held: Sequence[Entry], own: Sequence[Entry]) -> list[Entry]:
+    """The entries of a call with those that the folder has besides; a call that names all of them sets their order."""
+    by_key = {entry.key: entry for entry in own}
+    if all(entry.key in by_key for entry in held):
+        return list(own)
+    entries = list(({entry.key: entry for entry in held} | by_key).values())
+    settings = list(dict.fromkeys(entry.setting for entry in entries))
+    return sorted(entries, key=lambda entry: settings.index(entry.setting))
+
+
+def folders_of(out: Path, cells: Sequence[Cell], index: Sequence[Entry]) -> list[str]:
+    """The folder of each cell: the one that it has, or a new one that is named after it."""
+    known = {entry.key: entry.folder for entry in index}
+    for cell in cells:
+        key = cell.label, cell.setting
+        if key not in known:
+            name = re.sub(r"[^\w.]+", "-", cell.title.lower()).strip("-.")[:60] or "cell"
+            while name in known.values() or _NAMES_OF_FILES.fullmatch(name) or _is_of_another(out / name, key):
+                name += "-"
+            known[key] = name
+    return [known[cell.label, cell.setting] for cell in cells]
+
+
+def _is_of_another(folder: Path, key: tuple[str, str]) -> bool:
+    held = read_cell(folder)
+    return held is not None and held.key not in (None, key)
+
+
+def read_cell(folder: Path) -> Held | None:
+    """Reads the config of a cell; None if it has no folder yet."""
+    if not (folder / "config.json").exists():
+        return None
+    try:
+        whole = _files.read_json(folder / "config.json")
+        if "cell" not in whole:
+            return Held(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1)
+        about = whole["cell"]
+        kept = about["format"], about["same_test"], Blueprint(**about["blueprint"]), tuple(about["key"])
+        return Held(dict(whole["config"]), Fingerprint(**about["fingerprint"]), *kept)
+    except _files.MISFIT as error:
+        raise ValueError(
+            f"compare({folder}): config.json is damaged ({error}); restore it, or remove the folder."
+        ) from error
+
+
+def open_cell(whole: report.Run, name: str, held: Held, *, single: bool) -> report.Run:
+    """Opens the folder of a cell and writes what it holds; unless it has a `single` seed, each has its own folder."""
+    folder = whole.folder / name
+    run = _opened(folder, held.config, whole.track)
+    assert held.blueprint is not None
+    about = held._asdict() | {"fingerprint": held.fingerprint._asdict(), "blueprint": held.blueprint._asdict()}
+    del about["config"]
+    _update(folder, cell=about)
+    if not single and not (folder / "seed_0" / "config.json").exists():
+        with locked(whole.folder, seed_lock(name, 0), wait=False) as is_free:
+            if not is_free:
+                raise ValueError(f"compare({folder}): a process trains it with a single seed; wait until that ends.")
+            next(of_seeds(run, 2))
+    return run
+
+
+def seed_folder(cell: Path, seed: int) -> Path:
+    """The run folder of a seed."""
+    return cell if seed == 0 and not (cell / "seed_0").exists() else cell / f"seed_{seed}"
+
+
+def open_seed(cell: report.Run, seed: int) -> report.Run:
+    """Opens the run of a seed; the caller holds its lock."""
+    folder, config = seed_folder(cell.folder, seed), cell.config | {"seed": seed}
+    return dataclasses.replace(cell, config=config) if folder == cell.folder else _opened(folder, config, cell.track)
+
+
+def has_finished(folder: Path, rounds: int | None) -> bool:
+    """Whether a run folder has a summary, of at least so many rounds."""
+    summary = report.Run(folder, {}, writer=False).summary
+    return summary is not None and summary.get("round", rounds or 0) >= (rounds or 0)
+
+
+def set_config(folder: Path, config: dict[str, Any]) -> None:
+    """Replaces the config of a run folder, once it is known that its runs fit the new one."""
+    _update(folder, config=config)
+
+
+def _opened(folder: Path, config: dict[str, Any], track: str | None) -> report.Run:
+    if not (folder / "config.json").exists():
+        return report.open_run(folder, config, resume=True, track=track)
+    set_config(folder, config)
+    return report.Run(folder, config, writer=True, track=track)  # `open_run` would rewrite rows that a job appends to
+
+
+def _update(folder: Path, **parts: Any) -> None:
+    held = _files.read_json(folder / "config.json")
+    text = json.dumps(held | parts, indent=2)
+    if text != json.dumps(held, indent=2):
+        _files.write(folder / "config.json", text)

@@ -1,0 +1,63 @@
+"""The tables of `jfed list`: what has a name, what it is, and its usual values."""
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from jfed import declare, report
+from jfed.experiment import _by_name, _models, registry
+
+KINDS = {"methods": "method", "models": "model", "data": "data", "partitions": "partition", "topologies": "topology"}
+_TITLES = {
+    "methods": "Methods, for --methods NAME or NAME:value=X",
+    "models": "Models, for --model; they are sized for the data",
+    "data": "Data sets, for --data",
+    "partitions": "Partitions, for --partition",
+    "topologies": "Topologies, for --topology",
+}
+_OF_COMPARISON = {"work", "num_clients", "rounds", "cohort", "learning_rate", "batch_size", "epochs", "loss", "model"}
+
+
+def table(kind: str) -> str:
+    """The table of one of `KINDS`."""
+    functions, spellings = registry.functions(KINDS[kind]), registry.spellings(KINDS[kind])
+    rows: list[Any] = []
+    for name, function in functions.items():
+        if kind == "methods":
+            rows.append({"name": name, "usual values": usual_values(function), "": _line(function)})
+        else:
+            rows.append({"name": name, "usual values": _defaults(KINDS[kind], spellings[name]), "": _line(function)})
+    return report.table(_TITLES[kind], rows)
+
+
+def usual_values(method: Callable) -> str:
+    """The values that a method takes unless others are given, and those that it needs."""
+    usual = _by_name.declaration(method).usual
+    parameters = {name: one for name, one in _by_name.named(method).items() if name not in _OF_COMPARISON}
+    values = {name: one.default for name, one in parameters.items() if isinstance(one.default, int | float)}
+    values |= {"topology": "ring"} if "topology" in parameters else {}
+    texts = [f"{name}={_text(x)}" for name, x in (values | dict(usual)).items() if _text(x)]
+    needed = [name for name, one in parameters.items() if one.default is one.empty and name not in {*usual, *values}]
+    return ", ".join(texts + [f"needs {', '.join(needed)}"] * bool(needed))
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, declare.Derived):
+        return value.text
+    return str(value) if isinstance(value, str | int | float) else ""
+
+
+def _defaults(kind: str, spelling: str) -> str:
+    function, unnamed, named = registry.found(kind, spelling)
+    parameters = _by_name.named(function)
+    free = [name for name in parameters if name not in registry.KINDS[kind].supplied.split()]
+    values = {name: parameters[name].default for name in free} | dict(zip(free, unnamed, strict=False)) | named
+    values |= _models.USUAL.get(function, {})
+    return ", ".join(f"{name}={_text(x)}" for name, x in values.items() if _text(x))
+
+
+def _line(function: Callable) -> str:
+    """The first sentence of a function's docstring, with the paper of a method."""
+    line = " ".join((inspect.getdoc(function) or "").partition("\n\n")[0].replace("`", "").split())
+    declared = declare.of(function)
+    return f"{line} {declared.paper.partition(', ')[0]}".strip() if declared else line

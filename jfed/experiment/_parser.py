@@ -1,0 +1,71 @@
+"""Reads command lines into dataclasses, by tyro, for the kit's commands and for experiment scripts."""
+
+import dataclasses
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar, get_type_hints
+
+from jfed.experiment import _by_name
+
+_Options = TypeVar("_Options")
+
+
+class Flag(NamedTuple):
+    """An option of a command line, with the words that follow it."""
+
+    name: str  # with underscores, and without its dashes; "help" for words before the first option
+    values: list[str]
+    words: list[str]  # as they were written
+
+
+def flags(arguments: Sequence[str]) -> list[Flag]:
+    """Cuts a command line before each option; `--name=value` is an option and its value."""
+    found: list[Flag] = []
+    for word in arguments:
+        if word.startswith("--") and len(word) > 2:
+            name, has_value, value = word[2:].partition("=")
+            found.append(Flag(name.replace("-", "_"), [value] if has_value else [], [word]))
+        elif found and word != "-h":
+            found[-1].values.append(word)
+            found[-1].words.append(word)
+        else:
+            found.append(Flag("help", [], [word]))
+    return found
+
+
+def words(flags: Iterable[Flag]) -> list[str]:
+    """The command line of some options."""
+    return [word for flag in flags for word in flag.words]
+
+
+def parsed(options: type[_Options], arguments: Sequence[str], program: str | None, **more: Any) -> _Options:
+    """Reads a command line into a dataclass; a mistake or `--help` ends the process. `more` goes to `tyro.cli`."""
+    import tyro
+
+    plain = {"config": (tyro.conf.FlagCreatePairsOff,)} if program else {}
+    return tyro.cli(options, args=list(arguments), prog=program, **plain | more)
+
+
+def of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[Flag]:
+    """The command line that gives the fields of a dataclass these values, which a file holds."""
+    types, found = get_type_hints(options), []
+    for given, value in values.items():
+        name = given.replace("-", "_")
+        if name not in types:
+            raise ValueError(f"--config: there is no option {prefix}{name}; {_by_name.hint(name, types)}")
+        flag = f"{prefix}{name}".replace("_", "-")
+        if isinstance(value, Mapping) and dataclasses.is_dataclass(types[name]):
+            found += of_file(types[name], value, f"{prefix}{name}.")
+        elif types[name] is bool:
+            is_on = _by_name.meant(name, _by_name.literal(str(value)), False)
+            found += flags([f"--{flag}" if is_on else f"--{prefix}no-{name}".replace("_", "-")])
+        else:
+            found += flags([f"--{flag}", *_as_words(value)])
+    return found
+
+
+def _as_words(value: Any) -> list[str]:
+    if isinstance(value, Mapping):
+        return _as_words(list(value.items()))
+    if isinstance(value, list | tuple):
+        return [word for x in value for word in _as_words(x)]
+    return [str(value).capitalize() if value in ("true", "false") else str(value)]

@@ -1,0 +1,81 @@
+"""DP-FedAvg for a given epsilon, as a method that a comparison can name."""
+
+import functools
+import math
+from typing import Any
+
+from jfed import algorithms, declare, privacy, sampling
+from jfed.core import Algorithm, ClientWork, Sampler
+
+__all__ = ["dp_fedavg"]
+
+_DEVIATIONS = 6  # of the cohort's size above its mean; a round that is full costs privacy
+
+
+def _poisson(work: ClientWork, cohort: int | None, num_clients: int) -> Sampler:
+    return _sampler(cohort, num_clients, work.steps)
+
+
+def _sampler(cohort: int | None, num_clients: int, steps: Any) -> Sampler:
+    if cohort is None or cohort == num_clients:
+        return sampling.full(steps=steps)
+    if cohort > num_clients:
+        raise ValueError(f"dp_fedavg(cohort={cohort}): the population has {num_clients} clients; take fewer.")
+    capacity = min(num_clients, math.ceil(cohort + _DEVIATIONS * math.sqrt(cohort)))
+    return sampling.poisson(cohort / num_clients, capacity=capacity, steps=steps)
+
+
+def _check(sampler: Any) -> None:
+    if sampler is not _poisson:
+        raise ValueError(
+            "dp_fedavg(sampler=...): its noise is computed for its own Poisson sampling; give your sampler to the "
+            "other methods only, or give fedavg summed_as=privacy.gaussian(...)."
+        )
+
+
+def delta_of(num_clients: int) -> float:
+    """The delta of a population, as in McMahan et al. 2018."""
+    return num_clients**-1.1
+
+
+@functools.cache
+def _noise(epsilon: float, rounds: int, cohort: int | None, num_clients: int) -> float:
+    sampler = _sampler(cohort, num_clients, lambda size: size)
+    return privacy.noise_for(epsilon, rounds=rounds, delta=delta_of(num_clients), rate=sampler, clients=num_clients)
+
+
+@declare.method(
+    "DP-FedAvg",
+    paper="McMahan et al. 2018, arXiv:1710.06963",
+    usual={"epsilon": 8.0, "sampler": _poisson},
+    check=_check,
+)
+def dp_fedavg(
+    work: ClientWork,
+    *,
+    epsilon: float,
+    rounds: int,
+    cohort: int | None,
+    num_clients: int,
+    clip_norm: float = 0.3,
+    **options: Any,
+) -> Algorithm:
+    """FedAvg with user-level differential privacy: clipped updates, and as much Gaussian noise as epsilon needs.
+
+    Args:
+      work: the local training.
+      epsilon: of the whole run, for delta = num_clients^-1.1.
+      rounds: of the run.
+      cohort: the expected number of clients in a round, who are drawn by Poisson sampling; None takes all.
+      num_clients: the size of the population.
+      clip_norm: the largest norm of an update.
+      **options: those of `algorithms.federated`, except `summed_as`.
+
+    Returns:
+      The method, whose guarantee holds for the sampler that it declares.
+    """
+    if "summed_as" in options:
+        raise ValueError("dp_fedavg(summed_as=...): it sums with its own noise; give yours to the other methods only.")
+    noise = _noise(float(epsilon), rounds, cohort, num_clients)
+    summed_as = privacy.gaussian(clip=clip_norm, noise=noise, clients=cohort or num_clients)
+    return algorithms.federated(work, summed_as=summed_as, num_clients=num_clients, **options)

@@ -1,0 +1,235 @@
+"""Opens the cells of a comparison in its folder, runs those of a job, and gathers the results of all jobs."""
+
+import dataclasses
+import sys
+import time
+import warnings
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jfed import report
+from jfed.experiment import _caption, _changes, _checks, _folder, _format1, _grids, _training
+from jfed.experiment._data import Data
+from jfed.experiment._folder import Entry, Held
+from jfed.experiment._training import Goal
+from jfed.experiment.cell import Cell
+from jfed.report._numbers import at_edge
+
+
+class Task(NamedTuple):
+    """A cell that this call works on, after it was checked."""
+
+    cell: Cell
+    seeds: list[int]  # that this call trains
+    held: Held  # what its folder is to hold
+    facts: dict[str, str]
+
+
+class Call(NamedTuple):
+    """What one call of `compare` adds to a folder."""
+
+    cells: Sequence[Cell]  # all that it names
+    tasks: Mapping[int, Task]  # by the place of their cell
+    seeds: int
+    goal: Goal
+    orders: Mapping[str, str]  # "min" or "max" for the metrics that declare it
+    is_job: bool  # whether other calls may have to train some of its runs
+
+
+def tasks(
+    out: Path | None, cells: Sequence[Cell], chosen: Mapping[int, list[int]], goal: Goal, examples: Data
+) -> dict[int, Task]:
+    """Checks the chosen cells, each as it continues the runs that `out` has of it; nothing is written."""
+    index = [] if out is None else _folder.read_index(out)[0]
+    folders = [] if out is None else [out / name for name in _folder.folders_of(out, cells, index)]
+    others = [] if out is None else [_folder.read_cell(out / entry.folder) for entry in index]
+    same_test = any(held.same_test for held in others if held is not None)
+    found = {}
+    for place, seeds in chosen.items():
+        cell, held = cells[place], _folder.read_cell(folders[place]) if folders else None
+        cell = _with_same_test(cell, same_test or cell.clients.same_test) if held is None else _continued(cell, held)
+        if held is not None and held.format == 1:
+            cell = _format1.as_begun(cell, folders[place])
+        if cell.grid and goal.keep_models:
+            raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
+        traced = _checks.traced(cell, goal.metric, goal.last)
+        fingerprint = _changes.fingerprint(cell, traced.program, {0, *seeds})
+        about = 2 if held is None else held.format, cell.clients.same_test, cell.blueprint, (cell.label, cell.setting)
+        now = Held(_changes.config(cell, goal.metric, goal.last), fingerprint, *about)
+        found[place] = Task(cell, seeds, now, _caption.facts(cell, traced, examples))
+    return found
+
+
+def new_folder() -> Path:
+    """The folder of a comparison that is given none."""
+    name = f"runs/compare-{time.strftime('%Y%m%d-%H%M%S')}"
+    for number in range(1, sys.maxsize):  # processes that start in the same second get one each
+        folder = Path(name if number == 1 else f"{name}-{number}")
+        try:
+            folder.mkdir(parents=True)
+            break
+        except FileExistsError:
+            continue
+    return folder
+
+
+def opened(out: Path, config: dict[str, Any], *, resume: bool, track: str | None) -> report.Run:
+    """Opens the folder of a comparison; each cell compares its own values, so a resumed one may have another config."""
+    if not resume:
+        return report.open_run(out, config, track=track)
+    with _folder.locked(out):
+        held = _folder.read_cell(out)
+        return report.open_run(out, config if held is None else held.config, resume=True, track=track)
+
+
+def registered(whole: report.Run, call: Call) -> tuple[list[Entry], dict[int, report.Run]]:
+    """Refuses cells that have changed, and then opens all; returns the call's entries and the runs of its tasks."""
+    with _folder.locked(whole.folder):
+        index = _folder.read_index(whole.folder)[0]
+        folders = _folder.folders_of(whole.folder, call.cells, index)
+        checked = {place: _verified(task, whole.folder / folders[place]) for place, task in call.tasks.items()}
+        single = call.seeds == 1 and not call.is_job
+        runs = {place: _folder.open_cell(whole, folders[place], held, single=single) for place, held in checked.items()}
+        known = {entry.key: entry for entry in index}
+        entries = [_entry(call, place, folder, known) for place, folder in enumerate(folders)]
+        _write_index(whole, call, entries)
+        _warn_of_other_tests(whole.folder, index, entries, call)
+    return entries, runs
+
+
+def run(whole: report.Run, call: Call, entries: list[Entry], runs: Mapping[int, report.Run]) -> None:
+    """Trains the runs of a call that `registered` has opened; those that others hold are waited for at the end."""
+    left = list(call.tasks)
+    for wait in (False, True):
+        for place in list(left):
+            title = f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
+            entry = _trained(runs[place], call.tasks[place], entries[place], call, title, wait=wait)
+            if entry is not None:
+                entries[place] = entry
+                left.remove(place)
+                with _folder.locked(whole.folder):
+                    _write_index(whole, call, entries)
+
+
+def gathered(whole: report.Run, call: Call) -> report.Comparison:
+    """The results of all cells in the folder, with a summary if they have all finished."""
+    with _folder.locked(whole.folder):
+        if not call.is_job:
+            _leave_out_unfinished(whole, call)
+        result = report.read_comparison(whole.folder, partial=True)
+        if result.finished:
+            report.finish(whole, result.summary, show=False)
+    return result
+
+
+def _continued(cell: Cell, held: Held) -> Cell:
+    """A cell with the test examples of its runs so far, and their evaluations if it has more rounds than it had."""
+    cell = _with_same_test(cell, held.same_test)
+    if "every" in cell.given or cell.grid:
+        return cell
+    return dataclasses.replace(cell, every=held.config.get("every", cell.every))
+
+
+def _with_same_test(cell: Cell, same_test: bool) -> Cell:
+    return dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test))
+
+
+def _verified(task: Task, folder: Path) -> Held:
+    """What the folder of a task is to hold, once it is known that the task continues the runs in it."""
+    held, now = _folder.read_cell(folder), task.held
+    if held is None or held.config == {"migrated": True}:
+        return now
+    config = _format1.config(held.config, task.cell) if held.format == 1 else held.config
+    _changes.check(task.cell, folder, config, now.config, held.fingerprint, now.fingerprint)
+    first = held.fingerprint if held.fingerprint.program else now.fingerprint
+    return now._replace(fingerprint=first._replace(clients=held.fingerprint.clients | now.fingerprint.clients))
+
+
+def _entry(call: Call, place: int, folder: str, known: Mapping[tuple[str, str], Entry]) -> Entry:
+    cell, task = call.cells[place], call.tasks.get(place)
+    entry = known.get((cell.label, cell.setting), Entry(cell.label, cell.setting, folder, call.seeds))
+    entry = dataclasses.replace(entry, seeds=call.seeds, rounds=None if cell.stop else cell.rounds, target=cell.target)
+    if task is None:
+        return entry
+    is_known = {} if cell.tune or cell.grid else {"tuned": {}, "at_grid_edge": []}
+    return dataclasses.replace(entry, every=task.cell.every, facts=task.facts, **is_known)  # type: ignore[arg-type]
+
+
+def _write_index(whole: report.Run, call: Call, entries: Sequence[Entry]) -> None:
+    """Merges the entries of a call into the index; a job leaves what other jobs have found, and their seeds."""
+    index, about = _folder.read_index(whole.folder)
+    known, own = {entry.key: entry for entry in index}, []
+    for place, entry in enumerate(entries):
+        held = known.get(entry.key)
+        if held is not None and call.is_job:
+            if place not in call.tasks:
+                entry = dataclasses.replace(held, rounds=entry.rounds)
+            entry = dataclasses.replace(entry, seeds=max(entry.seeds, held.seeds, call.seeds))
+        if held is not None and entry.at_grid_edge is None and held.at_grid_edge is not None:
+            entry = dataclasses.replace(entry, tuned=held.tuned, at_grid_edge=held.at_grid_edge)
+        own.append(entry)
+    about |= {"format": 2, "metric": call.goal.metric, "last": call.goal.last}
+    _save_index(whole, _folder.merged(index, own), about | {"orders": {**about.get("orders", {}), **call.orders}})
+
+
+def _save_index(whole: report.Run, entries: Sequence[Entry], about: dict[str, Any]) -> None:
+    _folder.write_index(whole, entries, about | {"caption": _caption.caption(entries, about["last"])})
+
+
+def _trained(run: report.Run, task: Task, entry: Entry, call: Call, title: str, *, wait: bool) -> Entry | None:
+    """Tunes a cell and trains its seeds. Returns its entry, or None if another process holds a part of the work."""
+    cell, out = task.cell, run.folder.parent
+    best: dict[str, Any] | None = {}
+    if cell.tune:
+        with _folder.locked(out, entry.folder, wait=wait) as is_mine:
+            if not is_mine:
+                return None
+            best, rounds = _grids.tuned(run, cell, call.goal, title)
+        entry = dataclasses.replace(entry, facts=entry.facts | _caption.tuned_with(cell, rounds))
+        cell = cell.with_values(best)
+    if not cell.grid:
+        if not _training.train(run, cell, task.seeds, call.goal, title, wait=wait):
+            return None
+    else:
+        if not _grids.run_seeds(run, cell, task.seeds, title, wait=wait):
+            return None
+        with _folder.locked(out, entry.folder):
+            held = [one.seeds for one in _folder.read_index(out)[0] if one.key == entry.key and call.is_job]
+            picked = _grids.picked(run, cell, max([entry.seeds, *held]), call.goal)
+        if picked is None:  # the job of the last seed picks
+            return entry
+        best = {**(best or {}), **picked}
+    return dataclasses.replace(entry, tuned=best or {}, at_grid_edge=at_edge({**cell.tune, **cell.grid}, best or {}))
+
+
+def _leave_out_unfinished(whole: report.Run, call: Call) -> None:
+    """Lists the cells of other calls with the seeds that they have finished; their folders keep all."""
+    index, about = _folder.read_index(whole.folder)
+    own, kept = {(cell.label, cell.setting) for cell in call.cells}, []
+    for entry in index:
+        folders = [_folder.seed_folder(whole.folder / entry.folder, seed) for seed in range(entry.seeds)]
+        done = [*(_folder.has_finished(folder, entry.rounds) for folder in folders), False].index(False)
+        if entry.key in own or done == entry.seeds:
+            kept.append(entry)
+            continue
+        if (whole.folder / entry.folder).exists():
+            print(f"jfed: {entry.method} has finished {done} of {entry.seeds} seeds; name it to go on", file=sys.stderr)
+        if done and entry.at_grid_edge is not None:
+            kept.append(dataclasses.replace(entry, seeds=done))
+    if kept != index:
+        _save_index(whole, kept, about)
+
+
+def _warn_of_other_tests(out: Path, index: Sequence[Entry], entries: Sequence[Entry], call: Call) -> None:
+    """Warns if the table will set methods of earlier calls beside ones that are tested on other examples."""
+    own = {entry.key for entry in entries}
+    for entry in (entry for entry in index if entry.key not in own):
+        held = _folder.read_cell(out / entry.folder)
+        tests = [task.held.config.get("test") for task in call.tasks.values() if task.cell.setting == entry.setting]
+        if held is not None and "test" in held.config and tests and held.config["test"] not in tests:
+            warnings.warn(
+                f"compare: {entry.method}, which the folder has from an earlier call, was tested on other examples; "
+                f"remove {out / entry.folder}, or choose another `out`.",
+                stacklevel=2,
+            )

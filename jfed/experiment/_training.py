@@ -1,0 +1,123 @@
+"""Trains the seeds of a cell, and keeps what is needed for more rounds and for its final models."""
+
+import contextlib
+import shutil
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import checkpoint, clients, models, report
+from jfed.clients.sharded import over_devices
+from jfed.core import Tree
+from jfed.experiment import _by_name, _folder, kept
+from jfed.experiment.cell import Cell, Made, has_diverged, initial
+from jfed.experiment.recording import fairness, record
+from jfed.report._numbers import diverged
+
+_SMALL_STATE = 64 * 2**20  # bytes of a last checkpoint that is kept by default; those of many runs would fill a disk
+
+
+class Goal(NamedTuple):
+    """What a comparison is decided by, and what it keeps."""
+
+    metric: str
+    last: float
+    order: Callable | None  # `min` or `max`; None if nothing says which
+    keep_models: bool | None = None
+
+
+def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: str, *, wait: bool) -> bool:
+    """Trains the seeds that have not finished, all with one program, and on all devices.
+
+    Args:
+      run: the folder of the cell.
+      cell: with its tuned values.
+      seeds: those to train.
+      goal: of the comparison.
+      title: for the progress bar.
+      wait: whether to wait for the seeds that other processes train, after the free ones.
+
+    Returns:
+      Whether all these seeds have finished.
+    """
+    place: Callable[[Tree], Tree] = lambda tree: tree  # noqa: E731
+    if jax.device_count() > 1 and not {"client_map", "topology"} & cell.values.keys():
+        if "client_map" in _by_name.takes(cell.method):
+            client_map, place = over_devices(clients.lanes("auto"))
+            cell = cell.with_values({"client_map": client_map})
+    made, left = cell.made(), list(seeds)
+    for waits in (False, True) if wait else (False,):
+        for seed in list(left):
+            with _folder.locked(run.folder.parent, _folder.seed_lock(run.folder.name, seed), wait=waits) as is_mine:
+                if is_mine:
+                    own = _folder.open_seed(run, seed)
+                    if not _is_done(own, cell, goal):
+                        _train_seed(own, cell, made, seed, goal, place, f"{title}, seed {seed}")
+                    left.remove(seed)
+    return not left
+
+
+def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
+    summary = run.summary
+    if summary is None or (goal.keep_models and not (run.folder / kept.FILE).exists()):
+        return False
+    return _folder.has_finished(run.folder, cell.rounds) or _stops(summary, cell, goal)
+
+
+def _train_seed(
+    run: report.Run, cell: Cell, made: Made, seed: int, goal: Goal, place: Callable[[Tree], Tree], title: str
+) -> None:
+    had_models = (run.folder / kept.FILE).exists()
+    if run.finished:
+        if checkpoint.latest(run.checkpoints) is None:
+            print(f"jfed: {title} has kept no state, so it starts again; keep_models=True keeps it", file=sys.stderr)
+        (run.folder / "summary.json").unlink()
+    population, test = place(cell.clients.of_seed(seed))
+    params, key = place(initial(cell, seed))
+    rows = record(
+        run,
+        made.algorithm,
+        made.sampler,
+        population,
+        params,
+        key,
+        rounds=cell.rounds,
+        every=cell.every,
+        evaluate=lambda state: made.evaluation.means(state, test, population),
+        description=title,
+        of_state=True,
+    )
+    with contextlib.closing(rows):  # type: ignore[type-var]
+        for row, state in rows:
+            if _stops(row, cell, goal):
+                break
+    ends = {name: np.array([value], float) for name, value in row.items()}
+    summary = {"diverged": bool(diverged(ends) or has_diverged(made.algorithm, state))} | row
+    if made.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
+        accuracies = made.evaluation.by_client(state, test, population)["accuracy"]
+        summary |= fairness(run, accuracies) if np.isfinite(accuracies).any() else {}
+    summary |= made.summarise(state, test, population)
+    keeps = goal.keep_models or had_models
+    if keeps:
+        kept.write(run.folder, made.algorithm, cell.declared, state, len(population.size))
+    report.finish(run, summary, show=False)
+    _prune(run, sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0)
+
+
+def _stops(row: dict[str, Any], cell: Cell, goal: Goal) -> bool:
+    """Whether a run ends at this row, since it has reached its target."""
+    value = row.get(goal.metric)
+    if not cell.stop or value is None or not np.isfinite(value):
+        return False
+    return (goal.order or max)(value, cell.target) == value
+
+
+def _prune(run: report.Run, most: int) -> None:
+    """Removes all checkpoints but the last, and this too if it has more than `most` bytes."""
+    *earlier, last = sorted(run.checkpoints.glob("step_*"))
+    is_large = sum(path.stat().st_size for path in last.rglob("*") if path.is_file()) > most
+    for folder in [run.checkpoints] if is_large else earlier:
+        shutil.rmtree(folder)

@@ -1,0 +1,98 @@
+"""Checks the values that are given to `compare`: each is read by something, and means what its words say."""
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+from jfed import _validate, declare
+from jfed.experiment import _by_name, _recipe
+from jfed.experiment._by_name import Values
+from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
+
+_WHOLE = ("rounds", "every", "num_clients", "cohort", "batch_size", "epochs")
+_NUMBERS = ("learning_rate", "momentum", "server_rate", "server_momentum", "target", *_WHOLE)
+_FLAGS = ("stop", *_recipe.OF_MODEL)
+_OBJECTS = (  # which no word or number can stand for
+    *FUNCTIONS,
+    *("loss", "metrics", "pick", "client_map", "uplink", "aggregator", "summed_as", "server", "memory", "is_local"),
+    *("message", "broadcast", "decode", "duration", "staleness", "compressor", "optimizer", "trains", "adapts"),
+)
+_KEYWORDS = ("methods", "seeds", "metric", "last", "order", "job", "out", "resume", "track", "keep_models", "epsilon")
+_OTHER_NAMES = {  # as other tools call them
+    "lr": "learning_rate",
+    "local_lr": "learning_rate",
+    "client_lr": "learning_rate",
+    "server_lr": "server_rate",
+    "server_learning_rate": "server_rate",
+    "local_epochs": "epochs",
+    "clients_per_round": "cohort",
+    "num_rounds": "rounds",
+    "wd": "weight_decay",
+}
+
+
+def understood(given: Values) -> Values:
+    """Gives the words among a cell's values the meaning that they have for the functions which take them."""
+    functions = [given.get(name) for name in FUNCTIONS]
+    defaults: Values = dict.fromkeys((*_NUMBERS, *_recipe.OF_WORK)) | dict.fromkeys(_FLAGS, False)
+    for function in reversed(functions):
+        for name, parameter in _by_name.named(function).items():
+            default = _by_name.default_of(parameter)
+            if default is not parameter.empty:
+                defaults[name] = default
+    usual = _by_name.declaration(given["method"]).usual
+    defaults |= {name: x for name, x in usual.items() if isinstance(x, int | float)}
+    of_users = set().union(*(_by_name.named(function) for function in functions if not _is_the_kits(function)))
+
+    of_kit = _by_name.takes(given["method"]) | {*FUNCTIONS, *STRUCTURE, "cohort", "loss", "metrics"}
+    of_kit |= set() if "work" in given else {*_NUMBERS}
+
+    def one(name: str, value: Any) -> Any:
+        value = _by_name.meant(name, value, defaults.get(name, inspect.Parameter.empty))
+        if name in of_users or name not in of_kit:
+            return value
+        return _checked(name, value, is_number=isinstance(defaults.get(name), float))
+
+    found = {name: one(name, value) for name, value in given.items()}
+    for kind in ("tune", "grid"):
+        found[kind] = {name: [one(name, x) for x in tried] for name, tried in given[kind].items()}
+    return found
+
+
+def _is_the_kits(function: Any) -> bool:
+    return declare.of(function) is not None and getattr(function, "__module__", "").startswith("jfed.")
+
+
+def _checked(name: str, value: Any, *, is_number: bool) -> Any:
+    """A value that the kit takes, refused if it is of another type; 1e3 is a whole number too."""
+    if name in _OBJECTS and isinstance(value, str | int | float):
+        raise ValueError(
+            f"compare({name}={value!r}): it must be a function or an object of jfed, which no word can stand for; "
+            "give it in Python, or write a method that has it, and name that as file.py:function."
+        )
+    if (is_number or name in _NUMBERS) and isinstance(value, str | bool | tuple | list):
+        cure = "decimals have a point, and a space parts several values"
+        raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; {cure}.")
+    return int(value) if name in _WHOLE and isinstance(value, float) and value.is_integer() else value
+
+
+def check_read(given: Values, cells: Sequence[Cell], whom: str) -> None:
+    """Refuses a value or a list that none of the cells reads."""
+    read, tunable = set().union(*(cell.reads for cell in cells)), set().union(*(cell.tunable for cell in cells))
+    for kind in ("tune", "grid"):
+        if odd := given.get(kind, {}).keys() - tunable:
+            hint = _hint(min(odd), (tunable | {*_recipe.OF_WORK}) - {*_OBJECTS})
+            raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
+    if given.get("pick") and not any(cell.grid for cell in cells):
+        raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
+    if odd := {name for name, value in given.items() if value is not None} - read:
+        name = min(odd)
+        known = read | {*_recipe.OF_WORK, "standardise"} | ({*_KEYWORDS} if whom == "any method" else set())
+        if isinstance(given[name], str | int | float):
+            known -= {*_OBJECTS, "train", "tune", "grid"}
+        raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")
+
+
+def _hint(name: str, known: set[str]) -> str:
+    others = {other: own for other, own in _OTHER_NAMES.items() if own in known}
+    return _by_name.hint(name, {one: one for one in known} | others)

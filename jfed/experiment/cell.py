@@ -1,0 +1,160 @@
+"""A cell of a comparison, one method in one setting, and the algorithm, sampler and evaluation that it makes."""
+
+import dataclasses
+import functools
+import itertools
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import declare, tree
+from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
+from jfed.experiment import _by_name, _evaluation, registry
+from jfed.experiment._by_name import Values
+from jfed.experiment._clients import Clients, examples_of
+from jfed.experiment._models import Blueprint
+from jfed.models._head import head_of
+
+Lists = Mapping[str, list[Any]]
+
+STRUCTURE = frozenset(
+    "method model train test rounds every target validation pick summarise stop tune grid partition num_clients".split()
+)
+"""The values that every cell reads, and that cannot be tuned."""
+
+FUNCTIONS = ("method", "work", "sampler", "evaluate", "summarise")
+"""The values that are functions, which are called with the values that they name."""
+
+_NOT_PASSED = ("work", "sampler", "evaluate", "test", "every")  # methods have arguments of their own with these names
+
+
+class Made(NamedTuple):
+    """What a cell runs."""
+
+    algorithm: Algorithm
+    sampler: Sampler
+    evaluation: _evaluation.Evaluation
+    summarise: Callable[[Tree, Tree, Population], dict[str, Any]]  # (state, examples, population) -> results
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Cell:
+    """One method in one setting, with all defaults; `run.compare` documents the values that the fields hold."""
+
+    label: str
+    setting: str  # "" if the comparison has only one
+    method: Callable
+    declared: declare.Method
+    model: Any
+    blueprint: Blueprint
+    clients: Clients
+    rounds: int
+    every: int
+    work: Callable | ClientWork
+    sampler: Callable
+    evaluate: Callable | None  # None for `metrics`, of the model that the method's paper tests
+    summarise: Callable | None
+    target: float | None
+    stop: bool
+    tune: Lists
+    grid: Lists
+    pick: Callable | None
+    values: Mapping[str, Any]  # all other values, such as `learning_rate` and `mu`, which functions take by name
+    recipe: frozenset[str]  # those of them that the training recipe takes
+    given: frozenset[str]  # the names of all values that are not defaults
+    regression: bool = False
+
+    @property
+    def title(self) -> str:
+        """The method's label, and that of the setting if there are several."""
+        return f"{self.label}, {self.setting}" if self.setting else self.label
+
+    @property
+    def tunable(self) -> set[str]:
+        """The names of the values that change the training, and not the clients, the model or the length."""
+        named = set().union(*map(_by_name.takes, (self.method, self.work, self.sampler)))
+        return named - STRUCTURE - (set() if self.declared.clients == "sampled" else {"cohort"})
+
+    @property
+    def reads(self) -> set[str]:
+        """The names of the values that have an effect."""
+        results = (_by_name.takes(self.evaluate) if self.evaluate else {"metrics"}) | _by_name.takes(self.summarise)
+        return {*STRUCTURE, *FUNCTIONS} | self.tunable | results | self.recipe
+
+    def with_values(self, values: Mapping[str, Any]) -> "Cell":
+        """The cell with other hyperparameters, which may be traced."""
+        return dataclasses.replace(self, values={**self.values, **values})
+
+    def first(self) -> "Cell":
+        """The cell with the first value of each list to try."""
+        return self.with_values({name: tried[0] for name, tried in {**self.tune, **self.grid}.items()})
+
+    def fractions(self, lists: Lists) -> Lists:
+        """The lists whose values can be traced, so that their runs share a program; others may decide shapes."""
+        of_sampler = _by_name.takes(self.sampler)
+        return {name: x for name, x in lists.items() if np.asarray(x).dtype.kind == "f" and name not in of_sampler}
+
+    def programs(self, lists: Lists) -> Iterator[Values]:
+        """The combinations of those values in `lists` that need a program each."""
+        others = {name: tried for name, tried in lists.items() if name not in self.fractions(lists)}
+        return (dict(zip(others, values, strict=True)) for values in itertools.product(*others.values()))
+
+    def by_name(self) -> Values:
+        """All values under the names that `compare` gives them, with the usual ones computed."""
+        clients = self.clients
+        found = dict(self.values) | {name: getattr(self, name) for name in ("model", "rounds", "every", "tune", "grid")}
+        found |= {"method": self.method, "work": self.work, "sampler": self.sampler, "evaluate": self.evaluate}
+        found |= {"train": clients.train, "test": clients.test}
+        found |= {"partition": clients.partition, "num_clients": clients.number}
+        found |= {name: getattr(self, name) for name in self.given & {"summarise", "target", "stop", "pick"}}
+        found |= {"validation": clients.validation} if "validation" in self.given else {}
+        for name, value in self.values.items():
+            if isinstance(value, declare.Derived):
+                head = {"is_head": self._is_head()} if "is_head" in _by_name.takes(value.function) else {}
+                found[name] = _by_name.call(value.function, found | head)
+        return found
+
+    def made(self) -> Made:
+        """Makes work, algorithm, sampler and evaluation, each by a function that names the values it needs."""
+        known = {name: value for name, value in self.by_name().items() if name not in _NOT_PASSED}
+        if "topology" in known:
+            known["topology"] = registry.topology(known["topology"], self.clients.number)
+        if self.clients.pooled:
+            del known["num_clients"]
+        known["work"] = self.work if isinstance(self.work, ClientWork) else _by_name.call(self.work, known)
+        algorithm = _by_name.call(self.method, known)
+        if not isinstance(algorithm, Algorithm):
+            raise ValueError(
+                f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
+                "algorithms.federated(work, ...)."
+            )
+
+        def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
+            given = {"algorithm": algorithm, "state": state, "examples": examples, "population": population}
+            return {} if function is None else _by_name.call(function, known | given)
+
+        if self.evaluate is None:
+            evaluation = _evaluation.of_metrics(algorithm, self.declared, known, self.clients.have_own_tests)
+        else:
+            evaluation = _evaluation.Evaluation("function", functools.partial(with_state, self.evaluate))
+        sampler = _by_name.call(self.sampler, known)
+        return Made(algorithm, sampler, evaluation, functools.partial(with_state, self.summarise))
+
+    def _is_head(self) -> Callable[[str], bool]:
+        train = self.clients.train
+        examples = examples_of(train(0) if callable(train) else train)
+        inputs = examples["x"] if isinstance(examples, Mapping) and "x" in examples else examples
+        return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs))
+
+
+def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
+    """The initial model of a seed, and the key of its rounds; they are those of `sweep`."""
+    init_key, run_key = jax.random.split(jax.random.key(seed))
+    return cell.model.init(init_key), run_key
+
+
+def has_diverged(algorithm: Algorithm, state: Tree) -> jax.Array:
+    """Whether a parameter of a state's model is not finite."""
+    return ~tree.all_finite(algorithm.params(state))

@@ -1,0 +1,196 @@
+"""The commands `jfed compare`, `jfed list` and `jfed report`."""
+
+import dataclasses
+import os
+import sys
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
+
+import tyro
+
+from jfed import _files, report
+from jfed.experiment import _config, _folder, _listing, _parser, _repeat, script
+from jfed.experiment._by_name import Values
+from jfed.experiment.comparing import compare as run_comparison
+from jfed.report import page
+
+_LAST_COUNTS = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
+
+
+def _option(metavar: str) -> Any:
+    return tyro.conf.arg(metavar=metavar, help_behavior_hint="")
+
+
+@dataclasses.dataclass(frozen=True)
+class Compare:
+    """Compares methods over seeds, and writes a figure, tables and a page.
+
+    Any value of run.compare or of a method is an option too, such as --mu 0.1. Several values make a setting of each:
+    --partition iid dirichlet:0.1. Your own method, model, partition or data set is file.py:function. `jfed list` shows
+    all names.
+
+      --model X           such as two_nn (the default), mlp:64, resnet20 or resnet18:norm=batch
+      --partition X       such as iid (the default), dirichlet:0.1 or classes:2
+      --num-clients N     default 100
+      --cohort N          clients a round; default a tenth, at least 10
+      --rounds N          default 100
+      --epochs N          default 1; --batch-size N, default 10; --learning-rate X, default 0.05
+      --momentum X        of the clients' SGD; also --weight-decay X, --clip X, and --decay X for the rate in each round
+      --augment X         such as crop_flip or shift:2; --standardise standardises the inputs by channel
+      --test X            a share of each client's examples, such as 0.2; a part of a folder; or a second table
+      --label COLUMN      of a table; also --client COLUMN, --leave-out COLUMN ..., --task classification|regression
+      --side N            resizes the images of a folder; also --layout client/class, --channels 1
+      --metric X          to tune by and to show; --order min if less is better; --last N for a mean of N evaluations
+      --target X          such as 0.75, for the rounds and bytes until it is reached
+      --epsilon X         of DP-FedAvg, which is added to the methods
+      --seed N            trains only this seed, as --job seed=N
+
+    Examples:
+      jfed compare --methods fedavg scaffold fedprox --data fashion_small --partition dirichlet:0.1 --seeds 3
+      jfed compare --methods fedavg --model resnet20 --data images/ --augment crop_flip --weight-decay 1e-3
+    """
+
+    methods: Annotated[tuple[str, ...], _option("NAME ...")] = ()
+    """Such as fedavg, fedprox:mu=0.1 or mine.py:ours. A label stands first: FedAvg=fedavg."""
+    data: Annotated[str, _option("NAME")] = ""
+    """A name, such as fashion_small (the default) or cifar10; a folder of images; a CSV, Excel or Parquet file."""
+    seeds: Annotated[int, _option("N")] = 3
+    """The number of runs of each method in each setting; default 3."""
+    tune: Annotated[tuple[str, ...], _option("NAME=A,B ...")] = ()
+    """Values to try on validation data, such as learning_rate=0.01,0.03,0.1."""
+    grid: Annotated[tuple[str, ...], _option("NAME=A,B ...")] = ()
+    """Values to run with all seeds; the best on the test data is shown."""
+    columns: Annotated[tuple[str, ...], _option("NAME ...")] = ()
+    """Of the table, such as accuracy, best, best_round, last_5 or bytes_up."""
+    config: Annotated[str, _option("FILE")] = ""
+    """A TOML or YAML file of these options; the command line comes before it."""
+    out: Annotated[str, _option("FOLDER")] = ""
+    """By default a new one under runs/."""
+    resume: bool = False
+    """Continue the comparison in that folder, or add methods, seeds or rounds; without --methods, as it was saved."""
+    job: Annotated[tuple[str, ...], _option("N|PART=X ...")] = ()
+    """Train only run N, or those of seed=N, method=X, setting=X or cell=N. Jobs share the folder --out."""
+    keep_models: bool = False
+    """Keep the final models, for experiment.load_model."""
+    track: Annotated[Literal["tensorboard", "wandb", "mlflow"] | None, tyro.conf.arg(help_behavior_hint="")] = None
+    """Also send the rows of each run there."""
+    download: bool = False
+    """Fetch the data set if it is not found."""
+
+
+@dataclasses.dataclass(frozen=True)
+class List:
+    """Lists what a comparison can name, with its usual values."""
+
+    kinds: tyro.conf.Positional[tuple[Literal["methods", "models", "data", "partitions", "topologies"], ...]] = ()
+    """By default all."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Report:
+    """Writes an HTML page of one or more runs, side by side."""
+
+    runs: Annotated[tyro.conf.Positional[tuple[str, ...]], _option("[NAME=]RUN ...")]
+    """A run folder, and its name on the page."""
+    out: Annotated[str, _option("FILE")] = ""
+    """The page; by default report.html in the first folder."""
+    live: bool = False
+    """Keep the page up to date until the runs end, or Ctrl-C."""
+
+
+def compare(arguments: Sequence[str]) -> None:
+    """Runs the comparison that a command line asks for; the last line that it prints is the path of the figure."""
+    own = {field.name for field in dataclasses.fields(Compare)} | {"help"}
+    flags = _parser.flags(arguments)
+    command = _parser.parsed(Compare, _parser.words(flag for flag in flags if flag.name in own), "jfed compare")
+    given: Values = {flag.name: getattr(command, flag.name) for flag in flags if flag.name in own}
+    given = {name: list(x) if isinstance(x, tuple) else x for name, x in given.items()}
+    for flag in flags:
+        if flag.name not in own:
+            earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
+            given[flag.name] = earlier + (flag.values or ["True"])
+    script.as_script(lambda: _compare(given))
+
+
+def list_names(arguments: Sequence[str]) -> None:
+    """Prints the methods, models, data sets, partitions and topologies that have names."""
+    kinds = _parser.parsed(List, arguments, "jfed list").kinds or _listing.KINDS
+    script.as_script(lambda: print("\n\n".join(map(_listing.table, kinds))))
+
+
+def write_report(arguments: Sequence[str]) -> int:
+    """Writes the page of some runs; returns the exit code."""
+    options, runs, words = [], [], iter(arguments)
+    for word in words:  # folders may stand before and after options
+        if word.startswith("-"):
+            options += [word, next(words, "")] if word == "--out" else [word]
+        else:
+            runs.append(word)
+    command = _parser.parsed(Report, [*runs, *options], "jfed report")
+    try:
+        if command.live:
+            page._watch(list(map(_named, command.runs)), command.out or None)
+        else:
+            print(page.write_page(list(map(_named, command.runs)), command.out or None))
+    except ValueError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+def _compare(given: Values) -> None:
+    if "job" in given:
+        given["job"] = _job(given["job"])
+    for place, options in enumerate(_documents(given)):
+        if not options.get("methods"):
+            raise ValueError("compare: name the methods, as in --methods fedavg fedprox; `jfed list methods` has all.")
+        columns = options.pop("columns", None)
+        if place:
+            options |= {"out": os.fspath(result.folder), "resume": True}  # noqa: F821
+        result: report.Comparison = run_comparison(**_repeat.arguments(options))
+    if not result.finished:
+        print(
+            f"\n{result}\n\nThe job that ends last writes tables and figure; or run: jfed compare --resume --out",
+            end=" ",
+        )
+        print(result.folder)
+        return
+    with _folder.locked(result.folder, "+files"):
+        for ending in ("tex", "md", "csv"):
+            result.table(result.folder / f"table.{ending}", columns=columns)
+        _files.write(result.folder / "caption.txt", result.caption + "\n")
+        result.figure(result.folder / f"{result.metric}.png")
+        print(f"\n{result.table(columns=columns)}\n\ntables: {result.folder / 'table.tex'}, .md and .csv")
+        print(f"page: {report.write_page([result.folder])}")
+        print(result.figure(result.folder / f"{result.metric}.pdf"))
+
+
+def _documents(given: Values) -> list[Values]:
+    """The options of each call: those of the file that is named or that `out` has saved, under the command line's."""
+    path = given.pop("config", None)
+    if path is None and "methods" not in given and "out" in given:
+        path = _files.located(given["out"]) / _config.FILE
+        if not path.exists():
+            return [given]
+    found = []
+    for options in _config.read(path) if path is not None else [{}]:
+        for kind in options.keys() & {"settings", "tune", "grid"}:
+            if isinstance(options[kind], dict):  # a value of the command line replaces a list of that name
+                options[kind] = {name: x for name, x in options[kind].items() if name.replace("-", "_") not in given}
+        found.append(options | given)
+    return found
+
+
+def _job(words: list[str]) -> Any:
+    if len(words) == 1 and "=" not in words[0]:
+        return words[0]
+    if not words or not all("=" in word for word in words):
+        raise ValueError(f"compare(--job {' '.join(words)}): give one number, or parts such as seed=2 method=fedavg.")
+    return dict(word.split("=", 1) for word in words)
+
+
+def _named(word: str) -> str | tuple[str, str]:
+    """A folder, or `NAME=FOLDER` as a pair; names and folders may have a "=" of their own."""
+    pairs = [(word[:i], word[i + 1 :]) for i, letter in enumerate(word) if letter == "="]
+    found = [(name, folder) for name, folder in [("", word), *pairs] if os.path.isdir(os.path.expanduser(folder))]
+    return found[0] if found else word

@@ -1,0 +1,89 @@
+"""Keeps the final models of a comparison's runs, and loads them.
+
+`models.npz` in the folder of a run is a file of numpy. It has an array for each parameter, under `global/PATH` for the
+global model and under `ID/PATH` for the model of a client. 16-bit floats are stored as float32.
+"""
+
+import os
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import _files, declare, tree
+from jfed.core import Algorithm, Tree
+from jfed.experiment import _folder, _models
+
+FILE = "models.npz"
+_GLOBAL = "global"
+
+
+def write(folder: Path, algorithm: Algorithm, declared: declare.Method, state: Tree, num_clients: int) -> None:
+    """Writes the global model of a state, or the average of its peers, and the personal model of each client."""
+    partial = folder / f"{FILE}.tmp"
+    with zipfile.ZipFile(partial, "w") as archive:
+
+        def add(owner: str, params: Tree) -> None:
+            for path, x in tree.by_path(params).items():
+                is_short = jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize < 4
+                with archive.open(f"{owner}/{path}.npy", "w", force_zip64=True) as file:
+                    np.lib.format.write_array(file, np.asarray(x, np.float32 if is_short else None))
+
+        if algorithm.personal is None or declared.global_model or declared.tested == "peers":
+            add(_GLOBAL, algorithm.params(state))
+        if algorithm.personal is not None:
+            personal = jax.jit(algorithm.personal)
+            for client in range(num_clients):  # one at a time, since all may not fit into memory
+                add(str(client), personal(state, client))
+    partial.replace(folder / FILE)
+
+
+def load_model(
+    folder: str | os.PathLike,
+    method: str,
+    setting: str = "",
+    *,
+    seed: int = 0,
+    client: int | None = None,
+    model: Any = None,
+) -> tuple[Any, Tree]:
+    """Loads the final model of a run that `run.compare(..., keep_models=True)` has kept.
+
+    Args:
+      folder: that of the comparison.
+      method: the label of the method.
+      setting: the label of the setting, if there are several.
+      seed: the number of the run.
+      client: the client or peer whose own model to load; by default the global model, or the average of the peers.
+      model: the model that the comparison was given, unless it was given by name.
+
+    Returns:
+      `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation.
+    """
+    out = _files.located(folder)
+    entries = {entry.key: entry for entry in _folder.read_index(out)[0]}
+    if (method, setting) not in entries:
+        cure = f"choose among {list(entries)}" if entries else "give the folder `out` of run.compare"
+        raise ValueError(f"load_model({folder}): it has no method and setting {(method, setting)}; {cure}.")
+    cell = out / entries[method, setting].folder
+    path, held = _folder.seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
+    if not path.exists() or held is None or held.blueprint is None:
+        cure = "resume the comparison with keep_models=True, or --keep-models"
+        raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept; {cure}.")
+    if held.blueprint.name is None and model is None:
+        raise ValueError("load_model(model=None): the comparison was given no name of a model; pass that model.")
+    built = _models.built(held.blueprint, model)
+    prefix = f"{_GLOBAL if client is None else client}/"
+    with np.load(path) as arrays:
+        leaves = {name.removeprefix(prefix): arrays[name] for name in arrays.files if name.startswith(prefix)}
+    if not leaves:
+        cure = "it has no global model, so give client=0" if client is None else "it has no model of this client"
+        raise ValueError(f"load_model({method!r}, client={client}): {cure}.")
+    like = jax.eval_shape(built.init, jax.random.key(0))
+    shapes = tree.by_path(like)
+    if shapes.keys() != leaves.keys():  # the method's model has other parts, such as LoRA matrices
+        return built, jax.tree.map(jnp.asarray, tree.nested(leaves))
+    return built, jax.tree.structure(like).unflatten(jnp.asarray(leaves[n], x.dtype) for n, x in shapes.items())

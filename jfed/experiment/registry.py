@@ -1,0 +1,258 @@
+"""The methods, models, data sets, partitions and topologies that have names, and what they take.
+
+A name is that of a function of the kit, or `file.py:function`. Arguments follow a colon: `dirichlet:0.1`,
+`fedprox:mu=0.1`, `mlp:64,32`.
+"""
+
+import inspect
+import math
+import re
+import runpy
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import _files, algorithms, data, declare, gossip, models
+from jfed.core import Tree
+from jfed.experiment import _by_name, _private
+from jfed.experiment._by_name import Values
+
+
+class Kind(NamedTuple):
+    """Functions of the kit that have names."""
+
+    modules: tuple[Any, ...]
+    names: str  # each as it can be written, with a usual value where one is needed
+    supplied: str  # the arguments that a comparison gives
+    aliases: Mapping[str, str] = {}
+
+
+def _declared(*modules: Any) -> str:
+    return " ".join(name for module in modules for name in module.__all__ if declare.of(getattr(module, name)))
+
+
+KINDS = {
+    "method": Kind((algorithms, _private, gossip), _declared(algorithms, _private, gossip), "work num_clients"),
+    "model": Kind(
+        (models,),
+        "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 resnet10 resnet18 resnet20 "
+        "resnet32 resnet34 resnet50 resnet56 vgg11 vgg16 char_lstm char_gru transformer",
+        "num_features num_classes image_shape vocabulary_size context",
+    ),
+    "data": Kind(
+        (data,),
+        "fashion_small fashion_mnist mnist mnist_by_writer emnist femnist cifar10 cifar100 svhn tiny_imagenet "
+        "shakespeare heart adult synthetic:alpha=1,beta=1 synthetic_iid",
+        "key download",
+    ),
+    "partition": Kind(
+        (data.partition,),
+        "iid dirichlet:alpha=0.5 dirichlet_capped:alpha=0.5 dirichlet_equal:alpha=0.3 classes:classes_per_client=2 "
+        "shards similarity:similarity=0.1 quantity_lognormal:sigma=1 quantity_power_law:exponent=1.5",
+        "key labels num_examples num_clients",
+    ),
+    "topology": Kind(
+        (gossip.topology,),
+        "ring directed_ring chain star binary_tree complete torus grid hypercube exponential one_peer_exponential "
+        "base_graph:degree=2 erdos_renyi:probability=0.5 random_regular:degree=4 random_matchings:rounds=10 "
+        "geometric:radius=0.5 small_world:neighbours=4,rewire=0.1",
+        "n weights rows columns seed",
+        {"fully_connected": "complete", "full": "complete", "line": "chain"},
+    ),
+    "augment": Kind(
+        (data.augment,),
+        "crop_flip shift:2 crop flip hole:8 brighten:0.4 blank:0.1,token=0 replace:0.1,num_tokens=2",
+        "",
+    ),
+}
+"""What has names, by the value of a comparison that takes them."""
+
+
+class Found(NamedTuple):
+    """The function that a text names, and the arguments after its colon."""
+
+    function: Callable
+    unnamed: list[Any]
+    named: Values
+
+
+def functions(kind: str) -> dict[str, Callable]:
+    """The kit's functions of a kind, by name."""
+    return {name: _function(kind, name) for name in spellings(kind)}
+
+
+def spellings(kind: str) -> dict[str, str]:
+    """For each name of a kind, a text that works: the name, with usual values for arguments that need one."""
+    return {text.partition(":")[0]: text for text in KINDS[kind].names.split()}
+
+
+def found(kind: str, text: str) -> Found:
+    """Looks a text such as `"dirichlet:0.1"` or `"mine.py:ours"` up."""
+    path, _, rest = text.rpartition(".py:")
+    name, _, arguments = rest.partition(":")
+    if path:
+        defined = _defined(_files.located(f"{path}.py").absolute())
+        if name not in defined:
+            own = [one for one, x in defined.items() if getattr(x, "__module__", None) == _USERS_MODULE]
+            raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, own or defined)}")
+        function = defined[name]
+    else:
+        function = _function(kind, _known_name(kind, name, text))
+    pairs = [word.strip().rpartition("=") for word in arguments.split(",") if word.strip()]
+    unnamed = [_by_name.literal(value) for name, _, value in pairs if not name]
+    named = {name.strip().replace("-", "_"): _by_name.literal(value.strip()) for name, _, value in pairs if name}
+    return Found(function, unnamed, named)
+
+
+def made(kind: str, given: str | Callable, supplied: Values) -> Any:
+    """Calls the function that `given` is or names, with the `supplied` values that it takes and its own arguments."""
+    function, unnamed, named = found(kind, given) if isinstance(given, str) else Found(given, [], {})
+    parameters = _by_name.named(function)
+    own = _with_names(given, unnamed, [name for name in parameters if name not in supplied]) | named
+    if odd := named.keys() - _by_name.takes(function):
+        free = parameters.keys() - set(KINDS[kind].supplied.split())
+        cure = _by_name.hint(min(odd), free) if free else "leave it out."
+        raise ValueError(f"compare({kind}={given!r}): it has no {min(odd)}; {cure}")
+    if missing := [name for name in _by_name.required(function) if name not in supplied | own]:
+        usual = spellings(kind).get(_by_name.name_of(function), "")
+        cure = usual if ":" in usual else f"{given}:{missing[0]}=..."
+        raise ValueError(f"compare({kind}={given!r}): it needs {', '.join(missing)}; write {cure}")
+    for name in own.keys() & parameters.keys():
+        own[name] = _by_name.meant(name, own[name], _by_name.default_of(parameters[name]))
+    try:
+        return _by_name.call(function, supplied | own)
+    except TypeError as error:
+        if not isinstance(given, str) or ".py:" in given or not own:
+            raise
+        usual = spellings(kind).get(_by_name.name_of(function))
+        raise ValueError(f"compare({kind}={given!r}): a value does not fit ({error}); {usual} works.") from error
+
+
+def method(given: Any) -> tuple[str, Values]:
+    """The label of a method, and its values with the function under `"method"`.
+
+    `given` is a name, `label=name`, a function, or values with either under `"method"`.
+    """
+    if isinstance(given, Mapping):
+        if "method" not in given:
+            raise ValueError(f"compare(methods): {dict(given)} names no method; add one, as in 'method': 'fedavg'.")
+        label, values = method(given["method"])
+        return label, values | {name: value for name, value in given.items() if name != "method"}
+    if isinstance(given, str) and (labelled := re.fullmatch("([^:=]+)=(.+)", given)):
+        return labelled[1], method(labelled[2])[1]
+    if isinstance(given, str):
+        function, unnamed, named = found("method", given)
+        free = [name for name in _by_name.required(function) if name not in ("work", "topology", "num_clients")]
+        values = {_by_name.spelled(function, n): x for n, x in (_with_names(given, unnamed, free) | named).items()}
+        return re.sub(r"^.*\.py:", "", given), values | {"method": function}
+    if not callable(given):
+        raise ValueError(
+            f"compare(methods): a {type(given).__name__} is no way to make a method; give a name, such as 'fedavg', or "
+            "a function, such as lambda work: algorithms.fedprox(work, mu=0.1)."
+        )
+    return _by_name.name_of(given), {"method": given}
+
+
+def topology(given: Any, num_clients: int) -> Any:
+    """A topology of so many peers, if `given` is the name of one or a function of their number.
+
+    Random graphs have the seed 0, and a torus or grid is as nearly square as the number of peers allows.
+    """
+    if not isinstance(given, str):
+        return given(num_clients) if inspect.isfunction(given) else given
+    function, unnamed, named = found("topology", given)
+    if ".py:" in given:
+        first = [jax.random.key(0), num_clients] if "key" in _by_name.takes(function) else [num_clients]
+        return _bound("topology", given, function, *first, *unnamed, **named)()
+    supplied: Values = {"n": num_clients, "seed": 0}
+    if "rows" in _by_name.takes(function):
+        supplied = _sides(given, unnamed, named, num_clients)
+        given = _by_name.name_of(function)
+    return made("topology", given, supplied)
+
+
+def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: int) -> np.ndarray:
+    """The client of each example, [E], by a partition."""
+    supplied = {"key": key, "examples": examples, "num_clients": num_clients}
+    supplied |= {"num_examples": len(jax.tree.leaves(examples)[0])}
+    if isinstance(examples, Mapping) and "y" in examples:
+        supplied["labels"] = examples["y"]
+    return made("partition", given, supplied)
+
+
+def augment(given: Any) -> Callable | None:
+    """An augmentation `(key, x) -> x`, if `given` is the name of one; a function of a file is one itself."""
+    if given is not None and not isinstance(given, str) and not callable(given):
+        raise ValueError(f"compare(augment={given!r}): give a name, such as 'crop_flip', or a function (key, x) -> x.")
+    if any(given is factory for factory in functions("augment").values()):
+        raise ValueError(f"compare(augment={given.__name__}): this makes an augmentation; call it, or give its name.")
+    if not isinstance(given, str):
+        return given
+    if ".py:" not in given:
+        return made("augment", given, {})
+    function, unnamed, named = found("augment", given)
+    _bound("augment", given, function, "key", "x", *unnamed, **named)
+    return lambda key, x: function(key, x, *unnamed, **named)
+
+
+_USERS_MODULE = "<run_path>"  # what `runpy` calls the module of a file
+_SIGNATURES = {"augment": "(key, x) -> x", "topology": "(num_clients) -> Topology"}
+
+
+def _bound(kind: str, given: str, function: Callable, /, *unnamed: Any, **named: Any) -> Callable[[], Any]:
+    """Returns the call of a user's function with these arguments, or refuses them if they do not fit."""
+    try:
+        inspect.signature(function).bind(*unnamed, **named)
+    except TypeError as error:
+        raise ValueError(f"compare({kind}={given!r}): {error}; write a function {_SIGNATURES[kind]}.") from None
+    return lambda: function(*unnamed, **named)
+
+
+def _sides(given: str, unnamed: list, named: Values, peers: int) -> Values:
+    """The rows and columns of a torus or grid."""
+    sides = _with_names(given, unnamed, ["rows", "columns"]) | named
+    square = max(rows for rows in range(1, math.isqrt(peers) + 1) if peers % rows == 0)
+    if sides.keys() <= {"rows", "columns"} and all(isinstance(x, int) and x > 0 for x in sides.values()):
+        rows = sides.get("rows", peers // sides["columns"] if "columns" in sides else square)
+        columns = sides.get("columns", peers // max(rows, 1))
+        if rows * columns == peers:
+            return {"rows": rows, "columns": columns}
+    raise ValueError(
+        f"compare(topology={given!r}): rows times columns must be the {peers} clients; write "
+        f"{given.partition(':')[0]}:{square},{peers // square}."
+    )
+
+
+def _known_name(kind: str, name: str, text: str) -> str:
+    texts, aliases = spellings(kind), KINDS[kind].aliases
+    name = name.lower().replace("-", "_")
+    name = aliases.get(name, name)
+    if name in texts:
+        return name
+    if name.endswith(".py"):
+        raise ValueError(f"compare: there is no {kind} {text!r}; name a function in it, as in {text}:my_{kind}.")
+    raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, texts | dict(aliases))}")
+
+
+def _function(kind: str, name: str) -> Callable:
+    return next(getattr(module, name) for module in KINDS[kind].modules if hasattr(module, name))
+
+
+def _with_names(given: Any, unnamed: list, names: list[str]) -> Values:
+    if len(unnamed) > len(names):
+        cure = "write name=value for each" if names else "write name=value for each, or leave them out"
+        raise ValueError(f"compare: {given!r} has {len(unnamed)} values without a name; {cure}.")
+    return dict(zip(names, unnamed, strict=False))
+
+
+def _defined(path: Path) -> dict[str, Callable]:
+    """Runs a user's file, which may import its neighbours, and returns its functions."""
+    if not path.is_file():
+        raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
+    if str(path.parent) not in sys.path:
+        sys.path.append(str(path.parent))
+    return {name: x for name, x in runpy.run_path(str(path)).items() if callable(x) and not name.startswith("__")}
