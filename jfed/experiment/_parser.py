@@ -1,10 +1,11 @@
 """Reads command lines into dataclasses, by tyro, for the kit's commands and for experiment scripts."""
 
 import dataclasses
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar, get_type_hints
 
-from jfed.experiment import _by_name
+from jfed.experiment import _by_name, _config
 
 _Options = TypeVar("_Options")
 
@@ -45,7 +46,28 @@ def parsed(options: type[_Options], arguments: Sequence[str], program: str | Non
     return tyro.cli(options, args=list(arguments), prog=program, **plain | more)
 
 
-def of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[Flag]:
+def of_script(options: type[_Options], arguments: Sequence[str], description: str | None) -> _Options:
+    """Reads the command line of an experiment, which comes before the options in the file that `--config` names."""
+    given = flags(arguments)
+    files = [flag for flag in given if flag.name == "config" and "config" not in get_type_hints(options)]
+    if not files:
+        return parsed(options, arguments, None, description=description)
+    try:
+        if len(files) > 1 or len(files[0].values) != 1:
+            raise ValueError("--config: give one file.")
+        values, *more = _config.read(files[0].values[0])
+        if more:
+            raise ValueError("--config: the file has several documents; an experiment takes one.")
+        from_file = _of_file(options, values)
+    except ValueError as error:
+        sys.exit(f"error: {error}")
+    given = [flag for flag in given if flag not in files]
+    named = {flag.name.removeprefix("no_") for flag in given}
+    kept = [flag for flag in from_file if flag.name.removeprefix("no_") not in named]
+    return parsed(options, words([*given, *kept]), None, description=description)
+
+
+def _of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[Flag]:
     """The command line that gives the fields of a dataclass these values, which a file holds."""
     types, found = get_type_hints(options), []
     for given, value in values.items():
@@ -54,7 +76,7 @@ def of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[F
             raise ValueError(f"--config: there is no option {prefix}{name}; {_by_name.hint(name, types)}")
         flag = f"{prefix}{name}".replace("_", "-")
         if isinstance(value, Mapping) and dataclasses.is_dataclass(types[name]):
-            found += of_file(types[name], value, f"{prefix}{name}.")
+            found += _of_file(types[name], value, f"{prefix}{name}.")
         elif types[name] is bool:
             is_on = _by_name.meant(name, _by_name.literal(str(value)), False)
             found += flags([f"--{flag}" if is_on else f"--{prefix}no-{name}".replace("_", "-")])

@@ -19,6 +19,7 @@ from typing import Any, Literal
 import jax
 
 from jfed import _files, _machine, _validate, mesh, report
+from jfed.experiment import _parser
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
 from jfed.report._folder import of_seeds
@@ -72,13 +73,12 @@ def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str,
     JFED_TRACEBACK=1 shows where the error was raised.
 
     `options` is a frozen dataclass derived from `Options`. With `--smoke`, the settings in `smoke` replace those that
-    the command line does not give.
+    the command line does not give. `--config FILE` reads options from TOML or YAML, unless the experiment has an option
+    of that name; the run saves its own as `config.yaml`.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
     """
-    import tyro
-
-    chosen = tyro.cli(options, description=sys.modules[options.__module__].__doc__)
+    chosen = _parser.of_script(options, sys.argv[1:], sys.modules[options.__module__].__doc__)
     if chosen.smoke:
         untouched = {name: value for name, value in smoke.items() if getattr(chosen, name) == getattr(options, name)}
         chosen = dataclasses.replace(chosen, **untouched)

@@ -3,34 +3,36 @@
 import csv
 import functools
 import io
-import json
 import shutil
 
 import jax
 import numpy as np
 import optax
 import pytest
+from compared import MODEL, TEST, TRAIN, Y, caption_of, cells_of, compared
+from scipy import optimize, stats
 
-from jfed import __main__, algorithms, clients, compress, data, experiment, local, models, plot, report, run, sampling
-from jfed.experiment import _by_name, _cell, _grids, comparing
+from jfed import (
+    algorithms,
+    clients,
+    compress,
+    data,
+    declare,
+    gossip,
+    local,
+    models,
+    plot,
+    privacy,
+    report,
+    run,
+    sampling,
+)
+from jfed.experiment import _by_name, _grids, _models, _private, registry
+from jfed.experiment._described import described
+from jfed.experiment._training import Goal
 from jfed.report import _tables
 
-RNG = np.random.default_rng(0)
-X = RNG.normal(size=(300, 4)).astype(np.float32)
-Y = (X @ RNG.normal(size=(4, 3))).argmax(1).astype(np.int32)
-TRAIN, TEST = {"x": X[:240], "y": Y[:240]}, {"x": X[240:], "y": Y[240:]}
-MODEL = models.logistic_regression(4, 3)
-SMALL = {"rounds": 4, "every": 2, "num_clients": 6, "cohort": 3, "client_map": clients.lanes(1)}
-
-
-def compared(methods, out, *, train=TRAIN, test=TEST, **values):
-    return run.compare(methods, MODEL, train, test, out=out, **{"seeds": 1} | SMALL | values)
-
-
-def cells_of(methods, settings=None, **values):
-    common = {"model": MODEL, "train": TRAIN, "test": TEST, "tune": {}} | SMALL | values
-    del common["client_map"]
-    return comparing._cells(methods, comparing._settings(settings), common)
+BY_LOSS = Goal("loss", 1, min)
 
 
 @pytest.fixture(scope="module")
@@ -57,8 +59,8 @@ def test_a_seed_is_the_single_run_on_its_own_partition(result):
 def test_a_population_is_the_same_for_all_seeds():
     population = data.population(TRAIN, [40] * 6)
     (cell,) = cells_of(["fedavg"], train=population)
-    np.testing.assert_array_equal(_cell.clients_of(cell.values, 5)[0].examples["y"], TRAIN["y"])
-    assert "the same for all seeds" in comparing._caption([cell], 3, 1)
+    np.testing.assert_array_equal(cell.clients.of_seed(5)[0].examples["y"], TRAIN["y"])
+    assert "the same for all seeds" in caption_of([cell])
 
 
 def test_a_killed_comparison_resumes_to_the_same_bits_and_takes_more_seeds(result, tmp_path, monkeypatch):
@@ -87,32 +89,31 @@ def test_tuning_follows_the_validation_data_and_not_the_test_set(tmp_path):
     found = compared(["fedavg"], tmp_path, test=wrong, metric="loss", tune={"learning_rate": [1e-4, 0.5]})
     assert found.cells[0].tuned == {"learning_rate": 0.5} and "learning rate 0.5 (edge of grid)" in str(found)
     (cell,) = cells_of(["fedavg"], validation=wrong, tune={"learning_rate": [1e-4, 0.5]})
-    assert _grids.tuned(cell.values, "loss", 1) == {"learning_rate": 1e-4}
+    assert _grids.best_on_validation(cell, BY_LOSS) == {"learning_rate": 1e-4}
 
 
 @pytest.mark.slow
 def test_whole_numbers_are_tuned_one_after_another():
     (cell,) = cells_of(["fedavg"], tune={"epochs": [1, 4]})
-    assert _grids.tuned(cell.values, "loss", 1) == {"epochs": 4}
+    assert _grids.best_on_validation(cell, BY_LOSS) == {"epochs": 4}
 
 
 def test_a_method_is_tuned_over_the_values_that_it_takes_and_does_not_fix():
     grid = {"learning_rate": [0.1, 1.0], "mu": [0.1, 1.0], "server_rate": [0.1, 1.0]}
     cells = cells_of(["fedavg", "fedprox", "fedprox:0.5", "fedadam"], tune=grid)
-    tuned = [set(cell.values["tune"]) - {"learning_rate"} for cell in cells]
+    tuned = [set(cell.tune) - {"learning_rate"} for cell in cells]
     assert tuned == [set(), {"mu"}, set(), {"server_rate"}] and cells[2].values["mu"] == 0.5
 
 
 def test_a_grid_of_a_method_adds_to_the_shared_one():
     (cell,) = cells_of([{"method": "fedadam", "tune": {"server_rate": [1.0]}}], tune={"momentum": [None, 0.9]})
-    assert cell.values["tune"].keys() == {"momentum", "server_rate"}
-    assert not comparing._at_edge({"momentum": 0.9, "server_rate": 1.0}, cell.values["tune"])
+    assert cell.tune.keys() == {"momentum", "server_rate"}
 
 
 def test_a_server_does_not_take_the_rate_of_the_clients():
     for method in (functools.partial(algorithms.fedavgm, momentum=0.5), lambda work, learning_rate=1.0: 0):
         assert {"server_rate", "learning_rate", "server_momentum"} & _by_name.takes(method) == {"server_rate"}
-    assert _by_name.method("M=fedavgm:momentum=0.5") == ("M", {"method": algorithms.fedavgm, "server_momentum": 0.5})
+    assert registry.method("M=fedavgm:momentum=0.5") == ("M", {"method": algorithms.fedavgm, "server_momentum": 0.5})
 
 
 @pytest.mark.parametrize(
@@ -125,14 +126,14 @@ def test_a_server_does_not_take_the_rate_of_the_clients():
     ],
 )
 def test_a_resumed_comparison_notices_a_value_inside_a_function(make):
-    assert _cell.described(make(4)) == _cell.described(make(4)) != _cell.described(make(8))
+    assert described(make(4)) == described(make(4)) != described(make(8))
 
 
 def test_settings_are_all_combinations_and_a_method_keeps_its_own_values():
     methods = {"a": "fedavg", "b": {"method": "fedavg", "epochs": 3}}
     cells = cells_of(methods, {"partition": ["iid", "classes:2"], "epochs": [1, 2]})
     assert [cell.setting for cell in cells[::2]][:3] == ["iid, epochs 1", "iid, epochs 2", "classes:2, epochs 1"]
-    assert [cell.values["epochs"] for cell in cells[:4]] == [1, 3, 2, 3] and len({c.folder for c in cells}) == 8
+    assert [cell.values["epochs"] for cell in cells[:4]] == [1, 3, 2, 3]
 
 
 def test_functions_get_the_values_that_they_name():
@@ -142,55 +143,23 @@ def test_functions_get_the_values_that_they_name():
     assert _by_name.call(functools.partial(lambda work, mu: mu, mu=5), {"work": 1, "mu": 2}) == 5
 
 
-def test_personal_models_are_evaluated_on_their_clients_examples():
-    (cell,) = cells_of(["local_only"], test=0.25)
-    made, (population, test) = _cell.made(cell.values), _cell.clients_of(cell.values, 0)
-    assert population.size.tolist() == [30] * 6 and test.size.tolist() == [10] * 6
-    state = made.algorithm.init(MODEL.init(jax.random.key(0)))
-    right = jax.tree.map(lambda x: 0 * x, state.memory)  # equal logits
-    assert made.evaluate(state._replace(memory=right), test)["loss"] == pytest.approx(np.log(3), rel=1e-5)
-
-
-NEED_MORE = {  # than a name: functions, models or data of the user
-    *("choco", "decentralised", "epidemic", "epidemic_oracle"),
-    *("feddf", "fedmatch", "fedmd", "fedu", "fetchsgd", "fine_tune", "ifca", "semifl", "splitfed_v1", "splitfed_v2"),
-}
-
-
-@pytest.mark.parametrize(
-    "name", [n if n in ("fedadam", "dpsgd") else pytest.param(n, marks=pytest.mark.slow) for n in _by_name._kit()]
-)
-def test_every_method_of_the_kit_runs_by_its_name_or_says_what_it_needs(name):
-    images = {"x": np.zeros((24, 28, 28, 1), np.float32), "y": Y[:24]}
-
-    def traced():
-        (cell,) = cells_of(
-            [name], model="lenet_gn" if name == "fedbn" else "mlp:5", test=0.25, train=images, cohort=None
-        )
-        made, (population, test) = _cell.made(cell.values), _cell.clients_of(cell.values, 0)
-        state = made.algorithm.init(cell.values["model"].init(jax.random.key(0)))
-        cohort = made.sampler(population, jax.random.key(0), 0)
-        return jax.eval_shape(lambda: made.evaluate(made.algorithm.round(state, cohort, jax.random.key(0))[0], test))
-
-    if name not in NEED_MORE:
-        assert set(traced()) == {"loss", "accuracy"}
-        return
-    with pytest.raises(ValueError, match=f"{name} needs .*; give each a value"):
-        traced()
-
-
-@pytest.mark.parametrize(
-    "name", ["iid", "dirichlet:1", "classes:2", "shards", "similarity:0.1", "quantity_lognormal:sigma=1"]
-)
+@pytest.mark.parametrize("name", registry.spellings("partition").values())
 def test_partitions_by_name_give_every_client_examples(name):
-    assert set(_by_name.owners(name, jax.random.key(0), TRAIN, 6).tolist()) - {-1} == set(range(6))
+    assert set(registry.owners(name, jax.random.key(0), TRAIN, 6).tolist()) - {-1} == set(range(6))
 
 
-@pytest.mark.parametrize("name", _by_name._MODELS)
+@pytest.mark.parametrize(
+    "name", [*registry.spellings("topology").values(), "fully_connected", "torus:2,8", "grid:rows=2"]
+)
+def test_topologies_by_name_have_a_peer_for_each_client(name):
+    assert gossip.topology.peers(registry.topology(name, 16)) == 16
+
+
+@pytest.mark.parametrize("name", registry.spellings("model").values())
 def test_models_by_name_fit_the_data(name):
     text = name.startswith(("char", "transformer"))
     x = np.arange(14).reshape(2, 7) if text else np.zeros((2, 28, 28, 1), np.float32)
-    model = _by_name.model(name, {"x": x, "y": x if text else np.array([0, 13])})
+    model = _models.built(_models.blueprint(name, {"x": x, "y": x if text else np.array([0, 13])}, None))
     assert jax.eval_shape(lambda: model.apply(model.init(jax.random.key(0)), x)).shape[-1] == 14
 
 
@@ -210,6 +179,18 @@ def test_models_by_name_fit_the_data(name):
         (["fedavg", lambda work: None], {"uplink": optax.identity()}, "<lambda> does not take it, and others would"),
         (["fedavg"], {"validation": dict(TEST)}, "tuning on the test examples flatters"),
         (["fedavg"], {"partition": "dirichlet"}, "it needs alpha; write dirichlet:alpha="),
+        (["fedavg"], {"partition": "dirichlt"}, "do you mean dirichlet:alpha=0.5?"),
+        (["fedavg"], {"lr": 0.1}, "do you mean learning_rate?"),
+        (["fedavg"], {"servr": 0.1}, "do you mean seeds|choose among (?!.*server)"),
+        (["fedavg"], {"learning_rate": (0, 1)}, "it must be a number; decimals have a point"),
+        (["fedavg"], {"uplink": "top_k:0.1"}, "no word can stand for"),
+        (["fedavg"], {"test": 20}, "lies in \\(0, 1\\)"),
+        (["fedavg"], {"job": 1}, "give a number from 0 to 0"),
+        (["fedavg"], {"job": {"method": "fedprox"}}, "there is no method 'fedprox'"),
+        (["fedavg"], {"order": "less"}, "give min if less of accuracy is better"),
+        (["dpsgd"], {"cohort": ..., "topology": "torus:2,2"}, "must be the 6 clients; write torus:2,3"),
+        (["dpsgd"], {"cohort": ..., "topology": "is_connected"}, "do you mean complete?"),
+        (["fedrep"], {"test": 0.25, "epochs": 1, "model": "mlp:2"}, "never train; write fedrep:epochs=2"),
         (["fedavg"], {"target": 80}, "accuracy is a share; write 0.8"),
         (["fedavg"], {"metric": "acuracy"}, "do you mean accuracy?"),
         (["fedavg"], {"cohort": 7}, "the population has 6 clients"),
@@ -273,13 +254,60 @@ def test_a_comparison_is_read_from_a_copy_of_its_folder(result, tmp_path):
     assert (tmp_path / "t.tex").read_text().startswith("% needs")
 
 
-def test_the_command_takes_a_method_from_a_file_and_ends_with_the_figure(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(experiment.script, "as_script", lambda main: main())
-    (tmp_path / "mine.py").write_text(
-        "from jfed import algorithms\ndef ours(work, pull):\n    return algorithms.fedprox(work, mu=pull)\n"
+def test_a_declaration_gives_usual_values_and_says_whose_rate_an_argument_is():
+    @declare.method("Mine", usual={"server_rate": 0.5, "tau": declare.Derived(lambda epochs: 2 * epochs, "")})
+    def mine(work, tau, learning_rate=1.0):
+        return tau, learning_rate
+
+    (cell,) = cells_of([mine], epochs=3, learning_rate=0.1)
+    assert _by_name.call(mine, cell.by_name()) == (6, 0.1)
+    declare.method("Mine", usual=declare.of(mine).usual, at_server=("learning_rate",))(mine)
+    assert _by_name.call(mine, cell.by_name()) == (6, 0.5)
+
+
+def test_an_option_of_compare_goes_to_a_function_that_has_an_argument_of_its_name(tmp_path):
+    def mine(work, order, job, seed, epsilon, client_map):
+        raise ValueError(f"got {order} {job} {seed} {epsilon}")
+
+    with pytest.raises(ValueError, match="got 2 a 7 0.5"):
+        compared([mine], tmp_path, order=2, job="a", seed=7, epsilon=0.5)
+
+
+def test_a_schedule_as_the_learning_rate_warns_and_one_as_decay_counts_rounds(tmp_path):
+    with (
+        pytest.warns(UserWarning, match="starts anew in every round"),
+        pytest.raises(ValueError, match="no such metric"),
+    ):
+        compared(["fedavg"], tmp_path, learning_rate=optax.linear_schedule(0.1, 0, 4), metric="none")
+    loss = compared(["fedavg"], tmp_path, decay=lambda round: round < 2)["fedavg"]["loss"][0]
+    assert loss[0] == loss[1]
+
+
+def test_the_caption_says_whose_facts_differ():
+    methods = {"a": "fedavg", "b": "fedprox:mu=0.5", "c": {"method": "fedavg", "rounds": 9}}
+    caption = caption_of(cells_of(methods, {"partition": ["iid", "classes:2"]}, test=0.25), last=3)
+    assert "4 (a, b) or 9 (c) rounds with 6 clients, 3 a round." in caption and "mu 0.5 (b)" in caption
+    assert "drawn anew for each seed (iid) or drawn anew for each seed (classes:2)." in caption
+    assert "the global model without adaptation, on the 25 % of each client's" in caption and "last 3 eval" in caption
+
+
+def test_epsilon_adds_a_private_method_that_spends_it(tmp_path):
+    result = compared(["fedavg"], tmp_path, epsilon=2.0, cohort=None, rounds=2)
+    assert 1.99 < privacy_spent(result) <= 2 and "epsilon" not in result["fedavg"]
+    assert "ε = 2 and δ = 0.14 (only dp_fedavg)" in result.caption
+
+
+def privacy_spent(result):
+    """By the formula of the Gaussian mechanism (Balle and Wang 2018), for the noise that the run has recorded."""
+    noise = _private._noise(2.0, 2, None, 6)
+    assert result["dp_fedavg"]["epsilon"][0, -1] == pytest.approx(
+        privacy.epsilon(noise=noise, rounds=2, delta=6**-1.1, accountant="rdp")
     )
-    options = f"--data heart --model logistic_regression --rounds 2 --seeds 1 --pull 0.5 --out {tmp_path / 'out'}"
-    assert __main__.main(["compare", "--methods", f"{tmp_path / 'mine.py'}:ours", *options.split()]) == 0
-    assert capsys.readouterr().out.splitlines()[-1] == str(tmp_path / "out/accuracy.pdf")
-    assert json.loads((tmp_path / "out/ours/config.json").read_text())["config"]["pull"] == 0.5
-    assert all(path.stat().st_size for path in (tmp_path / "out").rglob("*") if path.is_file())
+    sigma = noise / np.sqrt(2)
+
+    def delta(epsilon):
+        return stats.norm.cdf(0.5 / sigma - epsilon * sigma) - np.exp(epsilon) * stats.norm.cdf(
+            -0.5 / sigma - epsilon * sigma
+        )
+
+    return optimize.brentq(lambda epsilon: delta(epsilon) - 6**-1.1, 0, 10)

@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
+from compared import TRAIN, cells_of, compared
 
 from jfed import algorithms, availability, data, report, run
 from jfed.experiment import _grids
 from jfed.report.comparison import ending
-from tests.experiment.test_compare import TRAIN, cells_of, compared
 
 RATES = [1e-4, 0.1]
 GRID = {"grid": {"learning_rate": RATES}, "metric": "loss"}
@@ -56,8 +56,8 @@ def test_seeds_of_fixed_clients_share_a_sweep_and_whole_numbers_do_not(tmp_path)
 def test_a_later_level_moves_a_list_between_tune_and_grid():
     methods = {"a": "fedavg", "b": {"method": "fedavg", "tune": {"learning_rate": [0.5]}}}
     a, b = cells_of(methods, grid={"learning_rate": RATES, "epochs": [1]})
-    assert (a.values["tune"], list(a.values["grid"])) == ({}, ["learning_rate", "epochs"])
-    assert (b.values["tune"], b.values["grid"]) == ({"learning_rate": [0.5]}, {"epochs": [1]})
+    assert (a.tune, list(a.grid)) == ({}, ["learning_rate", "epochs"])
+    assert (b.tune, b.grid) == ({"learning_rate": [0.5]}, {"epochs": [1]})
 
 
 @pytest.mark.parametrize(

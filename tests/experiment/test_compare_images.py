@@ -5,9 +5,10 @@ import json
 import jax
 import numpy as np
 import pytest
+from compared import cells_of
 
 from jfed import __main__, data, models
-from jfed.experiment import _by_name, _cell, _command, _images, comparing
+from jfed.experiment import _data, _models, _repeat
 
 KEY = jax.random.key(0)
 Y = np.repeat(np.arange(4), [30, 10, 2, 1]).astype(np.int32)
@@ -16,30 +17,33 @@ DOMAINS = data.by_owner(EXAMPLES, np.where(np.arange(43) == 41, 2, np.arange(43)
 
 
 def cell_of(images, **values):
-    train, test, _ = _images.parts(images, None)
-    common = {"model": "mlp:4", "train": train, "test": test, "rounds": 1} | values
-    return comparing._cells(["fedavg"], {"": {}}, common, of_images=True)[0].values
+    values = {"model": "mlp:4", "num_clients": ..., "cohort": ...} | values
+    return cells_of(["fedavg"], train=images, test=None, **values)[0]
+
+
+def parts(images, test=None):
+    return _data.read(images, test, {})
 
 
 def test_a_fifth_of_each_class_is_held_out_and_always_the_same(capsys):
-    train, test, caption = _images.parts(data.Images(EXAMPLES, None, [], []), None)
+    train, test, *_, caption = parts(data.Images(EXAMPLES, None, [], []), None)
     assert np.bincount(test["y"]).tolist() == [6, 2, 1] and np.bincount(train["y"]).tolist() == [24, 8, 1, 1]
     assert sorted([*train["x"][:, 0, 0, 0], *test["x"][:, 0, 0, 0]]) == list(range(43))
-    np.testing.assert_array_equal(_images.parts(data.Images(EXAMPLES, None, [], []), None).test["x"], test["x"])
+    np.testing.assert_array_equal(parts(data.Images(EXAMPLES, None, [], []), None).test["x"], test["x"])
     assert "20 % of each class (9 of 43 images)" in caption and caption in capsys.readouterr().err
 
 
 def test_domains_are_the_clients_unless_a_partition_replaces_them():
     images = data.Images(DOMAINS, None, [], [])
-    train, test = _cell.clients_of(cell_of(images), 0)
+    train, test = cell_of(images).clients.of_seed(0)
     assert train.size.tolist() == [17, 16, 1] and test.size.tolist() == [5, 4, 0]
-    train, test = _cell.clients_of(cell_of(images, partition="dirichlet_equal:0.3", num_clients=2), 0)
+    train, test = cell_of(images, partition="dirichlet_equal:0.3", num_clients=2).clients.of_seed(0)
     assert train.size.tolist() == [17, 17] and len(test["y"]) == 9
 
 
 @pytest.mark.parametrize("name", ["mlp:4", "fedavg_cnn", "lenet5"])
 def test_a_named_model_reads_bytes_and_has_a_logit_for_each_test_label(name):
-    model = cell_of(data.Images(EXAMPLES, EXAMPLES | {"y": Y + 1}, [], []), model=name)["model"]
+    model = cell_of(data.Images(EXAMPLES, EXAMPLES | {"y": Y + 1}, [], []), model=name).model
     assert jax.eval_shape(lambda: model.apply(model.init(KEY), EXAMPLES["x"])).shape == (43, 5)
     if name == "mlp:4":
         plain, params = models.mlp(768, 4, 5), model.init(KEY)
@@ -47,7 +51,7 @@ def test_a_named_model_reads_bytes_and_has_a_logit_for_each_test_label(name):
 
 
 def test_a_resnet_takes_arguments_after_its_name():
-    model = _by_name.model("resnet10:norm=batch,stem=imagenet", EXAMPLES, EXAMPLES | {"y": Y + 1})
+    model = _models.built(_models.blueprint("resnet10:norm=batch,stem=imagenet", EXAMPLES, EXAMPLES | {"y": Y + 1}))
     params = jax.eval_shape(model.init, KEY)
     assert params["stem"]["conv"]["kernel"].shape == (7, 7, 3, 64) and "mean" in params["stem"]["norm"]
     assert params["head"]["bias"].shape == (5,)
@@ -57,7 +61,7 @@ def test_the_name_of_a_data_set_is_no_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("mnist", "images"):
         (tmp_path / name).mkdir()
-    paths = [name for name in ("mnist", "mnist/", "images", "mnst", "a/b.py:load", "a/b") if _by_name.is_path(name)]
+    paths = [name for name in ("mnist", "mnist/", "images", "mnst", "a/b.py:load", "a/b") if _data._is_path(name)]
     assert paths == ["mnist/", "images", "a/b"]
 
 
@@ -68,8 +72,8 @@ def test_a_set_of_bytes_is_treated_like_a_folder_and_draws_only_some_writers(nam
         return data.Images(DOMAINS, DOMAINS, [], [])
 
     monkeypatch.setattr(data, "femnist", femnist)
-    images, test = _by_name.data_set(name, download=False)
-    assert images.train is DOMAINS and test is None
+    found = _data.read(name, None, {})
+    assert found.train is DOMAINS and found.kind == "images"
 
 
 def test_the_command_has_the_arguments_that_the_errors_of_the_reader_name(tmp_path):
@@ -77,23 +81,27 @@ def test_the_command_has_the_arguments_that_the_errors_of_the_reader_name(tmp_pa
     for folder in ("fit/cat/x", "fit/dog/y", "check/cat/x"):
         (tmp_path / folder).mkdir(parents=True)
         image.new("RGB", (4, 4)).save(tmp_path / folder / "a.png")
-    options = {"layout": ["part/class"], "train": ["fit"], "channels": ["1"], "mu": ["0.1"]}
-    images, others = _command._read(str(tmp_path), options | {"test": ["check"]})
-    assert images.classes == ["cat", "dog"] and images.test["x"].shape == (1, 4, 4, 1) and others == {"mu": ["0.1"]}
+    options = {"data": str(tmp_path), "layout": ["part/class"], "train": ["fit"], "channels": ["1"]}
+
+    def read(test):
+        arguments = _repeat.arguments(options | {"test": [test]})
+        return _data.read(arguments["train"], arguments["test"], arguments)
+
+    assert read("check").test["x"].shape == (1, 4, 4, 1) and read("check").train["y"].tolist() == [0, 1]
     with pytest.warns(UserWarning, match="left out"):
-        assert _command._read(str(tmp_path), options | {"test": ["0.2"]})[1]["test"] == ["0.2"]
+        assert read("0.2").test == 0.2
 
 
 def test_test_images_that_were_read_apart_are_refused():
     images = data.Images(EXAMPLES, None, [], [])
     with pytest.raises(ValueError, match="both train/ and test/"):
-        _images.parts(images, images)
+        parts(images, images)
 
 
 @pytest.mark.parametrize("standardise", [False, True])
 def test_the_user_is_told_if_a_model_object_gets_bytes(standardise, capsys):
     cell = cell_of(data.Images(EXAMPLES, EXAMPLES, [], []), model=models.mlp(768, 4, 4), standardise=standardise)
-    _images.note_bytes([cell, cell])
+    _models.note_bytes([(cell.model, cell.clients.train)] * 2)
     assert capsys.readouterr().err.count("as bytes") == (not standardise)
 
 

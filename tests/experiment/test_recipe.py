@@ -2,6 +2,7 @@
 
 import functools
 
+import compared
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -9,7 +10,8 @@ import optax
 import pytest
 
 from jfed import algorithms, clients, data, local, models, run
-from jfed.experiment import _by_name, _cell, _recipe, comparing
+from jfed.experiment import _by_name, _design, _models, _recipe, registry
+from jfed.experiment._described import described
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)
@@ -22,7 +24,7 @@ RECIPE = {"learning_rate": 0.1, "momentum": 0.5, "weight_decay": 0.3, "decay": 0
 
 def cells_of(methods, settings=None, **values):
     common = {"model": "logistic_regression", "train": EXAMPLES, "test": EXAMPLES, "rounds": 2, "num_clients": 3}
-    return comparing._cells(methods, comparing._settings(settings), common | values)
+    return compared.cells_of(methods, settings, **common | {"every": ..., "cohort": ...} | values)
 
 
 def quadratic(params, batch, key):
@@ -36,11 +38,11 @@ def trained(method, **recipe):
     population = data.population({"x": np.repeat(CENTRES, SIZES, 0), "y": np.zeros(5, np.int32)}, SIZES)
     given = {"train": population, "num_clients": 2, "loss": quadratic, "batch_size": 1, "mu": 0.4}
     (cell,) = cells_of([method], **given | {"mu": 0.4 if method == "fedprox" else None}, **recipe)
-    made = _cell.made(cell.values | {"client_map": clients.lanes(1)})
+    made = cell.with_values({"client_map": clients.lanes(1)}).made()
     state = made.algorithm.init({"w": jnp.ones(2), "count": Running(jnp.zeros(()))})
     for t in range(3):
         state, _ = made.algorithm.round(state, made.sampler(population, KEY, t), KEY)
-    return made.params(state)
+    return made.algorithm.params(state)
 
 
 def local_steps(x, i, t, term, *, learning_rate, momentum, weight_decay, decay, clip):
@@ -111,15 +113,15 @@ def ours(work, decay, **options):
 
 
 def taken_by_work(cells):
-    return [_by_name.takes(cell.values["work"]) & {*_recipe.OF_WORK} for cell in cells]
+    return [_by_name.takes(cell.work) & {*_recipe.OF_WORK} for cell in cells]
 
 
 def test_a_value_that_a_function_names_goes_to_no_recipe():
-    assert [cell.values["work"] for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_cell._sgd] * 2
+    assert [cell.work for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_design._sgd] * 2
     assert taken_by_work(cells_of([ours, "fedavg"], tune={"decay": [0.5, 0.9]}, clip=1.0)) == [{"clip"}] * 2
     cells = cells_of([ours, "fedavg:decay=0.9"], decay=0.5)
     assert taken_by_work(cells) == [set(), {"decay"}]
-    assert "decays by a factor of 0.9 a round (only fedavg:decay=0.9)." in comparing._caption(cells, 1, 1)
+    assert "decays by a factor of 0.9 a round (only fedavg:decay=0.9)." in compared.caption_of(cells)
 
 
 @pytest.mark.parametrize("work", [local.sgd, functools.partial(local.sgd, optimizer=optax.sgd(0.1))])
@@ -132,33 +134,33 @@ def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work
 
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():
     (cell,) = cells_of(["fedavg"], momentum=0.9, clip=None)
-    assert _cell.described(cell.values["work"]) == "_sgd eda6819f"
-    assert "clip" not in _cell.read_by(cell.values) and "Local training" not in comparing._caption([cell], 1, 1)
+    assert described(cell.work) == "_sgd eda6819f"
+    assert "clip" not in cell.reads and "clip" not in compared.caption_of([cell])
 
 
 def test_work_without_augmentation_keeps_the_checksum_of_released_folders():
     loss = models.cross_entropy(models.two_nn(16, 3))
-    assert _cell.described(local.sgd(loss, optax.sgd(0.1), batch_size=2)) == "ClientWork f89b110e"
-    assert _cell.described(local.sgd) == "sgd c253c123"
+    assert described(local.sgd(loss, optax.sgd(0.1), batch_size=2)) == "ClientWork f89b110e"
+    assert described(local.sgd) == "sgd c253c123"
 
 
 def test_an_augmentation_is_a_name_a_function_of_a_file_or_a_function(tmp_path):
     (tmp_path / "mine.py").write_text("def scaled(key, x, by=2):\n    return by * x\n")
-    assert _by_name.augment(f"{tmp_path}/mine.py:scaled:3")(KEY, 2) == 6
+    assert registry.augment(f"{tmp_path}/mine.py:scaled:3")(KEY, 2) == 6
     images = jnp.asarray(X.reshape(15, 4, 4))
-    np.testing.assert_array_equal(_by_name.augment("shift:2")(KEY, images), data.augment.shift(2)(KEY, images))
+    np.testing.assert_array_equal(registry.augment("shift:2")(KEY, images), data.augment.shift(2)(KEY, images))
     params = trained("fedavg", augment=lambda key, x: jnp.ones_like(x))
     assert params["w"].tolist() == [1, 1]
 
 
 @pytest.mark.parametrize("shape", [(50, 3, 2, 3), (50, 3, 2), (50, 4)])
 def test_moments_are_those_of_each_channel_of_the_clients_rows(shape, monkeypatch):
-    monkeypatch.setattr(_recipe, "_CHUNK", 60)
+    monkeypatch.setattr(_models, "_CHUNK", 60)
     x = RNG.integers(0, 256, shape, np.uint8) if len(shape) > 2 else 1e4 + X[:50]
     population = data.population({"x": x}, [20, 30])._replace(size=np.array([20, 10]))
     pixels = (x[:30] / 255 if len(shape) > 2 else x[:30].astype(float)).reshape(-1, 1 if len(shape) == 3 else shape[-1])
-    np.testing.assert_allclose(_recipe.moments(population), (pixels.mean(0), pixels.std(0)), rtol=1e-6)
-    assert _recipe.moments({"x": np.full(shape, 0.1, np.float32)})[1].max() == 1
+    np.testing.assert_allclose(_models.moments(population), (pixels.mean(0), pixels.std(0)), rtol=1e-6)
+    assert _models.moments({"x": np.full(shape, 0.1, np.float32)})[1].max() == 1
 
 
 @pytest.mark.parametrize("name", ["standardise", "standardize"])
@@ -166,8 +168,8 @@ def test_the_model_standardises_by_the_training_examples_alone(name):
     (cell,) = cells_of(["fedavg"], test=EXAMPLES | {"x": X + 9}, **{name: True})
     plain = models.logistic_regression(4, 3)
     expected = plain.apply(plain.init(KEY), (X - X.mean(0)) / X.std(0))
-    np.testing.assert_allclose(cell.values["model"].apply(plain.init(KEY), X), expected, atol=1e-5)
-    assert "Inputs are standardised by channel." in comparing._caption([cell], 1, 1)
+    np.testing.assert_allclose(cell.model.apply(plain.init(KEY), X), expected, atol=1e-5)
+    assert "Inputs are standardised by channel." in compared.caption_of([cell])
 
 
 @pytest.mark.parametrize(

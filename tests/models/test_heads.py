@@ -8,7 +8,7 @@ import tiny
 from flax import linen, nnx
 
 from jfed import models, tree
-from jfed.experiment import _cell
+from jfed.experiment._described import described
 
 KEY = jax.random.key(0)
 IMAGES = np.random.default_rng(0).uniform(size=(3, 16, 16, 1)).astype(np.float32)
@@ -112,7 +112,7 @@ def test_compare_takes_the_released_models_for_the_same_as_before():
         "chain": models.chain(models.mlp(3, 4), models.mlp(4, 2)),
         "linen": models.from_linen(linen.Sequential([linen.Conv(2, (1, 1)), linen.BatchNorm(False)]), IMAGES),
     }
-    assert {name: _cell.described(model.apply) for name, model in released.items()} == {
+    assert {name: described(model.apply) for name, model in released.items()} == {
         "two_nn": "apply_fn 8ca9a524",
         "lenet_gn": "apply_fn 5fa9e739",
         "char_gru": "apply_fn 25bb8930",

@@ -1,0 +1,157 @@
+"""A resumed comparison notices any change in what is computed, keeps what has finished, and takes more rounds."""
+
+import json
+import shutil
+import types
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from compared import MODEL, TEST, TRAIN, compared
+
+from jfed import _jaxpr, algorithms, data, experiment, report
+from jfed.experiment import _changes, _training
+
+RATE = 1.0
+SETTINGS = types.SimpleNamespace(late=100, threshold=0.5)
+
+
+def scale(updates):
+    return updates
+
+
+def ours(work, **options):
+    server = optax.sgd(lambda step: jnp.where(step < SETTINGS.late, RATE, 0.0))
+    return algorithms.federated(work, server=optax.chain(optax.stateless(lambda u, _: scale(u)), server), **options)
+
+
+def above(state):
+    return {"above": SETTINGS.threshold}
+
+
+def clients_of(seed):
+    return data.by_owner(TRAIN, np.random.default_rng(seed * SETTINGS.late).permutation(240) % 6)
+
+
+def ours_in(folder, methods=(ours,), **values):
+    return compared(methods, folder, **{"train": clients_of, "summarise": above, "seeds": 2, "resume": True} | values)
+
+
+@pytest.fixture(scope="module")
+def first(tmp_path_factory):
+    return ours_in(tmp_path_factory.mktemp("ours"), keep_models=True)
+
+
+@pytest.fixture
+def folder(first, tmp_path):
+    return shutil.copytree(first.folder, tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("RATE", 0.5), ("scale", lambda updates: jax.tree.map(jnp.tanh, updates))],
+)
+def test_a_constant_or_a_helper_that_has_changed_is_refused(name, value, folder, monkeypatch):
+    monkeypatch.setitem(globals(), name, value)
+    with pytest.raises(ValueError, match=r"ours has changed \(its rounds .*; remove .*ours to train it anew"):
+        ours_in(folder)
+
+
+def test_other_clients_in_a_later_seed_are_refused(folder, monkeypatch):
+    monkeypatch.setattr(SETTINGS, "late", 200)
+    with pytest.raises(ValueError, match=r"ours has changed \(the clients of seed 1\)"):
+        ours_in(folder)
+
+
+def test_a_change_that_only_summarise_reads_warns(folder, monkeypatch):
+    monkeypatch.setattr(SETTINGS, "threshold", 0.6)
+    with pytest.warns(UserWarning, match="SETTINGS.threshold was 0.5, is 0.6"):
+        ours_in(folder)
+
+
+def test_with_other_versions_another_program_warns(folder, monkeypatch):
+    monkeypatch.setattr(_changes, "_versions", lambda: "jax 1.0")
+    monkeypatch.setitem(globals(), "RATE", 0.5)
+    with pytest.warns(UserWarning, match="this is jax 1.0.*has changed"):
+        ours_in(folder)
+
+
+def test_another_text_of_the_same_computation_resumes(first, folder, monkeypatch):
+    monkeypatch.setattr(_training, "record", None)
+    again = ours_in(folder, {"ours": lambda work, **options: ours(work, **options)})
+    assert again.table() == first.table()
+
+
+def test_the_checksum_of_a_program_sees_constants_and_loops_and_no_names():
+    def digest(weights, steps=3):
+        def body(x, _):
+            return x @ weights, None
+
+        return _jaxpr.digest(jax.make_jaxpr(lambda x: jax.lax.scan(body, x, length=steps)[0])(jnp.ones(2)))
+
+    eye = np.eye(2, dtype=np.float32)
+    assert digest(eye) == digest(eye.copy()) and len({digest(eye), digest(eye[::-1]), digest(eye, 4)}) == 3
+
+
+def test_a_finished_method_stays_and_labels_with_one_folder_name_keep_their_own(first, folder):
+    both = ours_in(folder, {"ours+": "fedavg"}, seeds=1)
+    assert [(cell.method, cell.folder.name, len(cell.seeds)) for cell in both.cells] == [
+        ("ours", "ours", 2),
+        ("ours+", "ours-", 1),
+    ]
+    np.testing.assert_array_equal(both.final("ours"), first.final("ours"))
+    assert "over 2 (ours) or 1 (ours+) seeds" in both.caption
+    shutil.rmtree(folder / "ours")
+    assert [cell.folder.name for cell in ours_in(folder, {"ours+": "fedavg"}, seeds=1).cells] == ["ours-"]
+
+
+def test_more_rounds_continue_the_last_state_to_the_bits_of_one_run(first, folder, tmp_path):
+    longer, whole = ours_in(folder, rounds=6, every=...), ours_in(tmp_path / "whole", rounds=6, seeds=1)
+    np.testing.assert_array_equal(longer["ours"]["loss"][0], whole["ours"]["loss"][0])
+    assert report.rows(folder / "ours/seed_1")[:2] == report.rows(first.folder / "ours/seed_1")  # with their times
+    assert json.loads((folder / "ours/seed_1/config.json").read_text())["config"]["rounds"] == 6
+    model, params = experiment.load_model(folder, "ours", seed=1, model=MODEL)
+    assert np.mean(model.apply(params, TEST["x"]).argmax(1) == TEST["y"]) == pytest.approx(longer.final("ours")[1])
+    with pytest.raises(ValueError, match="rounds was 6, is 4"):
+        ours_in(folder)
+
+
+def test_more_rounds_are_refused_if_the_method_depends_on_their_number(tmp_path):
+    def planned(work, rounds, client_map):
+        return algorithms.federated(
+            work, server=optax.sgd(optax.linear_schedule(1.0, 0, rounds)), client_map=client_map
+        )
+
+    compared([planned], tmp_path, rounds=2, keep_models=False)
+    assert not (tmp_path / "planned/checkpoints").exists()
+    with pytest.raises(ValueError, match="rounds was 2, is 4"):
+        compared([planned], tmp_path, resume=True)
+    with pytest.raises(ValueError, match="resume the comparison with keep_models=True"):
+        experiment.load_model(tmp_path, "planned", model=MODEL)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", [{"keep_models": False}, {"grid": {"learning_rate": [0.1, 0.5]}}, {"rounds": 3}])
+def test_more_rounds_give_the_table_of_one_call_without_a_state_and_between_evaluations(how, tmp_path):
+    compared(["fedavg"], tmp_path / "parts", **how)
+    how |= {"rounds": 6, "seeds": 2}
+    parts, whole = (compared(["fedavg"], tmp_path / name, resume=True, **how) for name in ("parts", "whole"))
+    np.testing.assert_array_equal(parts["fedavg"]["loss"], whole["fedavg"]["loss"])
+    assert parts.table() == whole.table()
+
+
+@pytest.mark.slow
+def test_the_model_of_each_client_is_kept_and_loads_by_the_name_of_its_model(tmp_path):
+    own = data.population(TRAIN, [40] * 6), data.population(TEST, [10] * 6)
+    result = compared(
+        ["fedper"], tmp_path, model="mlp:3", train=own[0], test=own[1], standardise=True, keep_models=True
+    )
+    hits = []
+    for i in range(6):
+        model, params = experiment.load_model(tmp_path, "fedper", client=i)
+        hits.append(model.apply(params, data.client(own[1], i)["x"]).argmax(1) == data.client(own[1], i)["y"])
+    assert np.mean(hits) == pytest.approx(result.final("fedper")[0])
+    with pytest.raises(ValueError, match="no global model, so give client=0"):
+        experiment.load_model(tmp_path, "fedper")
