@@ -1,5 +1,6 @@
 """The run folder tells the truth, whatever interrupts the run; what is shown is plain and legible."""
 
+import contextlib
 import dataclasses
 import enum
 import hashlib
@@ -8,6 +9,7 @@ import json
 import math
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -513,6 +515,52 @@ def test_a_folder_is_one_run_of_mlflow_with_its_config_rows_and_summary(tmp_path
     assert sent == [("rate", "0.1"), *(("loss_0_", 1 / t, t) for t in (1, 2, 3)), ("summary/accuracy", 0.5, 0)]
     client.create_run.assert_called_once()
     client.set_terminated.assert_called_with("first")
+
+
+class MlflowError(Exception):
+    def __init__(self, code):
+        self.error_code = code
+
+
+@pytest.mark.parametrize("fate", ["lost", "deleted", "experiment deleted", "unreachable"])
+def test_a_run_that_mlflow_no_longer_has_is_sent_again(tmp_path, monkeypatch, fate):
+    entities = types.SimpleNamespace(Param=lambda *pair: pair, Metric=lambda name, x, time, step: step)
+    mlflow = mock.Mock(entities=entities, **{"exceptions.MlflowException": MlflowError})
+    client = mlflow.MlflowClient.return_value
+    client.create_run.side_effect = [mock.Mock(**{"info.run_id": name}) for name in ("first", "second")]
+    monkeypatch.setitem(sys.modules, "mlflow", mlflow)
+    report.log(report.open_run(tmp_path, {}, track="mlflow"), {"round": 1, "loss": 2.0})
+    client.get_run.return_value.info.lifecycle_stage = "deleted"
+    errors = {"lost": MlflowError("RESOURCE_DOES_NOT_EXIST"), "unreachable": MlflowError("INTERNAL_ERROR")}
+    client.get_run.side_effect = errors.get(fate)
+    if fate == "experiment deleted":
+        client.get_experiment_by_name.side_effect = {"jfed": mock.Mock(lifecycle_stage="deleted")}.get
+    with pytest.raises(MlflowError) if fate == "unreachable" else contextlib.nullcontext():
+        report.log(report.open_run(tmp_path, {}, track="mlflow", resume=True), {"round": 2, "loss": 1.0})
+    sent = [call.kwargs.get("metrics") for call in client.log_batch.call_args_list if call.args == ("second",)]
+    assert sent == ([] if fate == "unreachable" else [None, [1], [2]])
+    assert client.create_experiment.call_args_list == [mock.call("jfed-2")] * (fate == "experiment deleted")
+    client.set_terminated.assert_not_called()
+
+
+@pytest.mark.parametrize(("fate", "rounds"), [("deleted", [1, 2]), ("lost", [1, 2]), ("offline", [2])])
+def test_a_run_that_wandb_no_longer_has_is_sent_again(tmp_path, monkeypatch, fate, rounds):
+    second = mock.Mock(id="second", resumed=False, offline=fate == "offline")
+    wandb = mock.Mock(Error=OSError)
+    wandb.init.side_effect = [mock.Mock(id="first"), *[OSError("deleted")] * (fate == "deleted"), second]
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    for t in (1, 2):
+        report.log(report.open_run(tmp_path, {}, track="wandb", resume=True), {"round": t})
+    assert [call.args[0]["round"] for call in second.log.call_args_list] == rounds
+
+
+def test_tensorboards_files_are_written_again_if_they_were_removed(tmp_path):
+    report.log(report.open_run(tmp_path, {"rate": 0.1}, track="tensorboard"), {"round": 1, "early": 2.0})
+    run = report.open_run(tmp_path, {"rate": 0.1}, track="tensorboard", resume=True)
+    shutil.rmtree(tmp_path / "tensorboard")
+    report.finish(run, {}, show=False)
+    written = b"".join(path.read_bytes() for path in (tmp_path / "tensorboard").iterdir())
+    assert b'"rate": 0.1' in written and b"early" in written
 
 
 def test_tensorboard_has_config_rows_and_summary_when_the_run_has_finished(tmp_path):

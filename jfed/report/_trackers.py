@@ -1,9 +1,11 @@
 """Sends the config, rows and summary of a run folder to TensorBoard, Weights & Biases or MLflow.
 
-A folder is one run of the tracker. Its id is kept in `trackers.json`, so that a resumed run continues it.
+A folder is one run of the tracker. Its id is kept in `trackers.json`, so that a resumed run continues it. If
+the tracker has lost that run, a new one gets all rows.
 """
 
 import importlib
+import itertools
 import json
 import os
 import re
@@ -26,6 +28,7 @@ class Tracker(NamedTuple):
     log: Callable[[Row], None]
     summarise: Callable[[Row], None]
     close: Callable[[], None]
+    resumed: bool = False  # whether it has the rows so far
 
 
 def package(name: str) -> Any:
@@ -46,7 +49,7 @@ def of_folder(name: str, folder: Path, config: Row, rows: Callable[[], list[dict
         path = folder / "trackers.json"
         ids = _files.read_json(path) if path.exists() else {}
         tracker = _OPEN[folder] = _STARTS[name](folder, config, ids.get(name))
-        if tracker.id != ids.get(name):
+        if not tracker.resumed:
             for row in rows():
                 tracker.log(row)
             _files.write(path, json.dumps(ids | {name: tracker.id}))
@@ -77,8 +80,10 @@ def board(folder: Path, config: Row | None = None, **options: str) -> Tracker:
 
 
 def _tensorboard(folder: Path, config: Row, known: str | None) -> Tracker:
+    resumed = known is not None and any((folder / "tensorboard").glob("*tfevents*"))
     # Files are named by the second, so without a suffix one that is opened again at once would replace the last.
-    return board(folder / "tensorboard", None if known else config, filename_suffix=f".{time.time_ns()}")
+    tracker = board(folder / "tensorboard", None if resumed else config, filename_suffix=f".{time.time_ns()}")
+    return tracker._replace(resumed=resumed)
 
 
 def _wandb(folder: Path, config: Row, known: str | None) -> Tracker:
@@ -94,9 +99,14 @@ def _wandb(folder: Path, config: Row, known: str | None) -> Tracker:
             reinit="create_new",  # several folders may be open at once
         )
     except wandb.Error as error:
+        if known:  # the id of a deleted run is refused, with no error of its own
+            return _wandb(folder, config, None)
         raise ValueError(f"track='wandb': {error} (WANDB_MODE=offline needs no account).") from error
+    resumed = bool(known and (run.resumed or run.offline))  # offline, the parts of a run are joined when they are sent
     run.define_metric("*", step_metric="round")  # wandb's own step cannot go back to a checkpoint
-    return Tracker(run.id, lambda row: run.log(dict(row)), lambda row: run.summary.update(dict(row)), run.finish)
+    return Tracker(
+        run.id, lambda row: run.log(dict(row)), lambda row: run.summary.update(dict(row)), run.finish, resumed
+    )
 
 
 def _mlflow(folder: Path, config: Row, known: str | None) -> Tracker:
@@ -107,27 +117,53 @@ def _mlflow(folder: Path, config: Row, known: str | None) -> Tracker:
         return re.sub(r"[^\w. -]", "_", name)
 
     def start() -> str:
-        title = os.environ.get("MLFLOW_EXPERIMENT_NAME", "jfed")
-        found = client.get_experiment_by_name(title)
-        run = client.create_run(
-            found.experiment_id if found else client.create_experiment(title), run_name=_name(folder)
-        )
+        run = client.create_run(_experiment(mlflow, client), run_name=_name(folder))
         client.log_batch(run.info.run_id, params=[entities.Param(allowed(k), str(v)) for k, v in config.items()])
         return str(run.info.run_id)
 
-    run_id = known or start()
+    run_id = known if known and _is_kept(mlflow, client, known) else start()
 
     def add(row: Row, step: int, prefix: str = "") -> None:
         now = int(1000 * time.time())
         metrics = [entities.Metric(prefix + allowed(k), float(v), now, step) for k, v in _numbers(row).items()]
         client.log_batch(run_id, metrics=metrics)
 
+    def terminate() -> None:
+        if _is_kept(mlflow, client, run_id):  # in a notebook, an interrupted run is closed only when it resumes
+            client.set_terminated(run_id)
+
     return Tracker(
         run_id,
         lambda row: add(row, row["round"]),
         lambda row: add(row, 0, "summary/"),
-        lambda: client.set_terminated(run_id),
+        terminate,
+        run_id == known,
     )
+
+
+def _is_kept(mlflow: Any, client: Any, run_id: str) -> bool:
+    """Whether MLflow has a run, and neither it nor its experiment is deleted."""
+    try:
+        info = client.get_run(run_id).info
+    except mlflow.exceptions.MlflowException as error:
+        if error.error_code != "RESOURCE_DOES_NOT_EXIST":
+            raise
+        return False
+    return bool(info.lifecycle_stage != "deleted")
+
+
+def _experiment(mlflow: Any, client: Any) -> str:
+    """The id of the experiment. A deleted one keeps its name, so "jfed" is followed by "jfed-2"."""
+    title = os.environ.get("MLFLOW_EXPERIMENT_NAME", "jfed")
+    names = itertools.chain([title], (f"{title}-{number}" for number in itertools.count(2)))
+    tried = ((name, client.get_experiment_by_name(name)) for name in names)
+    name, found = next((name, found) for name, found in tried if not found or found.lifecycle_stage != "deleted")
+    try:
+        return str(found.experiment_id if found else client.create_experiment(name))
+    except mlflow.exceptions.MlflowException as error:
+        if error.error_code != "RESOURCE_ALREADY_EXISTS":
+            raise
+        return str(client.get_experiment_by_name(name).experiment_id)  # another job has just made it
 
 
 def _name(folder: Path) -> str:
