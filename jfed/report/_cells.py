@@ -60,6 +60,38 @@ class _Seed(NamedTuple):
     summary: _Row
 
 
+def key_of(cell: Cell | Plan) -> tuple[str, str]:
+    """Method and setting."""
+    return cell.method, cell.setting
+
+
+def is_cost(name: str) -> bool:
+    """Whether a column of the metrics adds up over a run."""
+    return name in ("round", "seconds", "simulated_seconds", "paid", "epsilon") or name.startswith(("bytes_", "joules"))
+
+
+def column_of(cell: Cell, name: str) -> np.ndarray:
+    """The curves of a name, or a `ValueError` that lists the names."""
+    if name not in cell.curves:
+        raise ValueError(f"comparison: {cell.method} has no {name!r}; choose among {', '.join(cell.curves)}.")
+    return cell.curves[name]
+
+
+def after_divergence(cell: Cell) -> np.ndarray:
+    """Whether a seed has diverged by each evaluation, [K, P]."""
+    if cell.diverged_at is None:
+        return diverged_from(cell.curves)
+    return cell.curves["round"] >= cell.diverged_at[:, None]
+
+
+def until_divergence(cell: Cell, name: str) -> np.ndarray:
+    """The curves of a metric with NaN from where a seed has diverged, or those of a cost as they are."""
+    curves = column_of(cell, name)
+    if is_cost(name):
+        return curves
+    return np.where(after_divergence(cell)[:, -curves.shape[1] :], np.nan, curves)
+
+
 def read_plans(folder: Path, index: Mapping[str, Any]) -> tuple[Plan, ...]:
     """The cells in the `index`, which is the content of the folder's `cells.json`."""
     return tuple(

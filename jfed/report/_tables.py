@@ -1,6 +1,7 @@
 """Writes the table of a comparison as text, Markdown, LaTeX or CSV."""
 
 import csv
+import decimal
 import io
 import math
 import os
@@ -12,34 +13,38 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jfed._terminal import escape_controls, table
+from jfed.report._latex import latex
 
 _STYLES = {".txt": "text", ".md": "markdown", ".tex": "latex", ".csv": "csv"}
-_LATEX = {c: f"\\{c}" for c in "&%$#_{}"} | {
-    "\\": r"\textbackslash{}",
-    "~": r"\textasciitilde{}",
-    "^": r"\textasciicircum{}",
-    "<": r"\textless{}",
-    ">": r"\textgreater{}",
-    "|": r"\textbar{}",
-    "[": "{[}",  # after a line break it would open an argument, as would a star
-    "*": "{*}",
-    "±": r"$\pm$",
-}
+_DIGITS = 4  # of a mean, at most, that make its column wider
+_DECIMALS, _LARGEST = 6, 1e9  # a column that needs more is written with exponents
 
 
 class Column(NamedTuple):
     """A quantity of all cells."""
 
     title: str
-    values: list[Any]  # for each cell a text, or with an `order` also a number for each seed
+    values: list[Any]  # for each cell a text, a number of the user's, or an array with a number for each seed
     order: Callable | None = None  # `max` or `min`, which finds the best
-    missing: str = ""  # says why a seed has no number
+    missing: str = ""  # says why a seed has no number; empty if the column is not over seeds
     diverged: list[np.ndarray] | None = None  # for each cell, whether each seed has
+    note: str = ""  # a sentence for the caption
+    decimals: int | None = None  # by default as many as its numbers need
 
 
-class _Entry(NamedTuple):
+class Entry(NamedTuple):
+    """A field of a table."""
+
     text: str
     best: bool = False
+    number: float = math.nan  # its mean, if it shows one
+
+
+class _Layout(NamedTuple):
+    head: list[str]
+    body: list[list[Entry]]
+    labels: int  # columns that name a row
+    caption: str
 
 
 def style_of(path: str | os.PathLike | None, style: str | None) -> str:
@@ -57,12 +62,7 @@ def with_deviation(values: Any) -> str:
     >>> with_deviation([83.1, 83.5, 84.6]), with_deviation([1100, 1350, 1270]), with_deviation([0.51234])
     ('83.73 ± 0.78', '1240 ± 130', '0.512')
     """
-    mean, deviation = np.mean(values), np.std(values, ddof=1) if np.ptp(values) else 0.0
-    rounded, digits = (float(f"{deviation:.2g}"), 2) if deviation else (abs(float(f"{mean:.3g}")), 3)
-    places = digits - 1 - math.floor(math.log10(rounded or 1))
-    places = places if deviation else max(places, 0)
-    shown = (mean, deviation) if np.size(values) > 1 else (mean,)
-    return " ± ".join(f"{round(x, places):.{max(places, 0)}f}" for x in shown)
+    return _shown(values, _decimals(values))
 
 
 def in_seeds(what: str, holds: np.ndarray) -> str:
@@ -76,92 +76,173 @@ def in_seeds(what: str, holds: np.ndarray) -> str:
     return what if holds.all() else f"{what} in {holds.sum()} of {len(holds)}"
 
 
+def told_apart(names: Sequence[str]) -> list[str]:
+    """The names, with a number on each that has occurred before.
+
+    >>> told_apart(["a", "a", "a (2)"])
+    ['a', 'a (2)', 'a (2) (2)']
+    """
+    found: list[str] = []
+    for name in names:
+        numbered = (f"{name} ({number})" for number in range(2, len(names) + 2))
+        found.append(next(one for one in (name, *numbered) if one not in found))
+    return found
+
+
 def written(style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Column], caption: str) -> str:
     """The table of `cells`, pairs of method and setting."""
     if style == "csv":
         return _csv(cells, columns)
     methods, settings = (list(dict.fromkeys(names)) for names in zip(*cells, strict=True))
-    entries = [_entries(cells, column) for column in columns]
+    fields = [entries(cells, column) for column in columns]
+    sentences = [caption, *dict.fromkeys(column.note for column in columns)]
+    sentences.append(_marks(columns, "*" if style == "text" else "Bold", settings != [""]))
     if len(columns) == 1 and settings != [""]:
-        head, caption = ["method", *settings], f"{columns[0].title[0].upper()}{columns[0].title[1:]}. {caption}"
-        of_cell = dict(zip(cells, entries[0], strict=True))
-        body = [[_Entry(m), *(of_cell.get((m, s), _Entry("")) for s in settings)] for m in methods]
+        of_cell = dict(zip(cells, fields[0], strict=True))
+        head, labels = ["method", *settings], 1
+        body = [[Entry(m), *(of_cell.get((m, s), Entry("")) for s in settings)] for m in methods]
+        sentences.insert(0, re.sub(r"^[a-z]+\b", lambda word: word[0].capitalize(), f"{columns[0].title}."))
     else:
-        head = ["setting", "method", *(column.title for column in columns)]
-        body = [[_Entry(s), _Entry(m), *rest] for (m, s), *rest in zip(cells, *entries, strict=True)]
+        head, labels = ["setting", "method", *(column.title for column in columns)], 2
+        body = [[Entry(s), Entry(m), *rest] for (m, s), *rest in zip(cells, *fields, strict=True)]
         if settings == [""]:
-            head, body = head[1:], [row[1:] for row in body]
-    return {"text": _text, "markdown": _markdown, "latex": _latex}[style](head, body, caption)
+            head, body, labels = head[1:], [row[1:] for row in body], 1
+    body = [[entry._replace(text=_one_line(entry.text)) for entry in row] for row in body]
+    caption = _one_line(" ".join(filter(None, sentences)))
+    layout = _Layout(told_apart([_one_line(title) for title in head]), body, labels, caption)
+    return {"text": _text, "markdown": _markdown, "latex": _latex}[style](layout)
 
 
-def _entries(cells: Sequence[tuple[str, str]], column: Column) -> list[_Entry]:
-    if column.order is None:
-        return [_Entry(text) for text in column.values]
+def entries(cells: Sequence[tuple[str, str]], column: Column) -> list[Entry]:
+    """The fields of a column, all with the same decimals; those that show the best mean of a setting are marked."""
     diverged = column.diverged or [np.zeros(1, bool)] * len(cells)
-    texts, means = [], []
-    for values, lost in zip(column.values, diverged, strict=True):
+    decimals = _decimals_of(column)
+    found, rivals = [], {}  # the mean that each cell shows, which is NaN if it cannot be the best
+    for cell, values, lost in zip(cells, column.values, diverged, strict=True):
         if isinstance(values, str):
-            texts.append(values)
+            found.append(Entry(values))
         elif np.isfinite(values).all():
-            texts.append(with_deviation(values))
+            found.append(Entry(_shown(values, decimals), number=float(np.mean(values))))
+            rivals[cell] = math.nan if lost.any() else float(_shown(np.mean(values), decimals))
         else:
-            texts.append(in_seeds("diverged", lost) or in_seeds(column.missing, ~np.isfinite(values)))
-        means.append(None if isinstance(values, str) else math.nan if lost.any() else values.mean())
-    found = []
-    for (_, setting), text, mean in zip(cells, texts, means, strict=True):
-        rivals = [x for (_, s), x in zip(cells, means, strict=True) if s == setting and x is not None]
-        best = column.order(filter(np.isfinite, rivals), default=math.nan)
-        found.append(_Entry(text, bool(mean == best) and any(x != best for x in rivals)))
+            found.append(Entry(in_seeds("diverged", lost) or in_seeds(column.missing, ~np.isfinite(values))))
+            rivals[cell] = math.nan
+    if column.order is None:
+        return found
+    for i, cell in enumerate(cells):
+        means = [mean for (_, setting), mean in rivals.items() if setting == cell[1]]
+        best = column.order(filter(math.isfinite, means), default=math.nan)
+        found[i] = found[i]._replace(best=len(means) > 1 and rivals.get(cell) == best)
     return found
 
 
-def _text(head: list[str], body: list[list[_Entry]], caption: str) -> str:
-    rows: list[Any] = [{name: e.text + " *" * e.best for name, e in zip(head, row, strict=True)} for row in body]
-    marked = " * marks the best." * any(entry.best for row in body for entry in row)
-    return f"{table('Comparison', rows)}\n{escape_controls(caption)}{marked}"
+def _deviation(values: Any) -> float:
+    with np.errstate(over="ignore"):
+        return float(np.std(values, ddof=1)) if np.ptp(values) else 0.0
 
 
-def _markdown(head: list[str], body: list[list[_Entry]], caption: str) -> str:
+def _decimals(values: Any) -> int:
+    """Those that show two digits of the deviation, or without one three of the mean; negative for tens and more."""
+    if 0 < (deviation := _deviation(values)) < math.inf:
+        return _decimals_for(deviation, 2)
+    return max(_decimals_for(np.mean(values), 3), 0)
+
+
+def _decimals_for(number: float, digits: int) -> int:
+    return digits - 1 - math.floor(math.log10(abs(float(f"{number:.{digits}g}")) or 1))
+
+
+def _decimals_of(column: Column) -> int | None:
+    """The most that a number of the column needs; None if it takes exponents."""
+    if column.decimals is not None:
+        return column.decimals
+    numbers = [values for values in column.values if not isinstance(values, str) and np.isfinite(values).all()]
+    if column.missing:
+        telling = [values for values in numbers if np.any(values)] or numbers
+        needed = [min(_decimals(x), max(_decimals_for(np.mean(x), _DIGITS), 0)) for x in telling]
+    else:  # the user's numbers keep their digits
+        needed = [max(-int(decimal.Decimal(f"{float(x):g}").as_tuple().exponent), 0) for x in numbers]
+    decimals = max(needed, default=0)
+    return None if decimals > _DECIMALS or any(abs(np.mean(x)) >= _LARGEST for x in numbers) else decimals
+
+
+def _shown(values: Any, decimals: int | None) -> str:
+    numbers = [float(np.mean(values))] + [_deviation(values)] * (np.size(values) > 1)
+    if decimals is None:
+        return " ± ".join(f"{x:z.2e}" for x in numbers)
+    return " ± ".join(f"{round(x, decimals):z.{max(decimals, 0)}f}" for x in numbers)
+
+
+def _marks(columns: Sequence[Column], mark: str, has_settings: bool) -> str:
+    """The sentence that says what bold or a star means."""
+    titles = {
+        word: [column.title.partition(",")[0] for column in columns if column.order is order]
+        for word, order in (("highest", max), ("lowest", min))
+    }
+    words = [word for word in titles if titles[word]]
+    if not words:
+        return ""
+    means = [f"the {word} mean" + f" ({'; '.join(titles[word])})" * (len(words) > 1) for word in words]
+    where = "each column and setting" if has_settings else "each column"
+    return f"{mark} marks {' or '.join(means)} in {where}, and all that tie with it as shown."
+
+
+def _one_line(text: str) -> str:
+    return escape_controls(re.sub(r"\r?\n", " ", text))
+
+
+def _text(layout: _Layout) -> str:
+    rows: list[Any] = [
+        {title: entry.text + " *" * entry.best for title, entry in zip(layout.head, row, strict=True)}
+        for row in layout.body
+    ]
+    return f"{table('Comparison', rows)}\n{layout.caption}"
+
+
+def _markdown(layout: _Layout) -> str:
     def plain(text: str) -> str:
-        return re.sub(r"([\\`*_\[\]<>|&$~])", r"\\\1", escape_controls(text))
+        return re.sub(r"([\\`*_\[\]<>|&$~])", r"\\\1", text)
 
-    rows = [list(map(plain, head)), ["---"] * len(head)]
-    rows += [[f"**{plain(e.text)}**" if e.best else plain(e.text) for e in row] for row in body]
-    return "".join(f"| {' | '.join(row)} |\n" for row in rows) + f"\n{plain(caption)}"
+    rows = [list(map(plain, layout.head)), ["---"] * len(layout.head)]
+    rows += [[f"**{plain(e.text)}**" if e.best else plain(e.text) for e in row] for row in layout.body]
+    caption = re.sub(r"^(\d+(?=[.)] )|(?=[#+-]))", r"\1\\", plain(layout.caption).lstrip())  # no heading or list
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows) + f"\n{caption}"
 
 
-def _latex(head: list[str], body: list[list[_Entry]], caption: str) -> str:
-    def plain(text: str) -> str:
-        return "".join(_LATEX.get(letter, letter) for letter in escape_controls(text))
+def _latex(layout: _Layout) -> str:
+    def field(entry: Entry) -> str:
+        text = latex(entry.text if math.isnan(entry.number) else entry.text.replace("-", "−"))
+        return f"\\textbf{{{text}}}" if entry.best else text
 
-    def line(row: Sequence[_Entry]) -> str:
-        return " & ".join(f"\\textbf{{{plain(e.text)}}}" if e.best else plain(e.text) for e in row) + r" \\"
+    def line(row: Sequence[Entry]) -> str:
+        return " & ".join(map(field, row)) + r" \\"
 
-    names = head.index("method") + 1
+    head, body, labels, caption = layout
     kind = "table*" if len(head) > 3 else "table"  # over both columns of a page
     lines = [r"% needs \usepackage{booktabs}", f"\\begin{{{kind}}}", r"\centering"]
-    lines += [f"\\caption{{{plain(caption)}}}", r"\smallskip"]
-    lines += [f"\\begin{{tabular}}{{{'l' * names}{'c' * (len(head) - names)}}}", r"\toprule"]
-    lines += [line(list(map(_Entry, head))), r"\midrule", *map(line, body)]
+    lines += [f"\\caption{{{latex(caption)}}}", r"\smallskip"]
+    lines += [f"\\begin{{tabular}}{{{'l' * labels}{'c' * (len(head) - labels)}}}", r"\toprule"]
+    lines += [line(list(map(Entry, head))), r"\midrule", *map(line, body)]
     return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", f"\\end{{{kind}}}"])
 
 
 def _csv(cells: Sequence[tuple[str, str]], columns: Sequence[Column]) -> str:
     """Means and deviations as numbers in columns of their own, empty where a seed has none."""
 
-    def plain(text: str) -> str:
-        return re.sub(r"^(?=[=+@-])", "'", escape_controls(text))  # else a spreadsheet takes it for a formula
+    def plain(value: Any) -> str:
+        if not isinstance(value, str):
+            return str(value)
+        return re.sub(r"^(?=\s*[=+@-])", "'", escape_controls(value))  # else a spreadsheet takes it for a formula
 
     def numbers(values: np.ndarray | str) -> list[str]:
-        if isinstance(values, str):
+        if isinstance(values, str) or not np.isfinite(values).all():
             return ["", ""]
-        found = values.mean(), values.std(ddof=1) if len(values) > 1 else math.nan
-        return [f"{x:.6g}" if math.isfinite(x) else "" for x in found]
+        return [f"{values.mean():z.6g}", f"{_deviation(values):.6g}" if len(values) > 1 else ""]
 
-    rows = [["method", "setting"], *([plain(method), plain(setting)] for method, setting in cells)]
-    for title, values, order, *_ in columns:
-        rows[0] += [plain(title), plain(f"{title}, deviation")] if order else [plain(title)]
-        for row, value in zip(rows[1:], values, strict=True):
-            row += numbers(value) if order else [plain(value)]
-    csv.writer(text := io.StringIO(), lineterminator="\n").writerows(rows)
+    head, rows = ["method", "setting"], [[plain(method), plain(setting)] for method, setting in cells]
+    for column in columns:
+        head += [column.title, f"{column.title}, deviation"] if column.missing else [column.title]
+        for row, value in zip(rows, column.values, strict=True):
+            row += numbers(value) if column.missing else [plain(value)]
+    csv.writer(text := io.StringIO(), lineterminator="\n").writerows([told_apart(list(map(plain, head))), *rows])
     return text.getvalue().rstrip("\n")

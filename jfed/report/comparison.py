@@ -7,27 +7,37 @@ import dataclasses
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from jfed import _files, _validate, plot
-from jfed.report import _tables
-from jfed.report._cells import Cell, Grid, Plan, read_cell, read_grid, read_plans
+from jfed.report import _columns, _tables
+from jfed.report._cells import (
+    Cell,
+    Grid,
+    Plan,
+    after_divergence,
+    column_of,
+    is_cost,
+    key_of,
+    read_cell,
+    read_grid,
+    read_plans,
+    until_divergence,
+)
+from jfed.report._columns import having, keys_of, label_of
 from jfed.report._folder import Run
-from jfed.report._numbers import diverged_from, ending, order_of, reached, spread
+from jfed.report._numbers import ending, order_of, reached, spread
 
-_UNITS = {  # of a column of the metrics: its label, and the factor to that unit
-    "round": ("round", 1.0),
-    "accuracy": ("test accuracy, %", 100.0),
-    "loss": ("test loss", 1.0),
-    "bytes_up": ("sent by clients, MB", 1e-6),
-    "bytes_down": ("sent to clients, MB", 1e-6),
-    "seconds": ("wall time, s", 1.0),
-    "simulated_seconds": ("simulated time, s", 1.0),
-}
-_TO_TARGET = "_to_target"
 _ORDERS = {"min": min, "max": max}
+
+
+class Best(NamedTuple):
+    """The best evaluation of each seed."""
+
+    values: np.ndarray  # [K], of the metric
+    rounds: np.ndarray  # [K], the first at which it had that value
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -35,8 +45,8 @@ class Comparison:
     """The results of `run.compare`; printing it shows the table.
 
     `result["fedavg"]`, or `result["fedavg", setting]`, has the curves of a method: [K, P] for each column of the
-    metrics, and [K, 1] for results of a run's end. `final` and `to_target` give one number for each seed. A seed that
-    has `diverged` keeps its curves and costs, but has no result.
+    metrics, and [K, 1] for results of a run's end. `final`, `best` and `to_target` give one number for each seed. A
+    seed that has `diverged` keeps its curves and costs, but has no result.
 
     Attributes:
       run: the folder of the comparison.
@@ -73,8 +83,8 @@ class Comparison:
     def summary(self) -> dict[str, Any]:
         """The result of each cell, as mean and `_std` over seeds; NaN if one has diverged."""
         found: dict[str, Any] = {"seeds": max((len(cell.curves["round"]) for cell in self.cells), default=0)}
-        for cell in self._with(self.metric):
-            found |= spread(", ".join(filter(None, _key(cell))), self.final(*_key(cell)))
+        for cell in having(self, self.metric):
+            found |= spread(", ".join(filter(None, key_of(cell))), self.final(*key_of(cell)))
         return found
 
     @property
@@ -88,25 +98,31 @@ class Comparison:
         done = sum(len(cell.curves["round"]) for cell in self.cells)
         return done, sum(plan.seeds for plan in self.plans) or done
 
+    @property
+    def description(self) -> str:
+        """The caption, and of an unfinished comparison how many of its runs are done."""
+        done, runs = self.progress
+        return self.caption if self.finished else f"{self.caption} Not finished: {done} of {runs} runs are done."
+
     def order(self, metric: str | None = None) -> Callable:
         """`min` if less of a metric or cost is better, `max` if more is: as declared, or else as its name says."""
         metric = metric or self.metric
         if metric in self.orders:
             return _ORDERS[self.orders[metric]]
-        return min if _is_cost(metric) else order_of("comparison", metric)
+        return min if is_cost(metric) else order_of("comparison", metric)
 
     def has(self, method: str, setting: str = "") -> bool:
         """Whether a method ran in a setting."""
-        return any(_key(cell) == (method, setting) for cell in self.cells)
+        return any(key_of(cell) == (method, setting) for cell in self.cells)
 
     def cell(self, method: str, setting: str = "") -> Cell:
         """A method in a setting, with its `tuned` values, those `at_grid_edge`, and its `folder`."""
         for cell in self.cells:
-            if _key(cell) == (method, setting):
+            if key_of(cell) == (method, setting):
                 return cell
-        if (method, setting) in self._keys():
+        if (method, setting) in keys_of(self):
             raise ValueError(f"comparison[{method!r}, {setting!r}]: no seed of it has finished; read it again later.")
-        methods, settings = (list(dict.fromkeys(names)) for names in zip(*self._keys(), strict=True))
+        methods, settings = (list(dict.fromkeys(names)) for names in zip(*keys_of(self), strict=True))
         if method in methods and setting in settings:
             raise ValueError(f"comparison[{method!r}, {setting!r}]: it was left out of this setting; choose another.")
         raise ValueError(f"comparison[{method!r}, {setting!r}]: choose a method of {methods}, a setting of {settings}.")
@@ -120,16 +136,46 @@ class Comparison:
 
     def diverged(self, method: str, setting: str = "") -> np.ndarray:
         """Whether each seed has diverged, [K]: its loss or parameters are not finite, or all clients were dropped."""
-        return _after_divergence(self.cell(method, setting))[:, -1]
+        return after_divergence(self.cell(method, setting))[:, -1]
 
-    def final(self, method: str, setting: str = "", *, metric: str | None = None) -> np.ndarray:
-        """The metric at the end of each seed, [K]: the mean of the `last` evaluations, or of a cost its total.
+    def final(
+        self, method: str, setting: str = "", *, metric: str | None = None, last: float | None = None
+    ) -> np.ndarray:
+        """The result of each seed: the mean of the last evaluations of a metric, or the total of a cost.
 
-        The metric of a seed that has diverged is NaN.
+        Args:
+          method: its label.
+          setting: its label, if the comparison has several.
+          metric: a column of the metrics; by default the comparison's metric.
+          last: the number, or the share, of evaluations; by default that of the comparison.
+
+        Returns:
+          [K], with NaN for the metric of a seed that has diverged.
         """
-        metric = metric or self.metric
-        curves = _sound(self.cell(method, setting), metric)
-        return ending(curves, 1 if _is_cost(metric) else self.last)
+        cell, metric = self.cell(method, setting), metric or self.metric
+        last = 1 if is_cost(metric) else last or self.last
+        lengths = cell.curves["round"].argmax(1) + 1  # a run that has stopped at the target repeats its last point
+        curves = zip(until_divergence(cell, metric), lengths, strict=True)
+        return np.array([ending(curve[:length], last) for curve, length in curves])
+
+    def best(self, method: str, setting: str = "", *, metric: str | None = None) -> Best:
+        """The best evaluation of each seed. It is chosen on the test examples, so it flatters a noisy method.
+
+        Args:
+          method: its label.
+          setting: its label, if the comparison has several.
+          metric: a column of the metrics; by default the comparison's metric.
+
+        Returns:
+          `values` and `rounds`, both [K], with NaN for a seed that has diverged.
+        """
+        cell, metric = self.cell(method, setting), metric or self.metric
+        curves = column_of(cell, metric)
+        counts = np.isfinite(curves) & ~self.diverged(method, setting)[:, None]
+        rising = curves if self.order(metric) is max else -curves
+        chosen = np.arange(len(curves)), np.where(counts, rising, -np.inf).argmax(1)
+        rounds = cell.curves["round"][:, -curves.shape[1] :]
+        return Best(*(np.where(counts[chosen], x[chosen], np.nan) for x in (curves, rounds)))
 
     def to_target(self, method: str, setting: str = "", *, cost: str = "round") -> np.ndarray:
         """The rounds, or a `cost` such as `"bytes_up"`, until each seed reaches the target, [K]; NaN if it does not.
@@ -139,7 +185,7 @@ class Comparison:
         cell = self.cell(method, setting)
         if cell.target is None:
             raise ValueError("to_target: the comparison has no target; give one, as in compare(..., target=0.8).")
-        curves = zip(_column(cell, cost), _sound(cell, self.metric), strict=True)
+        curves = zip(column_of(cell, cost), until_divergence(cell, self.metric), strict=True)
         return np.array([reached(at, values, cell.target, order=self.order()) for at, values in curves], float)
 
     def figure(
@@ -159,14 +205,19 @@ class Comparison:
         A curve ends where one of its seeds diverges, and the legend says so.
         """
         metric = metric or self.metric
-        drawn = [cell for cell in self._with(metric) if _key(cell) in map(_key, self._with(x))]
+        with_x = {key_of(cell) for cell in having(self, x)}
+        drawn = [cell for cell in having(self, metric) if key_of(cell) in with_x]
         panels = {}
-        for setting in dict.fromkeys(setting for _, setting in self._keys()) if settings is None else settings:
+        for setting in dict.fromkeys(setting for _, setting in keys_of(self)) if settings is None else settings:
             if cells := self._chosen(drawn, setting, methods):
                 panels[setting] = self._panel(cells, metric, x)
         if not panels and not self.finished:
             panels[""] = plot.Panel({"waiting": ([np.nan], [[np.nan]])})
-        labels: dict[str, Any] = {"xlabel": _unit(x)[0], "ylabel": _unit(metric)[0], "description": self._caption()}
+        labels: dict[str, Any] = {
+            "xlabel": label_of(self, x)[0],
+            "ylabel": label_of(self, metric)[0],
+            "description": self.description,
+        }
         plot.plot_bands(path, panels, **labels | look)
         return _files.located(path)
 
@@ -178,106 +229,58 @@ class Comparison:
         columns: Sequence[str] | None = None,
         beside: Mapping[str, Mapping[Any, Any]] | None = None,
     ) -> str:
-        """Returns a table of mean ± deviation, with the best of each setting marked, and writes it to `path` if given.
+        """Returns a table of mean ± deviation over seeds, with the best of each column and setting marked.
 
-        `style` is `"text"`, `"markdown"`, `"latex"` (booktabs) or `"csv"`; by default the ending of `path` tells.
-        `columns` are metrics, costs such as `"round_to_target"` and `"bytes_up_to_target"`, and `"tuned"`; by default
-        the metric, and the others where they apply. With one column, settings stand side by side. `beside` adds
-        columns of your own, such as `{"paper": {"FedAvg": 81.2}}`, by method or by `(method, setting)`.
+        | column | holds |
+        |---|---|
+        | a metric or cost, such as `"loss"` or `"bytes_up"` | its `final` value |
+        | `"round_to_target"`, `"bytes_up_to_target"`, ... | the cost until the target is reached |
+        | `"best"`, `"best_round"` | the metric at each seed's best evaluation, and the round of that |
+        | `"last"`, `"last_5"`, ... | the metric at the last evaluation, or its mean over the last 5 |
+        | `"tuned"` | the values that tuning chose |
+
+        Args:
+          path: a file to write the table to.
+          style: `"text"`, `"markdown"`, `"latex"` (booktabs) or `"csv"`; by default the ending of `path` tells.
+          columns: by default the metric, rounds and bytes to the target, and the tuned values, where they apply. With
+            one column, settings stand side by side.
+          beside: columns of your own, such as `{"paper": {"FedAvg": 81.2}}`, by method or by `(method, setting)`.
+
+        Returns:
+          The table with its caption; CSV has none.
         """
         style = _tables.style_of(path, style)
-        if columns is None:
-            columns = [self.metric]
-            if all(cell.target is not None for cell in self.plans or self.cells):
-                costs = [x for x in ("round", "bytes_up") if any(x in cell.curves for cell in self.cells)]
-                columns += [cost + _TO_TARGET for cost in costs]
-            columns += ["tuned"] * any(cell.tuned for cell in self.cells)
-        found = [self._values(name) for name in _validate.listed(columns)]
-        found += [self._own(title, own) for title, own in (beside or {}).items()]
+        names = _columns.usual(self) if columns is None else _validate.listed(columns)
+        found = [_columns.named(self, name) for name in names]
+        found += [_columns.own(self, title, values) for title, values in (beside or {}).items()]
         if style == "csv":
-            found += self._notes()
-        text = _tables.written(style, self._keys(), found, self._caption())
+            found += _columns.notes(self)
+        text = _tables.written(style, keys_of(self), found, self.description)
         if path is not None:
             file = _files.located(path).absolute()
             file.parent.mkdir(parents=True, exist_ok=True)
             _files.write(file, text + "\n")
         return text
 
-    def _keys(self) -> list[tuple[str, str]]:
-        """Method and setting of each row of a table, also of those that are waiting."""
-        return [_key(cell) for cell in (self.cells if self.finished else self.plans)]
-
-    def _with(self, name: str) -> list[Cell]:
-        """The cells that have a column. One that no cell of a finished comparison has is a mistake."""
-        cells = [cell for cell in self.cells if name in cell.curves]
-        if not cells and self.finished:
-            _column(self.cells[0], name)
-        return cells
-
-    def _caption(self) -> str:
-        done, runs = self.progress
-        return self.caption if self.finished else f"{self.caption} Not finished: {done} of {runs} runs are done."
-
     def _chosen(self, cells: list[Cell], setting: str, methods: Sequence[str] | None) -> list[Cell]:
         """Those of the `cells` in a setting that have one of the `methods`, in their order."""
-        keys = self._keys()
+        keys = keys_of(self)
         known = list(dict.fromkeys(method for method, _ in keys))
         asked = methods or known
         here = [method for method in asked if (method, setting) in keys]
         for mistaken in [method for method in asked if method not in known or not here]:
             self.cell(mistaken, setting)  # which raises an error with the choices
-        return [cell for method in here for cell in cells if _key(cell) == (method, setting)]
+        return [cell for method in here for cell in cells if key_of(cell) == (method, setting)]
 
     def _panel(self, cells: list[Cell], metric: str, x: str) -> plot.Panel:
-        per_x, per_y = _unit(x)[1], _unit(metric)[1]
-        curves = {c.method: (per_x * _column(c, x).mean(0), per_y * _sound(c, metric)) for c in cells}
-        notes = {c.method: _tables.in_seeds("diverged", self.diverged(*_key(c))) for c in cells}
+        per_x, per_y = label_of(self, x)[1], label_of(self, metric)[1]
+        curves = {c.method: (per_x * column_of(c, x).mean(0), per_y * until_divergence(c, metric)) for c in cells}
+        notes = {c.method: _tables.in_seeds("diverged", self.diverged(*key_of(c))) for c in cells}
         target = cells[0].target
         if metric != self.metric or target is None:
             return plot.Panel(curves, notes=notes)
-        at = {c.method: per_x * self.to_target(*_key(c), cost=x).mean() for c in cells if c.target == target}
+        at = {c.method: per_x * self.to_target(*key_of(c), cost=x).mean() for c in cells if c.target == target}
         return plot.Panel(curves, per_y * target, at, notes)
-
-    def _values(self, name: str) -> _tables.Column:
-        if name == "tuned":
-            return _tables.Column("tuned", [_tuned(self.cell(*key)) if self.has(*key) else "" for key in self._keys()])
-        if not name.endswith(_TO_TARGET):
-            label, factor = _unit(name)
-            values = {_key(cell): factor * self.final(*_key(cell), metric=name) for cell in self._with(name)}
-            return self._numbers(label, values, self.order(name), "not finite")
-        cost = name.removesuffix(_TO_TARGET)
-        cells = [cell for cell in self._with(cost) if self.metric in cell.curves]
-        cells = [cell for cell in cells if cell.target is not None] or cells  # `to_target` says how to give one
-        values = {_key(cell): _unit(cost)[1] * self.to_target(*_key(cell), cost=cost) for cell in cells}
-        label, factor = _unit(self.metric)
-        targets = {f"{factor * (cell.target or 0):g}{' %' * label.endswith('%')}" for cell in cells}
-        what = {"round": "rounds", "bytes_up": "MB sent"}.get(cost, _unit(cost)[0] + ",")
-        return self._numbers(f"{what} to {min(targets) if len(targets) == 1 else 'target'}", values, min, "not reached")
-
-    def _numbers(self, title: str, values: Mapping[Any, np.ndarray], order: Callable, missing: str) -> _tables.Column:
-        """A column of `values` by method and setting, in which other cells are empty or waiting."""
-        keys = self._keys()
-        entries = [values.get(key, "" if self.has(*key) else "waiting") for key in keys]
-        diverged = [self.diverged(*key) if self.has(*key) else np.zeros(0, bool) for key in keys]
-        return _tables.Column(title, entries, order, missing, diverged)
-
-    def _own(self, title: str, own: Mapping[Any, Any]) -> _tables.Column:
-        keys = self._keys()
-        if own and not any((method, setting) in own or method in own for method, setting in keys):
-            raise ValueError(f"table(beside[{title!r}]): no key names a row; use {keys[0]} or its method.")
-        values = [own.get((method, setting), own.get(method)) for method, setting in keys]
-        return _tables.Column(title, ["" if value is None else str(value) for value in values])
-
-    def _notes(self) -> list[_tables.Column]:
-        """What other styles say in place of numbers and in the caption, as columns for CSV."""
-        seeds = [self.diverged(*key) if self.has(*key) else np.zeros(0, bool) for key in self._keys()]
-        found = []
-        if any(diverged.any() for diverged in seeds):
-            found.append(_tables.Column("note", [_tables.in_seeds("diverged", diverged) for diverged in seeds]))
-        if not self.finished:
-            done = [f"{len(own)} of {plan.seeds}" for own, plan in zip(seeds, self.plans, strict=True)]
-            found.append(_tables.Column("seeds done", done))
-        return found
 
 
 def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comparison:
@@ -309,43 +312,3 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
             "is done with partial=True."
         )
     return result
-
-
-def _key(cell: Cell | Plan) -> tuple[str, str]:
-    return cell.method, cell.setting
-
-
-def _column(cell: Cell, name: str) -> np.ndarray:
-    if name not in cell.curves:
-        raise ValueError(f"comparison: {cell.method} has no {name!r}; choose among {', '.join(cell.curves)}.")
-    return cell.curves[name]
-
-
-def _after_divergence(cell: Cell) -> np.ndarray:
-    """Whether a seed has diverged by each evaluation, [K, P]."""
-    if cell.diverged_at is None:
-        return diverged_from(cell.curves)
-    return cell.curves["round"] >= cell.diverged_at[:, None]
-
-
-def _sound(cell: Cell, name: str) -> np.ndarray:
-    """The curves of a metric with NaN from where a seed has diverged, or those of a cost as they are."""
-    curves = _column(cell, name)
-    if _is_cost(name):
-        return curves
-    return np.where(_after_divergence(cell)[:, -curves.shape[1] :], np.nan, curves)
-
-
-def _is_cost(name: str) -> bool:
-    """Whether a column of the metrics adds up over a run."""
-    return name in ("round", "seconds", "simulated_seconds", "paid", "epsilon") or name.startswith(("bytes_", "joules"))
-
-
-def _unit(name: str) -> tuple[str, float]:
-    words = name.replace("_", " ")
-    return _UNITS.get(name, (f"{words}, %", 100.0) if name.endswith("accuracy") else (words, 1.0))
-
-
-def _tuned(cell: Cell) -> str:
-    edge = dict.fromkeys(cell.at_grid_edge, " (edge of grid)")
-    return ", ".join(f"{name.replace('_', ' ')} {value}{edge.get(name, '')}" for name, value in cell.tuned.items())

@@ -1,0 +1,143 @@
+"""The columns of a comparison's table by name, which its page shows too. Their numbers come from `Comparison`."""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from jfed.report._cells import Cell, column_of, key_of
+from jfed.report._tables import Column, in_seeds
+
+if TYPE_CHECKING:
+    from jfed.report.comparison import Comparison
+
+_Key = tuple[str, str]  # method and setting
+
+_LABELS = {  # of a column of the metrics, with the factor to its unit
+    "round": ("round", 1.0),
+    "loss": ("test loss", 1.0),
+    "bytes_up": ("sent by clients, MB", 1e-6),
+    "bytes_down": ("sent to clients, MB", 1e-6),
+    "seconds": ("wall time with compilation, s", 1.0),
+    "simulated_seconds": ("simulated time, s", 1.0),
+}
+_TO_TARGET = "_to_target"
+_ON_TEST = "The best round of each seed is chosen on the test examples."
+
+
+def keys_of(result: "Comparison") -> list[_Key]:
+    """Method and setting of each row, also of those that are waiting."""
+    return [key_of(cell) for cell in (result.cells if result.finished else result.plans)]
+
+
+def having(result: "Comparison", name: str) -> list[Cell]:
+    """The cells that have a column of the metrics. One that no cell of a finished comparison has is a mistake."""
+    cells = [cell for cell in result.cells if name in cell.curves]
+    if not cells and result.finished:
+        column_of(result.cells[0], name)  # which raises an error with the choices
+    return cells
+
+
+def label_of(result: "Comparison", name: str) -> tuple[str, float]:
+    """The label of a column of the metrics with its unit, and the factor to that unit."""
+    words = name.replace("_", " ")
+    if not name.endswith("accuracy"):
+        return _LABELS.get(name, (words, 1.0))
+    in_per_cent = any(np.any(cell.curves.get(name, 0) > 1.001) for cell in result.cells)  # more than rounding
+    return f"{'test ' * (name == 'accuracy')}{words}, %", 1.0 if in_per_cent else 100.0
+
+
+def usual(result: "Comparison") -> list[str]:
+    """The names of the columns that a table has by default."""
+    names = [result.metric]
+    if all(cell.target is not None for cell in result.plans or result.cells):
+        costs = [cost for cost in ("round", "bytes_up") if any(cost in cell.curves for cell in result.cells)]
+        names += [cost + _TO_TARGET for cost in costs]
+    return names + ["tuned"] * any(cell.tuned for cell in result.cells)
+
+
+def named(result: "Comparison", name: str) -> Column:
+    """The column of a name that `Comparison.table` takes."""
+    if name == "tuned":
+        return Column("tuned", [_tuned(result.cell(*key)) if result.has(*key) else "" for key in keys_of(result)])
+    if name.endswith(_TO_TARGET):
+        return _to_target(result, name.removesuffix(_TO_TARGET))
+    is_metric = any(name in cell.curves for cell in result.cells)  # a user's own "best" stays theirs
+    if not is_metric and name in ("best", "best_round"):
+        return _best(result, name)
+    if not is_metric and re.fullmatch("last(_[1-9][0-9]*)?", name):
+        count = int(name.partition("_")[2] or 1)
+        column = _final(result, result.metric, count)
+        return column._replace(title=f"{'last' if count == 1 else f'mean of last {count},'} {column.title}")
+    return _final(result, name, result.last)
+
+
+def own(result: "Comparison", title: str, values: Mapping[Any, Any]) -> Column:
+    """A user's column, from its values by method or by method and setting."""
+    keys = keys_of(result)
+    if values and not any((method, setting) in values or method in values for method, setting in keys):
+        raise ValueError(f"table(beside[{title!r}]): no key names a row; use {keys[0]} or its method.")
+    found = [values.get((method, setting), values.get(method)) for method, setting in keys]
+    return Column(str(title), [_number_or_text(value) for value in found])
+
+
+def notes(result: "Comparison") -> list[Column]:
+    """What other styles say in place of numbers and in the caption, as columns for CSV."""
+    diverged, found = _diverged(result), []
+    if any(seeds.any() for seeds in diverged):
+        found.append(Column("note", [in_seeds("diverged", seeds) for seeds in diverged]))
+    if not result.finished:
+        done = [f"{len(seeds)} of {plan.seeds}" for seeds, plan in zip(diverged, result.plans, strict=True)]
+        found.append(Column("seeds done", done))
+    return found
+
+
+def _final(result: "Comparison", name: str, last: float) -> Column:
+    label, factor = label_of(result, name)
+    values = {key: factor * result.final(*key, metric=name, last=last) for key in map(key_of, having(result, name))}
+    return _over_seeds(result, label, values, result.order(name))
+
+
+def _best(result: "Comparison", name: str) -> Column:
+    found = {key: result.best(*key) for key in map(key_of, having(result, result.metric))}
+    if name == "best_round":
+        column = _over_seeds(result, "best round", {key: best.rounds for key, best in found.items()}, None)
+        return column._replace(note=_ON_TEST, decimals=int(any(len(best.rounds) > 1 for best in found.values())))
+    label, factor = label_of(result, result.metric)
+    values = {key: factor * best.values for key, best in found.items()}
+    return _over_seeds(result, f"best {label}", values, result.order())._replace(note=_ON_TEST)
+
+
+def _to_target(result: "Comparison", cost: str) -> Column:
+    cells = [cell for cell in having(result, cost) if result.metric in cell.curves]
+    cells = [cell for cell in cells if cell.target is not None] or cells  # `to_target` says how to give one
+    cost_label, per_cost = label_of(result, cost)
+    values = {key: per_cost * result.to_target(*key, cost=cost) for key in map(key_of, cells)}
+    label, factor = label_of(result, result.metric)
+    targets = {f"{factor * (cell.target or 0):g}{' %' * label.endswith('%')}" for cell in cells}
+    what = {"round": "rounds", "bytes_up": "MB sent"}.get(cost, f"{cost_label},")
+    title = f"{what} to {min(targets) if len(targets) == 1 else 'target'}"
+    return _over_seeds(result, title, values, min)._replace(missing="not reached")
+
+
+def _over_seeds(result: "Comparison", title: str, values: Mapping[_Key, np.ndarray], order: Callable | None) -> Column:
+    """A column in which the cells without `values` are empty or waiting."""
+    entries = [values.get(key, "" if result.has(*key) else "waiting") for key in keys_of(result)]
+    return Column(title, entries, order, "not finite", _diverged(result))
+
+
+def _diverged(result: "Comparison") -> list[np.ndarray]:
+    return [result.diverged(*key) if result.has(*key) else np.zeros(0, bool) for key in keys_of(result)]
+
+
+def _number_or_text(value: Any) -> Any:
+    if value is None:
+        return ""
+    is_number = getattr(value, "shape", None) == () or isinstance(value, int | float)
+    return value if is_number and np.asarray(value).dtype.kind in "iuf" and np.isfinite(value) else str(value)
+
+
+def _tuned(cell: Cell) -> str:
+    edge = dict.fromkeys(cell.at_grid_edge, " (edge of grid)")
+    return ", ".join(f"{name.replace('_', ' ')} {value}{edge.get(name, '')}" for name, value in cell.tuned.items())
