@@ -4,11 +4,13 @@ import csv
 import io
 import json
 import math
+import re
 
 import numpy as np
 import pytest
 
 from jfed import plot, report
+from jfed.report._latex import latex
 from jfed.report._numbers import at_edge, best_index, diverged, known_order, order_of
 
 NAN = math.nan
@@ -195,3 +197,135 @@ def test_a_declared_order_decides_the_best_and_the_target(tmp_path):
     cells = {"a": [seed([0, 0], odd=[3.0, 1.0])], "b": [seed([0, 0], odd=[4.0, 3.0])]}
     result = write(tmp_path, cells, metric="odd", orders={"odd": "min"}, each={"target": 2.0})
     assert body(result)["a"][:2] == ["**1.00**", "**1.50**"] and body(result)["b"][:2] == ["3.00", "not reached"]
+
+
+def page_of(result):
+    """The text of the page, its cards as `{label: (number, note)}`, and the data of its charts."""
+    page = report.write_page([result.folder]).read_text(encoding="utf-8")
+    cards = re.findall('<div class="card .*?"><div>(.*?)</div><b>(.*?)</b><div class=note>(.*?)</div>', page)
+    cards = [[re.sub("<.*?>", "", part) for part in card] for card in cards]
+    data = json.loads(re.search('id="data">(.*?)</script>', page, re.S)[1])
+    return page, {label: (number, note) for label, number, note in cards}, data
+
+
+@pytest.mark.parametrize(("last", "count"), [(1, 1), (3, 3), (0.25, 2)])
+@pytest.mark.parametrize("order", ["max", "min"])
+def test_table_summary_figure_and_page_agree(tmp_path, axes_of, last, count, order):
+    values = np.random.default_rng(0).random((3, 2, 8)) + np.array([0, 2, 4])[:, None, None]
+    cells = {name: [seed(x, odd=x) for x in seeds] for name, seeds in zip("abc", values.tolist(), strict=True)}
+    cells["broken"] = [seed([9] * 8, odd=[9] * 8), seed([9] * 8, odd=[9] * 8, loss=[1] * 6 + [NAN] * 2)]
+    result = write(tmp_path, cells, metric="odd", last=last, orders={"odd": order})
+    table, (_, cards, data), (axes,) = body(result), page_of(result), axes_of(result)
+    for i, (name, seeds) in enumerate(zip("abc", values, strict=True)):
+        right, is_best = seeds[:, -count:].mean(), name == {"max": "c", "min": "a"}[order]
+        assert [result.summary[name], float(sheet(result)[1 + i][2])] == pytest.approx([right] * 2, rel=1e-5)
+        assert float(cards[name][0].split()[0]) == pytest.approx(right, abs=0.006)
+        assert table[name] == [f"**{cards[name][0]}**" if is_best else cards[name][0]]
+        assert cards[name][1] == "odd, 2 seeds" + ", best" * is_best
+        assert axes.lines[i].get_ydata() == pytest.approx(seeds.mean(0))
+        assert data["curves"][0]["curves"][i]["y"] == pytest.approx(seeds.mean(0), rel=1e-4)
+    assert cards["broken"] == ("diverged in 1 of 2", "odd, 2 seeds") and table["broken"] == ["diverged in 1 of 2"]
+    assert data["curves"][0]["curves"][3]["y"] == [9] * 6 + [None] * 2 and math.isnan(result.summary["broken"])
+    assert legend(axes)[3] == "broken (diverged in 1 of 2)"
+
+
+def test_table_figure_and_page_agree_on_runs_that_stop_at_the_target(tmp_path, axes_of):
+    cells = {"a": [seed([0.2, 0.6]), seed([0.1, 0.2, 0.3, 0.7])], "b": [seed([0.1, 0.2])] * 2}
+    result = write(tmp_path, cells, each={"target": 0.5})
+    page, cards, data = page_of(result)
+    assert body(result)["a"][:2] == ["**65.0 ± 7.1**", "**2.6 ± 1.2**"] and cards["a"][0] == "65.0 ± 7.1 %"
+    assert ">2.6 ± 1.2<" in page and ">not reached<" in page and legend(axes_of(result)[0]) == ["a (2.6)", "b (–)"]
+    assert data["curves"][0]["curves"][0]["y"][-1] == 65 == round(100 * result.summary["a"])
+    assert result.final("a", last=3) == pytest.approx([0.4, 0.4])  # a repeated point is no evaluation
+
+
+def test_the_page_of_an_unfinished_comparison_counts_only_finished_seeds(tmp_path):
+    running = seed([0.9], summary=None)
+    page, cards, data = page_of(write(tmp_path, {"a": [running, None, seed([0.1, 0.5])], "b": [running], "c": [None]}))
+    assert cards["a"] == ("50.0 %", "accuracy, 1 of 3 seeds, so far") and "1 of 5 runs are done" in page
+    assert (cards["b"][0], cards["c"]) == ("–", ("–", "waiting")) and len(data["curves"][0]["curves"]) == 2
+
+
+def test_columns_show_the_best_round_and_the_last_evaluations(tmp_path):
+    cells = {"a": [seed([0.2, 0.9, 0.9, 0.3], loss=[3, 2, 1, 2])], "b": [seed([1.0, 1.0], loss=[1, NAN])]}
+    result = write(tmp_path, cells, last=2)
+    columns = ["accuracy", "best", "best_round", "last", "last_3"]
+    assert body(result, columns=columns) == {
+        "a": ["**60.0**", "**90.0**", "2", "**30.0**", "**70.0**"],
+        "b": ["diverged"] * 5,
+    }
+    assert result.best("a", metric="loss") == (1, 3) and np.isnan(result.best("b")).all()
+    assert [("chosen on the test examples" in result.table(columns=[x])) for x in columns] == [0, 1, 1, 0, 0]
+
+
+def test_a_column_has_one_number_of_decimals_and_all_ties_are_marked(tmp_path):
+    ends = {("a", "x"): 0.5, ("b", "x"): 0.50001, ("c", "x"): 0.02, ("a", "y"): 1.0, ("b", "y"): 0.9}
+    result = write(tmp_path, {key: [seed([end])] for key, end in ends.items()})
+    assert body(result) == {"a": ["**50.00**", "**100.00**"], "b": ["**50.00**", "90.00"], "c": ["2.00", ""]}
+    assert page_of(result)[0].count(", best</div>") == 3
+    assert "Bold marks the highest mean in each column and setting" in result.table(style="latex")
+    assert "highest mean (test accuracy) or the lowest mean (test loss)" in result.table(columns=["accuracy", "loss"])
+    beside = {"paper": {"a": 80, "b": -1.25, "c": -0.0}}
+    assert re.findall(r"(\S+) \|\n", result.table(style="markdown", beside=beside))[2:5] == ["80.00", "-1.25", "0.00"]
+    assert [row[-1] for row in sheet(result, beside=beside)[1:3]] == ["80", "-1.25"]
+
+
+@pytest.mark.parametrize(
+    ("seeds", "texts"),
+    [
+        ([[-0.5, 0.4999], [1.0, 2.0]], ["0.00 ± 0.71", "1.50 ± 0.71"]),
+        ([[60.0, 70.0], [80.0, 80.000001]], ["65.00 ± 7.07", "80.00 ± 0.00"]),
+        ([[1e-12], [0.5]], ["1.00e-12", "5.00e-01"]),
+        ([[1e30], [0.0]], ["1.00e+30", "0.00e+00"]),
+    ],
+)
+def test_no_number_makes_a_column_unreadable(tmp_path, seeds, texts):
+    cells = {name: [seed([0], odd=[x]) for x in ends] for name, ends in zip("ab", seeds, strict=True)}
+    assert [text.strip("*") for (text,) in body(write(tmp_path, cells, metric="odd")).values()] == texts
+
+
+def test_an_accuracy_in_per_cent_stays_as_it_is(tmp_path):
+    assert body(write(tmp_path, {"a": [seed([0.5, 81.0])]})) == {"a": ["81.0"]}
+
+
+def test_wall_time_says_that_it_includes_compilation(tmp_path, axes_of):
+    result = write(tmp_path, {"a": [seed([0.1, 0.9], seconds=[1, 2])]}, each={"target": 0.5})
+    titles = sheet(result, columns=["seconds", "seconds_to_target"])[0][2:]
+    page, cards, data = page_of(result)
+    titles += [axes_of(result, x="seconds")[0].get_xlabel(), data["costs"][-1]["title"], [*data["axes"][0]][-1]]
+    assert all("with compilation" in title for title in titles) and "wall time with compilation" in cards
+
+
+@pytest.mark.parametrize(
+    ("text", "written"),
+    [
+        ("µ Ω ϑ Α", r"$\mu$ $\Omega$ $\vartheta$ A"),
+        ("x₁ ≈ −∞", r"x\textsubscript{1} $\approx$ $-$$\infty$"),
+        ('<"a">', r"\textless{}\texttt{\char34}a\texttt{\char34}\textgreater{}"),
+        ("e\u0301 ï θ\u0302", r"\'{e} \"{\i} $\hat{\theta}$"),
+        ("--seed", "-{}-seed"),
+        ("Я🙂", "{[}U+042F]{[}U+1F642]"),
+    ],
+)
+def test_latex_has_commands_for_what_pdflatex_cannot_read(text, written):
+    assert latex(text) == written
+
+
+def test_latex_is_ascii_whatever_the_text():
+    assert latex("".join(map(chr, range(32, 0x3000)))).isascii()
+
+
+@pytest.mark.parametrize("odd", ["a\n\nb", "a|b", "=1+1", "\n@a", "\t-a", "<b>x</b>", "method", "# α", ""])
+def test_text_stays_text_in_every_label_title_and_column(tmp_path, odd):
+    result = write(tmp_path, {(odd, odd): [seed([0.5])], ("b", "s"): [seed([0.6])]}, caption=odd)
+    own = {"beside": {odd: {"b": odd}, "test accuracy, %": {"b": "mine"}}}
+    for options in ({}, own, {"columns": [], "beside": {odd: {"b": odd}}}):
+        text, markdown, tex = (result.table(style=style, **options) for style in ("text", "markdown", "latex"))
+        assert len(text.splitlines()) <= 6 and len(tex.splitlines()) == 14 and tex.isascii()
+        rows, caption = markdown.split("\n\n")
+        assert len({len(re.findall(r"(?<!\\)\|", row)) for row in rows.splitlines()}) == 1 and "<b>" not in markdown
+        assert not caption.startswith("#")
+        head, *rest = sheet(result, **options)
+        assert len(set(head)) == len(head) and not any(re.match(r"\s*[=+@-]", x) for x in sum(rest, head))
+    assert all(word in result.table(**own).splitlines()[4] for word in ("60.0", "mine", " b "))
+    assert "<b>x</b>" not in page_of(result)[0]

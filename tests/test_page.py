@@ -124,6 +124,15 @@ def test_a_run_that_diverges_says_so(tmp_path):
     assert "<b>diverged</b>" in page_of([run.folder])
 
 
+def test_a_run_whose_loss_is_lost_has_no_accuracy_and_is_not_the_best(tmp_path):
+    for name, accuracy, loss in (("broken", 0.9, float("nan")), ("sound", 0.6, 0.5), ("poor", 0.3, 0.9)):
+        run = report.open_run(tmp_path / name, {})
+        report.log(run, {"round": 1, "accuracy": 0.1, "loss": 1.0})
+        report.log(run, {"round": 2, "accuracy": accuracy, "loss": loss})
+    page = page_of([tmp_path / name for name in ("broken", "sound", "poor")])
+    assert "broken</div><b>diverged</b>" in page and "<b>60.0 %</b><div class=note>accuracy, best" in page
+
+
 def test_the_folders_of_released_versions_open(tmp_path):
     for archive in (Path(__file__).parent / "released").glob("runs_*.zip"):
         with zipfile.ZipFile(archive) as files:

@@ -19,7 +19,7 @@ _WORDS = {
     "train_loss": "training loss",
     "bytes_up": "sent by clients",
     "bytes_down": "sent to clients",
-    "seconds": "training time",
+    "seconds": "wall time with compilation",
     "simulated_seconds": "simulated time",
     "joules": "energy",
 }

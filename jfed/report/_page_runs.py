@@ -12,7 +12,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jfed import _files
+from jfed.report._cells import Cell, Plan, folders_of, key_of, until_divergence
 from jfed.report._folder import _flat, rows, seed_folders
+from jfed.report.comparison import Comparison, read_comparison
 
 _MOST_IN_A_NAME = 4  # settings; runs that differ in more keep the names of their folders
 
@@ -53,7 +55,7 @@ class Entry(NamedTuple):
     values: dict[str, Any]  # for its row: the settings that differ, the tuned values, or the results of a cell
     setting: str = ""  # the label of its setting in a comparison
     target: float | None = None
-    last: int = 1  # evaluations whose mean is the result
+    progress: tuple[int, int] | None = None  # the finished and the planned seeds of a comparison's cell
 
 
 class Folder(NamedTuple):
@@ -66,8 +68,7 @@ class Folder(NamedTuple):
     summary: dict[str, Any]
     finished: bool
     entries: list[Entry]
-    caption: str = ""
-    metric: str | None = None  # of a comparison
+    comparison: Comparison | None = None  # which has the results of its entries
 
 
 def read(named: Sequence[tuple[str | None, Path]]) -> list[Folder]:
@@ -123,48 +124,54 @@ def _folder(path: Path) -> Folder:
     except _files.MISFIT as error:
         raise ValueError(f"report {path}: config.json or summary.json is damaged ({error}).") from error
     folder = Folder(path.resolve().name, path, config, environment, summary, (path / "summary.json").exists(), [])
-    if about := _comparison(path):
-        entries = []
-        for cell, fields in about["cells"]:
-            entry = _entry(cell, fields["name"], about["seeds"])
-            entries.append(entry._replace(summary={}, **fields))
-        shown = {"seeds", *(", ".join(filter(None, (entry.name, entry.setting))) for entry in entries)}
-        summary = {key: value for key, value in summary.items() if key.removesuffix("_std") not in shown}
-        folder = folder._replace(summary=summary, caption=about["caption"], metric=about["metric"])
-    else:
-        own = _entry(path, "")
-        cells = sorted({file.parent for file in path.glob("*/config.json")} - set(own.seeds))
-        entries = [_entry(cell, cell.name) for cell in cells]
-        entries = [e._replace(values={k: v for k, v in e.summary.items() if is_number(v)}) for e in entries]
-        entries = [own, *entries] if own.series or not entries else entries
+    if _is_comparison(path):
+        result = read_comparison(path, partial=True)
+        entries = [_of_cell(result, plan) for plan in result.plans]
+        shown = {"seeds", *(", ".join(filter(None, key_of(plan))) for plan in result.plans)}
+        summary = {key: value for key, value in summary.items() if not {key, key.removesuffix("_std")} & shown}
+        return folder._replace(summary=summary, finished=result.finished, entries=entries, comparison=result)
+    own = _entry(path, "")
+    cells = sorted({file.parent for file in path.glob("*/config.json")} - set(own.seeds))
+    entries = [_entry(cell, cell.name) for cell in cells]
+    entries = [e._replace(values={k: v for k, v in e.summary.items() if is_number(v)}) for e in entries]
+    entries = [own, *entries] if own.series or not entries else entries
     return folder._replace(entries=entries, finished=folder.finished and all(entry.finished for entry in entries))
 
 
-def _comparison(path: Path) -> dict[str, Any] | None:
-    """The index of a comparison, with the folder and the fields of each entry; None for other folders."""
+def _is_comparison(path: Path) -> bool:
+    """Whether the folder has a `cells.json` that is not the user's own `report.save(run, cells=...)`."""
     if not (path / "cells.json").exists():
-        return None
+        return False
     try:
-        about = _files.read_json(path / "cells.json")
-        if not isinstance(about, dict) or not {"metric", "caption", "cells"} <= about.keys():
-            return None  # the user's own `report.save(run, cells=...)`
-        cells = []
-        for cell in about["cells"]:
-            target = None if cell["target"] is None else float(cell["target"])
-            fields = {"name": str(cell["method"]), "setting": str(cell["setting"]), "values": dict(cell["tuned"])}
-            cells.append((path / cell["folder"], fields | {"target": target, "last": int(about["last"])}))
-        return about | {"cells": cells, "seeds": int(about["seeds"])}
+        index = _files.read_json(path / "cells.json")
     except _files.MISFIT as error:
         raise ValueError(f"report {path}: cells.json is damaged ({error}); restore it.") from error
+    return isinstance(index, dict) and {"metric", "caption", "cells"} <= index.keys()
+
+
+def _of_cell(result: Comparison, plan: Plan) -> Entry:
+    """A finished cell has the curves of the comparison's figure; another has the rows so far of all its seeds."""
+    seeds = [folder for folder in folders_of(plan) if folder.exists()] or [plan.folder]
+    done = len(result.cell(*key_of(plan)).seeds) if result.has(*key_of(plan)) else 0
+    finished = done == plan.seeds
+    series = _series_of(result.cell(*key_of(plan))) if finished else _series(seeds, finished=False)
+    progress = (done, plan.seeds)
+    return Entry(plan.method, plan.folder, seeds, series, {}, finished, plan.tuned, plan.setting, plan.target, progress)
+
+
+def _series_of(cell: Cell) -> dict[str, Series]:
+    rounds = cell.curves["round"]
+    curves = {name: until_divergence(cell, name) for name, x in cell.curves.items() if x.shape == rounds.shape}
+    return {name: Series(rounds.max(0), values, np.ones(rounds.shape, bool)) for name, values in curves.items()}
 
 
 def _summary(folder: Path) -> dict[str, Any]:
     return dict(_files.read_json(folder / "summary.json")) if (folder / "summary.json").exists() else {}
 
 
-def _entry(folder: Path, name: str, most: int | None = None) -> Entry:
-    seeds = seed_folders(folder)[:most]
-    finished = len(seeds) >= (most or 1) and all((seed / "summary.json").exists() for seed in seeds)
+def _entry(folder: Path, name: str) -> Entry:
+    seeds = seed_folders(folder)
+    finished = all((seed / "summary.json").exists() for seed in seeds)
     series = _series(seeds, finished) | ({} if seeds == [folder] else _series([folder], finished))
     try:
         return Entry(name, folder, seeds, series, _summary(folder), finished, {})

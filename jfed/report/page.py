@@ -12,16 +12,17 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from jfed import _files, _validate
-from jfed._terminal import escape_controls, human_bytes, human_seconds
-from jfed.report._numbers import order_of, reached
+from jfed._terminal import escape_controls
+from jfed.report._numbers import order_of
 from jfed.report._page_charts import charts, unit_of, words
+from jfed.report._page_results import Value, results_of, stated
 from jfed.report._page_runs import Entry, Folder, is_number, read
-from jfed.report._tables import with_deviation
+from jfed.report.comparison import Comparison
 
 _Path = str | os.PathLike
 _Folders = Sequence[_Path | tuple[str, _Path]] | Mapping[str, _Path]
@@ -31,12 +32,6 @@ _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-
 _PLOTS = 4_000_000  # bytes of plots that a page may hold
 _IMAGES = {".png": "image/png", ".svg": "image/svg+xml"}
 _COLOURS = 8  # of page.css; of more runs, only the best have one
-_COLUMNS = ("accuracy", "loss", "epsilon", "bytes_up", "seconds", "simulated_seconds", "joules")
-
-
-class _Value(NamedTuple):
-    text: str = ""
-    number: float = math.nan  # to sort by
 
 
 def write_page(folders: _Folders, path: _Path | None = None) -> Path:
@@ -85,15 +80,19 @@ def _page(folders: Sequence[Folder], reload: float | None) -> str:
     entries, names = [entry for folder in folders for entry in folder.entries], [folder.name for folder in folders]
     title = " · ".join(names) if len(names) <= 3 else f"{len(names)} runs"
     metric = _main_metric(folders, entries)
-    results = [_result(entry, metric) for entry in entries]
-    ranking = _ranking(results, metric)
+    results = [result for folder in folders for result in results_of(folder, metric)]
+    ranking = _ranking(folders, results, metric)
     colours = _colours(entries, ranking)
     drawn = charts(entries, metric)
     status = "live" if reload else "" if all(folder.finished for folder in folders) else "not finished"
     parts = [
         f"<h1>{_text(title)}{f' <small>{status}</small>' if status else ''}</h1>",
-        _headline(entries, metric, results, ranking, colours),
-        *(f"<p class=note>{_text(text)}</p>" for text in dict.fromkeys(f.caption for f in folders) if text),
+        _headline(folders, metric, results, ranking, colours),
+        *(
+            f"<p class=note>{_text(text)}</p>"
+            for text in dict.fromkeys(c.description for c in _comparisons(folders))
+            if text
+        ),
         "<noscript><p>The plots of this page need JavaScript; the tables do not.</p></noscript>",
         _section("Curves", "curves", drawn, '<div id="controls"></div>'),
         _runs(entries, results, ranking, colours) if len(entries) > 1 else "",
@@ -120,69 +119,27 @@ def _page(folders: Sequence[Folder], reload: float | None) -> str:
     )
 
 
+def _comparisons(folders: Sequence[Folder]) -> list[Comparison]:
+    return [folder.comparison for folder in folders if folder.comparison is not None]
+
+
 def _main_metric(folders: Sequence[Folder], entries: Sequence[Entry]) -> str | None:
     """That of a comparison, or else an accuracy, or else a loss."""
     known = [name for e in entries for name in (*e.series, *(k for k, v in e.summary.items() if is_number(v)))]
     logged = [name for entry in entries for name in entry.series]
-    found = [folder.metric for folder in folders if folder.metric] + ["accuracy"] * ("accuracy" in known)
+    found = [comparison.metric for comparison in _comparisons(folders)] + ["accuracy"] * ("accuracy" in known)
     found += sorted((x for x in logged if x.endswith("accuracy")), key=lambda x: ("train" in x, "test" not in x))
     return next(iter(found + [name for name in ("loss", "perplexity", "train_loss") if name in known]), None)
 
 
-def _result(entry: Entry, metric: str | None) -> dict[str, _Value]:
-    """The numbers of a run by title, the main metric first; a summary has the last word on it and on costs."""
-    found = {}
-    for name in dict.fromkeys(filter(None, (metric, *_COLUMNS))):
-        is_cost = name in entry.series and name not in (metric, "accuracy", "loss")
-        if is_cost and not entry.series[name].values.any():  # the method does not count it
-            continue
-        # Series end with the shortest seed, and seeds may stop at a target.
-        if (name == metric or is_cost) and is_number(entry.summary.get(name)):
-            found[words(name)] = _stated(entry.summary, name)
-        elif name in entry.series:
-            last = 1 if is_cost else entry.last
-            found[words(name)] = _value(name, entry.series[name].furthest[:, -last:].mean(1))
-        if name == metric and name in entry.series and entry.target is not None:
-            series, order = entry.series[name], order_of("report", name)
-            rounds = [reached(list(series.rounds), y, entry.target, order=order) for y in series.furthest]
-            missing = f"not reached in {rounds.count(None)} of {len(rounds)}" if any(rounds) else "not reached"
-            unit, factor = unit_of(name, entry.target)
-            title = f"rounds to {factor * entry.target:g} {unit}".strip()
-            found[title] = _Value(missing) if None in rounds else _value("", rounds)
-    if is_number(entry.summary.get("clients_worst_tenth")):
-        found["worst 10 % of clients"] = _stated(entry.summary, "clients_worst_tenth")
-    if series_of_rounds := entry.series.get("round"):
-        count = entry.summary["rounds"] if is_number(entry.summary.get("rounds")) else series_of_rounds.rounds[-1]
-        found["rounds"] = _Value(f"{count:,.0f}", count)
-    return found
-
-
-def _value(name: str, values: Any) -> _Value:
-    """The mean over seeds with its deviation and unit; bytes and time without deviation."""
-    if not math.isfinite(mean := float(np.mean(values))):
-        return _Value("diverged")
-    unit, factor = unit_of(name, mean)
-    if unit.endswith("B") or unit in ("s", "min", "h"):
-        return _Value(human_bytes(mean) if unit.endswith("B") else human_seconds(mean), mean)
-    values = factor * np.asarray(values if np.ptp(values) > 1e-9 * abs(mean) else mean)
-    text = with_deviation(values) if 1e-5 < abs(factor * mean) < 1e9 else f"{factor * mean:.3g}"
-    return _Value(f"{text} {unit}".strip(), factor * mean if unit == "%" else mean)
-
-
-def _stated(summary: Mapping[str, Any], name: str) -> _Value:
-    """A number of a summary with its `_std`."""
-    mean, deviation = summary[name], summary.get(f"{name}_std")
-    half = deviation / math.sqrt(2) if is_number(deviation) else 0  # type: ignore[operator]
-    return _value(name, [mean - half, mean + half])  # two values with that mean and sample deviation
-
-
-def _ranking(results: Sequence[dict[str, _Value]], metric: str | None) -> list[int]:
+def _ranking(folders: Sequence[Folder], results: Sequence[dict[str, Value]], metric: str | None) -> list[int]:
     """The runs that have a number for the metric, best first."""
     if metric is None:
         return []
-    numbers = {i: result.get(words(metric), _Value()).number for i, result in enumerate(results)}
+    numbers = {i: result.get(words(metric), Value()).number for i, result in enumerate(results)}
     known = [i for i, number in numbers.items() if math.isfinite(number)]
-    return sorted(known, key=numbers.__getitem__, reverse=order_of("report", metric) is max)
+    order = next((comparison.order(metric) for comparison in _comparisons(folders)), order_of("report", metric))
+    return sorted(known, key=numbers.__getitem__, reverse=order is max)
 
 
 def _colours(entries: Sequence[Entry], ranking: Sequence[int]) -> list[int | None]:
@@ -194,26 +151,31 @@ def _colours(entries: Sequence[Entry], ranking: Sequence[int]) -> list[int | Non
 
 
 def _headline(
-    entries: Sequence[Entry],
+    folders: Sequence[Folder],
     metric: str | None,
-    results: Sequence[dict[str, _Value]],
+    results: Sequence[dict[str, Value]],
     ranking: Sequence[int],
     colours: Sequence[int | None],
 ) -> str:
     """Large numbers: all of a single run, or the metric of each run in each setting; of many runs, the best three."""
 
-    def card(label: str, value: _Value, note: str = "", kind: str = "") -> str:
+    def card(label: str, value: Value, note: str = "", kind: str = "") -> str:
         mean, sign, deviation = value.text.partition(" ± ")
         number = _text(mean) + (f"<small>{sign}{_text(deviation)}</small>" if sign else "")
         return f'<div class="card {kind}"><div>{label}</div><b>{number}</b><div class=note>{_text(note)}</div></div>'
 
     def seeds(entry: Entry) -> str:
+        if entry.progress is not None:
+            done, planned = entry.progress
+            return f", {done} of {planned} seeds" if done < planned else f", {done} seeds" * (done > 1)
         found = len(entry.series[metric].furthest) if metric in entry.series else len(entry.seeds)
         return f", {found} seeds" * (found > 1)
 
     if metric is None:
         return ""
-    if len(entries) == 1:
+    entries = [entry for folder in folders for entry in folder.entries]
+    has_table = len(folders) == 1 and folders[0].comparison is not None
+    if len(entries) == 1 and (results[0] or not has_table):
         cards = [
             card(_text(title + seeds(entries[0])), value, kind="main")
             if i == 0
@@ -226,8 +188,8 @@ def _headline(
         group = [i for i, entry in enumerate(entries) if entry.setting == setting]
         best, cards = [i for i in ranking if i in group], []
         for i in group if len(group) <= _COLOURS else best[:3]:
-            entry, value = entries[i], results[i].get(words(metric), _Value("–"))
-            won = best[:1] == [i] and len(best) > 1
+            entry, value = entries[i], results[i].get(words(metric), Value("–"))
+            won = value.best if has_table else best[:1] == [i] and len(best) > 1
             note = words(metric) + seeds(entry) + ", best" * won + ", so far" * (not entry.finished)
             note = note if entry.finished or entry.series else "waiting"
             cards.append(card(_swatch(colours[i]) + _text(entry.name), value, note, "best" * won))
@@ -245,26 +207,23 @@ def _section(title: str, name: str, drawn: Mapping[str, list], controls: str = "
 
 def _runs(
     entries: Sequence[Entry],
-    results: Sequence[dict[str, _Value]],
+    results: Sequence[dict[str, Value]],
     ranking: Sequence[int],
     colours: Sequence[int | None],
 ) -> str:
     """A row for each run, which the page's script sorts by any column; of many runs, the best come first."""
     table = []
     for entry, result in zip(entries, results, strict=True):
-        own = {k: _Value(_shown(v), v if is_number(v) else math.nan) for k, v in entry.values.items() if v is not None}
-        own = {key: value for key, value in own.items() if key not in result}
+        own = {k: Value(_shown(v), v if is_number(v) else math.nan) for k, v in entry.values.items() if v is not None}
+        own = {f"{key} (own)" if key in ("run", "setting") else key: x for key, x in own.items() if key not in result}
         table.append(
-            ({"setting": _Value(entry.setting)} if entry.setting else {})
-            | dict(list(result.items())[:2])
-            | own
-            | result
+            ({"setting": Value(entry.setting)} if entry.setting else {}) | dict(list(result.items())[:2]) | own | result
         )
     titles = dict.fromkeys(title for row in table for title in row)
     lines = []
     for i in dict.fromkeys([*(ranking if None in colours else ()), *range(len(entries))]):
-        values = [table[i].get(title, _Value()) for title in titles]
-        cells = "".join(f'<td data-number="{number}">{_text(text)}</td>' for text, number in values)
+        values = [table[i].get(title, Value()) for title in titles]
+        cells = "".join(f'<td data-number="{value.number}">{_text(value.text)}</td>' for value in values)
         label = f"<label><input type=checkbox checked>{_swatch(colours[i])}{_text(entries[i].name)}</label>"
         lines.append(f'<tr data-run="{i}"><td>{label}</td>{cells}</tr>')
     head = "".join(f"<th scope=col><button>{_text(title)}</button></th>" for title in ("run", *titles))
@@ -300,7 +259,7 @@ def _summary(summary: Mapping[str, Any]) -> dict[str, Any]:
     for key, value in summary.items():
         if not (key.endswith("_std") and key.removesuffix("_std") in summary):
             formatted = is_number(value) and (unit_of(key, value)[0] or summary.get(f"{key}_std"))
-            found[key] = _stated(summary, key).text if formatted else value
+            found[words(key) if key == "seconds" else key] = stated(summary, key).text if formatted else value
     return found
 
 

@@ -1,0 +1,115 @@
+"""The numbers on a page: those of a comparison as its table has them, and those of other runs from their files."""
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jfed._terminal import human_bytes, human_seconds
+from jfed.report import _columns, _tables
+from jfed.report._cells import is_cost
+from jfed.report._numbers import diverged
+from jfed.report._page_charts import unit_of, words
+from jfed.report._page_runs import Entry, Folder, is_number
+from jfed.report._tables import with_deviation
+from jfed.report.comparison import Comparison
+
+_COLUMNS = ("accuracy", "loss", "epsilon", "bytes_up", "seconds", "simulated_seconds", "joules")
+
+
+class Value(NamedTuple):
+    """A number as the page shows it."""
+
+    text: str = ""
+    number: float = math.nan  # to sort by
+    best: bool = False  # whether the table of its comparison marks it
+
+
+def results_of(folder: Folder, metric: str | None) -> list[dict[str, Value]]:
+    """The numbers of each entry of a folder by title, the main metric first."""
+    names = list(dict.fromkeys(filter(None, (metric, *_COLUMNS))))
+    if folder.comparison is None:
+        return [_of_run(entry, names, metric) for entry in folder.entries]
+    return _of_comparison(folder.comparison, names, metric)
+
+
+def _of_comparison(result: Comparison, names: list[str], metric: str | None) -> list[dict[str, Value]]:
+    keys = _columns.keys_of(result)
+    found: list[dict[str, Value]] = [{} for _ in keys]
+    rows = [(key, row) for key, row in zip(keys, found, strict=True) if result.has(*key)]
+
+    def add(name: str) -> None:
+        column = _columns.named(result, name)
+        title, unit = (words(name), " %" * column.title.endswith(", %")) if name in names else (column.title, "")
+        for key, row, entry in zip(keys, found, _tables.entries(keys, column), strict=True):
+            if result.has(*key) and entry.text:
+                row[title] = Value(entry.text + unit * math.isfinite(entry.number), entry.number, entry.best)
+
+    for name in (name for name in names if any(name in cell.curves for cell in result.cells)):
+        if name == metric or not is_cost(name):
+            add(name)
+        else:
+            for key, row in rows:
+                if np.any(result[key].get(name, 0)):  # else the method does not count it
+                    row[words(name)] = _value(name, result.final(*key, metric=name))
+        if name == metric == result.metric and any(cell.target is not None for cell in _columns.having(result, name)):
+            add("round_to_target")
+    for key, row in rows:
+        row["rounds"] = _count(result.final(*key, metric="round").mean())
+    return found
+
+
+def _of_run(entry: Entry, names: list[str], metric: str | None) -> dict[str, Value]:
+    """A summary has the last word on the main metric and on costs."""
+    found, lost = {}, _tables.in_seeds("diverged", _diverged(entry))
+    for name in names:
+        adds_up = name in entry.series and name != metric and is_cost(name)
+        if adds_up and not entry.series[name].values.any():  # the method does not count it
+            continue
+        # Series end with the shortest seed, and seeds may stop at a target.
+        if (name == metric or adds_up) and is_number(entry.summary.get(name)):
+            found[words(name)] = stated(entry.summary, name)
+        elif name in entry.series:
+            found[words(name)] = _value(name, entry.series[name].furthest[:, -1])
+        if lost and words(name) in found and not is_cost(name):
+            found[words(name)] = Value(lost)
+    if is_number(entry.summary.get("clients_worst_tenth")) and not lost:
+        found["worst 10 % of clients"] = stated(entry.summary, "clients_worst_tenth")
+    if series := entry.series.get("round"):
+        found["rounds"] = _count(
+            entry.summary["rounds"] if is_number(entry.summary.get("rounds")) else series.rounds[-1]
+        )
+    return found
+
+
+def _diverged(entry: Entry) -> np.ndarray:
+    """Whether each seed of a run outside a comparison has diverged."""
+    if isinstance(entry.summary.get("diverged"), bool):
+        return np.array([entry.summary["diverged"]])
+    ends = {name: np.where(series.present, series.values, 0)[:, -1:] for name, series in entry.series.items()}
+    seeds = max(map(len, ends.values()), default=0)  # the folder above the seeds may have columns of its own
+    return diverged({name: end for name, end in ends.items() if len(end) == seeds}) if ends else np.zeros(0, bool)
+
+
+def _count(rounds: float) -> Value:
+    return Value(f"{rounds:,.0f}", float(rounds))
+
+
+def _value(name: str, values: Any) -> Value:
+    """The mean over seeds with its deviation and unit; bytes and time without deviation."""
+    if not math.isfinite(mean := float(np.mean(values))):
+        return Value("diverged")
+    unit, factor = unit_of(name, mean)
+    if unit.endswith("B") or unit in ("s", "min", "h"):
+        return Value(human_bytes(mean) if unit.endswith("B") else human_seconds(mean), mean)
+    values = factor * np.asarray(values if np.ptp(values) > 1e-9 * abs(mean) else mean)
+    text = with_deviation(values) if 1e-5 < abs(factor * mean) < 1e9 else f"{factor * mean:.3g}"
+    return Value(f"{text} {unit}".strip(), factor * mean if unit == "%" else mean)
+
+
+def stated(summary: Mapping[str, Any], name: str) -> Value:
+    """A number of a summary with its `_std`."""
+    mean, deviation = summary[name], summary.get(f"{name}_std")
+    half = deviation / math.sqrt(2) if is_number(deviation) else 0  # type: ignore[operator]
+    return _value(name, [mean - half, mean + half])  # two values with that mean and sample deviation
