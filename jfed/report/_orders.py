@@ -4,9 +4,9 @@ import re
 from collections.abc import Callable
 
 _FALLING = """
-    loss losses error errors err entropy crossentropy ce bce xent logloss hinge perplexity ppl nll bpb bpc bits
-    mse mae rmse msle rmsle mape smape mase nrmse crps wer cer ter eer fpr fnr fdr false misclassification ece mce brier
-    fid kid lpips kl kld jsd divergence regret distance wasserstein hausdorff hd95 hamming residual suboptimality
+    loss losses error errors err entropy crossentropy ce bce xent logloss perplexity ppl nll bpb bpc
+    mse mae rmse msle rmsle mape smape mase nrmse crps wer cer ter eer fpr fnr fdr misclassification ece mce brier
+    fid kid lpips kl kld jsd divergence regret distance hausdorff hd95 suboptimality
     deviation std variance disparity gap forgetting
 """
 _RISING = """
@@ -14,7 +14,8 @@ _RISING = """
     tnr ppv npv mcc kappa r2 dice iou miou jaccard bleu sacrebleu rouge rougel meteor chrf cider bertscore em match
     psnr ssim snr ndcg mrr hit hits likelihood loglikelihood elbo reward correlation pearson spearman similarity
 """
-_WEAK = "consensus drift cost bytes seconds joules latency epsilon"  # fall, unless as in "consensus_accuracy"
+# These fall unless a word above says otherwise, as in "consensus_accuracy" and "accuracy_4_bits".
+_WEAK = "consensus drift cost bits bytes seconds joules latency epsilon false hinge hamming residual wasserstein"
 _WORDS = dict.fromkeys(_FALLING.split(), min) | dict.fromkeys(_RISING.split(), max)
 _REVERSING = {"reduction", "decrease", "drop", "saving", "savings", "explained"}  # "loss_reduction", "accuracy_drop"
 _PREPOSITIONS = {"at", "of", "on", "per", "with", "without", "after", "before", "under", "by", "for"}
