@@ -184,7 +184,7 @@ def test_only_lists_of_several_numbers_have_an_edge():
 FALLING = """cross_entropy crossEntropy top5_error valLoss loss2 dice_loss loss_dice WER testMSE brier_score consensus
 negative_log_likelihood accuracy_drop clients_variance variance_of_accuracy per_client_loss false_negative_rate"""
 RISING = """loss_reduction log_likelihood explained_variance neg_mean_squared_error macroF1 mIoU rougeL R² top5_acc
-consensus_accuracy accuracy_at_lowest_loss error_improvement"""
+consensus_accuracy accuracy_at_lowest_loss error_improvement accuracy_4_bits"""
 
 
 def test_the_words_of_a_name_tell_its_order():
@@ -303,6 +303,7 @@ def test_wall_time_says_that_it_includes_compilation(tmp_path, axes_of):
         ("x₁ ≈ −∞", r"x\textsubscript{1} $\approx$ $-$$\infty$"),
         ('<"a">', r"\textless{}\texttt{\char34}a\texttt{\char34}\textgreater{}"),
         ("e\u0301 ï θ\u0302", r"\'{e} \"{\i} $\hat{\theta}$"),
+        ("ệ", r"\d{\^{e}}"),
         ("--seed", "-{}-seed"),
         ("Я🙂", "{[}U+042F]{[}U+1F642]"),
     ],

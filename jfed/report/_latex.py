@@ -60,8 +60,8 @@ def _letter(letter: str) -> str:
     if base in _MATH and len(marks) == 1 and marks[0] in _MATH_ACCENTS:
         return f"$\\{_MATH_ACCENTS[marks[0]]}{{{_MATH[base]}}}$"
     if marks and base.isascii() and base.isalpha() and all(mark in _ACCENTS for mark in marks):
-        written = r"\i" if base == "i" and _ACCENTS[marks[0]] not in "cd" else base
-        for mark in marks:
+        written = r"\i" if base == "i" and any(_ACCENTS[mark] not in "cd" for mark in marks) else base
+        for mark in sorted(marks, key=lambda mark: _ACCENTS[mark] in "cd"):  # one above needs a bare letter
             written = f"\\{_ACCENTS[mark]}{{{written}}}"
         return written
     plain = unicodedata.normalize("NFKC", letter)  # such as μ for the micro sign, and 2 for ²
