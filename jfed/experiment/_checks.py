@@ -48,7 +48,9 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
 
         program, (_, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
         if metric not in means:
-            raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, means)}")
+            raise ValueError(
+                f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, [*means])}"
+            )
         digests.append([_jaxpr.digest(program), sorted(means)])
     parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0

@@ -1,5 +1,6 @@
 """Finds the head of a model that declares none, by following its program."""
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -8,21 +9,20 @@ import jax
 from jfed import _jaxpr, tree
 from jfed.core import Tree
 
-_PRODUCTS = ("dot_general", "conv_general_dilated")
-
 
 class _Sources(NamedTuple):
     """What an array is computed from."""
 
     params: frozenset[str] = frozenset()  # their paths
     has_input: bool = False
-    features: frozenset[str] | None = None  # the parameters before its last product of inputs and parameters
+    is_kernel: bool = False  # whether it is computed from parameters alone, and one of them is a matrix
+    features: frozenset[str] | None = None  # the parameters before the last kernel that has acted on it
 
 
 def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
     """Returns whether a path belongs to the head of a model, which is the declared one if there is one.
 
-    Otherwise the head is the last product of a kernel with activations, with all parameters that act after it.
+    Otherwise the head is the last kernel that acts on activations, with all parameters that act after it.
 
     Args:
       model: a `Model` or a `Part`.
@@ -36,7 +36,8 @@ def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
         return model.is_head
     params = jax.eval_shape(model.init, jax.random.key(0))
     program = _jaxpr.flat(lambda params, x: model.apply(params, x), params, x)
-    given = [_Sources()] * len(program.consts) + [_Sources(frozenset([path])) for path in tree.by_path(params)]
+    given = [_Sources()] * len(program.consts)
+    given += [_Sources(frozenset([path]), is_kernel=_is_matrix(x)) for path, x in tree.by_path(params).items()]
     given += [_Sources(has_input=True)] * len(jax.tree.leaves(x))
     output = _joined(_jaxpr.evaluate(program.jaxpr, given, _through, lambda literal: _Sources()))
     head = frozenset() if output.features is None else output.params - output.features
@@ -51,21 +52,22 @@ def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
 def _through(eqn: Any, operands: list[_Sources]) -> list[_Sources]:
     result = _joined(operands)
     activations = [one for one in operands if one.has_input]
-    kernels = [one for one in operands if one.params and not one.has_input]
-    if activations and kernels and _multiplies(eqn):
+    if activations and any(one.is_kernel for one in operands):
         result = result._replace(features=_joined(activations).params)
     return [result] * len(eqn.outvars)
 
 
-def _multiplies(eqn: Any) -> bool:
-    """Whether an operation is a product with a kernel, or holds one, as a scan does."""
-    return eqn.primitive.name in _PRODUCTS or any(_multiplies(one) for body in _jaxpr.inner(eqn) for one in body.eqns)
+def _is_matrix(leaf: Any) -> bool:
+    """Whether a parameter is a kernel, and no bias; that of a single output is a column."""
+    return leaf.ndim > 1 and math.prod(leaf.shape[:-1]) > 1
 
 
 def _joined(sources: list[_Sources]) -> _Sources:
     features = [one.features for one in sources if one.features is not None]
+    has_input = any(one.has_input for one in sources)
     return _Sources(
         frozenset().union(*(one.params for one in sources)),
-        any(one.has_input for one in sources),
+        has_input,
+        not has_input and any(one.is_kernel for one in sources),
         frozenset().union(*features) if features else None,
     )

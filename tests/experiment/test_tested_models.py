@@ -60,9 +60,9 @@ def test_per_fedavg_is_scored_after_one_step_of_its_inner_rate():
 
 SHAPES = {"fc1": (4, 8), "fc10": (8, 8), "classifier": (8, 3), "shift": (3,), "z_norm": (8,)}
 LAYERS = {
-    "plain": lambda p, x: jnp.tanh(x @ p["fc1"] @ p["fc10"]) * p["z_norm"] @ p["classifier"] + p["shift"],
+    "plain": lambda p, x: jnp.tanh(x @ p["fc1"] @ p["fc10"]) * p["z_norm"][None] @ p["classifier"] + p["shift"][None],
     "jitted": jax.jit(lambda p, x: jax.nn.log_softmax(LAYERS["plain"](p, x))),
-    "residual": lambda p, x: ((h := x @ p["fc1"]) + h @ p["fc10"]) @ p["classifier"] + p["shift"],
+    "residual": lambda p, x: ((h := x @ p["fc1"]) + h @ p["fc10"]) @ p["classifier"] + p["shift"][None],
 }
 
 
