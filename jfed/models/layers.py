@@ -132,12 +132,12 @@ def new_embedding(keys: Keys, vocabulary_size: int, width: int) -> Tree:
 def embed(layer: Tree, tokens: jax.Array) -> jax.Array:
     """Looks up the embeddings of tokens: int [...] -> [..., width], in float32 or better.
 
-    A token outside the vocabulary gives NaN.
+    A token past the vocabulary gives NaN. Negative tokens count from its end, so texts may be padded with -1.
     """
     if not jnp.issubdtype(tokens.dtype, jnp.integer):
         raise ValueError(f"x of dtype {tokens.dtype}: tokens must be integers; write x.astype(int).")
     table = jnp.asarray(layer["embedding"])
-    return rows(wide(table), tokens)
+    return jnp.take(wide(table), tokens, axis=0)
 
 
 def rows(table: jax.Array, tokens: jax.Array) -> jax.Array:

@@ -14,7 +14,6 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed.models import layers
 from jfed.tree import wide
 
 # The backward pass stores the results of tanh; computing the rest again is quicker than storing it.
@@ -103,5 +102,5 @@ _recur.defvjp(_recur_fwd, _recur_bwd)
 
 
 def lookup(table: jax.Array, token: jax.Array) -> jax.Array:
-    """Looks up `table[token]`, [..., D], in a table [V, D]. A token outside [0, V) gives NaN."""
-    return layers.rows(wide(table), token).astype(table.dtype)
+    """Looks up `table[token]`, [..., D], in a table [V, D]. A token past the end gives NaN; -1 is the last."""
+    return jnp.take(wide(table), token, axis=0).astype(table.dtype)

@@ -38,7 +38,7 @@ def test_a_token_changes_what_follows_in_its_own_text_and_nothing_else(name):
     np.testing.assert_array_equal(after[untouched], before[untouched])
     assert np.all(np.abs(after - before).max(axis=2)[~untouched] > 1e-7)  # the model has a memory
     wrong = np.isnan(apply(unknown))  # outside the vocabulary
-    assert wrong[1, 2].all() and wrong[2, 3].all() and not wrong[0].any()
+    assert wrong[1, 2].all() and not wrong[[0, 2]].any()  # -1 pads
 
 
 def sigmoid(a):
@@ -128,7 +128,7 @@ def test_lookup_has_the_gradients_of_a_gather_and_tells_of_a_token_past_the_end(
     expected = np.zeros((5, 3))
     np.add.at(expected, token, weight)
     np.testing.assert_allclose(pull(weight)[0], expected, rtol=1e-5)
-    assert jnp.all(jnp.isnan(lookup(table, jnp.array([5, -1]))))
+    assert jnp.all(jnp.isnan(lookup(table, jnp.array([5]))))
 
 
 @pytest.mark.slow
