@@ -76,13 +76,72 @@ class Network(Part):
         return self.apply(plain_params(nnx.state(self, nnx.Param)), x, key)
 
 
-class MLP(Network):
-    """A multilayer perceptron, `jfed.models.mlp`."""
+class Assembled(Network):
+    """A `Network` of flax's own layers, which can be called and replaced; `build` makes the equal `Model`."""
+
+    def __init__(self, *args: Any, **options: Any):
+        """Checks and keeps the arguments of `build`; subclasses make the layers."""
+        self.build(*args, **options)
+        self.arguments = args, tuple(options.items())  # not the model: two modules would then be unequal as pytrees
+
+    def apply(self, params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:  # type: ignore[override]
+        """Computes the outputs for other parameters, as `Model.apply` does."""
+        args, options = self.arguments
+        return self.build(*args, **dict(options)).apply(params, x, key)
+
+
+class MLP(Assembled):
+    """A multilayer perceptron, `jfed.models.mlp`, of the layers `dense_0`, `dense_1` and so on."""
 
     build = staticmethod(images.mlp)
 
+    def __init__(self, *sizes: int, rngs: Any):
+        """`sizes` are the widths from input to output."""
+        super().__init__(*sizes)
+        # Attributes, not a list: flax 0.11 has no nnx.List and flax 0.12 takes no plain one.
+        self.depth = len(sizes) - 1
+        for i in range(self.depth):
+            setattr(self, f"dense_{i}", nnx.Linear(sizes[i], sizes[i + 1], rngs=rngs))
 
-class ConvNet(Network):
-    """Blocks of convolution, norm and max pool, then dense layers: `jfed.models.images.conv_net`."""
+    def __call__(self, x: jax.Array) -> jax.Array:
+        """Computes the outputs: [B, ...] -> [B, sizes[-1]]."""
+        x = x.reshape(x.shape[0], -1)
+        for i in range(self.depth):
+            x = getattr(self, f"dense_{i}")(x if i == 0 else nnx.relu(x))
+        return x
+
+
+class ConvNet(Assembled):
+    """Blocks of `conv_i`, `norm_i` and max pool, then the dense layers `mlp`: `jfed.models.images.conv_net`."""
 
     build = staticmethod(images.conv_net)
+
+    def __init__(
+        self,
+        image_shape: tuple[int, int, int],
+        channels: tuple[int, ...],
+        hidden: tuple[int, ...],
+        num_classes: int,
+        *,
+        groups: int | None,
+        rngs: Any,
+    ):
+        """`channels` and `hidden` are the widths of the blocks and of the hidden dense layers."""
+        super().__init__(tuple(image_shape), tuple(channels), tuple(hidden), num_classes, groups=groups)
+        height, width, features = image_shape
+        self.blocks, self.normalised = len(channels), groups is not None
+        for i, out in enumerate(channels):
+            setattr(self, f"conv_{i}", Conv(features, out, 5, rngs=rngs))
+            if groups is not None:
+                setattr(self, f"norm_{i}", nnx.GroupNorm(out, num_groups=groups, rngs=rngs))
+            height, width, features = height // 2, width // 2, out
+        self.mlp = MLP(height * width * features, *hidden, num_classes, rngs=rngs)
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        """Computes the logits: [B, H, W, C] -> [B, classes]."""
+        for i in range(self.blocks):
+            x = getattr(self, f"conv_{i}")(x)
+            if self.normalised:
+                x = getattr(self, f"norm_{i}")(x)
+            x = nnx.relu(layers.max_pool(x))  # they commute, and pooling first leaves relu a quarter of the values
+        return self.mlp(x)

@@ -1,8 +1,8 @@
 """Language models that predict the next token: recurrent networks and a transformer.
 
-They map tokens `x` [B, T] int to logits [B, T, V], where position t depends on tokens 0 to t only. A token outside the
-vocabulary, such as -1, gives NaN logits. Pad sequences at the end, with any token of the vocabulary and the label -1:
-no labelled position depends on the padding.
+They map tokens `x` [B, T] int to logits [B, T, V], where position t depends on tokens 0 to t only. A token past the
+vocabulary gives NaN logits, and -1 is read as its last token. Pad sequences at the end, with any token or -1 and the
+label -1: no labelled position depends on the padding.
 
 Notation: B sequences of T tokens, V tokens in the vocabulary, H units or width, G gate inputs.
 """
@@ -83,11 +83,7 @@ def _transformer(
     layers: int, heads: int, context: int, dropout: float, params: Tree, x: jax.Array, key: jax.Array | None
 ) -> tuple[jax.Array, jax.Array]:
     """Returns the last hidden states [B, T, H] and the logits."""
-    if x.shape[1] > context:
-        raise ValueError(
-            f"transformer(context={context}): the sequence has {x.shape[1]} tokens, at most {context} "
-            "have a position; cut the sequence or build the model with a longer context."
-        )
+    check_length(x, context)
     at_embedding, *at_blocks = _dropout_keys(key, layers)
     h = nn.embed(params["embed"], x) + params["positions"][None, : x.shape[1]]
     h = nn.dropout(at_embedding[0], dropout, h)
@@ -95,6 +91,15 @@ def _transformer(
         h = block(params[f"block_{i}"], h, heads, dropout, keys)
     h = nn.layer_norm(params["norm"], h)
     return h, nn.dense(params["out"], h)
+
+
+def check_length(x: jax.Array, context: int) -> None:
+    """Raises a `ValueError` if the sequences [B, T] have more tokens than there are positions."""
+    if x.shape[1] > context:
+        raise ValueError(
+            f"transformer(context={context}): the sequence has {x.shape[1]} tokens, at most {context} "
+            "have a position; cut the sequence or build the model with a longer context."
+        )
 
 
 def new_block(keys: nn.Keys, width: int) -> Tree:
@@ -108,12 +113,17 @@ def new_block(keys: nn.Keys, width: int) -> Tree:
 
 def block(params: Tree, x: jax.Array, heads: int, dropout: float, keys: tuple) -> jax.Array:
     """Applies causal attention, then a GELU MLP, each after a norm and added to its input: [B, T, H] -> [B, T, H]."""
-    b, t, width = x.shape
-    qkv = nn.dense(params["qkv"], nn.layer_norm(params["norm_attention"], x)).reshape(b, t, 3 * heads, -1)
-    attended = jax.nn.dot_product_attention(*jnp.split(qkv, 3, axis=2), is_causal=True).reshape(b, t, width)
+    attended = attention(nn.dense(params["qkv"], nn.layer_norm(params["norm_attention"], x)), heads)
     x = x + nn.dropout(keys[0], dropout, nn.dense(params["attention_out"], attended))
     hidden = jax.nn.gelu(nn.dense(params["mlp_in"], nn.layer_norm(params["norm_mlp"], x)))
     return x + nn.dropout(keys[1], dropout, nn.dense(params["mlp_out"], hidden))
+
+
+def attention(qkv: jax.Array, heads: int) -> jax.Array:
+    """Applies causal attention to queries, keys and values side by side: [B, T, 3 H] -> [B, T, H]."""
+    b, t, _ = qkv.shape
+    parts = jnp.split(qkv.reshape(b, t, 3 * heads, -1), 3, axis=2)
+    return jax.nn.dot_product_attention(*parts, is_causal=True).reshape(b, t, -1)
 
 
 def _dropout_keys(key: jax.Array | None, layers: int) -> list[tuple]:

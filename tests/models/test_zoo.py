@@ -58,14 +58,28 @@ def of_flax(name):
     return models.from_nnx(lambda rngs: kind(*sizes, **options, rngs=rngs))
 
 
-@pytest.mark.parametrize("name", FLAX)
+@pytest.mark.parametrize(
+    "name", ["mlp", "transformer", *(pytest.param(n, marks=slow) for n in ("conv net", "recurrent"))]
+)
 def test_the_flax_modules_compute_what_the_models_compute(name):
     ours, *_, x = FLAX[name]
     theirs, key = of_flax(name), jax.random.key(0)
-    params = jax.eval_shape(ours.init, key)
-    assert jax.tree.map(jnp.shape, params) == jax.tree.map(jnp.shape, jax.eval_shape(theirs.init, key))
-    found, expected = (jax.jit(model.apply).lower(params, x).as_text() for model in (theirs, ours))
-    assert found.split("\n")[1:] == expected.split("\n")[1:]  # the first line names the function
+    shapes, rng = jax.eval_shape(ours.init, key), np.random.default_rng(0)
+    assert jax.tree.map(jnp.shape, shapes) == jax.tree.map(jnp.shape, jax.eval_shape(theirs.init, key))
+    params = jax.tree.map(lambda leaf: 0.3 * rng.normal(size=leaf.shape).astype(np.float32), shapes)
+    found, expected = jax.jit(lambda params: (theirs.apply(params, x), ours.apply(params, x)))(params)
+    np.testing.assert_allclose(found, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("name", FLAX)
+def test_the_parts_of_flax_modules_are_layers_and_two_modules_are_equal_pytrees(name):
+    _, kind, sizes, options, x = FLAX[name]
+    nnx = modules.nnx
+    net, other = (nnx.eval_shape(lambda: kind(*sizes, **options, rngs=nnx.Rngs(0))) for _ in range(2))
+    assert all(callable(part) for _, part in nnx.iter_graph(net) if isinstance(part, nnx.Module))
+    assert nnx.graphdef(net) == nnx.graphdef(other)
+    params = jax.eval_shape(FLAX[name][0].init, jax.random.key(0))
+    assert jax.eval_shape(net.apply, params, x).shape[0] == 2
 
 
 @slow
