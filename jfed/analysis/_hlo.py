@@ -10,7 +10,7 @@ import numpy as np
 from jfed.analysis._jaxpr import COLLECTIVES, Sent, groups, least, permuted, unknown
 
 _CALLS = ("calls", "to_apply", "called_computations", "branch_computations", "true_computation", "false_computation")
-_UNKNOWN = {"send", "recv", "collective-broadcast", "ragged-all-to-all"}  # these send, and cannot be counted
+UNKNOWN = {"send", "recv", "collective-broadcast", "ragged-all-to-all"}  # these send, and cannot be counted
 _COMPUTATION = re.compile(r"(ENTRY )?%?([\w.\-]+) \(.*\) -> .*\{$")
 # [ROOT] name = shape kind(operands), attributes
 _INSTRUCTION = re.compile(r"\s+(ROOT )?%?([\w.\-]+) = (.*?) ([a-z][\w\-]*)\((.*?)\)(, [\w\-]+=.*)?\s*$")
@@ -63,12 +63,12 @@ def sends(text: str, trips: int | None) -> tuple[int, list[tuple[Sent, int]]]:
             return [(permuted(n, _numbers(pairs), size, waits=not starts), 1)]
         if kind.replace("-", "_") in COLLECTIVES:
             return [(least(kind.replace("-", "_"), n, _groups(n, op.rest), size), 1)]
-        if kind in _UNKNOWN:
+        if kind in UNKNOWN:
             raise unknown("compiled(text)", kind)
         called = [name for part in _CALLS for name in _names(op.rest, part) if name in bodies]
         found = [body(name) for name in called]
         if kind == "conditional":
-            return _same_in_all(found)
+            return same_in_all("compiled(text)", found)
         return [(send._replace(waits=send.waits and not starts), times) for one in found for send, times in one]
 
     return n, body(main)
@@ -92,14 +92,14 @@ def _parsed(text: str) -> tuple[dict[str, _Body], str]:
     return bodies, main
 
 
-def _same_in_all(branches: list[list[tuple[Sent, int]]]) -> list[tuple[Sent, int]]:
+def same_in_all(where: str, branches: list[list[tuple[Sent, int]]]) -> list[tuple[Sent, int]]:
     """Returns the operations of the first of several branches, which must all send the same bytes."""
 
     def both_ways(branch):
         return sum((np.stack([send.sent, send.received]) * times for send, times in branch), start=np.zeros((), int))
 
     if any(np.any(both_ways(branch) != both_ways(branches[0])) for branch in branches):
-        raise ValueError("compiled(text): branches send differently; count a program with one of them only.")
+        raise ValueError(f"{where}: branches send differently; count a program with one of them only.")
     return branches[0] if branches else []
 
 

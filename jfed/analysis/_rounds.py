@@ -38,11 +38,16 @@ class _Analysis(NamedTuple):
 
 def follow(jaxpr: Jaxpr, trips: int | None) -> tuple[int, list[Sent], list[tuple[int, int]]]:
     """Returns the number of devices, the operations that send, and `Followed.events`, whose indices refer to them."""
+    analysis = _Analysis(trips, devices_of("traced", jaxpr), [], {}, {})
+    return analysis.devices, analysis.sends, _program(analysis, jaxpr, (None, ()), [0] * len(jaxpr.invars)).events
+
+
+def devices_of(where: str, jaxpr: Jaxpr) -> int:
+    """Returns the number of devices, which must be the same in all meshes of a program."""
     sizes = {eqn.params["mesh"].size for eqn in _jaxpr.equations(jaxpr) if eqn.primitive.name == "shard_map"}
     if len(sizes) > 1:
-        raise ValueError(f"traced(f): its meshes have {sorted(sizes)} devices; count the parts of f one by one.")
-    analysis = _Analysis(trips, sizes.pop(), [], {}, {})
-    return analysis.devices, analysis.sends, _program(analysis, jaxpr, (None, ()), [0] * len(jaxpr.invars)).events
+        raise ValueError(f"{where}(f): its meshes have {sorted(sizes)} devices; count the parts of f one by one.")
+    return sizes.pop()
 
 
 def mapped_in(eqn: JaxprEqn, mapped: tuple) -> tuple:

@@ -1,7 +1,7 @@
 """Counts the bytes and messages that a program sends between devices, before or after compilation.
 
     traced     reads the jaxpr: bytes, rounds and each message, on meshes of devices that need not exist
-    lowered    the bytes of `traced`, for a program that JAX can lower for a platform
+    lowered    reads StableHLO, the compiler's input: bytes, for devices that need not exist
     compiled   reads optimised HLO, the compiler's output: bytes, and the number of asynchronous permutes
 
 Only bytes that go from one device to another count. A `ppermute` is counted pair by pair. XLA chooses the algorithm of
@@ -30,7 +30,7 @@ import numpy as np
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from jfed import _validate
-from jfed.analysis import _hlo, _jaxpr, _rounds
+from jfed.analysis import _hlo, _jaxpr, _rounds, _stablehlo
 from jfed.analysis._jaxpr import Sent
 from jfed.core import Tree
 
@@ -125,14 +125,28 @@ def traced(f: Callable, *args: Any, trips: int | None = None) -> Counted:
 def lowered(f: Callable, *args: Any, platform: str = "tpu", trips: int | None = None) -> Counted:
     """Counts the bytes of a program for devices that need not exist, and checks that JAX can lower it for them.
 
-    Rounds are not counted. The arguments are those of `traced`; `platform` is "tpu", "cuda" or "cpu".
+    Unlike `traced`, it does not count rounds or messages whose result is unused, and it takes a `shard_map` that maps
+    only some axes of its mesh. Arrays count as whole along the others; `compiled` shows if the compiler splits them.
+
+    Args:
+      f: calls `jax.shard_map` over a mesh or an `AbstractMesh`.
+      *args: arrays or `jax.ShapeDtypeStruct`s.
+      platform: "tpu", "cuda" or "cpu".
+      trips: the number of iterations of each `while` loop that sends and does not count up to a constant.
+
+    Returns:
+      The bytes and permutes, without rounds and steps.
 
     >>> from jfed.collectives import ring_all_reduce
     >>> print(lowered(*over(ring_all_reduce, 4, jax.ShapeDtypeStruct((100,), jnp.float32))).sent)
     [600 600 600 600]
     """
-    jax.jit(f).trace(*args).lower(lowering_platforms=(platform,))
-    return traced(f, *args, trips=trips)._replace(rounds=None, steps=None)
+    n = _rounds.devices_of("lowered", _jaxpr.trace("lowered", f, args))
+    module = jax.jit(f).trace(*args).lower(lowering_platforms=(platform,)).compiler_ir()
+    try:
+        return _added(n, _stablehlo.sends(n, module))
+    except ValueError:  # the jaxpr shows more loops and groups of devices, and an error there names the user's line
+        return traced(f, *args, trips=trips)._replace(rounds=None, steps=None)
 
 
 def compiled(text: str, *, trips: int | None = None) -> Counted:

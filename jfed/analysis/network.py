@@ -190,4 +190,5 @@ def _check(where: str, *links: tuple[float, float], **counts: int) -> None:
         _validate.at_least_one(where, name, count, "4 is a start")
     for link in links:
         for name, value in zip(("alpha", "beta"), link, strict=True):
-            _validate.at_least_zero(where, name, value, "give seconds, such as 1e-6 and 1e-10")
+            if value != np.inf:  # a link that never delivers
+                _validate.at_least_zero(where, name, value, "give seconds, such as 1e-6 and 1e-10")

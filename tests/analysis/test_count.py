@@ -268,6 +268,18 @@ def test_lowered_counts_the_bytes_of_the_jaxpr():
     assert (found.sent.tolist(), found.rounds, found.steps) == ([24] * 4, None, None)
 
 
+def test_lowered_counts_on_some_axes_in_branches_of_equal_bytes_and_not_what_is_unused():
+    def swap(x):
+        return lax.ppermute(x, "a", [(0, 1), (1, 0)])
+
+    def program(x):
+        swap(x + 1)
+        return lax.cond(x[0, 0] > 0, lambda x: swap(swap(x)), lambda x: swap(x) + swap(2 * x), x)
+
+    found = count.lowered(on((2, 2), ("a", "b"), program, axes=("a",)), rows(2, 3))
+    assert found.sent.tolist() == [24] * 4
+
+
 def many_ways(x, small):
     """Loops, a small dtype and collectives of XLA's own; [4, 30] to [4, 30]."""
     y = collectives.ring_all_reduce(x, "d") + collectives.tree_all_reduce(x, "d")
@@ -425,9 +437,14 @@ def test_a_grid_of_one_device_has_no_links_and_takes_no_time():
     assert network.per_link(counted, alone) == {} and network.seconds(counted, alone) == 0
 
 
-@pytest.mark.parametrize("seconds", [-1.0, np.nan, np.inf])
-def test_every_time_of_a_network_must_be_finite_and_not_negative(seconds):
+@pytest.mark.parametrize("seconds", [-1.0, np.nan, -np.inf])
+def test_every_time_of_a_network_must_be_a_number_and_not_negative(seconds):
     with pytest.raises(ValueError, match=r"switch\(alpha="):
         network.switch(2, alpha=seconds, beta=1.0)
     with pytest.raises(ValueError, match=r"hosts\(beta="):
         network.hosts(2, 2, inside=(1.0, 1.0), across=(1.0, seconds))
+
+
+def test_a_link_that_no_message_takes_may_be_infinitely_slow():
+    host = network.hosts(1, 4, inside=(1e-6, 1e-9), across=(np.inf, np.inf))
+    assert np.isfinite(network.seconds(count.all_reduce(collectives.ring_all_reduce, 4, THREE), host))
