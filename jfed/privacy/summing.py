@@ -23,7 +23,7 @@ from jfed.privacy.secagg.protocol import Plan, plan
 
 _IN_FLIGHT: dict[int, tuple] = {}  # secure rounds that have begun: the server, the clients' states, their slots and ids
 _NUMBERS = itertools.count()
-_MOST = 1000  # clients of a round with masks: each agrees on 30 keys, and draws as many masks of the model's size
+_MOST = 100_000  # clients of a round with masks: each agrees on some 30 keys, which the host keeps until the round ends
 
 
 def chain(*parts: Summation) -> Summation:
@@ -123,10 +123,10 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
 
 
 def secure_sum(*, largest: float = 10.0, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
-    """Secure aggregation inside the compiled round, for up to 1000 clients a round: `fixed_point`, then `masks`.
+    """Secure aggregation inside the compiled round, for up to 100,000 clients a round: `fixed_point`, then `masks`.
 
     Arguments are those of both. After `gaussian` or `correlated` take a `largest` of 1.0: coarse steps would add to the
-    norm of a clipped update. With more clients take `fixed_point` alone, which ends in the same model.
+    norm of a clipped update. `fixed_point` alone ends in the same model, and is much faster with many clients.
     """
     return chain(fixed_point(largest=largest), masks(corrupt=corrupt, dropout=dropout))
 
@@ -137,12 +137,12 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
     In each round the clients agree on keys, on the host, by the functions of `jfed.privacy.secagg`. They send masked
     integers, and the server removes the masks of the sum with the survivors' help. It learns the sum of the messages,
     and also each client's weight, loss and number of steps. Masks take most of the time of a round, and change no bit
-    of the model. They are meant for up to 1000 clients a round.
+    of the model. Time and memory grow with the number of clients, of which a round may have 100,000.
 
     `corrupt` and `dropout` are those of `secagg.plan`.
 
     Raises:
-      ValueError: when traced, if a round has more than 1000 clients, or no neighbourhood is safe at these rates.
+      ValueError: when traced, if a round has more than 100,000 clients, or no neighbourhood is safe at these rates.
       jax.errors.JaxRuntimeError: in a round in which one client alone reports, or too few to remove the masks; in a
         sweep whose settings share a round's clients.
     """
@@ -236,7 +236,8 @@ def _end(most: int, number: Any, who: Any) -> dict[str, np.ndarray]:
         _check_several(who)
         server, states, slots = begun
         reported = [i for i in states if who[slots[i]] >= 0]
-        shares = {i: protocol.unmask(states[i], *together.asked(server, i, reported))[1] for i in reported}
+        arrived = frozenset(reported)
+        shares = {i: protocol.unmask(states[i], *together.asked(server, i, arrived))[1] for i in reported}
         left = protocol.mask_keys_left(server, reported, shares)
     rows = _no_masks(most)
     for i, (key, sign) in enumerate(left):

@@ -12,7 +12,7 @@ from methods import METHODS, two_rounds
 from problem import PARAMS, cohort_of
 from summing import summed
 
-from jfed import algorithms, compress, local, privacy
+from jfed import algorithms, compress, core, local, privacy
 from jfed.clients import lanes
 from jfed.privacy import summing as summing_of_rounds
 
@@ -49,8 +49,13 @@ def test_one_client_alone_and_too_few_survivors_are_not_summed():
 
 
 def test_more_clients_than_masks_are_meant_for_are_refused_at_once():
-    with pytest.raises(ValueError, match=r"has 1001 clients, .* up to 1000; sample fewer, or .* fixed_point\(\)"):
-        jax.eval_shape(lambda: MASKED.prepare(((), ()), None, cohort_of(np.arange(1001), WORK)))
+    def prepare(count):
+        shared = core.Shared(jnp.zeros(()), (), jax.random.key(0), jnp.int32(0))
+        return jax.eval_shape(lambda ids: MASKED.prepare(((), ()), shared, cohort_of(ids, WORK)), np.arange(count))
+
+    assert len(prepare(5000)[1]["key"].shape) == 3
+    with pytest.raises(ValueError, match=r"has 100001 clients, .* up to 100000; sample fewer, or .* fixed_point\(\)"):
+        prepare(100_001)
 
 
 def test_a_client_drawn_twice_is_still_alone():

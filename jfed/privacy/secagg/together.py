@@ -108,5 +108,5 @@ def shared(
 
 def asked(server: Server, client: int, reported: Collection[int]) -> tuple[set[int], set[int]]:
     """The neighbours of a client that reported, and those that dropped out after they sent shares."""
-    neighbours, arrived = set(server.neighbours[client]) & server.sharing, set(reported)
+    neighbours, arrived = set(server.neighbours[client]) & server.sharing, frozenset(reported)  # copies no frozenset
     return neighbours & arrived, neighbours - arrived
