@@ -52,6 +52,7 @@ class Asked(NamedTuple):
     words: Sequence[str]  # columns to read as they are written
     gaps: Sequence[str]  # words that mean a gap
     decimal: str | None
+    others: bool = True  # whether columns beyond `names` are used
 
     def score(self, rows: Sequence[Sequence[Any]]) -> tuple[int, bool, int]:
         """The names in the best row, whether it is more than a title, and its place, counted down."""
@@ -111,6 +112,7 @@ def read(source: Any, asked: Asked, encoding: str | None, separator: str | None,
     with open(path, "rb") as file:
         start = file.read(4)
     if start == b"PAR1":
+        _machine.optional("pyarrow", "tables")
         return _typed(path, pandas.read_parquet(path, engine="pyarrow", dtype_backend="numpy_nullable"), asked)
     if start == b"PK\x03\x04":
         return _sheet(path, asked, sheet)
@@ -179,7 +181,7 @@ def _text(path: Path, asked: Asked, encoding: str, given: str | None) -> Cells:
             odd |= {i for i in numbers.keys() - odd if numbers[i] and (frame[i] % 1 > 0).any()}
         if odd:
             frame = _frame(path, asked, numbers.keys() - odd, **how)
-            text = (frame[i] for i in frame if frame[i].dtype.kind == "U")
+            text = (frame[i] for i in frame if frame[i].dtype.kind in "OU")
             decimal = asked.decimal or _decimal(path, text, separator)
     except pandas.errors.ParserError as error:
         _check_widths(path, islice(rows(separator), top + 1, None), len(header))
@@ -228,8 +230,11 @@ def _numbers(header: list[str], body: list[list[str]], asked: Asked, decimal: st
 
 def _frame(path: Path, asked: Asked, numbers: Collection[int], names: Collection[int], **how: Any) -> Any:
     """Reads the columns in `numbers` as such, the others as text."""
-    pandas, arrow = (_machine.optional(name, "tables") for name in ("pandas", "pyarrow"))
-    text = pandas.ArrowDtype(arrow.large_string())
+    pandas = _machine.optional("pandas", "tables")
+    try:
+        text = pandas.ArrowDtype(_machine.optional("pyarrow", "tables").large_string())
+    except ValueError:  # Python's own strings are slower, and need no extra
+        text = object
     how |= {"names": list(names), "dtype": {i: text for i in names if i not in numbers}, "header": None}
     how |= {"index_col": False, "keep_default_na": False, "na_values": {i: list(asked.gaps) for i in numbers}}
     how |= {"skipinitialspace": True, "skip_blank_lines": False, "compression": None}
@@ -257,7 +262,8 @@ def _sheet(path: Path, asked: Asked, sheet: int | str) -> Cells:
     top = asked.header(path, rows, f"; {cure}")
     frame = asked.table(path, frame.iloc[top + 1 :], rows[top])
     cells = Cells(path, frame, asked.decimal or _decimal(path, zip(*rows[top + 1 :], strict=True)))
-    gaps = {name: gap for name in cells.frame if (gap := is_empty(cells.frame[name])).any()}
+    used = [name for name in cells.frame if asked.others or name in asked.names]
+    gaps = {name: gap for name in used if (gap := is_empty(cells.frame[name])).any()}
     if gaps:
         with open(path, "rb") as file:
             pages = [openpyxl.load_workbook(file, data_only=calculated)[sheet] for calculated in (False, True)]

@@ -17,7 +17,8 @@ from jfed.data import _cells
 
 _DASHES = ("-", "--", "\u2013", "\u2014")
 MISSING = ("", "?", "NA", "N/A", "NaN", "null", "#N/A", *_DASHES)
-"""Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too."""
+"""Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too, and as
+a class or a client."""
 
 _BLOCK = 4096  # rows
 _WORDS = 1000  # different words in a column; more are names or texts
@@ -82,7 +83,7 @@ def read_table(
     keeps what this needs in a run folder, as a file that `like` takes too.
 
     Args:
-      path: the file or frame. Needs `pip install "jfed[tables]"`.
+      path: the file or frame. Excel and Parquet files need `pip install "jfed[tables]"`.
       label: the column to predict.
       client: the column that names the client of each row.
       parties: `{party: columns}` makes a leaf for each party, for `jfed.vertical`; by default all columns are in "x".
@@ -123,7 +124,7 @@ def read_table(
     known[client] = True
     plain = [name for name, one in known.items() if name and isinstance(one, bool | list)]
     forms = ["", *(form for mark in map(str, missing) for form in (mark, mark.lower(), mark.upper()))]
-    what = _cells.Asked(asked, rules is not None, leave_out, plain, forms, decimal)
+    what = _cells.Asked(asked, rules is not None, leave_out, plain, forms, decimal, others=not features)
     cells = _cells.read(path, what, encoding, separator, sheet)
     features = features or [name for name in cells.frame if name not in ends]
     leaves = leaves or {"x": features}
@@ -132,7 +133,9 @@ def read_table(
     absent = {name: np.nan for name in features if name not in cells.frame}
     cells = cells._replace(frame=cells.frame.assign(**absent))
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
-    columns = dict(zip(held, _on_cores(lambda name: _column(cells, name, known.get(name), missing), held), strict=True))
+    of_ends = [mark for mark in missing if mark not in _DASHES] if missing == list(MISSING) else missing
+    read = _on_cores(lambda name: _column(cells, name, known.get(name), of_ends if name in ends else missing), held)
+    columns = dict(zip(held, read, strict=True))
     for name in ends:
         if name in columns and columns[name].gap.any():
             cure = "fill it in, delete the row if it holds totals or units, or take its word out of missing="
@@ -199,19 +202,21 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any]) 
 
 
 def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | None) -> list[str]:
-    """The words of a column, in alphabetical order; refuses amounts, dates, and two words that are probably one."""
+    """The words of a column, in alphabetical order; refuses many amounts or dates, and two words that are one."""
     kinds = known if isinstance(known, list) else sorted(words)
     spelled: dict[str, str] = {}
     for kind in sorted({*kinds, *words}):
         if (other := spelled.setdefault(_cells.folded(kind), kind)) != kind:
             cure = "write them alike if they mean the same"
             raise ValueError(f"{where}: {name!r} has both {other!r:.60} and {kind!r:.60}; {cure}.")
-    if known is None and (
-        all(map(_AMOUNT.fullmatch, kinds)) or len(kinds) > 12 and all(map(_NO_WORD.fullmatch, kinds))
-    ):
+    many = len(kinds) > 12 and all(map(_NO_WORD.fullmatch, kinds))
+    if known is None and (many or all(map(_AMOUNT.fullmatch, kinds))):
         cure = "save them as such, or name the column in words= or leave_out="
         odd = min(kinds, key=lambda kind: _cells.number(kind.replace(",", "."), ".") is not None)
-        raise ValueError(f"{where}: {name!r} has values like {odd!r:.60}, which are no plain numbers; {cure}.")
+        found = f"{where}: {name!r} has values like {odd!r:.60}, which are no plain numbers"
+        if many:
+            raise ValueError(f"{found}; {cure}.")
+        warnings.warn(f"{found}, and are read as words; {cure}.", stacklevel=2)  # a few may be categories, as doses are
     return kinds
 
 
@@ -252,7 +257,7 @@ def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
 
 
 def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
-    """Raises a `ValueError` if the last row sums up the others."""
+    """Warns if the last row sums up the others, which an example may also do by chance."""
     sums = False
     for value, gap, learned in columns:
         if not isinstance(learned, list) and not gap[-1]:
@@ -261,7 +266,8 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
                 return
     if sums:
         line = cells.line(cells.frame.index[-1])
-        raise ValueError(f"{cells.where}, line {line}: its numbers are the sums of those above; delete this row.")
+        cure = "delete this row if it holds totals"
+        warnings.warn(f"{cells.where}, line {line}: its numbers are the sums of those above; {cure}.", stacklevel=3)
 
 
 def _word(cell: Any) -> str:

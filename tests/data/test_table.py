@@ -3,13 +3,15 @@
 import codecs
 import gzip
 import re
+import tomllib
 import unicodedata
 import zipfile
+from pathlib import Path
 
 import numpy as np
 import pytest
 
-from jfed import data, report
+from jfed import _machine, data, report
 
 RNG = np.random.default_rng(0)
 ROWS = [
@@ -111,14 +113,9 @@ def test_parties_get_leaves_of_their_own(tmp_path):
         (b"", "the file is empty"),
         (codecs.BOM_UTF8, "the file is empty"),
         (
-            "age,rebate,state,town\n" + "".join(f"{i},{i % 3}0%,ill,Rome\n" for i in range(9)),
-            "like '00%', which are no plain",
-        ),
-        (
             "age,pay,state,town\n" + "".join(f'{i},"1,{i}00",ill,Rome\n' for i in range(9)),
             "1,000 may mean 1.000 or 1000",
         ),
-        (CLEAN + f"{sum(int(row[0]) for row in ROWS)},,ill,Rome\n", "line 32: its numbers are the sums"),
         (CLEAN.replace(f"{ROWS[2][0]},", f"{'x' * 9999},", 1), "line 4: 'age' is 'x{59}, and most"),
         ("state,town\nill,Rome\n", "no column is left"),
         ("pay;state;town\n" + "258;ill;Rome\n" * 200 + "1.554;ill;Rome\n", "1.554 may mean 1.554 or 1554"),
@@ -252,6 +249,7 @@ def test_cells_that_a_workbook_hides_are_found_or_named(tmp_path):
     assert len(read(lambda sheet: None, sheet=-1).examples["y"]) == 8
     for gap in ('=""', "#N/A"):
         assert read(lambda sheet, gap=gap: sheet.cell(4, 2, gap)).missing == {"sugar": 1}
+    assert read(lambda sheet: sheet.cell(4, 2, "#DIV/0!"), parties={"clinic": ["age"]}).names == {"clinic": ["age"]}
     for change, how, message in (
         (lambda sheet: sheet.cell(4, 2, "#DIV/0!"), {}, "line 4: 'sugar' is missing, since Excel shows #DIV/0!"),
         (lambda sheet: None, {"sheet": 0}, "the sheets 'Notes', 'Patients'"),
@@ -279,11 +277,32 @@ def test_a_typographic_minus_is_a_minus(tmp_path):
     assert data.read_table(path, label="y").examples["x"].tolist() == [[-1.5], [-2], [3]]
 
 
-@pytest.mark.parametrize("negative", ["(2)", "2-", "\u20132"])
-def test_other_negative_numbers_are_named_and_never_words(tmp_path, negative):
+@pytest.mark.parametrize("negative", ["(2)", "2-", "\u20132", "20%"])
+def test_a_few_amounts_and_other_negative_numbers_are_words_with_a_warning(tmp_path, negative):
     (path := tmp_path / "t.csv").write_text(f"a,y\n{negative},0\n{negative},1\n1,0\n", encoding="utf-8")
-    with pytest.raises(ValueError, match=re.escape(f"like '{negative}', which are no plain numbers")):
-        data.read_table(path, label="y")
+    with pytest.warns(UserWarning, match=re.escape(f"like '{negative}', which are no plain numbers")):
+        assert f"a={negative}" in data.read_table(path, label="y").names["x"]
+
+
+def test_a_last_row_that_may_hold_totals_is_kept_with_a_warning(tmp_path):
+    with pytest.warns(UserWarning, match="line 32: its numbers are the sums"):
+        assert len(table(tmp_path, CLEAN + f"{sum(int(row[0]) for row in ROWS)},,ill,Rome\n").owner) == 31
+
+
+def test_a_dash_may_be_a_class_or_a_client(tmp_path):
+    found = table(tmp_path, CLEAN.replace("well", "-").replace("Rome", "-"))
+    assert (found.classes, found.clients[0]) == (["-", "ill"], "-")
+
+
+def test_a_text_file_needs_no_extra(tmp_path, monkeypatch):
+    def optional(module, extra, load=_machine.optional):
+        return load(module if module == "pandas" else "no_such_package", extra)
+
+    expected = table(tmp_path, CLEAN)
+    monkeypatch.setattr(_machine, "optional", optional)
+    same(table(tmp_path, CLEAN), expected)
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    assert any(line.startswith("pandas") for line in project["dependencies"])
 
 
 def test_rows_of_all_blocks_keep_their_places():
