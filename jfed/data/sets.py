@@ -2,9 +2,10 @@
 
 A set is `(train, test)`; a split is a dict of numpy arrays, images `x` float32 in [0, 1] of shape
 [E, rows, columns, channels] and labels `y` int32 [E]. `fashion_small` comes with jfed. The other sets are
-read from `$JFED_DATA`, jfed's cache or the folder `data` of torchvision. If no copy is found, they are downloaded with
-`download=True`, and else raise a `FileNotFoundError` that lists the places searched. A copy of MNIST or Fashion-MNIST
-is used only if it equals the canonical files byte for byte, so that results from two machines can be compared.
+read from `$JFED_DATA`, jfed's cache, the folder `data` of torchvision, or the caches of Keras and Hugging Face. If no
+copy is found, they are downloaded with `download=True`, and else raise a `FileNotFoundError` that lists the places
+searched. A copy of MNIST or Fashion-MNIST is used only if it equals the canonical files byte for byte, so that results
+from two machines can be compared.
 
 Notation: E examples.
 """
@@ -19,13 +20,11 @@ from typing import NamedTuple
 import numpy as np
 
 from jfed import _validate
-from jfed.data import _copies
+from jfed.data import _caches, _copies
 from jfed.data import download as _download
+from jfed.data._caches import Raw
 from jfed.data.cifar import CIFAR_10_FILES, CIFAR_100_FILES, Split, read_cifar_10, read_cifar_100
 from jfed.data.readers import read_idx
-
-Raw = list[np.ndarray]
-"""Train images, train labels, test images and test labels, with the values of the files."""
 
 SMALL_TRAIN, SMALL_TEST = 1000, 200  # images of each class in `fashion_small`
 _EMBEDDED = Path(__file__).parent / "embedded"
@@ -219,11 +218,17 @@ def _read_idx_files(folder: Path, stems: Sequence[str]) -> Raw | None:
 
 
 def _idx_set(known: _Idx, download: bool) -> tuple[Split, Split]:
-    def read(folder: Path) -> tuple[Split, Split] | None:
-        raw = _read_idx_files(folder, _IDX_STEMS)
+    keras, hugging_face = _caches.keras_folder(), _caches.hugging_face_folder()
+    archive = keras / f"{known.folder}.npz"
+
+    def read(place: Path) -> tuple[Split, Split] | None:
+        raw = _caches.read_keras_archive(place) if place == archive else _read_idx_files(place, _IDX_STEMS)
+        if raw is None and place == hugging_face:
+            raw = _caches.read_hugging_face(known.folder.replace("-", "_"), ("image", "label"))
         for array, stem, checksum in zip(raw or (), _IDX_STEMS, known.sha256, strict=False):
-            # The checksum is that of the uncompressed file.
-            content = struct.pack(f">4B{array.ndim}I", 0, 0, 8, array.ndim, *array.shape) + array.tobytes()
+            # The checksum is that of the uncompressed IDX file, whatever the array was read from.
+            values = array.astype(np.uint8) if array.ndim == 1 else array  # Arrow has wider labels
+            content = struct.pack(f">4B{array.ndim}I", 0, 0, 8, array.ndim, *array.shape) + values.tobytes()
             if (found := hashlib.sha256(content).hexdigest()) != checksum:
                 raise ValueError(f"{stem} is not the canonical file: its sha256 is {found}, not {checksum}")
         return None if raw is None else _splits(raw)
@@ -234,6 +239,7 @@ def _idx_set(known: _Idx, download: bool) -> tuple[Split, Split]:
             _download.fetch(source, folder / f"{stem}.gz")
 
     places = [*_copies.own_places(known.folder, ""), *_copies.torchvision_places(f"{known.torchvision}/raw")]
+    places += [keras / known.folder, archive, hugging_face]
     hint = " 12,000 of its images come with jfed: fashion_small()." if known is _FASHION else ""
     files = f"{_IDX_STEMS[0]}.gz and the three other files"
     return _copies.first_good(known.folder, files, places, read, fetch if download else None, hint)
@@ -243,17 +249,24 @@ def _cifar_set(name: str, folder: str, download: bool) -> tuple[Split, Split]:
     # Only the layout of `name` counts: one folder may hold both sets.
     names, reader = (CIFAR_10_FILES, read_cifar_10) if name == "cifar10" else (CIFAR_100_FILES, read_cifar_100)
 
+    keras, hugging_face = _caches.keras_folder(), _caches.hugging_face_folder()
+
     def read(place: Path) -> tuple[Split, Split] | None:
-        if not any((place / file).is_file() for file in names):
+        raw = None
+        if any((place / file).is_file() for file in names):
+            raw = [split[leaf] for split in reader(place) for leaf in ("x", "y")]
+        elif place == hugging_face:
+            raw = _caches.read_hugging_face(name, ("img", "label" if name == "cifar10" else "fine_label"))
+        if raw is None:
             return None
-        train, test = reader(place)
-        if (rows := (len(train["y"]), len(test["y"]))) != _CIFAR_ROWS:
+        if (rows := (len(raw[1]), len(raw[3]))) != _CIFAR_ROWS:
             raise ValueError(f"it has {rows[0]} and {rows[1]} images, not the set's 50000 and 10000")
-        return _splits([train["x"], train["y"], test["x"], test["y"]])
+        return _splits(raw)
 
     def fetch(target: Path) -> None:
         _download.fetch_members(_CIFAR[folder], target / folder, {*names}.__contains__)
 
     places = [*_copies.own_places(name, folder, ""), *_copies.torchvision_places(folder)]
+    places += [keras / folder, keras / folder / folder, keras / f"{folder}-target" / folder, hugging_face]
     files = f"the folder {folder} of the Python version"
     return _copies.first_good(name, files, places, read, fetch if download else None)

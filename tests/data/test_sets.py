@@ -10,9 +10,11 @@ import os
 import pickle
 import runpy
 import struct
+import sys
 import tarfile
 import threading
 import time
+import types
 import zipfile
 from pathlib import Path
 
@@ -47,7 +49,7 @@ def test_the_reason_of_a_skip_names_the_files_that_are_missing(tmp_path):
 @pytest.fixture
 def nowhere(tmp_path, monkeypatch):
     """A machine on which no set lies anywhere."""
-    for name in ("JFED_DATA", "JFED_CACHE", "XDG_CACHE_HOME"):
+    for name in ("JFED_DATA", "JFED_CACHE", "XDG_CACHE_HOME", "KERAS_HOME", "HF_HOME", "HF_DATASETS_CACHE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "work").mkdir()
@@ -270,6 +272,39 @@ def test_emnist_is_upright_and_counts_classes_from_0(nowhere, monkeypatch, split
     train, _ = sets.emnist(split)
     np.testing.assert_array_equal(train["x"][1, 2, 5, 0], np.float32(RAW[0][1, 5, 2]) / np.float32(255))
     assert train["y"].tolist() == [1 - first, 2 - first, 26 - first]
+
+
+def test_sets_are_found_in_the_folder_of_keras(nowhere, tiny, monkeypatch):
+    keras = nowhere / "home" / ".keras" / "datasets"
+    put_idx(keras / "fashion-mnist")
+    np.savez(keras / "mnist.npz", **dict(zip(("x_train", "y_train", "x_test", "y_test"), RAW, strict=True)))
+    put_cifar(keras / "cifar-10-batches-py-target" / "cifar-10-batches-py", (50, 10))
+    monkeypatch.setattr(sets, "_FASHION", TINY._replace(folder="fashion-mnist"))
+    monkeypatch.setattr(sets, "_CIFAR_ROWS", (50, 10))
+    assert is_tiny(sets.mnist()) and is_tiny(sets.fashion_mnist()) and len(sets.cifar10()[0]["y"]) == 50
+
+
+def test_sets_are_found_in_the_folder_of_hugging_face(nowhere, tiny, monkeypatch):
+    class Dataset(dict):
+        column_names = ["image", "label"]
+
+        @classmethod
+        def from_file(cls, path):
+            images, labels = RAW[:2] if path.endswith("train.arrow") else RAW[2:]
+            return cls(image=images, label=labels.astype(np.int64))
+
+        def with_format(self, *args, **options):
+            return self
+
+    folder = nowhere / "home/.cache/huggingface/datasets/ylecun___mnist/mnist/0.0.0/77f3"
+    folder.mkdir(parents=True)
+    for split in ("train", "test"):
+        (folder / f"mnist-{split}.arrow").touch()
+    monkeypatch.setitem(sys.modules, "datasets", None)
+    with pytest.raises(FileNotFoundError, match="found, but .* pip install datasets"):
+        sets.mnist()
+    monkeypatch.setitem(sys.modules, "datasets", types.SimpleNamespace(Dataset=Dataset))
+    assert is_tiny(sets.mnist())
 
 
 def put_cifar(folder, rows=(50_000, 10_000), fine=False):
