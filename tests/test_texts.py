@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 from jfed import experiment, plot, report
+from jfed.plot import _canvas
 
 NAMES = [
     "$5, or C_$",
@@ -108,6 +109,13 @@ def test_plots_draw_names_as_written(kind, monkeypatch):
     for name in map(escaped, DRAWN):
         assert "\n".join(plain).count(name) >= 2
         assert name in plain or kind in ("distribution", "chunks")
+
+
+def test_valid_formulas_are_typeset_and_prices_are_not():
+    formulas = [r"$\epsilon$ = 1", "$x$ and $y$", r"$\times$2", r"costs \$5"]
+    others = ["$5 or $6", "$5-$6", "5$ or 6$", r"$\nothing$", "$5"]
+    typeset = [words for words in formulas + others if _canvas.as_written(Text(text=words)).get_parse_math()]
+    assert typeset == formulas
 
 
 def test_letters_are_drawn_in_a_font_that_has_them_or_named_in_a_warning(tmp_path, monkeypatch):

@@ -4,8 +4,9 @@ Each function writes a file to `path`, PDF, SVG or PNG by its ending, and create
 labels of axes name the unit.
 
 The functions use matplotlib without its global state, so that they work in threads and without a screen. Titles,
-labels and names are drawn as they are written, and dollar signs make no formula. If no installed font has a letter, a
-warning names it. Arabic letters are joined by matplotlib 3.11 and newer.
+labels and names may hold formulas in matplotlib's mathtext, such as `$x^2$`; other dollar signs, as in "$5 or $6", are
+drawn as they are written. If no installed font has a letter, a warning names it. Arabic letters are joined by
+matplotlib 3.11 and newer.
 
     plot_curves  plot_points  plot_distribution     runs
     plot_bands  Panel                               the figure of a paper

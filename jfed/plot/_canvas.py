@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import re
 import unicodedata
 import warnings
 from collections.abc import Sequence
@@ -27,7 +28,7 @@ INK, GREY = "#222222", "#6B6B6B"
 
 
 def as_written(text: "Text") -> "Text":
-    """Makes matplotlib draw a text as it is written, without formulas and in fonts that have its characters.
+    """Makes matplotlib draw a text as it is written, in fonts that have its characters; valid formulas are typeset.
 
     Titles, labels and names all pass through here. A character that no installed font has becomes U+FFFD.
     """
@@ -37,10 +38,34 @@ def as_written(text: "Text") -> "Text":
     letters = frozenset(c for c in words if unicodedata.category(c)[0] in "LNPS")  # the rest may leave no ink
     families, missing = _other_fonts(findfont(text.get_fontproperties()), letters)
     words = words.translate(dict.fromkeys(map(ord, missing), "\N{REPLACEMENT CHARACTER}"))
-    text.set(text=words, parse_math=False, usetex=False, fontfamily=[*text.get_fontfamily(), *families])
+    text.set(
+        text=words,
+        parse_math=not families and _is_mathtext(words),
+        usetex=False,
+        fontfamily=[*text.get_fontfamily(), *families],
+    )
     if families:
         text.set_fontweight("normal")  # their bold fonts may have fewer letters
     return text
+
+
+def _is_mathtext(words: str) -> bool:
+    """Whether all dollar signs are escaped or enclose valid formulas; those of prices, as in "$5 or $6", do not."""
+    from matplotlib.mathtext import MathTextParser
+
+    pieces = re.split(r"(?<!\\)\$", words)
+    if "$" not in words or len(pieces) % 2 == 0:
+        return False
+    for inside, after in zip(pieces[1::2], pieces[2::2], strict=True):
+        like_prices = inside != inside.strip() or after[:1].isdigit()  # Pandoc's rule
+        if like_prices and not {*inside} & {*"\\^_="}:
+            return False
+    try:
+        for line in words.split("\n") if len(pieces) > 1 else ():
+            MathTextParser("path").parse(line)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 _USED: set[str] = set()  # fonts that had letters of earlier texts; tried first, since there may be hundreds
