@@ -101,8 +101,9 @@ def test_a_row_has_what_evaluate_returned_whatever_its_name(tmp_path):
         arguments = opened, method, SAMPLER, POPULATION, PARAMS, KEY
         rows = experiment.record(*arguments, rounds=1, evaluate=lambda params, name=name: {name: 0.25})
         if name in ("seconds", "round"):
-            with pytest.raises(ValueError, match=rf"record\(evaluate\): it returns \['{name}'\], the name of a column"):
-                next(rows)
+            with pytest.warns(UserWarning, match=f"is in the column 'evaluate_{name}'"):
+                [(row, _)] = rows
+            assert row[f"evaluate_{name}"] == 0.25 and row["round"] == 1
         else:
             assert next(rows)[0][name] == report.rows(opened.folder)[0][name] == 0.25
 

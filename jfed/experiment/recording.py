@@ -88,8 +88,8 @@ def record(
       key: the run's key.
       rounds: T.
       every: rounds between rows.
-      evaluate: `params -> {name: number}`, such as test accuracy; by default nothing is evaluated. The names of columns
-        that add up over the run, such as `seconds`, are refused.
+      evaluate: `params -> {name: number}`, such as test accuracy; by default nothing is evaluated. A result with the
+        name of a column that adds up over the run, such as `seconds`, gets the column `evaluate_seconds`.
       description: a word or two for the progress bar.
       streaming: for a `Source`, the arguments `capacity`, `mesh` and `axis` of `run.stream`, if they are set.
       save_every: rounds between checkpoints; by default they are saved by time.
@@ -152,11 +152,9 @@ def record(
                 sent = ledger.add(sent, traffic)
             results = {name: float(value) for name, value in evaluate(shown_of(moment.state)).items()}
             added_up = _accounts(moment, before, sent, began)
-            if taken := results.keys() & added_up.keys():
-                raise ValueError(
-                    f"record(evaluate): it returns {sorted(taken)}, the name of a column that adds up over the run; "
-                    "give the result another."
-                )
+            for name in sorted(results.keys() & added_up.keys()):  # resuming reads these columns
+                warnings.warn(f"record(evaluate): its {name!r} is in the column 'evaluate_{name}'.", stacklevel=2)
+                results[f"evaluate_{name}"] = results.pop(name)
             row = {"round": moment.round} | results | _totals(moment.metrics) | added_up
             row |= _guarantee(moment, sampler, population.size.shape[0]) | results
             if row.get("dropped") and np.isnan(row.get("train_loss", 0.0)):
