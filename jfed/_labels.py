@@ -50,11 +50,26 @@ def read(where: str, y: Any, num_classes: int) -> tuple[Any, Any, Any]:
     if kind.max > 2**31 - 1:  # a cast alone would wrap: 2**32 would become a class, the largest uint32 padding
         whole = y.clip(max(kind.min, -(2**31)), 2**31 - 1)
     whole = whole.astype(np.int32)
-    missing = unlabelled(whole, num_classes)
+    missing = (whole == NO_LABEL) | (whole == PADDING)
     wrong = ~missing & ((whole < 0) | (whole >= num_classes))
     refuse(f"{where}(y)", y, wrong, num_classes)
+    _warn_of_signs(where, y, num_classes)
     _warn_before_compiling(where, y, num_classes)
     return whole, missing, wrong
+
+
+def _are_signs(y: np.ndarray, num_classes: int) -> bool:
+    """Whether labels [E] of two classes are -1 and 1, without any 0, so that -1 is probably a class."""
+    return num_classes == 2 and y.ndim < 2 and bool(np.any(y == PADDING) and np.any(y == 1) and not np.any(y == 0))
+
+
+def _warn_of_signs(where: str, y: Any, num_classes: int) -> None:
+    if is_concrete(y) and getattr(y, "is_fully_addressable", True) and _are_signs(np.asarray(y), num_classes):
+        warnings.warn(
+            f"{where}(y): labels are -1 and 1, and examples with -1 count as having none; if -1 is a class, number "
+            "the classes by np.unique(y, return_inverse=True)[1].",
+            stacklevel=2,
+        )
 
 
 def _warn_before_compiling(where: str, y: Any, num_classes: int) -> None:
@@ -66,6 +81,7 @@ def _warn_before_compiling(where: str, y: Any, num_classes: int) -> None:
     labels = examples.get("y")
     if not hasattr(labels, "dtype") or not is_concrete(labels) or not getattr(labels, "is_fully_addressable", True):
         return
+    _warn_of_signs(where, labels, num_classes)
     if (largest := np.asarray(labels).max(initial=0)) >= num_classes:
         warnings.warn(
             f"{where}(model of {num_classes} outputs): labels go up to {largest}, so losses are NaN and such clients "

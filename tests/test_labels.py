@@ -39,12 +39,17 @@ TAKE_TWO_CLASSES = {
 @pytest.mark.parametrize("name", TAKE_TWO_CLASSES)
 def test_two_classes_are_0_and_1_for_every_function_and_minus_100_is_no_label(name):
     take = TAKE_TWO_CLASSES[name]
-    for written in (2 * Y - 1, Y + 1, Y + 2**24, np.array(["no", "yes"])[Y]):
+    pads = name in ("cross_entropy", "metrics", "tensor.cross_entropy", "split")
+    with pytest.warns(UserWarning, match="are -1 and 1") if pads else pytest.raises(ValueError, match="np.unique"):
+        take(X, 2 * Y - 1)
+    for written in (Y + 1, Y + 2**24, np.array(["no", "yes"])[Y]):
         with pytest.raises(ValueError, match=r"np.unique\(y, return_inverse=True\)\[1\]"):
             take(X, written)
     compiled = jax.jit(take)
-    assert np.isnan(compiled(X, 2 * Y - 1)) and np.isnan(compiled(X, Y + 1)) and np.isfinite(compiled(X, Y))
+    assert np.isnan(compiled(X, Y + 1)) and np.isfinite(compiled(X, Y))
     some = np.where(np.arange(24) < 20, Y, -100)
+    if pads:
+        assert compiled(X, np.maximum(some, -1)) == compiled(X, some)
     others = np.where(np.arange(24)[:, None] < 20, X, -X)
     if name != "marvell":  # whose noise depends on the share of a class
         np.testing.assert_allclose(compiled(X, some), compiled(others, some), rtol=1e-6)

@@ -41,7 +41,7 @@ def cross_entropy(model: AnyModel) -> Callable:
     | label | in [B, T] | in [B] |
     |---|---|---|
     | 0 to V - 1 | class | class |
-    | -1 | padding, ignored | no label; no class with two classes, whose labels are often -1 and 1 |
+    | -1 | padding, ignored | no label; a warning if the labels of two classes are -1 and 1 |
     | -100 | ignored | no label |
     | any other | no class | no class |
 

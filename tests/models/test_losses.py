@@ -39,10 +39,10 @@ def test_padding_has_no_gradient():
     np.testing.assert_array_equal(np.abs(grad).sum(axis=2) > 0, LABELS >= 0)
 
 
-def test_minus_one_is_no_label_of_an_example_unless_two_classes_may_be_written_so():
+def test_minus_one_is_no_label_of_an_example_also_with_two_classes():
     y = jnp.array([0, -1, 1])
     assert LOSS(1.0, {"x": LOGITS[:3, 0], "y": y})[1] == 0
-    assert np.isnan(LOSS(1.0, {"x": LOGITS[:3, 0, :2], "y": y})).tolist() == [False, True, False]
+    assert LOSS(1.0, {"x": LOGITS[:3, 0, :2], "y": y})[1] == 0
 
 
 @pytest.mark.parametrize("wrong", [6, 600, -2])
