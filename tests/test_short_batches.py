@@ -47,7 +47,7 @@ def contrastive(w, batch, key, real=None):
 def test_a_loss_whose_examples_influence_each_other_must_take_real_and_learns_from_the_real_rows_alone(work, loss):
     kept, _ = after_a_round(work(loss))
     np.testing.assert_allclose(kept, jax.grad(lambda w: loss(w, X, None).mean())(W), rtol=1e-4, atol=1e-5)
-    with pytest.raises(ValueError, match="influence each other.* an argument `real`"):
+    with pytest.warns(UserWarning, match="influence each other.* an argument `real`"):
         after_a_round(work(lambda w, batch, key: loss(w, batch, key)))
 
 
@@ -99,5 +99,5 @@ def test_statistics_measured_without_knowing_what_is_real_are_refused_but_may_be
 
     kept, _ = after_a_round(local.sgd(reads, optax.sgd(1.0), batch_size=8), STATISTICS)
     np.testing.assert_array_equal(kept["mean"].value, 0)
-    with pytest.raises(ValueError, match="an argument `real`"):
+    with pytest.warns(UserWarning, match="an argument `real`"):
         after_a_round(local.sgd(measures, optax.sgd(1.0), batch_size=8), STATISTICS)

@@ -23,8 +23,8 @@ that of `sum(total) / sum(count)` over all examples of a step. Clients still wei
 **Examples that influence each other**, as in normalisation by the batch or a contrastive loss. A client's last batch
 may be short, and is filled by repeating one of its rows. A loss that takes an argument `real`, [B] bool, sees which
 rows are the client's (at least one), and must leave the others out of whatever examples share; the values of the others
-do not count. A loss that needs `real` and does not take it is refused, for models of up to 10^8 parameters. Only rows
-of one batch, or of one chunk of `full_batch`, influence each other.
+do not count. A loss that needs `real` and does not take it is right only if no batch is short, and gets a warning, for
+models of up to 10^8 parameters. Only rows of one batch, or of one chunk of `full_batch`, influence each other.
 
 >>> def normalised(w, batch, key, real):
 ...     mean = jnp.mean(batch["x"], 0, where=real[:, None])

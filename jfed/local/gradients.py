@@ -6,6 +6,7 @@ one `Gradient` to another.
 Notation: n examples of the client, B batch size.
 """
 
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _keys, _validate, tree
-from jfed._influence import MutualInfluence, influence_each_other
+from jfed._influence import influence_each_other
 from jfed.core import Cohort, Shared, Tree
 from jfed.statistics import is_running
 from jfed.tree import wide
@@ -111,7 +112,7 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
 
 
 def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> None:
-    """Raises a `MutualInfluence` if rows that fill a short batch would change the gradient of others.
+    """Warns if rows that fill a short batch would change the gradient of others.
 
     They do if examples influence each other in the loss, or if it measures running statistics of a batch.
     """
@@ -126,9 +127,10 @@ def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> 
     if influence_each_other(loss, params, examples, key) or (
         tree.has_running(params) and influence_each_other(measured, params, examples, key)
     ):
-        raise MutualInfluence(
+        warnings.warn(  # the result is right if no batch is short, which only the compiled program knows
             "loss(params, batch, key): examples of a batch influence each other, and a short batch is filled by "
-            "repeating one; let the loss take an argument `real`, [B] bool, and leave out the rows where it is False."
+            "repeating one; let the loss take an argument `real`, [B] bool, and leave out the rows where it is False.",
+            stacklevel=2,
         )
 
 

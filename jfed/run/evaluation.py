@@ -14,6 +14,7 @@ Notation: N clients in the population, E examples, B examples at once, T positio
 """
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -313,11 +314,12 @@ def as_now(where: str, metrics: Metrics | Traced, params: Tree, examples: Tree, 
 
 
 def _first_sums(where: str, metrics: Traced) -> dict[str, jax.Array]:
-    """Sums [2] of totals and counts, which are 0; an error if examples influence each other."""
+    """Sums [2] of totals and counts, which are 0; a warning if examples influence each other."""
     if not _validate.takes(metrics.function, "real") and influence_each_other(metrics.function, *metrics.shapes):
-        raise ValueError(
-            f"{where}(metrics): examples of a batch influence each other, so that the result would depend on "
-            "batch_size; compute each example by itself, or take `real`, [B] bool, and exclude rows that are False."
+        warnings.warn(
+            f"{where}(metrics): examples of a batch influence each other, so that the result depends on "
+            "batch_size; compute each example by itself, or take `real`, [B] bool, and exclude rows that are False.",
+            stacklevel=2,
         )
     return {name: jnp.zeros(2) for name in metrics.result}
 

@@ -90,11 +90,12 @@ REFUSED = {
 
 @pytest.mark.parametrize("loss", REFUSED)
 @pytest.mark.parametrize("name", ALL)
-def test_a_loss_that_parts_do_not_add_up_to_is_refused(name, loss):
+def test_a_loss_that_parts_do_not_add_up_to_gets_a_warning_and_a_sum_is_refused(name, loss):
     f, message = REFUSED[loss]
+    expect, kind = (pytest.raises, ValueError) if loss == "a sum over examples" else (pytest.warns, UserWarning)
     for settings in ({"workers": 2}, {"workers": 1, "accumulate": 2}):
-        with pytest.raises(ValueError, match=message):
-            step(METHODS[name](f, optax.sgd(RATE), **settings))
+        with expect(kind, match=message):
+            jax.eval_shape(lambda settings=settings: step(METHODS[name](f, optax.sgd(RATE), **settings)))
 
 
 @pytest.mark.slow
@@ -169,28 +170,21 @@ def toy(block=lambda params, h: h + params[None], leave=lambda params, h, batch:
     )
 
 
-LAYERED = {
-    "a block": (
-        toy(lambda params, h: h - h.mean(0, keepdims=True) + params[None]),
-        "in its `block` examples influence",
-    ),
-    "a mean": (toy(leave=lambda params, h, batch: jnp.mean((h @ params) ** 2)), "one loss an example"),
-}
-
-
-@pytest.mark.parametrize("name", LAYERED)
-def test_a_layered_model_whose_examples_influence_each_other_is_refused(name):
-    model, message = LAYERED[name]
+def test_a_layered_model_whose_examples_influence_each_other_gets_a_warning():
+    model = toy(lambda params, h: h - h.mean(0, keepdims=True) + params[None])
     method = parallel.on_mesh(model, optax.sgd(RATE), mesh=mesh.make((2,), ("data",)))
-    with pytest.raises(ValueError, match=message):
-        step(method, model.init(KEY))
-
-
-def test_pipedream_refuses_a_head_that_returns_a_mean():
-    model, message = LAYERED["a mean"]
-    method = parallel.pipedream(model, optax.sgd(RATE), mesh=mesh.make((2,), ("pipe",)), microbatches=2)
-    with pytest.raises(ValueError, match=message):
+    with pytest.warns(UserWarning, match="in its `block` examples influence"):
         jax.eval_shape(lambda: step(method, model.init(KEY)))
+
+
+@pytest.mark.parametrize("over_examples", [jnp.mean, pytest.param(jnp.sum, marks=pytest.mark.slow)])
+def test_a_head_may_return_the_mean_or_the_sum_of_its_losses(over_examples):
+    def trained(model):
+        method = parallel.pipedream(model, optax.sgd(RATE), mesh=mesh.make((1,), ("pipe",)), microbatches=2)
+        return step(method, model.init(KEY))
+
+    found, expected = trained(toy(leave=lambda params, h, batch: over_examples((h @ params) ** 2))), trained(toy())
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-5), found, expected)
 
 
 NORM = optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(RATE))

@@ -171,7 +171,6 @@ def test_metrics_of_every_position_are_means_over_positions():
         ),
         (lambda _, x: {"hit": jnp.zeros(4)}, "the metric 'hit' is not a pair; return {name: "),
         (lambda _, x: jnp.zeros(4), "they return a ShapeDtypeStruct; return {name: "),
-        (lambda _, x: {"hit": (x - x.mean(), jnp.ones(4))}, "examples of a batch influence each other"),
         (lambda _, x: {"hit": (x["y"], jnp.ones(4))}, r"examples with 'label', 'pixels'\): metrics look up 'y'"),
     ],
 )
@@ -203,3 +202,9 @@ def test_populations_of_other_clients_are_refused():
         run.evaluate_clients(problem.metrics, state, few, personal=method.personal)
     with pytest.raises(ValueError, match=told):
         adapted(state, few, few, jax.random.key(0), personal=method.personal)
+
+
+def test_metrics_that_compare_examples_are_computed_with_a_warning():
+    with pytest.warns(UserWarning, match="examples of a batch influence each other"):
+        found = run.evaluate(lambda _, x: {"off": (abs(x - x.mean()), jnp.ones(4))}, (), jnp.arange(4.0), batch_size=4)
+    assert found["off"] == 1

@@ -66,7 +66,7 @@ def hybrid(
       all_reduce: of gradients of convolutional layers, as in `data_parallel`.
 
     Raises:
-      ValueError: when traced, if n does not divide the batch, or examples influence each other.
+      ValueError: when traced, if n does not divide the batch.
 
     >>> model = HybridModel(None, lambda p, x: p * x)
     >>> loss = lambda logits, y: (logits.sum(1) - y) ** 2 / 2
@@ -179,7 +179,7 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
 
 
 def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
-    """Rejects a batch that cannot be split, and models or losses in which examples influence each other."""
+    """Rejects a batch that cannot be split, and warns of models or losses in which examples influence each other."""
     where, n, divisor = method.where, method.team.count, method.turns.divisor
     why = f"the axis {method.team.axis_name!r} has {n} workers, which must divide it"
     cut = f", and each worker's share is taken in {divisor} parts" if divisor > 1 else ""

@@ -18,6 +18,7 @@ from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
 from jfed.parallel.replicated._workers import check_length, check_rows
 from jfed.parallel.schedules import Schedule, check, one_f_one_b
+from jfed.tree import wide
 
 BATCH = ("data", "expert")
 """Axes that examples are assigned to."""
@@ -107,17 +108,22 @@ def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule 
 
 
 def _one_loss_each(where: str, functions: Functions) -> Functions:
-    """The same functions, with an error unless the head returns one loss an example."""
+    """The same functions, whose head returns one loss an example also if it is written to return their sum or mean."""
 
     def leave(params: Tree, h: Tree, batch: Tree) -> jax.Array:
+        def alone(example: Tree) -> jax.Array:
+            return functions.leave(params, *jax.tree.map(lambda x: x[None], example))
+
         losses = functions.leave(params, h, batch)
-        length = jax.tree.leaves(batch)[0].shape[:1]
-        if jnp.shape(losses) != length:
+        if jnp.ndim(losses) == 0:  # of one example, the sum and the mean are the same
+            return jax.vmap(alone)((h, batch))
+        length = jax.tree.leaves(batch)[0].shape[0]
+        if len(losses) != length:
             raise ValueError(
-                f"{where}(model=...): its `leave` returned shape {jnp.shape(losses)} for {length[0]} examples; return "
+                f"{where}(model=...): its `leave` returned shape {jnp.shape(losses)} for {length} examples; return "
                 "one loss an example."
             )
-        return losses
+        return losses if losses.ndim == 1 else jnp.sum(wide(losses).reshape(length, -1), axis=1)
 
     return functions._replace(leave=leave)
 
@@ -133,7 +139,7 @@ def rows(where: str, placing: Placing, batch: Tree, microbatches: int) -> Tree:
 
 
 def check_layered(where: str, model: Layered, shapes: Parts, batch: Tree, parts: int) -> None:
-    """Raises a `ValueError` if there are several parts, and examples influence each other in a user's layered model.
+    """Warns if there are several parts, and examples influence each other in a user's layered model.
 
     Models of the kit treat examples one by one. `shapes` has blocks [v, n, ...], and the batch leaves [B, ...].
     """

@@ -7,6 +7,7 @@ Notation: n workers, B examples in a batch, m microbatches.
 
 import inspect
 import re
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -274,16 +275,18 @@ def _unfilled(loss: Callable) -> Callable:
 
 
 def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.Array, parts: int) -> None:
-    """Raises a `ValueError` unless the mean over parts of a batch is the loss of the batch.
+    """Checks that the mean over parts of a batch is the loss of the batch.
 
-    It is not if examples influence each other, as in batch normalisation, or the loss is a sum or a mean over tokens.
+    It never is for a sum, a `ValueError`. It may not be for batch normalisation or a mean over tokens, a warning.
     """
     if influence_each_other(loss, params, batch, key):
-        raise ValueError(
+        warnings.warn(
             f"{where}(loss=...): its examples influence each other, or it is no mean over them, so {parts} parts of a "
             "batch do not have the gradient of the whole; return a pair (total, count), such as the sum over tokens "
-            "and their number, or set separate=True to make each part a batch of its own."
+            "and their number, or set separate=True to make each part a batch of its own.",
+            stacklevel=2,
         )
+        return
 
     def doubled(params: Tree, batch: Tree, key: jax.Array) -> jax.Array:
         """1 if the loss is a mean, whatever the batch: a batch beside its copy has the same."""
@@ -307,11 +310,12 @@ def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
 
 
 def check_rows(where: str, name: str, f: Callable, params: Tree, batch: Tree, parts: int) -> None:
-    """Raises a `ValueError` if there are several parts, and examples influence each other in `f(params, batch)`."""
+    """Warns if there are several parts, and examples influence each other in `f(params, batch)`."""
     if parts > 1 and influence_each_other(f, params, batch):
-        raise ValueError(
+        warnings.warn(
             f"{where}: in its {name} examples influence each other, so {parts} parts of a batch do not have the "
-            "gradient of the whole; treat each example by itself, as layer normalisation does."
+            "gradient of the whole; treat each example by itself, as layer normalisation does.",
+            stacklevel=2,
         )
 
 

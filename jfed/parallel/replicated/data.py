@@ -65,10 +65,10 @@ def data_parallel(
       accumulate: m; each worker splits its share into m microbatches, and averages their gradients before it sends.
       separate: treat each microbatch as a batch of its own, whose examples may influence each other, as in batch
         normalisation per worker. The result then depends on n and m; running statistics are the workers' mean.
+        Without it, such a loss is treated alike, with a warning.
 
     Raises:
-      ValueError: when traced, if n m does not divide the batch or, unless `separate`, the mean over microbatches is not
-        the gradient of the batch, since examples influence each other.
+      ValueError: when traced, if n m does not divide the batch or, unless `separate`, the loss is a sum over examples.
 
     >>> sgd = data_parallel(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(0.5), workers=2)
     >>> state, metrics = jax.jit(sgd.round)(sgd.init(0.0), jnp.array([1.0, 3.0, 5.0, 7.0]), jax.random.key(0))
