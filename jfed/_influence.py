@@ -5,11 +5,12 @@ within a batch. A probe runs the function on made-up numbers: does the result of
 
 Noise for clients covers what one client adds to the sum, so none may decide whether or how much another counts:
 whatever chooses clients notes it in `Cohort.drawn`, which each round checks. Noise for examples covers one gradient a
-step: methods that use examples otherwise ask `check_examples`.
+step: methods that use examples otherwise call `warn_of_examples`, or `check_examples` if they would bypass the noise.
 
 Notation: B examples in the batch.
 """
 
+import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -34,24 +35,26 @@ def check_examples(where: str, work: ClientWork, why: str) -> None:
         )
 
 
+def warn_of_examples(where: str, work: ClientWork, why: str) -> None:
+    """Warns if the noise of `work` protects single examples, which a method uses as `why` says."""
+    if work.by_example:
+        warnings.warn(
+            f"{where}(work): {why}, which the noise of privacy.private_examples does not cover; no epsilon holds "
+            "unless you take another method, such as fedavg, or noise for clients.",
+            stacklevel=3,
+        )
+
+
 class OwnNoise(NamedTuple):
     """The state of an uplink whose noise covers one message in a round."""
 
     @classmethod
-    def refuse_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
-        """Raises a `ValueError` if an uplink with this state has such noise, which a method does not consider.
-
-        >>> OwnNoise.refuse_in({"model": OwnNoise()}, "scaffold", "clients send two trees", "take fedavg")
-        Traceback (most recent call last):
-        ...
-        ValueError: scaffold(...): clients send two trees, so privacy.local_gaussian does not protect them; take fedavg.
-        """
+    def warn_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
+        """Warns if an uplink with this state has such noise, which a method does not consider."""
         if nodes(state, cls):
-            raise ValueError(f"{where}(...): {why}, so privacy.local_gaussian does not protect them; {cure}.")
-
-
-class MutualInfluence(ValueError):
-    """Examples of a batch influence each other in a loss."""
+            warnings.warn(
+                f"{where}(...): {why}, so privacy.local_gaussian does not protect them; {cure}.", stacklevel=2
+            )
 
 
 _FEW = 8  # examples that the function is run on, if it takes so few
@@ -92,10 +95,7 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
     if len(sizes) != 1 or sizes <= {(), (0,), (1,)} or sum(x.size for x in jax.tree.leaves(params)) > _LARGE:
         return False
-    try:  # in each call, since a variable that the function reads may have changed
-        program = _traced(function, params, batch, rest)
-    except MutualInfluence:
-        return True
+    program = _traced(function, params, batch, rest)  # in each call, since a variable that it reads may have changed
     if program is not None and sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN:
         return False
     first = len(jax.tree.leaves(params))
@@ -115,8 +115,6 @@ def _traced(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tupl
         try:
             # A function of its own, since JAX would keep the trace, with values of a surrounding one.
             return jax.make_jaxpr(lambda *args: function(*args))(params, some, *rest)
-        except MutualInfluence:  # a loss within the function says so itself
-            raise
         except Exception:  # the caller's own trace fails too, and says so in its own place
             pass
     return None

@@ -4,6 +4,7 @@ import contextlib
 import contextvars
 import inspect
 import os
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -165,11 +166,12 @@ def new_metrics(where: str, metrics: Mapping[str, Any], *names: str) -> None:
 
 
 def no_auction(where: str, metrics: Mapping[str, Any]) -> None:
-    """Raises a `ValueError` if a method that `where` wraps holds an auction: `where` would count clients not bought."""
+    """Warns if a method that `where` wraps holds an auction: `where` counts clients that are not bought."""
     if "paid" in metrics:
-        raise ValueError(
-            f"{where}(algorithm): an auction inside it chooses clients, which {where} cannot see; "
-            f"put incentives.paying around {where}."
+        warnings.warn(
+            f"{where}(algorithm): an auction inside it chooses clients, so {where} also counts those that are not "
+            f"bought; put incentives.paying around {where}.",
+            stacklevel=2,
         )
 
 

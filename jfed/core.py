@@ -9,6 +9,7 @@ which is float64 under `jax_enable_x64`.
 """
 
 import dataclasses
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -37,33 +38,47 @@ class Population(NamedTuple):
 
 
 @jax.tree_util.register_static
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, eq=False)
 class Drawn:
     """How clients were chosen, as far as noise for privacy has to know it; a cohort has it in its structure.
 
     Attributes:
       why: how one client decides whether or how much another counts, if one does.
-      cure: what an error advises instead.
+      cure: what a warning advises instead.
       by_examples: whether a single example can decide it.
       apart: rounds from one part of a client to its next, at least; 0 is unknown.
+      by_sampler: whether the note is that of a sampler which `privacy.epsilon` refuses anyway. It then counts as no
+        difference in structure, so that `lax.cond` and `jax.tree.map` join the cohorts of all samplers.
     """
 
     why: str = ""
     cure: str = ""
     by_examples: bool = False
-    apart: int = dataclasses.field(default=0, compare=False)
+    apart: int = 0
+    by_sampler: bool = False
+
+    def _compared(self) -> tuple[str, str, bool]:
+        return ("", "", False) if self.by_sampler else (self.why, self.cure, self.by_examples)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Drawn) and self._compared() == other._compared()
+
+    def __hash__(self) -> int:
+        return hash(self._compared())
 
     def check(self, summed_as: "Summation | None", work: "ClientWork") -> None:
-        """Raises a `ValueError` if the noise of a method does not cover how its clients were chosen."""
+        """Warns if the noise of a method does not cover how its clients were chosen."""
         apart = 0 if summed_as is None else summed_as.apart
         if self.why and (apart or (work.by_example and self.by_examples)):
-            raise ValueError(
-                f"{self.why}, which noise for privacy does not cover; {self.cure}, or take a method without noise."
+            warnings.warn(
+                f"{self.why}, which noise for privacy does not cover; no epsilon holds unless you {self.cure}.",
+                stacklevel=2,
             )
-        if self.apart and self.apart < apart:
-            raise ValueError(
-                f"correlated(apart={apart}): this sampler may draw a client again with apart={self.apart}; take "
-                "sampling.in_turns, or lower apart."
+        elif self.apart and self.apart < apart:
+            warnings.warn(
+                f"correlated(apart={apart}): this sampler may draw a client again with apart={self.apart}; no epsilon "
+                "holds unless you take sampling.in_turns, or lower apart.",
+                stacklevel=2,
             )
 
 

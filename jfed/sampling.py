@@ -43,7 +43,7 @@ def with_replacement(cohort_size: int, *, steps: Steps) -> Sampler:
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         _validate.parts("with_replacement", population=population)
         ids = jax.random.randint(key, (cohort_size,), 0, population.size.shape[0])
-        return make_cohort(population, ids, steps=steps)._replace(drawn=Drawn(*_TWICE))
+        return make_cohort(population, ids, steps=steps)._replace(drawn=Drawn(*_TWICE, by_sampler=True))
 
     return sample
 
@@ -66,7 +66,9 @@ def by_size(cohort_size: int, *, steps: Steps) -> Sampler:
         ids = jnp.where(countable, jnp.searchsorted(last_row, row, side="right"), 0)
         cohort = make_cohort(population, ids, steps=steps, weight=jnp.ones(cohort_size))
         why = "by_size(...): the size of one client decides how often others are drawn"
-        return cohort._replace(weight=jnp.where(countable, cohort.weight, jnp.nan), drawn=Drawn(why, _TWICE[1]))
+        return cohort._replace(
+            weight=jnp.where(countable, cohort.weight, jnp.nan), drawn=Drawn(why, _TWICE[1], by_sampler=True)
+        )
 
     return sample
 
@@ -85,7 +87,7 @@ def distinct_by_size(cohort_size: int, *, steps: Steps) -> Sampler:
         _, ids = jax.lax.top_k(jnp.log(population.size) + jax.random.gumbel(key, (n,)), cohort_size)
         why = "distinct_by_size(...): the size of one client decides which others are drawn"
         cohort = make_cohort(population, ids, steps=steps, weight=jnp.ones(cohort_size))
-        return cohort._replace(drawn=Drawn(why, _TWICE[1]))
+        return cohort._replace(drawn=Drawn(why, _TWICE[1], by_sampler=True))
 
     return sample
 
@@ -152,7 +154,7 @@ def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
         ordered, n = np.sort(ids, 1), population.size.shape[0]
         twice = (ordered[:, 1:] == ordered[:, :-1]) & (ordered[:, 1:] >= 0) & (ordered[:, 1:] < n)
         cohort = make_cohort(population, jnp.asarray(ids)[t % ids.shape[0]], steps=steps)
-        return cohort._replace(drawn=Drawn(*_TWICE)) if np.any(twice) else cohort
+        return cohort._replace(drawn=Drawn(*_TWICE, by_sampler=True)) if np.any(twice) else cohort
 
     return sample
 

@@ -41,6 +41,7 @@ OPTIONS = {"client_map": vectorised()}
     [
         (algorithms.fedavg(TRAIN(NOISY), uplink=NOISE, num_clients=N, **OPTIONS), CLIENTS, 2),
         pytest.param(algorithms.fedavg(TRAIN(same_key()), **OPTIONS), CLIENTS, 1, marks=pytest.mark.slow),
+        (algorithms.mimelite(TRAIN(NOISY), **OPTIONS), CLIENTS, 1),
         (parallel.local_sgd(still, NOISY, workers=N, steps=1, uplink=NOISE), POPULATION.examples, 2),
         pytest.param(
             gossip.dpsgd(local.gradient(still), topology.ring(N), optimizer=NOISY, **OPTIONS),
@@ -49,7 +50,7 @@ OPTIONS = {"client_map": vectorised()}
             marks=pytest.mark.slow,
         ),
     ],
-    ids=["clients", "clients, an old key", "workers", "peers"],
+    ids=["clients", "clients, an old key", "mimelite", "workers", "peers"],
 )
 def test_noise_averages_out_over_all_who_draw_it_and_over_rounds(method, given, sources):
     one_round, state, means = jax.jit(method.round), method.init(jnp.zeros(D)), [np.zeros(D)]

@@ -240,6 +240,8 @@ def aggregate(
         reporting = _for_work(clients._replace(weight=jnp.where(kept["reports"], clients.weight, 0.0)))
         rows = clients.state["summed"]
         total, next_, metrics = options.summed_as.decode(total, state.aggregator, shared, reporting, rows)
+        if "noise" in metrics and clients.drawn.why and not clients.drawn.by_sampler:
+            metrics = metrics | {"noise": jnp.zeros_like(metrics["noise"])}  # so that `record` claims no epsilon
         normalise_by = options.summed_as.normalise_by if normalise_by is None else normalise_by
     # In the dtypes of the params, unless the uplink sends another structure.
     if jax.tree.structure(like) != jax.tree.structure(total):  # type: ignore[operator]

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 from optax.tree import add, scale
 
 from jfed import _cores, _labels, _validate, declare, tree
-from jfed._influence import check_examples
+from jfed._influence import warn_of_examples
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import equally_weighted, remade, scaled, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -68,7 +68,7 @@ def fedmatch(
       sparse: of the absolute values of psi.
       **options: those of `fedavg`, and `server`, except `uplink` and `summed_as`: helpers see each other's psi.
     """
-    check_examples("fedmatch", work, "examples without a label have a loss of their own")
+    warn_of_examples("fedmatch", work, "examples without a label have a loss of their own")
     _validate.at_least_one("fedmatch", "helpers", helpers, "2 is the paper's")
     _validate.at_least_one("fedmatch", "every", every, "10 is the paper's")
     _validate.within("fedmatch", "confidence", confidence, 0.0, 1.0, "0.75 is the paper's")

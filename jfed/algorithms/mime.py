@@ -9,6 +9,8 @@ Notation of the paper: x global model, y_i client's, s statistics, U and V how a
 updates them, c mean gradient at x.
 """
 
+from typing import NamedTuple
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -113,7 +115,7 @@ def mime(work: ClientWork, **options) -> Algorithm:
 
     def init_fn(params: Tree) -> FederatedState:
         state = whole_round.init(params)
-        OwnNoise.refuse_in(state.uplink, "mime", *SENDS_MORE)
+        OwnNoise.warn_in(state.uplink, "mime", *SENDS_MORE)
         return state
 
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
@@ -125,12 +127,21 @@ def mime(work: ClientWork, **options) -> Algorithm:
     return whole_round._replace(init=init_fn, round=round_fn)
 
 
+class _Keys(NamedTuple):
+    """All that a client changes of the optimizer's state: the keys of links that draw, such as `optax.add_noise`."""
+
+    keys: tuple[jax.Array, ...]
+
+
 def _with_statistics(where: str, work: ClientWork) -> tuple[ClientWork, optax.GradientTransformationExtraArgs]:
     """The work with its optimizer's state taken from `shared.extra["s"]`, and that optimizer."""
     base = optimizer_of(where, work)
 
     def update_fn(updates, state, params=None, *, extra, **extra_args):
-        return base.update(updates, extra["s"], params, extra=extra, **extra_args)[0], state
+        own = iter(state.keys)
+        s = jax.tree.map(lambda x: next(own) if _keys.is_key(x) else x, extra["s"])
+        updates, s = base.update(updates, s, params, extra=extra, **extra_args)
+        return updates, _Keys(tuple(filter(_keys.is_key, jax.tree.leaves(s))))
 
     def init_fn(params):
         if _optimizer.state_has(base, params, optax.MultiStepsState):
@@ -138,12 +149,7 @@ def _with_statistics(where: str, work: ClientWork) -> tuple[ClientWork, optax.Gr
                 f"{where}(work): clients do not change the optimizer's state, so optax.MultiSteps would never step; "
                 "take larger batches."
             )
-        if any(map(_keys.is_key, jax.tree.leaves(jax.eval_shape(base.init, params)))):
-            raise ValueError(
-                f"{where}(work): clients do not change the optimizer's state, so a link that draws, such as "
-                "optax.add_noise, would draw the same in every step; leave it out."
-            )
-        return optax.EmptyState()
+        return _Keys(tuple(filter(_keys.is_key, jax.tree.leaves(base.init(params)))))
 
     frozen = optax.GradientTransformationExtraArgs(init_fn, update_fn)
     return remade(where, work, optimizer=lambda _: frozen), base

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
-from jfed._influence import check_examples
+from jfed._influence import warn_of_examples
 from jfed.algorithms._work import remade, scaled
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientWork, Tree
@@ -92,7 +92,7 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
 
 def _meta(where: str, work: ClientWork, alpha: float, product: Callable | None, options: dict) -> Algorithm:
     _validate.positive(where, "alpha", alpha, "0.01 is usual")
-    check_examples(where, work, "a step takes gradients of several batches")
+    warn_of_examples(where, work, "a step takes gradients of several batches")
 
     def gradient_fn(gradient, shared, client, params, batch):
         def at(params, ahead):

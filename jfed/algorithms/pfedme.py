@@ -12,7 +12,7 @@ import jax
 import optax
 
 from jfed import _validate, declare, tree
-from jfed._influence import check_examples
+from jfed._influence import warn_of_examples
 from jfed.algorithms._work import personalised, remade, scaled, seen_as, side_by_side
 from jfed.core import Algorithm, ClientWork
 from jfed.local.gradients import mean_of
@@ -53,7 +53,7 @@ def pfedme(
     _validate.positive("pfedme", "beta", beta, "1 is plain averaging")
     _validate.at_least_one("pfedme", "inner_steps", inner_steps, "5 is usual")
     if inner_steps > 1:
-        check_examples("pfedme", work, f"a step takes {inner_steps} gradients of a batch")
+        warn_of_examples("pfedme", work, f"a step takes {inner_steps} gradients of a batch")
 
     def gradient_fn(gradient, shared, client, params, batch):
         shared = shared._replace(params=shared.params["w"])

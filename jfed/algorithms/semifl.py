@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _keys, _validate, declare, tree
-from jfed._influence import check_examples
+from jfed._influence import warn_of_examples
 from jfed.algorithms._work import remade, server_of, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, client_rows, num_batches
@@ -56,7 +56,7 @@ def semifl(
       **options: those of `fedavg`.
     """
     if threshold is None:
-        check_examples("semifl", work, "all examples of a client decide which labels are kept")
+        warn_of_examples("semifl", work, "all examples of a client decide which labels are kept")
     else:
         _validate.within("semifl", "threshold", threshold, 0.0, 1.0, "0.95 is the paper's, 0 keeps all labels")
 

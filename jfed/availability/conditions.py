@@ -58,7 +58,7 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
         lowest, ids = jax.lax.top_k(jnp.where(ready, -jax.random.uniform(choice_key, (n,)), -2.0), cohort_size)
         cohort = make_cohort(population, jnp.where(lowest > -2.0, ids, n), steps=steps)
         why = "available(...): a client without examples leaves its place to another"
-        return cohort._replace(drawn=Drawn(why, "wrap sampling.poisson in availability.dropout"))
+        return cohort._replace(drawn=Drawn(why, "wrap sampling.poisson in availability.dropout", by_sampler=True))
 
     return sample
 

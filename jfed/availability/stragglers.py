@@ -185,7 +185,7 @@ def _stragglers(where: str, key: jax.Array, cohort: Cohort, fraction: float) -> 
     late = here & (jnp.cumsum(first) <= count - staying)
     if not (_validate.is_concrete(fraction) and fraction in (0, 1)):
         why = f"{where}(...): the number of clients decides which of them are late"
-        cohort = cohort._replace(drawn=Drawn(why, "take availability.dropout or distributed_steps"))
+        cohort = cohort._replace(drawn=Drawn(why, "take availability.dropout or distributed_steps", by_sampler=True))
     return cohort, jnp.zeros_like(late).at[order].set(late), work_key
 
 

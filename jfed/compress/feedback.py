@@ -180,7 +180,7 @@ def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:
 
 def _check(where: str, message: Tree, compressor: Tree, refuse: bool) -> None:
     cure = f"put it before: optax.chain(local_gaussian(...), {where}(...))"
-    OwnNoise.refuse_in(compressor, where, "later messages of clients take back the noise of earlier ones", cure)
+    OwnNoise.warn_in(compressor, where, "later messages of clients take back the noise of earlier ones", cure)
     found = [node for node in nodes(message) if node.decoder.name != "over_tree"]
     if not found:
         raise ValueError(f"{where}(...): its compressor compresses nothing; give it a link of jfed.compress.")

@@ -124,10 +124,9 @@ def buyer(sampler: Sampler, auction: Auction, *, bids: Numbers, values: Numbers 
     prices for taking part, in money, minutes or joules: [N], or `cohort -> [C]`. `values` are the worth of their work,
     by default their numbers of examples. A client that `sampler` draws twice bids once.
 
-    Raises:
-      ValueError: in a round of a method with noise for the clients' privacy: a bid decides who else takes part.
+    A method with user-level DP warns that no epsilon holds: a bid decides who else takes part.
     """
-    buy = _market("buyer", auction, bids, values)
+    buy = _market("buyer", auction, bids, values, by_sampler=True)
     return lambda population, key, t: buy(sampler(population, key, t))[0]
 
 
@@ -138,7 +137,7 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
     that come too late are paid.
 
     Metrics, beside the method's: `"paid"`, [C]. `experiment.record` writes their sum since the run began. Arguments and
-    errors are those of `buyer`.
+    warnings are those of `buyer`.
     """
     buy = _market("paying", auction, bids, values)
 
@@ -151,14 +150,15 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
     return algorithm._replace(round=round_fn)
 
 
-def _market(where: str, auction: Auction, bids: Numbers, values: Numbers | None) -> Callable:
+def _market(where: str, auction: Auction, bids: Numbers, values: Numbers | None, by_sampler: bool = False) -> Callable:
     """`cohort -> (cohort of the clients bought, payments [C])`; a client in several slots is paid in the first."""
     for name, value in {"bids": bids, "values": values}.items():
         if value is not None and not callable(value) and np.ndim(value) != 1:
             raise ValueError(
                 f"{where}({name} of shape {np.shape(value)}): give one for each client, [N], or a function."
             )
-    drawn = Drawn("auction: the bid of one client decides who else takes part", "leave out the auction")
+    why = "auction: the bid of one client decides who else takes part"
+    drawn = Drawn(why, "leave out the auction", by_sampler=by_sampler)
 
     def buy(cohort: Cohort) -> tuple[Cohort, jax.Array]:
         first = tree.first_slot(cohort.ids, cohort.ids)

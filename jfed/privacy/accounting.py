@@ -9,6 +9,7 @@ Notation: z noise multiplier, q probability that a client takes part in a round,
 import functools
 import logging
 import math
+import warnings
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -40,8 +41,8 @@ def epsilon(
         `distributed_steps` and `over_time`.
       accountant: `"pld"`, by the distribution of the privacy loss, is tighter than `"rdp"`, by Renyi divergences, which
         cannot count clients that a full cohort leaves out.
-      clients: N; needed for `sampling.poisson`, where one client more can leave out another if its `capacity` is
-        reached (Ganesh et al. 2025, arXiv:2508.15089).
+      clients: N, for `sampling.poisson`, where one client more can leave out another if its `capacity` is
+        reached (Ganesh et al. 2025, arXiv:2508.15089). Without it, a warning says that this is not counted.
 
     >>> round(epsilon(noise=1.0, rate=0.001, rounds=10_000, delta=1e-6), 3)
     0.555
@@ -147,10 +148,12 @@ def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Draw
     if (capacity := getattr(rate, "capacity", None)) is None:
         return _Drawn(found)
     if clients is None:
-        raise ValueError(
-            f"epsilon(rate={name}): a round has at most {capacity} clients, and how often others are left out depends "
-            "on how many there are; give clients=N."
+        warnings.warn(
+            f"epsilon(rate={name}): a round has at most {capacity} clients, and the result holds only if no more are "
+            "drawn; give clients=N to count those that are left out.",
+            stacklevel=3,
         )
+        return _Drawn(found)
     _validate.at_least_one("epsilon", "clients", clients, "it is the number of clients in the population")
     if capacity >= clients:
         return _Drawn(found)

@@ -5,6 +5,7 @@ arXiv:1607.00133, Algorithm 1). The server need not be trusted.
 """
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -26,10 +27,11 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
     An example is in one batch of an epoch. If a client trains E epochs in each of R rounds, its examples have the
     guarantee `privacy.epsilon(noise=noise, rounds=E * R, delta=...)`; two data sets are neighbours if one example is
     replaced by an empty one. The loss that a round reports, the mean of its batches' losses, is not private, so the
-    client optimizer does not receive it.
+    client optimizer receives it only if it needs it, with a warning.
 
-    Methods that use examples in another way than by one gradient a step refuse this work: Mime, MimeLite, q-FedAvg,
-    AFL, IFCA, Per-FedAvg, FedMatch, FedKSeed, pFedMe with several inner steps, and SemiFL with thresholds by client.
+    Methods that use examples in another way than by one gradient a step have no such guarantee. Mime, MimeLite,
+    q-FedAvg, AFL, IFCA and FedKSeed refuse this work; Per-FedAvg, FedMatch, pFedMe with several inner steps, and SemiFL
+    with thresholds by client warn.
 
     An example's gradient has at most the norm `clip`, and the noise standard deviation `noise` times `clip`.
     `batch_size` is that of `work`; the sum is divided by it, also in an epoch's last, shorter batch. With
@@ -101,10 +103,18 @@ def _guarded(remake: Callable, change: Callable) -> ClientWork:
 
 
 def _without_loss(optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-    """The same client optimizer, which does not receive the loss: the loss has no noise."""
+    """The same client optimizer, which receives the loss only if it needs it: the loss has no noise."""
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, value: Any = None, **extra: Any) -> tuple:
-        del value
-        return optimizer.update(updates, state, params, **extra)
+        try:
+            return optimizer.update(updates, state, params, **extra)
+        except (TypeError, ValueError):
+            result = optimizer.update(updates, state, params, value=value, **extra)
+        warnings.warn(
+            "private_examples(work): its optimizer reads the loss, which has no noise; no epsilon holds unless you "
+            "take another, such as optax.sgd(0.1).",
+            stacklevel=2,
+        )
+        return result
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)

@@ -79,9 +79,11 @@ def clocked(
       server: watts while a round lasts.
       unfinished: whether the work of clients that cannot finish is `"lost"`, or `"sent"` as far as it is done.
 
+    A method with differential privacy warns under `first`, `available` and most selections: one client then decides
+    about others, and no epsilon holds.
+
     Raises:
-      ValueError: in a round, if the method has no traffic or a clock of its own, or noise for privacy, which does not
-        cover `first`, `available` and most selections: one client then decides about others.
+      ValueError: in a round, if the method has no traffic or a clock of its own.
     """
     _validate.at_least_one("clocked", "batch_size", batch_size, "give that of local.sgd")
     if first is not None:

@@ -128,10 +128,6 @@ OTHERS = {
         lambda: traced(algorithms.fedu(WORK, is_predictor=lambda path: True, threshold=0.0, **ALL)),
         "is_predictor",
     ),
-    "noise from a state that clients do not change": (
-        lambda: traced(algorithms.mime(local.sgd(problem.loss, optax.noisy_sgd(0.1, key=0), batch_size=4))),
-        "would draw the same in every step",
-    ),
     "no matrix to adapt": (
         lambda: algorithms.flora(WORK, adapts=lambda path: path == "b").init(PARAMS),
         "flora.adapts.*no matrix among",
