@@ -140,15 +140,17 @@ def compare(
     >>> result["fedavg"]["accuracy"].shape  # seeds, evaluations
     (1, 2)
     """
-    _check_arguments(seeds, last, resume)
+    _check_arguments(seeds, last, resume, out)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
     design = _design.design(methods, settings, shared)
     options = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
     design, options = _design.with_options(design, options | {"seed": values.get("seed")}, _data.reader_options(train))
     job = _jobs.of_options(options.pop("job", None), options.pop("seed", None))
-    if (resume or job is not None) and out is None:
-        what = "there is nothing to resume" if resume else "jobs share a folder"
-        raise ValueError(f"compare(out=None): {what}; give the folder as `out`.")
+    if job is not None and out is None:
+        raise ValueError(
+            f"compare(job={job}): a job trains a part of a comparison; give the folder that all jobs share as `out`, "
+            "or give `seeds`, their number, to train them all."
+        )
 
     examples = _data.read(train, test, options, options.get("data_name"))
     cells = _design.cells(design, examples)
@@ -180,12 +182,14 @@ def compare(
     return _running.gathered(whole, call)
 
 
-def _check_arguments(seeds: int, last: float, resume: bool) -> None:
+def _check_arguments(seeds: int, last: float, resume: bool, out: Any) -> None:
     _validate.at_least_one("compare", "seeds", seeds, "it is their number, and 1 is the least there is")
     if not (isinstance(last, float) and 0 < last < 1):
         _validate.at_least_one("compare", "last", last, "give a number of evaluations, or a share such as 0.25")
     if isinstance(resume, str):
         _validate.flags("compare", resume=resume)
+    if resume and out is None:
+        raise ValueError("compare(resume=True, out=None): there is nothing to resume; give the folder as `out`.")
     if jax.process_count() > 1:
         raise ValueError("compare: it runs in one process; start each process by itself, with a `job` of its own.")
 
