@@ -250,7 +250,7 @@ def table_of(summary: dict[str, Any]) -> dict[str, str]:
         "parameters": f"{summary['parameters']:.0f}",
         "parameters and optimizer on a device": report.human_bytes(summary["bytes_held"]),
         "bubble of the pipeline, predicted": f"{100 * summary['bubble']:.1f} %",
-        "training time": report.human_seconds(summary["seconds"]),
+        "training time, with compilation": report.human_seconds(summary["seconds"]),
     }
 
 

@@ -7,7 +7,8 @@ import runpy
 import sys
 from pathlib import Path
 
-from jfed import __version__, experiments
+import jfed
+from jfed import experiments
 
 _COMMANDS = {"compare": "compare", "list": "list_names", "report": "write_report"}  # their functions
 _USAGE = """usage: jfed COMMAND [--help] [options], or python -m jfed COMMAND ...
@@ -30,7 +31,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     name, *options = arguments
     if name in ("--version", "-V"):
-        print(f"jfed {__version__}")
+        print(f"jfed {jfed.__version__}")
         return 0
     if name in _COMMANDS:
         from jfed.experiment import command

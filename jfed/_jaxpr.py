@@ -104,7 +104,7 @@ def digest(closed: ClosedJaxpr) -> str:
         key = id(body), *operands
         if key not in known:
             constants = map(described, getattr(body, "consts", ()))
-            jaxpr = getattr(body, "jaxpr", body)
+            jaxpr: Any = getattr(body, "jaxpr", body)
             known[key] = evaluate(jaxpr, [*constants, *operands], of_operation, lambda atom: described(atom.val))
         return known[key]
 

@@ -4,7 +4,7 @@ import numpy as np
 
 from jfed import clients, models, run
 from jfed.experiment import _caption, _checks, _data, _design
-from jfed.experiment._folder import Entry
+from jfed.report._cells import Plan
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(300, 4)).astype(np.float32)
@@ -31,5 +31,5 @@ def cells_of(methods, settings=None, *, train=TRAIN, test=TEST, **values):
 def caption_of(cells, *, tested="global", seeds=3, last=1):
     """Their caption, without tracing them."""
     traced, examples = _checks.Traced("", tested, False, 15, (240, 60)), _data.Data(None, None)
-    entries = [Entry(c.label, c.setting, "", seeds, facts=_caption.facts(c, traced, examples)) for c in cells]
+    entries = [Plan(c.label, c.setting, "", seeds, facts=_caption.facts(c, traced, examples)) for c in cells]
     return _caption.caption(entries, last)

@@ -13,8 +13,8 @@ from jfed.core import Population
 from jfed.experiment import _by_name, _private, _recipe
 from jfed.experiment._checks import Traced
 from jfed.experiment._data import Data
-from jfed.experiment._folder import Entry
 from jfed.experiment.cell import Cell
+from jfed.report._cells import Plan
 
 _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so is a sentence without any
     "[Data: {data}.]",
@@ -84,15 +84,15 @@ def tuned_with(cell: Cell, rounds: int) -> dict[str, str]:
     return {"validation": f"validation data, {what}" + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
 
 
-def caption(entries: Sequence[Entry], last: float) -> str:
+def caption(plans: Sequence[Plan], last: float) -> str:
     """The sentences of all cells whose facts are known."""
-    known = [entry for entry in entries if entry.facts]
-    seeds = _each([(entry, str(entry.seeds)) for entry in entries], entries)
+    known = [plan for plan in plans if plan.facts]
+    seeds = _each([(plan, str(plan.seeds)) for plan in plans], plans)
     sentences = ["One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds."]
 
     def filled(part: re.Match) -> str:
         before, name, after = re.split("[{}]", part[1])
-        having = [(entry, entry.facts[name]) for entry in known if entry.facts.get(name)]
+        having = [(plan, plan.facts[name]) for plan in known if plan.facts.get(name)]
         return f"{before}{_fact(name, having, known)}{after}" if having else ""
 
     sentences += [re.sub(r"\[(.*?)\]", filled, sentence) for sentence in _SENTENCES]
@@ -105,21 +105,21 @@ def caption(entries: Sequence[Entry], last: float) -> str:
     return " ".join(sentence for sentence in sentences if sentence.strip("."))
 
 
-def _fact(name: str, having: list[tuple[Entry, str]], entries: Sequence[Entry]) -> str:
+def _fact(name: str, having: list[tuple[Plan, str]], plans: Sequence[Plan]) -> str:
     if name not in _LISTS:
-        return _each(having, [entry for entry, _ in having] if name in ("validation", "chosen", "note") else entries)
-    items = [(entry, item) for entry, text in having for item in text.split("; ")]
+        return _each(having, [plan for plan, _ in having] if name in ("validation", "chosen", "note") else plans)
+    items = [(plan, item) for plan, text in having for item in text.split("; ")]
     if name in ("tuned", "grid"):
         return ", ".join(dict.fromkeys(item for _, item in items))
-    return _each(items, entries, between=", ", only="only " * (name == "recipe"))
+    return _each(items, plans, between=", ", only="only " * (name == "recipe"))
 
 
-def _each(having: Sequence[tuple[Entry, str]], entries: Sequence[Entry], between: str = " or ", only: str = "") -> str:
+def _each(having: Sequence[tuple[Plan, str]], plans: Sequence[Plan], between: str = " or ", only: str = "") -> str:
     """The texts of some cells, each with the methods that have it unless all do."""
-    everyone = {entry.method for entry in entries}
+    everyone = {plan.method for plan in plans}
     methods: dict[str, dict[str, None]] = {}
-    for entry, text in having:
-        methods.setdefault(text, {})[entry.method] = None
+    for plan, text in having:
+        methods.setdefault(text, {})[plan.method] = None
     if between == " or " and len(methods) == 1:
         only = "only "
     own = {text: f" ({only}{', '.join(some)})" if len(some) < len(everyone) else "" for text, some in methods.items()}
@@ -128,7 +128,7 @@ def _each(having: Sequence[tuple[Entry, str]], entries: Sequence[Entry], between
     if is_partition and len(methods[largest]) > 2 and set().union(*methods.values()) == everyone:
         own.pop(largest)
         own[largest] = " (the other methods)"
-    if len(methods) == 1 and not own[largest] and len(having) < len(entries):
+    if len(methods) == 1 and not own[largest] and len(having) < len(plans):
         own[largest] = " (in some settings)"
     return between.join(text + whose for text, whose in own.items())
 

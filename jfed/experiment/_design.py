@@ -78,6 +78,7 @@ def with_options(design: Design, options: Values, of_reader: Sequence[str]) -> t
 def cells(design: Design, examples: _data.Data) -> list[Cell]:
     """Every method in every setting, with the examples that the shared `train` and `test` stand for."""
     shared = design.shared | {"train": examples.train, "test": examples.test}
+    claimed = design.claimed
     found: list[Cell] = []
     for (setting, of_setting), (label, own) in itertools.product(design.settings.items(), design.methods.items()):
         own = dict(own)
@@ -88,7 +89,7 @@ def cells(design: Design, examples: _data.Data) -> list[Cell]:
         if (here := by_setting.get(setting, {})) is None:
             continue
         given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
-        for_others = design.claimed - _recipe.set_in(own) - _recipe.set_in(here)
+        for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
         cell = _cell(label, setting, given, _recipe.set_in(given) - _named_in(given) - for_others, examples)
         for level in (own, here):
             _values.check_read(level, [cell], label)

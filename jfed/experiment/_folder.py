@@ -22,30 +22,10 @@ from jfed import _files, report
 from jfed.experiment._changes import Fingerprint
 from jfed.experiment._models import Blueprint
 from jfed.experiment.cell import Cell
+from jfed.report._cells import Plan, as_json, key_of, read_plans, seed_folder
 from jfed.report._folder import of_seeds
 
 _NAMES_OF_FILES = re.compile(r".*\.(json|yaml|tex|md|csv|txt|png|pdf|svg|html)")
-
-
-@dataclasses.dataclass(frozen=True)
-class Entry:
-    """A cell in the index."""
-
-    method: str
-    setting: str
-    folder: str
-    seeds: int
-    rounds: int | None = None  # after which a run is finished; None if its summary says so
-    every: int | None = None  # rounds between evaluations
-    target: float | None = None
-    tuned: dict[str, Any] = dataclasses.field(default_factory=dict)
-    at_grid_edge: list[str] | None = None  # None until the tuned values are known
-    facts: dict[str, str] = dataclasses.field(default_factory=dict)  # for the caption
-
-    @property
-    def key(self) -> tuple[str, str]:
-        """Its method and its setting."""
-        return self.method, self.setting
 
 
 class Held(NamedTuple):
@@ -76,51 +56,47 @@ def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
         lock.release()
 
 
-def seed_lock(folder: str, seed: int) -> str:
-    """The name of a seed's lock."""
-    return f"{folder}+{seed}"
+def locked_cell(folder: Path, seed: int | None = None, *, wait: bool = True) -> contextlib.AbstractContextManager[bool]:
+    """Locks the tuning and the grid of the cell in a folder, or one of its seeds."""
+    return locked(folder.parent, folder.name if seed is None else f"{folder.name}+{seed}", wait=wait)
 
 
-def read_index(out: Path) -> tuple[list[Entry], dict[str, Any]]:
-    """The entries of the index, and its other keys; none for a new folder."""
+def read_index(out: Path) -> tuple[list[Plan], dict[str, Any]]:
+    """The cells in the index, and its other keys; none for a new folder."""
     if not (out / "cells.json").exists():
         return [], {}
-    names = {field.name for field in dataclasses.fields(Entry)}
     try:
         about = _files.read_json(out / "cells.json")
-        shared = {"seeds": about.get("seeds", 1), "facts": {"caption": about.get("caption", "")}}
-        return [Entry(**shared | {n: x for n, x in one.items() if n in names}) for one in about.pop("cells")], about
+        return list(read_plans(out, about)), about
     except _files.MISFIT as error:
         raise ValueError(f"compare({out}): cells.json is damaged ({error}); restore or remove it.") from error
 
 
-def write_index(whole: report.Run, entries: Sequence[Entry], about: dict[str, Any]) -> None:
+def write_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any]) -> None:
     """Replaces the index; the caller holds its lock."""
-    cells = [dataclasses.asdict(entry) for entry in entries]
-    cells = [{name: x for name, x in one.items() if x is not None or name == "target"} for one in cells]
-    report.save(whole, cells=about | {"seeds": max(entry.seeds for entry in entries), "cells": cells})
+    report.save(whole, cells=about | {"seeds": max(plan.seeds for plan in plans), "cells": list(map(as_json, plans))})
 
 
-def merged(held: Sequence[Entry], own: Sequence[Entry]) -> list[Entry]:
-    """The entries of a call with those that the folder has besides; a call that names all of them sets their order."""
-    by_key = {entry.key: entry for entry in own}
-    if all(entry.key in by_key for entry in held):
+def merged(held: Sequence[Plan], own: Sequence[Plan]) -> list[Plan]:
+    """The plans of a call with those that the folder has besides; a call that names all of them sets their order."""
+    by_key = {key_of(plan): plan for plan in own}
+    if all(key_of(plan) in by_key for plan in held):
         return list(own)
-    entries = list(({entry.key: entry for entry in held} | by_key).values())
-    settings = list(dict.fromkeys(entry.setting for entry in entries))
-    return sorted(entries, key=lambda entry: settings.index(entry.setting))
+    plans = list(({key_of(plan): plan for plan in held} | by_key).values())
+    settings = list(dict.fromkeys(plan.setting for plan in plans))
+    return sorted(plans, key=lambda plan: settings.index(plan.setting))
 
 
-def folders_of(out: Path, cells: Sequence[Cell], index: Sequence[Entry]) -> list[str]:
+def folders_of(out: Path, cells: Sequence[Cell], index: Sequence[Plan]) -> list[Path]:
     """The folder of each cell: the one that it has, or a new one that is named after it."""
-    known = {entry.key: entry.folder for entry in index}
+    known = {key_of(plan): plan.folder for plan in index}
     for cell in cells:
         key = cell.label, cell.setting
         if key not in known:
             name = re.sub(r"[^\w.]+", "-", cell.title.lower()).strip("-.")[:60] or "cell"
-            while name in known.values() or _NAMES_OF_FILES.fullmatch(name) or _is_of_another(out / name, key):
+            while out / name in known.values() or _NAMES_OF_FILES.fullmatch(name) or _is_of_another(out / name, key):
                 name += "-"
-            known[key] = name
+            known[key] = out / name
     return [known[cell.label, cell.setting] for cell in cells]
 
 
@@ -146,37 +122,26 @@ def read_cell(folder: Path) -> Held | None:
         ) from error
 
 
-def open_cell(whole: report.Run, name: str, held: Held, *, single: bool) -> report.Run:
+def open_cell(whole: report.Run, folder: Path, held: Held, *, single: bool) -> report.Run:
     """Opens the folder of a cell and writes what it holds; unless it has a `single` seed, each has its own folder."""
-    folder = whole.folder / name
     run = _opened(folder, held.config, whole.track)
     assert held.blueprint is not None
     about = held._asdict() | {"fingerprint": held.fingerprint._asdict(), "blueprint": held.blueprint._asdict()}
     del about["config"]
     _update(folder, cell=about)
-    if not single and not (folder / "seed_0" / "config.json").exists():
-        with locked(whole.folder, seed_lock(name, 0), wait=False) as is_free:
+    was_moving = (folder / "seed_0").exists()
+    if (was_moving or not single) and seed_folder(folder, 0) == folder:
+        with locked_cell(folder, 0, wait=False) as is_free:
             if not is_free:
                 raise ValueError(f"compare({folder}): a process trains it with a single seed; wait until that ends.")
             next(of_seeds(run, 2))
     return run
 
 
-def seed_folder(cell: Path, seed: int) -> Path:
-    """The run folder of a seed."""
-    return cell if seed == 0 and not (cell / "seed_0").exists() else cell / f"seed_{seed}"
-
-
 def open_seed(cell: report.Run, seed: int) -> report.Run:
     """Opens the run of a seed; the caller holds its lock."""
     folder, config = seed_folder(cell.folder, seed), cell.config | {"seed": seed}
     return dataclasses.replace(cell, config=config) if folder == cell.folder else _opened(folder, config, cell.track)
-
-
-def has_finished(folder: Path, rounds: int | None) -> bool:
-    """Whether a run folder has a summary, of at least so many rounds."""
-    summary = report.Run(folder, {}, writer=False).summary
-    return summary is not None and summary.get("round", rounds or 0) >= (rounds or 0)
 
 
 def set_config(folder: Path, config: dict[str, Any]) -> None:

@@ -23,6 +23,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell, Lists, has_diverged, initial
 from jfed.experiment.sweeps import Sweep, sweep
+from jfed.report._cells import final_summary, seed_folder
 from jfed.report._numbers import best_index, diverged, ending
 from jfed.report.comparison import Grid, read_grid
 
@@ -38,8 +39,8 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
             report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best_on_validation(cell, goal))
             advance(1)
     if not (run.folder / "tuning.json").exists():
-        ran = [row["round"] for row in report.rows(_folder.seed_folder(run.folder, 0))[-1:] if not cell.stop]
-        is_done = (_folder.seed_folder(run.folder, 0) / "summary.json").exists()
+        ran = [row["round"] for row in report.rows(seed_folder(run.folder, 0))[-1:] if not cell.stop]
+        is_done = (seed_folder(run.folder, 0) / "summary.json").exists()
         rounds = ran[0] if ran and is_done else cell.rounds
         report.save(run, tuning={"rounds": rounds, "order": _format1.order(goal.metric).__name__})
     tuning = _files.read_json(run.folder / "tuning.json")
@@ -66,7 +67,7 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], title: str, *, 
     """Runs a cell's `grid` for those of the seeds that lack it; returns whether all have it."""
 
     def is_mine(seed: int, locks: contextlib.ExitStack, wait: bool) -> bool:
-        lock = _folder.locked(run.folder.parent, _folder.seed_lock(run.folder.name, seed), wait=wait)
+        lock = _folder.locked_cell(run.folder, seed, wait=wait)
         return seed in seeds and locks.enter_context(lock) and not _has(run, cell, seed)
 
     done = sum(_has(run, cell, seed) for seed in seeds)
@@ -78,7 +79,7 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], title: str, *, 
                 count = 1
                 while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
                     count += 1
-                options = {"every": cell.every, "seeds": count, "first_seed": seed}
+                options: Values = {"every": cell.every, "seeds": count, "first_seed": seed}
                 grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), **options)
                 for i in range(count):
                     curves = {name: curve[:, i : i + 1] for name, curve in grid.curves.items()}
@@ -136,9 +137,9 @@ def _gathered(run: report.Run, cell: Cell) -> Grid | None:
 
 def _record(run: report.Run, grid: Grid, setting: int, seed: int) -> None:
     """Writes the rows of one run of a grid, unless the folder has them."""
-    if (run.summary or {}).get("picked") == grid.settings[setting] and _folder.has_finished(
+    if (run.summary or {}).get("picked") == grid.settings[setting] and final_summary(
         run.folder, grid.rounds[-1]
-    ):
+    ) is not None:
         return
     (run.folder / "summary.json").unlink(missing_ok=True)
     report.rewind(run, 0)

@@ -197,7 +197,8 @@ def _inputs(train: Tree) -> np.ndarray:
 
 def _named(name: str, plan: Blueprint) -> models.Model:
     function, unnamed, named = registry.found("model", name)
-    shape, features = tuple(plan.shape), math.prod(plan.shape)
+    shape: Any = tuple(plan.shape)
+    features = math.prod(shape)
     if plan.of_images and function is models.fedavg_cnn and not unnamed and not named:
         return conv_net(shape, (32, 64), (512,), plan.outputs, groups=None)  # its layers, for images of any shape
     if function is models.mlp:

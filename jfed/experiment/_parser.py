@@ -42,7 +42,7 @@ def parsed(options: type[_Options], arguments: Sequence[str], program: str | Non
     """Reads a command line into a dataclass; a mistake or `--help` ends the process. `more` goes to `tyro.cli`."""
     import tyro
 
-    plain = {"config": (tyro.conf.FlagCreatePairsOff,)} if program else {}
+    plain: dict[str, Any] = {"config": (tyro.conf.FlagCreatePairsOff,)} if program else {}
     return tyro.cli(options, args=list(arguments), prog=program, **plain | more)
 
 

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 from jfed import report
 from jfed.experiment import _caption, _changes, _checks, _folder, _format1, _grids, _training
 from jfed.experiment._data import Data
-from jfed.experiment._folder import Entry, Held
+from jfed.experiment._folder import Held
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell
+from jfed.report._cells import Plan, final_summary, folders_of, key_of
 from jfed.report._numbers import at_edge
 
 
@@ -42,8 +43,8 @@ def tasks(
 ) -> dict[int, Task]:
     """Checks the chosen cells, each as it continues the runs that `out` has of it; nothing is written."""
     index = [] if out is None else _folder.read_index(out)[0]
-    folders = [] if out is None else [out / name for name in _folder.folders_of(out, cells, index)]
-    others = [] if out is None else [_folder.read_cell(out / entry.folder) for entry in index]
+    folders = [] if out is None else _folder.folders_of(out, cells, index)
+    others = [_folder.read_cell(plan.folder) for plan in index]
     same_test = any(held.same_test for held in others if held is not None)
     found = {}
     for place, seeds in chosen.items():
@@ -83,33 +84,33 @@ def opened(out: Path, config: dict[str, Any], *, resume: bool, track: str | None
         return report.open_run(out, config if held is None else held.config, resume=True, track=track)
 
 
-def registered(whole: report.Run, call: Call) -> tuple[list[Entry], dict[int, report.Run]]:
-    """Refuses cells that have changed, and then opens all; returns the call's entries and the runs of its tasks."""
+def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, report.Run]]:
+    """Refuses cells that have changed, and then opens all; returns the call's plans and the runs of its tasks."""
     with _folder.locked(whole.folder):
         index = _folder.read_index(whole.folder)[0]
         folders = _folder.folders_of(whole.folder, call.cells, index)
-        checked = {place: _verified(task, whole.folder / folders[place]) for place, task in call.tasks.items()}
+        checked = {place: _verified(task, folders[place]) for place, task in call.tasks.items()}
         single = call.seeds == 1 and not call.is_job
         runs = {place: _folder.open_cell(whole, folders[place], held, single=single) for place, held in checked.items()}
-        known = {entry.key: entry for entry in index}
-        entries = [_entry(call, place, folder, known) for place, folder in enumerate(folders)]
-        _write_index(whole, call, entries)
-        _warn_of_other_tests(whole.folder, index, entries, call)
-    return entries, runs
+        known = {key_of(plan): plan for plan in index}
+        plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
+        _write_index(whole, call, plans)
+        _warn_of_other_tests(index, plans, call)
+    return plans, runs
 
 
-def run(whole: report.Run, call: Call, entries: list[Entry], runs: Mapping[int, report.Run]) -> None:
+def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:
     """Trains the runs of a call that `registered` has opened; those that others hold are waited for at the end."""
     left = list(call.tasks)
     for wait in (False, True):
         for place in list(left):
             title = f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
-            entry = _trained(runs[place], call.tasks[place], entries[place], call, title, wait=wait)
-            if entry is not None:
-                entries[place] = entry
+            plan = _trained(runs[place], call.tasks[place], plans[place], call, title, wait=wait)
+            if plan is not None:
+                plans[place] = plan
                 left.remove(place)
                 with _folder.locked(whole.folder):
-                    _write_index(whole, call, entries)
+                    _write_index(whole, call, plans)
 
 
 def gathered(whole: report.Run, call: Call) -> report.Comparison:
@@ -146,47 +147,47 @@ def _verified(task: Task, folder: Path) -> Held:
     return now._replace(fingerprint=first._replace(clients=held.fingerprint.clients | now.fingerprint.clients))
 
 
-def _entry(call: Call, place: int, folder: str, known: Mapping[tuple[str, str], Entry]) -> Entry:
+def _plan(call: Call, place: int, folder: Path, known: Mapping[tuple[str, str], Plan]) -> Plan:
     cell, task = call.cells[place], call.tasks.get(place)
-    entry = known.get((cell.label, cell.setting), Entry(cell.label, cell.setting, folder, call.seeds))
-    entry = dataclasses.replace(entry, seeds=call.seeds, rounds=None if cell.stop else cell.rounds, target=cell.target)
+    plan = known.get((cell.label, cell.setting), Plan(cell.label, cell.setting, folder, call.seeds))
+    plan = plan._replace(seeds=call.seeds, rounds=None if cell.stop else cell.rounds, target=cell.target)
     if task is None:
-        return entry
-    is_known = {} if cell.tune or cell.grid else {"tuned": {}, "at_grid_edge": []}
-    return dataclasses.replace(entry, every=task.cell.every, facts=task.facts, **is_known)  # type: ignore[arg-type]
+        return plan
+    plan = plan._replace(every=task.cell.every, facts=task.facts)
+    return plan if cell.tune or cell.grid else plan._replace(tuned={}, at_grid_edge=[])
 
 
-def _write_index(whole: report.Run, call: Call, entries: Sequence[Entry]) -> None:
-    """Merges the entries of a call into the index; a job leaves what other jobs have found, and their seeds."""
+def _write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
+    """Merges the plans of a call into the index; a job leaves what other jobs have found, and their seeds."""
     index, about = _folder.read_index(whole.folder)
-    known, own = {entry.key: entry for entry in index}, []
-    for place, entry in enumerate(entries):
-        held = known.get(entry.key)
+    known, own = {key_of(plan): plan for plan in index}, []
+    for place, plan in enumerate(plans):
+        held = known.get(key_of(plan))
         if held is not None and call.is_job:
             if place not in call.tasks:
-                entry = dataclasses.replace(held, rounds=entry.rounds)
-            entry = dataclasses.replace(entry, seeds=max(entry.seeds, held.seeds, call.seeds))
-        if held is not None and entry.at_grid_edge is None and held.at_grid_edge is not None:
-            entry = dataclasses.replace(entry, tuned=held.tuned, at_grid_edge=held.at_grid_edge)
-        own.append(entry)
+                plan = held._replace(rounds=plan.rounds)
+            plan = plan._replace(seeds=max(plan.seeds, held.seeds, call.seeds))
+        if held is not None and plan.at_grid_edge is None and held.at_grid_edge is not None:
+            plan = plan._replace(tuned=held.tuned, at_grid_edge=held.at_grid_edge)
+        own.append(plan)
     about |= {"format": 2, "metric": call.goal.metric, "last": call.goal.last}
     _save_index(whole, _folder.merged(index, own), about | {"orders": {**about.get("orders", {}), **call.orders}})
 
 
-def _save_index(whole: report.Run, entries: Sequence[Entry], about: dict[str, Any]) -> None:
-    _folder.write_index(whole, entries, about | {"caption": _caption.caption(entries, about["last"])})
+def _save_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any]) -> None:
+    _folder.write_index(whole, plans, about | {"caption": _caption.caption(plans, about["last"])})
 
 
-def _trained(run: report.Run, task: Task, entry: Entry, call: Call, title: str, *, wait: bool) -> Entry | None:
-    """Tunes a cell and trains its seeds. Returns its entry, or None if another process holds a part of the work."""
-    cell, out = task.cell, run.folder.parent
+def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *, wait: bool) -> Plan | None:
+    """Tunes a cell and trains its seeds. Returns its plan, or None if another process holds a part of the work."""
+    cell = task.cell
     best: dict[str, Any] | None = {}
     if cell.tune:
-        with _folder.locked(out, entry.folder, wait=wait) as is_mine:
+        with _folder.locked_cell(run.folder, wait=wait) as is_mine:
             if not is_mine:
                 return None
             best, rounds = _grids.tuned(run, cell, call.goal, title)
-        entry = dataclasses.replace(entry, facts=entry.facts | _caption.tuned_with(cell, rounds))
+        plan = plan._replace(facts=plan.facts | _caption.tuned_with(cell, rounds))
         cell = cell.with_values(best)
     if not cell.grid:
         if not _training.train(run, cell, task.seeds, call.goal, title, wait=wait):
@@ -194,42 +195,42 @@ def _trained(run: report.Run, task: Task, entry: Entry, call: Call, title: str, 
     else:
         if not _grids.run_seeds(run, cell, task.seeds, title, wait=wait):
             return None
-        with _folder.locked(out, entry.folder):
-            held = [one.seeds for one in _folder.read_index(out)[0] if one.key == entry.key and call.is_job]
-            picked = _grids.picked(run, cell, max([entry.seeds, *held]), call.goal)
+        with _folder.locked_cell(run.folder):
+            index = {key_of(one): one for one in _folder.read_index(run.folder.parent)[0]}
+            seeds = index.get(key_of(plan), plan).seeds if call.is_job else plan.seeds  # other jobs may have more
+            picked = _grids.picked(run, cell, seeds, call.goal)
         if picked is None:  # the job of the last seed picks
-            return entry
+            return plan
         best = {**(best or {}), **picked}
-    return dataclasses.replace(entry, tuned=best or {}, at_grid_edge=at_edge({**cell.tune, **cell.grid}, best or {}))
+    return plan._replace(tuned=best or {}, at_grid_edge=at_edge({**cell.tune, **cell.grid}, best or {}))
 
 
 def _leave_out_unfinished(whole: report.Run, call: Call) -> None:
     """Lists the cells of other calls with the seeds that they have finished; their folders keep all."""
     index, about = _folder.read_index(whole.folder)
     own, kept = {(cell.label, cell.setting) for cell in call.cells}, []
-    for entry in index:
-        folders = [_folder.seed_folder(whole.folder / entry.folder, seed) for seed in range(entry.seeds)]
-        done = [*(_folder.has_finished(folder, entry.rounds) for folder in folders), False].index(False)
-        if entry.key in own or done == entry.seeds:
-            kept.append(entry)
+    for plan in index:
+        done = [*(final_summary(folder, plan.rounds) is not None for folder in folders_of(plan)), False].index(False)
+        if key_of(plan) in own or done == plan.seeds:
+            kept.append(plan)
             continue
-        if (whole.folder / entry.folder).exists():
-            print(f"jfed: {entry.method} has finished {done} of {entry.seeds} seeds; name it to go on", file=sys.stderr)
-        if done and entry.at_grid_edge is not None:
-            kept.append(dataclasses.replace(entry, seeds=done))
+        if plan.folder.exists():
+            print(f"jfed: {plan.method} has finished {done} of {plan.seeds} seeds; name it to go on", file=sys.stderr)
+        if done and plan.at_grid_edge is not None:
+            kept.append(plan._replace(seeds=done))
     if kept != index:
         _save_index(whole, kept, about)
 
 
-def _warn_of_other_tests(out: Path, index: Sequence[Entry], entries: Sequence[Entry], call: Call) -> None:
+def _warn_of_other_tests(index: Sequence[Plan], plans: Sequence[Plan], call: Call) -> None:
     """Warns if the table will set methods of earlier calls beside ones that are tested on other examples."""
-    own = {entry.key for entry in entries}
-    for entry in (entry for entry in index if entry.key not in own):
-        held = _folder.read_cell(out / entry.folder)
-        tests = [task.held.config.get("test") for task in call.tasks.values() if task.cell.setting == entry.setting]
+    own = {key_of(plan) for plan in plans}
+    for plan in (plan for plan in index if key_of(plan) not in own):
+        held = _folder.read_cell(plan.folder)
+        tests = [task.held.config.get("test") for task in call.tasks.values() if task.cell.setting == plan.setting]
         if held is not None and "test" in held.config and tests and held.config["test"] not in tests:
             warnings.warn(
-                f"compare: {entry.method}, which the folder has from an earlier call, was tested on other examples; "
-                f"remove {out / entry.folder}, or choose another `out`.",
+                f"compare: {plan.method}, which the folder has from an earlier call, was tested on other examples; "
+                f"remove {plan.folder}, or choose another `out`.",
                 stacklevel=2,
             )

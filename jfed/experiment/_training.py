@@ -15,6 +15,7 @@ from jfed.core import Tree
 from jfed.experiment import _by_name, _folder, kept
 from jfed.experiment.cell import Cell, Made, has_diverged, initial
 from jfed.experiment.recording import fairness, record
+from jfed.report._cells import final_summary
 from jfed.report._numbers import diverged
 
 _SMALL_STATE = 64 * 2**20  # bytes of a last checkpoint that is kept by default; those of many runs would fill a disk
@@ -51,7 +52,7 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
     made, left = cell.made(), list(seeds)
     for waits in (False, True) if wait else (False,):
         for seed in list(left):
-            with _folder.locked(run.folder.parent, _folder.seed_lock(run.folder.name, seed), wait=waits) as is_mine:
+            with _folder.locked_cell(run.folder, seed, wait=waits) as is_mine:
                 if is_mine:
                     own = _folder.open_seed(run, seed)
                     if not _is_done(own, cell, goal):
@@ -64,7 +65,7 @@ def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
     summary = run.summary
     if summary is None or (goal.keep_models and not (run.folder / kept.FILE).exists()):
         return False
-    return _folder.has_finished(run.folder, cell.rounds) or _stops(summary, cell, goal)
+    return final_summary(run.folder, cell.rounds) is not None or _stops(summary, cell, goal)
 
 
 def _train_seed(
@@ -110,7 +111,7 @@ def _train_seed(
 def _stops(row: dict[str, Any], cell: Cell, goal: Goal) -> bool:
     """Whether a run ends at this row, since it has reached its target."""
     value = row.get(goal.metric)
-    if not cell.stop or value is None or not np.isfinite(value):
+    if not cell.stop or cell.target is None or value is None or not np.isfinite(value):
         return False
     return (goal.order or max)(value, cell.target) == value
 

@@ -143,7 +143,7 @@ def compare(
     _check_arguments(seeds, last, resume, out)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
     design = _design.design(methods, settings, shared)
-    options = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
+    options: Values = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
     design, options = _design.with_options(design, options | {"seed": values.get("seed")}, _data.reader_options(train))
     job = _jobs.of_options(options.pop("job", None), options.pop("seed", None))
     if job is not None and out is None:
@@ -175,6 +175,7 @@ def compare(
     entries, runs = _running.registered(whole, call)
     if whole is not out:
         arguments = design.shared | options | {"train": train, "settings": settings, "seeds": seeds, "metric": metric}
+        arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
             _folder.set_config(whole.folder, whole.config | {"rounds": rounds})
             _repeat.save(whole.folder, arguments | {"last": last}, design.as_given, is_job=call.is_job)

@@ -16,6 +16,7 @@ import numpy as np
 from jfed import _files, declare, tree
 from jfed.core import Algorithm, Tree
 from jfed.experiment import _folder, _models
+from jfed.report._cells import key_of, seed_folder
 
 FILE = "models.npz"
 _GLOBAL = "global"
@@ -64,12 +65,12 @@ def load_model(
       `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation.
     """
     out = _files.located(folder)
-    entries = {entry.key: entry for entry in _folder.read_index(out)[0]}
-    if (method, setting) not in entries:
-        cure = f"choose among {list(entries)}" if entries else "give the folder `out` of run.compare"
+    plans = {key_of(plan): plan for plan in _folder.read_index(out)[0]}
+    if (method, setting) not in plans:
+        cure = f"choose among {list(plans)}" if plans else "give the folder `out` of run.compare"
         raise ValueError(f"load_model({folder}): it has no method and setting {(method, setting)}; {cure}.")
-    cell = out / entries[method, setting].folder
-    path, held = _folder.seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
+    cell = plans[method, setting].folder
+    path, held = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
     if not path.exists() or held is None or held.blueprint is None:
         cure = "resume the comparison with keep_models=True, or --keep-models"
         raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept; {cure}.")
@@ -83,7 +84,6 @@ def load_model(
         cure = "it has no global model, so give client=0" if client is None else "it has no model of this client"
         raise ValueError(f"load_model({method!r}, client={client}): {cure}.")
     like = jax.eval_shape(built.init, jax.random.key(0))
-    shapes = tree.by_path(like)
-    if shapes.keys() != leaves.keys():  # the method's model has other parts, such as LoRA matrices
+    if tree.by_path(like).keys() != leaves.keys():  # the method's model has other parts, such as LoRA matrices
         return built, jax.tree.map(jnp.asarray, tree.nested(leaves))
-    return built, jax.tree.structure(like).unflatten(jnp.asarray(leaves[n], x.dtype) for n, x in shapes.items())
+    return built, jax.tree.map_with_path(lambda path, x: jnp.asarray(leaves[tree.name_of(path)], x.dtype), like)

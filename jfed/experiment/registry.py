@@ -128,7 +128,7 @@ def made(kind: str, given: str | Callable, supplied: Values) -> Any:
     except TypeError as error:
         if not isinstance(given, str) or ".py:" in given or not own:
             raise
-        usual = spellings(kind).get(_by_name.name_of(function))
+        usual = spellings(kind).get(_by_name.name_of(function), given.partition(":")[0])
         raise ValueError(f"compare({kind}={given!r}): a value does not fit ({error}); {usual} works.") from error
 
 

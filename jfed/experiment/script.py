@@ -38,7 +38,7 @@ _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: i
     "paid_to_target": ("paid until then", "{:.3g}".format),
     "bytes_up": ("sent by clients", report.human_bytes),
     "bytes_down": ("sent to clients", report.human_bytes),
-    "seconds": ("training time", report.human_seconds),
+    "seconds": ("training time, with compilation", report.human_seconds),
 }
 
 
@@ -100,7 +100,7 @@ def as_script(main: Callable[[], None]) -> None:
     """Calls `main` as `cli` does: compiled programs are kept, and a mistake ends the script with one line."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # a name that a terminal cannot show must not end the run
         sys.stdout.reconfigure(errors="backslashreplace")
-    if jax.config.jax_compilation_cache_dir is None and _machine.cache_reads_back():
+    if jax.config.values["jax_compilation_cache_dir"] is None and _machine.cache_reads_back():
         jax.config.update("jax_compilation_cache_dir", str(_machine.cache_folder() / "compiled"))
     _machine.avoid_hanging_cache()
     try:

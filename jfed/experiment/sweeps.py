@@ -304,7 +304,7 @@ class Quickest(NamedTuple):
     """The setting that reached a target first."""
 
     setting: dict[str, float]
-    index: int  # position in the sweep's settings
+    index: int  # type: ignore[assignment]  # position in the sweep's settings
     reached: list[float | None]  # for each seed, the round (or `at`) of reaching the target; None if it did not
 
 
@@ -371,7 +371,7 @@ def sweep_table(result: Sweep, metric: str, *, order: Callable | None = None, ti
       0.1       0.85        0.07071   *
     """
     best = _best("sweep_table", result, metric, order)
-    rows = []
+    rows: list[Mapping[str, Any]] = []
     for i, setting in enumerate(result.settings):
         row: dict[str, Any] = dict(setting)
         for name, curve in result.curves.items():

@@ -47,11 +47,12 @@ class Plan(NamedTuple):
     setting: str
     folder: Path
     seeds: int
-    target: float | None
-    tuned: dict[str, Any]
-    at_grid_edge: list[str] | None  # None until the cell has finished
-    rounds: int | None  # that a finished seed has
-    every: int | None  # rounds between evaluations
+    target: float | None = None
+    tuned: dict[str, Any] = {}
+    at_grid_edge: list[str] | None = None  # None until the tuned values are known
+    rounds: int | None = None  # that a finished seed has; None if its runs may stop earlier
+    every: int | None = None  # rounds between evaluations
+    facts: dict[str, str] = {}  # of which the caption is made
 
 
 class _Seed(NamedTuple):
@@ -99,23 +100,41 @@ def read_plans(folder: Path, index: Mapping[str, Any]) -> tuple[Plan, ...]:
             method=str(one["method"]),
             setting=str(one["setting"]),
             folder=folder / one["folder"],
-            seeds=int(one["seeds"] if "seeds" in one else index["seeds"]),
-            target=None if one["target"] is None else float(one["target"]),
-            tuned=dict(one["tuned"]),
+            seeds=int(one["seeds"] if "seeds" in one else index.get("seeds", 1)),
+            target=None if one.get("target") is None else float(one["target"]),
+            tuned=dict(one.get("tuned", {})),
             at_grid_edge=one.get("at_grid_edge"),
             rounds=one.get("rounds"),
             every=one.get("every"),
+            facts=dict(one.get("facts", {"caption": index.get("caption", "")})),
         )
         for one in index["cells"]
     )
 
 
+def as_json(plan: Plan) -> dict[str, Any]:
+    """A cell as `read_plans` reads it."""
+    fields = plan._asdict() | {"folder": plan.folder.name}
+    return {name: x for name, x in fields.items() if x is not None or name == "target"}
+
+
+def seed_folder(cell: Path, seed: int) -> Path:
+    """The run folder of a seed, which may not exist yet. A single seed may lie in the folder of its cell."""
+    return cell if seed == 0 and not (cell / "seed_0" / "config.json").exists() else cell / f"seed_{seed}"
+
+
 def folders_of(plan: Plan) -> list[Path]:
-    """The folder of each planned seed, which may not exist yet. A single seed may lie in the folder of its cell."""
-    folders = [plan.folder / f"seed_{number}" for number in range(plan.seeds)]
-    if (plan.folder / "metrics.jsonl").exists() and not (plan.folder / "seed_0" / "config.json").exists():
-        folders[0] = plan.folder
-    return folders
+    """The folder of each planned seed."""
+    return [seed_folder(plan.folder, seed) for seed in range(plan.seeds)]
+
+
+def final_summary(folder: Path, rounds: int | None) -> dict[str, Any] | None:
+    """The summary of a run that has finished with at least so many rounds; else None."""
+    try:
+        summary = dict(_files.read_json(folder / "summary.json"))
+    except FileNotFoundError:
+        return None
+    return summary if summary.get("round", math.inf) >= (rounds or 0) else None
 
 
 def read_cell(plan: Plan) -> Cell | None:
@@ -152,11 +171,8 @@ def read_grid(path: Path, seeds: int | None = None) -> Grid:
 
 
 def _finished(plan: Plan, number: int, folder: Path) -> _Seed | None:
-    try:
-        summary = dict(_files.read_json(folder / "summary.json"))
-    except FileNotFoundError:
-        return None
-    if plan.rounds is not None and summary.get("round", 0) < plan.rounds:
+    summary = final_summary(folder, plan.rounds)
+    if summary is None:
         return None
     *earlier, last = rows(folder)
     if plan.every:  # a run that was given more rounds has a row at its old end, which a run in one piece lacks

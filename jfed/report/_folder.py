@@ -132,7 +132,7 @@ def _move_into(whole: Run, first: Path) -> None:
     """Makes the run of a single seed the first of several."""
     first.mkdir(exist_ok=True)
     for path in sorted(whole.folder.iterdir()):
-        if not re.fullmatch(r"seed_\d+|(config|tuned|grid)\.json|\..*", path.name):
+        if not re.fullmatch(r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*", path.name):
             path.replace(first / path.name)
     held = _files.read_json(whole.folder / "config.json") | {"config": whole.config | {"seed": 0}}
     _files.write(first / "config.json", json.dumps(held, indent=2))  # last, so that a killed move goes on at a resume

@@ -72,7 +72,7 @@ def test_a_stray_word_joins_no_other_option(words):
 
 
 FILES = {
-    "a.toml": 'methods = ["fedavg", "P=fedprox"]\nlearning-rate = 1e-3\nepochs = [1, 5]\nseeds = 9\n[tune]\nmu = [0.1, 1]',
+    "a.toml": 'methods = ["fedavg", "P=fedprox"]\nlearning-rate=1e-3\nepochs=[1, 5]\nseeds=9\n[tune]\nmu=[0.1, 1]',
     "a.yaml": "methods: [fedavg, P=fedprox]\nlearning_rate: 1e-3\nepochs: [1, 5]\nseeds: 9\ntune:\n  mu: [0.1, 1]",
 }
 
