@@ -278,9 +278,9 @@ def files_of(folder):
     return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_a_single_seed_needs_no_subfolder(tmp_path):
+def test_a_single_seed_runs_in_the_folder_of_its_experiment(tmp_path):
     experiment.over_seeds("test", options(out=tmp_path), logging_seed)
-    assert sorted(os.listdir(tmp_path)) == ["config.json", "metrics.jsonl", "summary.json"]
+    assert sorted(os.listdir(tmp_path)) == ["config.json", "metrics.jsonl", "seed_0", "summary.json"]
     assert report.seed_folders(tmp_path) == [tmp_path]
 
 
@@ -289,6 +289,7 @@ def test_a_single_seed_needs_no_subfolder(tmp_path):
 def test_a_seed_that_was_killed_while_it_moved_ends_as_the_first_of_several(tmp_path, monkeypatch, moves, seeds):
     experiment.over_seeds("test", options(out=tmp_path / "whole", seeds=2), logging_seed)
     experiment.over_seeds("test", options(out=tmp_path / "run"), logging_seed)
+    shutil.rmtree(tmp_path / "run" / "seed_0")  # 3ddd1f5 made no copy
     left, replace = iter(range(moves)), Path.replace
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
         patch.setattr(Path, "replace", lambda *paths: sys.exit() if next(left, None) is None else replace(*paths))

@@ -19,7 +19,7 @@ from typing import Any, Literal
 import jax
 
 from jfed import _files, _machine, _validate, mesh, report
-from jfed.experiment import _parser
+from jfed.experiment import _parser, _single_seed
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
 from jfed.report._folder import of_seeds
@@ -124,8 +124,9 @@ def over_seeds(
 ) -> tuple[report.Run, dict[str, Any]]:
     """Runs an experiment for every seed, each in its own folder, and skips finished seeds.
 
-    A single seed needs no subfolder. A run that is resumed with more seeds adds them, and moves a single one to
-    `seed_0`; `report.seed_folders` finds them. An experiment that fails before it records anything leaves no folder.
+    A single seed runs in the experiment's own folder, and its files are copied to `seed_0` when it ends. A run that is
+    resumed with more seeds adds them, and moves a single one to `seed_0`; `report.seed_folders` finds each seed once.
+    An experiment that fails before it records anything leaves no folder.
 
     `one_seed(run folder, key)` runs one seed and returns its summary. The default folder's name starts with `name`. A
     resumed run must agree in all `options` except `out`, `resume`, `seeds` and `track`.
@@ -136,8 +137,9 @@ def over_seeds(
     summaries = []
     with _opened(name, options, ("out", "resume", "seeds")) as (whole, _):
         for seed, run in enumerate(of_seeds(whole, options.seeds)):
-            # With several processes, only the first one is sure to find the file.
-            summary = run.summary or report.finish(run, one_seed(run, jax.random.key(seed)), show=False)
+            with _single_seed.copied(run, whole) as stored:
+                # With several processes, only the first one is sure to find the file.
+                summary = stored or report.finish(run, one_seed(run, jax.random.key(seed)), show=False)
             summaries.append(summary)
     return whole, _mean(summaries)
 

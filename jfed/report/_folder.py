@@ -3,6 +3,7 @@
 import dataclasses
 import enum
 import errno
+import filecmp
 import json
 import math
 import os
@@ -113,8 +114,8 @@ def of_seeds(whole: Run, seeds: int) -> Iterator[Run]:
     If more seeds follow a single one, its files move to `seed_0` first.
     """
     first = whole.folder / "seed_0"
-    single = seeds == 1 and not first.exists()
-    if whole.writer and not single and not (first / "config.json").exists():
+    single = seeds == 1 and (not first.exists() or is_copy(first))
+    if whole.writer and not single and (not (first / "config.json").exists() or is_copy(first)):
         _move_into(whole, first)
     if jax.process_count() > 1:  # the others wait for the move, and may not see the folder
         from jax.experimental import multihost_utils
@@ -131,18 +132,45 @@ def of_seeds(whole: Run, seeds: int) -> Iterator[Run]:
 def _move_into(whole: Run, first: Path) -> None:
     """Makes the run of a single seed the first of several."""
     first.mkdir(exist_ok=True)
-    for path in sorted(whole.folder.iterdir()):
-        if not re.fullmatch(r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*", path.name):
-            path.replace(first / path.name)
+    (first / "config.json").unlink(missing_ok=True)  # that of a copy
+    for path in files_of_seed(whole.folder):
+        _merge(path, first / path.name)
     held = _files.read_json(whole.folder / "config.json") | {"config": whole.config | {"seed": 0}}
     _files.write(first / "config.json", json.dumps(held, indent=2))  # last, so that a killed move goes on at a resume
+
+
+def _merge(path: Path, target: Path) -> None:
+    """Moves a file or folder. A file that differs from its copy is the experiment's own, and stays."""
+    if path.is_symlink() or not target.exists():
+        path.replace(target)
+    elif path.is_dir():
+        for inner in sorted(path.iterdir()):
+            _merge(inner, target / inner.name)
+        if not any(path.iterdir()):
+            path.rmdir()
+    elif filecmp.cmp(path, target, shallow=False):
+        path.unlink()
+
+
+def files_of_seed(folder: Path) -> list[Path]:
+    """The files and folders that belong to the single seed of an experiment."""
+    paths = sorted(folder.iterdir())
+    return [path for path in paths if not re.fullmatch(r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*", path.name)]
+
+
+def is_copy(folder: Path) -> bool:
+    """Whether a folder only repeats the run of its parent, as `seed_0` does for the single seed of an experiment."""
+    try:
+        return _files.read_json(folder / "config.json")["copy_of"] == ".."
+    except (OSError, *_files.MISFIT):
+        return False
 
 
 def seed_folders(folder: str | os.PathLike) -> list[Path]:
     """The run folders of an experiment's seeds, in order: `seed_0`, `seed_1`, ..., or `folder` for a single seed."""
     folder = _files.located(folder)
     found = {path.parent for path in folder.glob("seed_*/config.json") if path.parent.name[5:].isdecimal()}
-    return sorted(found, key=lambda path: int(path.name[5:])) or [folder]
+    return sorted((path for path in found if not is_copy(path)), key=lambda path: int(path.name[5:])) or [folder]
 
 
 def log(run: Run, row: Mapping[str, Any]) -> None:

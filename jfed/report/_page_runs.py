@@ -13,7 +13,7 @@ import numpy as np
 
 from jfed import _files
 from jfed.report._cells import Cell, Plan, folders_of, key_of, until_divergence
-from jfed.report._folder import _flat, rows, seed_folders
+from jfed.report._folder import _flat, is_copy, rows, seed_folders
 from jfed.report.comparison import Comparison, read_comparison
 
 _MOST_IN_A_NAME = 4  # settings; runs that differ in more keep the names of their folders
@@ -132,7 +132,7 @@ def _folder(path: Path) -> Folder:
         return folder._replace(summary=summary, finished=result.finished, entries=entries, comparison=result)
     own = _entry(path, "")
     cells = sorted({file.parent for file in path.glob("*/config.json")} - set(own.seeds))
-    entries = [_entry(cell, cell.name) for cell in cells]
+    entries = [_entry(cell, cell.name) for cell in cells if not is_copy(cell)]
     entries = [e._replace(values={k: v for k, v in e.summary.items() if is_number(v)}) for e in entries]
     entries = [own, *entries] if own.series or not entries else entries
     return folder._replace(entries=entries, finished=folder.finished and all(entry.finished for entry in entries))
