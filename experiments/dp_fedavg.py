@@ -76,6 +76,7 @@ def main(config: Config) -> None:
         sampler=lambda: sampler,
         evaluate=evaluate,
     )
+    noises |= {name: result[name]["noise"][0, -1] for name in noises if "noise" in result[name]}  # of migrated cells
     accuracy = {name: 100 * result.final(name) for name in (*sums, PLAIN)}
     rows: list[Any] = [
         {

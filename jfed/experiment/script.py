@@ -19,7 +19,7 @@ from typing import Any, Literal
 import jax
 
 from jfed import _files, _machine, _validate, mesh, report
-from jfed.experiment import _parser, _single_seed
+from jfed.experiment import _over_cells_folders, _parser, _single_seed, _stored_options
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
 from jfed.report._folder import of_seeds
@@ -62,7 +62,13 @@ class Options:
         return {name: getattr(self, name) for name in names}
 
 
-def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str, Any]) -> None:
+def cli(
+    main: Callable[[Any], None],
+    options: type[Options],
+    *,
+    smoke: dict[str, Any],
+    former_defaults: Mapping[str, Any] | None = None,
+) -> None:
     """Reads the command line of an experiment into `options` and calls `main` with them.
 
     Compiled programs are kept in the cache folder, or in the folder that JAX is configured with, so that a second run
@@ -73,8 +79,11 @@ def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str,
     JFED_TRACEBACK=1 shows where the error was raised.
 
     `options` is a frozen dataclass derived from `Options`. With `--smoke`, the settings in `smoke` replace those that
-    the command line does not give. `--config FILE` reads options from TOML or YAML, unless the experiment has an option
-    of that name; the run saves its own as `config.yaml`.
+    the command line does not give. If you change a default, or a setting in `smoke`, give its former value in
+    `former_defaults`: a run that was started with it then resumes with the same command line.
+
+    `--config FILE` reads options from TOML or YAML, unless the experiment has an option of that name; the run saves its
+    own as `config.yaml`.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
     """
@@ -88,7 +97,8 @@ def cli(main: Callable[[Any], None], options: type[Options], *, smoke: dict[str,
         if track := _tracked(chosen).get("track"):
             _trackers.package(track)  # before data are loaded
         _FOLDERS.clear()
-        main(chosen)
+        with contextlib.suppress(_over_cells_folders.Finished):
+            main(_stored_options.with_former_defaults(chosen, former_defaults or {}, smoke))
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
             sys.stdout.flush()
             print(path, file=sys.stderr, flush=True)
@@ -174,8 +184,13 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
     """Calls `run.compare` with the folder and the seeds of an experiment's options, which are those of `over_seeds`.
 
     Pass `result.run` to `conclude` or `report.finish` at the end.
+
+    A folder that the experiment has written with `over_cells` resumes too, with the seeds that it has. If that run has
+    finished, its summary is printed and the script ends here. Otherwise its cells are kept in `out/over_cells/`.
     """
-    with _opened(name, options, ("out", "resume", "seeds")) as (whole, _):
+    left_out = ("out", "resume") if _over_cells_folders.holds(options.out) else ("out", "resume", "seeds")
+    with _opened(name, options, left_out) as (whole, _):
+        _over_cells_folders.migrate(whole, name, options, arguments, values)
         return _compare(*arguments, seeds=options.seeds, out=whole, **values)
 
 
@@ -203,6 +218,8 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
         raise ValueError(f"{name}(resume=True, out=None): there is nothing to resume; give the run's folder as --out.")
     out = _files.located(options.out or f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}")
     settings = {k: v for k, v in dataclasses.asdict(options).items() if k not in (*left_out, *_tracked(options))}
+    if options.resume:
+        settings = _stored_options.with_stored_fields(settings, options)
     new = not out.exists()
     whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))
     if whole.writer:
