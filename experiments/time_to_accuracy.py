@@ -47,6 +47,7 @@ WAYS = {
         2.6, True, lambda count, losses, n: systems.power_of_choice(count, losses), sampling.distinct_by_size
     ),
     "Oort": Way(2.6, True, lambda count, losses, n: systems.oort(count, losses, num_clients=n)),
+    "tiers of speed": Way(4.0, False, lambda count, losses, n: systems.tiers(round(count / 1.3), speeds=3)),
 }
 COLUMNS = {  # of the table, by metric
     "accuracy": "accuracy in the end",
@@ -71,7 +72,7 @@ class Config(experiment.Options):
     epochs: int = 5
     batch_size: int = 10
     learning_rate: float = 0.1
-    ways: tuple[str, ...] = tuple(WAYS)
+    ways: tuple[str, ...] = tuple(WAYS)[:-1]  # "tiers of speed", a simpler TiFL, runs only if it is named
     phones: int = 20_000  # in the plot of a day
     country: str = "world"  # whose electricity the phones use
 
@@ -209,4 +210,5 @@ def a_day(config: Config) -> dict[str, tuple[np.ndarray, np.ndarray]]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    ways = ("all of 100", "first 100 of 130", "tiers of speed", "highest loss", "Oort")
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"ways": ways})

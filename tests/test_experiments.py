@@ -60,7 +60,7 @@ def options_of(name, *arguments):
     """The options with which a script would run."""
     found, cli = [], experiment.cli
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(experiment, "cli", lambda main, options, *, smoke: cli(found.append, options, smoke=smoke))
+        patch.setattr(experiment, "cli", lambda main, options, **named: cli(found.append, options, **named))
         run_here(name, *arguments)
     return found[0]
 
