@@ -134,7 +134,8 @@ def read_table(
     cells = cells._replace(frame=cells.frame.assign(**absent))
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
     of_ends = [mark for mark in missing if mark not in _DASHES] if missing == list(MISSING) else missing
-    read = _on_cores(lambda name: _column(cells, name, known.get(name), of_ends if name in ends else missing), held)
+    gap_words = {name: of_ends if name in ends else missing for name in held}
+    read = _on_cores(lambda name: _column(cells, name, known.get(name), gap_words[name], name == label), held)
     columns = dict(zip(held, read, strict=True))
     for name in ends:
         if name in columns and columns[name].gap.any():
@@ -168,7 +169,7 @@ class _Column(NamedTuple):
     learned: Any  # the mean of the numbers, or the words
 
 
-def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any]) -> _Column:
+def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], is_label: bool) -> _Column:
     """Reads a column; `known` is True for words, None for what fits, or what the first table had under `learned`."""
     plain = isinstance(known, bool | list)
     marks = [one for mark in missing if (one := _cells.number(mark, ".")) is not None]
@@ -196,6 +197,7 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any]) 
             return _Column(value, value < 0, kinds)
     if wrong.any():
         cure = "mend it, add it to missing=, or name the column in words= or leave_out="
+        cure = "mend it or delete its row, or name the column in words= if it holds classes" if is_label else cure
         raise cells.error(name, wrong, f", and most of the column are numbers; {cure}.")
     mean = 0.0 if gap.all() else float(value.mean(where=~gap))
     return _Column(value, gap, mean if known is None else known)

@@ -22,7 +22,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Model: {model}.]",
     "[{rounds} rounds][ with {clients} clients][, {cohort} a round].",
     "[The partition is {partition}.]",
-    "[Clients run SGD with {sgd}.]",
+    "[Local epochs: {epochs}.][ Batch size: {batch_size}.][ Learning rate: {learning_rate}.]",
     "[Local training has {recipe}.]",
     "[Inputs are {standardised}.]",
     "[Hyperparameters: {hyperparameters}.]",
@@ -41,7 +41,7 @@ _OF_RECIPE = {
     "decay": "a learning rate that decays by a factor of {} a round",
     "clip": "gradients clipped to norm {}",
 }
-_OF_SGD = {"epochs": "{} local epochs", "batch_size": "batch size {}", "learning_rate": "learning rate {}"}
+_OF_SGD = ("epochs", "batch_size", "learning_rate")
 _TESTED = {
     "global": "the global model",
     "personal": "each client's personal model",
@@ -61,6 +61,7 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
         "note": examples.note,
         "model": f"{model}{traced.parameters:,} parameters",
         "rounds": str(cell.rounds),
+        "every": str(cell.every),
         "clients": str(cell.clients.number),
         "cohort": _cohort(cell, values),
         "partition": _partition(cell),
@@ -72,7 +73,8 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
     }
     found |= _training(cell, values) | _choice(cell)
     if cell.method is _private.dp_fedavg:
-        found["privacy"] = f"ε = {values['epsilon']:g} and δ = {_private.delta_of(cell.clients.number):.2g}"
+        delta = values.get("delta") or _private.delta_of(cell.clients.number)
+        found["privacy"] = f"ε = {values['epsilon']:g} and δ = {delta:.2g}"
         found["privacy"] += ", which do not cover the choice of hyperparameters" * bool(cell.tune or cell.grid)
     return {name: text for name, text in found.items() if text}
 
@@ -95,14 +97,13 @@ def caption(plans: Sequence[Plan], last: float) -> str:
         having = [(plan, plan.facts[name]) for plan in known if plan.facts.get(name)]
         return f"{before}{_fact(name, having, known)}{after}" if having else ""
 
-    sentences += [re.sub(r"\[(.*?)\]", filled, sentence) for sentence in _SENTENCES]
     if last == 1:
-        sentences.append("A result is that of the last round.")
+        result = "A result is that of the last round."
     else:
-        sentences.append(
-            f"A result is the mean of a run's last {last if last > 1 else f'{100 * last:g} % of'} evaluations."
-        )
-    return " ".join(sentence for sentence in sentences if sentence.strip("."))
+        count = last if last > 1 else f"{100 * last:g} % of"
+        result = f"A result is the mean of a run's last {count} evaluations[; rounds between evaluations: {{every}}]."
+    sentences += [re.sub(r"\[(.*?)\]", filled, sentence) for sentence in (*_SENTENCES, result)]
+    return " ".join(sentence.strip() for sentence in sentences if sentence.strip("."))
 
 
 def _fact(name: str, having: list[tuple[Plan, str]], plans: Sequence[Plan]) -> str:
@@ -154,15 +155,18 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     """The values of local training, if the kit makes it."""
     if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
         return {}
-    sgd = [text.format(_word(values[name])) for name, text in _OF_SGD.items() if name in values]
     names = [name for name in _OF_RECIPE if name in {*cell.recipe, "momentum"} and values.get(name) is not None]
     recipe = [_OF_RECIPE[name].format(_word(values[name])) for name in names]
-    return {"sgd": re.sub(r"^1 local epochs", "1 local epoch", ", ".join(sgd)), "recipe": "; ".join(recipe)}
+    return {name: _word(values[name]) for name in _OF_SGD if name in values} | {"recipe": "; ".join(recipe)}
 
 
 def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     """The numbers and names that a declared method takes itself."""
-    said = {"epsilon", "rounds", "cohort", "num_clients", *_OF_SGD} if cell.method is _private.dp_fedavg else set()
+    said = (
+        {"epsilon", "delta", "rounds", "cohort", "num_clients", *_OF_SGD}
+        if cell.method is _private.dp_fedavg
+        else set()
+    )
     names = _by_name.named(cell.method).keys() - said - {"num_clients", *_recipe.OF_MODEL}
     own = {name: x for name, x in values.items() if name in names and isinstance(x, str | int | float)}
     return "; ".join(f"{name.replace('_', ' ')} {x}" for name, x in own.items()) if declare.of(cell.method) else ""

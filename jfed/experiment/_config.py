@@ -44,22 +44,25 @@ def read(path: str | os.PathLike) -> list[Values]:
     if not documents or not all(isinstance(document, Mapping) for document in documents):
         example = "rounds = 100" if is_toml else "rounds: 100"
         raise ValueError(f"--config {path}: it must hold options by name, such as {example}.")
-    return [{str(name).lstrip("-").replace("-", "_"): x for name, x in one.items()} for one in documents]
+    found = [{str(name).lstrip("-").replace("-", "_"): x for name, x in one.items()} for one in documents]
+    if list(map(len, found)) != list(map(len, documents)):
+        raise ValueError(f"--config {path}: an option is given twice, with a dash and with an underscore; keep one.")
+    return found
 
 
-def write(folder: Path, documents: Sequence[Values], command: str) -> None:
-    """Saves the options that repeat a run with this command."""
+def write(folder: Path, documents: Sequence[Values]) -> None:
+    """Saves the options that repeat a run."""
     import yaml
 
     text = yaml.safe_dump_all(map(_plain, documents), sort_keys=False, allow_unicode=True, default_flow_style=None)
-    _files.write(folder / FILE, f"# Repeat this run: {command} --config {FILE}\n{text}")
+    _files.write(folder / FILE, f"# The command of this run repeats it with: --config {FILE}\n{text}")
 
 
 def can_hold(value: Any) -> bool:
     """Whether a file can hold a value."""
     if isinstance(value, Mapping):
         return all(isinstance(name, str) and can_hold(x) for name, x in value.items())
-    if type(value) in (list, tuple):
+    if type(value) in (list, tuple) or (isinstance(value, np.ndarray) and value.ndim == 1):
         return all(map(can_hold, value))
     return value is None or isinstance(value, str | int | float | np.number | os.PathLike)
 
@@ -67,7 +70,7 @@ def can_hold(value: Any) -> bool:
 def _plain(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {str(name): _plain(x) for name, x in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | np.ndarray):
         return [_plain(x) for x in value]
     if isinstance(value, str | os.PathLike):
         return str(os.fspath(value))

@@ -17,7 +17,7 @@ from jfed.experiment._clients import examples_of
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.images import Images
-    from jfed.data.table import Table
+    from jfed.data.table import Rules, Table
 
 _HELD_OUT = 0.2
 _MOST_CLASSES = 20  # whole numbers in a table's label that are taken for classes without a word
@@ -38,6 +38,7 @@ class Data(NamedTuple):
     name: str = ""
     kind: Literal["arrays", "images", "classes", "regression"] = "arrays"  # the last two are tables
     note: str = ""  # a sentence for the caption, if the test part was held out here
+    rules: "Rules | None" = None  # of a table, by which `data.read_table` reads the next one for its models
 
     @property
     def usual(self) -> Values:
@@ -193,12 +194,20 @@ def _of_table(table: "Table", test: Any, task: str | None) -> Data:
             return {**examples, "y": examples["y"].astype(np.float32)}
         return {**examples, "y": np.searchsorted(classes, examples["y"]).astype(np.int32)}
 
+    rules = table.rules
+    if rules is not None and kind == "classes":
+        names = [table.classes[one] if table.classes else str(one) for one in classes]
+        rules = rules._replace(classes=names)
+        if not table.classes and not np.array_equal(classes, np.arange(len(classes))):
+            print(
+                f"jfed: the labels {_validate.shown(names)} become the classes 0 to {len(names) - 1}", file=sys.stderr
+            )
     train: Tree = labelled(table.examples)
     if table.owner is not None:
         train = data.by_owner(train, table.owner)
     if test is None:
-        return _with_held_out(Data(train, None, kind=kind))
-    return Data(train, labelled(test.examples) if isinstance(test, data.Table) else test, kind=kind)
+        return _with_held_out(Data(train, None, kind=kind, rules=rules))
+    return Data(train, labelled(test.examples) if isinstance(test, data.Table) else test, kind=kind, rules=rules)
 
 
 def _task(table: "Table", task: str | None) -> Literal["classes", "regression"]:

@@ -42,7 +42,8 @@ class Held(NamedTuple):
 @contextlib.contextmanager
 def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
     """Locks the index, or the part of a comparison that has a name; yields False if another process has it."""
-    lock = filelock.FileLock(out / ".locks" / f"{name}.lock")
+    path = out / ".locks" / f"{name}.lock"
+    lock = filelock.FileLock(path)
     try:
         lock.acquire(blocking=wait)
     except filelock.Timeout:
@@ -54,6 +55,8 @@ def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
         yield True
     finally:
         lock.release()
+        with contextlib.suppress(OSError):
+            path.write_text("jfed locks this file while it works on a part of this comparison.\n", encoding="utf-8")
 
 
 def locked_cell(folder: Path, seed: int | None = None, *, wait: bool = True) -> contextlib.AbstractContextManager[bool]:

@@ -1,5 +1,6 @@
 """Which runs of a comparison a job trains."""
 
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -8,6 +9,7 @@ from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 
 _PARTS = ("seed", "method", "setting", "cell")
+_SEEDS = 3
 
 
 def of_options(job: Any, seed: Any) -> Any:
@@ -17,6 +19,19 @@ def of_options(job: Any, seed: Any) -> Any:
     if job is not None and (not isinstance(job, Mapping) or "seed" in job):
         raise ValueError(f"compare(job={job!r}, seed={seed!r}): the job names its seed already; leave one out.")
     return {**(job or {}), "seed": seed}
+
+
+def number_of_seeds(job: Any, seeds: int | None) -> int:
+    """The number of seeds that is given; else 3, or as many as the seed of a job needs."""
+    if not isinstance(job, Mapping) or "seed" not in job:
+        return seeds or _SEEDS
+    seed = job["seed"]
+    _validate.whole_number("compare", "seed", seed, "a job takes one seed, and `seeds` is their number")
+    if seeds is not None and seed >= seeds:
+        raise ValueError(f"compare(seed={seed}): seeds count from 0; give one below {seeds}, or more `seeds`.")
+    if seeds is None and seed >= _SEEDS:
+        print(f"jfed: seeds count from 0, so with seed {seed} the comparison has {seed + 1} of them", file=sys.stderr)
+    return seeds or max(_SEEDS, seed + 1)
 
 
 def chosen(job: Any, cells: Sequence[Cell], seeds: int) -> dict[int, list[int]]:
@@ -38,8 +53,6 @@ def chosen(job: Any, cells: Sequence[Cell], seeds: int) -> dict[int, list[int]]:
             distinct = list(dict.fromkeys(labels))
             label = distinct[_place(part, job[part], distinct)]
             places &= {place for place, one in enumerate(labels) if one == label}
-    if "seed" in job:
-        _validate.whole_number("compare", "seed", job["seed"], "a job takes one seed, and --seeds is their number")
     return {place: [job["seed"]] if "seed" in job else list(range(seeds)) for place in sorted(places)}
 
 

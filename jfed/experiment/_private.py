@@ -2,6 +2,7 @@
 
 import functools
 import math
+import warnings
 from typing import Any
 
 from jfed import algorithms, declare, privacy, sampling
@@ -9,6 +10,7 @@ from jfed.core import Algorithm, ClientWork, Sampler
 
 __all__ = ["dp_fedavg"]
 
+_LARGE_DELTA = 0.01
 _DEVIATIONS = 6  # of the cohort's size above its mean; a round that is full costs privacy
 
 
@@ -39,9 +41,9 @@ def delta_of(num_clients: int) -> float:
 
 
 @functools.cache
-def _noise(epsilon: float, rounds: int, cohort: int | None, num_clients: int) -> float:
+def _noise(epsilon: float, delta: float, rounds: int, cohort: int | None, num_clients: int) -> float:
     sampler = _sampler(cohort, num_clients, lambda size: size)
-    return privacy.noise_for(epsilon, rounds=rounds, delta=delta_of(num_clients), rate=sampler, clients=num_clients)
+    return privacy.noise_for(epsilon, rounds=rounds, delta=delta, rate=sampler, clients=num_clients)
 
 
 @declare.method(
@@ -58,17 +60,19 @@ def dp_fedavg(
     cohort: int | None,
     num_clients: int,
     clip_norm: float = 0.3,
+    delta: float | None = None,
     **options: Any,
 ) -> Algorithm:
     """FedAvg with user-level differential privacy: clipped updates, and as much Gaussian noise as epsilon needs.
 
     Args:
       work: the local training.
-      epsilon: of the whole run, for delta = num_clients^-1.1.
+      epsilon: of the whole run.
       rounds: of the run.
       cohort: the expected number of clients in a round, who are drawn by Poisson sampling; None takes all.
       num_clients: the size of the population.
       clip_norm: the largest norm of an update.
+      delta: by default num_clients^-1.1, for which the column `epsilon` of a run is always computed.
       **options: those of `algorithms.federated`, except `summed_as`.
 
     Returns:
@@ -76,6 +80,12 @@ def dp_fedavg(
     """
     if "summed_as" in options:
         raise ValueError("dp_fedavg(summed_as=...): it sums with its own noise; give yours to the other methods only.")
-    noise = _noise(float(epsilon), rounds, cohort, num_clients)
+    if delta is None and delta_of(num_clients) > _LARGE_DELTA:
+        warnings.warn(
+            f"dp_fedavg: {num_clients} clients make delta {delta_of(num_clients):.2g}, which promises little; give "
+            "delta=1e-5, or take more clients.",
+            stacklevel=2,
+        )
+    noise = _noise(float(epsilon), delta_of(num_clients) if delta is None else delta, rounds, cohort, num_clients)
     summed_as = privacy.gaussian(clip=clip_norm, noise=noise, clients=cohort or num_clients)
     return algorithms.federated(work, summed_as=summed_as, num_clients=num_clients, **options)

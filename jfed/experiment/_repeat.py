@@ -1,8 +1,11 @@
 """Translates between the options of `jfed compare`, as its command line and its files have them, and `compare`."""
 
-from collections.abc import Mapping
+import os
+from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from jfed import _validate
 from jfed.experiment import _by_name, _config, _data
@@ -43,16 +46,17 @@ def arguments(options: Values) -> Values:
     return first | found | {"settings": settings}
 
 
-def save(folder: Path, given: Values, methods: Mapping[str, Any], *, is_job: bool) -> None:
+def save(folder: Path, given: Values, methods: Mapping[str, Any], relabelled: Set[str], *, is_job: bool) -> None:
     """Adds a call to the file that repeats a comparison, if its arguments are names and numbers.
 
     Args:
       folder: of the comparison; the caller holds the lock of its index.
       given: the arguments of `compare` that decide its results, except the methods.
       methods: each as it was given, by label.
+      relabelled: the methods whose earlier runs have become a setting of this call.
       is_job: whether earlier calls keep their seeds, if they have more.
     """
-    if not _config.can_hold([given, methods]):
+    if not isinstance(given["train"], str | os.PathLike) or not _config.can_hold([given, methods]):
         return
     call = {name: _spelled(name, x) for name, x in given.items() if x is not None or name == "cohort"}
     call = {
@@ -63,18 +67,26 @@ def save(folder: Path, given: Values, methods: Mapping[str, Any], *, is_job: boo
     documents = []
     for held in _config.read(folder / _config.FILE) if (folder / _config.FILE).exists() else []:
         is_like, is_covered = _apart_from_methods(held) == _apart_from_methods(call), _covers(call, held)
+        call |= {"columns": held["columns"]} if "columns" in held else {}
         if is_job and is_like:
             call["seeds"] = max(call["seeds"], _value(held["seeds"]))
-        others = {label: one for label, one in held["methods"].items() if label not in methods or not is_covered}
-        if is_like and _value(held["seeds"]) == call["seeds"] or is_like and is_job:
+        replaced = {*relabelled, *(methods if is_covered else ())}
+        others = {label: one for label, one in held["methods"].items() if label not in replaced}
+        if is_like and (is_job or _value(held["seeds"]) == call["seeds"]):
             call["methods"] = held["methods"] | call["methods"] if others else call["methods"]
         elif others:
             documents.append(held | {"methods": others})
-    _config.write(folder, [*documents, call], "jfed compare")
+    _config.write(folder, [*documents, call])
+
+
+def save_columns(folder: Path, columns: list[str]) -> None:
+    """Adds the columns of its tables to the file that repeats a comparison; the caller holds the lock of its index."""
+    if (folder / _config.FILE).exists():
+        _config.write(folder, [held | {"columns": columns} for held in _config.read(folder / _config.FILE)])
 
 
 def _apart_from_methods(options: Values) -> Values:
-    return {name: _value(x) for name, x in options.items() if name not in ("methods", "seeds")}
+    return {name: _value(x) for name, x in options.items() if name not in ("methods", "seeds", "columns")}
 
 
 def _covers(call: Values, held: Values) -> bool:
@@ -129,7 +141,8 @@ def _single(name: str, value: Any) -> Any:
         return value
     if len(value) != 1:
         words = " ".join(map(str, value))
-        raise ValueError(f"compare(--{name.replace('_', '-')} {words}): it is the same for all runs; give one value.")
+        reason = "it is the number of seeds" if name == "seeds" else "it is the same for all runs"
+        raise ValueError(f"compare(--{name.replace('_', '-')} {words}): {reason}; give one value.")
     return value[0]
 
 
@@ -142,6 +155,6 @@ def _values(given: Any) -> Values:
 def _value(value: Any) -> Any:
     if isinstance(value, Mapping):
         return _values(value)
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | np.ndarray):
         return [_value(x) for x in value]
     return _by_name.literal(value) if isinstance(value, str) else value

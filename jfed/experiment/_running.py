@@ -84,11 +84,17 @@ def opened(out: Path, config: dict[str, Any], *, resume: bool, track: str | None
         return report.open_run(out, config if held is None else held.config, resume=True, track=track)
 
 
-def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, report.Run]]:
-    """Refuses cells that have changed, and then opens all; returns the call's plans and the runs of its tasks."""
+def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, report.Run], set[str]]:
+    """Refuses cells that have changed, and then opens all.
+
+    Returns the plans of the call, the runs of its tasks, and the methods whose earlier runs it has taken over.
+    """
     with _folder.locked(whole.folder):
         index = _folder.read_index(whole.folder)[0]
         folders = _folder.folders_of(whole.folder, call.cells, index)
+        same = {place: _same_cell(call, place, index) for place in call.tasks if not folders[place].exists()}
+        taken = {place: plan for place, plan in same.items() if plan is not None}
+        folders = [taken[place].folder if place in taken else folder for place, folder in enumerate(folders)]
         checked = {place: _verified(task, folders[place]) for place, task in call.tasks.items()}
         single = call.seeds == 1 and not call.is_job
         runs = {place: _folder.open_cell(whole, folders[place], held, single=single) for place, held in checked.items()}
@@ -96,7 +102,7 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
         _write_index(whole, call, plans)
         _warn_of_other_tests(index, plans, call)
-    return plans, runs
+    return plans, runs, {plan.method for plan in taken.values()}
 
 
 def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:
@@ -136,6 +142,18 @@ def _with_same_test(cell: Cell, same_test: bool) -> Cell:
     return dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test))
 
 
+def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
+    """The earlier cell that a new one equals, where a single value has become a list and so a part of the setting."""
+    task, named = call.tasks[place], {(cell.label, cell.setting) for cell in call.cells}
+    for plan in index:
+        is_part = {*plan.setting.split(", ")} <= {"", *task.cell.setting.split(", ")}
+        held = _folder.read_cell(plan.folder) if plan.method == task.cell.label and is_part else None
+        if held is not None and key_of(plan) not in named and held.config == task.held.config:
+            if held.fingerprint.program == task.held.fingerprint.program and held.same_test == task.held.same_test:
+                return plan
+    return None
+
+
 def _verified(task: Task, folder: Path) -> Held:
     """What the folder of a task is to hold, once it is known that the task continues the runs in it."""
     held, now = _folder.read_cell(folder), task.held
@@ -150,7 +168,7 @@ def _verified(task: Task, folder: Path) -> Held:
 def _plan(call: Call, place: int, folder: Path, known: Mapping[tuple[str, str], Plan]) -> Plan:
     cell, task = call.cells[place], call.tasks.get(place)
     plan = known.get((cell.label, cell.setting), Plan(cell.label, cell.setting, folder, call.seeds))
-    plan = plan._replace(seeds=call.seeds, rounds=None if cell.stop else cell.rounds, target=cell.target)
+    plan = plan._replace(folder=folder, seeds=call.seeds, rounds=None if cell.stop else cell.rounds, target=cell.target)
     if task is None:
         return plan
     plan = plan._replace(every=task.cell.every, facts=task.facts)
@@ -170,6 +188,7 @@ def _write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
         if held is not None and plan.at_grid_edge is None and held.at_grid_edge is not None:
             plan = plan._replace(tuned=held.tuned, at_grid_edge=held.at_grid_edge)
         own.append(plan)
+    index = [plan for plan in index if all(plan.folder != one.folder or key_of(plan) == key_of(one) for one in own)]
     about |= {"format": 2, "metric": call.goal.metric, "last": call.goal.last}
     _save_index(whole, _folder.merged(index, own), about | {"orders": {**about.get("orders", {}), **call.orders}})
 
@@ -231,6 +250,6 @@ def _warn_of_other_tests(index: Sequence[Plan], plans: Sequence[Plan], call: Cal
         if held is not None and "test" in held.config and tests and held.config["test"] not in tests:
             warnings.warn(
                 f"compare: {plan.method}, which the folder has from an earlier call, was tested on other examples; "
-                f"remove {plan.folder}, or choose another `out`.",
+                "give both the same data, or give each its own `out`.",
                 stacklevel=2,
             )

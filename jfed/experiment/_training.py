@@ -15,7 +15,7 @@ from jfed.core import Tree
 from jfed.experiment import _by_name, _folder, kept
 from jfed.experiment.cell import Cell, Made, has_diverged, initial
 from jfed.experiment.recording import fairness, record
-from jfed.report._cells import final_summary
+from jfed.report._cells import final_summary, last_round
 from jfed.report._numbers import diverged
 
 _SMALL_STATE = 64 * 2**20  # bytes of a last checkpoint that is kept by default; those of many runs would fill a disk
@@ -62,7 +62,7 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
 
 
 def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
-    summary = run.summary
+    summary = final_summary(run.folder, None)
     if summary is None or (goal.keep_models and not (run.folder / kept.FILE).exists()):
         return False
     return final_summary(run.folder, cell.rounds) is not None or _stops(summary, cell, goal)
@@ -72,6 +72,10 @@ def _train_seed(
     run: report.Run, cell: Cell, made: Made, seed: int, goal: Goal, place: Callable[[Tree], Tree], title: str
 ) -> None:
     had_models = (run.folder / kept.FILE).exists()
+    if (checkpoint.latest(run.checkpoints) or 0) > last_round(run.folder):
+        print(f"jfed: {title} has lost rows of its metrics.jsonl, so it starts again", file=sys.stderr)
+        (run.folder / "summary.json").unlink(missing_ok=True)
+        shutil.rmtree(run.checkpoints)
     if run.finished:
         if checkpoint.latest(run.checkpoints) is None:
             print(f"jfed: {title} has kept no state, so it starts again; keep_models=True keeps it", file=sys.stderr)

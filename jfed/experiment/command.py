@@ -9,12 +9,13 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from jfed import _files, report
-from jfed.experiment import _config, _folder, _listing, _parser, _repeat, script
+from jfed.experiment import _config, _folder, _listing, _parser, _repeat, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
 from jfed.report import page
 
 _LAST_COUNTS = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
+_OF_FOLDER = {"methods", "out", "resume", "seeds", "rounds", "columns", "track", "keep_models"}  # not of the task
 
 
 def _option(metavar: str) -> Any:
@@ -62,7 +63,7 @@ class Compare:
     """Values to run with all seeds; the best on the test data is shown."""
     columns: Annotated[tuple[str, ...], _option("NAME ...")] = ()
     """Of the table, such as accuracy, best, best_round, last_5 or bytes_up."""
-    config: Annotated[str, _option("FILE")] = ""
+    config: Annotated[tuple[str, ...], _option("FILE")] = ()
     """A TOML or YAML file of these options; the command line comes before it."""
     out: Annotated[str, _option("FOLDER")] = ""
     """By default a new one under runs/."""
@@ -103,12 +104,14 @@ def compare(arguments: Sequence[str]) -> None:
     own = {field.name for field in dataclasses.fields(Compare)} | {"help"}
     flags = _parser.flags(arguments)
     command = _parser.parsed(Compare, _parser.words(flag for flag in flags if flag.name in own), "jfed compare")
-    given: Values = {flag.name: getattr(command, flag.name) for flag in flags if flag.name in own}
-    given = {name: list(x) if isinstance(x, tuple) else x for name, x in given.items()}
+    given: Values = {}
     for flag in flags:
-        if flag.name not in own:
-            earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
-            given[flag.name] = earlier + (flag.values or ["True"])
+        if flag.name in own and not isinstance(getattr(command, flag.name), tuple):
+            given[flag.name] = getattr(command, flag.name)
+            continue
+        earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
+        values = flag.values if flag.values or flag.name in own else ["True"]
+        given[flag.name] = earlier + [word for word in values if word not in earlier]
     script.as_script(lambda: _compare(given))
 
 
@@ -141,13 +144,13 @@ def write_report(arguments: Sequence[str]) -> int:
 def _compare(given: Values) -> None:
     if "job" in given:
         given["job"] = _job(given["job"])
-    for place, options in enumerate(_documents(given)):
+    continued: Values = {}
+    for options in _documents(given):
         if not options.get("methods"):
             raise ValueError("compare: name the methods, as in --methods fedavg fedprox; `jfed list methods` has all.")
         columns = options.pop("columns", None)
-        if place:
-            options |= {"out": os.fspath(result.folder), "resume": True}  # noqa: F821
-        result: report.Comparison = run_comparison(**_repeat.arguments(options))
+        result = run_comparison(**_repeat.arguments(options | continued))
+        continued = {"out": os.fspath(result.folder), "resume": True}
     if not result.finished:
         print(
             f"\n{result}\n\nThe job that ends last writes tables and figure; or run: jfed compare --resume --out",
@@ -158,6 +161,9 @@ def _compare(given: Values) -> None:
     with _folder.locked(result.folder, "+files"):
         for ending in ("tex", "md", "csv"):
             result.table(result.folder / f"table.{ending}", columns=columns)
+        if columns:
+            with _folder.locked(result.folder):
+                _repeat.save_columns(result.folder, columns)
         _files.write(result.folder / "caption.txt", result.caption + "\n")
         result.figure(result.folder / f"{result.metric}.png")
         print(f"\n{result.table(columns=columns)}\n\ntables: {result.folder / 'table.tex'}, .md and .csv")
@@ -167,18 +173,38 @@ def _compare(given: Values) -> None:
 
 def _documents(given: Values) -> list[Values]:
     """The options of each call: those of the file that is named or that `out` has saved, under the command line's."""
-    path = given.pop("config", None)
-    if path is None and "methods" not in given and "out" in given:
-        path = _files.located(given["out"]) / _config.FILE
-        if not path.exists():
-            return [given]
-    found = []
-    for options in _config.read(path) if path is not None else [{}]:
+    given, found = dict(given), []
+    if "config" in given:
+        paths = given.pop("config")
+        if len(paths) != 1:
+            raise ValueError(f"compare(--config {' '.join(paths)}): give one file.")
+        documents = _config.read(paths[0])
+    else:
+        documents = _saved(given)
+        given = {name: x for name, x in given.items() if name != "methods" or not documents}
+    for options in documents or [{}]:
         for kind in options.keys() & {"settings", "tune", "grid"}:
             if isinstance(options[kind], dict):  # a value of the command line replaces a list of that name
                 options[kind] = {name: x for name, x in options[kind].items() if name.replace("-", "_") not in given}
         found.append(options | given)
     return found
+
+
+def _saved(given: Values) -> list[Values]:
+    """The options that `out` has saved, if the command names no methods, or only adds methods to these options."""
+    path = _files.located(given.get("out", "")) / _config.FILE
+    if "out" not in given or not path.exists():
+        return []
+    documents = _config.read(path)
+    if "methods" not in given:
+        return documents
+    if not given.get("resume") or not given.keys() <= _OF_FOLDER:
+        return []
+    added = {registry.method(method)[0]: method for method in given["methods"]}
+    if any(added.keys() & options.get("methods", {}) for options in documents):
+        return []
+    print(f"jfed: the options of {', '.join(added)} are those in {path}", file=sys.stderr)
+    return [documents[-1] | {"methods": documents[-1]["methods"] | added}]
 
 
 def _job(words: list[str]) -> Any:

@@ -29,7 +29,7 @@ def compare(
     test: Tree = None,
     *,
     rounds: int,
-    seeds: int = 3,
+    seeds: int | None = None,
     settings: Mapping[str, Any] | None = None,
     tune: Mapping[str, Sequence[Any]] | None = None,
     grid: Mapping[str, Sequence[Any]] | None = None,
@@ -103,7 +103,7 @@ def compare(
         or the path of a second table. With a `Population` or a share, methods are tested with their personal or adapted
         models. None takes the test part of the data, or else holds out a fifth, the same for all methods and seeds.
       rounds: of each run.
-      seeds: runs of each method in each setting.
+      seeds: runs of each method in each setting; by default 3, or as many as the seed of a `job` needs.
       settings: lists of values, run in all combinations, such as `{"epochs": [1, 5]}`; or dicts of values by
         label. They may also replace `model`, `train`, `test`, `rounds`, `tune` and `grid`.
       tune: lists of values. In each setting a method tries all combinations of those that it takes, with the clients
@@ -159,32 +159,34 @@ def compare(
     metric = metric or ("rmse" if cells[0].regression else "accuracy")
     orders = _orders(cells, metric, options.get("order"))
     goal = Goal(metric, last, orders.get(metric, known_order(metric)), options.get("keep_models"))
+    seeds = _jobs.number_of_seeds(job, seeds)
     chosen = _jobs.chosen(job, cells, seeds)
     folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.located(out)
     resumes = resume or job is not None or isinstance(out, report.Run)
     tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples)
     _warn_of_unknown_order(cells, goal)
 
-    seeds = max(seeds, *(seed + 1 for task in tasks.values() for seed in task.seeds))
     call = _running.Call(cells, tasks, seeds, goal, {name: x.__name__ for name, x in orders.items()}, job is not None)
     if isinstance(out, report.Run):
         whole = out
     else:
         plain = {name: x for name, x in design.shared.items() if isinstance(x, str | int | float) and name != "target"}
         whole = _running.opened(folder or _running.new_folder(), plain, resume=resumes, track=track)
-    entries, runs = _running.registered(whole, call)
+    plans, runs, relabelled = _running.registered(whole, call)
     if whole is not out:
         arguments = design.shared | options | {"train": train, "settings": settings, "seeds": seeds, "metric": metric}
         arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
             _folder.set_config(whole.folder, whole.config | {"rounds": rounds})
-            _repeat.save(whole.folder, arguments | {"last": last}, design.as_given, is_job=call.is_job)
-    _running.run(whole, call, entries, runs)
+            _repeat.save(whole.folder, arguments | {"last": last}, design.as_given, relabelled, is_job=call.is_job)
+            report.save(whole, **({"rules": examples.rules} if examples.rules else {}))
+    _running.run(whole, call, plans, runs)
     return _running.gathered(whole, call)
 
 
-def _check_arguments(seeds: int, last: float, resume: bool, out: Any) -> None:
-    _validate.at_least_one("compare", "seeds", seeds, "it is their number, and 1 is the least there is")
+def _check_arguments(seeds: int | None, last: float, resume: bool, out: Any) -> None:
+    if seeds is not None:
+        _validate.at_least_one("compare", "seeds", seeds, "it is their number, and they count from 0")
     if not (isinstance(last, float) and 0 < last < 1):
         _validate.at_least_one("compare", "last", last, "give a number of evaluations, or a share such as 0.25")
     if isinstance(resume, str):

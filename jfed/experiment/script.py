@@ -13,18 +13,20 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal
 
 import jax
 
 from jfed import _files, _machine, _validate, mesh, report
-from jfed.experiment import _over_cells_folders, _parser, _single_seed, _stored_options
+from jfed.experiment import _config, _over_cells_folders, _parser, _single_seed, _stored_options
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
-from jfed.report._folder import of_seeds
+from jfed.report._folder import _plain, of_seeds
 
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
+_GIVEN: ContextVar[Any] = ContextVar("options", default=None)  # of the experiment that `cli` runs
 _PLOTS = (".png", ".pdf", ".svg")
 _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: its row in the table, and its format
     "clients_mean": ("mean of clients", "{:.1f} %".format),
@@ -97,8 +99,13 @@ def cli(
         if track := _tracked(chosen).get("track"):
             _trackers.package(track)  # before data are loaded
         _FOLDERS.clear()
-        with contextlib.suppress(_over_cells_folders.Finished):
-            main(_stored_options.with_former_defaults(chosen, former_defaults or {}, smoke))
+        given = _stored_options.with_former_defaults(chosen, former_defaults or {}, smoke)
+        before = _GIVEN.set(given)
+        try:
+            with contextlib.suppress(_over_cells_folders.Finished):
+                main(given)
+        finally:
+            _GIVEN.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
             sys.stdout.flush()
             print(path, file=sys.stderr, flush=True)
@@ -224,6 +231,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))
     if whole.writer:
         _FOLDERS.append(whole.folder)
+        _save_options(whole, options.out)
     try:
         yield whole, settings
     except (ValueError, OSError):
@@ -231,6 +239,17 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
         if new and whole.writer and not any(any(whole.folder.glob(pattern)) for pattern in results):
             shutil.rmtree(whole.folder)
         raise
+
+
+def _save_options(whole: report.Run, out: Path | None) -> None:
+    """Writes the file that repeats a run of `cli`, unless the experiment has an option `config` of its own."""
+    options = _GIVEN.get()
+    if options is None or options.out != out:
+        return
+    values = {k: v for k, v in dataclasses.asdict(options).items() if k not in ("out", "resume", *_tracked(options))}
+    if "config" not in values:
+        with contextlib.suppress(OSError):  # the folder of a finished run may be read-only
+            _config.write(whole.folder, [_plain(values, "options", nonfinite=str)])
 
 
 def _tracked(options: Options) -> dict[str, Any]:

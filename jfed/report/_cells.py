@@ -129,12 +129,21 @@ def folders_of(plan: Plan) -> list[Path]:
 
 
 def final_summary(folder: Path, rounds: int | None) -> dict[str, Any] | None:
-    """The summary of a run that has finished with at least so many rounds; else None."""
+    """The summary of a run that has finished with at least so many rounds, and has all its rows; else None."""
     try:
         summary = dict(_files.read_json(folder / "summary.json"))
     except FileNotFoundError:
         return None
-    return summary if summary.get("round", math.inf) >= (rounds or 0) else None
+    except _files.MISFIT as error:
+        raise ValueError(f"{folder / 'summary.json'} is damaged; restore it, or remove it and resume.") from error
+    end = summary.get("round", math.inf)
+    is_cut = "round" in summary and last_round(folder) < end  # as by a copy that broke off
+    return summary if end >= (rounds or 0) and not is_cut else None
+
+
+def last_round(folder: Path) -> int:
+    """The round of a run's last row; 0 if it has none."""
+    return max((row["round"] for row in rows(folder)), default=0)
 
 
 def read_cell(plan: Plan) -> Cell | None:

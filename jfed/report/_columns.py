@@ -70,6 +70,9 @@ def named(result: "Comparison", name: str) -> Column:
         count = int(name.partition("_")[2] or 1)
         column = _final(result, result.metric, count)
         return column._replace(title=f"{'last' if count == 1 else f'mean of last {count},'} {column.title}")
+    if not is_metric and result.finished:
+        known = [*result.cells[0].curves, "best", "best_round", "last_5", "tuned"]
+        raise ValueError(f"comparison: {result.cells[0].method} has no {name!r}; choose among {', '.join(known)}.")
     return _final(result, name, result.last)
 
 

@@ -21,6 +21,8 @@ import numpy as np
 from jfed import _files, _machine
 from jfed.report import _trackers
 
+_OF_ALL_SEEDS = r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*"  # files and folders
+
 
 @dataclasses.dataclass(frozen=True)
 class Run:
@@ -155,7 +157,7 @@ def _merge(path: Path, target: Path) -> None:
 def files_of_seed(folder: Path) -> list[Path]:
     """The files and folders that belong to the single seed of an experiment."""
     paths = sorted(folder.iterdir())
-    return [path for path in paths if not re.fullmatch(r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*", path.name)]
+    return [path for path in paths if not re.fullmatch(_OF_ALL_SEEDS, path.name)]
 
 
 def is_copy(folder: Path) -> bool:

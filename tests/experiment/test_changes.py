@@ -107,6 +107,20 @@ def test_a_finished_method_stays_and_labels_with_one_folder_name_keep_their_own(
     assert [cell.folder.name for cell in ours_in(folder, {"ours+": "fedavg"}, seeds=1).cells] == ["ours-"]
 
 
+def test_a_value_that_becomes_a_list_keeps_its_runs(folder, monkeypatch):
+    monkeypatch.setattr(_training, "record", None)
+    (cell,) = ours_in(folder, settings={"learning_rate": [0.05]}).cells
+    assert (cell.setting, cell.folder.name) == ("learning_rate 0.05", "ours")
+
+
+def test_a_run_that_has_lost_rows_is_trained_again(first, folder):
+    rows = folder / "ours/seed_1/metrics.jsonl"
+    rows.write_text(rows.read_text().splitlines()[0])
+    with pytest.raises(ValueError, match="has not finished"):
+        report.read_comparison(folder)
+    assert ours_in(folder).table() == first.table()
+
+
 def test_more_rounds_continue_the_last_state_to_the_bits_of_one_run(first, folder, tmp_path):
     longer, whole = ours_in(folder, rounds=6, every=...), ours_in(tmp_path / "whole", rounds=6, seeds=1)
     np.testing.assert_array_equal(longer["ours"]["loss"][0], whole["ours"]["loss"][0])

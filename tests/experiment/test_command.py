@@ -1,14 +1,16 @@
 """Words on the command line and in files mean what they say; each run saves the file that repeats it."""
 
+import dataclasses
 import json
+import sys
 
 import numpy as np
 import pytest
 from compared import X, Y, cells_of
 
-from jfed import __version__, experiment, report
+from jfed import __version__, data, experiment, mesh, report
 from jfed.__main__ import main
-from jfed.experiment import _config, _repeat, command, registry
+from jfed.experiment import _config, _data, _repeat, command, registry
 
 MINE = """
 from jfed import algorithms
@@ -60,6 +62,19 @@ def test_a_word_means_what_it_says(words, name, value, asked):
     assert cell.values[name] == value and type(cell.values[name]) is type(value)
 
 
+def test_an_option_that_takes_several_values_may_be_repeated(asked):
+    arguments = asked("--methods fedavg --tune epochs=1,2 --methods fedprox --tune mu=0.1 --rounds 1 --rounds 2")
+    assert arguments["methods"] == ["fedavg", "fedprox"] and [*arguments["tune"]] == ["epochs", "mu"]
+    assert arguments["rounds"] == 2
+
+
+def test_methods_that_are_added_without_values_get_the_saved_ones(asked, tmp_path):
+    (tmp_path / "config.yaml").write_text("methods: {P: fedprox}\ndata: heart\nmu: 0.5")
+    arguments = asked("--out . --resume --methods fedavg")
+    assert [*arguments["methods"]] == ["P", "fedavg"] and (arguments["train"], arguments["mu"]) == ("heart", 0.5)
+    assert asked("--out . --resume --methods fedavg --epochs 2")["train"] == "fashion_small"
+
+
 def test_a_word_that_is_neither_true_nor_false_is_refused():
     with pytest.raises(ValueError, match="nesterov must be True or False"):
         cells_of(["mine.py:ours:nesterov=maybe"])
@@ -103,7 +118,7 @@ def test_a_file_that_holds_no_options_is_refused_in_one_line(name, text, message
 def test_the_saved_file_has_each_method_once_with_its_latest_values(tmp_path):
     def saved(methods, is_job=False, **given):
         call = {"train": "heart", "seeds": 2, "rounds": 5, "sizes": (1, 2), "cohort": None} | given
-        _repeat.save(tmp_path, call, {name: name for name in methods}, is_job=is_job)
+        _repeat.save(tmp_path, call, {name: name for name in methods}, set(), is_job=is_job)
         found = map(_repeat.arguments, _config.read(tmp_path / "config.yaml"))
         return [(list(one["methods"]), one["seeds"], one["rounds"], one["sizes"], one["cohort"]) for one in found]
 
@@ -143,6 +158,8 @@ def test_labels_of_a_table_are_classes_from_zero_or_numbers(labels, task, output
     write_table(tmp_path / "b.csv", labels, slice(120, 150))
     (cell,) = cells_of(["fedavg"], train="a.csv", test="b.csv", label="target", task=task, model="mlp:2")
     assert cell.blueprint.outputs == outputs and cell.regression == (outputs == 1) and cell.blueprint.inputs
+    rules = _data.read("a.csv", None, {"label": "target", "task": task}).rules
+    np.testing.assert_array_equal(data.read_table("b.csv", like=rules).examples["y"], cell.clients.test["y"])
     assert len(cell.clients.test["y"]) == 30 and cell.clients.train["y"].min() == (outputs == 1)
 
 
@@ -159,3 +176,25 @@ def test_the_list_has_a_line_for_each_name_and_the_version_is_the_kits(capsys):
         assert all(len(lines[name].split()) > 3 for name in registry.spellings(kind))
     assert "mu=0.01" in lines["fedprox"] and "needs kinds" in lines["fedmd"] and "alpha=0.5" in lines["dirichlet"]
     assert main(["--version"]) == 0 and capsys.readouterr().out == f"jfed {__version__}\n"
+
+
+@dataclasses.dataclass(frozen=True)
+class Trial(experiment.Options):
+    rate: float = 0.1
+    sizes: tuple[int, ...] = (1,)
+    full: bool = True
+    name: str | None = "a"
+
+
+def test_an_experiment_saves_the_file_that_repeats_it(monkeypatch):
+    found = []
+
+    def script(options):
+        found.append(dataclasses.replace(options, out=None))
+        experiment.over_seeds("trial", options, lambda run, key: {})
+
+    monkeypatch.setattr(mesh, "use_cores", lambda: None)
+    for line in ("--rate 1e-5 --sizes 2 3 --no-full --name None --out a", "--config a/config.yaml --seeds 2 --out b"):
+        monkeypatch.setattr(sys, "argv", ["trial.py", *line.split()])
+        experiment.cli(script, Trial, smoke={})
+    assert found[1] == dataclasses.replace(found[0], seeds=2) == Trial(None, False, 2, False, 1e-5, (2, 3), False, None)

@@ -187,6 +187,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedavg"], {"test": 20}, "lies in \\(0, 1\\)"),
         (["fedavg"], {"job": 1}, "give a number from 0 to 0"),
         (["fedavg"], {"job": {"method": "fedprox"}}, "there is no method 'fedprox'"),
+        (["fedavg"], {"seed": 42}, "seeds count from 0; give one below 1"),
         (["fedavg"], {"order": "less"}, "give min if less of accuracy is better"),
         (["dpsgd"], {"cohort": ..., "topology": "torus:2,2"}, "must be the 6 clients; write torus:2,3"),
         (["dpsgd"], {"cohort": ..., "topology": "is_connected"}, "do you mean complete?"),
@@ -292,14 +293,14 @@ def test_the_caption_says_whose_facts_differ():
 
 
 def test_epsilon_adds_a_private_method_that_spends_it(tmp_path):
-    result = compared(["fedavg"], tmp_path, epsilon=2.0, cohort=None, rounds=2)
+    result = compared(["fedavg"], tmp_path, epsilon=2.0, delta=6**-1.1, cohort=None, rounds=2)
     assert 1.99 < privacy_spent(result) <= 2 and "epsilon" not in result["fedavg"]
     assert "ε = 2 and δ = 0.14 (only dp_fedavg)" in result.caption
 
 
 def privacy_spent(result):
     """By the formula of the Gaussian mechanism (Balle and Wang 2018), for the noise that the run has recorded."""
-    noise = _private._noise(2.0, 2, None, 6)
+    noise = _private._noise(2.0, 6**-1.1, 2, None, 6)
     assert result["dp_fedavg"]["epsilon"][0, -1] == pytest.approx(
         privacy.epsilon(noise=noise, rounds=2, delta=6**-1.1, accountant="rdp")
     )

@@ -29,10 +29,10 @@ def test_a_job_is_a_run_a_seed_a_method_or_a_cell(job, runs):
 @pytest.mark.parametrize("how", [{}, pytest.param({"grid": {"learning_rate": [0.1, 0.5]}}, marks=pytest.mark.slow)])
 def test_seeds_in_any_order_give_the_bits_of_one_call(how, tmp_path):
     whole = compared(["fedavg"], tmp_path / "whole", seeds=2, **how)
-    late = compared(["fedavg"], tmp_path / "jobs", seed=1, **how)
+    late = compared(["fedavg"], tmp_path / "jobs", seeds=2, seed=1, **how)
     assert not late.finished and not (tmp_path / "jobs/summary.json").exists()
     assert not (tmp_path / "jobs/fedavg/seed_0/metrics.jsonl").exists()
-    gathered = compared(["fedavg"], tmp_path / "jobs", seed=0, **how)
+    gathered = compared(["fedavg"], tmp_path / "jobs", seeds=2, seed=0, **how)
     np.testing.assert_array_equal(gathered["fedavg"]["loss"], whole["fedavg"]["loss"])
     assert report.read_comparison(tmp_path / "jobs").table() == whole.table()
 
