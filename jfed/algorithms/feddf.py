@@ -19,7 +19,8 @@ from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, Cohort, Tree
 
 
-@declare.method("FedDF", paper="Lin et al. 2020, arXiv:2006.07242")
+# The paper tests the server's model of each kind, which is what `personal` returns; `params` has only the first.
+@declare.method("FedDF", paper="Lin et al. 2020, arXiv:2006.07242", tested="personal")
 def feddf(
     kinds: Sequence[Kind],
     *,

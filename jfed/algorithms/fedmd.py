@@ -22,7 +22,7 @@ from jfed.clients.cores import by_default
 from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
 
 
-@declare.method("FedMD", paper="Li and Wang 2019, arXiv:1910.03581", global_model=False)
+@declare.method("FedMD", paper="Li and Wang 2019, arXiv:1910.03581", tested="personal", global_model=False)
 def fedmd(
     kinds: Sequence[Kind],
     *,

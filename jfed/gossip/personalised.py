@@ -15,7 +15,11 @@ from jfed.gossip.topology import graph
 
 
 @declare.method(
-    "Partially local D-PSGD", usual={"is_local": declare.THE_HEAD}, clients="all", tested="peers", global_model=False
+    "Partially local diffusion",
+    usual={"is_local": declare.THE_HEAD},
+    clients="all",
+    tested="peers",
+    global_model=False,
 )
 def personalised(
     work: ClientWork, topology: graph.Topology, *, is_local: Callable[[str], bool], **options
