@@ -1,5 +1,7 @@
 """FetchSGD: clients send sketches, and the server keeps momentum and error in the sketch."""
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -9,12 +11,26 @@ from jfed.algorithms._work import specialised
 from jfed.compress import count_sketch, fetch_sgd, over_tree, undecoded
 from jfed.core import Algorithm, ClientWork
 
+_ROWS = 5
 
-@declare.method("FetchSGD", paper="Rothchild et al. 2020, arXiv:2007.07682", at_server=("learning_rate", "momentum"))
+
+def _columns(model: Any, rows: int = _ROWS) -> int:
+    """The columns of a sketch that is a third as large as the model."""
+    parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(model.init, jax.random.key(0))))
+    return max(1, parameters // (3 * rows))
+
+
+@declare.method(
+    "FetchSGD",
+    paper="Rothchild et al. 2020, arXiv:2007.07682",
+    # The defaults of the authors' code are 5 x 500,000 buckets and k = 50,000, for 6.5 million parameters.
+    usual={"columns": declare.Derived(_columns, "parameters/(3 rows)"), "fraction": 0.01},
+    at_server=("learning_rate", "momentum"),
+)
 def fetchsgd(
     work: ClientWork,
     *,
-    rows: int = 5,
+    rows: int = _ROWS,
     columns: int,
     fraction: float,
     learning_rate: float = 1.0,

@@ -18,7 +18,7 @@ from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums
 
 
-@declare.method("Federated fine-tuning")
+@declare.method("Federated fine-tuning", usual={"trains": declare.THE_HEAD})
 def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any) -> Algorithm:
     """FedAvg of some leaves of a model; the others stay as they are, and are neither trained nor sent.
 

@@ -25,7 +25,13 @@ from jfed.gossip.topology import graph, measures
 
 
 @declare.method(
-    "CHOCO-SGD", paper="Koloskova et al. 2019, arXiv:1902.00340", clients="all", tested="peers", global_model=False
+    "CHOCO-SGD",
+    paper="Koloskova et al. 2019, arXiv:1902.00340",
+    # As in the authors' example for ResNet-20 on a ring (epfml/ChocoSGD, dl_code).
+    usual={"compressor": declare.Derived(lambda: compress.scaled_sign(), "scaled signs"), "step_size": 0.5},
+    clients="all",
+    tested="peers",
+    global_model=False,
 )
 def choco(
     work: ClientWork, topology: graph.Topology, *, compressor: optax.GradientTransformation, step_size: float, **options

@@ -6,6 +6,8 @@ weights.
 Notation: n peers, s receivers of each peer's model.
 """
 
+import math
+
 import jax
 import jax.numpy as jnp
 
@@ -15,9 +17,19 @@ from jfed.gossip import mix
 from jfed.gossip.decentralised import adapt_then_mix, with_options
 from jfed.gossip.topology.kinds import complete
 
+_USUAL = {
+    "peers": declare.Derived(lambda num_clients: num_clients, "all clients"),
+    "fanout": declare.Derived(lambda num_clients: math.ceil(math.log2(num_clients)), "log2 of the peers"),
+}
+
 
 @declare.method(
-    "Epidemic learning", paper="de Vos et al. 2023, arXiv:2310.01972", clients="all", tested="peers", global_model=False
+    "Epidemic learning",
+    paper="de Vos et al. 2023, arXiv:2310.01972",
+    usual=_USUAL,
+    clients="all",
+    tested="peers",
+    global_model=False,
 )
 def epidemic(work: ClientWork | None, peers: int, *, fanout: int, **options) -> Algorithm:
     """EL-Local (Algorithm 3): each peer draws `fanout` receivers by itself, so the number of models received varies.
@@ -39,6 +51,7 @@ def epidemic(work: ClientWork | None, peers: int, *, fanout: int, **options) -> 
 @declare.method(
     "Epidemic learning (oracle)",
     paper="de Vos et al. 2023, arXiv:2310.01972",
+    usual=_USUAL,
     clients="all",
     tested="peers",
     global_model=False,
