@@ -6,26 +6,52 @@ others that took it (Ghosh et al. 2020, arXiv:2006.04088, Algorithm 1, model ave
 Notation of the paper: theta_j model of cluster j, k clusters, F_i loss of client i.
 """
 
+from collections.abc import Callable
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import _keys, _validate, declare, tree
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import by_part, scaled, specialised, whole_of
-from jfed.core import Algorithm, ClientWork
+from jfed.algorithms.federated import FederatedState
+from jfed.core import Algorithm, ClientWork, Cohort, Tree
 
 
-@declare.method("IFCA", paper="Ghosh et al. 2020, arXiv:2006.04088", tested="personal", global_model=False)
-def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Algorithm:
+def _draw_of(model: Any, clusters: int) -> Callable[[jax.Array], Tree] | None:
+    """The model's `init`, unless that returns the k models already, as stacks of matrices and vectors."""
+    shapes = [x.shape for x in jax.tree.leaves(jax.eval_shape(model.init, jax.random.key(0)))]
+    is_stacked = all(shape[:1] == (clusters,) for shape in shapes) and max(map(len, shapes)) > 2
+    return None if is_stacked else model.init
+
+
+@declare.method(
+    "IFCA",
+    paper="Ghosh et al. 2020, arXiv:2006.04088",
+    usual={"clusters": 2, "draw": declare.Derived(_draw_of, "the model's init")},
+    tested="personal",
+    global_model=False,
+)
+def ifca(
+    work: ClientWork, *, clusters: int, num_clients: int, draw: Callable[[jax.Array], Tree] | None = None, **options
+) -> Algorithm:
     """IFCA: FedAvg with k models, each client training the one that fits it best.
 
-    `init` takes the params of all k = `clusters` models, leaves [k, ...], which must differ. `params` of its state is
-    the model that most clients took when they last took part; `personal` is the one a client took, before that the same
-    as `params`. Every client is sent all k models and sends one.
+    Every client is sent all k models and sends one.
 
-    `work` is usually `local.sgd(...)`, and `num_clients` the size of the population. Options are those of `fedavg`
-    except `aggregator` and `normalise_by`.
+    Args:
+      work: usually `local.sgd(...)`.
+      clusters: k.
+      num_clients: the size of the population.
+      draw: `(key) -> params`, such as `model.init`. With it, `init` takes one model, and the first round draws the
+        other k - 1 from its key. Without it, `init` takes all k models, leaves [k, ...], which must differ.
+      **options: those of `fedavg` except `aggregator` and `normalise_by`.
+
+    Returns:
+      The method. `params` of its state is the model that most clients took when they last took part; `personal` is the
+      one a client took, before that the same as `params`.
 
     >>> from jfed import local, models
     >>> model = models.logistic_regression(2, 2)
@@ -84,4 +110,22 @@ def ifca(work: ClientWork, *, clusters: int, num_clients: int, **options) -> Alg
         cluster = state.memory[i]
         return tree.take(state.params, jnp.where(cluster >= 0, cluster, most_taken(state)))
 
-    return inner._replace(params=lambda state: tree.take(state.params, most_taken(state)), personal=personal)
+    method = inner._replace(params=lambda state: tree.take(state.params, most_taken(state)), personal=personal)
+    return method if draw is None else _from_one_model(method, draw, clusters)
+
+
+def _from_one_model(method: Algorithm, draw: Callable[[jax.Array], Tree], clusters: int) -> Algorithm:
+    """IFCA whose `init` takes the first model; the first round draws the others, since `init` has no key."""
+
+    def init_fn(params: Tree) -> FederatedState:
+        return method.init(jax.tree.map(lambda x: jnp.stack([x] * clusters), params))
+
+    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
+        def with_others(models: Tree) -> Tree:
+            keys = jax.random.split(jax.random.fold_in(_keys.portable(key), _keys.SERVER), clusters - 1)
+            return jax.tree.map(lambda x, drawn: x.at[1:].set(drawn), models, jax.lax.map(draw, keys))
+
+        models = jax.lax.cond(state.round == 0, with_others, lambda models: models, state.params)
+        return method.round(state._replace(params=models), cohort, key)
+
+    return method._replace(init=init_fn, round=round_fn)
