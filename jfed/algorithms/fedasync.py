@@ -5,8 +5,8 @@ from collections.abc import Callable
 import jax
 import optax
 
-from jfed import _validate, availability, declare
-from jfed.algorithms.fedbuff import asynchronous
+from jfed import _validate, declare
+from jfed.algorithms.fedbuff import EXPONENTIAL, asynchronous
 from jfed.availability import Duration
 from jfed.core import Algorithm, ClientWork
 
@@ -14,7 +14,7 @@ from jfed.core import Algorithm, ClientWork
 @declare.method(
     "FedAsync",
     paper="Xie et al. 2019, arXiv:1903.03934",
-    usual={"concurrency": 10, "mixing": 0.6, "duration": availability.exponential(1.0)},
+    usual={"concurrency": 10, "mixing": 0.6, "duration": EXPONENTIAL},
 )
 def fedasync(
     work: ClientWork,

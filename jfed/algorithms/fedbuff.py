@@ -11,6 +11,7 @@ model, by any client map, and their messages are kept until they are due.
 Notation: M places for clients in flight (concurrency), K messages a step (buffer), C clients in a cohort.
 """
 
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -64,10 +65,25 @@ class AsynchronousState(NamedTuple):
     steps: jax.Array  # [] int32, steps of the server
 
 
+EXPONENTIAL = declare.Derived(lambda: availability.exponential(1.0), "exponential")
+"""The usual `duration` of an asynchronous method."""
+
+
+def _warn_if_synchronous(concurrency: int, buffer: int, cohort: int | None, num_clients: int) -> None:
+    """Warns if the places are full just when the cohort is used up, and the server then waits for all of them."""
+    if buffer == concurrency and concurrency % (cohort or num_clients) == 0:
+        warnings.warn(
+            f"fedbuff(concurrency={concurrency}, buffer={buffer}): with {cohort or num_clients} clients a round no "
+            f"update is ever stale, so this is FedAvg; write fedbuff:concurrency={2 * buffer}.",
+            stacklevel=2,
+        )
+
+
 @declare.method(
     "FedBuff",
     paper="Nguyen et al. 2022, arXiv:2106.06639",
-    usual={"concurrency": 10, "buffer": 10, "duration": availability.exponential(1.0)},
+    usual={"concurrency": 10, "buffer": 10, "duration": EXPONENTIAL},
+    check=_warn_if_synchronous,
 )
 def fedbuff(
     work: ClientWork,

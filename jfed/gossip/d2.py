@@ -25,7 +25,7 @@ from jfed.gossip.topology import graph, lazy, measures, ring
 @declare.method(
     "D²",
     paper="Tang et al. 2018, arXiv:1803.07068",
-    usual={"topology": lambda num_clients: lazy(ring(num_clients))},
+    usual={"topology": declare.Derived(lambda: lambda num_clients: lazy(ring(num_clients)), "a lazy ring")},
     clients="all",
     tested="peers",
     global_model=False,
