@@ -2,7 +2,8 @@
 
 The count is static: it follows every name in a function's code that stands for a function, class or variable of a
 module of jfed, through imports and attributes of modules. A function counts once, with those inside it. Names of
-`jfed._cores` are not followed, like those of JAX: `_cores.jit` does what `jax.jit` does, on all cores of a CPU.
+`jfed._cores` are not followed, like those of JAX: `_cores.jit` does what `jax.jit` does, on all cores of a CPU. Nor
+are those of `jfed.declare`, whose decorators return their function as it is, so that no round runs them.
 """
 
 import ast
@@ -11,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 START = {("jfed.algorithms.fedavg", "fedavg"), ("jfed.run.rounds", "scan_rounds"), ("jfed.local.training", "sgd")}
-LIKE_JAX = "jfed._cores"
+NOT_FOLLOWED = ("jfed._cores", "jfed.declare")
 
 
 @functools.cache
@@ -68,7 +69,7 @@ def reached(start):
             found = place_of(module, first)
             if found and found[1] is None and attribute:
                 found = place_of(found[0], *attribute)
-            if found and found[1] and found not in seen and not found[0].startswith(LIKE_JAX):
+            if found and found[1] and found not in seen and not found[0].startswith(NOT_FOLLOWED):
                 waiting.add(found)
     return seen
 
