@@ -1,10 +1,13 @@
 """The tables of `jfed list`: what has a name, what it is, and its usual values."""
 
 import inspect
+import shutil
+import sys
+import textwrap
 from collections.abc import Callable
 from typing import Any
 
-from jfed import declare, report
+from jfed import declare
 from jfed.experiment import _by_name, _models, registry
 
 KINDS = {"methods": "method", "models": "model", "data": "data", "partitions": "partition", "topologies": "topology"}
@@ -19,22 +22,24 @@ _OF_COMPARISON = {"work", "num_clients", "rounds", "cohort", "learning_rate", "b
 
 
 def table(kind: str) -> str:
-    """The table of one of `KINDS`."""
+    """A line for each name of one of `KINDS`, with its usual values in brackets."""
     functions, spellings = registry.functions(KINDS[kind]), registry.spellings(KINDS[kind])
-    rows: list[Any] = []
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    indent, lines = max(map(len, functions)) + 4, [_TITLES[kind]]
     for name, function in functions.items():
-        if kind == "methods":
-            rows.append({"name": name, "usual values": usual_values(function), "": _line(function)})
-        else:
-            rows.append({"name": name, "usual values": _defaults(KINDS[kind], spellings[name]), "": _line(function)})
-    return report.table(_TITLES[kind], rows)
+        usual = usual_values(function) if kind == "methods" else _defaults(KINDS[kind], spellings[name])
+        line = f"  {name}".ljust(indent) + _line(function) + f" [{usual}]" * bool(usual)
+        lines.append(textwrap.fill(line, max(width, 2 * indent), subsequent_indent=" " * indent))
+    return "\n".join(lines)
 
 
 def usual_values(method: Callable) -> str:
     """The values that a method takes unless others are given, and those that it needs."""
     usual = _by_name.declaration(method).usual
     parameters = {name: one for name, one in _by_name.named(method).items() if name not in _OF_COMPARISON}
-    values = {name: one.default for name, one in parameters.items() if isinstance(one.default, int | float)}
+    values: dict[str, Any] = {
+        name: one.default for name, one in parameters.items() if isinstance(one.default, int | float)
+    }
     values |= {"topology": "ring"} if "topology" in parameters else {}
     texts = [f"{name}={_text(x)}" for name, x in (values | dict(usual)).items() if _text(x)]
     needed = [name for name, one in parameters.items() if one.default is one.empty and name not in {*usual, *values}]
