@@ -64,5 +64,5 @@ def _defaults(kind: str, spelling: str) -> str:
 def _line(function: Callable) -> str:
     """The first sentence of a function's docstring, with the paper of a method."""
     line = " ".join((inspect.getdoc(function) or "").partition("\n\n")[0].replace("`", "").split())
-    declared = declare.of(function)
-    return f"{line} {declared.paper.partition(', ')[0]}".strip() if declared else line
+    authors = _by_name.declaration(function).paper.partition(", ")[0]
+    return line if authors in line else f"{line} {authors}."

@@ -48,7 +48,7 @@ def files_of(folder):
 def migrated(folder):
     """Whether each cell of the comparison has been taken over."""
     cells = report.read_comparison(folder).cells
-    return [json.loads((cell.folder / "config.json").read_text())["config"] == {"migrated": True} for cell in cells]
+    return [json.loads((cell.folder / "config.json").read_text())["cell"]["format"] == 1 for cell in cells]
 
 
 def test_a_finished_run_ends_with_its_summary_and_changes_nothing(tmp_path):
