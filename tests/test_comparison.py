@@ -1,6 +1,7 @@
 """The results of a comparison, from small folders that are written by hand."""
 
 import csv
+import dataclasses
 import io
 import json
 import math
@@ -330,3 +331,10 @@ def test_text_stays_text_in_every_label_title_and_column(tmp_path, odd):
         assert len(set(head)) == len(head) and not any(re.match(r"\s*[=+@-]", x) for x in sum(rest, head))
     assert all(word in result.table(**own).splitlines()[4] for word in ("60.0", "mine", " b "))
     assert "<b>x</b>" not in page_of(result)[0]
+
+
+def test_methods_with_different_targets_have_no_quickest(tmp_path):
+    result = write(tmp_path, {"a": [seed([0.6, 0.9])], "b": [seed([0.6, 0.9])]}, each={"target": 0.5})
+    cells = [result.cells[0], result.cells[1]._replace(target=0.8)]
+    table = dataclasses.replace(result, cells=cells).table(columns=["round_to_target"])
+    assert "*" not in table and "different targets" in table

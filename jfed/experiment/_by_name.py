@@ -7,6 +7,8 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import numpy as np
+
 from jfed import declare, local
 
 Values = dict[str, Any]
@@ -104,13 +106,13 @@ def literal(text: str) -> Any:
 
 
 def meant(name: str, value: Any, default: Any = inspect.Parameter.empty) -> Any:
-    """What a `Word` means for an argument with this default; other values stay as they are.
+    """What a `Word` means for an argument with this default; a number of numpy is Python's, as a file would give it.
 
     >>> meant("nesterov", Word("off"), True), meant("clip", Word("none"), 10.0), meant("norm", Word("none"), "group")
     (False, None, 'none')
     """
     if not isinstance(value, Word):
-        return value
+        return value.item() if isinstance(value, np.number | np.bool_) else value
     word = value.lower()
     if isinstance(default, bool):
         if word not in _SWITCHES:

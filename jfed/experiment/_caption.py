@@ -23,24 +23,18 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[{rounds} rounds][ with {clients} clients][, {cohort} a round].",
     "[The partition is {partition}.]",
     "[Local epochs: {epochs}.][ Batch size: {batch_size}.][ Learning rate: {learning_rate}.]",
-    "[Local training has {recipe}.]",
+    "[Momentum: {momentum}.][ Weight decay: {weight_decay}.][ Gradients are clipped to norm {clip}.]",
+    "[The learning rate decays by a factor of {decay}.][ Augmentation: {augment}.]",
     "[Inputs are {standardised}.]",
     "[Hyperparameters: {hyperparameters}.]",
     "[User-level differential privacy with {privacy}.]",
     "[Tested: {tested}][, on {test}].",
-    "[Runs end {stop}.]",
+    "[The target is {target}.][ Runs end {stop}.]",
     "[Tuned on {validation}][, for each method that takes it: {tuned}].",
     "[Chosen {chosen}][, for each method that takes it: {grid}].",
     "[An earlier call says: {caption}]",
 )
-_LISTS = ("tuned", "grid", "recipe", "hyperparameters")  # facts that are several, each with its own methods
-_OF_RECIPE = {
-    "augment": "augmentation {}",
-    "momentum": "momentum {}",
-    "weight_decay": "weight decay {}",
-    "decay": "a learning rate that decays by a factor of {} a round",
-    "clip": "gradients clipped to norm {}",
-}
+_LISTS = ("tuned", "grid", "hyperparameters")  # facts that are several, each with its own methods
 _OF_SGD = ("epochs", "batch_size", "learning_rate")
 _TESTED = {
     "global": "the global model",
@@ -69,6 +63,7 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
         "hyperparameters": _hyperparameters(cell, values),
         "tested": _tested(cell, traced),
         "test": _test(cell, traced),
+        "target": "" if cell.target is None else _word(cell.target),
         "stop": "at the target" if cell.stop else "",
     }
     found |= _training(cell, values) | _choice(cell)
@@ -112,26 +107,29 @@ def _fact(name: str, having: list[tuple[Plan, str]], plans: Sequence[Plan]) -> s
     items = [(plan, item) for plan, text in having for item in text.split("; ")]
     if name in ("tuned", "grid"):
         return ", ".join(dict.fromkeys(item for _, item in items))
-    return _each(items, plans, between=", ", only="only " * (name == "recipe"))
+    by_name: dict[str, list[tuple[Plan, str]]] = {}
+    for plan, item in items:
+        hyperparameter, _, value = item.partition("=")
+        by_name.setdefault(hyperparameter, []).append((plan, value))
+    return "; ".join(f"{hyperparameter} {_each(own, plans, only='')}" for hyperparameter, own in by_name.items())
 
 
-def _each(having: Sequence[tuple[Plan, str]], plans: Sequence[Plan], between: str = " or ", only: str = "") -> str:
+def _each(having: Sequence[tuple[Plan, str]], plans: Sequence[Plan], only: str = "only ") -> str:
     """The texts of some cells, each with the methods that have it unless all do."""
     everyone = {plan.method for plan in plans}
     methods: dict[str, dict[str, None]] = {}
     for plan, text in having:
         methods.setdefault(text, {})[plan.method] = None
-    if between == " or " and len(methods) == 1:
-        only = "only "
+    only = only if len(methods) == 1 else ""
     own = {text: f" ({only}{', '.join(some)})" if len(some) < len(everyone) else "" for text, some in methods.items()}
-    is_partition = between == " or " and sum(map(len, methods.values())) == len(everyone) and len(methods) > 1
+    is_partition = sum(map(len, methods.values())) == len(everyone) and len(methods) > 1
     largest = max(methods, key=lambda text: len(methods[text]))
     if is_partition and len(methods[largest]) > 2 and set().union(*methods.values()) == everyone:
         own.pop(largest)
         own[largest] = " (the other methods)"
     if len(methods) == 1 and not own[largest] and len(having) < len(plans):
         own[largest] = " (in some settings)"
-    return between.join(text + whose for text, whose in own.items())
+    return " or ".join(text + whose for text, whose in own.items())
 
 
 def _cohort(cell: Cell, values: Mapping[str, Any]) -> str:
@@ -155,21 +153,21 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     """The values of local training, if the kit makes it."""
     if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
         return {}
-    names = [name for name in _OF_RECIPE if name in {*cell.recipe, "momentum"} and values.get(name) is not None]
-    recipe = [_OF_RECIPE[name].format(_word(values[name])) for name in names]
-    return {name: _word(values[name]) for name in _OF_SGD if name in values} | {"recipe": "; ".join(recipe)}
+    names = (*_OF_SGD, "momentum", *cell.recipe.intersection(_recipe.OF_WORK))
+    found = {name: _word(values[name]) for name in sorted(names) if values.get(name) is not None}
+    return found | ({"decay": f"{found['decay']} a round"} if "decay" in found else {})
 
 
 def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     """The numbers and names that a declared method takes itself."""
-    said = (
-        {"epsilon", "delta", "rounds", "cohort", "num_clients", *_OF_SGD}
-        if cell.method is _private.dp_fedavg
-        else set()
-    )
-    names = _by_name.named(cell.method).keys() - said - {"num_clients", *_recipe.OF_MODEL}
-    own = {name: x for name, x in values.items() if name in names and isinstance(x, str | int | float)}
-    return "; ".join(f"{name.replace('_', ' ')} {x}" for name, x in own.items()) if declare.of(cell.method) else ""
+    if declare.of(cell.method) is None:
+        return ""
+    said = {"num_clients", *_recipe.OF_MODEL}
+    said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _private.dp_fedavg else set()
+    own = {name: x for name, x in values.items() if name in _by_name.named(cell.method).keys() - said}
+    own |= {_by_name.spelled(cell.method, name): x for name, x in getattr(cell.method, "keywords", {}).items()}
+    plain = {name: x for name, x in own.items() if isinstance(x, str | int | float)}
+    return "; ".join(f"{name.replace('_', ' ')}={_word(x)}" for name, x in plain.items())
 
 
 def _tested(cell: Cell, traced: Traced) -> str:
@@ -203,4 +201,6 @@ def _choice(cell: Cell) -> dict[str, str]:
 
 
 def _word(value: Any) -> str:
-    return _by_name.name_of(value) if callable(value) else str(value)
+    if callable(value):
+        return _by_name.name_of(value)
+    return f"{value:.7g}" if isinstance(value, float) else str(value)

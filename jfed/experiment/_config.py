@@ -64,7 +64,7 @@ def can_hold(value: Any) -> bool:
         return all(isinstance(name, str) and can_hold(x) for name, x in value.items())
     if type(value) in (list, tuple) or (isinstance(value, np.ndarray) and value.ndim == 1):
         return all(map(can_hold, value))
-    return value is None or isinstance(value, str | int | float | np.number | os.PathLike)
+    return value is None or isinstance(value, str | int | float | np.number | np.bool_ | os.PathLike)
 
 
 def _plain(value: Any) -> Any:
@@ -74,7 +74,7 @@ def _plain(value: Any) -> Any:
         return [_plain(x) for x in value]
     if isinstance(value, str | os.PathLike):
         return str(os.fspath(value))
-    return value.item() if isinstance(value, np.number) else value
+    return value.item() if isinstance(value, np.number | np.bool_) else value
 
 
 def _loader() -> Any:

@@ -55,7 +55,9 @@ class Design(NamedTuple):
 def design(methods: Any, settings: Mapping[str, Any] | None, shared: Values) -> Design:
     """Finds the methods and labels the settings; an `epsilon` that no method takes adds DP-FedAvg."""
     given = _labelled(methods)
-    found = Design({label: own for label, own, _ in given}, _settings(settings), shared, {n: x for n, _, x in given})
+    found = Design(
+        {label: own for label, own, _ in given}, labelled_settings(settings), shared, {n: x for n, _, x in given}
+    )
     has_epsilon = any(level.get("epsilon") is not None for level in (shared, *found.settings.values()))
     if has_epsilon and "epsilon" not in found.claimed:
         label, own = registry.method("dp_fedavg")
@@ -117,7 +119,8 @@ def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:
     return named
 
 
-def _settings(settings: Mapping[str, Any] | None) -> dict[str, Values]:
+def labelled_settings(settings: Mapping[str, Any] | None) -> dict[str, Values]:
+    """The values of each setting, by label."""
     if not settings:
         return {"": {}}
     if "method" in settings or any(isinstance(one, Mapping) and "method" in one for one in settings.values()):
@@ -138,10 +141,12 @@ def _check_lists(where: str, lists: Any) -> None:
         raise ValueError(f"compare({where}={_validate.shown(lists)}): give lists by name, as in {{'epochs': [1, 5]}}.")
     for name, given in lists.items():
         if isinstance(given, str | Mapping) or not hasattr(given, "__len__") or not len(given):
-            raise ValueError(f"compare({where}[{name!r}]={_validate.shown(given)}): give a list of values to try.")
+            own = f"; those of one method stand with it, as in {{'method': ..., {where!r}: ...}}"
+            cure = "give a list of values to try" + own * (isinstance(given, Mapping) and where != "settings")
+            raise ValueError(f"compare({where}[{name!r}]={_validate.shown(given)}): {cure}.")
         if not all(x is None or isinstance(x, str | int | float | np.number) for x in given):
             raise ValueError(
-                f"compare({where}[{name!r}]): a list takes numbers and names; give other values a label each, as in "
+                f"compare({where}[{name!r}]): a list takes numbers and names, and no objects; give each a label, as in "
                 f"settings={{'label': {{{name!r}: ...}}}}."
             )
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
-from jfed.experiment import _by_name, _config, _data
+from jfed.experiment import _by_name, _config, _data, _design
 from jfed.experiment._by_name import Values
 
 DEFAULTS: Values = {"data": "fashion_small", "model": None, "rounds": 100}
@@ -58,6 +58,7 @@ def save(folder: Path, given: Values, methods: Mapping[str, Any], relabelled: Se
     """
     if not isinstance(given["train"], str | os.PathLike) or not _config.can_hold([given, methods]):
         return
+    given = given | {"settings": _with_labels(given["settings"])}
     call = {name: _spelled(name, x) for name, x in given.items() if x is not None or name == "cohort"}
     call = {
         "methods": {label: _spelled_method(one) for label, one in methods.items()},
@@ -83,6 +84,13 @@ def save_columns(folder: Path, columns: list[str]) -> None:
     """Adds the columns of its tables to the file that repeats a comparison; the caller holds the lock of its index."""
     if (folder / _config.FILE).exists():
         _config.write(folder, [held | {"columns": columns} for held in _config.read(folder / _config.FILE)])
+
+
+def _with_labels(settings: Any) -> Any:
+    """Lists of settings; with their labels if a file would write their numbers otherwise, as those of float32."""
+    lists = [x for x in (settings or {}).values() if not isinstance(x, Mapping)]
+    is_same = all(str(x) == str(_by_name.meant("", x)) for tried in lists for x in tried if isinstance(x, np.number))
+    return settings if is_same else _design.labelled_settings(settings)
 
 
 def _apart_from_methods(options: Values) -> Values:

@@ -13,7 +13,7 @@ import jax
 
 from jfed import _files, _validate, declare, report
 from jfed.core import Tree
-from jfed.experiment import _data, _design, _folder, _jobs, _models, _repeat, _running
+from jfed.experiment import _by_name, _data, _design, _folder, _jobs, _models, _repeat, _running
 from jfed.experiment._by_name import Values
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell
@@ -140,6 +140,7 @@ def compare(
     >>> result["fedavg"]["accuracy"].shape  # seeds, evaluations
     (1, 2)
     """
+    rounds, seeds, last = (_by_name.meant("", number) for number in (rounds, seeds, last))
     _check_arguments(seeds, last, resume, out)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
     design = _design.design(methods, settings, shared)

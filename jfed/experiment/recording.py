@@ -17,13 +17,13 @@ from jfed import _files, _validate, checkpoint, ledger, mesh, plot, privacy, rep
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
+from jfed.report._cells import SUMMED
 from jfed.run.rounds import Moment, iterate
 from jfed.run.stream import stream
 
 _PAUSE = 10.0  # seconds between two checkpoints, at least
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
 _MOST_CLIENTS, _MOST_CLASSES, _MOST_LABELS = 100_000, 100, 10_000_000  # that `labels_by_client.csv` counts
-_SUMMED = ("reports", "dropped", "steps", "saturated", "too_few")
 
 
 def record(
@@ -300,7 +300,7 @@ def _named_lost_process(run: report.Run) -> Iterator[None]:
 def _totals(metrics: dict) -> dict[str, Any]:
     """Sums the metrics of the rounds since the previous row, on the host."""
     last = {"train_loss": float(np.asarray(metrics["loss"])[-1])} if "loss" in metrics else {}
-    return last | {name: int(np.asarray(metrics[name]).sum()) for name in _SUMMED if name in metrics}
+    return last | {name: int(np.asarray(metrics[name]).sum()) for name in SUMMED if name in metrics}
 
 
 class Saver:

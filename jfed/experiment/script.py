@@ -244,7 +244,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
 def _save_options(whole: report.Run, out: Path | None) -> None:
     """Writes the file that repeats a run of `cli`, unless the experiment has an option `config` of its own."""
     options = _GIVEN.get()
-    if options is None or options.out != out:
+    if options is None or options.out != out or (whole.finished and not (whole.folder / _config.FILE).exists()):
         return
     values = {k: v for k, v in dataclasses.asdict(options).items() if k not in ("out", "resume", *_tracked(options))}
     if "config" not in values:

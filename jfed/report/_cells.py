@@ -16,6 +16,9 @@ from jfed.report._numbers import diverged_from
 
 _Row = dict[str, Any]
 
+SUMMED = ("reports", "dropped", "steps", "saturated", "too_few")
+"""The columns of the metrics that are sums since the row before."""
+
 
 class Cell(NamedTuple):
     """One method in one setting."""
@@ -183,10 +186,20 @@ def _finished(plan: Plan, number: int, folder: Path) -> _Seed | None:
     summary = final_summary(folder, plan.rounds)
     if summary is None:
         return None
-    *earlier, last = rows(folder)
-    if plan.every:  # a run that was given more rounds has a row at its old end, which a run in one piece lacks
-        earlier = [row for row in earlier if row["round"] % plan.every == 0]
-    return _Seed(number, [*earlier, last], summary)
+    return _Seed(number, _as_in_one_piece(rows(folder), plan.every), summary)
+
+
+def _as_in_one_piece(table: list[_Row], every: int | None) -> list[_Row]:
+    """Joins the row at the old end of a run that was given more rounds with the next row."""
+    kept = table[:1]
+    for row in table[1:]:
+        if every and kept[-1]["round"] % every:
+            extra = kept.pop()
+            row = row | {
+                name: row[name] + extra[name] for name in SUMMED if row.get(name) is not None and extra.get(name)
+            }
+        kept.append(row)
+    return kept
 
 
 def _aligned(tables: Sequence[list[_Row]]) -> list[list[_Row]]:

@@ -121,7 +121,9 @@ def _to_target(result: "Comparison", cost: str) -> Column:
     targets = {f"{factor * (cell.target or 0):g}{' %' * label.endswith('%')}" for cell in cells}
     what = {"round": "rounds", "bytes_up": "MB sent"}.get(cost, f"{cost_label},")
     title = f"{what} to {min(targets) if len(targets) == 1 else 'target'}"
-    return _over_seeds(result, title, values, min)._replace(missing="not reached")
+    is_fair = len({(cell.setting, cell.target) for cell in cells}) == len({cell.setting for cell in cells})
+    note = "" if is_fair else "The methods have different targets, so none is marked as the quickest."
+    return _over_seeds(result, title, values, min if is_fair else None)._replace(missing="not reached", note=note)
 
 
 def _over_seeds(result: "Comparison", title: str, values: Mapping[_Key, np.ndarray], order: Callable | None) -> Column:

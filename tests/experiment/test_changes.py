@@ -152,7 +152,8 @@ def test_more_rounds_give_the_table_of_one_call_without_a_state_and_between_eval
     compared(["fedavg"], tmp_path / "parts", **how)
     how |= {"rounds": 6, "seeds": 2}
     parts, whole = (compared(["fedavg"], tmp_path / name, resume=True, **how) for name in ("parts", "whole"))
-    np.testing.assert_array_equal(parts["fedavg"]["loss"], whole["fedavg"]["loss"])
+    for name in ("loss", "steps", "bytes_up"):
+        np.testing.assert_array_equal(parts["fedavg"][name], whole["fedavg"][name])
     assert parts.table() == whole.table()
 
 

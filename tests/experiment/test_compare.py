@@ -292,6 +292,11 @@ def test_the_caption_says_whose_facts_differ():
     assert "the global model without adaptation, on the 25 % of each client's" in caption and "last 3 eval" in caption
 
 
+def test_numbers_of_numpy_become_those_that_a_file_would_give():
+    (cell,) = cells_of(["fedavg"], {"batch_size": np.array([8])}, rounds=np.int64(2), tune={"epochs": np.arange(1, 3)})
+    assert {type(x) for x in (cell.values["batch_size"], cell.rounds, *cell.tune["epochs"])} == {int}
+
+
 def test_epsilon_adds_a_private_method_that_spends_it(tmp_path):
     result = compared(["fedavg"], tmp_path, epsilon=2.0, delta=6**-1.1, cohort=None, rounds=2)
     assert 1.99 < privacy_spent(result) <= 2 and "epsilon" not in result["fedavg"]

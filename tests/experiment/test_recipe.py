@@ -135,7 +135,7 @@ def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():
     (cell,) = cells_of(["fedavg"], momentum=0.9, clip=None)
     assert described(cell.work) == "_sgd eda6819f"
-    assert "clip" not in cell.reads and "clip" not in compared.caption_of([cell])
+    assert "clip" not in cell.reads and "clipped" not in compared.caption_of([cell])
 
 
 def test_work_without_augmentation_keeps_the_checksum_of_released_folders():
