@@ -58,7 +58,7 @@ def save(folder: Path, given: Values, methods: Mapping[str, Any], relabelled: Se
     """
     if not isinstance(given["train"], str | os.PathLike) or not _config.can_hold([given, methods]):
         return
-    given = given | {"settings": _with_labels(given["settings"])}
+    given = given | {"settings": _with_labels(given.get("settings"))}
     call = {name: _spelled(name, x) for name, x in given.items() if x is not None or name == "cohort"}
     call = {
         "methods": {label: _spelled_method(one) for label, one in methods.items()},
