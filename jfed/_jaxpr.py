@@ -77,6 +77,11 @@ def inner(eqn: JaxprEqn) -> list[Jaxpr]:
     return found
 
 
+def primitives(jaxpr: Jaxpr) -> set[str]:
+    """Returns the names of all operations in a jaxpr, at any depth."""
+    return {eqn.primitive.name for eqn in jaxpr.eqns}.union(*(primitives(x) for eqn in jaxpr.eqns for x in inner(eqn)))
+
+
 def scanned(eqn: JaxprEqn) -> tuple[int, int]:
     """Returns how many inputs of a scan are constants, and how many after those are carried."""
     if "num_carry" in eqn.params:

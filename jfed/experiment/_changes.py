@@ -18,10 +18,13 @@ import jax
 from jfed import _machine, declare
 from jfed.experiment import _by_name, _described
 from jfed.experiment._described import described
-from jfed.experiment.cell import FUNCTIONS, Cell
+from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
 from jfed.report._folder import _flat, _plain
 
-_NOT_TRACED = {"train", "test", "validation", "partition", "summarise"}
+_NOT_TRACED = STRUCTURE - {"method", "model"}
+
+CALLS_HOST = "+callback"
+"""Ends the checksum of a program that calls Python functions, whose changes it cannot show."""
 
 
 class Fingerprint(NamedTuple):
@@ -30,7 +33,7 @@ class Fingerprint(NamedTuple):
     program: str  # "" if it is not known
     traced_with: str  # the versions and the machine on which `program` depends
     clients: dict[str, str]  # a checksum of the examples of each seed, if a function of the user's makes them
-    summarise: dict[str, Any]  # what this function, which is not traced, reads from its module
+    read: dict[str, Any]  # what `summarise` and callbacks, which are not traced, read from their modules
 
 
 def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
@@ -47,10 +50,11 @@ def fingerprint(cell: Cell, program: str, seeds: Iterable[int]) -> Fingerprint:
     partition = cell.clients.partition
     by_function = callable(cell.clients.train) or callable(partition) or ".py:" in str(partition)
     clients = {str(seed): _described.checksum(described(cell.clients.of_seed(seed))) for seed in seeds if by_function}
-    cores = "" if "client_map" in _by_name.takes(cell.method) else f", {_machine.usable_cores()} cores"
-    return Fingerprint(
-        program, _versions() + cores, clients, _plain(_described.read_by(cell.summarise), "read", nonfinite=str)
-    )
+    values = cell.first().by_name()
+    untraced = values.values() if program.endswith(CALLS_HOST) else [cell.summarise]
+    read = {name: x for function in untraced for name, x in _described.read_by(function).items()}
+    traced_with = f"{_versions()}, {_machine.usable_cores()} cores"  # which the default client map depends on
+    return Fingerprint(program, traced_with, clients, _plain(read, "read", nonfinite=str))
 
 
 def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, Any], *prints: Fingerprint) -> None:
@@ -66,7 +70,7 @@ def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, An
     old, new = prints
     is_same_program = old.program == new.program
     is_comparable = is_same_program or (bool(old.program) and old.traced_with == new.traced_with)
-    was, now = _without_harmless(cell, dict(was), dict(now), is_same_program)
+    was, now = _without_harmless(cell, dict(was), dict(now), is_same_program and not new.program.endswith(CALLS_HOST))
     changes = _differences(was, now)
     changes += [
         f"the clients of seed {seed}" for seed in old.clients if seed in new.clients and _differ(seed, old, new)
@@ -85,8 +89,10 @@ def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, An
             f"values are the same; if a function or a variable that it reads has changed, {cure}.",
             stacklevel=2,
         )
-    elif old.program and (read := _differences(old.summarise, new.summarise)):
-        warnings.warn(f"compare: what `summarise` reads has changed ({', '.join(read)}); {cure}.", stacklevel=2)
+    elif old.program and (read := _differences(old.read, new.read)):
+        warnings.warn(
+            f"compare: what the functions of {cell.label} read has changed ({', '.join(read)}); {cure}.", stacklevel=2
+        )
 
 
 def _differ(seed: str, old: Fingerprint, new: Fingerprint) -> bool:

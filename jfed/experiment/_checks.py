@@ -10,6 +10,7 @@ import numpy as np
 from jfed import _jaxpr, _validate, clients
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, registry
+from jfed.experiment._changes import CALLS_HOST
 from jfed.experiment._clients import checksums, examples_of, length
 from jfed.experiment._described import described
 from jfed.experiment._evaluation import Tested
@@ -34,7 +35,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     first = cell.first()
     if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
         first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
-    digests = []
+    digests, suffix = [], ""
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_declared(one)
@@ -52,11 +53,12 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
                 f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, [*means])}"
             )
         digests.append([_jaxpr.digest(program), sorted(means)])
+        suffix = CALLS_HOST if _jaxpr.primitives(program.jaxpr) & {"pure_callback", "io_callback"} else suffix
     parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
     has_personal = made.algorithm.personal is not None
     examples = int(population.size.sum()), tested
-    return Traced(_described.checksum(digests), made.evaluation.tested, has_personal, parameters, examples)
+    return Traced(_described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples)
 
 
 def _check_values(cell: Cell, metric: str, last: float) -> None:

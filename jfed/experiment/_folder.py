@@ -22,8 +22,8 @@ from jfed import _files, report
 from jfed.experiment._changes import Fingerprint
 from jfed.experiment._models import Blueprint
 from jfed.experiment.cell import Cell
-from jfed.report._cells import Plan, as_json, key_of, read_plans, seed_folder
-from jfed.report._folder import of_seeds
+from jfed.report._cells import Plan, as_json, key_of, last_round, read_grid, read_plans, seed_folder
+from jfed.report._folder import of_seeds, start
 
 _NAMES_OF_FILES = re.compile(r".*\.(json|yaml|tex|md|csv|txt|png|pdf|svg|html)")
 
@@ -43,7 +43,7 @@ class Held(NamedTuple):
 def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
     """Locks the index, or the part of a comparison that has a name; yields False if another process has it."""
     path = out / ".locks" / f"{name}.lock"
-    lock = filelock.FileLock(path)
+    lock = filelock.FileLock(path, fallback_to_soft=False)  # a soft lock would outlast a job that is killed
     try:
         lock.acquire(blocking=wait)
     except filelock.Timeout:
@@ -55,7 +55,7 @@ def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
         yield True
     finally:
         lock.release()
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # so that the file explains itself
             path.write_text("jfed locks this file while it works on a part of this comparison.\n", encoding="utf-8")
 
 
@@ -127,11 +127,10 @@ def read_cell(folder: Path) -> Held | None:
 
 def open_cell(whole: report.Run, folder: Path, held: Held, *, single: bool) -> report.Run:
     """Opens the folder of a cell and writes what it holds; unless it has a `single` seed, each has its own folder."""
-    run = _opened(folder, held.config, whole.track)
     assert held.blueprint is not None
     about = held._asdict() | {"fingerprint": held.fingerprint._asdict(), "blueprint": held.blueprint._asdict()}
     del about["config"]
-    _update(folder, cell=about)
+    run = _opened(folder, held.config, whole.track, cell=about)
     was_moving = (folder / "seed_0").exists()
     if (was_moving or not single) and seed_folder(folder, 0) == folder:
         with locked_cell(folder, 0, wait=False) as is_free:
@@ -147,16 +146,24 @@ def open_seed(cell: report.Run, seed: int) -> report.Run:
     return dataclasses.replace(cell, config=config) if folder == cell.folder else _opened(folder, config, cell.track)
 
 
+def rounds_run(cell: Path) -> int:
+    """The most rounds that any run of a cell has results of."""
+    grids = [int(read_grid(path).rounds[-1]) for path in cell.glob("grid*.json")]
+    return max([*grids, *map(last_round, [cell, *(path.parent for path in cell.glob("seed_*/config.json"))])])
+
+
 def set_config(folder: Path, config: dict[str, Any]) -> None:
     """Replaces the config of a run folder, once it is known that its runs fit the new one."""
     _update(folder, config=config)
 
 
-def _opened(folder: Path, config: dict[str, Any], track: str | None) -> report.Run:
-    if not (folder / "config.json").exists():
-        return report.open_run(folder, config, resume=True, track=track)
-    set_config(folder, config)
-    return report.Run(folder, config, writer=True, track=track)  # `open_run` would rewrite rows that a job appends to
+def _opened(folder: Path, config: dict[str, Any], track: str | None, **more: Any) -> report.Run:
+    """Writes the config of a run folder; `open_run` would also rewrite the rows that another job appends to."""
+    if (folder / "config.json").exists():
+        _update(folder, config=config, **more)
+    else:
+        start(folder, config, **more)
+    return report.Run(folder, config, writer=True, track=track)
 
 
 def _update(folder: Path, **parts: Any) -> None:

@@ -120,12 +120,14 @@ def note_bytes(models_and_data: Sequence[tuple[Any, Tree]]) -> None:
 
 
 def is_regression(train: Tree, *, has_loss: bool) -> bool:
-    """Whether the labels are numbers to predict; floats that are all whole count only beside a loss of the user's."""
+    """Whether the labels are numbers to predict; without a loss of the user's, they must not look like classes."""
     examples = examples_of(train)
     y: Any = examples.get("y") if isinstance(examples, Mapping) else None
     if not hasattr(y, "dtype") or not jnp.issubdtype(y.dtype, jnp.floating):
         return False
-    return has_loss or bool(np.any(np.asarray(y, float) % 1))
+    y = np.asarray(y, float)
+    are_soft_labels = y.ndim > 1 and y.shape[-1] > 1 and y.min() >= 0 and np.allclose(y.sum(-1), 1, atol=1e-3)
+    return has_loss or (bool(np.any(y % 1)) and not are_soft_labels)
 
 
 def regression_loss(model: Any, plan: Blueprint) -> Callable:

@@ -14,15 +14,17 @@ from jfed.experiment._by_name import Values
 DEFAULTS: Values = {"data": "fashion_small", "model": None, "rounds": 100}
 """Of the options that `compare` has no default for."""
 
-_TEXTS = ("data", "data_name", "out", "track", "metric", "label", "client", "layout", "train", "image", "separator")
+_TEXTS = ("data", "data_name", "out", "track", "metric")
+_TEXTS_OF_READER = ("label", "client", "layout", "train", "image", "separator")
 _LISTS = ("tune", "grid")
-_SINGLE = ("seeds", "seed", "job", "last", "order", "resume", "keep_models", "download", *_TEXTS)
+_SINGLE = ("seeds", "job", "last", "resume", "keep_models", "download", *_TEXTS)
 
 
 def arguments(options: Values) -> Values:
     """The arguments of `compare` for these options. Texts are read as words, and several values make settings."""
     options = DEFAULTS | options
     source, found = _single("data", options["data"]), {}
+    of_reader = {name.removesuffix("_part") for name in _data.reader_options(source)}
     settings = _values(options.get("settings") or {})
     for name, value in options.items():
         if name == "methods":
@@ -31,8 +33,9 @@ def arguments(options: Values) -> Values:
             found[name] = _lists(name, value)
         elif _data.is_list(source, name):
             found[name] = value
-        elif name in _SINGLE or name in _data.reader_options(source):
-            found[name] = _single(name, value) if name in _TEXTS else _value(_single(name, value))
+        elif name in _SINGLE or name in of_reader:
+            is_text = name in _TEXTS or name in _TEXTS_OF_READER
+            found[name] = _single(name, value) if is_text else _value(_single(name, value))
         elif isinstance(value, list) and len(value) != 1:
             settings[name] = _value(value)
         elif name != "settings":
@@ -68,7 +71,7 @@ def save(folder: Path, given: Values, methods: Mapping[str, Any], relabelled: Se
     documents = []
     for held in _config.read(folder / _config.FILE) if (folder / _config.FILE).exists() else []:
         is_like, is_covered = _apart_from_methods(held) == _apart_from_methods(call), _covers(call, held)
-        call |= {"columns": held["columns"]} if "columns" in held else {}
+        call |= {"columns": held["columns"]} if are_columns("columns", held.get("columns")) else {}
         if is_job and is_like:
             call["seeds"] = max(call["seeds"], _value(held["seeds"]))
         replaced = {*relabelled, *(methods if is_covered else ())}
@@ -78,6 +81,12 @@ def save(folder: Path, given: Values, methods: Mapping[str, Any], relabelled: Se
         elif others:
             documents.append(held | {"methods": others})
     _config.write(folder, [*documents, call])
+
+
+def are_columns(name: str, value: Any) -> bool:
+    """Whether an option names the columns of the table; a number of columns is a value, as of FetchSGD's sketch."""
+    words = value if isinstance(value, list) else [value]
+    return name == "columns" and all(isinstance(_value(word), str) for word in words)
 
 
 def save_columns(folder: Path, columns: list[str]) -> None:
@@ -94,7 +103,9 @@ def _with_labels(settings: Any) -> Any:
 
 
 def _apart_from_methods(options: Values) -> Values:
-    return {name: _value(x) for name, x in options.items() if name not in ("methods", "seeds", "columns")}
+    return {
+        name: _value(x) for name, x in options.items() if name not in ("methods", "seeds") and not are_columns(name, x)
+    }
 
 
 def _covers(call: Values, held: Values) -> bool:
@@ -122,7 +133,9 @@ def _methods(given: Any) -> Any:
     def one(method: Any) -> Any:
         if not isinstance(method, Mapping):
             return method
-        return _values(method) | ({"method": method["method"]} if "method" in method else {})
+        by_setting = method.get("settings")
+        labels = {"settings": {n: _value(x) for n, x in by_setting.items()}} if isinstance(by_setting, Mapping) else {}
+        return _values(method) | labels | ({"method": method["method"]} if "method" in method else {})
 
     if isinstance(given, Mapping):
         return {label: one(method) for label, method in given.items()}

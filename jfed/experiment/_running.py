@@ -96,12 +96,12 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         taken = {place: plan for place, plan in same.items() if plan is not None}
         folders = [taken[place].folder if place in taken else folder for place, folder in enumerate(folders)]
         checked = {place: _verified(task, folders[place]) for place, task in call.tasks.items()}
-        single = call.seeds == 1 and not call.is_job
+        single = call.seeds == 1
         runs = {place: _folder.open_cell(whole, folders[place], held, single=single) for place, held in checked.items()}
         known = {key_of(plan): plan for plan in index}
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
         _write_index(whole, call, plans)
-        _warn_of_other_tests(index, plans, call)
+        _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
     return plans, runs, {plan.method for plan in taken.values()}
 
 
@@ -160,6 +160,8 @@ def _verified(task: Task, folder: Path) -> Held:
     if held is None or held.config == {"migrated": True}:
         return now
     config = _format1.config(held.config, task.cell) if held.format == 1 else held.config
+    if config.get("rounds", 0) > task.cell.rounds:  # a call may have asked for more rounds than it has trained
+        config = config | {"rounds": min(config["rounds"], max(task.cell.rounds, _folder.rounds_run(folder)))}
     _changes.check(task.cell, folder, config, now.config, held.fingerprint, now.fingerprint)
     first = held.fingerprint if held.fingerprint.program else now.fingerprint
     return now._replace(fingerprint=first._replace(clients=held.fingerprint.clients | now.fingerprint.clients))
@@ -241,15 +243,20 @@ def _leave_out_unfinished(whole: report.Run, call: Call) -> None:
         _save_index(whole, kept, about)
 
 
-def _warn_of_other_tests(index: Sequence[Plan], plans: Sequence[Plan], call: Call) -> None:
-    """Warns if the table will set methods of earlier calls beside ones that are tested on other examples."""
-    own = {key_of(plan) for plan in plans}
-    for plan in (plan for plan in index if key_of(plan) not in own):
+def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
+    """Warns if the table will set a method beside one of another call that is tested on other examples."""
+    named = {(cell.label, cell.setting) for cell in call.cells}
+    for plan in index:
         held = _folder.read_cell(plan.folder)
-        tests = [task.held.config.get("test") for task in call.tasks.values() if task.cell.setting == plan.setting]
-        if held is not None and "test" in held.config and tests and held.config["test"] not in tests:
-            warnings.warn(
-                f"compare: {plan.method}, which the folder has from an earlier call, was tested on other examples; "
-                "give both the same data, or give each its own `out`.",
-                stacklevel=2,
-            )
+        rivals = [task.held for task in call.tasks.values() if task.cell.setting == plan.setting]
+        if held is None or "test" not in held.config or not rivals:
+            continue
+        if key_of(plan) not in named and all(held.config["test"] != one.config.get("test") for one in rivals):
+            cure = "give both the same data, or give each its own `out`"
+        elif isinstance(held.config["test"], float) and not held.same_test and any(one.same_test for one in rivals):
+            cure = f"with tuning all seeds hold out the same ones, so remove {plan.folder} to train it on these"
+        else:
+            continue
+        warnings.warn(
+            f"compare: {plan.method}, from an earlier call, is tested on other examples; {cure}.", stacklevel=2
+        )

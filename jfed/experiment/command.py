@@ -3,19 +3,20 @@
 import dataclasses
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal
 
 import tyro
 
 from jfed import _files, report
-from jfed.experiment import _config, _folder, _listing, _parser, _repeat, registry, script
+from jfed.experiment import _by_name, _config, _folder, _listing, _parser, _repeat, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
 from jfed.report import page
 
 _LAST_COUNTS = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
-_OF_FOLDER = {"methods", "out", "resume", "seeds", "rounds", "columns", "track", "keep_models"}  # not of the task
+_OF_FOLDER = {"methods", "out", "resume", "seeds", "rounds", "columns", "track", "keep_models", "job", "seed"}
+_OF_ALL_METHODS = {*_LAST_COUNTS, "momentum", "seeds", "data"}
 
 
 def _option(metavar: str) -> Any:
@@ -148,7 +149,7 @@ def _compare(given: Values) -> None:
     for options in _documents(given):
         if not options.get("methods"):
             raise ValueError("compare: name the methods, as in --methods fedavg fedprox; `jfed list methods` has all.")
-        columns = options.pop("columns", None)
+        columns = options.pop("columns") if _repeat.are_columns("columns", options.get("columns")) else None
         result = run_comparison(**_repeat.arguments(options | continued))
         continued = {"out": os.fspath(result.folder), "resume": True}
     if not result.finished:
@@ -174,7 +175,7 @@ def _compare(given: Values) -> None:
 def _documents(given: Values) -> list[Values]:
     """The options of each call: those of the file that is named or that `out` has saved, under the command line's."""
     given, found = dict(given), []
-    if "config" in given:
+    if "config" in given and "config" not in _named_by(given.get("methods", [])):
         paths = given.pop("config")
         if len(paths) != 1:
             raise ValueError(f"compare(--config {' '.join(paths)}): give one file.")
@@ -191,7 +192,7 @@ def _documents(given: Values) -> list[Values]:
 
 
 def _saved(given: Values) -> list[Values]:
-    """The options that `out` has saved, if the command names no methods, or only adds methods to these options."""
+    """The options that `out` has saved, if the command names no methods, or resumes some and gives them no values."""
     path = _files.located(given.get("out", "")) / _config.FILE
     if "out" not in given or not path.exists():
         return []
@@ -200,11 +201,33 @@ def _saved(given: Values) -> list[Values]:
         return documents
     if not given.get("resume") or not given.keys() <= _OF_FOLDER:
         return []
-    added = {registry.method(method)[0]: method for method in given["methods"]}
-    if any(added.keys() & options.get("methods", {}) for options in documents):
-        return []
-    print(f"jfed: the options of {', '.join(added)} are those in {path}", file=sys.stderr)
-    return [documents[-1] | {"methods": documents[-1]["methods"] | added}]
+    print(f"jfed: the other options are those in {path}", file=sys.stderr)
+    saved = {label: method for options in documents for label, method in options["methods"].items()}
+    asked = dict(
+        (word, saved[word]) if word in saved else (registry.method(word)[0], word) for word in given["methods"]
+    )
+    found = []
+    for options in documents:
+        takes_new = options is documents[-1]
+        own = {n: x for n, x in asked.items() if n in options["methods"] or (takes_new and n not in saved)}
+        found += [_for_methods(options, own)] if own else []
+    return found
+
+
+def _for_methods(options: Values, methods: Values) -> Values:
+    """Saved options for other methods, without the values that only the saved ones take."""
+    only_theirs = _named_by(options["methods"].values()) - _named_by(methods.values()) - _OF_ALL_METHODS
+    if only_theirs & options.get("settings", {}).keys():  # the settings exist only together with those methods
+        return options | {"methods": options["methods"] | methods}
+    lists = {
+        kind: {n: x for n, x in options.get(kind, {}).items() if n not in only_theirs} for kind in ("tune", "grid")
+    }
+    return {name: x for name, x in options.items() if name not in only_theirs} | lists | {"methods": methods}
+
+
+def _named_by(methods: Iterable[Any]) -> set[str]:
+    """The names of the arguments of some methods."""
+    return set().union(*(_by_name.named(registry.method(method)[1]["method"]) for method in methods))
 
 
 def _job(words: list[str]) -> Any:

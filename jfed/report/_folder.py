@@ -92,14 +92,7 @@ def open_run(
         if (folder / "config.json").exists():
             _check_same_run(folder, config, resume)
         else:
-            # A kill may have left a start that did not get as far as config.json.
-            found = os.listdir(folder) if folder.exists() else []
-            others = {name for name in found if name != "config.json.tmp" and not name.startswith(".")}
-            if others:
-                raise ValueError(f"open_run({folder}): holds {min(others)} but no run; choose another --out.")
-            folder.mkdir(parents=True, exist_ok=True)
-            held = {"config": config, "environment": _environment()}
-            _files.write(folder / "config.json", json.dumps(held, indent=2))
+            start(folder, config)
         if not run.finished:  # the folder of a finished run may be read-only
             if not os.access(folder, os.W_OK):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
@@ -108,6 +101,17 @@ def open_run(
         cure = "choose another --out or change its permissions."
         raise ValueError(f"open_run({folder}): cannot be written ({error.strerror}); {cure}") from error
     return run
+
+
+def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
+    """Makes a new run folder by writing its `config.json` in one step, with `more` keys beside the config."""
+    # A kill may have left a start that did not get as far as config.json.
+    found = os.listdir(folder) if folder.exists() else []
+    others = {name for name in found if name != "config.json.tmp" and not name.startswith(".")}
+    if others:
+        raise ValueError(f"open_run({folder}): holds {min(others)} but no run; choose another --out.")
+    folder.mkdir(parents=True, exist_ok=True)
+    _files.write(folder / "config.json", json.dumps({"config": config, "environment": _environment()} | more, indent=2))
 
 
 def of_seeds(whole: Run, seeds: int) -> Iterator[Run]:

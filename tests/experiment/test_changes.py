@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 import types
 
 import jax
@@ -12,7 +13,7 @@ import pytest
 from compared import MODEL, TEST, TRAIN, compared
 
 from jfed import _jaxpr, algorithms, data, experiment, report
-from jfed.experiment import _changes, _training
+from jfed.experiment import _changes, _running, _training
 
 RATE = 1.0
 SETTINGS = types.SimpleNamespace(late=100, threshold=0.5)
@@ -130,6 +131,36 @@ def test_more_rounds_continue_the_last_state_to_the_bits_of_one_run(first, folde
     assert np.mean(model.apply(params, TEST["x"]).argmax(1) == TEST["y"]) == pytest.approx(longer.final("ours")[1])
     with pytest.raises(ValueError, match="rounds was 6, is 4"):
         ours_in(folder)
+
+
+def test_rounds_that_were_asked_for_and_never_trained_can_be_taken_back(first, folder, monkeypatch):
+    monkeypatch.setattr(_running, "_trained", lambda *given, wait: sys.exit())
+    with pytest.raises(SystemExit):
+        ours_in(folder, rounds=5000)
+    monkeypatch.undo()
+    assert ours_in(folder).table() == first.table()
+
+
+def best_class(kernel):
+    return np.float32(kernel.argmax())
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"grid": {"learning_rate": np.float32([0.1, 0.2])}}, {"grid": {"learning_rate": np.float32([0.1, 0.5])}}),
+        ({"pick_of": best_class}, {"pick_of": lambda kernel: np.float32(kernel.argmin())}),
+    ],
+)
+def test_changes_that_the_program_does_not_show_are_refused(before, after, tmp_path, monkeypatch):
+    def evaluate(state, pick_of):
+        return {"accuracy": jax.pure_callback(pick_of, jnp.zeros(()), state.params["dense_0"]["kernel"])}
+
+    monkeypatch.setattr(_running, "_trained", lambda *given, wait: sys.exit())
+    with pytest.raises(SystemExit):
+        compared(["fedavg"], tmp_path, evaluate=evaluate if "pick_of" in before else ..., **before)
+    with pytest.raises(ValueError, match="fedavg has changed"):
+        compared(["fedavg"], tmp_path, evaluate=evaluate if "pick_of" in after else ..., resume=True, **after)
 
 
 def test_more_rounds_are_refused_if_the_method_depends_on_their_number(tmp_path):

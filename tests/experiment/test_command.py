@@ -14,7 +14,7 @@ from jfed.experiment import _config, _data, _repeat, command, registry
 
 MINE = """
 from jfed import algorithms
-def ours(work, pull, nesterov=True, mode="none", limit=1.0, **options):
+def ours(work, pull, nesterov=True, mode="none", limit=1.0, config=None, **options):
     return algorithms.fedprox(work, mu=pull, **options)
 """
 
@@ -69,10 +69,17 @@ def test_an_option_that_takes_several_values_may_be_repeated(asked):
 
 
 def test_methods_that_are_added_without_values_get_the_saved_ones(asked, tmp_path):
-    (tmp_path / "config.yaml").write_text("methods: {P: fedprox}\ndata: heart\nmu: 0.5")
-    arguments = asked("--out . --resume --methods fedavg")
-    assert [*arguments["methods"]] == ["P", "fedavg"] and (arguments["train"], arguments["mu"]) == ("heart", 0.5)
+    (tmp_path / "config.yaml").write_text("methods: {P: fedprox, scaffold: scaffold}\ndata: heart\nmu: 0.5")
+    for name, method, mu in (("fedavg", "fedavg", None), ("scaffold", "scaffold", None), ("P", "fedprox", 0.5)):
+        arguments = asked(f"--out . --resume --methods {name} --job 0")
+        assert (arguments["methods"], arguments["train"], arguments.get("mu")) == ({name: method}, "heart", mu)
     assert asked("--out . --resume --methods fedavg --epochs 2")["train"] == "fashion_small"
+
+
+def test_options_of_the_command_yield_to_the_arguments_of_methods(asked):
+    arguments = asked("--methods fetchsgd mine.py:ours --columns 8 --seed 1 2 --label 0.5 --config a.yaml")
+    assert (arguments["columns"], arguments["label"], arguments["config"]) == (8, 0.5, "a.yaml")
+    assert arguments["settings"] == {"seed": [1, 2]}
 
 
 def test_a_word_that_is_neither_true_nor_false_is_refused():
