@@ -77,7 +77,10 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
                 shutil.rmtree(folder / name, ignore_errors=True)  # a network file system may still hold a file
             partial.mkdir()
         # The step itself is an array too, because Orbax refuses an empty tree.
-        with _quiet():
+        context = ocp.Context()
+        # Orbax finds the parts of its usual format by a pattern, in which brackets of the path would not match.
+        context.array.saving.use_ocdbt = "[" not in str(folder)
+        with _quiet(), context:
             ocp.save(partial / "arrays", arrays | {"step": np.asarray(step, np.int64)})
         if writer:
             body = {"format": _FORMAT, "step": int(step), "leaves": leaves, "files": _digests(partial)}

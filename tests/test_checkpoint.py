@@ -328,3 +328,8 @@ def test_a_process_killed_while_saving_leaves_only_whole_steps(tmp_path):
         assert step == newest and (tree["w"] == step).all() and (tree["n"] == jnp.arange(9) * step).all()
         steps.append(step)
     assert steps == sorted(set(steps))  # each process went on where the one before was killed
+
+
+def test_a_folder_whose_path_has_brackets_restores(tmp_path):
+    checkpoint.save(tmp_path / "lr[0.1]" / "run", 1, {"w": np.arange(3.0)})
+    assert checkpoint.restore(tmp_path / "lr[0.1]" / "run", {"w": np.zeros(3)})[1]["w"].tolist() == [0, 1, 2]

@@ -35,6 +35,9 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     first = cell.first()
     if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
         first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
+    for name, tried in cell.fractions({**cell.tune, **cell.grid}).items():
+        for value in tried[1:]:  # which share the program of the first, but may be out of bounds
+            first.with_values({name: value}).made()
     digests, suffix = [], ""
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)

@@ -68,7 +68,7 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     if name in _OBJECTS and isinstance(value, str | int | float):
         raise ValueError(
             f"compare({name}={value!r}): it must be a function or an object of jfed, which no word can stand for; "
-            "give it in Python, or write a method that has it, and name that as file.py:function."
+            "give it to run.compare in Python, or build it into a method of your own."
         )
     if (is_number or name in _NUMBERS) and isinstance(value, str | bool | tuple | list):
         cure = "decimals have a point, and a space parts several values"

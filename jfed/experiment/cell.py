@@ -94,7 +94,8 @@ class Cell:
     def fractions(self, lists: Lists) -> Lists:
         """The lists whose values can be traced, so that their runs share a program; others may decide shapes."""
         of_sampler = _by_name.takes(self.sampler)
-        return {name: x for name, x in lists.items() if np.asarray(x).dtype.kind == "f" and name not in of_sampler}
+        floats = {name: x for name, x in lists.items() if np.asarray(x).dtype.kind == "f" and np.isfinite(x).all()}
+        return {name: x for name, x in floats.items() if name not in of_sampler}
 
     def programs(self, lists: Lists) -> Iterator[Values]:
         """The combinations of those values in `lists` that need a program each."""

@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import re
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal
@@ -166,10 +167,11 @@ def _compare(given: Values) -> None:
             with _folder.locked(result.folder):
                 _repeat.save_columns(result.folder, columns)
         _files.write(result.folder / "caption.txt", result.caption + "\n")
-        result.figure(result.folder / f"{result.metric}.png")
+        name = re.sub(r"[/\\]", "-", result.metric)
+        result.figure(result.folder / f"{name}.png")
         print(f"\n{result.table(columns=columns)}\n\ntables: {result.folder / 'table.tex'}, .md and .csv")
         print(f"page: {report.write_page([result.folder])}")
-        print(result.figure(result.folder / f"{result.metric}.pdf"))
+        print(result.figure(result.folder / f"{name}.pdf"))
 
 
 def _documents(given: Values) -> list[Values]:

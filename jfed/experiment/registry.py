@@ -9,6 +9,7 @@ import math
 import re
 import runpy
 import sys
+import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,6 +21,8 @@ from jfed import _files, algorithms, data, declare, gossip, models
 from jfed.core import Tree
 from jfed.experiment import _by_name, _private
 from jfed.experiment._by_name import Values
+
+_ONE_VALUE = "a name takes one value, so write the whole once for each value, or give the values to `tune`."
 
 
 class Kind(NamedTuple):
@@ -105,6 +108,12 @@ def found(kind: str, text: str) -> Found:
     pairs = [word.strip().rpartition("=") for word in arguments.split(",") if word.strip()]
     unnamed = [_by_name.literal(value) for name, _, value in pairs if not name]
     named = {name.strip().replace("-", "_"): _by_name.literal(value.strip()) for name, _, value in pairs if name}
+    if len(unnamed) + len(named) < len(pairs):
+        raise ValueError(f"compare: {text!r} has a name twice; {_ONE_VALUE}")
+    if unnamed and any(name for name, _, _ in pairs[: len(unnamed)]):
+        warnings.warn(
+            f"compare: a value without a name in {text!r} goes to the first argument; {_ONE_VALUE}", stacklevel=2
+        )
     return Found(function, unnamed, named)
 
 
@@ -112,7 +121,7 @@ def made(kind: str, given: str | Callable, supplied: Values) -> Any:
     """Calls the function that `given` is or names, with the `supplied` values that it takes and its own arguments."""
     function, unnamed, named = found(kind, given) if isinstance(given, str) else Found(given, [], {})
     parameters = _by_name.named(function)
-    own = _with_names(given, unnamed, [name for name in parameters if name not in supplied]) | named
+    own = _with_names(given, unnamed, [name for name in parameters if name not in supplied], named)
     if odd := named.keys() - _by_name.takes(function):
         free = parameters.keys() - set(KINDS[kind].supplied.split())
         cure = _by_name.hint(min(odd), free) if free else "leave it out."
@@ -147,7 +156,7 @@ def method(given: Any) -> tuple[str, Values]:
     if isinstance(given, str):
         function, unnamed, named = found("method", given)
         free = [name for name in _by_name.required(function) if name not in ("work", "topology", "num_clients")]
-        values = {_by_name.spelled(function, n): x for n, x in (_with_names(given, unnamed, free) | named).items()}
+        values = {_by_name.spelled(function, n): x for n, x in _with_names(given, unnamed, free, named).items()}
         return re.sub(r"^.*\.py:", "", given), values | {"method": function}
     if not callable(given):
         raise ValueError(
@@ -214,7 +223,7 @@ def _bound(kind: str, given: str, function: Callable, /, *unnamed: Any, **named:
 
 def _sides(given: str, unnamed: list, named: Values, peers: int) -> Values:
     """The rows and columns of a torus or grid."""
-    sides = _with_names(given, unnamed, ["rows", "columns"]) | named
+    sides = _with_names(given, unnamed, ["rows", "columns"], named)
     square = max(rows for rows in range(1, math.isqrt(peers) + 1) if peers % rows == 0)
     if sides.keys() <= {"rows", "columns"} and all(isinstance(x, int) and x > 0 for x in sides.values()):
         rows = sides.get("rows", peers // sides["columns"] if "columns" in sides else square)
@@ -233,6 +242,8 @@ def _known_name(kind: str, name: str, text: str) -> str:
     name = aliases.get(name, name)
     if name in texts:
         return name
+    if "," in name:
+        raise ValueError(f"compare: there is no {kind} {text!r}; part several by spaces, or in Python give a list.")
     if name.endswith(".py"):
         raise ValueError(f"compare: there is no {kind} {text!r}; name a function in it, as in {text}:my_{kind}.")
     raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, texts | dict(aliases))}")
@@ -242,11 +253,13 @@ def _function(kind: str, name: str) -> Callable:
     return next(getattr(module, name) for module in KINDS[kind].modules if hasattr(module, name))
 
 
-def _with_names(given: Any, unnamed: list, names: list[str]) -> Values:
+def _with_names(given: Any, unnamed: list, names: list[str], named: Values) -> Values:
     if len(unnamed) > len(names):
         cure = "write name=value for each" if names else "write name=value for each, or leave them out"
         raise ValueError(f"compare: {given!r} has {len(unnamed)} values without a name; {cure}.")
-    return dict(zip(names, unnamed, strict=False))
+    if twice := named.keys() & names[: len(unnamed)]:
+        raise ValueError(f"compare: {given!r} has two values for {min(twice)}; {_ONE_VALUE}")
+    return dict(zip(names, unnamed, strict=False)) | named
 
 
 def _defined(path: Path) -> dict[str, Callable]:
