@@ -79,8 +79,8 @@ def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, An
         changes = ["its rounds or its evaluation compute something else, by a function or a variable that they read"]
     if changes:
         raise ValueError(
-            f"compare: {cell.label} has changed ({', '.join(changes)}); remove {folder} to train it anew, or give the "
-            "new version a label of its own."
+            f"compare: {cell.label} has changed ({', '.join(changes)}); remove {folder} to train it anew, or repeat "
+            "the call with all its values and a new label, such as new=fedavg."
         )
     cure = f"remove {folder} to train it anew"
     if old.program and not is_comparable:

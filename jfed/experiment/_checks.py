@@ -16,6 +16,8 @@ from jfed.experiment._described import described
 from jfed.experiment._evaluation import Tested
 from jfed.experiment.cell import Cell
 
+_OF_A_RUN = ("algorithm", "state", "examples", "population")
+
 
 class Traced(NamedTuple):
     """What tracing a cell shows."""
@@ -72,6 +74,14 @@ def _check_values(cell: Cell, metric: str, last: float) -> None:
         raise ValueError(f"compare(every={cell.every}): with a grid it must divide the {cell.rounds} rounds.")
     if cell.grid and cell.summarise:
         raise ValueError("compare(summarise=...): runs of a grid keep no state; compute the results in `evaluate`.")
+    for name, function in (("evaluate", cell.evaluate), ("summarise", cell.summarise)):
+        known = {*cell.first().by_name(), *_OF_A_RUN} if function else set()
+        if any(argument not in known for argument in _by_name.required(function)[1:]):  # the first may be the work
+            unknown = [argument for argument in _by_name.required(function) if argument not in known]
+            raise ValueError(
+                f"compare({name}): arguments are passed by name, and no value is called {', '.join(unknown)}; name "
+                f"them among {', '.join(_OF_A_RUN)} and the values of the comparison."
+            )
     if cell.stop and (cell.grid or cell.target is None or last != 1):
         raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
 

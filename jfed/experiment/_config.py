@@ -3,6 +3,7 @@
 A file has the options of the command line by name. A YAML file may have several documents, which run in turn.
 """
 
+import enum
 import os
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -12,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _files
-from jfed.experiment._by_name import Values
+from jfed.experiment._by_name import Values, literal
 
 FILE = "config.yaml"
 """The name under which a run saves its options."""
@@ -60,9 +61,11 @@ def write(folder: Path, documents: Sequence[Values]) -> None:
 
 def can_hold(value: Any) -> bool:
     """Whether a file can hold a value."""
+    if isinstance(value, enum.Enum):
+        return False
     if isinstance(value, Mapping):
         return all(isinstance(name, str) and can_hold(x) for name, x in value.items())
-    if type(value) in (list, tuple) or (isinstance(value, np.ndarray) and value.ndim == 1):
+    if type(value) in (list, tuple, range) or (isinstance(value, np.ndarray) and value.ndim == 1):
         return all(map(can_hold, value))
     return value is None or isinstance(value, str | int | float | np.number | np.bool_ | os.PathLike)
 
@@ -70,10 +73,11 @@ def can_hold(value: Any) -> bool:
 def _plain(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {str(name): _plain(x) for name, x in value.items()}
-    if isinstance(value, list | tuple | np.ndarray):
+    if isinstance(value, list | tuple | range | np.ndarray):
         return [_plain(x) for x in value]
     if isinstance(value, str | os.PathLike):
-        return str(os.fspath(value))
+        text, number = str(os.fspath(value)), literal(os.fspath(value))
+        return number if isinstance(number, int | float) and str(number) == text else text  # which needs no quotes
     return value.item() if isinstance(value, np.number | np.bool_) else value
 
 

@@ -7,7 +7,7 @@ method in one setting.
 import dataclasses
 import itertools
 import warnings
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, KeysView, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -111,7 +111,8 @@ def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:
         named = [(str(label), registry.method(one)[1], one) for label, one in methods.items()]
     else:
         named = [
-            (*registry.method(one), one) for one in ([methods] if callable(methods) else _validate.listed(methods))
+            (*registry.method(one), one)
+            for one in ([methods] if callable(methods) or isinstance(methods, str) else _in_order(methods))
         ]
     labels = [label for label, _, _ in named]
     if not named or len(set(labels)) < len(labels):
@@ -127,7 +128,7 @@ def labelled_settings(settings: Mapping[str, Any] | None) -> dict[str, Values]:
         raise ValueError("compare(settings): every method runs in every setting; list them in `methods`.")
     if all(isinstance(one, Mapping) for one in settings.values()):
         return {str(label): dict(one) for label, one in settings.items()}
-    _check_lists("settings", settings)
+    settings = _checked_lists("settings", settings)
     found = [dict(zip(settings, one, strict=True)) for one in itertools.product(*settings.values())]
     return {", ".join(_in_label(name, x) for name, x in one.items()): one for one in found}
 
@@ -136,7 +137,7 @@ def _in_label(name: str, value: Any) -> str:
     return str(value) if isinstance(value, str) else f"{name} {value}"
 
 
-def _check_lists(where: str, lists: Any) -> None:
+def _checked_lists(where: str, lists: Any) -> dict[str, list[Any]]:
     if not isinstance(lists, Mapping):
         raise ValueError(f"compare({where}={_validate.shown(lists)}): give lists by name, as in {{'epochs': [1, 5]}}.")
     for name, given in lists.items():
@@ -149,6 +150,12 @@ def _check_lists(where: str, lists: Any) -> None:
                 f"compare({where}[{name!r}]): a list takes numbers and names, and no objects; give each a label, as in "
                 f"settings={{'label': {{{name!r}: ...}}}}."
             )
+    return {name: _in_order(given) for name, given in lists.items()}
+
+
+def _in_order(given: Any) -> list[Any]:
+    """The members of a set have another order in each process, and jobs must agree on one."""
+    return sorted(given, key=str) if isinstance(given, Set) and not isinstance(given, KeysView) else list(given)
 
 
 def _lists(*levels: Values) -> Values:
@@ -159,8 +166,8 @@ def _lists(*levels: Values) -> Values:
         if twice := {name for name in named if named.count(name) > 1}:
             raise ValueError(f"compare(tune[{min(twice)!r}]): it is in `grid` too; leave out one of them.")
         for kind, lists in found.items():
-            _check_lists(kind, level.get(kind, {}))
-            found[kind] = {n: x for n, x in lists.items() if n not in (*level, *named)} | dict(level.get(kind, {}))
+            own = _checked_lists(kind, level.get(kind, {}))
+            found[kind] = {n: x for n, x in lists.items() if n not in (*level, *named)} | own
     return found
 
 

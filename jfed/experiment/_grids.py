@@ -24,6 +24,7 @@ from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell, Lists, has_diverged, initial
 from jfed.experiment.sweeps import Sweep, sweep
 from jfed.report._cells import final_summary, seed_folder
+from jfed.report._folder import _plain
 from jfed.report._numbers import best_index, diverged, ending
 from jfed.report.comparison import Grid, read_grid
 
@@ -36,7 +37,8 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
     order = (goal.order or max).__name__
     if not (run.folder / "tuned.json").exists():
         with report.progress(1, f"{title}, tuning", unit="grids") as advance:
-            report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best_on_validation(cell, goal))
+            best = _plain(best_on_validation(cell, goal), "tuned", nonfinite=str)
+            report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best)
             advance(1)
     if not (run.folder / "tuning.json").exists():
         ran = [row["round"] for row in report.rows(seed_folder(run.folder, 0))[-1:] if not cell.stop]
@@ -49,7 +51,15 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
             f"compare: {cell.label} has changed (it was tuned for the {tuning['order']} of {goal.metric}, not the "
             f"{order}); remove {run.folder} to tune it anew, or give order={tuning['order']}."
         )
-    return _files.read_json(run.folder / "tuned.json"), tuning["rounds"]
+    return _as_given(_files.read_json(run.folder / "tuned.json"), cell.tune), tuning["rounds"]
+
+
+def _as_given(chosen: Values, lists: Lists) -> Values:
+    """The values of `lists` that JSON holds as `chosen`, such as the members of an enum."""
+    return {
+        name: next((one for one in lists.get(name, ()) if _plain(one, name, nonfinite=str) == value), value)
+        for name, value in chosen.items()
+    }
 
 
 def best_on_validation(cell: Cell, goal: Goal) -> Values:

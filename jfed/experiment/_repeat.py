@@ -176,6 +176,6 @@ def _values(given: Any) -> Values:
 def _value(value: Any) -> Any:
     if isinstance(value, Mapping):
         return _values(value)
-    if isinstance(value, list | tuple | np.ndarray):
+    if isinstance(value, list | tuple | range | np.ndarray):
         return [_value(x) for x in value]
     return _by_name.literal(value) if isinstance(value, str) else value

@@ -162,6 +162,10 @@ def _verified(task: Task, folder: Path) -> Held:
     config = _format1.config(held.config, task.cell) if held.format == 1 else held.config
     if config.get("rounds", 0) > task.cell.rounds:  # a call may have asked for more rounds than it has trained
         config = config | {"rounds": min(config["rounds"], max(task.cell.rounds, _folder.rounds_run(folder)))}
+    if not any(
+        path for pattern in ("summary.json", "*/summary.json") for path in folder.glob(pattern)
+    ):  # `summarise` has no result yet, and may have been corrected
+        config = config | {"summarise": now.config.get("summarise")}
     _changes.check(task.cell, folder, config, now.config, held.fingerprint, now.fingerprint)
     first = held.fingerprint if held.fingerprint.program else now.fingerprint
     return now._replace(fingerprint=first._replace(clients=held.fingerprint.clients | now.fingerprint.clients))

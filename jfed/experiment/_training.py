@@ -3,6 +3,7 @@
 import contextlib
 import shutil
 import sys
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -104,7 +105,12 @@ def _train_seed(
     if made.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
         accuracies = made.evaluation.by_client(state, test, population)["accuracy"]
         summary |= fairness(run, accuracies) if np.isfinite(accuracies).any() else {}
-    summary |= made.summarise(state, test, population)
+    own = made.summarise(state, test, population)
+    if taken := sorted(own.keys() & row.keys()):
+        warnings.warn(
+            f"compare(summarise): tables take {taken} from the rows of a run; choose other names.", stacklevel=2
+        )
+    summary = summary | own | {"round": row["round"]}
     keeps = goal.keep_models or had_models
     if keeps:
         kept.write(run.folder, made.algorithm, cell.declared, state, len(population.size))

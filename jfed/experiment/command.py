@@ -194,14 +194,15 @@ def _documents(given: Values) -> list[Values]:
 
 
 def _saved(given: Values) -> list[Values]:
-    """The options that `out` has saved, if the command names no methods, or resumes some and gives them no values."""
+    """The options that `out` has saved, if the command names no methods, or resumes some and lacks their data."""
     path = _files.located(given.get("out", "")) / _config.FILE
     if "out" not in given or not path.exists():
         return []
     documents = _config.read(path)
     if "methods" not in given:
         return documents
-    if not given.get("resume") or not given.keys() <= _OF_FOLDER:
+    has_other_data = "data" not in given and all(one["data"] != _repeat.DEFAULTS["data"] for one in documents)
+    if not given.get("resume") or not (given.keys() <= _OF_FOLDER or has_other_data):
         return []
     print(f"jfed: the other options are those in {path}", file=sys.stderr)
     saved = {label: method for options in documents for label, method in options["methods"].items()}

@@ -73,7 +73,8 @@ def test_methods_that_are_added_without_values_get_the_saved_ones(asked, tmp_pat
     for name, method, mu in (("fedavg", "fedavg", None), ("scaffold", "scaffold", None), ("P", "fedprox", 0.5)):
         arguments = asked(f"--out . --resume --methods {name} --job 0")
         assert (arguments["methods"], arguments["train"], arguments.get("mu")) == ({name: method}, "heart", mu)
-    assert asked("--out . --resume --methods fedavg --epochs 2")["train"] == "fashion_small"
+    assert asked("--out . --resume --methods fedavg --epochs 2")["train"] == "heart"
+    assert "mu" not in asked("--out . --resume --methods fedprox --data heart")
 
 
 def test_options_of_the_command_yield_to_the_arguments_of_methods(asked):

@@ -1,6 +1,7 @@
 """`run.compare` equals single runs, tunes without the test set, resumes, and names its mistakes."""
 
 import csv
+import enum
 import functools
 import io
 import shutil
@@ -193,6 +194,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedprox:0.1,mu=1"], {}, "two values for mu"),
         (["fedprox:mu=0.1,mu=1"], {}, "has a name twice"),
         (["fedavg,fedprox"], {}, "part several by spaces"),
+        (["fedavg"], {"summarise": lambda a, s: {}}, "no value is called a, s; name them among algorithm"),
         (["fedavg"], {"order": "less"}, "give min if less of accuracy is better"),
         (["dpsgd"], {"cohort": ..., "topology": "torus:2,2"}, "must be the 6 clients; write torus:2,3"),
         (["dpsgd"], {"cohort": ..., "topology": "is_connected"}, "do you mean complete?"),
@@ -300,6 +302,14 @@ def test_the_caption_says_whose_facts_differ():
 def test_numbers_of_numpy_become_those_that_a_file_would_give():
     (cell,) = cells_of(["fedavg"], {"batch_size": np.array([8])}, rounds=np.int64(2), tune={"epochs": np.arange(1, 3)})
     assert {type(x) for x in (cell.values["batch_size"], cell.rounds, *cell.tune["epochs"])} == {int}
+
+
+def test_a_set_of_values_has_one_order_and_a_tuned_enum_stays_one():
+    class Mode(enum.StrEnum):
+        FAST = "fast"
+
+    assert [cell.setting for cell in cells_of(["fedavg"], {"partition": {"shards", "iid"}})] == ["iid", "shards"]
+    assert _grids._as_given({"mode": "FAST"}, {"mode": ["slow", Mode.FAST]})["mode"] is Mode.FAST
 
 
 def test_epsilon_adds_a_private_method_that_spends_it(tmp_path):
