@@ -153,8 +153,9 @@ def test_the_command_learns_a_table_ends_with_its_figure_and_is_repeated_by_its_
     assert result.final("ours") < 1e4 and "Data: houses.csv, 96 training examples." in result.caption
     model, params = experiment.load_model("out", "ours")
     assert model.apply(params, np.array([[1050.0, 0, 0, 0]])) == pytest.approx(3.4e5, rel=0.05)
-    assert main("compare --config out/config.yaml --out again".split()) == 0
-    assert (tmp_path / "again/table.csv").read_text() == (tmp_path / "out/table.csv").read_text()
+    table = (tmp_path / "out/table.csv").read_text()
+    assert main("compare --config out/config.yaml --out out --resume".split()) == 0  # which refuses any difference
+    assert (tmp_path / "out/table.csv").read_text() == table
 
 
 @pytest.mark.parametrize(

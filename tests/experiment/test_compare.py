@@ -11,7 +11,7 @@ import numpy as np
 import optax
 import pytest
 from compared import MODEL, TEST, TRAIN, Y, caption_of, cells_of, compared
-from scipy import optimize, stats
+from scipy import stats
 
 from jfed import (
     algorithms,
@@ -23,7 +23,6 @@ from jfed import (
     local,
     models,
     plot,
-    privacy,
     report,
     run,
     sampling,
@@ -312,23 +311,15 @@ def test_a_set_of_values_has_one_order_and_a_tuned_enum_stays_one():
     assert _grids._as_given({"mode": "FAST"}, {"mode": ["slow", Mode.FAST]})["mode"] is Mode.FAST
 
 
+def test_the_noise_for_an_epsilon_is_that_of_the_gaussian_mechanism():
+    """Two rounds with all clients, by the formula of Balle and Wang 2018."""
+    sigma = _private._noise(2.0, 0.01, 2, None, 6) / np.sqrt(2)
+    delta = stats.norm.cdf(0.5 / sigma - 2 * sigma) - np.exp(2) * stats.norm.cdf(-0.5 / sigma - 2 * sigma)
+    assert 0.0099 < delta <= 0.01
+    assert "ε = 2 and δ = 0.01 (only dp_fedavg)" in caption_of(cells_of(["fedavg"], epsilon=2.0, delta=0.01))
+
+
+@pytest.mark.slow
 def test_epsilon_adds_a_private_method_that_spends_it(tmp_path):
-    result = compared(["fedavg"], tmp_path, epsilon=2.0, delta=6**-1.1, cohort=None, rounds=2)
-    assert 1.99 < privacy_spent(result) <= 2 and "epsilon" not in result["fedavg"]
-    assert "ε = 2 and δ = 0.14 (only dp_fedavg)" in result.caption
-
-
-def privacy_spent(result):
-    """By the formula of the Gaussian mechanism (Balle and Wang 2018), for the noise that the run has recorded."""
-    noise = _private._noise(2.0, 6**-1.1, 2, None, 6)
-    assert result["dp_fedavg"]["epsilon"][0, -1] == pytest.approx(
-        privacy.epsilon(noise=noise, rounds=2, delta=6**-1.1, accountant="rdp")
-    )
-    sigma = noise / np.sqrt(2)
-
-    def delta(epsilon):
-        return stats.norm.cdf(0.5 / sigma - epsilon * sigma) - np.exp(epsilon) * stats.norm.cdf(
-            -0.5 / sigma - epsilon * sigma
-        )
-
-    return optimize.brentq(lambda epsilon: delta(epsilon) - 6**-1.1, 0, 10)
+    result = compared(["fedavg"], tmp_path, epsilon=2.0, num_clients=80, cohort=8)
+    assert 1.99 < result["dp_fedavg"]["epsilon"][0, -1] <= 2 and "epsilon" not in result["fedavg"]

@@ -46,6 +46,7 @@ def test_more_seeds_and_another_pick_train_nothing_twice(whole, tmp_path, monkey
         compared([timed], tmp_path, resume=True, grid={"learning_rate": [0.2]})
 
 
+@pytest.mark.slow
 def test_seeds_of_fixed_clients_share_a_sweep_and_whole_numbers_do_not(tmp_path):
     given = {"train": data.population(TRAIN, [40] * 6), "seeds": 2}
     grid = compared(["fedavg"], tmp_path / "grid", grid={"epochs": [1, 2]}, **given).grid("fedavg")

@@ -130,6 +130,7 @@ def test_a_metric_that_training_lowers_is_not_maximised_unless_it_says_so():
         _grids.best_on_validation(cell, Goal("surprise", 1, None))
 
 
+@pytest.mark.slow
 def test_a_declared_direction_decides_tuning_and_table(tmp_path):
     given = {"metrics": declare.metrics(surprise=min)(lambda *both: surprise(*both)), "metric": "surprise"}
     result = compared(["fedavg"], tmp_path, grid={"learning_rate": [1e-4, 0.5]}, **given)
