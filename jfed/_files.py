@@ -5,6 +5,7 @@ replaces one so that a kill leaves the old file or the new one.
 """
 
 import contextlib
+import errno
 import importlib
 import io
 import json
@@ -107,7 +108,10 @@ def read_json(path: Path) -> Any:
 
 
 def write(path: Path, text: str) -> None:
-    """Replaces the file at `path` by `text`, in one step and through to the disk."""
+    """Replaces the file at `path` by `text`, in one step and through to the disk; a link keeps pointing to it."""
+    path = Path(os.path.realpath(path))
+    if path.is_dir():
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
     partial = path.with_name(path.name + ".tmp")
     with open(partial, "w", encoding="utf-8", newline="") as file:
         file.write(text)

@@ -117,6 +117,15 @@ def latest(folder: str | os.PathLike) -> int | None:
     return None
 
 
+def is_intact(folder: str | os.PathLike, step: int) -> bool:
+    """Whether the files of a step are those that its manifest lists."""
+    try:
+        _verified(_files.located(folder).absolute(), step)
+    except _Damaged:
+        return False
+    return True
+
+
 def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -> tuple[int, Tree]:
     """Restores a step, checked against its manifest, with the structure of `like`.
 

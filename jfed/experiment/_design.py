@@ -100,7 +100,7 @@ def cells(design: Design, examples: _data.Data) -> list[Cell]:
     if not found:
         raise ValueError("compare(methods): each is left out of every setting; give values for one at least.")
     for level in (shared, *(design.settings[cell.setting] for cell in found)):
-        _values.check_read(level, found, "any method")
+        _values.check_read(level, found, "any method", is_shared=level is shared)
     same_test = any(cell.tune for cell in found)
     return [dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test)) for cell in found]
 

@@ -73,14 +73,7 @@ def _train_seed(
     run: report.Run, cell: Cell, made: Made, seed: int, goal: Goal, place: Callable[[Tree], Tree], title: str
 ) -> None:
     had_models = (run.folder / kept.FILE).exists()
-    if (checkpoint.latest(run.checkpoints) or 0) > last_round(run.folder):
-        print(f"jfed: {title} has lost rows of its metrics.jsonl, so it starts again", file=sys.stderr)
-        (run.folder / "summary.json").unlink(missing_ok=True)
-        shutil.rmtree(run.checkpoints)
-    if run.finished:
-        if checkpoint.latest(run.checkpoints) is None:
-            print(f"jfed: {title} has kept no state, so it starts again; keep_models=True keeps it", file=sys.stderr)
-        (run.folder / "summary.json").unlink()
+    _reopen(run, title)
     population, test = place(cell.clients.of_seed(seed))
     params, key = place(initial(cell, seed))
     rows = record(
@@ -116,6 +109,20 @@ def _train_seed(
         kept.write(run.folder, made.algorithm, cell.declared, state, len(population.size))
     report.finish(run, summary, show=False)
     _prune(run, sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0)
+
+
+def _reopen(run: report.Run, title: str) -> None:
+    """Lets a run continue, also a finished one, from the last checkpoint that is intact and has its rows."""
+    while (step := checkpoint.latest(run.checkpoints)) is not None:
+        has_rows = step <= last_round(run.folder)
+        if has_rows and checkpoint.is_intact(run.checkpoints, step):
+            break
+        fault = "a damaged checkpoint" if has_rows else "lost rows of its metrics.jsonl"
+        print(f"jfed: {title} has {fault}, so it trains the rounds until {step} again", file=sys.stderr)
+        shutil.rmtree(next(run.checkpoints.glob(f"step_{step:08d}")))
+    if run.finished and step is None:
+        print(f"jfed: {title} starts again, since it has no state; keep_models=True keeps that", file=sys.stderr)
+    (run.folder / "summary.json").unlink(missing_ok=True)
 
 
 def _stops(row: dict[str, Any], cell: Cell, goal: Goal) -> bool:

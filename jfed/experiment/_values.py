@@ -76,8 +76,8 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     return int(value) if name in _WHOLE and isinstance(value, float) and value.is_integer() else value
 
 
-def check_read(given: Values, cells: Sequence[Cell], whom: str) -> None:
-    """Refuses a value or a list that none of the cells reads."""
+def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bool = False) -> None:
+    """Refuses a value or a list that none of the cells reads; shared values may be mistyped arguments of `compare`."""
     read, tunable = set().union(*(cell.reads for cell in cells)), set().union(*(cell.tunable for cell in cells))
     for kind in ("tune", "grid"):
         if odd := given.get(kind, {}).keys() - tunable:
@@ -87,7 +87,9 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str) -> None:
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
     if odd := {name for name, value in given.items() if value is not None} - read:
         name = min(odd)
-        known = read | {*_recipe.OF_WORK, "standardise"} | ({*_KEYWORDS} if whom == "any method" else set())
+        if name in _KEYWORDS and name != "epsilon":
+            raise ValueError(f"compare({name}=...): it is the same for all methods and settings; give it beside them.")
+        known = read | {*_recipe.OF_WORK, "standardise"} | ({*_KEYWORDS} if is_shared else set())
         if isinstance(given[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"}
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")

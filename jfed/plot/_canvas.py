@@ -189,6 +189,8 @@ def save(figure: "Figure", path: str | os.PathLike, description: str = "") -> No
     if jax.process_index():
         return
     path = _files.located(path).absolute()
+    if path.is_dir():
+        raise ValueError(f"{path}: is a folder; name a file in it, such as {path / 'figure.pdf'}.")
     path.parent.mkdir(parents=True, exist_ok=True)
     ending = path.suffix[1:].lower()
     kind = ending if ending in figure.canvas.get_supported_filetypes() else "png"

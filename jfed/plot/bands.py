@@ -4,6 +4,7 @@ Notation: K seeds, P points of a curve.
 """
 
 import os
+import warnings
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -61,6 +62,11 @@ def plot_bands(
         axes.set(xscale="log" if log_x else "linear", yscale="log" if log_y else "linear")
         for name, (x, y) in panel.curves.items():
             y = _smoothed(np.atleast_2d(np.asarray(y, float)), smooth)
+            if (log_x and np.all(np.asarray(x) <= 0)) or (log_y and np.all(y <= 0)):
+                warnings.warn(
+                    f"plot_bands: {name} has no value above 0, so a log axis cannot show it; take a linear one.",
+                    stacklevel=2,
+                )
             marker = "o" if y.shape[1] == 1 else None
             lines[name] = draw_band(axes, np.asarray(x, float), y, linewidth=1.2, marker=marker, **looks[name])
         if panel.target is not None:

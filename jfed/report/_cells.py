@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jfed import _files
-from jfed.report._folder import rows
+from jfed.report._folder import _flat, rows
 from jfed.report._numbers import diverged_from
 
 _Row = dict[str, Any]
@@ -156,9 +156,10 @@ def read_cell(plan: Plan) -> Cell | None:
     if not seeds:
         return None
     curves = _curves(_aligned([seed.rows for seed in seeds]))
-    for name, value in (item for seed in seeds for item in seed.summary.items()):
-        if name not in curves and name != "diverged" and isinstance(value, int | float | None):
-            curves[name] = np.array([[seed.summary.get(name)] for seed in seeds], float)
+    ends = [_flat({n: x for n, x in seed.summary.items() if n not in ("diverged", "picked")}) for seed in seeds]
+    for name, value in (item for end in ends for item in end.items()):
+        if name not in curves and isinstance(value, int | float | None):
+            curves[name] = np.array([[end.get(name)] for end in ends], float)
     return Cell(
         plan.method,
         plan.setting,

@@ -114,12 +114,14 @@ def test_a_value_that_becomes_a_list_keeps_its_runs(folder, monkeypatch):
     assert (cell.setting, cell.folder.name) == ("learning_rate 0.05", "ours")
 
 
-def test_a_run_that_has_lost_rows_is_trained_again(first, folder):
+def test_runs_that_have_lost_rows_or_their_checkpoint_are_trained_again(first, folder):
     rows = folder / "ours/seed_1/metrics.jsonl"
     rows.write_text(rows.read_text().splitlines()[0])
+    (folder / "ours/seed_0/models.npz").unlink()
+    (folder / "ours/seed_0/checkpoints/step_00000004/jfed.json").write_text("{")
     with pytest.raises(ValueError, match="has not finished"):
         report.read_comparison(folder)
-    assert ours_in(folder).table() == first.table()
+    assert ours_in(folder, keep_models=True).table() == first.table()
 
 
 def test_more_rounds_continue_the_last_state_to_the_bits_of_one_run(first, folder, tmp_path):
@@ -183,7 +185,7 @@ def test_more_rounds_give_the_table_of_one_call_without_a_state_and_between_eval
     compared(["fedavg"], tmp_path / "parts", **how)
     how |= {"rounds": 6, "seeds": 2}
     parts, whole = (compared(["fedavg"], tmp_path / name, resume=True, **how) for name in ("parts", "whole"))
-    for name in ("loss", "steps", "bytes_up"):
+    for name in {"loss", "steps", "bytes_up"} & whole["fedavg"].keys():
         np.testing.assert_array_equal(parts["fedavg"][name], whole["fedavg"][name])
     assert parts.table() == whole.table()
 

@@ -194,6 +194,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedprox:mu=0.1,mu=1"], {}, "has a name twice"),
         (["fedavg,fedprox"], {}, "part several by spaces"),
         (["fedavg"], {"summarise": lambda a, s: {}}, "no value is called a, s; name them among algorithm"),
+        (["fedavg"], {"settings": {"a": {"seeds": 2}}}, "the same for all methods and settings"),
         (["fedavg"], {"order": "less"}, "give min if less of accuracy is better"),
         (["dpsgd"], {"cohort": ..., "topology": "torus:2,2"}, "must be the 6 clients; write torus:2,3"),
         (["dpsgd"], {"cohort": ..., "topology": "is_connected"}, "do you mean complete?"),
@@ -242,6 +243,14 @@ def test_tables_mark_the_best_of_each_setting_and_keep_names_as_text():
 def test_the_ending_chooses_the_format_of_a_figure(result, tmp_path, ending, start):
     written = result.figure(tmp_path / f"figure.{ending}", x="bytes_up", log_x=True).read_bytes()
     assert written.startswith(start) and b"drawn anew" in written and b"/Type3" not in written
+
+
+def test_a_table_is_written_through_a_link_and_a_figure_names_a_folder_as_such(result, tmp_path):
+    (tmp_path / "link.tex").symlink_to(tmp_path / "paper.tex")
+    result.table(tmp_path / "link.tex")
+    assert (tmp_path / "link.tex").is_symlink() and "tabular" in (tmp_path / "paper.tex").read_text()
+    with pytest.warns(UserWarning, match="no value above 0"), pytest.raises(ValueError, match="is a folder"):
+        result.figure(tmp_path, metric="dropped", log_y=True)
 
 
 def test_a_figure_shows_the_smoothed_mean_in_a_band_of_one_deviation(monkeypatch):

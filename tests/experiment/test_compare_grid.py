@@ -81,10 +81,10 @@ def test_mistakes_with_a_grid_are_named(values, words, tmp_path):
 
 def test_results_of_the_final_state_and_published_ones_stand_in_the_table(tmp_path):
     def summarise(state, population):
-        return {"done": int(state.round) * len(population.size)}
+        return {"done": int(state.round) * len(population.size), "own": {"rate": 0.5}}
 
     result = compared(["fedavg"], tmp_path, summarise=summarise)
-    assert result.final("fedavg", metric="done").tolist() == [24]
+    assert result.final("fedavg", metric="done").tolist() == [24] and result.final("fedavg", metric="own.rate") == 0.5
     table = result.table(style="csv", columns=["done"], beside={"paper": {"fedavg": 81.2}})
     assert table.splitlines()[1] == "fedavg,,24,,81.2"
     with pytest.raises(ValueError, match="no key names a row"):
