@@ -249,8 +249,12 @@ def test_a_table_is_written_through_a_link_and_a_figure_names_a_folder_as_such(r
     (tmp_path / "link.tex").symlink_to(tmp_path / "paper.tex")
     result.table(tmp_path / "link.tex")
     assert (tmp_path / "link.tex").is_symlink() and "tabular" in (tmp_path / "paper.tex").read_text()
-    with pytest.warns(UserWarning, match="no value above 0"), pytest.raises(ValueError, match="is a folder"):
+    with (
+        pytest.warns(UserWarning, match="no value above 0|no positive values") as said,
+        pytest.raises(ValueError, match="is a folder"),
+    ):
         result.figure(tmp_path, metric="dropped", log_y=True)
+    assert "FedAvg has no value above 0" in str(said[0].message)
 
 
 def test_a_figure_shows_the_smoothed_mean_in_a_band_of_one_deviation(monkeypatch):
