@@ -55,7 +55,7 @@ def write(folder: Path, documents: Sequence[Values]) -> None:
     """Saves the options that repeat a run."""
     import yaml
 
-    text = yaml.safe_dump_all(map(_plain, documents), sort_keys=False, allow_unicode=True, default_flow_style=None)
+    text = yaml.safe_dump_all(map(_plain, documents), sort_keys=False, allow_unicode=True)
     _files.write(folder / FILE, f"# The command of this run repeats it with: --config {FILE}\n{text}")
 
 
