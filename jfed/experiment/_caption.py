@@ -98,7 +98,8 @@ def caption(plans: Sequence[Plan], last: float) -> str:
         count = last if last > 1 else f"{100 * last:g} % of"
         result = f"A result is the mean of a run's last {count} evaluations[; rounds between evaluations: {{every}}]."
     sentences += [re.sub(r"\[(.*?)\]", filled, sentence) for sentence in (*_SENTENCES, result)]
-    return " ".join(sentence.strip() for sentence in sentences if sentence.strip("."))
+    text = " ".join(sentence.strip() for sentence in sentences if sentence.strip("."))
+    return text.replace(" with 1 clients", " with one client")
 
 
 def _fact(name: str, having: list[tuple[Plan, str]], plans: Sequence[Plan]) -> str:

@@ -80,7 +80,7 @@ def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, An
     if changes:
         raise ValueError(
             f"compare: {cell.label} has changed ({', '.join(changes)}); remove {folder} to train it anew, or repeat "
-            "the call with all its values and a new label, such as new=fedavg."
+            "the call with all its values and a new label, as in LABEL=METHOD."
         )
     cure = f"remove {folder} to train it anew"
     if old.program and not is_comparable:

@@ -6,6 +6,7 @@ method in one setting.
 
 import dataclasses
 import itertools
+import sys
 import warnings
 from collections.abc import Callable, KeysView, Mapping, Sequence, Set
 from typing import Any, NamedTuple
@@ -101,8 +102,19 @@ def cells(design: Design, examples: _data.Data) -> list[Cell]:
         raise ValueError("compare(methods): each is left out of every setting; give values for one at least.")
     for level in (shared, *(design.settings[cell.setting] for cell in found)):
         _values.check_read(level, found, "any method", is_shared=level is shared)
+    _note_ignored(shared, found)
     same_test = any(cell.tune for cell in found)
     return [dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test)) for cell in found]
+
+
+def _note_ignored(shared: Values, cells: Sequence[Cell]) -> None:
+    """Says which of the two counts where a name has both a value and a list to try."""
+    for kind in _LISTS:
+        for name in shared[kind]:
+            if not any(name in cell.tune or name in cell.grid for cell in cells):
+                print(f"jfed: {kind}[{name!r}] is ignored, since each method or setting has its value", file=sys.stderr)
+            elif shared.get(name) is not None:
+                print(f"jfed: {name}={shared[name]} is ignored where {kind}[{name!r}] applies", file=sys.stderr)
 
 
 def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:

@@ -73,6 +73,8 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     if (is_number or name in _NUMBERS) and isinstance(value, str | bool | tuple | list):
         cure = "decimals have a point, and a space parts several values"
         raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; {cure}.")
+    if name == "cohort" and isinstance(value, float) and not value.is_integer():
+        raise ValueError(f"compare(cohort={value}): it is the number of clients in a round, and no share; give that.")
     return int(value) if name in _WHOLE and isinstance(value, float) and value.is_integer() else value
 
 

@@ -105,6 +105,12 @@ def test_a_method_is_tuned_over_the_values_that_it_takes_and_does_not_fix():
     assert tuned == [set(), {"mu"}, set(), {"server_rate"}] and cells[2].values["mu"] == 0.5
 
 
+def test_a_value_that_is_both_fixed_and_tuned_is_named(capsys):
+    cells_of(["fedprox:mu=0.5"], learning_rate=0.5, tune={"learning_rate": [0.1, 1.0], "mu": [0.1, 1.0]})
+    said = capsys.readouterr().err
+    assert "learning_rate=0.5 is ignored" in said and "tune['mu'] is ignored" in said
+
+
 def test_a_grid_of_a_method_adds_to_the_shared_one():
     (cell,) = cells_of([{"method": "fedadam", "tune": {"server_rate": [1.0]}}], tune={"momentum": [None, 0.9]})
     assert cell.tune.keys() == {"momentum", "server_rate"}
@@ -195,6 +201,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedavg,fedprox"], {}, "part several by spaces"),
         (["fedavg"], {"summarise": lambda a, s: {}}, "no value is called a, s; name them among algorithm"),
         (["fedavg"], {"settings": {"a": {"seeds": 2}}}, "the same for all methods and settings"),
+        (["fedavg"], {"cohort": 0.5}, "the number of clients in a round, and no share"),
         (["fedavg"], {"order": "less"}, "give min if less of accuracy is better"),
         (["dpsgd"], {"cohort": ..., "topology": "torus:2,2"}, "must be the 6 clients; write torus:2,3"),
         (["dpsgd"], {"cohort": ..., "topology": "is_connected"}, "do you mean complete?"),
