@@ -71,7 +71,7 @@ class Drawn:
         apart = 0 if summed_as is None else summed_as.apart
         if self.why and (apart or (work.by_example and self.by_examples)):
             warnings.warn(
-                f"{self.why}, which noise for privacy does not cover; no epsilon holds unless you {self.cure}.",
+                f"{self.why}, which the DP guarantee does not cover; no epsilon holds unless you {self.cure}.",
                 stacklevel=2,
             )
         elif self.apart and self.apart < apart:

@@ -1,6 +1,6 @@
 """Turns the arguments of `compare` into cells: every method in every setting, with defaults for what is not given.
 
-Values are given at four levels, of which a later one counts: shared by all, for a setting, for a method, and for a
+Values are given at four levels, and a later one counts: shared by all, for a setting, for a method, and for a
 method in one setting.
 """
 

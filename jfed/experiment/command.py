@@ -15,9 +15,10 @@ from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
 from jfed.report import page
 
-_LAST_COUNTS = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
+_OF_TRAINING = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
+_LAST_COUNTS = {*_OF_TRAINING, "methods", "tune"}  # if they are repeated; other options add up
 _OF_FOLDER = {"methods", "out", "resume", "seeds", "rounds", "columns", "track", "keep_models", "job", "seed"}
-_OF_ALL_METHODS = {*_LAST_COUNTS, "momentum", "seeds", "data"}
+_OF_ALL_METHODS = {*_OF_TRAINING, "momentum", "seeds", "data"}
 
 
 def _option(metavar: str) -> Any:
@@ -111,6 +112,8 @@ def compare(arguments: Sequence[str]) -> None:
         if flag.name in own and not isinstance(getattr(command, flag.name), tuple):
             given[flag.name] = getattr(command, flag.name)
             continue
+        if flag.name in _LAST_COUNTS and flag.name in given:
+            print(f"jfed: only the last --{flag.name} counts; list several values after one", file=sys.stderr)
         earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]
         given[flag.name] = earlier + [word for word in values if word not in earlier]
@@ -202,10 +205,15 @@ def _saved(given: Values) -> list[Values]:
     if "methods" not in given:
         return documents
     has_other_data = "data" not in given and all(one["data"] != _repeat.DEFAULTS["data"] for one in documents)
-    if not given.get("resume") or not (given.keys() <= _OF_FOLDER or has_other_data):
+    saved = {label: method for options in documents for label, method in options["methods"].items()}
+    only_continues = given.keys() <= _OF_FOLDER and {*given["methods"]} <= saved.keys()
+    if not given.get("resume"):
+        return []
+    if not (only_continues or has_other_data):
+        if given.keys() <= _OF_FOLDER:
+            print(f"jfed: the other options are the defaults; --config {path} gives the folder's", file=sys.stderr)
         return []
     print(f"jfed: the other options are those in {path}", file=sys.stderr)
-    saved = {label: method for options in documents for label, method in options["methods"].items()}
     asked = dict(
         (word, saved[word]) if word in saved else (registry.method(word)[0], word) for word in given["methods"]
     )

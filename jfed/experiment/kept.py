@@ -23,7 +23,15 @@ _GLOBAL = "global"
 
 
 def write(folder: Path, algorithm: Algorithm, declared: declare.Method, state: Tree, num_clients: int) -> None:
-    """Writes the global model of a state, or the average of its peers, and the personal model of each client."""
+    """Writes the global model of a state, or the average of its peers, and the personal model of each client.
+
+    Args:
+      folder: of the run.
+      algorithm: the method.
+      declared: its declaration, which says whether it has a global model.
+      state: after the last round.
+      num_clients: the number of clients or peers.
+    """
     partial = folder / f"{FILE}.tmp"
     with zipfile.ZipFile(partial, "w") as archive:
 

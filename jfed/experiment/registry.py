@@ -118,7 +118,16 @@ def found(kind: str, text: str) -> Found:
 
 
 def made(kind: str, given: str | Callable, supplied: Values) -> Any:
-    """Calls the function that `given` is or names, with the `supplied` values that it takes and its own arguments."""
+    """Calls the function that `given` is or names, with the `supplied` values that it takes and its own arguments.
+
+    Args:
+      kind: a key of `KINDS`, such as "partition".
+      given: a function, or a text such as "dirichlet:0.1".
+      supplied: the values that the comparison knows, by name.
+
+    Returns:
+      What the function returns.
+    """
     function, unnamed, named = found(kind, given) if isinstance(given, str) else Found(given, [], {})
     parameters = _by_name.named(function)
     own = _with_names(given, unnamed, [name for name in parameters if name not in supplied], named)
@@ -185,7 +194,17 @@ def topology(given: Any, num_clients: int) -> Any:
 
 
 def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: int) -> np.ndarray:
-    """The client of each example, [E], by a partition."""
+    """Partitions examples among clients.
+
+    Args:
+      given: a partition, or a text such as "dirichlet:0.1".
+      key: draws the partition.
+      examples: leaves [E, ...]; label skew needs labels under "y".
+      num_clients: the number of clients.
+
+    Returns:
+      The client of each example, [E].
+    """
     supplied = {"key": key, "examples": examples, "num_clients": num_clients}
     supplied |= {"num_examples": len(jax.tree.leaves(examples)[0])}
     if isinstance(examples, Mapping) and "y" in examples:

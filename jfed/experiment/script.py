@@ -80,14 +80,17 @@ def cli(
     A `ValueError`, a missing file or a failed download ends the script with a message of one line;
     JFED_TRACEBACK=1 shows where the error was raised.
 
-    `options` is a frozen dataclass derived from `Options`. With `--smoke`, the settings in `smoke` replace those that
-    the command line does not give. If you change a default, or a setting in `smoke`, give its former value in
-    `former_defaults`: a run that was started with it then resumes with the same command line.
-
     `--config FILE` reads options from TOML or YAML, unless the experiment has an option of that name; the run saves its
     own as `config.yaml`.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
+
+    Args:
+      main: runs the experiment, given its options.
+      options: a frozen dataclass derived from `Options`.
+      smoke: with `--smoke`, these settings replace those that the command line does not give.
+      former_defaults: the former value of each default, or setting in `smoke`, that you have changed. A run that was
+        started with it then resumes with the same command line.
     """
     chosen = _parser.of_script(options, sys.argv[1:], sys.modules[options.__module__].__doc__)
     if chosen.smoke:

@@ -55,7 +55,7 @@ class Plan(NamedTuple):
     at_grid_edge: list[str] | None = None  # None until the tuned values are known
     rounds: int | None = None  # that a finished seed has; None if its runs may stop earlier
     every: int | None = None  # rounds between evaluations
-    facts: dict[str, str] = {}  # of which the caption is made
+    facts: dict[str, str] = {}  # for the caption
 
 
 class _Seed(NamedTuple):

@@ -62,10 +62,10 @@ def test_a_word_means_what_it_says(words, name, value, asked):
     assert cell.values[name] == value and type(cell.values[name]) is type(value)
 
 
-def test_an_option_that_takes_several_values_may_be_repeated(asked):
+def test_a_repeated_option_replaces_the_earlier_one_and_says_so(asked, capsys):
     arguments = asked("--methods fedavg --tune epochs=1,2 --methods fedprox --tune mu=0.1 --rounds 1 --rounds 2")
-    assert arguments["methods"] == ["fedavg", "fedprox"] and [*arguments["tune"]] == ["epochs", "mu"]
-    assert arguments["rounds"] == 2
+    assert (arguments["methods"], [*arguments["tune"]], arguments["rounds"]) == (["fedprox"], ["mu"], 2)
+    assert capsys.readouterr().err.count("only the last") == 3
 
 
 def test_methods_that_are_added_without_values_get_the_saved_ones(asked, tmp_path):
@@ -75,6 +75,9 @@ def test_methods_that_are_added_without_values_get_the_saved_ones(asked, tmp_pat
         assert (arguments["methods"], arguments["train"], arguments.get("mu")) == ({name: method}, "heart", mu)
     assert asked("--out . --resume --methods fedavg --epochs 2")["train"] == "heart"
     assert "mu" not in asked("--out . --resume --methods fedprox --data heart")
+    (tmp_path / "config.yaml").write_text("methods: {scaffold: scaffold}\ndata: fashion_small\nepochs: 5")
+    assert asked("--out . --resume --methods scaffold")["epochs"] == 5
+    assert "epochs" not in asked("--out . --resume --methods fedavg")
 
 
 def test_options_of_the_command_yield_to_the_arguments_of_methods(asked):

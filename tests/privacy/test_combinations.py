@@ -137,7 +137,7 @@ def test_one_client_does_not_decide_about_others(name):
 @pytest.mark.parametrize("name", REFUSED)
 def test_noise_warns_of_clients_that_decide_about_others(name):
     method = algorithms.fedavg(SGD, summed_as=SUMS["gaussian"], client_map=lanes(1))
-    with pytest.warns(UserWarning, match="which noise for privacy does not cover; no epsilon holds unless"):
+    with pytest.warns(UserWarning, match="which the DP guarantee does not cover; no epsilon holds unless"):
         jax.eval_shape(lambda: run(REFUSED[name], method, problem.POPULATION))
 
 
@@ -266,7 +266,7 @@ def test_an_example_acts_by_its_clipped_gradients_alone(name):
 
 def test_noise_for_examples_warns_of_clients_chosen_by_their_loss():
     method = algorithms.fedavg(TINY, client_map=lanes(1))
-    with pytest.warns(UserWarning, match="comparing their losses, which noise for privacy does not cover"):
+    with pytest.warns(UserWarning, match="comparing their losses, which the DP guarantee does not cover"):
         jax.eval_shape(lambda: run(REFUSED["power_of_choice"], method, problem.POPULATION))
     assert jax.eval_shape(lambda: run(REFUSED["tiers"], method, problem.POPULATION))
 
