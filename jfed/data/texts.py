@@ -8,7 +8,7 @@ import json
 import os
 import re
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,8 +17,9 @@ import numpy as np
 from jfed import _files, _hub, _labels, _machine, _validate
 from jfed.core import Tree
 from jfed.data import _cells
+from jfed.data._learned import learned_tokens
 from jfed.data.partition import natural
-from jfed.data.tokens import Messages, Tokenizer
+from jfed.data.tokens import Tokenizer
 
 Row = Mapping[str, Any]
 
@@ -103,7 +104,7 @@ def read_texts(
         return Texts({"x": _inputs(tokenizer, rows, texts, length), "y": y}, owner, clients, classes)
 
     owners = np.zeros(len(rows), np.int32) if owner is None else owner
-    learned = [_learned(tokenizer, row[texts[0]], row[answer] if answer else None) for row in rows]
+    learned = [learned_tokens(tokenizer, row[texts[0]], row[answer] if answer else None) for row in rows]
     if pack:
         order = np.argsort(owners, kind="stable")
         groups = [[learned[i] for i in group] for _, group in itertools.groupby(order, owners.__getitem__)]
@@ -118,42 +119,6 @@ def read_texts(
         warnings.warn(f"{message} tokens, and are left out; raise length.", stacklevel=2)
     x, y = np.concatenate(windows).swapaxes(0, 1)
     return Texts({"x": x, "y": y}, np.repeat(owners, list(map(len, windows))) if client else None, clients, [])
-
-
-def _learned(tokenizer: Tokenizer, text: Any, answer: Any) -> np.ndarray:
-    """Returns [2, n]: the tokens of a row, and the same with -100 for those that are not learned."""
-    if answer is not None and isinstance(text, str) and tokenizer.template is not None:
-        text = [{"role": "user", "content": text}]
-    if isinstance(text, str):
-        if tokenizer.end is None:
-            raise ValueError("read_texts: this model does not continue texts; give label=, the column of classes.")
-        tokens = tokenizer.encode(text if answer is None or text[-1].isspace() else text + "\n")
-        spans: list[tuple[int, int | None]] = [(0 if answer is None else len(tokens), None)]
-        if answer is not None:
-            tokens = tokens + tokenizer.inner.encode(answer, add_special_tokens=False).ids
-        tokens = tokens + [tokenizer.end] * (tokens[-1:] != [tokenizer.end])
-    else:
-        messages = [*text, *([] if answer is None else [{"role": "assistant", "content": answer}])]
-        tokens = tokenizer.encode(messages)
-        spans = list(_answers(tokenizer, messages, tokens))
-    found = np.array([tokens, [_labels.NO_LABEL] * len(tokens)], np.int32)
-    for start, stop in spans:
-        found[1, start:stop] = found[0, start:stop]
-    return found
-
-
-def _answers(tokenizer: Tokenizer, messages: Messages, tokens: list[int]) -> Iterator[tuple[int, int | None]]:
-    """Where each message of the assistant starts and ends among the tokens, with the token that ends it.
-
-    They are those that change with its content. A shorter conversation would not tell, since some templates write the
-    last question otherwise than earlier ones.
-    """
-    for i, message in enumerate(messages):
-        if message["role"] == "assistant":
-            other = tokenizer.encode([*messages[:i], {**message, "content": "\ue000"}, *messages[i + 1 :]])
-            start, after = (len(os.path.commonprefix([tokens[::by], other[::by]])) for by in (1, -1))
-            following = tokens[len(tokens) - after :][:3]
-            yield start, len(tokens) - after + 1 + (following.index(tokenizer.end) if tokenizer.end in following else 0)
 
 
 def _windows(learned: np.ndarray, length: int, pad: int) -> np.ndarray:
