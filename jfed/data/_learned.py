@@ -10,7 +10,9 @@ from jfed import _labels
 from jfed.data.tokens import Messages, Tokenizer
 
 
-def learned_tokens(tokenizer: Tokenizer, text: Any, answer: Any) -> np.ndarray:
+def learned_tokens(
+    tokenizer: Tokenizer, text: Any, answer: Any, *, tools: Any = None, limit: int | None = None
+) -> np.ndarray:
     """Returns [2, n]: the tokens of a row, and the same with -100 for those that are not learned."""
     if answer is not None and isinstance(text, str) and tokenizer.template is not None:
         text = [{"role": "user", "content": text}]
@@ -23,24 +25,27 @@ def learned_tokens(tokenizer: Tokenizer, text: Any, answer: Any) -> np.ndarray:
             tokens = tokens + tokenizer.inner.encode(answer, add_special_tokens=False).ids
         tokens = tokens + [tokenizer.end] * (tokens[-1:] != [tokenizer.end])
     else:
-        messages = [*text, *([] if answer is None else [{"role": "assistant", "content": answer}])]
-        tokens = tokenizer.encode(messages)
-        spans = list(_answers(tokenizer, messages, tokens))
+        messages = [*text, *([{"role": "assistant", "content": answer}] if isinstance(answer, str) else answer or ())]
+        first = len(text) if isinstance(answer, list) else 0
+        tokens = tokenizer.encode(messages, tools)
+        spans = list(_answers(tokenizer, messages, tokens, tools, first))
     found = np.array([tokens, [_labels.NO_LABEL] * len(tokens)], np.int32)
     for start, stop in spans:
         found[1, start:stop] = found[0, start:stop]
-    return found
+    return found[:, :limit]
 
 
-def _answers(tokenizer: Tokenizer, messages: Messages, tokens: list[int]) -> Iterator[tuple[int, int | None]]:
+def _answers(
+    tokenizer: Tokenizer, messages: Messages, tokens: list[int], tools: Any, first: int
+) -> Iterator[tuple[int, int | None]]:
     """Where each message of the assistant starts and ends among the tokens, with the token that ends it.
 
     They are those that change with its content. A shorter conversation would not tell, since some templates write the
     last question otherwise than earlier ones.
     """
     for i, message in enumerate(messages):
-        if message["role"] == "assistant":
-            other = tokenizer.encode([*messages[:i], {**message, "content": "\ue000"}, *messages[i + 1 :]])
+        if message["role"] == "assistant" and i >= first:
+            other = tokenizer.encode([*messages[:i], {**message, "content": "\ue000"}, *messages[i + 1 :]], tools)
             start, after = (len(os.path.commonprefix([tokens[::by], other[::by]])) for by in (1, -1))
             following = tokens[len(tokens) - after :][:3]
             yield start, len(tokens) - after + 1 + (following.index(tokenizer.end) if tokenizer.end in following else 0)
