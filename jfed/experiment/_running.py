@@ -49,25 +49,34 @@ def tasks(
     folders = [] if out is None else _folder.folders_of(out, cells, index)
     others = [_folder.read_cell(plan.folder) for plan in index]
     same_test = any(held.same_test for held in others if held is not None)
+    folder_of = {place: folders[place] if folders else None for place in chosen}
+    begun = {place: _begun(cells[place], folder_of[place], same_test) for place in chosen}
+    # Before any cell is traced: a function may change what it holds when it is called, as optax's cosine schedule does.
+    configs = {place: _changes.config(cell, goal.metric, goal.last) for place, (cell, _) in begun.items()}
     found = {}
     with report.progress(max(len(chosen), 1), "checking", unit="cells", writer=len(chosen) > _FEW) as advance:
         for place, seeds in chosen.items():
-            found[place] = _task(cells[place], seeds, folders[place] if folders else None, same_test, goal, examples)
+            found[place] = _task(*begun[place], configs[place], seeds, goal, examples)
             advance()
     return found
 
 
-def _task(cell: Cell, seeds: list[int], folder: Path | None, same_test: bool, goal: Goal, examples: Data) -> Task:
+def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Held | None]:
+    """A cell as it continues the runs in its folder, and what that folder holds."""
     held = None if folder is None else _folder.read_cell(folder)
     cell = _with_same_test(cell, same_test or cell.clients.same_test) if held is None else _continued(cell, held)
     if folder is not None and held is not None and held.format == 1:
         cell = _format1.as_begun(cell, folder)
+    return cell, held
+
+
+def _task(cell: Cell, held: Held | None, config: dict, seeds: list[int], goal: Goal, examples: Data) -> Task:
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
     traced = _checks.traced(cell, goal.metric, goal.last)
     fingerprint = _changes.fingerprint(cell, traced.program, {0, *seeds})
     about = 2 if held is None else held.format, cell.clients.same_test, cell.blueprint, (cell.label, cell.setting)
-    now = Held(_changes.config(cell, goal.metric, goal.last), fingerprint, *about)
+    now = Held(config, fingerprint, *about)
     return Task(cell, seeds, now, _caption.facts(cell, traced, examples), traced.tested)
 
 
