@@ -1,10 +1,13 @@
 """Tiny published models with random parameters, which transformers wrote; see models/published/make.py."""
 
 import functools
+import json
+import shutil
 from pathlib import Path
 
 import jax
 import numpy as np
+import pytest
 
 from jfed import models
 
@@ -15,6 +18,23 @@ NAMES = sorted(path.parent.name for path in FOLDER.glob("*/config.json"))
 @functools.cache
 def load(name, **options):
     return models.pretrained(FOLDER / name, **options)
+
+
+def copied(parent, name, **settings):
+    """A copy of a model's folder, with other settings in config.json."""
+    folder = shutil.copytree(FOLDER / name, parent / name)
+    update(folder / "config.json", **settings)
+    return folder
+
+
+def update(path, **settings):
+    """Changes or makes a file of settings."""
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps((json.loads(path.read_text()) if path.exists() else {}) | settings))
+
+
+def slow(*names):
+    return [pytest.param(name, marks=pytest.mark.slow) for name in names]
 
 
 def expected(name):

@@ -14,7 +14,9 @@ from jfed.models.model import from_linen, from_nnx
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
 from jfed.models.projection import projected
 from jfed.models.published.generation import generate
+from jfed.models.published.inference import Classified, classify, complete, embed
 from jfed.models.published.loading import Pretrained, pretrained
+from jfed.models.published.peft import load_adapter
 from jfed.models.published.saving import save_adapter, save_pretrained
 from jfed.models.resnets import resnet, resnet10, resnet18, resnet20, resnet32, resnet34, resnet50, resnet56
 from jfed.models.submodels import with_units
@@ -22,6 +24,7 @@ from jfed.models.substitute import fast_convolutions
 from jfed.models.text import char_gru, char_lstm, transformer
 
 __all__ = [
+    "Classified",
     "DenseHead",
     "Model",
     "Part",
@@ -31,10 +34,13 @@ __all__ = [
     "char_gru",
     "char_lstm",
     "classifier",
+    "classify",
+    "complete",
     "conv2d",
     "cross_entropy",
     "cross_entropy_of",
     "dense_head",
+    "embed",
     "fast_convolutions",
     "fedavg_cnn",
     "fedproto_cnn",
@@ -46,6 +52,7 @@ __all__ = [
     "lenet5",
     "lenet_gn",
     "linear",
+    "load_adapter",
     "logistic_regression",
     "lora",
     "max_pool",

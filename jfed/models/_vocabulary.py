@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
 from jfed.core import Tree
+from jfed.models.published._attention import capped
 from jfed.models.published.forward import token_logits
 from jfed.tree import wide, wide_dtype
 
@@ -25,7 +26,7 @@ def scores(h: jax.Array, out: Tree, y: jax.Array) -> tuple[jax.Array, jax.Array]
     total, best = _log_sum_exp(h.reshape(-1, h.shape[-1]), out)
     at_label = jax.tree.map(lambda x: wide(jnp.take(x, y, axis=0, mode="clip")), out)
     logit = jnp.sum(wide(h) * at_label["embedding"], -1) + at_label.get("bias", 0.0)
-    return total.reshape(y.shape) - logit, best.reshape(y.shape).astype(jnp.int32)
+    return total.reshape(y.shape) - capped(logit, out.get("cap")), best.reshape(y.shape).astype(jnp.int32)
 
 
 class _Sums(NamedTuple):
@@ -34,7 +35,7 @@ class _Sums(NamedTuple):
     largest: jax.Array  # [N]
     best: jax.Array  # [N], its token as a float
     exponentials: jax.Array  # [N]
-    rows: jax.Array  # [N, H], weighted by the exponentials
+    rows: jax.Array  # [N, H], weighted by the exponentials and by the slopes of a soft cap
 
 
 def _sums(h: jax.Array, out: Tree) -> _Sums:
@@ -44,11 +45,14 @@ def _sums(h: jax.Array, out: Tree) -> _Sums:
     def add(sums: _Sums, first: jax.Array) -> tuple[_Sums, None]:
         start = jnp.minimum(first, size - chunk)  # the last chunk overlaps the one before
         part = jax.tree.map(lambda x: jax.lax.dynamic_slice_in_dim(x, start, chunk), out)
-        logits = jnp.where(start + jnp.arange(chunk)[None] >= first, token_logits(h, part), -jnp.inf)
+        logits = token_logits(h, part)
+        slopes = 1 - jnp.square(logits / float(out["cap"])) if "cap" in out else 1.0
+        logits = jnp.where(start + jnp.arange(chunk)[None] >= first, logits, -jnp.inf)
         largest = jax.lax.stop_gradient(jnp.maximum(sums.largest, logits.max(1)))
         best = jnp.where(largest > sums.largest, (start + logits.argmax(1)).astype(dtype), sums.best)
         kept, weights = jnp.exp(sums.largest - largest), jnp.exp(logits - largest[:, None])
-        rows = jnp.matmul(weights.astype(h.dtype), part["embedding"].astype(h.dtype), preferred_element_type=dtype)
+        table = part["embedding"].astype(h.dtype)
+        rows = jnp.matmul((weights * slopes).astype(h.dtype), table, preferred_element_type=dtype)
         return _Sums(largest, best, kept * sums.exponentials + weights.sum(1), kept[:, None] * sums.rows + rows), None
 
     zeros = jnp.zeros_like(h, dtype)

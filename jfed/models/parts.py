@@ -22,6 +22,7 @@ import jax.numpy as jnp
 from jfed import _validate, tree
 from jfed.core import Tree
 from jfed.models.model import Model
+from jfed.models.published import _quantised
 from jfed.models.published.forward import Factors, block_names
 from jfed.models.published.loading import Pretrained
 
@@ -81,15 +82,15 @@ class Part:
     def merged(self, params: Tree) -> Tree:
         """Returns parameters for `model` that predict the same, with factors added to their matrices.
 
-        The sums have the dtype of the model, so bfloat16 loses small changes.
+        The sums have the dtype of the model, so bfloat16 loses small changes. Adapted matrices are no longer quantised.
         """
 
         def one(layer: Any) -> Any:
             if not _has_factors(layer):
                 return layer
             rest = {name: x for name, x in layer.items() if name != "factors"}
-            change = sum(f.scale * (f.a @ f.b + (0 if f.added is None else f.added)) for f in layer["factors"])
-            return rest | {"kernel": _plus(layer["kernel"], change)}
+            change = sum(factors.change() for factors in layer["factors"])
+            return rest | {"kernel": _plus(_quantised.unpacked(layer["kernel"]), change)}
 
         return jax.tree.map(one, self.into(self.frozen, params), is_leaf=_has_factors)
 
@@ -155,7 +156,7 @@ def lora(
     def init(key: jax.Array) -> Arrays:
         found = {}
         for i, (layer, path) in enumerate(layers.items()):
-            (inputs, outputs), dtype = matrices[path].shape, tree.wide_dtype(matrices[path])
+            (inputs, outputs), dtype = matrices[path].shape, tree.wide_dtype(matrices[path].dtype)
             found[f"{layer}/a"] = _uniform(jax.random.fold_in(key, i), inputs, rank, dtype)
             found[f"{layer}/b"] = jnp.zeros((rank, outputs), dtype)
         return found
@@ -280,6 +281,8 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
     paths = _selected(where, "trains", arrays, trains or ())
     if getattr(model, "new", ()) and (paths or trains is None):
         paths = [path for path in arrays if path in paths or path.startswith("head/")]
+    if packed := [path for path in paths if _quantised.is_quantised(arrays[path])]:
+        raise ValueError(f"{where}(trains): it selects {packed[0]}, but {_quantised.FROZEN}")
     shapes = jax.tree.map(jnp.shape, jax.eval_shape(init, jax.random.key(0)) | {path: arrays[path] for path in paths})
     if tree.nbytes(params) > _LARGE and not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True):
         warnings.warn(
@@ -314,7 +317,7 @@ def _checked(where: str, model: Any, params: Tree) -> Arrays:
         raise ValueError(f"{where}(model=Part): make each part of the whole model, and join them by models.together.")
     if tree.has_running(params):
         raise ValueError(f"{where}: running statistics would stay fixed; take a model that normalises by layers.")
-    return tree.by_path(params)
+    return _quantised.by_path(params)
 
 
 def _selected(where: str, argument: str, arrays: Arrays, selection: Selection) -> list[str]:

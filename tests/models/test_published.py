@@ -1,9 +1,8 @@
 """Published models compute what transformers does, and go back to its files."""
 
+import functools
 import json
-import shutil
 
-import huggingface_hub
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,9 +11,9 @@ import pytest
 import tiny
 from safetensors.numpy import load_file, save_file
 
-from jfed import models, run
+from jfed import models, run, tree
 from jfed.models import _vocabulary
-from jfed.models.published import generation
+from jfed.models.published import forward, generation
 
 KEY = jax.random.key(0)
 
@@ -25,13 +24,7 @@ def logits(model, params, x):
 
 @pytest.fixture
 def copy_of(tmp_path):
-    def copied(name, **settings):
-        folder = shutil.copytree(tiny.FOLDER / name, tmp_path / name)
-        config = json.loads((folder / "config.json").read_text())
-        (folder / "config.json").write_text(json.dumps(config | settings))
-        return folder
-
-    return copied
+    return functools.partial(tiny.copied, tmp_path)
 
 
 @pytest.mark.parametrize("name", tiny.NAMES)
@@ -115,10 +108,55 @@ def test_a_large_frozen_model_is_not_copied_to_compare_metrics():
     assert content(jnp.ones(8)) == content(jnp.ones(8))
 
 
-@pytest.mark.parametrize("name", ["gpt2", "llama", "mistral"])
+@pytest.mark.parametrize("name", ["gpt2", "llama", "gemma3", *tiny.slow("mistral", "qwen3", "gemma2", "phi3")])
 def test_generation_continues_prompts_of_two_lengths_as_transformers_does(name):
     (model, params), (x, kept) = tiny.load(name), tiny.expected(name)
     assert models.generate(model, params, [x[0], x[1, :5]], tokens=6) == kept["continued"].tolist()
+
+
+def test_long_texts_get_the_other_angles_of_longrope():
+    (model, params), (x, kept) = tiny.load("phi3"), tiny.expected("phi3")
+    tiny.assert_same_logits(logits(model, params, np.tile(x[:1], 3)), kept["long_logits"], 1e-5)
+    with pytest.raises(ValueError, match="LongRoPE.*take tokens=9"):
+        models.generate(model, params, x[:1], tokens=10)
+
+
+def test_a_repetition_penalty_and_several_ends_act_as_in_transformers():
+    (model, params), (x, kept) = tiny.load("phi3"), tiny.expected("phi3")
+    wanted = kept["penalised"].tolist()
+    assert models.generate(model, params, x[:1], tokens=6, repetition_penalty=5.0, end=[0, wanted[5]]) == [wanted[:5]]
+
+
+@pytest.mark.parametrize(("top_k", "top_p", "drawn"), [(None, 0.6, {3, 0}), (None, 0.75, {3, 0, 1}), (2, 0.55, {3})])
+def test_nucleus_sampling_keeps_the_fewest_tokens_that_reach_its_probability(top_k, top_p, drawn):
+    given = np.log(np.tile([0.3, 0.2, 0.1, 0.4], (200, 1)))
+    assert set(jax.jit(generation._Choice(top_k, top_p, 1.0).token)(given, None, KEY, 1.0).tolist()) == drawn
+
+
+def test_a_loss_in_chunks_has_the_soft_cap_in_its_value_and_gradient(monkeypatch):
+    monkeypatch.setattr(_vocabulary, "_CHUNK", 4)
+    rng, y = np.random.default_rng(0), np.array([0, 9, 5])
+    h, table = rng.normal(size=(3, 4)).astype(np.float32), rng.normal(size=(10, 4)).astype(np.float32)
+
+    def chunked(h):
+        return _vocabulary.scores(h, {"embedding": table, "cap": forward.Cap(2.0)}, y)[0].sum()
+
+    def plain(h):
+        return -jax.nn.log_softmax(2 * jnp.tanh(h @ table.T / 2))[np.arange(3), y].sum()
+
+    problem.close(*(jax.jit(jax.value_and_grad(loss))(h) for loss in (chunked, plain)), 1e-5)
+
+
+def test_gradients_keep_the_outputs_of_dense_layers_only_while_these_are_small(monkeypatch):
+    def kept_bytes(**options):
+        part = models.lora(*tiny.load("llama", **options))
+        x = np.ones((64, 8), np.int32)
+        return tree.nbytes(jax.eval_shape(lambda: jax.vjp(lambda p: part.apply(p, x), part.init(KEY))[1]))
+
+    least = kept_bytes(recompute=True)
+    assert least < kept_bytes() < kept_bytes(recompute=False)
+    monkeypatch.setattr(forward, "_KEPT_BYTES", 10**5)
+    assert kept_bytes() == least
 
 
 def test_generation_compiles_once_and_stops_at_the_end_of_a_text():
@@ -151,10 +189,9 @@ def test_generation_with_a_soft_prompt_is_that_without_a_cache():
 def test_a_saved_model_has_the_tensors_that_transformers_wrote(name, tmp_path):
     saved = load_file(models.save_pretrained(tmp_path, *tiny.load(name)) / "model.safetensors")
     written = {k: x for file in (tiny.FOLDER / name).glob("*.safetensors") for k, x in load_file(file).items()}
-    assert all(np.array_equal(x, written[key]) for key, x in saved.items())
-    assert all(
-        any(word in key for word in ("pooler", "seq_relationship", "mask_token")) for key in written.keys() - saved
-    )
+    if name == "xlm_roberta":  # an untied head does not use this bias
+        written["lm_head.bias"] = written["lm_head.decoder.bias"]
+    np.testing.assert_equal(saved, written)
 
 
 @pytest.mark.parametrize("name", ["gpt2", "roberta", "dinov2"])
@@ -213,6 +250,15 @@ def test_older_names_of_tensors_are_read(copy_of):
         ({"hidden_act": "mish"}, "does not compute the activation 'mish'"),
         ({"rope_parameters": {"rope_type": "yarn"}}, "does not compute rope_type='yarn'"),
         ({"quantization_config": {"bits": 4}}, "does not compute quantization_config"),
+        ({"use_bidirectional_attention": True}, "does not compute use_bidirectional_attention"),
+        ({"use_sliding_window": True, "layer_types": ["chunked_attention"] * 2}, "layer_types with 'chunked"),
+        ({"num_hidden_layers": 10**9}, "only up to 1000"),
+        ({"head_dim": 10**12}, "lacks a setting or has a wrong one"),
+        ({"num_attention_heads": 0}, "lacks a setting or has a wrong one"),
+        ({"hidden_size": 32}, "does not fit the sizes in config.json"),
+        ({"num_key_value_heads": 1}, "k_proj.weight' has the shape"),
+        ({"vocab_size": 62}, "embed_tokens.weight' has the shape"),
+        ({"architectures": ["Qwen2ForSequenceClassification"]}, "lack the head of Qwen2ForSeq.*give classes="),
         ({"num_hidden_layers": 3}, "lack the tensor 'layers.2"),
         ({"num_hidden_layers": 1}, "'layers.1.input_layernorm.weight' is no part"),
         ({"hidden_size": None}, "lacks a setting or has a wrong one"),
@@ -233,24 +279,6 @@ def test_damaged_and_missing_files_are_named(copy_of):
         models.pretrained(folder)
     with pytest.raises(ValueError, match="no folder and no name of a model"):
         models.pretrained(folder / "absent")
-
-
-def test_without_network_the_cache_serves_or_the_error_names_the_folder_form(monkeypatch):
-    def offline(*args, **options):
-        raise ConnectionError
-
-    def cached(name, file, revision):
-        return str(tiny.FOLDER / "gpt2" / file) if name == "some/cached" else None
-
-    monkeypatch.setattr(huggingface_hub, "list_repo_files", offline)
-    monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", cached)
-    assert models.pretrained("some/cached")[0].folder == tiny.FOLDER / "gpt2"
-    with pytest.raises(ValueError, match=r"check the network, or give a folder with config.json"):
-        models.pretrained("some/other")
-    monkeypatch.setattr(huggingface_hub, "list_repo_files", lambda name, revision: ["config.json"])
-    monkeypatch.setattr(huggingface_hub, "hf_hub_download", offline)
-    with pytest.raises(ValueError, match="could not be downloaded"):  # the cache may lack the file that failed
-        models.pretrained("some/cached")
 
 
 @pytest.mark.parametrize(

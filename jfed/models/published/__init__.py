@@ -1,8 +1,10 @@
-"""Published transformers in plain JAX.
+"""Pretrained transformers in plain JAX.
 
-forward       the arithmetic of all kinds
-kinds         how the settings and tensors of each kind's files translate to it
-loading       `pretrained`: files to a model
+forward       the arithmetic of all architectures, with `_attention`, `_images`, `_sentences` and `_quantised`
+kinds         how the tensors of each architecture's files translate to it; `_settings` translates config.json
+loading       `pretrained`: files to a model, whose tensors `_weights` reads
+peft          `load_adapter`: PEFT's files to a model with LoRA
 saving        a trained model to files that transformers and PEFT read
-generation    continues texts
+generation    continues tokens
+inference     classifies, embeds and completes strings
 """

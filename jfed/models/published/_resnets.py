@@ -14,7 +14,8 @@ from jfed.core import Tree
 from jfed.models import _residual, _units, layers
 from jfed.models._residual import Design
 from jfed.models.interface import Model, classifier
-from jfed.models.published import forward
+from jfed.models.published import _images
+from jfed.models.published._weights import Stored
 from jfed.statistics import Running
 
 Config = dict[str, Any]
@@ -94,10 +95,7 @@ def _of_transformers(config: Config, preprocessor: Config) -> Described:
     design = Design(blocks, channels, config["embedding_size"], bottleneck, stem="imagenet")
     size = preprocessor.get("size", 224)
     side: Any = size.get("shortest_edge", size.get("height")) if isinstance(size, dict) else size
-    if not preprocessor.get("do_normalize", True):
-        return Described(design, _in_transformers, side, (0.0,) * 3, (1.0,) * 3)
-    mean, deviation = (tuple(preprocessor.get(name, [0.5] * 3)) for name in ("image_mean", "image_std"))
-    return Described(design, _in_transformers, side, mean, deviation)
+    return Described(design, _in_transformers, side, *_images.normalisation(preprocessor))
 
 
 def _in_timm(layer: str) -> str:
@@ -124,7 +122,7 @@ def _in_transformers(layer: str) -> str:
 def load(
     where: str,
     about: Described,
-    stored: dict[str, Callable[[], np.ndarray]],
+    stored: dict[str, Stored],
     *,
     classes: int | None,
     dtype: Any,
@@ -136,7 +134,7 @@ def load(
     Args:
       where: the user's call, for errors.
       about: the model's settings.
-      stored: a function that reads each tensor, by its name.
+      stored: the tensors of the files, by name.
       classes: of a new head, or None for the published one.
       dtype: of the kernels and activations.
       dropout: of the features, in training.
@@ -145,11 +143,11 @@ def load(
     Returns:
       `(model, params)`.
     """
-    stored = {name.removeprefix("resnet."): read for name, read in stored.items()}
+    stored = {name.removeprefix("resnet."): tensor for name, tensor in stored.items()}
     head_bias = f"{about.layer_name('head')}.bias"
     if classes is None and head_bias not in stored:
         raise ValueError(f"{where}: its files have no head; load it with classes=, their number.")
-    layout = _residual.layout(about.design, _BATCH_NORM, 3, classes or len(stored[head_bias]()))
+    layout = _residual.layout(about.design, _BATCH_NORM, 3, classes or stored[head_bias].shape[0])
     published = _read(where, about, stored, layout, dtype, without_head=classes is not None)
     _kernels.prepare()
 
@@ -160,7 +158,7 @@ def load(
     def features_and_logits(
         params: Tree, x: jax.Array, key: jax.Array | None, real: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
-        x = forward.normalised_images(x, about.side, about.mean, about.deviation)
+        x = _images.normalised_images(x, about.side, about.mean, about.deviation)
         x = x.astype(params["stem"]["conv"]["kernel"].dtype)
         mode = _units.mode_of(_BATCH_NORM, key, real)
         features = tree.wide(_residual.features(about.design, mode, params, x, recompute=recompute))
@@ -182,7 +180,7 @@ def _new_head(key: jax.Array, inputs: int, classes: int) -> Tree:
 def _read(
     where: str,
     about: Described,
-    stored: dict[str, Callable[[], np.ndarray]],
+    stored: dict[str, Stored],
     layout: Tree,
     dtype: Any,
     *,
@@ -199,7 +197,7 @@ def _read(
         name, is_statistic = f"{about.layer_name(layer)}.{_TENSORS[leaf]}", isinstance(node, Running)
         if name not in stored:
             raise ValueError(f"{where}: its files lack the tensor {name!r} that config.json implies; fetch them again.")
-        x = stored[name]()
+        x = stored[name].read()
         x = x.transpose(2, 3, 1, 0) if x.ndim == 4 else x.T
         if x.shape != (node.value if is_statistic else node).shape:
             raise ValueError(

@@ -3,15 +3,14 @@
 Names and settings are those of the library transformers, which most models are published for.
 """
 
+import collections
 from collections.abc import Callable
-from typing import Any, NamedTuple
-
-import numpy as np
+from typing import NamedTuple
 
 from jfed import _hub
-from jfed.models.published.forward import ACTIVATIONS, Architecture
-
-Config = dict[str, Any]
+from jfed.models.published import _settings
+from jfed.models.published._architecture import ACTIVATIONS, Architecture
+from jfed.models.published._settings import Config
 
 
 class Kind(NamedTuple):
@@ -28,6 +27,10 @@ class Kind(NamedTuple):
       classes: the head for classes; `{prefix}` stands for the prefix.
       turned: whether the blocks' kernels are stored as [outputs, inputs].
       renamed: replacements, in order, that turn a name in the files into that of transformers' module.
+      token_classes: the layer that classifies each token.
+      tied: whether the head for tokens is the embedding, unless config.json says otherwise.
+      preprocessor: the settings for images that hold unless preprocessor_config.json has others.
+      any_side: whether transformers resizes the embeddings of positions to the images by itself.
     """
 
     architecture: Callable[[Config], Architecture]
@@ -40,60 +43,10 @@ class Kind(NamedTuple):
     classes: dict[str, str]
     turned: bool = True
     renamed: tuple[tuple[str, str], ...] = ()
-
-
-def _gpt2(c: Config) -> Architecture:
-    sizes = c["n_layer"], c["n_embd"], c["n_head"], c["n_head"], c["n_embd"] // c["n_head"]
-    own = c.get("activation_function", "gelu_new"), c.get("layer_norm_epsilon", 1e-5)
-    return Architecture(*sizes, *own, norm_first=True, causal=True, context=c["n_positions"], pooled="last")
-
-
-def _distilbert(c: Config) -> Architecture:
-    sizes = c["n_layers"], c["dim"], c["n_heads"], c["n_heads"], c["dim"] // c["n_heads"]
-    context = c["max_position_embeddings"]
-    return Architecture(*sizes, c.get("activation", "gelu"), 1e-12, norm_first=False, context=context, pooler="relu")
-
-
-def _usual(c: Config, **own: Any) -> Architecture:
-    width, heads = c["hidden_size"], c["num_attention_heads"]
-    sizes = c["num_hidden_layers"], width, heads, c.get("num_key_value_heads") or heads
-    epsilon: Any = c.get("rms_norm_eps", c.get("layer_norm_eps", 1e-12))
-    return Architecture(*sizes, c.get("head_dim") or width // heads, c["hidden_act"], epsilon, **own)
-
-
-def _bert(c: Config) -> Architecture:
-    return _usual(c, norm_first=False, context=c["max_position_embeddings"])
-
-
-def _roberta(c: Config) -> Architecture:
-    return _usual(
-        c, norm_first=False, context=c["max_position_embeddings"] - c["pad_token_id"] - 1, counts_from_pad=True
-    )
-
-
-def _llama(c: Config) -> Architecture:
-    window = c.get("sliding_window") if c["model_type"] == "mistral" else None
-    context = c["max_position_embeddings"]
-    found = _usual(c, norm_first=True, causal=True, rms=True, window=window, context=context, pooled="last")
-    return found._replace(rotary=tuple(_angles(c, found.head_size).tolist()))
-
-
-def _angles(c: Config, size: int) -> np.ndarray:
-    """The angles per position of rotary embeddings; models for long texts divide the slow ones by a factor."""
-    rope = {"rope_theta": c.get("rope_theta", 1e4)} | (c.get("rope_parameters") or c.get("rope_scaling") or {})
-    angles, kind = rope["rope_theta"] ** -(np.arange(0, size, 2) / size), rope.get("rope_type", rope.get("type"))
-    if kind in (None, "default"):
-        return angles
-    if kind != "llama3":
-        raise ValueError(f"rope_type={kind!r}")
-    turns, low = rope["original_max_position_embeddings"] * angles / (2 * np.pi), rope["low_freq_factor"]
-    kept = np.clip((turns - low) / (rope["high_freq_factor"] - low), 0, 1)
-    return angles * (kept + (1 - kept) / rope["factor"])
-
-
-def _vit(c: Config) -> Architecture:
-    pooled = "first and mean" if c["model_type"] == "dinov2" else "first"
-    return _usual(c, norm_first=True, side=c["image_size"], patch=c["patch_size"], pooled=pooled)
+    token_classes: str = "classifier"
+    tied: bool = True
+    preprocessor: Config = {}
+    any_side: bool = False
 
 
 def _layers(theirs: str, **further: str) -> dict[str, str]:
@@ -109,7 +62,7 @@ _TEXT = {
 _VIT_ATTENTION = "attention.attention.query attention.attention.key attention.attention.value attention.output.dense"
 _ATTENTION_RENAMED = tuple(zip(_VIT_ATTENTION.split(), [f"attention.{x}_proj" for x in "qkvo"], strict=True))
 _BERT = Kind(
-    _bert,
+    _settings.bert,
     "Bert",
     "bert.",
     _TEXT | {"embed/types": "embeddings.token_type_embeddings"},
@@ -126,8 +79,20 @@ _BERT = Kind(
     },
     {"dense": "{prefix}pooler.dense", "out": "classifier"},
 )
+_ROBERTA = _BERT._replace(
+    architecture=_settings.roberta,
+    name="Roberta",
+    prefix="roberta.",
+    tokens={
+        "dense": "lm_head.dense",
+        "norm": "lm_head.layer_norm",
+        "out/embedding": "lm_head.decoder.weight",
+        "out/bias": "lm_head.bias",
+    },
+    classes={"dense": "classifier.dense", "out": "classifier.out_proj"},
+)
 _LLAMA = Kind(
-    _llama,
+    _settings.llama,
     "Llama",
     "model.",
     {"embed/tokens": "embed_tokens", "norm": "norm"},
@@ -139,9 +104,21 @@ _LLAMA = Kind(
     ),
     {"out/embedding": "lm_head.weight"},
     {"out/kernel": "score.weight"},
+    token_classes="score",
+    tied=False,
+)
+_HEAD_NORMS = {"norm_query": "self_attn.q_norm", "norm_key": "self_attn.k_norm"}
+_GEMMA_LAYERS = _LLAMA.layers | {
+    "norm_after_attention": "post_attention_layernorm",
+    "norm_mlp": "pre_feedforward_layernorm",
+    "norm_after_mlp": "post_feedforward_layernorm",
+}
+_PHI_LAYERS = {"mlp_gate": "mlp.gate_up_proj"} | _layers(  # the gate is stored first
+    "input_layernorm self_attn.qkv_proj self_attn.qkv_proj self_attn.qkv_proj self_attn.o_proj "
+    "post_attention_layernorm mlp.gate_up_proj mlp.down_proj"
 )
 _VIT = Kind(
-    _vit,
+    _settings.vit,
     "ViT",
     "vit.",
     {
@@ -163,17 +140,19 @@ _VIT = Kind(
 )
 KINDS = {
     "gpt2": _LLAMA._replace(
-        architecture=_gpt2,
+        architecture=_settings.gpt2,
         name="GPT2",
         prefix="transformer.",
         ends={"embed/tokens": "wte", "embed/positions": "wpe", "norm": "ln_f"},
         block="h.{}.",
         layers=_layers("ln_1 attn.c_attn attn.c_attn attn.c_attn attn.c_proj ln_2 mlp.c_fc mlp.c_proj"),
         turned=False,
+        token_classes="classifier",
+        tied=True,
     ),
     "bert": _BERT,
     "distilbert": Kind(
-        _distilbert,
+        _settings.distilbert,
         "DistilBert",
         "distilbert.",
         _TEXT,
@@ -190,23 +169,21 @@ KINDS = {
         },
         {"dense": "pre_classifier", "out": "classifier"},
     ),
-    "roberta": _BERT._replace(
-        architecture=_roberta,
-        name="Roberta",
-        prefix="roberta.",
-        tokens={
-            "dense": "lm_head.dense",
-            "norm": "lm_head.layer_norm",
-            "out/embedding": "lm_head.decoder.weight",
-            "out/bias": "lm_head.bias",
-        },
-        classes={"dense": "classifier.dense", "out": "classifier.out_proj"},
-    ),
+    "roberta": _ROBERTA,
+    "xlm-roberta": _ROBERTA._replace(name="XLMRoberta"),
+    "camembert": _ROBERTA._replace(name="Camembert"),
     "llama": _LLAMA,
-    "mistral": _LLAMA._replace(name="Mistral"),
-    "qwen2": _LLAMA._replace(name="Qwen2"),
+    "mistral": _LLAMA._replace(architecture=_settings.mistral, name="Mistral"),
+    "qwen2": _LLAMA._replace(architecture=_settings.qwen2, name="Qwen2"),
+    "qwen3": _LLAMA._replace(architecture=_settings.qwen3, name="Qwen3", layers=_LLAMA.layers | _HEAD_NORMS),
+    "gemma2": _LLAMA._replace(architecture=_settings.gemma2, name="Gemma2", layers=_GEMMA_LAYERS, tied=True),
+    "gemma3_text": _LLAMA._replace(
+        architecture=_settings.gemma3, name="Gemma3Text", layers=_GEMMA_LAYERS | _HEAD_NORMS, tied=True
+    ),
+    "phi3": _LLAMA._replace(architecture=_settings.phi3, name="Phi3", layers=_PHI_LAYERS),
     "vit": _VIT,
     "dinov2": _VIT._replace(
+        architecture=_settings.dinov2,
         name="Dinov2",
         prefix="dinov2.",
         layers=_layers(
@@ -215,20 +192,22 @@ KINDS = {
             scale_mlp="layer_scale2.lambda1",
         ),
         renamed=_ATTENTION_RENAMED,
+        preprocessor={"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225], "do_center_crop": True},
+        any_side=True,
     ),
 }
 
-_FIXED = {  # settings that must have these values
-    "add_cross_attention": False,
-    "is_decoder": False,
-    "num_channels": 3,
-    "position_embedding_type": "absolute",
-    "quantization_config": None,
-    "scale_attn_by_inverse_layer_idx": False,
-    "scale_attn_weights": True,
-    "use_sliding_window": False,
-    "use_swiglu_ffn": False,
+TASKS = {
+    "classes": "ForSequenceClassification",
+    "token classes": "ForTokenClassification",
+    "answers": "ForQuestionAnswering",
 }
+"""How the names of transformers' classes for texts end, by their head."""
+
+
+def task_name(architecture: Architecture, head: str) -> str:
+    """How the name of transformers' class with this head ends."""
+    return "ForImageClassification" if architecture.side and head == "classes" else TASKS[head]
 
 
 def architecture_of(where: str, config: Config) -> Architecture:
@@ -236,16 +215,15 @@ def architecture_of(where: str, config: Config) -> Architecture:
     kind = config.get("model_type")
     if not isinstance(kind, str) or kind not in KINDS:
         raise ValueError(f"{where}: its model_type is {kind!r}; take a model of one of {', '.join(KINDS)}, resnet.")
+    if config.get("quantization_config"):
+        raise ValueError(f"{where}: jfed does not compute quantization_config; load the original model with bits=4.")
     try:
-        for name, value in _FIXED.items():
-            if config.get(name) not in (value, None):
-                raise ValueError(f"{name}={config[name]!r:.40}")
-        found = KINDS[kind].architecture(config)
+        found = _settings.checked(KINDS[kind].architecture, config)
         if found.activation not in ACTIVATIONS:
             raise ValueError(f"the activation {found.activation!r}")
     except ValueError as error:
         raise ValueError(f"{where}: jfed does not compute {error}; take another model of this kind.") from None
-    except (KeyError, TypeError) as error:
+    except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
         raise ValueError(
             f"{where}: config.json lacks a setting or has a wrong one ({error}); fetch it again."
         ) from None
@@ -258,12 +236,19 @@ class Tensor(NamedTuple):
     Attributes:
       name: with the prefix.
       turned: whether its outputs come first.
-      part: which of how many equal parts of the outputs it is.
+      part: the first of its parts, and into how many equal parts the outputs are cut.
+      span: the number of its parts.
     """
 
     name: str
     turned: bool
     part: tuple[int, int]
+    span: int = 1
+
+    def columns(self, outputs: int) -> slice:
+        """Which of the tensor's outputs belong to the parameter."""
+        first, parts = self.part
+        return slice(outputs * first // parts, outputs * (first + self.span) // parts)
 
 
 def tensors(kind: Kind, architecture: Architecture) -> dict[str, Tensor]:
@@ -272,15 +257,39 @@ def tensors(kind: Kind, architecture: Architecture) -> dict[str, Tensor]:
     for i in range(architecture.layers):
         start = kind.prefix + kind.block.format(i)
         names |= {f"block_{i}/{ours}": start + theirs for ours, theirs in kind.layers.items()}
-    head = {"tokens": kind.tokens, "classes": kind.classes, "none": {}}[architecture.head]
+    head = head_layers(kind, architecture.head)
     names |= {f"head/{ours}": theirs.format(prefix=kind.prefix) for ours, theirs in head.items()}
-    found = {}
+    fused = collections.defaultdict(list)
     for ours, theirs in names.items():
-        fused = [other for other in names if names[other] == theirs]
-        for path, name in _arrays(ours, theirs, images=bool(architecture.side)).items():
-            turned = path.endswith("kernel") and (kind.turned or path.startswith("head"))
-            found[path] = Tensor(name, turned, (fused.index(ours), len(fused)))
+        fused[theirs].append(ours)
+    queries_of_key = architecture.heads // architecture.key_heads
+    found = {}
+    for theirs, layers in fused.items():
+        spans = [queries_of_key if ours.endswith("/query") and len(layers) > 1 else 1 for ours in layers]
+        for i, ours in enumerate(layers):
+            for path, name in _arrays(ours, theirs, images=bool(architecture.side)).items():
+                turned = path.endswith("kernel") and (kind.turned or path.startswith("head"))
+                found[path] = Tensor(name, turned, (sum(spans[:i]), sum(spans)), spans[i])
     return found
+
+
+def head_layers(kind: Kind, head: str) -> dict[str, str]:
+    """The names in the files of the layers of a head."""
+    heads = {
+        "tokens": kind.tokens,
+        "classes": kind.classes,
+        "token classes": {"out": kind.token_classes},
+        "answers": {"out": "qa_outputs"},
+        "none": {},
+    }
+    return heads[head]
+
+
+def module_name(kind: Kind, name: str) -> str:
+    """The name that transformers and PEFT give to a layer or tensor of the files."""
+    for old, new in kind.renamed:
+        name = name.replace(old, new)
+    return name
 
 
 def _arrays(ours: str, theirs: str, *, images: bool) -> dict[str, str]:

@@ -3,95 +3,121 @@
 Notation: r the rank of factors.
 """
 
+import itertools
 import json
+import math
 import os
 import shutil
+import warnings
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+import jax.numpy as jnp
 import numpy as np
 
 from jfed import _files, _hub, _machine, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
-from jfed.models.published import kinds
+from jfed.models.published import _images, _quantised, _sentences, _weights, kinds, peft
+from jfed.models.published._architecture import CLASSIFIERS
 from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
 
+_ADAPTER_FILES = ("adapter_config.json", "adapter_model.*", peft.ADAPTED_CONFIG)
+_ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
 
-def save_pretrained(folder: str | os.PathLike, model: Pretrained | Part, params: Tree) -> Path:
-    """Writes a model as a folder that `pretrained` and transformers read; factors are added to their matrices.
 
-    `model` comes from `pretrained`, or is a part of such a model, with its `params`. The folder gets model.safetensors,
-    config.json and the model's other small files, such as those of its tokenizer.
+def save_pretrained(folder: str | os.PathLike, model: Pretrained | Part, params: Tree, *, dtype: Any = None) -> Path:
+    """Writes a model as a folder that `pretrained` and transformers read; LoRA matrices are merged into it.
+
+    The folder gets model.safetensors, config.json and the model's other small files, such as those of its tokenizer.
+    They replace a model that was there. An adapter that was there moves to a subfolder, with a warning, since
+    transformers would apply it on top.
+
+    Args:
+      folder: where to write.
+      model: a transformer of `pretrained`, or a PEFT module of one. Quantised matrices are written unpacked.
+      params: those of `model`.
+      dtype: of the written tensors; by default the model's. `jnp.float32` keeps changes that bfloat16 rounds away.
+
+    Returns:
+      The folder.
 
     Raises:
-      ValueError: for soft prompts and adapters, for which the published model has no place.
+      ValueError: for soft prompts and adapters, for which the pretrained model has no place.
     """
-    params = model.merged(params) if isinstance(model, Part) else params
-    base, _ = published("save_pretrained", model)
-    arrays, places = tree.by_path(params), _places("save_pretrained", base, tree.by_path(params))
-    target = _files.located(folder)
+    where, target = "save_pretrained", _files.located(folder)
+    base, whole = published(where, model)
+    if dtype not in (None, jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
+        raise ValueError(f"{where}(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
     if target.resolve() == base.folder.resolve():
-        raise ValueError(f"save_pretrained({str(folder)!r}): the model was loaded from there; name another folder.")
-    parts: dict[str, list[np.ndarray]] = {}
-    for path, place in places.items():
-        if path in arrays:
-            parts.setdefault(place.name, []).append(_as_stored(base, path, place, arrays[path]))
-    tensors = {name: np.concatenate(some, -1) for name, some in parts.items()}
-    config = base.config | _of_head(base, arrays)
-    for name in {"dtype", "torch_dtype"} & config.keys():
-        config[name] = str(arrays["block_0/norm_mlp/scale"].dtype)
-    _write(target, "model.safetensors", tensors, "config.json", config)
-    for name in ("model.safetensors.index.json", *_hub.SMALL_FILES[1:]):
-        (target / name).unlink(missing_ok=True)  # of a model that was there before
-        if name in _hub.SMALL_FILES and (base.folder / name).is_file():
-            shutil.copyfile(base.folder / name, target / name)
-    if side := base.architecture.side:
-        images = target / "preprocessor_config.json"
-        _files.write(images, json.dumps(_hub.settings(images) | {"crop_size": {"height": side, "width": side}}))
+        raise ValueError(f"{where}({str(folder)!r}): the model was loaded from there; name another folder.")
+    arrays, factors = _arrays_and_factors(whole(params))
+    places = _places(where, base, arrays)
+    if dtype is not None and isinstance(model, Part):  # as they are trained, before a forward pass rounds them
+        own = {model.in_model(path): x for path, x in tree.by_path(params).items()}
+        arrays |= {path: own[path] for path in model.trains}
+    if base.architecture.side and not base.kind.any_side:
+        patches = base.architecture.side // base.architecture.patch
+        arrays["embed/positions"] = _images.resized_positions(arrays["embed/positions"], patches)
+    arrays = _merged(arrays, factors, dtype)
+    _set_aside(where, target, "adapter", _ADAPTER_FILES)
+    _write(target, "model.safetensors", _tensors(base, places, arrays), "config.json", _config(base, arrays))
+    for stale in _matching(target, _hub.WEIGHTS[1:]):
+        stale.unlink()
+    _write_small_files(target, base)
     return target
 
 
 def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
-    """Writes the factors of `lora`, and a head for classes, as a folder that PEFT reads.
+    """Writes the factors of `lora`, and a head for classes, as a folder that PEFT and `load_adapter` read.
 
-    GPT-2 keeps queries, keys and values in one matrix, so its factors are written as one pair of their joint rank; so
-    are several factors of one matrix. Modules of ViT and DINOv2 have the names that transformers 5.27 gives them.
+    GPT-2 and Phi-3 keep queries, keys and values in one matrix, so their factors are written as one pair of their joint
+    rank; so are several factors of one matrix. Modules of ViT and DINOv2 have the names of transformers 5.27.
+
+    Args:
+      folder: where to write. A whole model in it moves to a subfolder, with a warning, since transformers would apply
+        the adapter to that one; the model that the adapter was trained on stays.
+      model: a result of `lora` or `load_adapter`.
+      params: those of `model`.
+
+    Returns:
+      The folder.
 
     Raises:
       ValueError: if more than factors and such a head has changed; `save_pretrained` writes those models.
     """
-    where = "save_adapter"
+    where, target = "save_adapter", _files.located(folder)
     base, whole = published(where, model)
-    arrays = tree.by_path(whole(params), is_leaf=lambda x: isinstance(x, Factors))
-    factors = {path: x for path, x in arrays.items() if isinstance(x, Factors)}
+    arrays, factors = _arrays_and_factors(whole(params))
     if not factors:
         raise ValueError(f"{where}(model): it has no factors; make it with models.lora, or use save_pretrained.")
     if any(one.added is not None for one in factors.values()):
         raise ValueError(f"{where}(params): FLoRA and FedEx-LoRA change the matrices themselves; use save_pretrained.")
-    places = _places(where, base, {path: x for path, x in arrays.items() if path not in factors})
-    head = [path for path in arrays if path.startswith("head/") and base.architecture.head == "classes"]
+    places = _places(where, base, arrays)
+    head = [path for path in arrays if path.startswith("head/") and base.architecture.head in CLASSIFIERS]
     loaded = tree.by_path(base.params)
-    for path in arrays.keys() - factors.keys() - {*head}:
-        if arrays[path] is not loaded[path] and not np.array_equal(arrays[path], loaded[path]):
+    for path, x in tree.by_path(arrays).items():
+        if path not in head and x is not loaded.get(path) and not np.array_equal(x, loaded.get(path, ())):
             raise ValueError(f"{where}(params): {path} differs from the published model; use save_pretrained.")
 
     scale = next(iter(factors.values())).scale
-    kind, joined = kinds.KINDS[base.config["model_type"]], _joined(factors, places, scale)
-    for old, new in kind.renamed:
-        joined = {name.replace(old, new): pair for name, pair in joined.items()}
+    kind = base.kind
+    joined = {kinds.module_name(kind, name): pair for name, pair in _joined(factors, places, scale).items()}
     rank = max(a.shape[1] for a, _ in joined.values())
     tensors = {places[path].name: _as_stored(base, path, places[path], arrays[path]) for path in head}
     for module, (a, b) in joined.items():
         missing = rank - a.shape[1]
         tensors[f"{module}.lora_A.weight"] = np.pad(a.T, ((0, missing), (0, 0)))
         tensors[f"{module}.lora_B.weight"] = np.pad(b.T, ((0, 0), (0, missing)))
-    task = {"classes": "SEQ_CLS", "tokens": "CAUSAL_LM" if base.architecture.causal else None}
+    task = peft.TASKS | {"tokens": "CAUSAL_LM" if base.architecture.causal else None}
+    is_local = _files.located(base.name).resolve() == base.folder.resolve()
     config = {
         "peft_type": "LORA",
         "task_type": None if base.architecture.side else task.get(base.architecture.head),
-        "base_model_name_or_path": base.name,
+        "base_model_name_or_path": str(base.folder.absolute()) if is_local else base.name,
+        "revision": base.revision,
         "r": rank,
         "lora_alpha": scale * rank,
         "lora_dropout": next(iter(factors.values())).dropout,
@@ -101,7 +127,59 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
         "bias": "none",
     }
     tensors = {f"base_model.model.{name}": x for name, x in tensors.items()}
-    return _write(_files.located(folder), "adapter_model.safetensors", tensors, "adapter_config.json", config)
+    if (target / "config.json").is_file() and target.resolve() != base.folder.resolve():
+        if _matching(target, (*_hub.WEIGHTS, "pytorch_model*")):  # else it may be the config.json of a run
+            small = [name for name in _hub.SMALL_FILES if name not in _ADAPTER_FILES]
+            _set_aside(where, target, "model", (*_hub.WEIGHTS, "pytorch_model*", *small))
+    _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config)
+    _write_json(target / peft.ADAPTED_CONFIG, _changed_settings(base))
+    if base.tokenizer_folder:
+        _copy(_hub.TOKENIZER_FILES, base.tokenizer_folder, target)
+    return target
+
+
+def _arrays_and_factors(params: Tree) -> tuple[dict[str, Any], dict[str, Factors]]:
+    """The model's own parameters and its LoRA matrices, by path."""
+    found = tree.by_path(params, is_leaf=lambda x: isinstance(x, Factors | _quantised.Quantised))
+    factors = {path: x for path, x in found.items() if isinstance(x, Factors)}
+    return {path: x for path, x in found.items() if path not in factors}, factors
+
+
+def _kernel_of(path_of_factors: str) -> str:
+    return path_of_factors.partition("/factors/")[0] + "/kernel"
+
+
+def _merged(arrays: dict[str, Any], factors: dict[str, Factors], dtype: Any) -> dict[str, np.ndarray]:
+    """Adds factors to their matrices on the host, since a device may have no room for a second model."""
+    found, changed, lost = {}, 0.0, 0.0
+    for path, x in arrays.items():
+        found[path] = np.asarray(_quantised.unpacked(x), dtype)
+        changes = [np.asarray(one.change()) for name, one in factors.items() if _kernel_of(name) == path]
+        if changes:
+            exact = np.asarray(_quantised.unpacked(x), np.float32) + sum(changes)
+            found[path] = exact.astype(found[path].dtype)
+            changed += np.square(sum(changes)).sum()
+            lost += np.square(found[path] - exact).sum()
+    if lost > _ROUNDED**2 * changed:
+        warnings.warn(
+            f"save_pretrained: rounding to bfloat16 alters the change that LoRA has learned by "
+            f"{(lost / changed) ** 0.5:.0%}; give dtype=jnp.float32, or call save_adapter.",
+            stacklevel=3,
+        )
+    return found
+
+
+def _tensors(model: Pretrained, places: dict[str, kinds.Tensor], arrays: dict[str, Any]) -> dict[str, np.ndarray]:
+    """The tensors of model.safetensors, by name."""
+    prefix = model.kind.prefix if model.architecture.head == "none" else ""
+    tensors = {name.removeprefix(prefix): x for name, x in model.unused.items()}
+    for name, group in itertools.groupby(sorted(arrays, key=places.__getitem__), lambda path: places[path].name):
+        paths = list(group)
+        joined = np.concatenate([arrays[path] for path in paths], -1) if paths[1:] else arrays[paths[0]]
+        tensors[name] = _as_stored(model, paths[0], places[paths[0]], joined)
+    if _weights.HEAD_TABLE in arrays and _weights.HEAD_BIAS in arrays:
+        tensors[_weights.bias_of_table(places)] = arrays[_weights.HEAD_BIAS]
+    return tensors
 
 
 def _joined(
@@ -110,10 +188,11 @@ def _joined(
     """One pair [inputs, r] and [r, outputs] for each module of the files, whose product is yet to be scaled."""
     pairs: dict[str, list[tuple[np.ndarray, np.ndarray]]] = {}
     for path, one in factors.items():
-        name, _, (part, parts) = places[path.partition("/factors/")[0] + "/kernel"]
-        b = np.asarray(one.b, np.float32) * np.float32(one.scale / scale)
-        b = np.pad(b, ((0, 0), (part * b.shape[1], (parts - 1 - part) * b.shape[1])))
-        pairs.setdefault(name.removesuffix(".weight"), []).append((np.asarray(one.a, np.float32), b))
+        place = places[_kernel_of(path)]
+        outputs = one.b.shape[1] * place.part[1] // place.span
+        b = np.zeros((len(one.b), outputs), np.float32)
+        b[:, place.columns(outputs)] = np.asarray(one.b, np.float32) * np.float32(one.scale / scale)
+        pairs.setdefault(place.name.removesuffix(".weight"), []).append((np.asarray(one.a, np.float32), b))
     return {name: (np.hstack([a for a, _ in some]), np.vstack([b for _, b in some])) for name, some in pairs.items()}
 
 
@@ -124,7 +203,7 @@ def _head_module(tensor: str) -> str:
 
 def _places(where: str, model: Pretrained, arrays: dict[str, Any]) -> dict[str, kinds.Tensor]:
     """The place in the files of each array."""
-    kind = kinds.KINDS[model.config["model_type"]]
+    kind = model.kind
     places = kinds.tensors(kind._replace(prefix="") if model.architecture.head == "none" else kind, model.architecture)
     if odd := arrays.keys() - places.keys():
         raise ValueError(
@@ -140,26 +219,95 @@ def _as_stored(model: Pretrained, path: str, place: kinds.Tensor, x: Any) -> np.
     return x.reshape(-1, side, side, 3).transpose(0, 3, 1, 2) if path == "embed/patches/kernel" else x
 
 
-def _of_head(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
-    """The settings of config.json that a new head changes."""
-    if not model.new:
-        return {}
-    task = "ForImageClassification" if model.architecture.side else "ForSequenceClassification"
-    names = [f"LABEL_{i}" for i in range(arrays["head/out/kernel"].shape[1])]
-    return {
-        "architectures": [kinds.KINDS[model.config["model_type"]].name + task],
-        "id2label": dict(enumerate(names)),
-        "label2id": {name: i for i, name in enumerate(names)},
-        "pad_token_id": model.architecture.pad,
+def _config(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
+    """The content of config.json for these parameters."""
+    config = model.config | _changed_settings(model)
+    for name in {"dtype", "torch_dtype"} & config.keys():
+        config[name] = str(arrays["block_0/norm_mlp/scale"].dtype)
+    if model.architecture.side:
+        config["image_size"] = math.isqrt(arrays["embed/positions"].shape[1] - 1) * model.architecture.patch
+    if _weights.EMBEDDING in arrays:
+        config["vocab_size"] = len(arrays[_weights.EMBEDDING])
+    if model.architecture.head == "tokens":
+        config["tie_word_embeddings"] = _weights.HEAD_TABLE not in arrays
+    if model.architecture.rotary:
+        config["num_key_value_heads"] = model.architecture.key_heads
+    config.pop("auto_map", None)  # names Python files that are not copied
+    return config
+
+
+def _changed_settings(model: Pretrained) -> dict[str, Any]:
+    """The settings of config.json that a new head or another size of images changes."""
+    architecture, kind = model.architecture, model.kind
+    found: dict[str, Any] = {"image_size": architecture.side} if architecture.side else {}
+    if architecture.head not in CLASSIFIERS:
+        return found
+    found |= {
+        "architectures": [kind.name + kinds.task_name(architecture, architecture.head)],
+        "num_labels": len(model.classes),
+        "id2label": dict(enumerate(model.classes)),
+        "label2id": {name: i for i, name in enumerate(model.classes)},
+        "problem_type": model.config.get("problem_type"),
     }
+    if not architecture.counts_from_pad:
+        found["pad_token_id"] = architecture.pad
+    return found
 
 
-def _write(folder: Path, weights: str, tensors: dict[str, np.ndarray], settings: str, config: dict[str, Any]) -> Path:
+def _write_small_files(target: Path, model: Pretrained) -> None:
+    """Replaces the files of the tokenizer, generation, pooling and preprocessor."""
+    _copy(_hub.TOKENIZER_FILES, model.tokenizer_folder or model.folder, target)
+    _copy(("generation_config.json", "preprocessor_config.json"), model.folder, target)
+    _copy(_sentences.FILES, model.folder if _sentences.is_computed(model.architecture.sentence) else None, target)
+    if model.architecture.side:
+        _write_json(target / "preprocessor_config.json", _images.preprocessor(model.architecture))
+
+
+def _copy(patterns: Sequence[str], source: Path | None, target: Path) -> None:
+    """Gives the target exactly those of some files that the source has."""
+    if source is not None and source.resolve() == target.resolve():
+        return
+    for stale in _matching(target, patterns):
+        stale.unlink()
+    if source is None:
+        return
+    for path in _matching(source, patterns):
+        copy = target / path.relative_to(source)
+        copy.parent.mkdir(exist_ok=True)
+        shutil.copyfile(path, copy)
+
+
+def _set_aside(where: str, folder: Path, what: str, patterns: Sequence[str]) -> None:
+    """Moves the files of a model or an adapter to a new subfolder."""
+    paths = _matching(folder, patterns)
+    if not paths:
+        return
+    subfolders = (folder / f"{what}_{number}" for number in itertools.count(1))
+    aside = next(path for path in subfolders if not path.exists())
+    for path in paths:
+        moved = aside / path.relative_to(folder)
+        moved.parent.mkdir(parents=True, exist_ok=True)
+        path.rename(moved)
+    warnings.warn(
+        f"{where}: the {what} that was in this folder is now in {aside}, since transformers would combine the two; "
+        "give each a folder of its own.",
+        stacklevel=3,
+    )
+
+
+def _matching(folder: Path, patterns: Iterable[str]) -> list[Path]:
+    return sorted({path for pattern in patterns for path in folder.glob(pattern) if path.is_file()})
+
+
+def _write_json(path: Path, settings: dict[str, Any]) -> None:
+    _files.write(path, json.dumps(settings, indent=2) + "\n")
+
+
+def _write(folder: Path, weights: str, tensors: dict[str, np.ndarray], settings: str, config: dict[str, Any]) -> None:
     save_file = _machine.optional("safetensors.numpy", _hub.EXTRA).save_file
     folder.mkdir(parents=True, exist_ok=True)
     partial = folder / f"{weights}.tmp"
     # safetensors 0.8 writes the memory of a transposed array in the order in which it lies.
     save_file({name: np.ascontiguousarray(x) for name, x in tensors.items()}, partial, {"format": "pt"})
     partial.replace(folder / weights)
-    _files.write(folder / settings, json.dumps(config, indent=2) + "\n")
-    return folder
+    _write_json(folder / settings, config)

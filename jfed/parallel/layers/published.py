@@ -15,7 +15,8 @@ from jax.sharding import PartitionSpec
 
 from jfed import _labels, tree
 from jfed.core import Tree
-from jfed.models.published import forward
+from jfed.models.losses import cross_entropy_of
+from jfed.models.published import _quantised, forward
 from jfed.models.published.loading import Pretrained
 from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers.layered import Axes, Functions, Layered, Parts, divides
@@ -36,6 +37,8 @@ def published(model: Pretrained) -> Layered:
     architecture, shapes = model.architecture, jax.eval_shape(model.init, jax.random.key(0))
     if architecture.head == "none" or architecture.dropout:
         raise ValueError(f"published({model}): it needs a head and no dropout; load it with classes=, dropout=0.0.")
+    if any(map(_quantised.is_quantised, _quantised.by_path(shapes).values())):
+        raise ValueError(f"published({model}): {_quantised.FROZEN}")
     names = forward.block_names(architecture)
     size = 0 if architecture.side else shapes["embed"]["tokens"]["embedding"].shape[0]
     tied = architecture.head == "tokens" and "embedding" not in shapes.get("head", {}).get("out", {})
@@ -78,7 +81,10 @@ def published(model: Pretrained) -> Layered:
 
 
 def _functions(architecture: forward.Architecture, size: int, axes: Axes) -> tuple[Functions, Callable]:
-    """The forward pass on a device, and its head for logits; `h` is `forward.Tokens` in floats, for pipelines."""
+    """The forward pass on a device, and its head for logits; `h` is `forward.Tokens` in floats, for pipelines.
+
+    If blocks differ in their windows, `h` also counts the blocks that it has passed.
+    """
     axis = axes.tensor
 
     def own(x: jax.Array) -> jax.Array:
@@ -98,6 +104,17 @@ def _functions(architecture: forward.Architecture, size: int, axes: Axes) -> tup
     def received(h: Tree) -> forward.Tokens:
         return forward.Tokens(h[0], h[1] > 0, h[2].astype(jnp.int32))
 
+    def enter(params: Tree, batch: Tree) -> Tree:
+        h = sent(forward.embed(architecture, params, batch["x"], split))
+        return (*h, jnp.zeros_like(h[1])) if architecture.full_blocks else h
+
+    def block(params: Tree, h: Tree) -> Tree:
+        if not architecture.full_blocks:
+            return sent(forward.block(architecture, params, received(h), split=split)[0])
+        passed = h[3]
+        state, _ = forward.block(architecture, params, received(h), split=split, index=passed[0, 0].astype(jnp.int32))
+        return *sent(state), passed + 1
+
     def own_logits(params: Tree, h: Tree) -> jax.Array:
         """[b, T, V / t], rounded up; tokens that pad the vocabulary are impossible."""
         x, out = forward.before_logits(architecture, params, h[0])
@@ -106,19 +123,17 @@ def _functions(architecture: forward.Architecture, size: int, axes: Axes) -> tup
         return jnp.where(tokens[None, None] < size, logits, -jnp.inf)
 
     def predict(params: Tree, h: Tree) -> jax.Array:
-        if architecture.head == "classes":
+        if architecture.head != "tokens":
             return forward.class_logits(architecture, params, received(h))
         return conjugate.assembled(own_logits(params, h), axis, 2)[..., :size]
 
     def leave(params: Tree, h: Tree, batch: Tree) -> jax.Array:
         if architecture.head == "classes":
             return tensor.cross_entropy(predict(params, h), batch["y"])
+        if architecture.head != "tokens":
+            return cross_entropy_of(predict(params, h), batch["y"])
         y, left_out, wrong = _labels.read("published", batch["y"], size)
         nll = tensor.cross_entropy(own_logits(params, h), jnp.where(wrong, -2, y), axis)  # -2 is no class either
         return nll.sum(1) / jnp.maximum(jnp.sum(~left_out, 1), 1)
 
-    return Functions(
-        enter=lambda params, batch: sent(forward.embed(architecture, params, batch["x"], split)),
-        block=lambda params, h: sent(forward.block(architecture, params, received(h), split=split)[0]),
-        leave=leave,
-    ), predict
+    return Functions(enter=enter, block=block, leave=leave), predict

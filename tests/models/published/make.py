@@ -18,6 +18,12 @@ DISTILBERT = {"dim": 16, "n_layers": 2, "n_heads": 4, "hidden_dim": 24, "vocab_s
 IMAGES = USUAL | {"image_size": 12, "patch_size": 4, "num_labels": 3}
 LLAMA_3 = {"rope_type": "llama3", "rope_theta": 100.0, "factor": 8.0, "original_max_position_embeddings": 32}
 LLAMA_3 |= {"low_freq_factor": 1.0, "high_freq_factor": 4.0}
+GEMMA = LLAMA | {"head_dim": 6, "sliding_window": 3, "query_pre_attn_scalar": 3}
+GEMMA_3 = {"layer_types": ["sliding_attention", "full_attention"], "rope_theta": 100.0, "rope_local_base_freq": 10.0}
+GEMMA_3 |= {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}
+PHI_3 = {"hidden_size": 32, "pad_token_id": 0, "sliding_window": 4, "original_max_position_embeddings": 16}
+PHI_3["rope_parameters"] = {"rope_type": "longrope", "short_factor": [1.0, 1.5], "long_factor": [3.0, 4.0]}
+PHI_3["rope_parameters"] |= {"rope_theta": 10.0, "partial_rotary_factor": 0.5}
 MODELS = {
     "gpt2": ("GPT2LMHeadModel", GPT2),
     "gpt2_classes": ("GPT2ForSequenceClassification", GPT2 | {"num_labels": 3, "pad_token_id": 2}),
@@ -30,6 +36,12 @@ MODELS = {
     "llama": ("LlamaForCausalLM", LLAMA | {"vocab_size": 64, "head_dim": 8, "rope_parameters": LLAMA_3}),
     "mistral": ("MistralForCausalLM", LLAMA | {"head_dim": 6, "sliding_window": 3}),
     "qwen2": ("Qwen2ForCausalLM", LLAMA | {"tie_word_embeddings": True}),
+    "qwen3": ("Qwen3ForCausalLM", LLAMA | {"head_dim": 6}),
+    "gemma2": ("Gemma2ForCausalLM", GEMMA | {"attn_logit_softcapping": 5.0, "final_logit_softcapping": 3.0}),
+    "gemma3": ("Gemma3ForCausalLM", GEMMA | GEMMA_3 | {"tie_word_embeddings": False}),
+    "phi3": ("Phi3ForCausalLM", LLAMA | PHI_3),
+    "xlm_roberta": ("XLMRobertaForMaskedLM", TEXT | {"type_vocab_size": 1, "tie_word_embeddings": False}),
+    "camembert": ("CamembertForTokenClassification", TEXT | {"type_vocab_size": 1, "num_labels": 3}),
     "vit": ("ViTForImageClassification", IMAGES),
     "dinov2": ("Dinov2Model", IMAGES | {"image_size": 20, "mlp_ratio": 2}),
     "dinov2_classes": ("Dinov2ForImageClassification", IMAGES | {"mlp_ratio": 2}),
@@ -70,6 +82,7 @@ REAL = {
     "distilbert/distilbert-base-uncased": "AutoModelForMaskedLM",
     "google-bert/bert-base-uncased": "AutoModelForMaskedLM",
     "FacebookAI/roberta-base": "AutoModelForMaskedLM",
+    "FacebookAI/xlm-roberta-base": "AutoModelForMaskedLM",
     "google/vit-base-patch16-224": "AutoModelForImageClassification",
     "facebook/dinov2-small": "AutoModel",
 }
@@ -173,6 +186,9 @@ def main():
             options = {"max_new_tokens": 6, "do_sample": False, "eos_token_id": None, "pad_token_id": 0}
             prompts = given["input_ids"][:1], given["input_ids"][1:, :5]
             kept["continued"] = np.stack([model.generate(x, **options)[0, -6:].numpy() for x in prompts])
+        if name == "phi3":
+            kept["long_logits"] = model(given["input_ids"][:1].repeat(1, 3))[0].detach().numpy()
+            kept["penalised"] = model.generate(prompts[0], repetition_penalty=5.0, **options)[0, -6:].numpy()
         np.savez_compressed(HERE / name / "expected.npz", **kept)
         if name in ("gpt2", "llama", "mistral", "bert", "distilbert", "roberta"):
             write_tokenizer(name)

@@ -1,0 +1,260 @@
+"""Classifies, embeds and completes plain strings with a pretrained model, or with a PEFT module of one.
+
+Notation: E texts of at most T tokens, C classes, H the width.
+"""
+
+import functools
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import _hub, _terminal, _validate, tree
+from jfed.core import Tree
+from jfed.models.parts import Part, published
+from jfed.models.published import _sentences, forward
+from jfed.models.published.generation import generate
+from jfed.models.published.loading import Pretrained
+
+Tokenizer = Any
+"""A result of `data.tokenizer`."""
+
+_SHORTEST = 32  # tokens; batches are padded to a power of two, so that few programs serve all lengths
+_FEW = 8  # batches, which need no display of progress
+_NEUTRAL = {  # settings of generation_config.json that jfed does not compute, and the values that have no effect
+    "bad_words_ids": [],
+    "begin_suppress_tokens": [],
+    "forced_bos_token_id": None,
+    "forced_eos_token_id": None,
+    "min_length": 0,
+    "min_new_tokens": 0,
+    "min_p": 0,
+    "no_repeat_ngram_size": 0,
+    "num_beams": 1,
+    "sequence_bias": [],
+    "stop_strings": [],
+    "suppress_tokens": [],
+    "typical_p": 1,
+}
+
+
+class Classified(NamedTuple):
+    """The result of `classify`.
+
+    Attributes:
+      labels: for each text the name of its most likely class. A multi-label classifier gives a list of the names whose
+        probability is over a half, and a regression its score.
+      scores: [E, C], the probabilities of the classes; for a regression [E, 1], its outputs.
+      classes: the names of the C columns.
+    """
+
+    labels: list[Any]
+    scores: np.ndarray
+    classes: tuple[str, ...]
+
+
+def classify(
+    model: Pretrained | Part,
+    params: Tree,
+    tokenizer: Tokenizer,
+    texts: str | Sequence[Any],
+    *,
+    length: int | None = None,
+    batch_size: int = 16,
+) -> Classified:
+    """Predicts the class of each text, by name.
+
+    Args:
+      model: a classifier of texts from `pretrained` or `load_adapter`, or a PEFT module of one.
+      params: those of `model`.
+      tokenizer: from `data.tokenizer`.
+      texts: a list of strings, or of pairs of them; one string counts as a list of one.
+      length: the tokens to which longer texts are cut; by default as many as the model takes.
+      batch_size: texts that are computed at once.
+
+    Returns:
+      The labels and the probabilities.
+    """
+    base, whole = published("classify", model)
+    if base.architecture.head != "classes":
+        raise ValueError(
+            f"classify({base}): it has no head for the class of a text; load it with classes= and train it, or call "
+            "model.apply(params, tokenizer.batch(texts, length))."
+        )
+    logits = _outputs("classify", forward.class_logits, base, whole(params), tokenizer, texts, length, batch_size)
+    problem = base.config.get("problem_type")
+    if problem == "multi_label_classification":
+        labels = [[base.classes[i] for i in np.flatnonzero(row > 0)] for row in logits]
+        return Classified(labels, np.asarray(jax.nn.sigmoid(logits)), base.classes)
+    if len(base.classes) == 1:
+        return Classified(logits[:, 0].tolist(), logits, base.classes)
+    if problem == "regression":
+        return Classified(logits.tolist(), logits, base.classes)
+    return Classified([base.classes[i] for i in logits.argmax(1)], np.asarray(jax.nn.softmax(logits)), base.classes)
+
+
+def embed(
+    model: Pretrained | Part,
+    params: Tree,
+    tokenizer: Tokenizer,
+    texts: str | Sequence[str],
+    *,
+    length: int | None = None,
+    batch_size: int = 16,
+) -> np.ndarray:
+    """Computes a vector for each text: a sentence encoder's embedding, or else the features that a classifier reads.
+
+    Args:
+      model: a model of texts from `pretrained` or `load_adapter`, or a PEFT module of one.
+      params: those of `model`.
+      tokenizer: from `data.tokenizer`.
+      texts: a list of strings; one string counts as a list of one. A sentence encoder's default prompt precedes each.
+      length: the tokens to which longer texts are cut; by default a sentence encoder's own limit, or the model's.
+      batch_size: texts that are computed at once.
+
+    Returns:
+      An array [E, H] of float32.
+    """
+    base, whole = published("embed", model)
+    texts = _listed("embed", tokenizer, texts)
+    if base.architecture.sentence:
+        texts, limit = _sentences.inputs(base.folder, texts)
+        length = min(limit, _room(base, whole(params))) if length is None else length
+    return _outputs("embed", forward.features, base, whole(params), tokenizer, texts, length, batch_size)
+
+
+def complete(
+    model: Pretrained | Part,
+    params: Tree,
+    tokenizer: Tokenizer,
+    texts: str | Sequence[Any],
+    *,
+    answer: bool | None = None,
+    tools: Sequence[Mapping[str, Any]] | None = None,
+    key: jax.Array | None = None,
+    batch_size: int = 16,
+    **options: Any,
+) -> list[str]:
+    """Continues texts or answers questions, until the model ends its text or its turn.
+
+    Args:
+      model: a language model from `pretrained` or `load_adapter`, or a PEFT module of one.
+      params: those of `model`.
+      tokenizer: from `data.tokenizer`.
+      texts: a list of strings or of conversations; one of them counts as a list of one.
+      answer: whether a string is a question, which is written as `data.read_texts(answer=)` writes it in training, or
+        the start of a text. By default it is a question if the model has a chat template.
+      tools: the functions that the chat template offers to the model, as JSON schemas.
+      key: draws the tokens; without one, each is the most likely.
+      batch_size: texts that are computed at once.
+      **options: those of `generate`, such as `tokens=200`. The defaults of `end`, `repetition_penalty`, and with a key
+        of `temperature`, `top_k` and `top_p` come from the model's generation_config.json.
+
+    Returns:
+      The new text after each given one.
+    """
+    base, _ = published("complete", model)
+    texts = _listed("complete", tokenizer, texts)
+    texts = [texts] if isinstance(texts[0], Mapping) else texts
+    answer = tokenizer.template is not None if answer is None else answer
+    if tools and not (answer and tokenizer.template):
+        raise ValueError("complete(tools=...): only a chat template writes tools; take a chat model, and answer=True.")
+    prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.encode(text) for text in texts]
+    if not all(prompts):
+        raise ValueError(f"complete(texts): text {prompts.index([])} is empty; give it at least one token.")
+    options = {"end": tokenizer.ends} | _generation_settings(base, draws=key is not None) | options
+    found = [""] * len(prompts)
+    for number, rows in enumerate(_batches("complete", list(map(len, prompts)), batch_size)):
+        own_key = None if key is None else jax.random.fold_in(key, number)
+        continued = generate(model, params, [prompts[row] for row in rows], key=own_key, **options)
+        for row, new in zip(rows, continued, strict=True):
+            found[row] = tokenizer.decode(new) if answer else _after(tokenizer, prompts[row], new)
+    return found
+
+
+def _after(tokenizer: Tokenizer, prompt: list[int], new: list[int]) -> str:
+    """The text of new tokens with the space before them, which some tokenizers drop at the start of a text."""
+    start, whole = tokenizer.decode(prompt), tokenizer.decode([*prompt, *new])
+    return whole[len(start) :] if whole.startswith(start) else tokenizer.decode(new)
+
+
+def _generation_settings(model: Pretrained, *, draws: bool) -> dict[str, Any]:
+    """The arguments of `generate` that generation_config.json sets."""
+    settings = _hub.settings(model.folder / "generation_config.json")
+    if ignored := [name for name, value in _NEUTRAL.items() if settings.get(name) not in (None, value)]:
+        warnings.warn(
+            f"complete: jfed does not compute {', '.join(ignored)} of generation_config.json, so transformers may "
+            "write another text; for that, export the model by models.save_pretrained.",
+            stacklevel=3,
+        )
+    names = ("repetition_penalty", "temperature", "top_k", "top_p") if draws else ("repetition_penalty",)
+    return {name: settings[name] for name in names if settings.get(name)}
+
+
+def _listed(where: str, tokenizer: Tokenizer, texts: Any) -> list[Any]:
+    if not hasattr(tokenizer, "batch"):
+        raise ValueError(f"{where}(tokenizer={_validate.shown(tokenizer)}): load it by data.tokenizer(name).")
+    if isinstance(texts, Mapping) or hasattr(texts, "columns"):
+        raise ValueError(f"{where}(texts={type(texts).__name__}): give one column of it, such as texts['text'].")
+    texts = [texts] if isinstance(texts, str) else list(texts)
+    if not texts:
+        raise ValueError(f"{where}(texts=[]): give at least one text.")
+    for number, text in enumerate(texts):
+        if not isinstance(text, str | list | tuple | np.ndarray | Mapping):
+            raise ValueError(f"{where}(texts): text {number} is {_validate.shown(text)}; give a string, or drop it.")
+    return texts
+
+
+def _room(model: Pretrained, params: Tree) -> int:
+    """The most tokens of a text, after a soft prompt."""
+    return model.architecture.context - len(params["embed"].get("prompt", ()))
+
+
+def _outputs(
+    where: str,
+    last: Callable,
+    model: Pretrained,
+    params: Tree,
+    tokenizer: Tokenizer,
+    texts: Any,
+    length: int | None,
+    batch_size: int,
+) -> np.ndarray:
+    """Applies the blocks and a last function to all texts, in batches of similar lengths."""
+    if model.architecture.side:
+        raise ValueError(f"{where}({model}): this model reads images; call model.apply or model.features.")
+    texts, length = _listed(where, tokenizer, texts), _room(model, params) if length is None else length
+    _validate.whole_number(where, "length", length, "128 is usual", low=2)
+    lengths = [_most_tokens(where, tokenizer, text) for text in texts]
+    found: dict[int, np.ndarray] = {}
+    for rows in _batches(where, lengths, batch_size):
+        padded = max(1 << (max(lengths[row] for row in rows) - 1).bit_length(), _SHORTEST)
+        x = tokenizer.batch([texts[row] for row in rows], min(padded, length))
+        found |= zip(rows, np.asarray(_applied(last, model.architecture, params, x)), strict=True)
+    return np.stack([found[row] for row in range(len(texts))])
+
+
+def _most_tokens(where: str, tokenizer: Tokenizer, text: Any) -> int:
+    """The tokens of a text, or those of both texts of a pair, each with its special tokens."""
+    parts = [text] if isinstance(text, str) else text
+    if isinstance(parts, Mapping) or len(parts) not in (1, 2) or not all(isinstance(part, str) for part in parts):
+        raise ValueError(f"{where}(texts): {_validate.shown(text)} is no text; give strings, or pairs of them.")
+    return sum(len(tokenizer.encode(part)) for part in parts)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _applied(last: Callable, architecture: forward.Architecture, params: Tree, x: Tree) -> jax.Array:
+    return tree.wide(last(architecture, params, forward.blocks(architecture, params, x, None, False)))
+
+
+def _batches(where: str, lengths: list[int], batch_size: int) -> Iterator[list[int]]:
+    """The rows of each batch, by length; the last batch repeats rows to have the same size."""
+    _validate.at_least_one(where, "batch_size", batch_size, "16 is usual")
+    order, size = np.argsort(lengths, kind="stable"), min(batch_size, len(lengths))
+    with _terminal.progress(len(order), where, unit="texts", writer=len(order) > _FEW * size) as advance:
+        for start in range(0, len(order), size):
+            rows = order[start : start + size]
+            yield np.resize(rows, size).tolist()
+            advance(len(rows))

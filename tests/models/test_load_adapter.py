@@ -1,0 +1,85 @@
+"""Adapters are read again; test_beside_transformers.py reads those that PEFT itself writes."""
+
+import jax
+import numpy as np
+import problem
+import pytest
+import tiny
+from safetensors.numpy import save_file
+
+from jfed import models
+
+QUERY, VALUE = "model.layers.0.self_attn.q_proj", "model.layers.1.self_attn.v_proj"
+
+
+def written(folder, shapes, **settings):
+    """An adapter for the tiny Llama with pairs of (inputs, rank, outputs); returns their products."""
+    rng, tensors, products = np.random.default_rng(0), {}, []
+    for module, (inputs, rank, outputs) in shapes.items():
+        a, b = rng.random((rank, inputs), np.float32), rng.random((outputs, rank), np.float32)
+        tensors |= {f"base_model.model.{module}.lora_A.weight": a, f"base_model.model.{module}.lora_B.weight": b}
+        products.append((b @ a).T)
+    save_file(tensors, folder / "adapter_model.safetensors")
+    usual = {"peft_type": "LORA", "base_model_name_or_path": str(tiny.FOLDER / "llama"), "lora_alpha": 6}
+    tiny.update(folder / "adapter_config.json", **usual | settings)
+    return products
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("phi3", {}),
+        ("bert", {"classes": ("yes", "no")}),
+        pytest.param("gpt2", {"classes": 1}, marks=pytest.mark.slow),
+        pytest.param("roberta", {"classes": 5, "head": "token classes"}, marks=pytest.mark.slow),
+        pytest.param("vit", {"classes": 4, "side": 8}, marks=pytest.mark.slow),
+    ],
+)
+def test_an_adapter_returns_as_it_was_saved(name, options, tmp_path):
+    part = models.lora(*tiny.load(name, **options), rank=2, alpha=6)
+    params = tiny.trained(part)
+    again, found = models.load_adapter(models.save_adapter(tmp_path, part, params))
+    problem.close(found, params, 0)
+    problem.close(again.init(jax.random.key(5)), params, 0)
+    problem.close(again.merged(found), part.merged(params))
+    assert (again.model.classes, again.model.architecture) == (part.model.classes, part.model.architecture)
+
+
+def test_each_pair_has_its_own_rank_and_scale(tmp_path):
+    shapes = {QUERY: (16, 4, 32), VALUE: (16, 1, 16), "lm_head": (16, 4, 64)}
+    query, value, head = written(tmp_path, shapes, use_rslora=True, alpha_pattern={"v_proj": 5})
+    part, params = models.load_adapter(tmp_path)
+    change = jax.tree.map(np.subtract, part.merged(params), tiny.load("llama")[1])
+    problem.close(change["block_0"]["query"]["kernel"], 6 / 2 * query)
+    problem.close(change["block_1"]["value"]["kernel"], 5 * value)
+    problem.close(change["head"]["out"]["embedding"], 6 / 2 * head.T)
+
+
+@pytest.mark.parametrize(
+    ("shapes", "settings", "words"),
+    [
+        ({}, {"use_dora": True}, "does not compute use_dora"),
+        ({}, {"init_lora_weights": "pissa"}, "does not compute init_lora_weights='pissa'"),
+        ({}, {"peft_type": "IA3"}, "its peft_type is 'IA3'"),
+        ({}, {"base_model_name_or_path": "/no/such/model"}, "give its name or folder as base="),
+        ({}, {"task_type": "SEQ_CLS"}, "saved without its head"),
+        ({}, {}, "has no LoRA matrices"),
+        ({QUERY: (8, 2, 32)}, {}, "give the right model as base="),
+        ({QUERY.replace("0", "2"): (16, 2, 32)}, {}, "has no place for its 'model.layers.2"),
+    ],
+)
+def test_an_adapter_that_would_be_computed_wrongly_is_refused(shapes, settings, words, tmp_path):
+    written(tmp_path, shapes, **settings)
+    with pytest.raises(ValueError, match=words):
+        models.load_adapter(tmp_path)
+
+
+def test_pretrained_names_the_function_for_adapters(tmp_path):
+    written(tmp_path, {QUERY: (16, 2, 32)})
+    with pytest.raises(ValueError, match="load it by models.load_adapter"):
+        models.pretrained(tmp_path)
+    both = tiny.copied(tmp_path, "llama")
+    written(both, {QUERY: (16, 2, 32)}, base_model_name_or_path="/moved")
+    with pytest.warns(UserWarning, match="is not applied"):
+        models.pretrained(both)
+    assert list(models.load_adapter(both, base=both)[1]) == ["block_0"]

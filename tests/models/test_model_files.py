@@ -1,0 +1,158 @@
+"""All files of a pretrained model count, and what jfed saves means the same to other readers."""
+
+import json
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import tiny
+from safetensors.numpy import load_file, save_file
+
+from jfed import models
+
+
+def with_tensors(folder, changes):
+    tensors = load_file(folder / "model.safetensors") | changes
+    save_file({name: x for name, x in tensors.items() if x is not None}, folder / "model.safetensors")
+    return folder
+
+
+def settings(folder, name="config.json"):
+    return json.loads((folder / name).read_text())
+
+
+def test_a_stored_head_counts_although_the_config_says_tied(tmp_path):
+    model, params = models.pretrained(tiny.copied(tmp_path, "llama", tie_word_embeddings=True))
+    np.testing.assert_array_equal(params["head"]["out"]["embedding"], tiny.load("llama")[1]["head"]["out"]["embedding"])
+    assert not settings(models.save_pretrained(tmp_path / "saved", model, params))["tie_word_embeddings"]
+
+
+@pytest.mark.parametrize("has_embedding", [True, False])
+def test_a_stored_copy_of_a_tied_table_stays_tied(has_embedding, tmp_path):
+    table = np.asarray(tiny.load("qwen2")[1]["embed"]["tokens"]["embedding"])
+    changes = {"lm_head.weight": table, "model.embed_tokens.weight": table if has_embedding else None}
+    _, params = models.pretrained(with_tensors(tiny.copied(tmp_path, "qwen2"), changes))
+    assert "head" not in params
+    np.testing.assert_array_equal(params["embed"]["tokens"]["embedding"], table)
+
+
+def test_one_file_comes_before_an_old_index(tmp_path):
+    folder = tiny.copied(tmp_path, "qwen2")
+    tiny.update(folder / "model.safetensors.index.json", weight_map={"lm_head.weight": "model-1.safetensors"})
+    assert models.pretrained(folder)[0].architecture == tiny.load("qwen2")[0].architecture
+
+
+@pytest.mark.parametrize(
+    ("name", "named", "changes", "head"),
+    [
+        ("bert_classes", None, {}, "classes"),
+        ("llama", ["LlamaModel"], {"lm_head.weight": None}, "none"),
+        ("bert", ["BertForQuestionAnswering"], {"qa_outputs.weight": np.ones((2, 16), np.float32)}, "answers"),
+    ],
+)
+def test_a_model_has_the_head_that_its_files_hold(name, named, changes, head, tmp_path):
+    folder = with_tensors(tiny.copied(tmp_path, name, architectures=named), changes)
+    assert models.pretrained(folder)[0].architecture.head == head
+
+
+def test_a_head_that_is_not_computed_is_named(tmp_path):
+    with pytest.warns(UserWarning, match="head of BertForMultipleChoice"):
+        model, _ = models.pretrained(tiny.copied(tmp_path, "bert_classes", architectures=["BertForMultipleChoice"]))
+    assert model.architecture.head == "none"
+
+
+def test_more_positions_than_the_files_hold_are_refused(tmp_path):
+    with pytest.raises(ValueError, match="position_embeddings.weight' has the shape"):
+        models.pretrained(tiny.copied(tmp_path, "roberta", max_position_embeddings=41))
+
+
+def test_rope_scaling_wins_over_rope_parameters(tmp_path):
+    model, _ = models.pretrained(tiny.copied(tmp_path, "qwen2", rope_scaling={"type": "linear", "factor": 2.0}))
+    np.testing.assert_allclose(model.architecture.rotary, [0.5, 0.005])
+
+
+def sentence_encoder(parent, steps, **pooling):
+    folder = tiny.copied(parent, "bert")
+    modules = [{"path": f"{i}_{step}", "type": f"models.{step}"} for i, step in enumerate(["Transformer", *steps])]
+    (folder / "modules.json").write_text(json.dumps(modules))
+    tiny.update(folder / "1_Pooling" / "config.json", **pooling)
+    return folder
+
+
+def test_a_sentence_encoder_pools_as_its_files_say_also_after_saving(tmp_path):
+    modes = ["mean", "max", "cls", "lasttoken", "mean_sqrt_len_tokens", "weightedmean"]
+    folder = sentence_encoder(tmp_path, ["Pooling", "Normalize"], pooling_mode=modes)
+    model, params = models.pretrained(models.save_pretrained(tmp_path / "saved", *models.pretrained(folder)))
+    x = np.array([[5, 6, 7, 0, 0]])
+    found, states = jax.jit(lambda params: (model.features(params, x), model.hidden(params, x)))(params)
+    h = np.asarray(states)[0, :3]
+    wanted = np.concatenate([h.mean(0), h.max(0), h[0], h[2], h.sum(0) / 3**0.5, np.average(h, 0, [1, 2, 3])])
+    np.testing.assert_allclose(found[0], wanted / np.linalg.norm(wanted), atol=1e-6)
+    models.save_pretrained(tmp_path / "saved", *models.pretrained(folder, classes=2))
+    assert not (tmp_path / "saved" / "modules.json").exists()
+
+
+def test_a_step_of_a_sentence_encoder_that_is_not_computed_gives_no_embedding(tmp_path):
+    with pytest.warns(UserWarning, match="the step 'Dense'"):
+        model, params = models.pretrained(sentence_encoder(tmp_path, ["Pooling", "Dense"]))
+    with pytest.raises(ValueError, match="the step 'Dense'"):
+        jax.eval_shape(model.features, params, np.ones((1, 5), int))
+
+
+@pytest.mark.parametrize(
+    ("given", "white"),
+    [
+        ({"do_normalize": False}, 1.0),
+        ({"do_rescale": False, "image_mean": 127, "image_std": 64}, 2.0),
+        ({"rescale_factor": 0.01, "image_mean": 0.55, "image_std": 0.5}, 4.0),
+    ],
+)
+def test_a_white_pixel_gets_the_value_that_the_preprocessor_gives_it(given, white, tmp_path):
+    folder = tiny.copied(tmp_path, "vit")
+    tiny.update(folder / "preprocessor_config.json", **given)
+    architecture = models.pretrained(folder)[0].architecture
+    np.testing.assert_allclose((1 - np.array(architecture.mean)) / architecture.deviation, [white] * 3)
+
+
+def test_a_model_is_saved_at_the_size_at_which_it_was_trained(tmp_path):
+    model, params = tiny.load("vit", side=8)
+    again, saved = models.pretrained(models.save_pretrained(tmp_path, model, params))
+    assert again.architecture == model.architecture
+    assert (settings(tmp_path)["image_size"], saved["embed"]["positions"].shape[1]) == (8, 5)
+
+
+def test_a_new_head_is_saved_with_its_names_and_without_the_settings_of_the_old_one(tmp_path):
+    folder = tiny.copied(tmp_path, "bert_classes", num_labels=3, problem_type="multi_label_classification")
+    saved = models.save_pretrained(tmp_path / "saved", *models.pretrained(folder, classes=["süß", "sauer"]))
+    assert (settings(saved)["num_labels"], settings(saved)["problem_type"]) == (2, None)
+    assert models.pretrained(saved)[0].classes == ("süß", "sauer")
+
+
+def test_nothing_of_an_earlier_model_stays_in_the_folder(tmp_path):
+    folder = models.save_pretrained(tiny.copied(tmp_path, "mistral"), *tiny.load("qwen2"))
+    assert {path.name for path in folder.iterdir()} == {"config.json", "model.safetensors", "expected.npz"}
+
+
+def test_a_merged_model_and_an_adapter_never_share_a_folder_and_neither_is_lost(tmp_path):
+    part = models.lora(*tiny.load("llama"))
+    params = tiny.trained(part)
+    models.save_adapter(tmp_path, part, params)
+    with pytest.warns(UserWarning, match="is now in .*adapter_1"):
+        models.save_pretrained(tmp_path, part, params)
+    assert not (tmp_path / "adapter_config.json").exists()
+    with pytest.warns(UserWarning, match="is now in .*model_1"):
+        models.save_adapter(tmp_path, part, params)
+    assert not (tmp_path / "config.json").exists()
+    assert models.pretrained(tmp_path / "model_1")[0].architecture == part.model.architecture
+    assert models.load_adapter(tmp_path / "adapter_1")[1].keys() == params.keys()
+
+
+def test_merging_into_bfloat16_says_when_it_rounds_the_change_away(tmp_path):
+    part = models.lora(*tiny.load("llama", dtype=jnp.bfloat16))
+    params = jax.tree.map(lambda x: 0.01 * x, tiny.trained(part))
+    with pytest.warns(UserWarning, match="give dtype=jnp.float32"):
+        models.save_pretrained(tmp_path, part, params)
+    _, saved = models.pretrained(models.save_pretrained(tmp_path, part, params, dtype=jnp.float32))
+    change = saved["block_0"]["query"]["kernel"] - part.frozen["block_0"]["query"]["kernel"]
+    tiny.assert_same_logits(change, 2 * params["block_0"]["query"]["a"] @ params["block_0"]["query"]["b"], 0.01)
