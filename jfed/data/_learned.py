@@ -1,51 +1,80 @@
 """Finds the tokens of a text, an answer or a conversation that a language model learns to predict."""
 
-import os
-from collections.abc import Iterator
-from typing import Any
-
 import numpy as np
 
 from jfed import _labels
-from jfed.data.tokens import Messages, Tokenizer
+from jfed.data import _answers
+from jfed.data._templates import Messages, Span, Tools
+from jfed.data.tokens import Tokenizer, as_messages, joined, template_of
 
 
 def learned_tokens(
-    tokenizer: Tokenizer, text: Any, answer: Any, *, tools: Any = None, limit: int | None = None
+    tokenizer: Tokenizer,
+    text: str | Messages,
+    answer: str | Messages | None,
+    *,
+    tools: Tools = None,
+    limit: int | None = None,
 ) -> np.ndarray:
-    """Returns [2, n]: the tokens of a row, and the same with -100 for those that are not learned."""
-    if answer is not None and isinstance(text, str) and tokenizer.template is not None:
-        text = [{"role": "user", "content": text}]
-    if isinstance(text, str):
-        if tokenizer.end is None:
-            raise ValueError("read_texts: this model does not continue texts; give label=, the column of classes.")
-        tokens = tokenizer.encode(text if answer is None or text[-1].isspace() else text + "\n")
-        spans: list[tuple[int, int | None]] = [(0 if answer is None else len(tokens), None)]
-        if answer is not None:
-            tokens = tokens + tokenizer.inner.encode(answer, add_special_tokens=False).ids
-        tokens = tokens + [tokenizer.end] * (tokens[-1:] != [tokenizer.end])
+    """Tokenises a row, and marks what is learned: a whole text, or the answers with their tool calls; and each end.
+
+    Args:
+      tokenizer: of the model.
+      text: a text, a question, or a conversation. A message whose "weight" is 0 is not learned.
+      answer: None; a text, which is one more message of the assistant; or messages, and then only these are learned.
+      tools: for the chat template.
+      limit: the most tokens to return.
+
+    Returns:
+      [2, n] int32: the tokens, and the same with -100 for those that are not learned.
+    """
+    if tokenizer.end is None:
+        raise ValueError("read_texts: this model does not continue texts; give label=, the column of classes.")
+    if isinstance(text, str) and answer is None:
+        tokens, spans = _ended(tokenizer, tokenizer.encode(text, tools), 0)
+    elif isinstance(text, str) and isinstance(answer, str) and tokenizer.template is None and not tools:
+        tokens, spans = _ended(tokenizer, *joined(tokenizer, text, answer))
     else:
-        messages = [*text, *([{"role": "assistant", "content": answer}] if isinstance(answer, str) else answer or ())]
-        first = len(text) if isinstance(answer, list) else 0
-        tokens = tokenizer.encode(messages, tools)
-        spans = list(_answers(tokenizer, messages, tokens, tools, first))
+        given = as_messages(text, "user")
+        following = [] if answer is None else as_messages(answer, "assistant")
+        first = 0 if answer is None or isinstance(answer, str) else len(given)
+        tokens, spans = _conversation(tokenizer, [*given, *following], first, tools, limit)
+    tokens = tokens[:limit]
     found = np.array([tokens, [_labels.NO_LABEL] * len(tokens)], np.int32)
     for start, stop in spans:
         found[1, start:stop] = found[0, start:stop]
-    return found[:, :limit]
+    return found
 
 
-def _answers(
-    tokenizer: Tokenizer, messages: Messages, tokens: list[int], tools: Any, first: int
-) -> Iterator[tuple[int, int | None]]:
-    """Where each message of the assistant starts and ends among the tokens, with the token that ends it.
+def _ended(tokenizer: Tokenizer, tokens: list[int], start: int) -> tuple[list[int], list[Span]]:
+    """The tokens of a plain text with one end, and the span from `start` through that end."""
+    end = _learned_ends(tokenizer)[-1]
+    tokens = tokens if tokens[-1:] == [end] else [*tokens, end]
+    return tokens, [(min(start, len(tokens) - 1), len(tokens))]
 
-    They are those that change with its content. A shorter conversation would not tell, since some templates write the
-    last question otherwise than earlier ones.
-    """
-    for i, message in enumerate(messages):
-        if message["role"] == "assistant" and i >= first:
-            other = tokenizer.encode([*messages[:i], {**message, "content": "\ue000"}, *messages[i + 1 :]], tools)
-            start, after = (len(os.path.commonprefix([tokens[::by], other[::by]])) for by in (1, -1))
-            following = tokens[len(tokens) - after :][:3]
-            yield start, len(tokens) - after + 1 + (following.index(tokenizer.end) if tokenizer.end in following else 0)
+
+def _learned_ends(tokenizer: Tokenizer) -> list[int]:
+    """The end of an answer comes first, and that of a plain text last."""
+    return [tokenizer.end] if isinstance(tokenizer.end, int) else list(tokenizer.end or ())
+
+
+def _conversation(
+    tokenizer: Tokenizer, messages: Messages, first: int, tools: Tools, limit: int | None
+) -> tuple[list[int], list[Span]]:
+    """The tokens of a conversation, and the spans of the answers from message `first` on that start within `limit`."""
+    inner, end_tokens = tokenizer.inner, _learned_ends(tokenizer)
+    ends = tuple(filter(None, map(inner.id_to_token, end_tokens)))
+    text, answers = _answers.locate(template_of(tokenizer), messages, tools, ends)
+    tokens = inner.encode(text, add_special_tokens=False).ids
+    places = [i for i, message in enumerate(messages) if message["role"] == "assistant"]
+    spans = []
+    for i, (start, stop) in zip(places, _answers.token_spans(inner, text, answers), strict=True):
+        if limit is not None and start >= limit:
+            break
+        if i == len(messages) - 1 and set(end_tokens).isdisjoint(tokens[start:stop][-1:]):
+            if set(end_tokens).isdisjoint(tokens[stop:]):  # without an end the model would never learn to stop
+                tokens = [*tokens, end_tokens[0]]
+            stop = len(tokens)
+        if i >= first and messages[i].get("weight") != 0:
+            spans.append((start, stop))
+    return tokens, spans

@@ -1,20 +1,19 @@
-"""The tokenizer of a published model, with its chat template."""
+"""The tokenizer of a pretrained model, with its chat template."""
 
 import dataclasses
-import datetime
-import functools
-import json
 import os
-import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NoReturn
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from jfed import _files, _hub, _machine, _validate
+from jfed import _hub, _machine, _validate
+from jfed.core import Tree
+from jfed.data import _answers, _pipelines
+from jfed.data._templates import ChatTemplate, Messages, Tools, read_template
 
-Messages = Sequence[Mapping[str, Any]]
-"""A conversation: `[{"role": "user", "content": "..."}, ...]`."""
+_ANY_ANSWER = "0"  # a digit shares no token with the punctuation before it
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -23,120 +22,181 @@ class Tokenizer:
 
     Attributes:
       pad: the token that fills short texts, the same that the model takes for padding.
-      end: the token that ends a text or an answer; None if the model does not continue texts.
-      template: `(messages, whether an answer is to follow) -> text`; None if the model has no chat template.
+      end: the token that is learned as the end of a text or an answer, for `generate(end=)`. Where the chat template
+        ends answers with another token than texts have, it is a tuple: the answer's end first, and the text's last.
+        None if the model does not continue texts.
+      template: `(messages, whether an answer is to follow, tools=None) -> text`; None without a chat template.
       inner: the object of the library tokenizers.
+      classes: the names of classes 0, 1, ... of a published classifier of texts; empty if it names none.
+      ends: all tokens at which generation stops: `end`, and those of generation_config.json and config.json.
+      truncation_side: where `batch` cuts a long text, "right" or "left".
     """
 
     pad: int
-    end: int | None
-    template: Callable[..., str] | None = dataclasses.field(repr=False)
+    end: int | tuple[int, ...] | None
+    template: ChatTemplate | None = dataclasses.field(repr=False)
     inner: Any = dataclasses.field(repr=False)
     classes: tuple[str, ...] = ()
     ends: tuple[int, ...] = ()
+    truncation_side: str = dataclasses.field(default="right", repr=False)
 
-    def encode(self, text: str | Messages, tools: Any = None) -> list[int]:
+    def encode(self, text: str | Messages, tools: Tools = None) -> list[int]:
         """Returns the tokens of a text, with those that the model adds, such as BERT's [CLS] and [SEP].
 
-        A conversation is written by the chat template; unless it ends with an answer, it asks for the next one.
+        A conversation is written by the chat template, which also gets `tools`, a list of JSON schemas. Unless it ends
+        with an answer, it asks for the next one.
         """
         if isinstance(text, str):
+            if tools:
+                raise ValueError("a plain text has no place for tools; give a list of messages, or leave tools out.")
             return self.inner.encode(text).ids
-        if self.template is None:
-            raise ValueError("encode(messages): this model has no chat template; give a text, or take a chat model.")
-        written = self.template(text, text[-1]["role"] != "assistant", tools)
+        messages = as_messages(text, "user")
+        written = template_of(self)(messages, messages[-1]["role"] != "assistant", tools)
         return self.inner.encode(written, add_special_tokens=False).ids
 
-    def prompt(self, question: str | Messages, tools: Any = None) -> list[int]:
-        """Returns the tokens that precede the answer in training."""
-        if not isinstance(question, str):
-            return self.encode(question, tools)
-        if self.template is not None:
-            return self.encode([{"role": "user", "content": question}], tools)
-        return self.encode(question if question[-1:].isspace() else question + "\n")
+    def prompt(self, question: str | Messages, tools: Tools = None) -> list[int]:
+        """Returns the tokens that precede the answer to a question or a conversation in training, for `generate`."""
+        if isinstance(question, str) and self.template is None and not tools:
+            tokens, count = joined(self, question, _ANY_ANSWER)
+        else:
+            messages = [*as_messages(question, "user"), *as_messages(_ANY_ANSWER, "assistant")]
+            text, answers = _answers.locate(template_of(self), messages, tools, ends=())
+            start, _ = answers[-1]
+            tokens, count = _answers.split(self.inner, text[:start], text[start:], add_special_tokens=False)
+        return tokens[:count]
 
-    def batch(self, texts: Sequence[str | Sequence[str]], length: int) -> Any:
-        """Returns the tokens of texts or pairs, cut or padded to `length`."""
-        tokens, types = np.full((len(texts), length), self.pad, np.int32), np.zeros((len(texts), length), np.int32)
-        library = _machine.optional("tokenizers", _hub.EXTRA)
+    def batch(self, texts: Sequence[str | Sequence[str]], length: int) -> Tree:
+        """Returns a model's input for B texts or pairs of texts: tokens [B, length], cut or padded at the end.
+
+        Of a pair the longer text is cut, and the tokens that the model adds stay. If the tokenizer gives the second
+        text another type, as BERT's does, the result is `{"tokens", "types"}`.
+        """
+        _validate.at_least_one("batch", "length", length, "128 is usual")
+        if isinstance(texts, str):
+            raise ValueError(f"batch({_validate.shown(texts)}): this is one text; put it in a list.")
+        tokens = np.full((len(texts), length), self.pad, np.int32)
+        types = np.zeros_like(tokens)
         for i, text in enumerate(texts):
-            parts = (text,) if isinstance(text, str) else tuple(text)
-            if hasattr(library, "Truncation"):  # from tokenizers 1.0 on
-                cut = library.Truncation(max_length=length)
-                found = self.inner.encode(parts if parts[1:] else parts[0], truncation=cut)
-            else:
-                self.inner.enable_truncation(length)
-                found = self.inner.encode(*parts)
-                self.inner.no_truncation()
-            tokens[i, : len(found.ids)], types[i, : len(found.ids)] = found.ids, found.type_ids
+            parts = tuple(text) if isinstance(text, list | tuple | np.ndarray) else (text,)
+            if len(parts) not in (1, 2) or not all(isinstance(part, str) for part in parts):
+                raise ValueError(f"text {i + 1} is {_validate.shown(text)}; give a plain text or a pair of them.")
+            found = self._cut(parts, length)
+            tokens[i, : len(found)], types[i, : len(found)] = found.ids, found.type_ids
         return {"tokens": tokens, "types": types} if types.any() else tokens
 
     def decode(self, tokens: Sequence[int]) -> str:
         """Returns the text of tokens, without special ones."""
         return self.inner.decode([int(token) for token in tokens], skip_special_tokens=True)
 
+    def _cut(self, parts: tuple[Any, ...], length: int) -> Any:
+        """The library's encoding of a text or a pair, of at most `length` tokens."""
+        library = _machine.optional("tokenizers", _hub.EXTRA)
+        takes_tuples = hasattr(library, "Truncation")  # from tokenizers 1.0 on
+
+        def encode(texts: tuple[str, ...], **options: Any) -> Any:
+            return self.inner.encode(*([texts] if takes_tuples and texts[1:] else texts), **options)
+
+        if length <= len(encode(("",) * len(parts))):
+            raise ValueError(f"length={length} leaves no room beside the tokens that the model adds; raise it.")
+        if takes_tuples:
+            return encode(parts, truncation=library.Truncation(max_length=length, direction=self.truncation_side))
+        self.inner.enable_truncation(length, direction=self.truncation_side)
+        try:
+            return encode(parts)
+        finally:
+            self.inner.no_truncation()
+
 
 def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokenizer:
-    """Loads the tokenizer of a published model; `name` and `revision` are those of `models.pretrained`.
+    """Loads the tokenizer of a pretrained model; `name` and `revision` are those of `models.pretrained`.
 
-    It needs the model's tokenizer.json, and `pip install "jfed[pretrained]"`.
+    It needs `pip install "jfed[pretrained]"`, and the model's tokenizer.json, its vocab.txt, or its vocab.json with
+    merges.txt. An adapter without these has the tokenizer of its base model.
 
     Raises:
       ValueError: if the files cannot be downloaded or are damaged.
     """
-    where, folder = f"tokenizer({str(name)!r})", _hub.folder("tokenizer", name, _hub.SMALL_FILES, revision)
-    base = folder
-    if (folder / "adapter_config.json").is_file() and not (folder / "config.json").is_file():
-        adapter = _hub.settings(folder / "adapter_config.json")
-        base = _hub.folder("tokenizer", adapter["base_model_name_or_path"], _hub.SMALL_FILES, adapter.get("revision"))
-        folder = folder if (folder / "tokenizer.json").is_file() else base
-    library, path = _machine.optional("tokenizers", _hub.EXTRA), _hub.needed(where, folder / "tokenizer.json")
-    written = _hub.settings(path) | {"padding": None, "truncation": None}  # `read_texts` pads and cuts
+    where, own = f"tokenizer({str(name)!r})", _hub.folder("tokenizer", name, _hub.SMALL_FILES, revision)
+    base = _model_folder(where, own)
+    folder = own if _hub.has_tokenizer(own) else base
+    if not _hub.has_tokenizer(folder):
+        _hub.needed(where, folder / "tokenizer.json")
+    config = _hub.settings(base / "config.json")
+    vocabulary = _hub.read_vocabulary(config, folder)
+    inner = _pipelines.build(where, folder, vocabulary)
+    template = read_template(folder, vocabulary)
+    stops = _hub.embedded(config, vocabulary.number("eos_token"), *_hub.end_tokens(config, base))
+    stops = tuple(token for token in stops if inner.id_to_token(token) is not None)
+    learned = _learned_ends(vocabulary, inner, template, stops) if vocabulary.causal else ()
+    side = vocabulary.options.get("truncation_side") or (vocabulary.stored.get("truncation") or {}).get("direction")
+    return Tokenizer(
+        pad=_hub.pad_token(config, folder),
+        end=learned[0] if len(learned) == 1 else learned or None,
+        template=template,
+        inner=inner,
+        classes=_classes(config),
+        ends=tuple(dict.fromkeys(learned + stops)) if learned else (),
+        truncation_side="left" if side in ("left", "Left") else "right",
+    )
+
+
+def _model_folder(where: str, folder: Path) -> Path:
+    """The folder with the model's config: this one, or that of an adapter's base model."""
+    if (folder / "config.json").is_file() or not (folder / "adapter_config.json").is_file():
+        return folder
+    adapter = _hub.settings(folder / "adapter_config.json")
+    base = adapter.get("base_model_name_or_path")
     try:
-        inner = library.Tokenizer.from_str(json.dumps(written))
-    except Exception as error:  # the library raises nothing more specific
-        raise ValueError(f"{path}: is no tokenizer ({_validate.shown(error, str)}); fetch it again.") from error
-    inner = inner.compile() if hasattr(inner, "compile") else inner  # from tokenizers 1.0 on
-    config = _hub.settings(_hub.needed(where, base / "config.json"))
-    settings = _hub.settings(folder / "special_tokens_map.json") | _hub.settings(folder / "tokenizer_config.json")
-    special = {key: x["content"] if isinstance(x, dict) else x for key, x in settings.items() if key.endswith("_token")}
-    end = inner.token_to_id(special["eos_token"]) if special.get("eos_token") else config.get("eos_token_id")
-    end = None if "bert" in str(config.get("model_type")) else end  # RoBERTa names one, and sees the next token
-    source = settings.get("chat_template")
-    if (folder / "chat_template.jinja").is_file():
-        source = _files.content(folder / "chat_template.jinja").decode("utf-8-sig")
-    elif isinstance(source, list):
-        source = next((one["template"] for one in source if one["name"] == "default"), None)
-    template = _template(source, special) if source else None
-    end = end[0] if isinstance(end, list) else end
-    ends = () if end is None else tuple(dict.fromkeys([end, *_hub.end_tokens(config, base)]))
-    classes = _hub.class_names(config)
-    classifies = any(one.endswith("ForSequenceClassification") for one in config.get("architectures") or ())
-    if not classifies or classes == _hub.class_names({"num_labels": len(classes)}):
-        classes = ()
-    return Tokenizer(_hub.pad_token(config, folder), end, template, inner, classes, ends)
+        if not base or not isinstance(base, str):
+            raise ValueError("the adapter names no base model")
+        return _hub.folder("tokenizer", base, _hub.SMALL_FILES, adapter.get("revision"))
+    except ValueError as error:
+        if _hub.has_tokenizer(folder):
+            return folder
+        raise ValueError(
+            f"{where}: this adapter has no tokenizer, and its base_model_name_or_path {base!r} was not found; give the "
+            "name or the folder of the base model."
+        ) from error
 
 
-def _template(source: str, special: dict[str, Any]) -> Callable[..., str]:
-    """Compiles a chat template, which is a stranger's program, in Jinja's sandbox."""
-    jinja, sandbox = (_machine.optional(module, _hub.EXTRA) for module in ("jinja2", "jinja2.sandbox"))
-    options = {"trim_blocks": True, "lstrip_blocks": True, "extensions": ["jinja2.ext.loopcontrols"]}
-    compiled = functools.cache(sandbox.ImmutableSandboxedEnvironment(**options).from_string)  # plain texts need none
+def _learned_ends(
+    vocabulary: _hub.Vocabulary, inner: Any, template: ChatTemplate | None, stops: tuple[int, ...]
+) -> tuple[int, ...]:
+    """The tokens with which the template ends answers, and last the end of a plain text, the first of `stops`."""
+    special = [text for text, token in vocabulary.added.items() if token["special"]]
+    special += [inner.id_to_token(token) for token in stops]
+    of_turns = _answers.turn_ends(template, special, list(vocabulary.added)) if template else []
+    return (*(token for token in map(inner.token_to_id, of_turns) if token not in stops[:1]), *stops[:1])
 
-    source = re.sub(r"(\{%-?\s*(?:end)?)generation(\s*-?%\})", r"\1with\2", source)  # transformers' mark of answers
 
-    def refuse(message: str) -> NoReturn:
-        raise jinja.TemplateError(message)
+def _classes(config: dict[str, Any]) -> tuple[str, ...]:
+    if not any(str(name).endswith("ForSequenceClassification") for name in config.get("architectures") or ()):
+        return ()
+    names = _hub.class_names(config)
+    return () if names == _hub.class_names({"num_labels": len(names)}) else names
 
-    # A fixed day, so that the tokens of a text do not depend on the day of the run.
-    given = special | {"raise_exception": refuse, "strftime_now": datetime.date(2025, 1, 1).strftime}
 
-    def written(messages: Messages, answer_follows: bool, tools: Any = None) -> str:
-        try:
-            return compiled(source).render(
-                given, messages=list(messages), tools=tools, add_generation_prompt=answer_follows
-            )
-        except jinja.TemplateError as error:
-            raise ValueError(f"the chat template failed ({_validate.shown(error, str)}); check the roles.") from error
+def as_messages(text: str | Messages, role: str) -> Messages:
+    """A conversation as it is, or a text as one message of a role."""
+    if isinstance(text, str):
+        return [{"role": role, "content": text}]
+    messages: list[Any] = list(text) if isinstance(text, Sequence | np.ndarray) else []
+    if not messages or not all(isinstance(message, Mapping) and "role" in message for message in messages):
+        raise ValueError(f"{_validate.shown(text)} is no conversation; give a text, or messages with role and content.")
+    return messages
 
-    return written
+
+def template_of(tokenizer: Tokenizer) -> ChatTemplate:
+    """The chat template, which a conversation needs."""
+    if tokenizer.template is None:
+        raise ValueError(
+            "this model has no chat template for messages and tools; give plain texts, take a chat model, or save a "
+            "template as chat_template.jinja in the model's folder."
+        )
+    return tokenizer.template
+
+
+def joined(tokenizer: Tokenizer, question: str, answer: str) -> tuple[list[int], int]:
+    """The tokens of a question and its answer without a chat template, and how many precede the answer."""
+    prompt = question if question[-1:].isspace() else question + "\n"
+    return _answers.split(tokenizer.inner, prompt, answer, add_special_tokens=True)

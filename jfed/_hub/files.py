@@ -1,0 +1,76 @@
+"""The names of a pretrained model's files, and the settings that model and tokenizer both read."""
+
+from pathlib import Path
+from typing import Any
+
+from jfed import _files, _validate
+
+EXTRA = "pretrained"
+
+TOKENIZER_FILES = (
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.txt",
+    "vocab.json",
+    "merges.txt",
+    "tokenizer.model",
+    "sentencepiece.bpe.model",
+    "chat_template.jinja",
+    "chat_template.json",
+    "additional_chat_templates/tool_use.jinja",
+)
+SMALL_FILES = (
+    "config.json",
+    "generation_config.json",
+    "preprocessor_config.json",
+    *TOKENIZER_FILES,
+    "modules.json",
+    "sentence_bert_config.json",
+    "config_sentence_transformers.json",
+    "1_Pooling/config.json",
+    "adapter_config.json",
+)
+ADAPTER = ("adapter_model.safetensors",)
+WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "model-*.safetensors")
+
+_MOST_CLASSES = 10**6
+
+
+def needed(where: str, path: Path) -> Path:
+    """Returns the path of a file that a model must have."""
+    if not path.is_file():
+        raise ValueError(
+            f"{where}: there is no {path.name} in {path.parent}; load the model and its tokenizer with transformers, "
+            "and write both to one folder by save_pretrained."
+        )
+    return path
+
+
+def settings(path: Path) -> dict[str, Any]:
+    """Reads a JSON file of settings; a missing file has none."""
+    found = _files.read_json(path) if path.is_file() else {}
+    if not isinstance(found, dict):
+        raise ValueError(f"{path}: it holds no settings by name; fetch it again.")
+    return found
+
+
+def text(path: Path) -> str:
+    """Reads a text file, whatever its line ends."""
+    try:
+        return _files.content(path).decode("utf-8-sig").replace("\r\n", "\n")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"{path}: this is not UTF-8; fetch it again, or save it as UTF-8.") from error
+
+
+def class_names(config: dict[str, Any]) -> tuple[str, ...]:
+    """The names of a head's classes by number; LABEL_0, LABEL_1, ... if the config has none for so many."""
+    labels = config.get("id2label") or {}
+    if not isinstance(labels, dict):
+        raise ValueError(f'config.json: id2label is {_validate.shown(labels)}; write it as {{"0": "name", ...}}.')
+    count = config.get("num_labels") or len(labels) or 2
+    if not _validate.is_whole(count, 1) or count > _MOST_CLASSES:
+        raise ValueError(f"config.json: num_labels is {_validate.shown(count)}; write 1 to {_MOST_CLASSES}.")
+    names = {str(number): str(name) for number, name in labels.items()} if len(labels) == count else {}
+    return tuple(names.get(str(number), f"LABEL_{number}") for number in range(count))
