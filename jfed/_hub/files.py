@@ -21,6 +21,7 @@ TOKENIZER_FILES = (
     "chat_template.json",
     "additional_chat_templates/tool_use.jinja",
 )
+ADAPTED_CONFIG = "adapted_config.json"  # what an adapter of jfed changes in its model's config, such as the classes
 SMALL_FILES = (
     "config.json",
     "generation_config.json",
@@ -31,6 +32,7 @@ SMALL_FILES = (
     "config_sentence_transformers.json",
     "1_Pooling/config.json",
     "adapter_config.json",
+    ADAPTED_CONFIG,
 )
 ADAPTER = ("adapter_model.safetensors",)
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "model-*.safetensors")

@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -122,6 +123,7 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
     if not _hub.has_tokenizer(folder):
         _hub.needed(where, folder / "tokenizer.json")
     config = _hub.settings(base / "config.json")
+    adapted = {} if (own / "config.json").is_file() else _hub.settings(own / _hub.ADAPTED_CONFIG)
     vocabulary = _hub.read_vocabulary(config, folder)
     inner = _pipelines.build(where, folder, vocabulary)
     template = read_template(folder, vocabulary)
@@ -130,11 +132,11 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
     learned = _learned_ends(vocabulary, inner, template, stops) if vocabulary.causal else ()
     side = vocabulary.options.get("truncation_side") or (vocabulary.stored.get("truncation") or {}).get("direction")
     return Tokenizer(
-        pad=_hub.pad_token(config, folder),
+        pad=_hub.pad_token(config, base),  # the model masks this one, whatever an adapter's tokenizer pads with
         end=learned[0] if len(learned) == 1 else learned or None,
         template=template,
         inner=inner,
-        classes=_classes(config),
+        classes=_classes(config | adapted),
         ends=tuple(dict.fromkeys(learned + stops)) if learned else (),
         truncation_side="left" if side in ("left", "Left") else "right",
     )
@@ -152,10 +154,15 @@ def _model_folder(where: str, folder: Path) -> Path:
         return _hub.folder("tokenizer", base, _hub.SMALL_FILES, adapter.get("revision"))
     except ValueError as error:
         if _hub.has_tokenizer(folder):
+            warnings.warn(
+                f"{where}: its base model {base!r} was not found, and may pad with another token; correct "
+                "base_model_name_or_path in adapter_config.json.",
+                stacklevel=3,
+            )
             return folder
         raise ValueError(
-            f"{where}: this adapter has no tokenizer, and its base_model_name_or_path {base!r} was not found; give the "
-            "name or the folder of the base model."
+            f"{where}: its base model {base!r} was not found; correct base_model_name_or_path in "
+            "adapter_config.json, or load the tokenizer of the base model."
         ) from error
 
 

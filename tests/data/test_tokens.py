@@ -99,7 +99,10 @@ def test_an_adapter_has_its_own_tokenizer_or_that_of_its_base(tmp_path):
     load(tmp_path / "base", "bert", WORD_PIECES)
     assert data.tokenizer(tmp_path).encode("a") == [2, 6, 3]
     (tmp_path / "vocab.txt").write_text("a\n[UNK]\n[CLS]\n[SEP]\n")
-    assert data.tokenizer(tmp_path).encode("a") == [2, 0, 3]
+    head = {"architectures": ["BertForSequenceClassification"], "id2label": {0: "good", 1: "bad"}}
+    (tmp_path / _hub.ADAPTED_CONFIG).write_text(json.dumps(head))
+    own = data.tokenizer(tmp_path)
+    assert (own.encode("a"), own.pad, own.classes) == ([2, 0, 3], 1, ("good", "bad"))
 
 
 @pytest.mark.parametrize(
