@@ -13,7 +13,17 @@ from jfed._hub.files import (
     settings,
     text,
 )
-from jfed._hub.vocabulary import Vocabulary, embedded, end_tokens, has_tokenizer, pad_token, read_vocabulary
+from jfed._hub.vocabulary import (
+    End,
+    Vocabulary,
+    all_ends,
+    embedded,
+    end_tokens,
+    has_tokenizer,
+    pad_token,
+    read_vocabulary,
+    token_text,
+)
 
 __all__ = [
     "ADAPTED_CONFIG",
@@ -22,7 +32,9 @@ __all__ = [
     "SMALL_FILES",
     "TOKENIZER_FILES",
     "WEIGHTS",
+    "End",
     "Vocabulary",
+    "all_ends",
     "class_names",
     "embedded",
     "end_tokens",
@@ -33,4 +45,5 @@ __all__ = [
     "read_vocabulary",
     "settings",
     "text",
+    "token_text",
 ]

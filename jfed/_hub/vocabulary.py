@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from jfed import _validate
 from jfed._hub.files import settings, text
 
@@ -77,6 +79,28 @@ class Vocabulary(NamedTuple):
         return self.added[self.special[role]]["id"] if role in self.special else None
 
 
+class End(int):
+    """The token that ends an answer. `tokens` has all ends that are learned, and last that of a plain text."""
+
+    tokens: tuple[int, ...]
+
+    @classmethod
+    def of(cls, tokens: tuple[int, ...]) -> "End":
+        """The first of some tokens, which stands for all of them."""
+        end = cls(tokens[0])
+        end.tokens = tokens
+        return end
+
+
+def all_ends(end: Any) -> tuple[int, ...]:
+    """The tokens that None, a token, an `End` or a collection of these stands for."""
+    if isinstance(end, End):
+        return end.tokens
+    if isinstance(end, set | frozenset) or np.ndim(end):
+        return tuple(token for one in end for token in all_ends(one))
+    return () if end is None else (int(end),)
+
+
 def has_tokenizer(folder: Path) -> bool:
     """Whether a folder has a vocabulary that jfed reads."""
     return any((folder / name).is_file() for name in ("tokenizer.json", "vocab.txt", "vocab.json"))
@@ -85,13 +109,45 @@ def has_tokenizer(folder: Path) -> bool:
 def pad_token(config: Json, folder: Path | None = None) -> int:
     """The token that fills short texts, for model and tokenizer.
 
-    It is the first of these that the model has an embedding for: the tokenizer's padding, the config's, an end, 0.
+    It is the first candidate that the model has an embedding for. An encoder masks its tokenizer's padding, so that one
+    comes first. A causal model never attends to padding, and its classifier finds the last token by the config's.
     """
-    pad, end = None, None
-    if folder is not None and has_tokenizer(folder):
-        vocabulary = read_vocabulary(config, folder)
-        pad, end = vocabulary.number("pad_token"), vocabulary.number("eos_token")
-    return embedded(config, pad, config.get("pad_token_id"), config.get("eos_token_id"), end, 0)[0]
+    pad, end = config.get("pad_token_id"), config.get("eos_token_id")
+    vocabulary = _if_readable(config, folder)
+    if folder is None or vocabulary is None:
+        return embedded(config, pad, end, 0)[0]
+    own_pad, own_end = vocabulary.number("pad_token"), vocabulary.number("eos_token")
+    if not vocabulary.causal:
+        return embedded(config, own_pad, pad, end, own_end, 0)[0]
+    candidates = embedded(config, pad, end, own_pad, own_end, 0, 1)
+    is_sentence_encoder = (folder / "modules.json").is_file()
+    if is_sentence_encoder or (candidates[0] != pad and embedded(config, own_pad)):
+        appended = _appended(vocabulary)  # its state stands for the text, so it must not look like padding
+        return next((token for token in candidates if token not in appended), candidates[0])
+    return candidates[0]
+
+
+def token_text(config: Json, folder: Path, token: int) -> str | None:
+    """The text of an added or special token; None for other tokens, and without a tokenizer."""
+    vocabulary = _if_readable(config, folder)
+    added = vocabulary.added if vocabulary else {}
+    return next((content for content, entry in added.items() if entry["id"] == token), None)
+
+
+def _if_readable(config: Json, folder: Path | None) -> Vocabulary | None:
+    try:
+        return read_vocabulary(config, folder) if folder is not None and has_tokenizer(folder) else None
+    except ValueError:  # a model loads without its tokenizer, which names the damage when it is loaded
+        return None
+
+
+def _appended(vocabulary: Vocabulary) -> list[int]:
+    """The tokens that tokenizer.json puts at the end of every text."""
+    processor = vocabulary.stored.get("post_processor") or {}
+    for step in processor.get("processors", [processor]):
+        if step.get("single") and "SpecialToken" in step["single"][-1]:
+            return step["special_tokens"][step["single"][-1]["SpecialToken"]["id"]]["ids"]
+    return []
 
 
 def end_tokens(config: Json, folder: Path) -> tuple[int, ...]:

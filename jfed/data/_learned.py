@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from jfed import _labels
+from jfed import _hub, _labels
 from jfed.data import _answers
 from jfed.data._templates import Messages, Span, Tools
 from jfed.data.tokens import Tokenizer, as_messages, joined, template_of
@@ -48,21 +48,16 @@ def learned_tokens(
 
 def _ended(tokenizer: Tokenizer, tokens: list[int], start: int) -> tuple[list[int], list[Span]]:
     """The tokens of a plain text with one end, and the span from `start` through that end."""
-    end = _learned_ends(tokenizer)[-1]
+    end = _hub.all_ends(tokenizer.end)[-1]
     tokens = tokens if tokens[-1:] == [end] else [*tokens, end]
     return tokens, [(min(start, len(tokens) - 1), len(tokens))]
-
-
-def _learned_ends(tokenizer: Tokenizer) -> list[int]:
-    """The end of an answer comes first, and that of a plain text last."""
-    return [tokenizer.end] if isinstance(tokenizer.end, int) else list(tokenizer.end or ())
 
 
 def _conversation(
     tokenizer: Tokenizer, messages: Messages, first: int, tools: Tools, limit: int | None
 ) -> tuple[list[int], list[Span]]:
     """The tokens of a conversation, and the spans of the answers from message `first` on that start within `limit`."""
-    inner, end_tokens = tokenizer.inner, _learned_ends(tokenizer)
+    inner, end_tokens = tokenizer.inner, _hub.all_ends(tokenizer.end)
     ends = tuple(filter(None, map(inner.id_to_token, end_tokens)))
     text, answers = _answers.locate(template_of(tokenizer), messages, tools, ends)
     tokens = inner.encode(text, add_special_tokens=False).ids

@@ -5,7 +5,7 @@ import datetime
 import functools
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -70,6 +70,16 @@ class ChatTemplate:
         except Exception as error:  # a template is a program, and may raise anything
             cause = " ".join(str(error).split())
             raise ValueError(f"the chat template failed ({cause:.200}); check the roles and their contents.") from error
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class FunctionTemplate(ChatTemplate):
+    """A user's function that serves as a template. It is given tools only if there are any, and marks no turns."""
+
+    function: Callable[..., str]
+
+    def _render(self, messages: Messages, answer_follows: bool, tools: Tools, *, marked: bool) -> str:
+        return self.function(messages, answer_follows, *([tools] if tools else []))
 
 
 def read_template(folder: Path, vocabulary: _hub.Vocabulary) -> ChatTemplate | None:

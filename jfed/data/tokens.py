@@ -3,7 +3,7 @@
 import dataclasses
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import numpy as np
 from jfed import _hub, _machine, _validate
 from jfed.core import Tree
 from jfed.data import _answers, _pipelines
-from jfed.data._templates import ChatTemplate, Messages, Tools, read_template
+from jfed.data._templates import ChatTemplate, FunctionTemplate, Messages, Tools, read_template
 
 _ANY_ANSWER = "0"  # a digit shares no token with the punctuation before it
 
@@ -24,7 +24,7 @@ class Tokenizer:
     Attributes:
       pad: the token that fills short texts, the same that the model takes for padding.
       end: the token that is learned as the end of a text or an answer, for `generate(end=)`. Where the chat template
-        ends answers with another token than texts have, it is a tuple: the answer's end first, and the text's last.
+        ends answers with another token than texts have, it is the answer's end, and `generate` stops at both.
         None if the model does not continue texts.
       template: `(messages, whether an answer is to follow, tools=None) -> text`; None without a chat template.
       inner: the object of the library tokenizers.
@@ -34,8 +34,8 @@ class Tokenizer:
     """
 
     pad: int
-    end: int | tuple[int, ...] | None
-    template: ChatTemplate | None = dataclasses.field(repr=False)
+    end: int | None
+    template: Callable[..., str] | None = dataclasses.field(repr=False)
     inner: Any = dataclasses.field(repr=False)
     classes: tuple[str, ...] = ()
     ends: tuple[int, ...] = ()
@@ -133,7 +133,7 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
     side = vocabulary.options.get("truncation_side") or (vocabulary.stored.get("truncation") or {}).get("direction")
     return Tokenizer(
         pad=_hub.pad_token(config, base),  # the model masks this one, whatever an adapter's tokenizer pads with
-        end=learned[0] if len(learned) == 1 else learned or None,
+        end=_hub.End.of(learned) if len(learned) > 1 else next(iter(learned), None),
         template=template,
         inner=inner,
         classes=_classes(config | adapted),
@@ -200,7 +200,9 @@ def template_of(tokenizer: Tokenizer) -> ChatTemplate:
             "this model has no chat template for messages and tools; give plain texts, take a chat model, or save a "
             "template as chat_template.jinja in the model's folder."
         )
-    return tokenizer.template
+    if isinstance(tokenizer.template, ChatTemplate):
+        return tokenizer.template
+    return FunctionTemplate({}, {}, tokenizer.template)
 
 
 def joined(tokenizer: Tokenizer, question: str, answer: str) -> tuple[list[int], int]:

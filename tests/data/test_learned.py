@@ -5,8 +5,10 @@ import itertools
 import types
 
 import pytest
+import tiny
 from tokenizer_files import BYTE_LEVEL, load, pieces
 
+from jfed import _hub, data
 from jfed.data._learned import learned_tokens
 
 BODY = "{{ m.content }}{% for call in m.tool_calls %}<call>{{ call.function.name }}{% endfor %}"
@@ -81,7 +83,8 @@ def test_each_learned_end_is_an_end_of_the_tokenizer(tmp_path):
     tokenizer = chat_model(tmp_path, loop(TURN.replace("<end>", "{{ '<wait>' if m.tool_calls else '<end>' }}")) + ASK)
     assert learned(tokenizer, [*chat("q", "x", "q"), CALLING]) == ["x<end>", "wait<call>rain<wait>"]
     assert learned(tokenizer, "plain") == ["plain</s>"]
-    assert pieces(tokenizer, tokenizer.end) == pieces(tokenizer, tokenizer.ends) == "<end> <wait> </s>"
+    assert pieces(tokenizer, [tokenizer.end]) == "<end>"
+    assert pieces(tokenizer, _hub.all_ends(tokenizer.end)) == pieces(tokenizer, tokenizer.ends) == "<end> <wait> </s>"
 
 
 def test_the_last_answer_gets_an_end_if_the_template_writes_none(tmp_path):
@@ -124,3 +127,12 @@ def test_what_a_template_omits_is_not_lost_in_silence(tmp_path):
         tokenizer.prompt([{"role": "system", "content": "Be brief."}, *chat("q")])
     with pytest.raises(ValueError, match="does not write each message of the assistant"):
         learned(chat_model(tmp_path, "{{ messages[0].content }}"), "q", "x")
+
+
+def test_a_function_of_two_arguments_serves_as_a_template():
+    def template(messages, answer_follows):
+        return "".join(f"{one['role']}:{one['content']}</s>" for one in messages) + "assistant:" * answer_follows
+
+    tokenizer = dataclasses.replace(data.tokenizer(tiny.FOLDER / "gpt2"), template=template)
+    _, labels = learned_tokens(tokenizer, "who", "me")
+    assert pieces(tokenizer, labels[labels >= 0]) == "m e </s>"

@@ -58,7 +58,9 @@ def test_a_batch_is_cut_within_the_special_tokens(tmp_path):
 @pytest.mark.parametrize(
     ("config", "options", "wanted"),
     [
-        ({"pad_token_id": 0}, {"pad_token": "<pad>"}, 1),
+        ({"pad_token_id": 0, "model_type": "roberta"}, {"pad_token": "<pad>"}, 1),
+        ({"pad_token_id": 0}, {"pad_token": "<pad>"}, 0),
+        ({"eos_token_id": 2}, {"pad_token": "<pad>"}, 2),
         ({"pad_token_id": 7}, {"pad_token": "<new>"}, 7),
         ({"pad_token_id": -1, "eos_token_id": [2, 3]}, {}, 2),
         ({"eos_token_id": 50256}, {}, 3),
@@ -66,7 +68,7 @@ def test_a_batch_is_cut_within_the_special_tokens(tmp_path):
     ],
 )
 def test_padding_is_the_first_candidate_with_an_embedding(config, options, wanted, tmp_path):
-    config = config | {"model_type": "gpt2", "vocab_size": 264}
+    config = {"model_type": "gpt2", "vocab_size": 264} | config
     assert load(tmp_path, "gpt2", BYTE_LEVEL, config, **options).pad == _hub.pad_token(config, tmp_path) == wanted
 
 

@@ -9,7 +9,7 @@ import pytest
 import tiny
 from safetensors.numpy import load_file, save_file
 
-from jfed import models
+from jfed import data, models
 
 
 def with_tensors(folder, changes):
@@ -156,3 +156,16 @@ def test_merging_into_bfloat16_says_when_it_rounds_the_change_away(tmp_path):
     _, saved = models.pretrained(models.save_pretrained(tmp_path, part, params, dtype=jnp.float32))
     change = saved["block_0"]["query"]["kernel"] - part.frozen["block_0"]["query"]["kernel"]
     tiny.assert_same_logits(change, 2 * params["block_0"]["query"]["a"] @ params["block_0"]["query"]["b"], 0.01)
+
+
+def test_the_end_that_a_causal_sentence_encoder_appends_is_not_its_padding(tmp_path):
+    folder = tiny.copied(tmp_path, "llama", pad_token_id=2)
+    (folder / "tokenizer.json").write_bytes((tiny.FOLDER / "bert" / "tokenizer.json").read_bytes())
+    (folder / "modules.json").write_text("[]")
+    tokenizer = data.tokenizer(folder)
+    assert tokenizer.encode("a")[-1] == 2 != tokenizer.pad == models.pretrained(folder)[0].architecture.pad
+
+
+def test_a_saved_causal_classifier_and_its_tokenizer_pad_alike(tmp_path):
+    models.save_pretrained(tmp_path, *tiny.load("gpt2", classes=4))
+    assert (settings(tmp_path)["pad_token_id"], settings(tmp_path, "tokenizer_config.json")["pad_token"]) == (2, "</s>")

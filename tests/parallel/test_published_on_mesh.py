@@ -9,12 +9,13 @@ import tiny
 
 from jfed import mesh, models, parallel
 
-CASES = ["gpt2", *(pytest.param(name, marks=pytest.mark.slow) for name in ("bert", "roberta_classes", "vit")), "llama"]
+CASES = ["gpt2", "gemma3", *tiny.slow("llama", "bert", "roberta_classes", "vit", "gemma2", "phi3", "camembert")]
 
 
 def batch_of(name):
     x, kept = tiny.expected(name)
     y = np.array([2, 0]) if kept["logits"].ndim == 2 else np.where(np.arange(8) < [[8], [4]], 60 - kept["x"], -100)
+    y = np.where(y < 0, y, y % kept["logits"].shape[-1])
     return jax.tree.map(lambda x: np.concatenate([x, x[::-1]]), {"x": x, "y": y})
 
 

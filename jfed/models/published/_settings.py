@@ -105,7 +105,8 @@ def qwen3(c: Config) -> Architecture:
 
 def phi3(c: Config) -> Architecture:
     """Phi-3, which alone may rotate a part of each head."""
-    c = {"max_position_embeddings": 4096, "original_max_position_embeddings": 4096, "rms_norm_eps": 1e-5} | c
+    usual: Config = {"max_position_embeddings": 4096, "original_max_position_embeddings": 4096, "rms_norm_eps": 1e-5}
+    c = usual | c
     rope = _rope(c)
     if _rope_type(rope) in ("su", "yarn"):  # its older names for LongRoPE
         rope["rope_type"] = "longrope"

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _hub, _validate
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.parts import Part, published
@@ -79,7 +79,7 @@ def generate(
     architecture = _for_lengths(architecture, architecture.context - room + longest, tokens)
     x = np.stack([np.pad(row, (0, min(-(-longest // _STEP) * _STEP, room) - len(row))) for row in rows])
     lengths = np.array([len(row) for row in rows], np.int32)
-    ends = np.ravel(-1 if end is None else end).astype(np.int32)
+    ends = np.array(_hub.all_ends(end) or [-1], np.int32)
     choice = _Choice(top_k, float(top_p), float(repetition_penalty))
     found = _continued(architecture, tokens, choice, params, x.astype(np.int32), lengths, ends, key, float(temperature))
     return [list(itertools.takewhile(lambda token: token not in ends, row)) for row in found.tolist()]

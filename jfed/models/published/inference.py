@@ -23,7 +23,8 @@ Tokenizer = Any
 
 _SHORTEST = 32  # tokens; batches are padded to a power of two, so that few programs serve all lengths
 _FEW = 8  # batches, which need no display of progress
-_NEUTRAL = {  # settings of generation_config.json that jfed does not compute, and the values that have no effect
+# The settings of generation_config.json that jfed does not compute, and the values that have no effect.
+_NEUTRAL: dict[str, Any] = {
     "bad_words_ids": [],
     "begin_suppress_tokens": [],
     "forced_bos_token_id": None,
@@ -164,7 +165,11 @@ def complete(
     prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.encode(text) for text in texts]
     if not all(prompts):
         raise ValueError(f"complete(texts): text {prompts.index([])} is empty; give it at least one token.")
-    options = {"end": tokenizer.ends} | _generation_settings(base, draws=key is not None) | options
+    options = (
+        {"end": sorted({*_hub.all_ends(tokenizer.end), *tokenizer.ends})}
+        | _generation_settings(base, draws=key is not None)
+        | options
+    )
     found = [""] * len(prompts)
     for number, rows in enumerate(_batches("complete", list(map(len, prompts)), batch_size)):
         own_key = None if key is None else jax.random.fold_in(key, number)

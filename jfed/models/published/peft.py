@@ -23,7 +23,6 @@ from jfed.models.published._settings import Config
 from jfed.models.published._weights import EMBEDDING, HEAD_TABLE
 from jfed.models.published.loading import AdapterNotApplied, Pretrained, pretrained
 
-ADAPTED_CONFIG = "adapted_config.json"
 TASKS = {"classes": "SEQ_CLS", "token classes": "TOKEN_CLS", "answers": "QUESTION_ANS"}
 """PEFT's name for the task of each head."""
 
@@ -87,7 +86,7 @@ def load_adapter(
     rank = max(len(pair.b) for pair in pairs.values())
     scale = next(iter(pairs.values())).scale
     trains = [path for path in whole if _is_trained(model, config, path)]
-    settings = {"rank": rank, "alpha": scale * rank, "dropout": config.get("lora_dropout") or 0.0}
+    settings: Config = {"rank": rank, "alpha": scale * rank, "dropout": config.get("lora_dropout") or 0.0}
     part = parts.lora(model, tree.nested(arrays), at=pairs.__contains__, trains=trains or None, **settings)
     own = {path: whole.get(path, arrays[path]) for path in part.trains}
     for path, pair in pairs.items():
@@ -140,12 +139,12 @@ def _base_model(
             f"{where}: its model {str(base)!r} was not found; give its name or folder as base=."
         ) from error
     architecture = kinds.architecture_of(f"{where}, base={str(base)!r}", own)
-    adapted = own | _hub.settings(folder / ADAPTED_CONFIG)
+    adapted = own | _hub.settings(folder / _hub.ADAPTED_CONFIG)
     head = next((head for head, task in TASKS.items() if task == config.get("task_type")), "classes")
     places = kinds.tensors(kinds.KINDS[own["model_type"]], architecture._replace(layers=0, head=head))
     last_layer = tensors.get(places["head/out/kernel"].name)
 
-    implied: dict[str, Any] = {"side": _hub.settings(folder / ADAPTED_CONFIG).get("image_size")}
+    implied: dict[str, Any] = {"side": _hub.settings(folder / _hub.ADAPTED_CONFIG).get("image_size")}
     if last_layer is not None:
         names = _hub.class_names(adapted | {"num_labels": len(last_layer)})
         implied |= {"head": head, "classes": names if len(set(names)) == len(names) > 1 else len(names)}
@@ -156,7 +155,7 @@ def _base_model(
     return dataclasses.replace(
         model,
         config=model.config | {"problem_type": adapted.get("problem_type")},
-        tokenizer_folder=folder if (folder / "tokenizer.json").is_file() else None,
+        tokenizer_folder=folder if _hub.has_tokenizer(folder) else None,
     )
 
 

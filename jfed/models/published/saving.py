@@ -24,7 +24,7 @@ from jfed.models.published._architecture import CLASSIFIERS
 from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
 
-_ADAPTER_FILES = ("adapter_config.json", "adapter_model.*", peft.ADAPTED_CONFIG)
+_ADAPTER_FILES = ("adapter_config.json", "adapter_model.*", _hub.ADAPTED_CONFIG)
 _ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
 
 
@@ -132,7 +132,7 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
             small = [name for name in _hub.SMALL_FILES if name not in _ADAPTER_FILES]
             _set_aside(where, target, "model", (*_hub.WEIGHTS, "pytorch_model*", *small))
     _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config)
-    _write_json(target / peft.ADAPTED_CONFIG, _changed_settings(base))
+    _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base))
     if base.tokenizer_folder:
         _copy(_hub.TOKENIZER_FILES, base.tokenizer_folder, target)
     return target
@@ -261,6 +261,17 @@ def _write_small_files(target: Path, model: Pretrained) -> None:
     _copy(_sentences.FILES, model.folder if _sentences.is_computed(model.architecture.sentence) else None, target)
     if model.architecture.side:
         _write_json(target / "preprocessor_config.json", _images.preprocessor(model.architecture))
+    if model.architecture.causal and model.architecture.head == "classes":
+        _write_padding(target, model)
+
+
+def _write_padding(target: Path, model: Pretrained) -> None:
+    """Makes the saved tokenizer pad with the token by which a causal classifier finds the end of a text."""
+    text = _hub.token_text(model.config, target, model.architecture.pad)
+    if text is None:
+        return
+    for path in {target / "tokenizer_config.json", *_matching(target, ["special_tokens_map.json"])}:
+        _write_json(path, _hub.settings(path) | {"pad_token": text})
 
 
 def _copy(patterns: Sequence[str], source: Path | None, target: Path) -> None:
