@@ -8,16 +8,18 @@ Notation of the paper: theta_t global model, theta_k client's, g_k = grad L_k(th
 P_t cohort.
 """
 
+from typing import Any
+
 import jax
 import optax
 
 from jfed import _validate, declare, tree
-from jfed.algorithms.builder import Client, Server, build
-from jfed.core import Algorithm, ClientWork, Tree
+from jfed.algorithms._work import corrected, equally_weighted, specialised
+from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 
 
 @declare.method("FedDyn", paper="Acar et al. 2021, arXiv:2111.04263", usual={"alpha": 0.01})
-def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options) -> Algorithm:
+def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options: Any) -> Algorithm:
     """FedDyn: FedAvg with dynamic regularisation.
 
     Clients weigh alike, whatever the cohort's weights, as in the paper: only so is h what all of them leave over.
@@ -34,33 +36,30 @@ def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options) -> Al
     """
     _validate.positive("feddyn", "alpha", alpha, "0.01 is a good start")
 
-    def begin(got: Tree, client: Client) -> tuple[Tree, Tree]:
-        return got, (got, client.memory)
+    def term(shared: Shared, client: Cohort, params: Tree) -> Tree:
+        trees = params, shared.params, client.state
+        return jax.tree.map(lambda theta, theta_t, g_k: alpha * (theta - theta_t) - g_k, *trees)
 
-    def gradient_term(gradient: Tree, params: Tree, context: tuple[Tree, Tree]) -> Tree:
-        return jax.tree.map(lambda theta, theta_t, g_k: alpha * (theta - theta_t) - g_k, params, *context)
+    regularised = corrected("feddyn", work, term)
 
-    def up(first: Tree, last: Tree, context: Tree, client: Client) -> tuple[Tree, Tree]:
-        change = optax.tree.sub(first, last)
-        g_k = jax.tree.map(lambda g, d: g + alpha * d, client.memory, change)
-        return change, tree.with_running(g_k, client.memory)
+    def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[Tree, Tree]:
+        change, added = regularised.finish(shared, client, carry)  # theta_t - theta_k
+        g_k = jax.tree.map(lambda g, d: (g + alpha * d).astype(g.dtype), client.state, change)
+        return (change, tree.with_running(g_k, client.state)), added
 
-    def update(mean: Tree, params: Tree, h: Tree, server: Server) -> tuple[Tree, Tree]:
-        mean = tree.wide(mean)
-        h = jax.tree.map(lambda h, d: h + alpha * server.reports / num_clients * d, h, mean)
-        return jax.tree.map(lambda theta, d, h: theta + (-d - h / alpha), params, mean, h), h
+    def update_fn(mean: Tree, h: Tree, params: Tree = None, **given: Any) -> tuple[Tree, Tree]:
+        rate = alpha * given["reports"] / num_clients
+        h = jax.tree.map(lambda h, d: (h + rate * d).astype(h.dtype), h, mean)
+        return jax.tree.map(lambda d, h: (-d - h / alpha).astype(d.dtype), mean, h), h
 
-    return build(
-        work,
-        name="feddyn",
+    # `build` would put its context in `extra`, where a client optimizer expects what the option `broadcast` sends.
+    method = specialised(
+        "feddyn",
+        regularised._replace(finish=finish_fn),
+        {name: value for name, value in options.items() if value is not None},
+        server=optax.GradientTransformationExtraArgs(optax.tree.zeros_like, update_fn),
         num_clients=num_clients,
-        state=lambda params: optax.tree.zeros_like(tree.wide(params)),
         memory=optax.tree.zeros_like,
-        begin=begin,
-        gradient_term=gradient_term,
-        up=up,
-        update=update,
-        equal_weights=True,
-        needs_mean=True,
-        **options,
+        normalise_by=None,  # the server needs the mean over the clients that report
     )
+    return equally_weighted(method)
