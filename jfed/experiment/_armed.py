@@ -100,7 +100,7 @@ def facts(threat: Threat, values: Values) -> dict[str, str]:
     if attack_of(threat, values) is not None:
         found["attackers"] = f"{numbers.malicious} of {threat.num_clients} clients"
         if isinstance(values["attack"], str):
-            chosen = _needed("attack", values["attack"], {}, _usual_for_attacks(threat, numbers))
+            chosen = chosen_for_attack(values["attack"], threat, numbers)
             found["attack_values"] = ", ".join(f"{name} = {x:.3g}" for name, x in chosen.items())
         found |= {name: str(values[name]) for name in OF_ATTACK[1:] if name in threat.names and values.get(name)}
     if threat.names_aggregator and isinstance(values.get("aggregator"), str):
@@ -113,6 +113,37 @@ def facts(threat: Threat, values: Values) -> dict[str, str]:
         if registry.found("aggregator", rule).function is aggregate.bulyan and most < numbers.tolerated:
             found["bulyan"] = f"{most} among {messages} messages"
     return found
+
+
+def chosen_for_attack(text: str, threat: Threat, numbers: Numbers) -> Values:
+    """The usual values that an attack gets because its name leaves them out.
+
+    Args:
+      text: the name with its arguments.
+      threat: of the cell.
+      numbers: of its attackers.
+
+    Returns:
+      The values by name.
+    """
+    return _needed("attack", text, {}, _usual_for_attacks(threat, numbers))
+
+
+def arguments_of_rule(rule: str, messages: int, threat: Threat, numbers: Numbers) -> Values:
+    """The arguments that the name of a rule gives, and the usual values of those that it leaves out.
+
+    Args:
+      rule: the name with its arguments.
+      messages: that the rule gets in a round.
+      threat: of the cell.
+      numbers: of its attackers.
+
+    Returns:
+      The values by name.
+    """
+    function, unnamed, named = registry.found("aggregator", rule)
+    chosen = _needed("aggregator", rule, {}, _usual_for_rule(rule, threat, numbers, messages))
+    return chosen | dict(zip(_by_name.named(function), unnamed, strict=False)) | named
 
 
 def _usual_for_attacks(threat: Threat, numbers: Numbers) -> Values:

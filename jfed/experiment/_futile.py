@@ -14,8 +14,8 @@ import numpy as np
 
 from jfed import _validate, aggregate, poisoning
 from jfed.core import Tree
-from jfed.experiment import _by_name, registry
-from jfed.experiment._armed import attack_of, last_rule
+from jfed.experiment import registry
+from jfed.experiment._armed import arguments_of_rule, attack_of, chosen_for_attack, last_rule
 from jfed.experiment._by_name import Values
 from jfed.experiment._threat import Threat, numbers_of, rounds_of
 
@@ -34,7 +34,7 @@ def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
     """
     attack, numbers = attack_of(threat, values), numbers_of(threat, values)
     if is_uniform and (last := last_rule(threat, values, numbers.cohort)):
-        _warn_of_too_few(*last)
+        _warn_of_too_few(*last, arguments_of_rule(*last, threat, numbers))
     if attack is None:
         return
     start, end = rounds_of(threat, values)
@@ -48,6 +48,7 @@ def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
     if isinstance(values["attack"], str):
         ids = numbers.clients if isinstance(numbers.clients, list) else range(numbers.malicious)
         _warn_of_missing_parts(values["attack"], ids)
+        _warn_of_no_shift(values["attack"], chosen_for_attack(values["attack"], threat, numbers))
 
 
 def goal_of(attack: poisoning.Attack, examples: Tree) -> tuple[Tree, np.ndarray]:
@@ -130,11 +131,19 @@ def _warn_of_missing_parts(attack: str, ids: Sequence[int]) -> None:
         )
 
 
-def _warn_of_too_few(rule: str, messages: int) -> None:
-    """Warns if the rule of this name counts more messages than the `messages` that it gets in a round."""
-    function, unnamed, named = registry.found("aggregator", rule)
-    name = _AMONG_MESSAGES.get(function)
-    count = (dict(zip(_by_name.named(function), unnamed, strict=False)) | named).get(name or "", 0)
+def _warn_of_no_shift(attack: str, chosen: Values) -> None:
+    """Warns if the attack of this name is ALIE, and the z that was `chosen` for it is not positive."""
+    if registry.found("attack", attack).function is aggregate.alie and chosen.get("z", 1) <= 0:
+        _warn(
+            f"compare(attack={attack!r}): with so few attackers in a round the paper's z is {chosen['z']:.2g}, so they "
+            "send about the honest mean; give a larger one, as in alie:z=1.5, or take more attackers."
+        )
+
+
+def _warn_of_too_few(rule: str, messages: int, arguments: Values) -> None:
+    """Warns if the `arguments` of a rule count more messages than the `messages` that it gets in a round."""
+    name = _AMONG_MESSAGES.get(registry.found("aggregator", rule).function)
+    count = arguments.get(name or "", 0)
     if count > messages:
         _warn(
             f"compare(aggregator={rule!r}): it gets {messages} messages a round, and treats all alike with "

@@ -96,7 +96,7 @@ def traced(*methods, **values):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*the attackers stamp 1 of")
+@pytest.mark.filterwarnings("ignore:.*the attackers stamp 1 of", "ignore:.*the paper's z is")
 @pytest.mark.parametrize("kind", ["attack", "aggregator"])
 def test_every_name_works_as_it_is_and_makes_another_program(kind):
     names = [name + "+median" * (name in ("nnm", "bucketing")) for name in registry.functions(kind)]
