@@ -57,7 +57,7 @@ def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> op
         check_like_model("fltrust", seen, "take a method whose clients send only their update, such as fedavg")
         params, root = jax.tree.map(jnp.asarray, (seen.params, examples))
         shared = Shared(params, root, seen.key_for("fltrust"), jnp.asarray(seen.round, jnp.int32))
-        own = tree.wide(tree.trained(pseudo_gradient(work, shared)))
+        own = tree.wide(tree.trained(_server_update(work, shared)))
         length, (products, lengths) = optax.tree.norm(own), products_and_norms(seen.stack, own)
         cosine = products / (length * lengths)
         trust = jnp.where(seen.present & jnp.isfinite(cosine), jnp.maximum(cosine, 0.0), 0.0)
@@ -65,6 +65,19 @@ def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> op
         return Decision(combine(seen.stack, factors), trust > 0)
 
     return robust(decide, Traits(filters=True, of_updates=True))
+
+
+def _server_update(work: ClientWork, shared: Shared) -> Tree:
+    """FLTrust's d_0. A whole model may hold None too, as in equinox, so this refuses only after a failure."""
+    try:
+        return pseudo_gradient(work, shared)
+    except (TypeError, ValueError, AttributeError) as error:
+        if not any(x is None for x in jax.tree.leaves(shared.params, is_leaf=lambda x: x is None)):
+            raise
+        raise ValueError(
+            "fltrust: the server failed to train the global model, in which some parameters are None; if clients keep "
+            "these to themselves, as in fedper, take another aggregator, such as flame."
+        ) from error
 
 
 class FoolsGoldState(NamedTuple):

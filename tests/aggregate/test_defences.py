@@ -258,3 +258,13 @@ def test_bad_arguments_are_refused_in_one_line(said):
     with pytest.raises(ValueError, match=said) as error:
         REFUSED[said]()
     assert "\n" not in str(error.value)
+
+
+def test_fltrust_says_that_it_cannot_train_a_model_whose_head_stays_at_the_clients():
+    def traced(loss):
+        rule, body = aggregate.fltrust(local.gradient(loss), np.ones(2, np.float32)), {"body": 1.0, "head": None}
+        return jax.eval_shape(rule.update, body | {"body": np.ones(3)}, (), body, weights=np.ones(3), key=KEY)
+
+    with pytest.raises(ValueError, match="as in fedper, take another aggregator"):
+        traced(lambda w, x, key: x * w["body"] * w["head"])
+    traced(lambda w, x, key: x * w["body"])
