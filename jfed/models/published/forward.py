@@ -207,8 +207,27 @@ def blocks(architecture: Architecture, params: Tree, x: Tree, key: jax.Array | N
     else:
         apply = _recomputed if recompute or recompute is None else _kept
     for index, name in enumerate(block_names(architecture)):
-        state, _ = apply(architecture, params[name], state, _key(key, name), index=index)
+        own, state = _in_step(params[name], state)
+        state, _ = apply(architecture, own, state, _key(key, name), index=index)
     return jax.tree.map(lambda x: x[:, len(params["embed"].get("prompt", ())) :], state)
+
+
+def _in_step(params: Tree, state: Tokens) -> tuple[Tree, Tokens]:
+    """Makes the backward pass finish the gradients of a block's LoRA matrices before it goes on to the earlier block.
+
+    Else XLA's GPU compiler computes these gradients last, and keeps what they need of all blocks.
+    """
+    factors = {
+        name: layer["factors"] for name, layer in params.items() if isinstance(layer, dict) and "factors" in layer
+    }
+    if not factors:
+        return params, state
+    pairs = {name: [(one.a, one.b) for one in some] for name, some in factors.items()}
+    pairs, h = jax.lax.optimization_barrier((pairs, state.h))
+    for name, some in factors.items():
+        waiting = (dataclasses.replace(one, a=a, b=b) for one, (a, b) in zip(some, pairs[name], strict=True))
+        params = params | {name: params[name] | {"factors": tuple(waiting)}}
+    return params, state._replace(h=h)
 
 
 def _checkpointed(*kept: str) -> Callable:
