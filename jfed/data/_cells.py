@@ -1,295 +1,206 @@
-"""Finds the table in a file, whatever saved it: a program, a spreadsheet or a person. pandas reads the cells."""
+"""What all formats of tables share: the caller's request, the header, the cells that are read, and their numbers."""
 
-import csv
-import functools
-import io
 import re
 import unicodedata
-import warnings
-import zipfile
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
-from itertools import islice, zip_longest
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _machine
+from jfed import _machine
 from jfed._labels import is_gap
+from jfed.data import _limits
 
-_TOP = 100  # rows that tell the header, the decimal sign and the columns of numbers
+TOP = 100  # rows among which the header is looked for
+_LONGEST_NAME = 10_000  # characters; longer cells are not compared with the names of columns
 _THOUSANDS = re.compile(r"[-+\u2212]?[1-9]\d{0,2}[.,]\d{3}")
 LARGEST = float(np.finfo(np.float32).max)  # beyond, the arrays would hold an infinity
 _NUMBER = {
-    ".": re.compile(r"[-+\u2212]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?"),
-    ",": re.compile(r"[-+\u2212]?(\d+,?\d*|,\d+)([eE][+-]?\d+)?"),
+    ".": re.compile(r"[-+\u2212]?(\d++\.?\d*+|\.\d+)([eE][+-]?\d+)?"),
+    ",": re.compile(r"[-+\u2212]?(\d++,?\d*+|,\d+)([eE][+-]?\d+)?"),
 }
 
 
 class Cells(NamedTuple):
-    """A table before its columns are interpreted."""
+    """The columns that are read, before they are interpreted."""
 
     where: Any  # the file, for errors
-    frame: Any  # pandas.DataFrame: text as it is written, or the types of the file; without empty rows
-    decimal: str
-    line: Callable[[int], int] = int  # from the index of the frame to the line in the file, from 1
+    frame: Any  # pandas.DataFrame: text as it is written, or the types of the file; its index numbers the `unit`
+    unit: str = "line"
+    separator: str = ","
+    decimal: str = "."
+    parsed: Sequence[Sequence[str]] = ()  # the first cells, as written, of columns that are numbers by now
+    class_names: Mapping[str, list[str]] = {}  # of each `ClassLabel` column of Hugging Face's datasets
+    from_arrow: bool = False  # then each object in a column has the keys of all, filled with None
 
-    def error(self, name: str, wrong: np.ndarray, text: str) -> ValueError:
-        """Describes the first wrong cell of a column."""
-        one = self.frame[name][wrong].head(1)
-        [cell] = one.tolist()
-        found = "missing" if is_gap(cell) else f"{cell!r:.60}"
-        return ValueError(f"{self.where}, line {self.line(one.index[0])}: {name!r} is {found}{text}")
+    def place(self, row: int) -> str:
+        """Says where people find a row of the frame, which is counted from 0."""
+        return f"{self.where}, {self.unit} {self.frame.index[row]}"
+
+    def describe(self, name: str, wrong: Any) -> str:
+        """Describes the first cell of a column that is `wrong`, bool [E], and counts the others."""
+        first, *others = np.flatnonzero(wrong).tolist()
+        [cell] = self.frame[name].iloc[[first]].tolist()
+        if is_nested(cell):
+            found = "an object" if isinstance(cell, Mapping) else "a list"
+        else:
+            found = "missing" if is_gap(cell) else f"{cell!r:.60}"
+        count = f" (the first of {len(others) + 1} such rows)" if others else ""
+        return f"{self.place(first)}: {name!r} is {found}{count}"
+
+    def error(self, name: str, wrong: Any, text: str) -> ValueError:
+        """Makes an error of `describe` and a text that follows it."""
+        return ValueError(self.describe(name, wrong) + text)
+
+
+class Format(NamedTuple):
+    """How a file is written: the options that `read_table` and `read_texts` share."""
+
+    encoding: str | None
+    separator: str | None
+    decimal: str | None
+    sheet: int | str
+    columns: Sequence[str] | None
+    quoted: bool | None
 
 
 class Asked(NamedTuple):
-    """What the caller knows of the table."""
+    """What the caller wants of the table."""
 
+    caller: str
     names: Sequence[str]  # of columns
-    some: bool  # whether some of them may be absent
-    leave_out: Sequence[str]
     words: Sequence[str]  # columns to read as they are written
     gaps: Sequence[str]  # words that mean a gap
-    decimal: str | None
-    others: bool = True  # whether columns beyond `names` are used
+    some: bool = False  # whether some of the names may be absent
+    leave_out: Sequence[str] = ()
+    others: bool = False  # whether columns beyond `names` are read
+    optional: Sequence[str] = ()  # columns that are read if the table has them
+    texts: Sequence[str] = ()  # columns in which spaces count; rows without names belong to the first
 
-    def score(self, rows: Sequence[Sequence[Any]]) -> tuple[int, bool, int]:
-        """The names in the best row, whether it is more than a title, and its place, counted down."""
-        wanted = set(map(folded, self.names))
-        found = (({*map(folded, row)} & wanted, sum(cell != "" for cell in row) > 1) for row in rows)
-        return max(((len(names), wide, -i) for i, (names, wide) in enumerate(found)), default=(0, False, 0))
+    def count(self, row: Iterable[Any]) -> int:
+        """How many of the names a row has."""
+        cells = {str(cell) for cell in row if not isinstance(cell, list | dict)}
+        return len({*map(folded, self.names)} & {folded(cell) for cell in cells if len(cell) <= _LONGEST_NAME})
 
-    def header(self, where: Any, rows: Sequence[Sequence[Any]], cure: str) -> int:
-        """The place of the header, above which titles may stand."""
-        found, _, top = self.score(rows)
-        header = [cell for cell in (rows[-top] if rows else []) if cell != ""]
-        absent = [name for name in self.names if folded(name) not in {*map(folded, header)}]
-        if absent and not (self.some and found):
-            lacking, there = (", ".join(map(repr, one)) for one in (absent, header))
-            raise ValueError(f"{where}: there is no column {lacking:.300} among {there:.300}; check the names{cure}.")
-        return -top
+    def best_row(self, rows: Sequence[Sequence[Any]]) -> int:
+        """The place of the first row with the most names; a row of several cells wins over a title."""
+        scores = []
+        for row in rows:
+            scores.append((self.count(row), sum(not is_blank(cell) for cell in row) > 1))
+            if scores[-1] == (len(self.names), True):
+                break
+        return scores.index(max(scores))
 
-    def table(self, where: Any, frame: Any, header: Sequence[Any]) -> Any:
-        """Names the columns; leaves out empty rows, and columns without a name that are empty or number the rows."""
-        frame = frame.iloc[:, : len(header)]
-        empty = np.ones(len(frame), bool)
-        for i in range(len(header)):
-            empty = empty & is_empty(frame.iloc[:, i]) if empty.any() else empty
-        frame = frame[~empty] if empty.any() else frame
-        if not len(frame):
-            raise ValueError(f"{where}: there are no rows below the header; export the table again.")
-        spelled = {folded(name): name for name in self.names}
-        places: dict[str, int] = {}
-        for i, cell in enumerate(header):
-            name = spelled.get(folded(cell), re.sub(r"^Unnamed: \d+$", "", str(cell)))  # as pandas calls it
-            if name in places:
+    def require(self, where: Any, header: Sequence[Any], fix: str = "") -> None:
+        """Raises a `ValueError` unless a header has the names."""
+        _limits.check(where, len(header), _limits.COLUMNS, "columns", "check its line ends, or split it")
+        found = self.count(header)
+        if found < len({*map(folded, self.names)}) and not (self.some and found):
+            present = {*map(folded, header)}
+            absent = ", ".join(repr(name) for name in self.names if folded(name) not in present)
+            there = ", ".join(f"{cell!r:.60}" for cell in header[:TOP] if not is_blank(cell))
+            raise ValueError(f"{where}: there is no column {absent:.300} in [{there:.300}]; check the names{fix}.")
+
+    def header(
+        self, where: Any, rows: Sequence[Sequence[Any]], columns: Sequence[str] | None, fix: str = ""
+    ) -> tuple[list[Any], int]:
+        """Returns the header, above which titles may stand, and the place of the first row below it."""
+        if not rows:
+            raise ValueError(f"{where}: it has no rows; export the table again{fix}.")
+        if columns is not None:
+            self.require(where, columns, " in columns=")
+            has_header = [*map(folded, rows[0])] == [*map(folded, columns)]
+            return list(columns), int(has_header)
+        top = self.best_row(rows)
+        header = [trimmed(cell) for cell in rows[top]]
+        self.require(where, header, f", or name all columns by columns= if the file has no header{fix}")
+        return header, top + 1
+
+    def places(self, where: Any, header: Sequence[Any]) -> dict[int, str]:
+        """The name of each column that is read, by its place; "" for one without a name."""
+        written = [re.sub(r"^Unnamed: \d+$", "", str(trimmed(cell))) for cell in header]  # as pandas calls it
+        wanted = {*self.names, *(name for name in self.optional if written.count(name) == 1)}
+        spelled = {folded(name): name for name in sorted({*self.names} - {*written}, key=str)}
+        places, taken = {}, set()
+        for i, cell in enumerate(written):
+            name = cell if cell in wanted else spelled.get(folded(header[i]), cell)
+            if name in self.leave_out or not (self.others or name in wanted):
+                continue
+            if name and name in taken:
                 raise ValueError(f"{where}: {name!r} names two columns; give each a name of its own.")
-            if name:
-                places[name] = i
-            elif not is_empty(frame.iloc[:, i]).all():
-                try:
-                    first = np.unique(frame.iloc[:, i].astype(np.float64) - np.arange(len(frame))).tolist()
-                except (TypeError, ValueError):
-                    first = []
-                if first not in ([0], [1]):
-                    cure = "give it one in the header, and add it to leave_out= if it only numbers the rows"
-                    raise ValueError(f"{where}: column {i + 1} has no name; {cure}.")
-        kept = {name: i for name, i in places.items() if name not in self.leave_out}
-        return frame.iloc[:, list(kept.values())].set_axis(list(kept), axis=1)
+            places[i] = name
+            taken.add(name)
+        return places
 
 
-def read(source: Any, asked: Asked, encoding: str | None, separator: str | None, sheet: int | str) -> Cells:
-    """Reads a `pandas.DataFrame`, or a text, Excel or Parquet file, which its first bytes tell apart.
-
-    Raises:
-      ValueError: if there is no such table; the message names the line and the cure.
-    """
-    pandas = _machine.optional("pandas", "tables")
-    if isinstance(source, pandas.DataFrame):
-        return _typed("read_table(a frame)", source, asked)
-    path = _files.located(source)
-    with open(path, "rb") as file:
-        start = file.read(4)
-    if start == b"PAR1":
-        _machine.optional("pyarrow", "tables")
-        return _typed(path, pandas.read_parquet(path, engine="pyarrow", dtype_backend="numpy_nullable"), asked)
-    if start == b"PK\x03\x04":
-        return _sheet(path, asked, sheet)
-    if start == b"\xd0\xcf\x11\xe0":
-        raise ValueError(f"{path}: this is an old or locked workbook; save it as .xlsx or .csv, without a password.")
-    with _files.opened(path) as file:
-        start = file.read(1000)
-    if not start.strip(b"\xef\xbb\xbf\xff\xfe \t\r\n"):  # marks of encodings are no content
-        raise ValueError(f"{path}: the file is empty; export the table again.")
-    marked = start.startswith((b"\xff\xfe", b"\xfe\xff"))
-    if b"\0" in start and not marked and encoding is None:
-        cure = "remove them, or if it is UTF-16 without a mark, give encoding='utf-16-le' or -be"
-        raise ValueError(f"{path}: it has NUL bytes, which are no text; {cure}.")
-    encoding = encoding or ("utf-16" if marked else "utf-8")
+def distinct(cells: Cells, name: str, fix: str) -> tuple[np.ndarray, list[Any]]:
+    """Returns the place [E] of each cell among the different ones of its column, or -1 for a null, and these cells."""
+    column = cells.frame[name]
     try:
-        return _text(path, asked, encoding, separator)
-    except UnicodeDecodeError as error:
-        raw = _files.content(path)
-        line = raw[: raw.find(error.object) + error.start].count(b"\n") + 1
-        raise ValueError(
-            f"{path}, line {line}: byte 0x{error.object[error.start]:02x} is not {encoding.upper()}; save the file as "
-            "UTF-8, or give its encoding, such as encoding='cp1252' for Western Europe."
-        ) from error
+        place, found = column.factorize()
+    except (TypeError, NotImplementedError) as error:
+        nested = [is_nested(cell) for cell in column.tolist()]
+        raise cells.error(name, nested, f", where one value is needed; {fix}.") from error
+    return place, [cell.item() if isinstance(cell, np.number | np.bool_) else cell for cell in found.tolist()]
 
 
-def _typed(where: Any, frame: Any, asked: Asked) -> Cells:
-    if any(name is not None and folded(name) in map(folded, asked.names) for name in frame.index.names):
-        frame = frame.reset_index()  # otherwise it numbers the rows
-    header = [trimmed(name) for name in frame.columns]
-    asked.header(where, [header], "")
-    frame = asked.table(where, frame.set_axis(range(1, len(frame) + 1)), header)
-    return Cells(where, frame, asked.decimal or _decimal(where, frame.head(_TOP).to_numpy(object).T))
+def named(where: Any, frame: Any, places: Mapping[int, str]) -> Any:
+    """Names the columns that were read from `places`, and drops nameless ones that are empty or number the rows."""
+    if not len(frame):
+        raise ValueError(f"{where}: there are no rows below the header; export the table again.")
+    kept = {}
+    for i, (place, name) in enumerate(places.items()):
+        if name != "":
+            kept[name] = i
+        elif not is_empty(frame.iloc[:, i]).all() and not _numbers_the_rows(frame.iloc[:, i]):
+            fix = "give it one in the header, and add it to leave_out= if it only numbers the rows"
+            raise ValueError(f"{where}: column {place + 1} has no name; {fix}.")
+    return frame.iloc[:, list(kept.values())].set_axis(list(kept), axis=1)
 
 
-def _text(path: Path, asked: Asked, encoding: str, given: str | None) -> Cells:
-    """Python's `csv` finds the separator, the header and the line of an error; pandas reads the rows, faster."""
-    pandas = _machine.optional("pandas", "tables")
-    rows = functools.partial(_rows, path, encoding)
-    note = "".join(next(rows(",", False))[1][:1])
-    given = given or note.startswith("sep=") * note[4:5] or ",;\t|"  # Excel may note it there
-    tried = {one: [[*map(trimmed, row)] for _, row in islice(rows(one, False), _TOP)] for one in given}
-    separator = max(tried, key=lambda one: asked.score(tried[one])[:2])
-    sample = tried[separator]
-    top = asked.header(path, sample, ", or give separator= if it is none of comma, semicolon, tab and bar")
-    header, body, width = sample[top], [row for row in sample[top + 1 :] if any(row)], max(map(len, sample))
-    if {*map(len, body)} == {len(header) + 1} and any(row[-1] for row in body):
-        header = ["", *header]  # R gives the names of rows no name
-    while not header[-1]:
-        header.pop()
-    decimal = asked.decimal or _decimal(path, zip_longest(*body, fillvalue=""), separator)
-    # pandas cannot skip rows with odd quotation marks: then it reads the header too, and all columns as text.
-    skipped = 0 if any('"' in cell for row in sample[: top + 1] for cell in row) else top + 1
-    how: dict[str, Any] = {
-        "sep": separator,
-        "encoding": encoding,
-        "decimal": decimal,
-        "skiprows": skipped,
-        "names": range(width),
-    }
-    numbers = _numbers(header, body, asked, decimal) if skipped else {}  # and whether they are whole so far
+def _numbers_the_rows(column: Any) -> bool:
+    """Whether a column counts from 0 or 1, in any order."""
     try:
-        frame = _frame(path, asked, numbers, **how)
-        # Words far below numbers, and 1.554 far below 258, which may be a thousand, are read as they are written.
-        odd = {i for i in numbers if frame[i].dtype.kind not in "iuf"}
-        if (decimal, separator) != (".", ","):
-            odd |= {i for i in numbers.keys() - odd if numbers[i] and (frame[i] % 1 > 0).any()}
-        if odd:
-            frame = _frame(path, asked, numbers.keys() - odd, **how)
-            text = (frame[i] for i in frame if frame[i].dtype.kind in "OU")
-            decimal = asked.decimal or _decimal(path, text, separator)
-    except pandas.errors.ParserError as error:
-        _check_widths(path, islice(rows(separator), top + 1, None), len(header))
-        raise ValueError(f"{path}: {error}") from error
-    frame = frame.set_axis(range(skipped, skipped + len(frame))).iloc[top + 1 - skipped :]
-    wrong = not all(is_empty(frame[i]).all() for i in range(len(header), width))
-    if is_empty(frame[len(header) - 1]).any():  # pandas fills short rows up
-        raw, signs = _files.content(path), sum(len(row) - 1 for row in sample[: top + 1] if row)
-        wrong |= b'"' in raw or raw.count(separator.encode()) != signs + len(frame) * (len(header) - 1)
-    if wrong:
-        _check_widths(path, islice(rows(separator), top + 1, None), len(header))
-    frame = asked.table(path, frame, header)
-    return Cells(path, frame, decimal, lambda row: next(islice(rows(separator), int(row), None))[0])
+        offsets = np.sort(column.astype(np.float64)) - np.arange(len(column))
+    except (TypeError, ValueError):
+        return False
+    return np.unique(offsets).tolist() in ([0], [1])
 
 
-def _rows(path: Path, encoding: str, separator: str, strict: bool = True) -> Iterator[tuple[int, list[str]]]:
-    """The rows of a text file, each with its last line."""
-    with _files.opened(path) as raw, io.TextIOWrapper(raw, encoding, newline="") as file:
-        if file.read(1) != "\ufeff":
-            file.seek(0)
-        reader = csv.reader(file, delimiter=separator, skipinitialspace=True, strict=strict)
-        try:
-            for row in reader:
-                yield reader.line_num, row
-        except csv.Error as error:
-            raise ValueError(f"{path}, line {reader.line_num}: {error}; is a quotation mark missing?") from error
+def frame_of(columns: Sequence[Iterable[Any]], index: Sequence[Any]) -> Any:
+    """Makes a frame whose cells stay the Python objects that they are."""
+    cells = np.empty((len(columns), len(index)), object)
+    for i, column in enumerate(columns):
+        cells[i] = np.fromiter(column, object, len(index))
+    return _machine.optional("pandas", "tables").DataFrame(cells.T, index=index, dtype=object)
 
 
-def _check_widths(path: Path, rows: Iterable[tuple[int, list[str]]], width: int) -> None:
-    """Raises a `ValueError` for a row with more or fewer cells than the header."""
-    for line, row in rows:
-        if any(row) and (len(row) < width or any(row[width:])):
-            sizes = f"it has {len(row)} cells, and the header {width}"
-            raise ValueError(f"{path}, line {line}: {sizes}; quote words with separators, or delete the line.")
-
-
-def _numbers(header: list[str], body: list[list[str]], asked: Asked, decimal: str) -> dict[int, bool]:
-    """The places of columns that have numbers in the first rows, and whether these are whole."""
-    numbers, words = {}, set(map(folded, asked.words))
-    for i, (name, *column) in enumerate(zip_longest(header, *body, fillvalue="")):
-        cells = {*column} - {*asked.gaps}
-        if cells and folded(name) not in words and all(number(cell, decimal) is not None for cell in cells):
-            numbers[i] = all(map(str.isdigit, cells))
-    return numbers
-
-
-def _frame(path: Path, asked: Asked, numbers: Collection[int], names: Collection[int], **how: Any) -> Any:
-    """Reads the columns in `numbers` as such, the others as text."""
-    pandas = _machine.optional("pandas", "tables")
-    try:
-        text = pandas.ArrowDtype(_machine.optional("pyarrow", "tables").large_string())
-    except ValueError:  # Python's own strings are slower, and need no extra
-        text = object
-    how |= {"names": list(names), "dtype": {i: text for i in names if i not in numbers}, "header": None}
-    how |= {"index_col": False, "keep_default_na": False, "na_values": {i: list(asked.gaps) for i in numbers}}
-    how |= {"skipinitialspace": True, "skip_blank_lines": False, "compression": None}
-    with _files.opened(path) as file, warnings.catch_warnings():
-        warnings.simplefilter("ignore", pandas.errors.DtypeWarning)
-        return pandas.read_csv(path if isinstance(file, io.BufferedReader) else file, **how)  # a path in parallel
-
-
-def _sheet(path: Path, asked: Asked, sheet: int | str) -> Cells:
-    pandas, openpyxl = (_machine.optional(name, "tables") for name in ("pandas", "openpyxl"))
-    try:
-        book = pandas.ExcelFile(path, engine="openpyxl")
-    except (KeyError, OSError, ValueError, zipfile.BadZipFile) as error:
-        raise ValueError(f"{path}: this is no whole workbook; unpack it, or save it as .xlsx or .csv.") from error
-    with book:
-        sheets = book.sheet_names
-        cure = f"the workbook has the sheets {', '.join(map(repr, sheets))}: give one as sheet="
-        if sheet in range(-len(sheets), len(sheets)):
-            sheet = sheets[int(sheet)]
-        if sheet not in sheets:
-            raise ValueError(f"{path}: there is no sheet {sheet!r}; {cure}.")
-        frame = pandas.read_excel(book, sheet_name=sheet, header=None, dtype=object, na_filter=False)
-    frame = frame.set_axis(range(1, len(frame) + 1))
-    rows = [[trimmed(cell) for cell in row] for row in frame.head(_TOP).to_numpy(object).tolist()]
-    top = asked.header(path, rows, f"; {cure}")
-    frame = asked.table(path, frame.iloc[top + 1 :], rows[top])
-    cells = Cells(path, frame, asked.decimal or _decimal(path, zip(*rows[top + 1 :], strict=True)))
-    used = [name for name in cells.frame if asked.others or name in asked.names]
-    gaps = {name: gap for name in used if (gap := is_empty(cells.frame[name])).any()}
-    if gaps:
-        with open(path, "rb") as file:
-            pages = [openpyxl.load_workbook(file, data_only=calculated)[sheet] for calculated in (False, True)]
-        place = {folded(cell): i for i, cell in enumerate(rows[top], 1)}
-        for name, gap in gaps.items():
-            for row in cells.frame.index[gap]:
-                written, calculated = (page.cell(row, place[folded(name)]) for page in pages)
-                if cause := _hidden(written, calculated, asked.gaps):
-                    raise ValueError(f"{path}, line {row}: {name!r} is missing, {cause}.")
-    return cells
-
-
-def _hidden(written: Any, calculated: Any, gaps: Sequence[str]) -> str:
-    """Why pandas found no value in a cell of a workbook, and the cure; nothing if the cell is a gap."""
-    if type(written).__name__ == "MergedCell":
-        return "since cells are merged; give each row its value"
-    if written.data_type == "f" and calculated.data_type == "n":  # one that gives "" has the type of text
-        return "a formula without its value; open the file in Excel and save it"
-    if calculated.data_type == "e" and calculated.value not in gaps:
-        return f"since Excel shows {calculated.value}; mend the cell, or add this to missing="
-    return ""
+def empty_rows(frame: Any) -> np.ndarray:
+    """Where all cells of a row are empty, bool [E]."""
+    empty = np.ones(len(frame), bool)
+    for _, column in frame.items():
+        empty &= is_empty(column)
+        if not empty.any():
+            break
+    return empty
 
 
 def is_empty(column: Any) -> np.ndarray:
     """Where a column has no cell or an empty one, bool [E]."""
-    return np.array(column.isna() | column.isin([""]) if column.dtype.kind in "OU" else column.isna(), bool)
+    if column.dtype.kind in "OU" and column.dtype.type not in (list, dict):
+        return np.array(column.isna() | column.isin([""]), bool)
+    return np.array(column.isna(), bool)
+
+
+def is_nested(cell: Any) -> bool:
+    """Whether a cell holds several values."""
+    return not isinstance(cell, str) and isinstance(cell, list | tuple | set | np.ndarray | Mapping)
+
+
+def is_blank(cell: Any) -> bool:
+    """Whether a cell is a gap, or a list without entries."""
+    return not len(cell) if is_nested(cell) else is_gap(cell)
 
 
 def folded(cell: Any) -> str:
@@ -302,8 +213,8 @@ def trimmed(cell: Any) -> Any:
     return unicodedata.normalize("NFC", cell).strip(" \t\u00a0\ufeff") if isinstance(cell, str) else cell
 
 
-def _decimal(where: Any, columns: Iterable[Iterable[Any]], separator: str = ",") -> str:
-    """The sign before decimals."""
+def decimal_sign(where: Any, columns: Iterable[Iterable[Any]], separator: str) -> str:
+    """Finds the sign before decimals in columns of numbers, or raises a `ValueError` if that needs a guess."""
     found: dict[str, list[tuple[bool, list[str]]]] = {".": [], ",": []}  # whether a column has whole numbers too
     for column in columns:
         text = [cell.strip() for cell in column if isinstance(cell, str)]
@@ -323,11 +234,23 @@ def _decimal(where: Any, columns: Iterable[Iterable[Any]], separator: str = ",")
     return sign
 
 
+def may_be_whole(cell: str) -> bool:
+    """Whether a number is whole, if a point or comma before its last three digits separates thousands."""
+    return cell.lstrip("+-").isdigit() or bool(_THOUSANDS.fullmatch(cell))
+
+
+def is_number(cell: Any) -> bool:
+    """Whether a cell is a number with either decimal sign."""
+    return any(number(cell, sign) is not None for sign in _NUMBER)
+
+
 def number(cell: Any, decimal: str) -> float | None:
     """The value of a cell; None if it is no number that the arrays can hold."""
     if isinstance(cell, bool) or not isinstance(cell, str | int | float | Decimal):
         return None
     if isinstance(cell, str) and not _NUMBER[decimal].fullmatch(cell.strip()):
+        return None
+    if isinstance(cell, int) and abs(cell) > LARGEST:  # `float` may overflow
         return None
     value = float(cell.replace(",", ".").replace("\u2212", "-") if isinstance(cell, str) else cell)
     return value if abs(value) <= LARGEST else None

@@ -11,19 +11,16 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jfed import _files, _machine
-from jfed._labels import is_gap, spelt
 from jfed._validate import listed
-from jfed.data import _cells
+from jfed.data import _cells, _frames, _limits, _names
 
-_DASHES = ("-", "--", "\u2013", "\u2014")
-MISSING = ("", "?", "NA", "N/A", "NaN", "null", "#N/A", *_DASHES)
+MISSING = ("", *_names.MARKS, *_names.DASHES)
 """Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too, and as
 a class or a client."""
 
 _BLOCK = 4096  # rows
 _WORDS = 1000  # different words in a column; more are names or texts
-_NO_WORD = re.compile(r"\W*\d.*")  # an amount, a date or a number with separated thousands
-_AMOUNT = re.compile(r"[-+\u2013\u2212(]?[$€£¥]?\s?\d+([.,' \u00a0\u202f]\d{3})*([.,]\d+)?\s?[%$€£¥]?[-)]?")
+_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d){0,3}")  # 20240501, also with a time
 
 
 class Rules(NamedTuple):
@@ -64,8 +61,10 @@ def read_table(
     decimal: str | None = None,
     sheet: int | str = 0,
     like: Table | Rules | str | os.PathLike | None = None,
+    columns: Sequence[str] | None = None,
+    quoted: bool | None = None,
 ) -> Table:
-    """Reads a `pandas.DataFrame`, or a CSV, TSV, Excel or Parquet file, with one row for each example.
+    """Reads a `pandas.DataFrame`, or a CSV, TSV, JSON, Excel or Parquet file, with one row for each example.
 
     | in the file | in the arrays |
     |---|---|
@@ -83,7 +82,7 @@ def read_table(
     keeps what this needs in a run folder, as a file that `like` takes too.
 
     Args:
-      path: the file or frame. Excel and Parquet files need `pip install "jfed[tables]"`.
+      path: the file, frame or list of rows. Excel and Parquet files need `pip install "jfed[tables]"`.
       label: the column to predict.
       client: the column that names the client of each row.
       parties: `{party: columns}` makes a leaf for each party, for `jfed.vertical`; by default all columns are in "x".
@@ -93,8 +92,13 @@ def read_table(
       encoding: by default UTF-8, or UTF-16 if the file begins with its mark.
       separator: by default the one of comma, semicolon, tab and bar that fits.
       decimal: "." or ","; by default the one that fits.
-      sheet: number or name of an Excel sheet.
+      sheet: number or name of an Excel sheet, or the key under which a JSON file has its rows.
       like: the first table or its rules, which then stand for `label`, `parties`, `leave_out`, `words` and `missing`.
+      columns: the names of all columns, for a file without a header.
+      quoted: whether quotation marks enclose cells, or are ordinary characters; by default what fits all rows.
+
+    Returns:
+      The examples, their clients, the names of columns, classes and clients, and the rules for a next table.
 
     Raises:
       ValueError: if the file cannot be read without a guess; the message names the line and the cure.
@@ -112,20 +116,24 @@ def read_table(
         missing = rules.missing
     if label is None:
         raise ValueError("read_table(label=None): name the column to predict.")
-    if decimal not in (None, ".", ","):
-        raise ValueError(f"read_table(decimal={decimal!r}): choose '.' or ','.")
+    form = _frames.checked("read_table", _cells.Format(encoding, separator, decimal, sheet, columns, quoted))
     leave_out, words, missing = map(listed, (leave_out, words, missing))
     leaves = {leaf: listed(own) for leaf, own in (parties or {}).items()}
-    features, ends = list(itertools.chain(*leaves.values())), [name for name in (label, client) if name]
+    features, ends = (
+        list(itertools.chain(*leaves.values())),
+        [name for name in (label, client) if name is not None and name != ""],
+    )
     if odd := sorted({*features} & {*ends, *leave_out}) or ["y"] * ("y" in leaves):
         raise ValueError(f"read_table(parties): {odd[0]!r} is the label, the client or left out; give it to no party.")
     asked = list(dict.fromkeys([*ends, *leave_out, *words, *features]))
     known: dict[Any, Any] = {label: rules.classes or 0.0} | rules.columns if rules else dict.fromkeys(words, True)
     known[client] = True
-    plain = [name for name, one in known.items() if name and isinstance(one, bool | list)]
-    forms = ["", *(form for mark in map(str, missing) for form in (mark, mark.lower(), mark.upper()))]
-    what = _cells.Asked(asked, rules is not None, leave_out, plain, forms, decimal, others=not features)
-    cells = _cells.read(path, what, encoding, separator, sheet)
+    plain = [name for name, one in known.items() if name is not None and isinstance(one, bool | list)]
+    marks = ["", *(one for mark in map(str, missing) for one in (mark, mark.lower(), mark.upper()))]
+    what = _cells.Asked(
+        "read_table", asked, plain, marks, some=rules is not None, leave_out=leave_out, others=not features
+    )
+    cells = _frames.read(path, what, form)
     features = features or [name for name in cells.frame if name not in ends]
     leaves = leaves or {"x": features}
     if not all(leaves.values()):
@@ -133,31 +141,37 @@ def read_table(
     absent = {name: np.nan for name in features if name not in cells.frame}
     cells = cells._replace(frame=cells.frame.assign(**absent))
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
-    of_ends = [mark for mark in missing if mark not in _DASHES] if missing == list(MISSING) else missing
+    of_ends = [mark for mark in missing if mark not in _names.DASHES] if missing == list(MISSING) else missing
     gap_words = {name: of_ends if name in ends else missing for name in held}
     read = _on_cores(lambda name: _column(cells, name, known.get(name), gap_words[name], name == label), held)
-    columns = dict(zip(held, read, strict=True))
+    found = dict(zip(held, read, strict=True))
     for name in ends:
-        if name in columns and columns[name].gap.any():
+        if name in found and found[name].gap.any():
             cure = "fill it in, delete the row if it holds totals or units, or take its word out of missing="
-            raise cells.error(name, columns[name].gap, f"; {'the first table has no such class' if rules else cure}.")
-    _check_last(cells, columns.values())
+            raise cells.error(name, found[name].gap, f"; {'the first table has no such class' if rules else cure}.")
+    _check_last(cells, found.values())
     if rules is None:
-        gaps = [name for name in features if columns[name].gap.any()]
-        classes = columns[label].learned
-        learned = {name: columns[name].learned for name in features}
+        gaps = [name for name in features if found[name].gap.any()]
+        classes = found[label].learned
+        if isinstance(classes, list) and missing == list(MISSING):
+            _names.warn_of_marks(cells.where, label, classes, "delete such rows if it does")
+        for name in features:
+            _check_dates(cells, name, found[name])
+        learned = {name: found[name].learned for name in features}
         rules = Rules(label, client, leaves, learned, gaps, classes if isinstance(classes, list) else [], missing)
+    width = sum(min(len(one), _WORDS) if isinstance(one, list) else 1 for one in rules.columns.values())
+    _limits.check(cells.where, len(cells.frame) * width, _limits.VALUES, "values", "name columns in leave_out=")
     names, examples = {}, {}
     for leaf, own in leaves.items():
-        made = [pair for name in own for pair in _features(cells, name, columns[name], name in rules.gaps)]
+        made = [pair for name in own for pair in _features(cells, name, found[name], name in rules.gaps)]
         names[leaf] = [name for name, _ in made]
         examples[leaf] = _side_by_side([one for _, one in made])
-    if label in columns:
-        y = columns[label].value
+    if label in found:
+        y = found[label].value
         whole = np.all(y == np.round(y)) and np.abs(y).max() < 2**31
         examples["y"] = y.astype(np.int32) if whole else _short(cells, label, y)
-    owner, clients = (columns[client].value, columns[client].learned) if client in columns else (None, [])
-    count = {name: int(column.gap.sum()) for name, column in columns.items() if column.gap.any()}
+    owner, clients = (found[client].value, found[client].learned) if client in found else (None, [])
+    count = {name: int(column.gap.sum()) for name, column in found.items() if column.gap.any()}
     return Table(examples, owner, names, rules.classes, clients, count, rules)
 
 
@@ -178,13 +192,10 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], 
         gap = np.isnan(value) | np.isin(value, marks)
         wrong = ~gap & ((value > _cells.LARGEST) | (value < -_cells.LARGEST))
     else:
-        try:
-            place, found = cells.frame[name].factorize()  # -1 for a gap, which the last entries below stand for
-        except TypeError as error:
-            raise ValueError(f"{cells.where}: {name!r} holds lists; name it in leave_out=.") from error
-        found = [*found.tolist(), None]
-        texts = [*map(_word, found)]
-        absent = {"", *(str(mark).casefold() for mark in missing)} - ({*_DASHES} if "+" in texts else set())
+        place, found = _cells.distinct(cells, name, "give each row one, or name the column in leave_out=")
+        found.append(None)  # for the place -1
+        texts = [str(cell) if isinstance(cell, bool) else _names.word(cell) for cell in found]
+        absent = {"", *(str(mark).casefold() for mark in missing)} - ({*_names.DASHES} if "+" in texts else set())
         texts = ["" if text.casefold() in absent else text for text in texts]
         numbers = [None if plain else _cells.number(cell, cells.decimal) for cell in found]
         value = np.array([np.nan if one is None else one for one in numbers])[place]
@@ -206,17 +217,11 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], 
 def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | None) -> list[str]:
     """The words of a column, in alphabetical order; refuses many amounts or dates, and two words that are one."""
     kinds = known if isinstance(known, list) else sorted(words)
-    spelled: dict[str, str] = {}
-    for kind in sorted({*kinds, *words}):
-        if (other := spelled.setdefault(_cells.folded(kind), kind)) != kind:
-            cure = "write them alike if they mean the same"
-            raise ValueError(f"{where}: {name!r} has both {other!r:.60} and {kind!r:.60}; {cure}.")
-    many = len(kinds) > 12 and all(map(_NO_WORD.fullmatch, kinds))
-    if known is None and (many or all(map(_AMOUNT.fullmatch, kinds))):
+    if message := _names.two_spellings(where, name, {*kinds, *words}):
+        raise ValueError(f"{message}.")
+    if known is None and (found := _names.no_plain_numbers(where, name, kinds)):
         cure = "save them as such, or name the column in words= or leave_out="
-        odd = min(kinds, key=lambda kind: _cells.number(kind.replace(",", "."), ".") is not None)
-        found = f"{where}: {name!r} has values like {odd!r:.60}, which are no plain numbers"
-        if many:
+        if len(kinds) > _names.FEW and all(map(_names.NO_WORD.fullmatch, kinds)):
             raise ValueError(f"{found}; {cure}.")
         warnings.warn(f"{found}, and are read as words; {cure}.", stacklevel=2)  # a few may be categories, as doses are
     return kinds
@@ -267,13 +272,17 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
             if len(above) <= 4 or value[-1] <= above.max() or not np.isclose(value[-1], above.sum()):
                 return
     if sums:
-        line = cells.line(cells.frame.index[-1])
         cure = "delete this row if it holds totals"
-        warnings.warn(f"{cells.where}, line {line}: its numbers are the sums of those above; {cure}.", stacklevel=3)
+        warnings.warn(f"{cells.place(-1)}: its numbers are the sums of those above; {cure}.", stacklevel=3)
 
 
-def _word(cell: Any) -> str:
-    """A cell as people write it: 101, 101.0 and the bytes of "101" are one."""
-    if is_gap(cell):
-        return ""
-    return str(cell if isinstance(cell, bool) else _cells.trimmed(spelt(cell)))
+def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:
+    """Refuses dates that are written as numbers, if float32 would make one of two."""
+    if isinstance(column.learned, list) or column.learned < 2**23:
+        return
+    large = np.unique(column.value[~column.gap & (column.value >= 2**24)])
+    if all(_DATE.fullmatch(_names.word(one)) for one in large) and len(np.unique(np.float32(large))) < len(large):
+        raise ValueError(
+            f"{cells.where}: {name!r} has dates like {large[0]:.0f}, with more digits than float32 holds; count the "
+            "days since the first, or name the column in words= or leave_out=."
+        )

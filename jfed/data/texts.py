@@ -4,34 +4,37 @@ Notation: E examples of T tokens.
 """
 
 import itertools
-import json
 import os
-import re
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _hub, _labels, _machine, _validate
+from jfed import _files, _labels, _validate
 from jfed.core import Tree
-from jfed.data import _cells
+from jfed.data import _cells, _frames, _limits, _names, _prompts, _targets, _text_folders
+from jfed.data._cells import Cells
 from jfed.data._learned import learned_tokens
 from jfed.data.partition import natural
 from jfed.data.tokens import Tokenizer
 
-Row = Mapping[str, Any]
+_TOOLS = ("tools", "functions")  # OpenAI's names
+_CONTEXTS = ("input", "context")  # Alpaca's and Dolly's
+_SYSTEMS = ("system", "system_prompt")
+_HISTORY = "history"  # earlier turns beside an instruction
 
 
 class Texts(NamedTuple):
     """Texts as arrays.
 
     Attributes:
-      examples: "x", tokens [E, T] int32; "y", the next tokens [E, T] with -100 where none is learned, or classes [E].
+      examples: "x", tokens [E, T] int32; "y", the next tokens [E, T] with -100 where none is learned, classes [E]
+        with -100 for no label, or scores [E, 1] float32.
       owner: [E] int32, the client of each example, for `data.by_owner`; None without clients.
       clients: the names of clients 0, 1, ...
-      classes: the labels that 0, 1, ... stand for.
+      classes: the labels that 0, 1, ... stand for; empty for scores.
     """
 
     examples: Tree
@@ -51,74 +54,239 @@ def read_texts(
     client: str | None = None,
     pack: bool = False,
     like: Texts | None = None,
+    system: str | None = None,
+    tools: str | None = None,
+    classes: Sequence[Any] | int | None = None,
+    missing: Any = (),
+    columns: Sequence[str] | None = None,
+    encoding: str | None = None,
+    separator: str | None = None,
+    quoted: bool | None = None,
+    decimal: str | None = None,
+    sheet: int | str = 0,
 ) -> Texts:
-    """Tokenises texts, for a model that predicts the next token or a class.
+    """Tokenises texts, for a model that predicts the next token, a class or a score.
 
     | given | the model learns |
     |---|---|
     | `text` | every token, and the end of the text |
     | `text` and `answer` | the answer alone; both go through the chat template, or a line break joins them |
-    | `text` with lists of `{"role", "content"}` | the assistant's messages alone |
-    | `text` and `label` | the class; a long text is cut |
-    | two names as `text`, and `label` | the class of a pair; for BERT "x" is `{"tokens", "types"}` |
+    | `text` with lists of messages, as OpenAI or ShareGPT write them | the assistant's messages alone |
+    | `text` and `label` | the class, or the score if labels have fractions; a long text is cut |
+    | two names as `text`, and `label` | the same of a pair; for BERT "x" is `{"tokens", "types"}` |
 
     A plain text of more than `length` tokens becomes several examples. A question with its answer, or a conversation,
-    is cut; one that then has nothing to learn is left out, with a warning. Short examples are padded.
+    is cut. Rows that then have nothing to learn, or whose text or answer is empty, are left out with a warning. Short
+    examples are padded. docs/texts.md has the call for each well-known data set.
 
     Args:
-      source: a `pandas.DataFrame`, a list of dicts, or a file of JSON lines, JSON, Parquet, CSV or Excel. Or a folder
-        of .txt and .md files, each one text: every file or subfolder in it is a client, or with `label=` a class.
+      source: a `pandas.DataFrame`, a Hugging Face `Dataset`, a list of rows, or a file of JSON Lines, JSON, Parquet,
+        CSV, TSV or Excel. Or a folder of .txt and .md files, each one text: every file or subfolder in it is a client,
+        or with `label=` a class.
       tokenizer: of the model, from `data.tokenizer`.
       length: T.
-      text: the column of texts.
-      answer: the column of answers.
-      label: the column of classes, which are numbered in sorted order; -100 is no label, and -1 is a class.
+      text: the column of texts. Without `label`, an empty line joins several, such as `("instruction", "input")`.
+      answer: the column of answers, which are texts or lists of messages.
+      label: the column of classes or scores; -100 is no label.
       client: the column that names the client of each row.
       pack: joins the texts of each client end to end before cutting them into examples, so that none but its last has
         padding. Tokens then attend to the texts before them.
       like: texts read before, such as the training part, whose numbers of clients and classes these get.
+      system: the column of system prompts.
+      tools: the column with the JSON schemas of tools; by default "tools" or "functions" beside conversations.
+      classes: the names of classes 0, 1, ..., or 1 for scores. By default the order is that of a pretrained classifier
+        that names these labels, or that of the data set's `ClassLabel`, or sorted.
+      missing: labels that mean no label, such as "-", -1, or "" for empty cells.
+      columns: the names of all columns, for a file without a header.
+      encoding: by default UTF-8, or that of the file's byte-order mark.
+      separator: by default the one of comma, semicolon, tab and bar that fits.
+      quoted: whether quotation marks enclose cells, or are ordinary characters; by default what fits all rows.
+      decimal: "." or ",", for scores; by default ".", or the one that fits if semicolons separate the cells.
+      sheet: number or name of an Excel sheet, or the key under which a JSON file has its rows.
+
+    Returns:
+      The examples, the client of each, and the names of clients and classes.
 
     Raises:
-      ValueError: if a column, a text or a label is missing; the message names the row.
+      ValueError: if the source cannot be read without a guess; the message names the line and the fix.
     """
     _validate.whole_number("read_texts", "length", length, "128 is usual", low=2)
     _validate.flags("read_texts", pack=pack)
     if not isinstance(tokenizer, Tokenizer):
         raise ValueError(f"read_texts(tokenizer={_validate.shown(tokenizer)}): load it by data.tokenizer(name).")
-    texts = _validate.listed(text)
-    if len(texts) not in ((1, 2) if label else (1,)) or (label and (answer or pack)):
-        raise ValueError("read_texts: label= takes one or two texts, and neither answer nor pack; all else takes one.")
-    if isinstance(source, str | os.PathLike) and _files.located(source).is_dir():
-        if answer or len(texts) > 1 or (label and client):
-            raise ValueError(f"{source}: a folder holds single texts, by client or by class; use a table for more.")
-        client = None if label else client or "client"
-        rows = _folder(_files.located(source), texts[0], label or client or "")
-    else:
-        rows = _rows(source, texts + [answer] if answer else texts, [name for name in (label, client) if name])
-    clients: list[str] = []
-    owner = None
-    if client:
-        owner, clients = natural(_labels.ids("read_texts", [row[client] for row in rows]), like.clients if like else ())
-    if label:
-        y, classes = _classes([row[label] for row in rows], like)
-        return Texts({"x": _inputs(tokenizer, rows, texts, length), "y": y}, owner, clients, classes)
+    answer, label, client, system, tools = map(_column_name, (answer, label, client, system, tools))
+    names = _prompts.Columns([str(name) for name in _listed(text)], answer, system, tools)
+    form = _frames.checked("read_texts", _cells.Format(encoding, separator, decimal, sheet, columns, quoted))
+    known = _known(tokenizer, like, classes, missing, decimal)
+    if not names.texts:
+        raise ValueError("read_texts(text=[]): name the column of texts.")
+    if label and (len(names.texts) > 2 or answer or pack or system or tools):
+        raise ValueError("read_texts: label= takes one or two texts, and neither answer nor pack, system or tools.")
+    if not label and (classes is not None or known.missing or decimal):
+        raise ValueError("read_texts: classes=, missing= and decimal= describe labels; name their column by label=.")
 
-    owners = np.zeros(len(rows), np.int32) if owner is None else owner
-    learned = [learned_tokens(tokenizer, row[texts[0]], row[answer] if answer else None) for row in rows]
+    if isinstance(source, str | os.PathLike) and _files.located(source).is_dir():
+        client = client or (None if label else "client")
+        cells = _of_folder(_files.located(source), names, label, client, known.classes, form)
+    else:
+        cells = _of_table(source, names, label, client, known.missing, form)
+    if not pack:
+        _limits.check(cells.where, len(cells.frame) * length, _limits.VALUES, "tokens", "split it, or lower length")
+    if label:
+        cells, examples, found = _labelled(cells, tokenizer, names.texts, label, known, length)
+        return Texts(examples, *_owners(cells, client, like), found)
+
+    cells = _prompts.with_text(cells, names.texts)
+    if answer:
+        cells = _prompts.with_text(cells, [answer])
+    has_conversations = any(map(_cells.is_nested, cells.frame[names.texts[0]].tolist()))
+    if has_conversations and not tools:
+        names = names._replace(tools=next((name for name in _TOOLS if _prompts.holds_json(cells, name)), None))
+    if answer or has_conversations:
+        _warn_of_unread(cells, names, client, of_context=isinstance(text, str) and not has_conversations)
+    owner, clients = _owners(cells, client, like)
+    examples, owner = _next_tokens(_learned(cells, tokenizer, names, length, pack), owner, tokenizer.pad, length, pack)
+    return Texts(examples, owner, clients, [])
+
+
+def _column_name(given: Any) -> str | None:
+    """A column's name; those of a frame without a header are numbers."""
+    return None if given is None else str(given)
+
+
+def _listed(given: Any) -> list[Any]:
+    return [given] if np.isscalar(given) or given is None else list(given)
+
+
+def _known(tokenizer: Tokenizer, like: Texts | None, classes: Any, missing: Any, decimal: str | None) -> _targets.Known:
+    """Checks and gathers what the arguments say about labels."""
+    are_scores = isinstance(classes, int) and classes == 1
+    names = [] if classes is None or are_scores else [_names.word(name) for name in _listed(classes)]
+    if len(names) == 1 or len({*names} - {""}) < len(names) or isinstance(classes, set | dict):
+        fix = "list two or more names in their order, each once, or give 1 for scores"
+        raise ValueError(f"read_texts(classes={_validate.shown(classes)}): {fix}.")
+    if like is not None:
+        if not isinstance(like, Texts):
+            raise ValueError(f"read_texts(like={_validate.shown(like)}): give the result of an earlier read_texts.")
+        if classes is not None and names != list(like.classes):
+            raise ValueError("read_texts(like=...): the first texts have other classes; leave out classes=.")
+        names = like.classes
+        are_scores = not names and np.asarray(like.examples["y"]).dtype.kind == "f"
+    marks = [_names.word(mark) for mark in _listed(missing)]
+    return _targets.Known(names, like is not None and classes is None, are_scores, tokenizer.classes, marks, decimal)
+
+
+def _of_folder(
+    folder: Path,
+    names: _prompts.Columns,
+    label: str | None,
+    client: str | None,
+    classes: Sequence[str],
+    form: _cells.Format,
+) -> Cells:
+    has_options = form.separator or form.sheet or form.columns or form.quoted is not None
+    if names.answer or names.system or names.tools or names.texts[1:] or (label and client) or has_options:
+        raise ValueError(f"{folder}: a folder holds single texts, by client or by class; name a table's file for more.")
+    files = _text_folders.files_in(folder)
+    if label:
+        files = _text_folders.with_a_class(folder, files, classes)
+    return _text_folders.read(folder, files, (names.texts[0], label or client or ""), form.encoding)
+
+
+def _of_table(
+    source: Any,
+    names: _prompts.Columns,
+    label: str | None,
+    client: str | None,
+    missing: Sequence[str],
+    form: _cells.Format,
+) -> Cells:
+    texts = [name for name in (*names.texts, names.answer, names.system) if name]
+    wanted = list(dict.fromkeys(name for name in (*texts, names.tools, label, client) if name))
+    is_text_file = isinstance(source, str | os.PathLike) and Path(source).suffix.lower() in _text_folders.SUFFIXES
+    if is_text_file and wanted == ["text"] and not (form.columns or form.separator):
+        fix = "give columns=['text'] for one text a line, or separator= if it is a table"
+        raise ValueError(f"{source}: if this is one text, name its folder; {fix}.")
+    if is_text_file and form.columns and len(form.columns) == 1:  # each whole line is a text
+        form = form._replace(separator=form.separator or "\n", quoted=bool(form.quoted))
+    optional = [] if label else [name for name in (*_TOOLS, *_CONTEXTS, *_SYSTEMS, _HISTORY) if name not in wanted]
+    asked = _cells.Asked("read_texts", wanted, wanted + optional, missing, optional=optional, texts=texts)
+    return _frames.read(source, asked, form)
+
+
+def _warn_of_unread(cells: Cells, names: _prompts.Columns, client: str | None, *, of_context: bool) -> None:
+    """Warns of well-known columns that belong to the prompt, and without which an answer may make no sense."""
+    fixes = {} if names.system else {name: f"give system={name!r}, or drop the column" for name in _SYSTEMS}
+    fixes[_HISTORY] = "make one conversation of it and the prompt, or drop the column"
+    if of_context:
+        [text] = names.texts
+        fixes |= {name: f"give text={[text, name]}, or text={[text]} to do without it" for name in _CONTEXTS}
+    for name, fix in fixes.items():
+        is_unread = name in cells.frame and name not in (*names.texts, names.answer, names.system, client)
+        if is_unread and not all(map(_cells.is_blank, cells.frame[name].tolist())):
+            warnings.warn(f"{cells.where}: the column {name!r} is no part of the prompts; {fix}.", stacklevel=3)
+
+
+def _owners(cells: Cells, client: str | None, like: Texts | None) -> tuple[np.ndarray | None, list[str]]:
+    """The client of each row, and the names of the clients in the order in which they appear."""
+    if not client:
+        return None, []
+    names = _names.words(cells, client)
+    if "" in names:
+        raise cells.error(client, [not name for name in names], "; fill it in, or delete the row.")
+    owner, clients = natural(names, like.clients if like else ())
+    if message := _names.two_spellings(cells.where, client, clients):
+        warnings.warn(f"{message}.", stacklevel=3)
+    _names.warn_of_marks(cells.where, client, clients, "delete such rows if it does")
+    return owner, clients
+
+
+def _labelled(
+    cells: Cells, tokenizer: Tokenizer, texts: Sequence[str], label: str, known: _targets.Known, length: int
+) -> tuple[Cells, Tree, list[str]]:
+    """Returns the rows that are kept, their examples, and the names of the classes."""
+    for name in texts:
+        cells = _prompts.with_text(cells, [name])
+    y, classes = _targets.read(cells, label, known)
+    no_score = np.isnan(y).reshape(-1)
+    if no_score.all():
+        raise cells.error(label, no_score, ", and no row has a score; name another column.")
+    cells = cells._replace(frame=cells.frame[~no_score])
+    columns = [_prompts.plain_texts(cells, name, "label=") for name in texts]
+    inputs = columns[0] if len(columns) == 1 else list(zip(*columns, strict=True))
+    return cells, {"x": tokenizer.batch(inputs, length), "y": y[~no_score]}, classes
+
+
+def _learned(cells: Cells, tokenizer: Tokenizer, names: _prompts.Columns, length: int, pack: bool) -> list[np.ndarray]:
+    """The tokens of each row, and the same with -100 for those that are not learned, [2, n]."""
+    learned = []
+    for row, (text, answer, tools) in enumerate(_prompts.read(cells, names, tokenizer.template is not None)):
+        is_plain = isinstance(text, str) and answer is None
+        limit = None if pack or is_plain else length + 1
+        try:
+            learned.append(learned_tokens(tokenizer, text, answer, tools=tools, limit=limit)[:, :limit])
+        except ValueError as error:
+            raise ValueError(f"{cells.place(row)}: {str(error).removeprefix('read_texts: ')}") from error
+    return learned
+
+
+def _next_tokens(
+    learned: list[np.ndarray], owner: np.ndarray | None, pad: int, length: int, pack: bool
+) -> tuple[Tree, np.ndarray | None]:
+    """Returns the examples of a language model, and the client of each."""
+    owners = np.zeros(len(learned), np.int32) if owner is None else owner
     if pack:
         order = np.argsort(owners, kind="stable")
         groups = [[learned[i] for i in group] for _, group in itertools.groupby(order, owners.__getitem__)]
         learned, owners = [np.concatenate(group, 1) for group in groups], np.unique(owners)
-    elif answer or not isinstance(rows[0][texts[0]], str):
-        learned = [one[:, : length + 1] for one in learned]
-    windows = [_windows(one, length, tokenizer.pad) for one in learned]
+    windows = [_windows(one, length, pad) for one in learned]
     if lost := sum(not len(one) for one in windows):
         message = f"read_texts(length={length}): {lost} of {len(windows)} texts have nothing to learn within so many"
         if lost == len(windows):
             raise ValueError(f"{message} tokens; raise length, and check that conversations have an assistant.")
-        warnings.warn(f"{message} tokens, and are left out; raise length.", stacklevel=2)
+        warnings.warn(f"{message} tokens, and are left out; raise length.", stacklevel=3)
     x, y = np.concatenate(windows).swapaxes(0, 1)
-    return Texts({"x": x, "y": y}, np.repeat(owners, list(map(len, windows))) if client else None, clients, [])
+    return {"x": x, "y": y}, None if owner is None else np.repeat(owners, list(map(len, windows)))
 
 
 def _windows(learned: np.ndarray, length: int, pad: int) -> np.ndarray:
@@ -127,120 +295,3 @@ def _windows(learned: np.ndarray, length: int, pad: int) -> np.ndarray:
     x = np.pad(learned[0, :-1], (0, short), constant_values=pad).reshape(-1, length)
     y = np.pad(learned[1, 1:], (0, short), constant_values=_labels.NO_LABEL).reshape(-1, length)
     return np.stack([x, y], 1)[np.any(y >= 0, 1)]
-
-
-def _inputs(tokenizer: Tokenizer, rows: list[Row], texts: list[str], length: int) -> Tree:
-    """The tokens of each row's text or pair, cut or padded."""
-    tokens, types = np.full((len(rows), length), tokenizer.pad, np.int32), np.zeros((len(rows), length), np.int32)
-    for i, row in enumerate(rows):
-        if not all(isinstance(row[name], str) for name in texts):
-            raise ValueError(f"read_texts: row {i + 1} holds a conversation; label= takes plain texts.")
-        ids, kinds = _cut(tokenizer, [row[name] for name in texts], length)
-        tokens[i, : len(ids)], types[i, : len(ids)] = ids, kinds
-    return {"tokens": tokens, "types": types} if types.any() else tokens
-
-
-def _cut(tokenizer: Tokenizer, texts: list[str], length: int) -> tuple[list[int], list[int]]:
-    """The tokens and types of a text or a pair; the longer text is cut, and the tokens that the model adds stay."""
-    inner, library = tokenizer.inner, _machine.optional("tokenizers", _hub.EXTRA)
-    if hasattr(library, "Truncation"):  # from tokenizers 1.0 on
-        found = inner.encode(tuple(texts) if texts[1:] else texts[0], truncation=library.Truncation(max_length=length))
-    else:
-        inner.enable_truncation(length)
-        found = inner.encode(*texts)
-        inner.no_truncation()
-    return found.ids, found.type_ids
-
-
-def _classes(labels: list[Any], like: Texts | None) -> tuple[np.ndarray, list[str]]:
-    names = [str(one) for one in _labels.ids("read_texts", labels)]
-    order: Any = int if all(name.removeprefix("-").isdecimal() for name in names) else str
-    none = str(_labels.NO_LABEL)
-    y, (_, *classes) = natural(names, [none, *(like.classes if like else sorted(set(names) - {none}, key=order))])
-    if like and len(classes) > len(like.classes):
-        raise ValueError(f"read_texts(like=...): the first texts have no class {classes[-1]!r}; leave such rows out.")
-    return np.where(y == 0, _labels.NO_LABEL, y - 1), classes
-
-
-def _folder(folder: Path, text: str, group: str) -> list[Row]:
-    """A row for each text file below a folder, with the name of its entry in that folder."""
-    rows: list[Row] = []
-    for path in sorted(folder.rglob("*")):
-        parts = path.relative_to(folder).parts
-        hidden = any(part.startswith((".", "__MACOSX", "README", "LICENSE")) for part in parts)
-        if path.is_file() and path.suffix.lower() in (".txt", ".md") and not hidden:
-            if (content := _decoded(path)).strip():
-                rows.append({text: content.replace("\r\n", "\n"), group: parts[0] if parts[1:] else path.stem})
-    if not rows:
-        raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")
-    return rows
-
-
-def _decoded(path: Path) -> str:
-    raw = _files.content(path)
-    try:
-        text = raw.decode("utf-16" if raw.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = raw[: error.start].count(b"\n") + 1
-        raise ValueError(f"{path}, line {line}: this is not UTF-8; save the file as UTF-8.") from error
-    if "\0" in text:
-        raise ValueError(f"{path}: it has NUL bytes, which are no text; save the file as UTF-8.")
-    return text
-
-
-def _rows(source: Any, texts: list[str], ids: list[str]) -> list[Row]:
-    """The rows of a list, a frame or a file, with a value in each of the columns."""
-    columns, where = texts + ids, source if isinstance(source, str | os.PathLike) else "read_texts"
-    if where is source and Path(source).suffix.lower() in (".txt", ".md"):
-        raise ValueError(f"{source}: this is one text; name its folder, or give a list of texts.")
-    if where is source and {".json", ".jsonl", ".ndjson"} & {*map(str.lower, Path(source).suffixes)}:
-        source = _json_rows(_files.located(source))
-    if isinstance(source, list | tuple):
-        source = [{columns[0]: row} if isinstance(row, str) else row for row in source]
-    elif hasattr(source, "to_list") and hasattr(source, "column_names"):  # of Hugging Face's datasets
-        source = source.to_list()
-    else:
-        frame = _cells.read(source, _cells.Asked(columns, False, (), columns, (), "."), None, None, 0).frame
-        source = frame[list(dict.fromkeys(columns))].astype(object).to_dict("records")
-    if not source:
-        raise ValueError(f"{where}: there are no texts; give at least one.")
-    return [{name: _cell(where, i, row, name, name in texts) for name in columns} for i, row in enumerate(source, 1)]
-
-
-def _cell(where: Any, number: int, row: Any, name: str, is_text: bool) -> Any:
-    """A text, a list of messages, or an id."""
-    if not isinstance(row, Mapping) or name not in row:
-        there = _validate.shown(list(row) if isinstance(row, Mapping) else row)
-        raise ValueError(f"{where}, row {number}: there is no column {name!r} in {there}; check the names.")
-    value = row[name]
-    if isinstance(value, list | tuple | np.ndarray):
-        keys = ("role", "content")
-        if (
-            not is_text
-            or not len(value)
-            or not all(isinstance(m, Mapping) and isinstance(m.get(k), str) for m in value for k in keys)
-        ):
-            raise ValueError(
-                f"{where}, row {number}: {name!r} is no conversation; each message needs role and content."
-            )
-        return [dict(message) for message in value]
-    if _labels.is_gap(value):
-        raise ValueError(f"{where}, row {number}: {name!r} is missing; fill it in, or delete the row.")
-    if isinstance(value, str) and re.match(r"\[\{['\"](role|content)['\"]:", value):
-        raise ValueError(
-            f"{where}, row {number}: {name!r} is a conversation as text; save it as Parquet or JSON lines."
-        )
-    return str(value).replace("\r\n", "\n") if is_text else value
-
-
-def _json_rows(path: Path) -> list[Any]:
-    """The rows of a file with one list, or with one object a line."""
-    text, rows = _decoded(path), []
-    if text.lstrip().startswith("["):
-        return _files.read_json(path)
-    for number, line in enumerate(text.split("\n"), 1):
-        try:
-            rows += [json.loads(line)] if line.strip() else []
-        except (ValueError, RecursionError) as error:
-            raise ValueError(f"{path}, line {number}: this is not JSON; write one object a line.") from error
-    return rows

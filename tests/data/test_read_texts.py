@@ -106,7 +106,7 @@ def test_files_as_people_save_them_give_the_same_examples(name, tmp_path):
     ("rows", "name", "options", "words"),
     [
         (ROWS, "gpt2", {"text": "body"}, r"row 1: there is no column 'body' in \['who', 'text'\]"),
-        ([*ROWS, {"text": None}], "gpt2", {}, "row 4: 'text' is missing"),
+        ([*ROWS, {"text": "a"}], "gpt2", {"client": "who"}, "row 4: 'who' is missing"),
         ([], "gpt2", {}, "there are no texts"),
         (ROWS, "roberta", {}, "give label="),
         ([str([{"role": "user", "content": "a"}])], "llama", {}, "a conversation as text"),

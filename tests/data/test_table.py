@@ -49,6 +49,8 @@ VARIANTS = {
     "the same with commas": "sep=,\n" + CLEAN,
     "a title above": "Patients of 2026\n\n" + CLEAN,
     "empty rows": CLEAN.replace("\n", "\n,,,\n", 7) + "\n\n",
+    "a row of gaps": CLEAN + "NA,-,,\n",
+    "the same below an empty line": CLEAN + "\nNA,-,,\n",
     "an empty column": CLEAN.replace("\n", ",\n"),
     "quoted": "\n".join(",".join(f'"{cell}"' for cell in row) for row in [HEADER, *ROWS]),
     "spaces": CLEAN.replace(",", " , "),
@@ -309,3 +311,17 @@ def test_rows_of_all_blocks_keep_their_places():
     x = np.arange(10_000).reshape(-1, 2)
     frame = pytest.importorskip("pandas").DataFrame(x, columns=["a", "b"]).assign(y=0)
     np.testing.assert_array_equal(data.read_table(frame, label="y").examples["x"], x)
+
+
+@pytest.mark.parametrize("form", ["202405{}", "Mar {} 2024", "Tue, {} March 2024", "USD {}", "R$ {}"])
+def test_dates_and_amounts_in_any_notation_are_refused_unless_they_are_called_words(form, tmp_path):
+    content = "when,ward,state\n" + "".join(f"{form.format(i)!r},Ward {i},ill\n" for i in range(10, 30))
+    content = content.replace("'", '"')
+    with pytest.raises(ValueError, match="'when' has (dates|values) like"):
+        table(tmp_path, content, client=None)
+    assert table(tmp_path, content, client=None, words="when").examples["x"].shape == (20, 40)
+
+
+def test_a_dash_beside_several_classes_gets_a_warning(tmp_path):
+    with pytest.warns(UserWarning, match="'state' has '-'"):
+        table(tmp_path, CLEAN.replace("well", "-", 1))

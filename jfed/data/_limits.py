@@ -1,0 +1,53 @@
+"""Limits on tables and texts, which refuse a damaged file before it fills the memory; docs/texts.md lists them."""
+
+import io
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from jfed import _files
+
+CHARACTERS = 2**26  # of a cell, and of a row in a CSV file
+LINES = 1_000_000  # of a row in a CSV file
+COLUMNS = 1_000_000
+ROWS = 100_000_000
+OBJECTS = 50_000_000  # rows times columns of JSON and Excel files, whose cells are Python objects
+VALUES = 2**32  # in the array that a reader returns
+NESTING = 100  # levels of lists and objects in a cell
+
+# A compressed file may always unpack to the first number, and beyond it to the second for each byte that it stores.
+UNPACKED_BYTES, BYTES_PER_BYTE = 2**26, 200
+UNPACKED_ROWS, ROWS_PER_BYTE = 2**21, 10
+
+BLOCK = 2**18  # bytes that are read at once
+UNPACK = "unpack it yourself if you trust the file"
+
+
+def check(where: Any, count: int, limit: int, what: str, fix: str = "split it") -> None:
+    """Raises a `ValueError` if there are more than `limit` of `what`."""
+    if count > limit:
+        raise ValueError(f"{where}: it has more than {limit:,} {what}, which is the limit; {fix}.")
+
+
+def check_unpacked(path: Path, size: int, rows: int, fix: str, unit: str = "rows") -> None:
+    """Refuses a compressed file whose `size` in bytes or whose `rows` are out of proportion to what it stores."""
+    stored = path.stat().st_size
+    check(path, size, max(UNPACKED_BYTES, BYTES_PER_BYTE * stored), "bytes when unpacked", fix)
+    check(path, rows, max(UNPACKED_ROWS, ROWS_PER_BYTE * stored), f"{unit} when unpacked", fix)
+
+
+def check_text_file(path: Path) -> None:
+    """Counts the bytes and lines of a file, which may be compressed, a block at a time."""
+    size = lines = 0
+    with _files.opened(path) as file:
+        is_compressed = not isinstance(file, io.BufferedReader)
+        if not is_compressed and path.stat().st_size <= ROWS:
+            return
+        while block := file.read(BLOCK):
+            codes = np.frombuffer(block, np.uint8)
+            size += len(block)
+            lines += max(int(np.count_nonzero(codes == end)) for end in b"\n\r")
+            check(path, lines, ROWS, "lines")
+            if is_compressed:
+                check_unpacked(path, size, lines, UNPACK)

@@ -1,0 +1,171 @@
+"""Makes class numbers or scores of the labels of texts; docs/texts.md has the rules.
+
+Notation: E rows.
+"""
+
+import re
+import warnings
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jfed import _labels
+from jfed.data import _cells, _names
+
+_WHOLE = re.compile(r"-?\d{1,100}")
+
+
+class Known(NamedTuple):
+    """What is known of the labels before they are read."""
+
+    classes: Sequence[str]  # in their order; empty if the labels decide
+    is_like: bool  # whether the classes are those of texts that were read before
+    are_scores: bool
+    of_model: Sequence[str]  # the classes of a pretrained classifier
+    missing: Sequence[str]  # labels that mean none
+    decimal: str | None
+
+
+def class_name(cell: Any) -> str:
+    """The name of a class: "1.0", as pandas writes 1 in a column with gaps, is "1"."""
+    name = _names.word(cell)
+    value = _cells.number(name, ".")
+    is_plain = re.fullmatch(r"[-+]?\d+", name)
+    return str(int(value)) if value is not None and value % 1 == 0 and not is_plain else name
+
+
+def read(cells: _cells.Cells, column: str, known: Known) -> tuple[np.ndarray, list[str]]:
+    """Reads a column of labels.
+
+    Args:
+      cells: the table.
+      column: the name of the column.
+      known: what the caller and the model say.
+
+    Returns:
+      Classes [E] int32 with -100 for no label, and their names; or scores [E, 1] float32 with NaN for none, and [].
+    """
+    labels = _labels_in(cells, column, known.missing)
+    stored = cells.class_names.get(column, [])
+    if not known.classes and (known.are_scores or not stored):
+        scores = _scores(cells, column, labels, known)
+        if scores is not None:
+            return scores, []
+
+    names = {label: class_name(label) for label in {*labels} - {""}}
+    if stored and (not known.classes or _numbers(stored, known.classes)):
+        stored_names = {"-1": ""} | {str(i): name for i, name in enumerate(stored)}
+        names = {label: stored_names.get(name, name) for label, name in names.items()}
+    labels = [names.get(label, "") for label in labels]
+    found = {*labels} - {""}
+    classes = list(known.classes) or _of_model(cells.where, found, known.of_model) or stored
+    classes = classes or _sorted(cells, column, labels)
+    number = _numbers(found, classes)
+    if not number and not known.is_like and not any(map(_WHOLE.fullmatch, classes)):
+        number = {str(i): i for i in range(len(classes))}
+    _check_unknown(cells, column, labels, found - number.keys(), classes, known.is_like)
+    return np.array([number.get(label, _labels.NO_LABEL) for label in labels], np.int32), classes
+
+
+def _labels_in(cells: _cells.Cells, column: str, missing: Sequence[str]) -> list[str]:
+    """The label of each row; "" where it is -100 or among `missing`."""
+    labels = _names.words(cells, column)
+    if "" in labels and "" not in missing:
+        fix = "fill it in, delete the row if it holds totals or units, or give missing='' for rows without a label"
+        raise cells.error(column, [not label for label in labels], f"; {fix}.")
+    marks = {class_name(mark).casefold() for mark in (*missing, _labels.NO_LABEL)}
+    absent = {label for label in {*labels} if class_name(label).casefold() in marks}
+    return ["" if label in absent else label for label in labels]
+
+
+def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -> np.ndarray | None:
+    """The labels as numbers, if that is asked for, or if most are numbers and one has a fraction."""
+    counts = Counter(label for label in labels if label and not _names.is_mark(label))
+    numbers = [label for label in counts if _cells.is_number(label)]
+    if not known.are_scores and 2 * sum(counts[label] for label in numbers) <= counts.total():
+        return None
+    decimal = known.decimal or "."
+    if known.decimal is None and cells.separator == ";":  # elsewhere "3,7" may list two classes
+        decimal = _cells.decimal_sign(cells.where, [numbers], cells.separator)
+    written = zip(labels, cells.frame[column].tolist(), strict=True)
+    values = [_cells.number(label, decimal if isinstance(cell, str) else ".") for label, cell in written]
+    has_fraction = any(value % 1 for value in values if value is not None)
+    mostly_commas = 2 * sum(counts[label] for label in numbers if "," in label) > counts.total()
+    if not (known.are_scores or has_fraction or mostly_commas):
+        return None
+    wrong = [bool(label) and value is None for label, value in zip(labels, values, strict=True)]
+    if any(wrong):
+        fix = "correct it, add it to missing=, give decimal= for its sign, or list the labels in classes="
+        raise cells.error(column, wrong, f", but scores must be plain numbers; {fix}.")
+    if not known.are_scores and len(counts) <= min(_names.FEW, counts.total() / 10):
+        found = f"{cells.where}: {column!r} is read as scores, though it has only {len(counts)} different values"
+        warnings.warn(f"{found}; list them in classes= if they are classes, or else give classes=1.", stacklevel=4)
+    return np.array(values, np.float32)[:, None]
+
+
+def _numbers(labels: Collection[str], classes: Sequence[str]) -> dict[str, int]:
+    """The number of each label that names a class: exactly, or in a spelling that fits no other class."""
+    exact = {name: i for i, name in enumerate(classes)}
+    spellings = [_cells.folded(class_name(name)) for name in classes]
+    counts = Counter(spellings)
+    loose = {name: i for i, name in enumerate(spellings) if counts[name] == 1}
+    found = {label: exact.get(label, loose.get(_cells.folded(label))) for label in labels}
+    return {label: i for label, i in found.items() if i is not None}
+
+
+def _may_mean_none(label: str) -> bool:
+    return label == "-1" or _names.is_mark(label)
+
+
+def _of_model(where: Any, labels: set[str], classes: Sequence[str]) -> list[str]:
+    """The classes in the order of a pretrained classifier's outputs; none if the labels are of another task."""
+    if not classes:
+        return []
+    number = _numbers(labels, classes)
+    others = sorted(label for label in labels - number.keys() if not _may_mean_none(label))
+    if not others:
+        return list(classes)
+    if all(map(_WHOLE.fullmatch, others)):
+        outputs = [str(i) for i in range(len(classes))]
+        skips_a_class = labels <= {*outputs} and labels != {*outputs[: len(labels)]}
+        return outputs if skips_a_class else []
+    warnings.warn(
+        f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, so its head may not fit these "
+        "labels; list them in classes=, in the order of its outputs or for a new head.",
+        stacklevel=4,
+    )
+    return [*classes, *others] if len({*number.values()}) == len(classes) else []
+
+
+def _sorted(cells: _cells.Cells, column: str, labels: list[str]) -> list[str]:
+    """The different labels in order, with warnings about those that are probably no class of their own."""
+    found = {*labels} - {""}
+    if message := _names.two_spellings(cells.where, column, found):
+        warnings.warn(f"{message}, or list the classes in classes=.", stacklevel=4)
+    _names.warn_of_marks(cells.where, column, found, "add it to missing= if it does, or else list all in classes=")
+    words = {label for label in found if _cells.number(label, ".") is None and not _names.is_mark(label)}
+    is_word = [label in words for label in labels]
+    if 0 < 2 * sum(is_word) <= sum(map(bool, labels)):
+        fix = "correct it, add it to missing=, or list all in classes="
+        warnings.warn(f"{cells.describe(column, is_word)}, a class of its own among numbers; {fix}.", stacklevel=4)
+    elif message := _names.no_plain_numbers(cells.where, column, words):
+        warnings.warn(f"{message}; save scores as such, or list the classes in classes=.", stacklevel=4)
+    elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
+        first = cells.describe(column, [label in lists for label in labels])
+        warnings.warn(f"{first}, which is read as one class; give each row one label.", stacklevel=4)
+    return sorted(sorted(found), key=int) if all(map(_WHOLE.fullmatch, found)) else sorted(found)
+
+
+def _check_unknown(
+    cells: _cells.Cells, column: str, labels: list[str], unknown: set[str], classes: list[str], is_like: bool
+) -> None:
+    """Refuses labels that are no class, and warns of those that count as no label."""
+    if wrong := {label for label in unknown if not _may_mean_none(label)}:
+        cause = "the first texts have no class of this name, only" if is_like else "the classes are"
+        fix = "correct it, add it to missing=, or leave such rows out"
+        raise cells.error(column, [label in wrong for label in labels], f", but {cause} {classes!r:.200}; {fix}.")
+    if unknown:
+        first = cells.describe(column, [label in unknown for label in labels])
+        warnings.warn(f"{first}, which is no class and counts as no label; add it to missing=.", stacklevel=4)

@@ -1,0 +1,61 @@
+"""Reads a folder with one text a file, whose entries are clients or classes."""
+
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+
+from jfed.data import _cells, _encodings, _limits, _listing
+
+SUFFIXES = (".txt", ".md")
+
+_NOTES = ("readme", "license", "licence")
+_UNLABELLED = ("unsup", "unlabeled", "unlabelled")  # IMDB has the first beside "pos" and "neg"
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Lists the text files below a folder, relative to it, without hidden files and notes about the data."""
+    files = []
+    for path in sorted(folder.rglob("*")):
+        file = path.relative_to(folder)
+        is_hidden = any(part.startswith((".", "__MACOSX", "README", "LICENSE")) for part in file.parts)
+        is_note = len(file.parts) == 1 and file.stem.lower() in _NOTES
+        if path.is_file() and path.suffix.lower() in SUFFIXES and not is_hidden and not is_note:
+            files.append(file)
+    return files
+
+
+def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
+    """Leaves out loose files beside the subfolders of classes, and unlabelled texts, unless `classes` names them."""
+    subfolders = sorted({_entry(file) for file in files if len(file.parts) > 1})
+    if not subfolders:
+        return files
+    if all(map(_listing.is_part, subfolders)) and any(len(file.parts) > 2 for file in files) and not classes:
+        raise ValueError(f"{folder}: {subfolders} are splits, not classes; name one, as {folder / subfolders[-1]}.")
+    kept = {_cells.folded(name) for name in subfolders} - {*_UNLABELLED} | {*map(_cells.folded, classes)}
+    left_out = {file.parts[0] for file in files if _cells.folded(_entry(file)) not in kept}
+    if left_out and not classes:
+        found = f"{folder}: {sorted(left_out)!r:.200} are taken for no classes, and are left out"
+        warnings.warn(f"{found}; list those that you want in classes=.", stacklevel=4)
+    return [file for file in files if file.parts[0] not in left_out]
+
+
+def read(folder: Path, files: list[Path], columns: tuple[str, str], encoding: str | None) -> _cells.Cells:
+    """Makes a table with two `columns`: the text of each file that has one, and the name of its entry in the folder."""
+    texts = {file: text for file in files if (text := _text(folder / file, encoding)).strip()}
+    if not texts:
+        raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")
+    frame = _cells.frame_of([texts.values(), map(_entry, texts)], list(texts))
+    return _cells.Cells(folder, frame.set_axis(list(columns), axis=1), unit="file")
+
+
+def _entry(file: Path) -> str:
+    return file.parts[0] if len(file.parts) > 1 else file.stem
+
+
+def _text(path: Path, encoding: str | None) -> str:
+    _limits.check_text_file(path)
+    with _encodings.opened(path, _encodings.detect(path, encoding)) as file:
+        text = file.read()
+    if "\0" in text:
+        raise ValueError(f"{path}: it has NUL bytes, which are no text; save the file as UTF-8.")
+    return text
