@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import jax
-import numpy as np
 import optax
 from measuring import in_turns, median_ratio
 

@@ -23,8 +23,8 @@ import api  # noqa: E402
 import make  # noqa: E402
 from sphinx.cmd.build import build_main  # noqa: E402
 
-PAGES = ("compare", "write_a_method", "clusters", "coming_from", "methods", "images", "pretrained", "privacy")
-PAGES += ("attacks", "deployment", "scale_out", "slow_links", "architecture", "contributing")
+PAGES = ("compare", "write_a_method", "clusters", "coming_from", "methods", "images", "pretrained", "texts")
+PAGES += ("privacy", "attacks", "deployment", "scale_out", "slow_links", "architecture", "contributing")
 TOUR = (
     *("quickstart", "your_own_model", "your_own_method", "three_methods"),
     *("send_less", "rings_and_pipelines", "without_a_server", "privacy", "fine_tune"),

@@ -63,8 +63,10 @@ def main(config: Config) -> None:
     """Fine-tunes by each method, then shows accuracies and bytes, and writes a plot."""
     source = config.texts or [row for row in data.speeches() if row["play"] in PLAYS and len(row["text"]) > 100]
     texts = data.read_texts(source, data.tokenizer(config.model), **config.named("length", "text", "label"))
+    if not texts.classes:
+        raise ValueError(f"fine_tune_classifier(label={config.label!r}): these are scores; name a column of classes.")
     rows = np.random.default_rng(0).permutation(len(texts.examples["y"]))[: config.examples]
-    model, frozen = models.pretrained(config.model, classes=len(texts.classes))
+    model, frozen = models.pretrained(config.model, classes=texts.classes)
     small = models.lora(model, frozen, **config.named("rank", "alpha", "dropout"))
     optimizer = getattr(optax, config.optimizer)(config.learning_rate)
 

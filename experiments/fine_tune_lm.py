@@ -47,6 +47,8 @@ class Config(experiment.Options):
     batch_size: int = 8
     learning_rate: float = 3e-3  # of the clients' Adam
     last_rate: float | None = None  # the rate falls to it along a cosine over the rounds
+    bits: Literal[4, 8] | None = None  # of the frozen matrices
+    context: str | None = None  # the column of texts that follows each question, such as Alpaca's "input"
 
 
 SMOKE = {"length": 8, "held_out": 8, "num_clients": 2, "cohort": 2, "rounds": 2, "batch_size": 2}
@@ -55,7 +57,7 @@ SMOKE = {"length": 8, "held_out": 8, "num_clients": 2, "cohort": 2, "rounds": 2,
 def main(config: Config) -> None:
     """Fine-tunes by each method, then shows perplexities and bytes, and writes a plot."""
     train, test = clients_of(config)
-    model, frozen = models.pretrained(config.model, dtype=config.dtype)
+    model, frozen = models.pretrained(config.model, **config.named("dtype", "bits"))
     small = models.lora(model, frozen, rank=config.rank, alpha=config.alpha)
     metrics = models.metrics(small)
 
@@ -91,6 +93,8 @@ def clients_of(config: Config) -> tuple[core.Population, core.Tree]:
     """The clients, and examples that none of them has."""
     source = config.texts or data.speeches(roles=config.num_clients)
     columns = config.named("length", "text", "answer") | {"client": config.client if config.texts else "role"}
+    if config.context:
+        columns["text"] = config.text, config.context
     texts = data.read_texts(source, data.tokenizer(config.model), pack=config.texts is None, **columns)
     count = len(texts.examples["y"])
     if config.held_out >= count:

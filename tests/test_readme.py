@@ -142,10 +142,18 @@ def test_the_files_of_deployment_run_as_they_stand(tmp_path):
 def test_fine_tuning_takes_twenty_lines_and_writes_an_adapter(path, tmp_path):
     text = (HOUSE / path).read_text().replace("distilbert/distilgpt2", str(tiny.FOLDER / "gpt2"))
     if path.endswith(".md"):
-        (text,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-        assert len(text.splitlines()) <= 20
+        blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+        assert len(blocks[0].splitlines()) <= 20
+        text = "".join(blocks)
     subprocess.run([sys.executable, "-c", text], cwd=tmp_path, env=os.environ | {"MPLBACKEND": "agg"}, check=True)
     assert (tmp_path / "adapter" / "adapter_model.safetensors").exists()
+
+
+def test_the_code_about_texts_makes_a_client_of_each_category():
+    (code,) = re.findall(r"```python\n(.*?)```", (HOUSE / "docs" / "texts.md").read_text(), re.DOTALL)
+    names = {}
+    exec(code.replace("distilbert/distilgpt2", str(tiny.FOLDER / "gpt2")), names)
+    assert names["texts"].clients == ["open_qa", "closed_qa"] and names["clients"].size.tolist() == [1, 1]
 
 
 @pytest.mark.slow
@@ -160,7 +168,7 @@ def test_no_other_page_has_code_that_is_not_run():
     assert with_code == {
         *("README.md", "compare.md", "coming_from.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
-        *("images.md", "attacks.md", "write_a_method.md"),  # the latter runs in algorithms/test_builder.py
+        *("images.md", "attacks.md", "texts.md", "write_a_method.md"),  # the latter runs in algorithms/test_builder.py
     }
 
 
