@@ -179,9 +179,17 @@ def _written_numbers(cells: Cells, asked: Asked) -> Iterator[Iterable[Any]]:
     yield from cells.parsed
     words, gaps = {*asked.words}, {*asked.gaps}
     for name, dtype in cells.frame.dtypes.items():
-        if name not in words and dtype.kind in "OU":
+        if name not in words and dtype.kind in "OU" and _may_have_decimals(cells.frame[name]):
             place, found = _cells.distinct(cells, name, "name the column in leave_out=")
             counts = np.bincount(place + 1, minlength=len(found) + 1)[1:]
             numbers = counts[[_cells.is_number(cell) for cell in found]].sum()
             if 2 * numbers > counts[[cell not in gaps for cell in found]].sum():
                 yield found
+
+
+def _may_have_decimals(column: Any) -> bool:
+    """False if the bytes of a column of Arrow's strings have no point or comma, which is quick to see."""
+    if column.dtype.kind != "U" or column.dtype != "large_string[pyarrow]":
+        return True
+    contents = (chunk.buffers()[-1].to_pybytes() for chunk in column.array.__arrow_array__().chunks if len(chunk))
+    return any(b"." in content or b"," in content for content in contents)
