@@ -1,5 +1,6 @@
 """A program written against a released commit (17a483d, 32eecbb, 3ddd1f5) finds what it used, and its runs go on."""
 
+import dataclasses
 import importlib
 import json
 import shutil
@@ -7,12 +8,15 @@ from pathlib import Path
 
 import jax
 import numpy as np
+import optax
 import problem
 import pytest
+import tiny
 from released import comparisons, runs
 from released.surface import described
 
-from jfed import checkpoint, ledger, report
+from jfed import checkpoint, ledger, local, models, report, run
+from jfed.experiment import _described
 
 RELEASED = Path(__file__).parent / "released"
 NAMES = json.loads((RELEASED / "names.json").read_text())
@@ -181,3 +185,22 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, compared):
     same_results(comparisons.compare(folder / name, more_seeds=1), longer)
     same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
     assert before <= finished_rows(folder / name) or not same_pick
+
+
+@pytest.mark.parametrize(
+    ("name", "checksums"), [("roberta", ["3dc55e3e", "e269a290"]), ("vit", ["d58ccffe", "6dd91cc8"])]
+)
+def test_a_pretrained_model_and_its_lora_have_the_checksums_that_released_folders_hold(name, checksums):
+    model, params = tiny.load(name)
+    model = dataclasses.replace(model, name=name)
+    work = local.sgd(models.cross_entropy(models.lora(model, params)), optax.sgd(0.1), batch_size=2)
+    assert [_described.described(value).split()[1] for value in (work, model)] == checksums
+
+
+@pytest.mark.slow
+def test_a_folder_holds_the_checksum_of_a_schedule_that_was_never_called(tmp_path):
+    model = models.mlp(4, 3)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(optax.cosine_decay_schedule(0.1, 2)), batch_size=8)
+    before, given = _described.described(work), {"rounds": 1, "seeds": 1, "num_clients": 2, "out": tmp_path}
+    run.compare(["fedavg", "fedprox"], model, comparisons.TRAIN, comparisons.TEST, work=work, **given)
+    assert before in (tmp_path / "fedprox" / "config.json").read_text()

@@ -23,10 +23,11 @@ _HELD_OUT = 0.2
 _MOST_CLASSES = 20  # whole numbers in a table's label that are taken for classes without a word
 _ROWS_OF_A_CLIENT = 50  # at least, by default, if a table names no clients
 _OF_IMAGES = ("side", "channels", "layout", "train_part", "image", "label", "client")
-_OF_TABLES = ("label", "client", "leave_out", "words", "missing", "encoding", "separator", "decimal", "sheet", "task")
+_OF_FILES = ("encoding", "separator", "decimal", "sheet", "column_names", "quoted")
+_OF_TABLES = ("label", "client", "leave_out", "words", "missing", *_OF_FILES, "task")
 _TABLE_ENDINGS = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".parquet")
 
-LISTS = ("leave_out", "words", "missing")
+LISTS = ("leave_out", "words", "missing", "column_names")
 """The options of a table that are lists."""
 
 
@@ -171,7 +172,7 @@ def _table(path: Path, test: Any, options: Values) -> tuple["Table", Any]:
     table = data.read_table(path, **own)
     if not isinstance(test, str | os.PathLike):
         return table, test
-    of_file = {name: own[name] for name in own.keys() & {"encoding", "separator", "decimal", "sheet"}}
+    of_file = {name: own[name] for name in own.keys() & {*_OF_FILES}}
     return table, data.read_table(test, like=table, **of_file)
 
 
