@@ -1782,8 +1782,8 @@ FAULTS = [
     Fault(
         "saving: an adapter stays beside the merged model",
         "jfed/models/published/saving.py",
-        '    _set_aside(where, target, "adapter", _ADAPTER_FILES)\n',
-        "",
+        "_folders.clear_for_model(target)",
+        "[]",
         "tests/models/test_model_files.py -k share_a_folder",
     ),
     Fault(

@@ -7,6 +7,7 @@ from jfed import _files, _validate
 
 EXTRA = "pretrained"
 
+VOCABULARIES = ("tokenizer.json", "vocab.txt", "vocab.json")
 TOKENIZER_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
@@ -56,6 +57,11 @@ def settings(path: Path) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise ValueError(f"{path}: it holds no settings by name; fetch it again.")
     return found
+
+
+def has_config(folder: Path) -> bool:
+    """Whether a folder has the config.json of a transformer; a run folder has another one."""
+    return "model_type" in settings(folder / "config.json")
 
 
 def text(path: Path) -> str:

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jfed import _validate
-from jfed._hub.files import settings, text
+from jfed._hub.files import VOCABULARIES, settings, text
 
 Json = dict[str, Any]
 
@@ -103,7 +103,7 @@ def all_ends(end: Any) -> tuple[int, ...]:
 
 def has_tokenizer(folder: Path) -> bool:
     """Whether a folder has a vocabulary that jfed reads."""
-    return any((folder / name).is_file() for name in ("tokenizer.json", "vocab.txt", "vocab.json"))
+    return any((folder / name).is_file() for name in VOCABULARIES)
 
 
 def pad_token(config: Json, folder: Path | None = None) -> int:
@@ -119,12 +119,18 @@ def pad_token(config: Json, folder: Path | None = None) -> int:
     own_pad, own_end = vocabulary.number("pad_token"), vocabulary.number("eos_token")
     if not vocabulary.causal:
         return embedded(config, own_pad, pad, end, own_end, 0)[0]
-    candidates = embedded(config, pad, end, own_pad, own_end, 0, 1)
+    of_classifier = own_pad if classifies_texts(config) else None  # which may read a text's end
+    candidates = embedded(config, pad, of_classifier, end, own_pad, own_end, 0, 1)
     is_sentence_encoder = (folder / "modules.json").is_file()
     if is_sentence_encoder or (candidates[0] != pad and embedded(config, own_pad)):
         appended = _appended(vocabulary)  # its state stands for the text, so it must not look like padding
         return next((token for token in candidates if token not in appended), candidates[0])
     return candidates[0]
+
+
+def classifies_texts(config: Json) -> bool:
+    """Whether a config is that of a sequence classifier."""
+    return any(str(name).endswith("ForSequenceClassification") for name in config.get("architectures") or ())
 
 
 def token_text(config: Json, folder: Path, token: int) -> str | None:

@@ -123,11 +123,13 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
     if not _hub.has_tokenizer(folder):
         _hub.needed(where, folder / "tokenizer.json")
     config = _hub.settings(base / "config.json")
-    adapted = {} if (own / "config.json").is_file() else _hub.settings(own / _hub.ADAPTED_CONFIG)
+    adapted = {} if _hub.has_config(own) else _hub.settings(own / _hub.ADAPTED_CONFIG)
     vocabulary = _hub.read_vocabulary(config, folder)
     inner = _pipelines.build(where, folder, vocabulary)
-    template = read_template(folder, vocabulary)
-    stops = _hub.embedded(config, vocabulary.number("eos_token"), *_hub.end_tokens(config, base))
+    template = read_template(own if (own / "chat_template.jinja").is_file() else folder, vocabulary)
+    sizes = config if folder == base else config | {"vocab_size": None}  # an adapter may have added tokens
+    generation = own if (own / "generation_config.json").is_file() else base
+    stops = _hub.embedded(sizes, vocabulary.number("eos_token"), *_hub.end_tokens(sizes, generation))
     stops = tuple(token for token in stops if inner.id_to_token(token) is not None)
     learned = _learned_ends(vocabulary, inner, template, stops) if vocabulary.causal else ()
     side = vocabulary.options.get("truncation_side") or (vocabulary.stored.get("truncation") or {}).get("direction")
@@ -144,7 +146,7 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
 
 def _model_folder(where: str, folder: Path) -> Path:
     """The folder with the model's config: this one, or that of an adapter's base model."""
-    if (folder / "config.json").is_file() or not (folder / "adapter_config.json").is_file():
+    if _hub.has_config(folder) or not (folder / "adapter_config.json").is_file():
         return folder
     adapter = _hub.settings(folder / "adapter_config.json")
     base = adapter.get("base_model_name_or_path")
@@ -177,7 +179,7 @@ def _learned_ends(
 
 
 def _classes(config: dict[str, Any]) -> tuple[str, ...]:
-    if not any(str(name).endswith("ForSequenceClassification") for name in config.get("architectures") or ()):
+    if not _hub.classifies_texts(config):
         return ()
     names = _hub.class_names(config)
     return () if names == _hub.class_names({"num_labels": len(names)}) else names

@@ -7,7 +7,7 @@ import pytest
 import tiny
 from safetensors.numpy import save_file
 
-from jfed import models
+from jfed import data, models
 
 QUERY, VALUE = "model.layers.0.self_attn.q_proj", "model.layers.1.self_attn.v_proj"
 
@@ -83,3 +83,18 @@ def test_pretrained_names_the_function_for_adapters(tmp_path):
     with pytest.warns(UserWarning, match="is not applied"):
         models.pretrained(both)
     assert list(models.load_adapter(both, base=both)[1]) == ["block_0"]
+
+
+def test_the_small_files_of_an_adapter_come_before_those_of_its_model(tmp_path):
+    written(tmp_path, {QUERY: (16, 2, 32)})
+    (tmp_path / "chat_template.jinja").write_text("{% for one in messages %}{{ one.content }}!{% endfor %}")
+    (tmp_path / "modules.json").write_text('[{}, {"type": "Pooling", "path": "1_Pooling"}]')
+    tiny.update(tmp_path / "1_Pooling" / "config.json", pooling_mode_max_tokens=True)
+    tiny.update(tmp_path / "generation_config.json", eos_token_id=9)
+    tiny.update(tmp_path / "config.json", of_a="run")
+    loaded = models.load_adapter(tmp_path)
+    merged, again = models.save_pretrained(tmp_path / "m", *loaded), models.save_adapter(tmp_path / "a", *loaded)
+    for tokenizer in map(data.tokenizer, (tmp_path, merged, again)):
+        assert 9 in tokenizer.ends and tokenizer.template([{"content": "a"}], False) == "a!"
+    for model in (loaded[0].model, models.pretrained(merged)[0], models.load_adapter(again)[0].model):
+        assert model.architecture.sentence == ("max",)

@@ -138,14 +138,15 @@ def test_a_merged_model_and_an_adapter_never_share_a_folder_and_neither_is_lost(
     part = models.lora(*tiny.load("llama"))
     params = tiny.trained(part)
     models.save_adapter(tmp_path, part, params)
-    with pytest.warns(UserWarning, match="is now in .*adapter_1"):
+    with pytest.warns(UserWarning, match="is now in .*previous_adapter"):
         models.save_pretrained(tmp_path, part, params)
     assert not (tmp_path / "adapter_config.json").exists()
-    with pytest.warns(UserWarning, match="is now in .*model_1"):
+    with pytest.warns(UserWarning, match="is now in .*previous_model"):
         models.save_adapter(tmp_path, part, params)
     assert not (tmp_path / "config.json").exists()
-    assert models.pretrained(tmp_path / "model_1")[0].architecture == part.model.architecture
-    assert models.load_adapter(tmp_path / "adapter_1")[1].keys() == params.keys()
+    with pytest.warns(UserWarning, match="this is the model in"):
+        assert models.pretrained(tmp_path)[0].architecture == part.model.architecture
+    assert models.load_adapter(tmp_path / "previous_adapter")[1].keys() == params.keys()
 
 
 def test_merging_into_bfloat16_says_when_it_rounds_the_change_away(tmp_path):
@@ -169,3 +170,27 @@ def test_the_end_that_a_causal_sentence_encoder_appends_is_not_its_padding(tmp_p
 def test_a_saved_causal_classifier_and_its_tokenizer_pad_alike(tmp_path):
     models.save_pretrained(tmp_path, *tiny.load("gpt2", classes=4))
     assert (settings(tmp_path)["pad_token_id"], settings(tmp_path, "tokenizer_config.json")["pad_token"]) == (2, "</s>")
+
+
+def test_files_that_belong_to_no_model_are_not_deleted(tmp_path):
+    for name in ("model-best.safetensors", "vocab.txt"):
+        (tmp_path / name).write_text("mine")
+    with pytest.warns(UserWarning, match="vocab.txt, is now in"):
+        models.save_pretrained(tmp_path, *tiny.load("qwen2"))
+    models.save_pretrained(tmp_path, *tiny.load("qwen2"))
+    assert (tmp_path / "model-best.safetensors").exists() and (tmp_path / "previous_files" / "vocab.txt").exists()
+
+
+def test_an_unused_crop_counts_only_in_a_folder_of_the_released_kit(tmp_path):
+    folder = tiny.copied(tmp_path, "vit")
+    tiny.update(folder / "preprocessor_config.json", size=12, crop_size={"height": 8, "width": 8})
+    with pytest.warns(UserWarning, match="give side=8"):
+        assert models.pretrained(folder)[0].architecture.side == 12
+    (folder / "config.json").write_text(json.dumps(settings(folder), indent=2))
+    assert models.pretrained(folder)[0].architecture.side == 8
+
+
+def test_a_llama_for_answers_has_the_prefix_of_transformers(tmp_path):
+    models.save_pretrained(tmp_path, *tiny.load("llama", classes=2, head="answers"))
+    assert "transformer.norm.weight" in load_file(tmp_path / "model.safetensors")
+    assert models.pretrained(tmp_path)[0].architecture.head == "answers"

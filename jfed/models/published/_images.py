@@ -5,13 +5,14 @@ Notation: B images, H the width of the model.
 
 import math
 import warnings
+from pathlib import Path
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _hub, _validate
 from jfed.models.published._architecture import Architecture
 from jfed.tree import wide
 
@@ -39,6 +40,17 @@ def normalised_images(images: jax.Array, side: int, mean: tuple, deviation: tupl
     x = images / 255 if jnp.issubdtype(images.dtype, jnp.integer) else wide(images)
     x = jax.image.resize(x, (len(x), side, side, x.shape[-1]), "linear")
     return (x - np.reshape(mean, (1, 1, 1, 3))) / np.reshape(deviation, (1, 1, 1, 3))
+
+
+def settings_in(folder: Path) -> Settings:
+    """The settings of a folder's preprocessor that are not null."""
+    path, config = folder / "preprocessor_config.json", folder / "config.json"
+    found = {name: value for name, value in _hub.settings(path).items() if value is not None}
+    if "crop_size" in found and config.is_file():
+        # Commit 3ddd1f5 saved `side` as crop_size alone, in a file of one line beside an indented config.json.
+        if b"\n" not in path.read_bytes() and config.read_bytes().startswith((b"{\n  ", b"{\r\n  ")):
+            found.setdefault("do_center_crop", True)
+    return found
 
 
 def normalisation(settings: Settings) -> tuple[tuple[float, ...], tuple[float, ...]]:

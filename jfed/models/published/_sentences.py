@@ -16,7 +16,7 @@ from jfed import _files, _hub
 from jfed.models.published._architecture import Tokens
 from jfed.tree import wide
 
-FILES = ("modules.json", "sentence_bert_config.json", "config_sentence_transformers.json", "1_Pooling/config.json")
+FILES = ("modules.json", "sentence_bert_config.json", "config_sentence_transformers.json", "[0-9]_*/*")
 
 _NORMALISE = "Normalize"
 
@@ -80,9 +80,9 @@ def inputs(folder: Path, texts: list[str]) -> tuple[list[str], int]:
     return texts, int(limit or sys.maxsize)
 
 
-def is_computed(steps: tuple[str, ...]) -> bool:
-    """Whether there are steps, and jfed computes all of them."""
-    return bool(steps) and _problem(steps) is None
+def kept_columns(folder: Path) -> slice:
+    """The entries of an embedding that a sentence encoder returns; Matryoshka models may be cut."""
+    return slice(_hub.settings(folder / "config_sentence_transformers.json").get("truncate_dim"))
 
 
 def pooled(steps: tuple[str, ...], state: Tokens) -> jax.Array:

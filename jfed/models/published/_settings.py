@@ -65,7 +65,9 @@ def bert(c: Config) -> Architecture:
 def roberta(c: Config) -> Architecture:
     """RoBERTa, XLM-RoBERTa and CamemBERT."""
     found, pad = bert(c), c.get("pad_token_id", 1)
-    return found._replace(context=found.context - pad - 1, counts_from_pad=True, position_pad=pad)
+    return found._replace(
+        context=found.context - pad - 1, counts_from_pad=True, position_pad=pad, head_activation="gelu"
+    )
 
 
 def vit(c: Config) -> Architecture:

@@ -278,7 +278,8 @@ def before_logits(architecture: Architecture, params: Tree, h: jax.Array) -> tup
     """Applies a head for tokens up to its last layer; returns its input [B, T, H] and that layer."""
     head, h = params.get("head", {}), hidden(architecture, params, h)
     if "dense" in head:
-        h = norm(architecture, head["norm"], ACTIVATIONS[architecture.activation](dense(head["dense"], h)))
+        activation = ACTIVATIONS[architecture.head_activation or architecture.activation]
+        h = norm(architecture, head["norm"], activation(dense(head["dense"], h)))
     out = params["embed"]["tokens"] | head.get("out", {})  # a tied head has no table of its own
     return h, out | {"cap": Cap(architecture.logit_cap)} if architecture.logit_cap else out
 

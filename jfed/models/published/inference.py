@@ -22,18 +22,27 @@ Tokenizer = Any
 """A result of `data.tokenizer`."""
 
 _SHORTEST = 32  # tokens; batches are padded to a power of two, so that few programs serve all lengths
+_NEW_TOKENS = 32
+_AS_TRANSFORMERS: dict[str, Any] = {"top_k": 50}
 _FEW = 8  # batches, which need no display of progress
 # The settings of generation_config.json that jfed does not compute, and the values that have no effect.
 _NEUTRAL: dict[str, Any] = {
     "bad_words_ids": [],
     "begin_suppress_tokens": [],
+    "encoder_no_repeat_ngram_size": 0,
+    "encoder_repetition_penalty": 1,
+    "epsilon_cutoff": 0,
+    "eta_cutoff": 0,
+    "exponential_decay_length_penalty": None,
     "forced_bos_token_id": None,
     "forced_eos_token_id": None,
+    "guidance_scale": 1,
     "min_length": 0,
     "min_new_tokens": 0,
     "min_p": 0,
     "no_repeat_ngram_size": 0,
     "num_beams": 1,
+    "penalty_alpha": 0,
     "sequence_bias": [],
     "stop_strings": [],
     "suppress_tokens": [],
@@ -120,10 +129,12 @@ def embed(
     """
     base, whole = published("embed", model)
     texts = _listed("embed", tokenizer, texts)
+    folder, columns = base.folder_with("modules.json"), slice(None)
     if base.architecture.sentence:
-        texts, limit = _sentences.inputs(base.folder, texts)
+        texts, limit = _sentences.inputs(folder, texts)
         length = min(limit, _room(base, whole(params))) if length is None else length
-    return _outputs("embed", forward.features, base, whole(params), tokenizer, texts, length, batch_size)
+        columns = _sentences.kept_columns(folder)
+    return _outputs("embed", forward.features, base, whole(params), tokenizer, texts, length, batch_size)[:, columns]
 
 
 def complete(
@@ -150,13 +161,13 @@ def complete(
       tools: the functions that the chat template offers to the model, as JSON schemas.
       key: draws the tokens; without one, each is the most likely.
       batch_size: texts that are computed at once.
-      **options: those of `generate`, such as `tokens=200`. The defaults of `end`, `repetition_penalty`, and with a key
-        of `temperature`, `top_k` and `top_p` come from the model's generation_config.json.
+      **options: those of `generate`, such as `tokens=200`. The defaults of `tokens`, `end`, `repetition_penalty`, and
+        with a key of `temperature`, `top_k` and `top_p` come from the model's generation_config.json.
 
     Returns:
       The new text after each given one.
     """
-    base, _ = published("complete", model)
+    base, whole = published("complete", model)
     texts = _listed("complete", tokenizer, texts)
     texts = [texts] if isinstance(texts[0], Mapping) else texts
     answer = tokenizer.template is not None if answer is None else answer
@@ -165,9 +176,10 @@ def complete(
     prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.encode(text) for text in texts]
     if not all(prompts):
         raise ValueError(f"complete(texts): text {prompts.index([])} is empty; give it at least one token.")
+    room = _room(base, whole(params)) - max(map(len, prompts)) + 1
     options = (
         {"end": sorted({*_hub.all_ends(tokenizer.end), *tokenizer.ends})}
-        | _generation_settings(base, draws=key is not None)
+        | _generation_settings(base, room, draws=key is not None)
         | options
     )
     found = [""] * len(prompts)
@@ -185,9 +197,10 @@ def _after(tokenizer: Tokenizer, prompt: list[int], new: list[int]) -> str:
     return whole[len(start) :] if whole.startswith(start) else tokenizer.decode(new)
 
 
-def _generation_settings(model: Pretrained, *, draws: bool) -> dict[str, Any]:
-    """The arguments of `generate` that generation_config.json sets."""
-    settings = _hub.settings(model.folder / "generation_config.json")
+def _generation_settings(model: Pretrained, room: int, *, draws: bool) -> dict[str, Any]:
+    """The arguments of `generate` that generation_config.json sets, or in older models config.json."""
+    file = "generation_config.json"
+    settings = _AS_TRANSFORMERS | (_hub.settings(model.folder_with(file) / file) or model.config)
     if ignored := [name for name, value in _NEUTRAL.items() if settings.get(name) not in (None, value)]:
         warnings.warn(
             f"complete: jfed does not compute {', '.join(ignored)} of generation_config.json, so transformers may "
@@ -195,7 +208,8 @@ def _generation_settings(model: Pretrained, *, draws: bool) -> dict[str, Any]:
             stacklevel=3,
         )
     names = ("repetition_penalty", "temperature", "top_k", "top_p") if draws else ("repetition_penalty",)
-    return {name: settings[name] for name in names if settings.get(name)}
+    found = {name: settings[name] for name in names if settings.get(name)}
+    return found | {"tokens": min(settings.get("max_new_tokens") or _NEW_TOKENS, max(room, 1))}
 
 
 def _listed(where: str, tokenizer: Tokenizer, texts: Any) -> list[Any]:

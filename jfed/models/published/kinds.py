@@ -31,6 +31,7 @@ class Kind(NamedTuple):
       tied: whether the head for tokens is the embedding, unless config.json says otherwise.
       preprocessor: the settings for images that hold unless preprocessor_config.json has others.
       any_side: whether transformers resizes the embeddings of positions to the images by itself.
+      answers_prefix: replaces `prefix` in a model for question answering.
     """
 
     architecture: Callable[[Config], Architecture]
@@ -47,6 +48,7 @@ class Kind(NamedTuple):
     tied: bool = True
     preprocessor: Config = {}
     any_side: bool = False
+    answers_prefix: str | None = None
 
 
 def _layers(theirs: str, **further: str) -> dict[str, str]:
@@ -106,6 +108,7 @@ _LLAMA = Kind(
     {"out/kernel": "score.weight"},
     token_classes="score",
     tied=False,
+    answers_prefix="transformer.",
 )
 _HEAD_NORMS = {"norm_query": "self_attn.q_norm", "norm_key": "self_attn.k_norm"}
 _GEMMA_LAYERS = _LLAMA.layers | {
@@ -173,7 +176,7 @@ KINDS = {
     "xlm-roberta": _ROBERTA._replace(name="XLMRoberta"),
     "camembert": _ROBERTA._replace(name="Camembert"),
     "llama": _LLAMA,
-    "mistral": _LLAMA._replace(architecture=_settings.mistral, name="Mistral"),
+    "mistral": _LLAMA._replace(architecture=_settings.mistral, name="Mistral", answers_prefix=None),
     "qwen2": _LLAMA._replace(architecture=_settings.qwen2, name="Qwen2"),
     "qwen3": _LLAMA._replace(architecture=_settings.qwen3, name="Qwen3", layers=_LLAMA.layers | _HEAD_NORMS),
     "gemma2": _LLAMA._replace(architecture=_settings.gemma2, name="Gemma2", layers=_GEMMA_LAYERS, tied=True),

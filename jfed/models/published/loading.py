@@ -16,7 +16,7 @@ import numpy as np
 
 from jfed import _hub, _validate, tree
 from jfed.core import Tree
-from jfed.models.published import _images, _quantised, _resnets, _sentences, _weights, forward, kinds
+from jfed.models.published import _folders, _images, _quantised, _resnets, _sentences, _weights, forward, kinds
 from jfed.models.published._architecture import CLASSIFIERS
 
 
@@ -39,7 +39,7 @@ class Pretrained:
       classes: the names of the classes, by number, if the model is a classifier.
       revision: as it was given to `pretrained`.
       unused: the tensors of the files that jfed does not compute with, such as BERT's pooler; they are saved again.
-      tokenizer_folder: where the files of its tokenizer are, if an adapter has brought its own.
+      adapter_folder: that of `load_adapter`, whose small files come before those of the model.
     """
 
     init: Callable
@@ -53,7 +53,7 @@ class Pretrained:
     classes: tuple[str, ...] = ()
     revision: str | None = None
     unused: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
-    tokenizer_folder: Path | None = None
+    adapter_folder: Path | None = None
 
     def __repr__(self) -> str:
         return f"Pretrained({self.name!r})"
@@ -107,7 +107,13 @@ class Pretrained:
     @property
     def kind(self) -> kinds.Kind:
         """How its files name its tensors."""
-        return kinds.KINDS[self.config["model_type"]]
+        kind = kinds.KINDS[self.config["model_type"]]
+        return kind._replace(prefix=kind.answers_prefix or kind.prefix) if self.architecture.head == "answers" else kind
+
+    def folder_with(self, *files: str) -> Path:
+        """The adapter's folder if it has one of these files, and else the model's."""
+        own = self.adapter_folder
+        return own if own is not None and any((own / name).is_file() for name in files) else self.folder
 
     @property
     def before_logits(self) -> Callable | None:
@@ -175,8 +181,11 @@ def pretrained(
     _quantised.check(bits)
     names = _class_names(classes, head)
     where, folder = f"pretrained({str(name)!r})", _hub.folder("pretrained", name, _hub.SMALL_FILES, revision)
+    if not _hub.has_config(folder) and _hub.has_config(folder / _folders.PREVIOUS_MODEL):
+        name = folder = folder / _folders.PREVIOUS_MODEL
+        warnings.warn(f"{where}: this is the model in {folder}; models.load_adapter loads the adapter.", stacklevel=2)
     config = _config(where, folder)
-    preprocessor = _without_nulls(_hub.settings(folder / "preprocessor_config.json"))
+    preprocessor = _images.settings_in(folder)
     if _resnets.is_resnet(config):
         if bits or head != "classes":
             raise ValueError(f"{where}: bits and head are for transformers, and this is a ResNet; leave them out.")
@@ -189,7 +198,10 @@ def pretrained(
     kind = kinds.KINDS[config["model_type"]]
     architecture = _images.prepared(where, architecture, kind.preprocessor | preprocessor, side)
     folder = _hub.folder("pretrained", name, _hub.WEIGHTS, revision)
-    files = _weights.Files(where, kind, config, _weights.in_folder(where, folder))
+    stored = _weights.in_folder(where, folder)
+    if kind.answers_prefix and any(tensor.startswith(kind.answers_prefix) for tensor in stored):
+        kind = kind._replace(prefix=kind.answers_prefix)
+    files = _weights.Files(where, kind, config, stored)
     architecture = architecture._replace(
         head=head if names else files.head(architecture),
         key_heads=files.key_heads(architecture),
@@ -212,6 +224,8 @@ def pretrained(
         return tree.nested(published | drawn)
 
     def init(key: jax.Array) -> Tree:
+        if bits:
+            raise ValueError(f"{where}.init: {_quantised.FROZEN}")
         return jax.tree.map(jnp.copy, with_head(key))  # a run may give up the memory of its state
 
     params = with_head(jax.random.key(0))
@@ -244,7 +258,7 @@ def _class_names(classes: Any, head: str) -> tuple[str, ...]:
 def _config(where: str, folder: Path) -> dict[str, Any]:
     """The content of config.json, unless the folder is that of an adapter."""
     if (folder / "adapter_config.json").exists():
-        if not (folder / "config.json").exists():
+        if not _hub.has_config(folder):
             raise ValueError(f"{where}: this is an adapter; load it by models.load_adapter.")
         warnings.warn(
             f"{where}: the adapter beside its weights is not applied; to apply it, call models.load_adapter.",
@@ -256,7 +270,3 @@ def _config(where: str, folder: Path) -> dict[str, Any]:
 
 class AdapterNotApplied(UserWarning):
     """A folder holds an adapter beside a model's weights, in which it may or may not be merged."""
-
-
-def _without_nulls(settings: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in settings.items() if value is not None}

@@ -17,8 +17,8 @@ import numpy as np
 from jfed import _hub, _validate, tree
 from jfed.core import Tree
 from jfed.models import parts
-from jfed.models.published import _quantised, _weights, kinds
-from jfed.models.published._architecture import CLASSIFIERS
+from jfed.models.published import _images, _quantised, _sentences, _weights, kinds
+from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config
 from jfed.models.published._weights import EMBEDDING, HEAD_TABLE
 from jfed.models.published.loading import AdapterNotApplied, Pretrained, pretrained
@@ -26,6 +26,7 @@ from jfed.models.published.loading import AdapterNotApplied, Pretrained, pretrai
 TASKS = {"classes": "SEQ_CLS", "token classes": "TOKEN_CLS", "answers": "QUESTION_ANS"}
 """PEFT's name for the task of each head."""
 
+_FEATURES = "FEATURE_EXTRACTION"
 _VARIANTS = (  # settings with which an adapter computes something else than x W + s (x A) B
     "alora_invocation_tokens",
     "arrow_config",
@@ -132,15 +133,17 @@ def _base_model(
     """Loads the adapted model, with a head of the adapter's size."""
     revision = None if base else config.get("revision")
     base = base or config.get("base_model_name_or_path")
+    if not base:
+        raise ValueError(f"{where}: it does not name its model; give its name or folder as base=.")
     try:
-        own = _hub.settings(_hub.folder("pretrained", base or "(unnamed)", _hub.SMALL_FILES, revision) / "config.json")
+        own = _hub.settings(_hub.folder("pretrained", base, _hub.SMALL_FILES, revision) / "config.json")
     except ValueError as error:
-        raise ValueError(
-            f"{where}: its model {str(base)!r} was not found; give its name or folder as base=."
-        ) from error
+        raise ValueError(f"{where}: if its model has moved, give its name or folder as base=. {error}") from error
+    if own.get("quantization_config"):
+        raise ValueError(f"{where}: the files of {base} are quantised; give the original model as base=, and bits=4.")
     architecture = kinds.architecture_of(f"{where}, base={str(base)!r}", own)
     adapted = own | _hub.settings(folder / _hub.ADAPTED_CONFIG)
-    head = next((head for head, task in TASKS.items() if task == config.get("task_type")), "classes")
+    head = _head(config, own)
     places = kinds.tensors(kinds.KINDS[own["model_type"]], architecture._replace(layers=0, head=head))
     last_layer = tensors.get(places["head/out/kernel"].name)
 
@@ -152,11 +155,42 @@ def _base_model(
         model, _ = pretrained(base, revision=revision, **implied | options)
     if config.get("task_type") in TASKS.values() and model.architecture.head not in CLASSIFIERS:
         raise ValueError(f"{where}: it was saved without its head for classes; give classes=, and train a new one.")
-    return dataclasses.replace(
-        model,
-        config=model.config | {"problem_type": adapted.get("problem_type")},
-        tokenizer_folder=folder if _hub.has_tokenizer(folder) else None,
-    )
+    settings = model.config | {"problem_type": adapted.get("problem_type")}
+    architecture = _with_own_files(where, folder, model, (implied | options)["side"])
+    model = dataclasses.replace(model, architecture=architecture, config=settings, adapter_folder=folder)
+    if config.get("task_type") == _FEATURES and architecture.head == "tokens":
+        headless = {name: x for name, x in model.params.items() if name != "head"}
+        return dataclasses.replace(model, architecture=architecture._replace(head="none"), params=headless)
+    return model
+
+
+def task_of(architecture: Architecture) -> str | None:
+    """PEFT's `task_type` for a model."""
+    if architecture.side:
+        return None
+    if architecture.sentence or architecture.head == "none":
+        return _FEATURES
+    if architecture.head == "tokens":
+        return "CAUSAL_LM" if architecture.causal else None
+    return TASKS[architecture.head]
+
+
+def _head(config: Config, of_model: Config) -> str:
+    """What an adapter's classifier would predict: by its task, or else by transformers' class that it was made for."""
+    heads = [head for head, task in TASKS.items() if task == config.get("task_type")]
+    for name in ((config.get("auto_mapping") or {}).get("base_model_class"), *(of_model.get("architectures") or ())):
+        heads += [head for head, ending in kinds.TASKS.items() if str(name).endswith(ending)]
+    return heads[0] if heads else "classes"
+
+
+def _with_own_files(where: str, folder: Path, model: Pretrained, side: int | None) -> Architecture:
+    """The model's settings with the pooling and the preprocessor that the adapter has brought."""
+    architecture = model.architecture
+    if architecture.head not in CLASSIFIERS:
+        architecture = architecture._replace(sentence=_sentences.steps_of(where, folder) or architecture.sentence)
+    if preprocessor := _images.settings_in(folder):
+        return _images.prepared(where, architecture, model.kind.preprocessor | preprocessor, side)
+    return architecture
 
 
 def _placed(

@@ -7,9 +7,7 @@ import itertools
 import json
 import math
 import os
-import shutil
 import warnings
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +17,12 @@ import numpy as np
 from jfed import _files, _hub, _machine, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
-from jfed.models.published import _images, _quantised, _sentences, _weights, kinds, peft
+from jfed.models.published import _folders, _images, _quantised, _sentences, _weights, kinds, peft
 from jfed.models.published._architecture import CLASSIFIERS
 from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
 
-_ADAPTER_FILES = ("adapter_config.json", "adapter_model.*", _hub.ADAPTED_CONFIG)
+_SINGLE_FILES = ("chat_template.jinja", "generation_config.json", "preprocessor_config.json")
 _ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
 
 
@@ -62,11 +60,16 @@ def save_pretrained(folder: str | os.PathLike, model: Pretrained | Part, params:
         patches = base.architecture.side // base.architecture.patch
         arrays["embed/positions"] = _images.resized_positions(arrays["embed/positions"], patches)
     arrays = _merged(arrays, factors, dtype)
-    _set_aside(where, target, "adapter", _ADAPTER_FILES)
-    _write(target, "model.safetensors", _tensors(base, places, arrays), "config.json", _config(base, arrays))
-    for stale in _matching(target, _hub.WEIGHTS[1:]):
-        stale.unlink()
-    _write_small_files(target, base)
+    tensors, small = _tensors(base, places, arrays), _small_files(base)
+    replaced = _folders.clear_for_model(target)
+    _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays))
+    for path in replaced:
+        path.unlink()
+    _write_files(target, small)
+    if base.architecture.side:
+        _write_json(target / "preprocessor_config.json", _images.preprocessor(base.architecture))
+    if base.architecture.causal and base.architecture.head == "classes":
+        _write_padding(target, base)
     return target
 
 
@@ -105,18 +108,20 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
     scale = next(iter(factors.values())).scale
     kind = base.kind
     joined = {kinds.module_name(kind, name): pair for name, pair in _joined(factors, places, scale).items()}
+    if base.architecture.sentence:  # sentence-transformers loads the model without its head
+        joined = {name.removeprefix(kind.prefix): pair for name, pair in joined.items()}
     rank = max(a.shape[1] for a, _ in joined.values())
     tensors = {places[path].name: _as_stored(base, path, places[path], arrays[path]) for path in head}
     for module, (a, b) in joined.items():
         missing = rank - a.shape[1]
         tensors[f"{module}.lora_A.weight"] = np.pad(a.T, ((0, missing), (0, 0)))
         tensors[f"{module}.lora_B.weight"] = np.pad(b.T, ((0, 0), (0, missing)))
-    task = peft.TASKS | {"tokens": "CAUSAL_LM" if base.architecture.causal else None}
     is_local = _files.located(base.name).resolve() == base.folder.resolve()
+    name = str(base.folder.absolute()) if is_local else base.name
     config = {
         "peft_type": "LORA",
-        "task_type": None if base.architecture.side else task.get(base.architecture.head),
-        "base_model_name_or_path": str(base.folder.absolute()) if is_local else base.name,
+        "task_type": peft.task_of(base.architecture),
+        "base_model_name_or_path": name,
         "revision": base.revision,
         "r": rank,
         "lora_alpha": scale * rank,
@@ -127,14 +132,12 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
         "bias": "none",
     }
     tensors = {f"base_model.model.{name}": x for name, x in tensors.items()}
-    if (target / "config.json").is_file() and target.resolve() != base.folder.resolve():
-        if _matching(target, (*_hub.WEIGHTS, "pytorch_model*")):  # else it may be the config.json of a run
-            small = [name for name in _hub.SMALL_FILES if name not in _ADAPTER_FILES]
-            _set_aside(where, target, "model", (*_hub.WEIGHTS, "pytorch_model*", *small))
+    small = _small_files(base, without=base.folder)
+    if target.resolve() != base.folder.resolve():
+        _folders.clear_for_adapter(target, name)
     _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config)
-    _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base))
-    if base.tokenizer_folder:
-        _copy(_hub.TOKENIZER_FILES, base.tokenizer_folder, target)
+    _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base, arrays))
+    _write_files(target, small)
     return target
 
 
@@ -221,7 +224,7 @@ def _as_stored(model: Pretrained, path: str, place: kinds.Tensor, x: Any) -> np.
 
 def _config(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
     """The content of config.json for these parameters."""
-    config = model.config | _changed_settings(model)
+    config = model.config | _changed_settings(model, arrays)
     for name in {"dtype", "torch_dtype"} & config.keys():
         config[name] = str(arrays["block_0/norm_mlp/scale"].dtype)
     if model.architecture.side:
@@ -236,17 +239,19 @@ def _config(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
     return config
 
 
-def _changed_settings(model: Pretrained) -> dict[str, Any]:
+def _changed_settings(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
     """The settings of config.json that a new head or another size of images changes."""
     architecture, kind = model.architecture, model.kind
     found: dict[str, Any] = {"image_size": architecture.side} if architecture.side else {}
     if architecture.head not in CLASSIFIERS:
         return found
+    outputs = arrays["head/out/kernel"].shape[1]
+    names = _hub.class_names({"id2label": dict(enumerate(model.classes)), "num_labels": outputs})
     found |= {
         "architectures": [kind.name + kinds.task_name(architecture, architecture.head)],
-        "num_labels": len(model.classes),
-        "id2label": dict(enumerate(model.classes)),
-        "label2id": {name: i for i, name in enumerate(model.classes)},
+        "num_labels": len(names),
+        "id2label": dict(enumerate(names)),
+        "label2id": {name: i for i, name in enumerate(names)},
         "problem_type": model.config.get("problem_type"),
     }
     if not architecture.counts_from_pad:
@@ -254,15 +259,25 @@ def _changed_settings(model: Pretrained) -> dict[str, Any]:
     return found
 
 
-def _write_small_files(target: Path, model: Pretrained) -> None:
-    """Replaces the files of the tokenizer, generation, pooling and preprocessor."""
-    _copy(_hub.TOKENIZER_FILES, model.tokenizer_folder or model.folder, target)
-    _copy(("generation_config.json", "preprocessor_config.json"), model.folder, target)
-    _copy(_sentences.FILES, model.folder if _sentences.is_computed(model.architecture.sentence) else None, target)
-    if model.architecture.side:
-        _write_json(target / "preprocessor_config.json", _images.preprocessor(model.architecture))
-    if model.architecture.causal and model.architecture.head == "classes":
-        _write_padding(target, model)
+def _small_files(model: Pretrained, without: Path | None = None) -> dict[Path, bytes]:
+    """The files of the tokenizer, generation, pooling and preprocessor, except for those in one folder."""
+    groups = [
+        (model.folder_with(*_hub.VOCABULARIES), _hub.TOKENIZER_FILES),
+        *((model.folder_with(name), (name,)) for name in _SINGLE_FILES),
+        (model.folder_with("modules.json"), _sentences.FILES if model.architecture.sentence else ()),
+    ]
+    found = {}
+    for folder, patterns in groups:
+        if folder != without:
+            found |= {path.relative_to(folder): path.read_bytes() for path in _folders.matching(folder, patterns)}
+    return found
+
+
+def _write_files(target: Path, files: dict[Path, bytes]) -> None:
+    for name, content in files.items():
+        (target / name).parent.mkdir(exist_ok=True)
+        (target / name).unlink(missing_ok=True)  # it may be a link into a cache
+        (target / name).write_bytes(content)
 
 
 def _write_padding(target: Path, model: Pretrained) -> None:
@@ -270,44 +285,8 @@ def _write_padding(target: Path, model: Pretrained) -> None:
     text = _hub.token_text(model.config, target, model.architecture.pad)
     if text is None:
         return
-    for path in {target / "tokenizer_config.json", *_matching(target, ["special_tokens_map.json"])}:
+    for path in {target / "tokenizer_config.json", *_folders.matching(target, ["special_tokens_map.json"])}:
         _write_json(path, _hub.settings(path) | {"pad_token": text})
-
-
-def _copy(patterns: Sequence[str], source: Path | None, target: Path) -> None:
-    """Gives the target exactly those of some files that the source has."""
-    if source is not None and source.resolve() == target.resolve():
-        return
-    for stale in _matching(target, patterns):
-        stale.unlink()
-    if source is None:
-        return
-    for path in _matching(source, patterns):
-        copy = target / path.relative_to(source)
-        copy.parent.mkdir(exist_ok=True)
-        shutil.copyfile(path, copy)
-
-
-def _set_aside(where: str, folder: Path, what: str, patterns: Sequence[str]) -> None:
-    """Moves the files of a model or an adapter to a new subfolder."""
-    paths = _matching(folder, patterns)
-    if not paths:
-        return
-    subfolders = (folder / f"{what}_{number}" for number in itertools.count(1))
-    aside = next(path for path in subfolders if not path.exists())
-    for path in paths:
-        moved = aside / path.relative_to(folder)
-        moved.parent.mkdir(parents=True, exist_ok=True)
-        path.rename(moved)
-    warnings.warn(
-        f"{where}: the {what} that was in this folder is now in {aside}, since transformers would combine the two; "
-        "give each a folder of its own.",
-        stacklevel=3,
-    )
-
-
-def _matching(folder: Path, patterns: Iterable[str]) -> list[Path]:
-    return sorted({path for pattern in patterns for path in folder.glob(pattern) if path.is_file()})
 
 
 def _write_json(path: Path, settings: dict[str, Any]) -> None:

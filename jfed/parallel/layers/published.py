@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec
 from jfed import _labels, tree
 from jfed.core import Tree
 from jfed.models.losses import cross_entropy_of
-from jfed.models.published import _quantised, forward
+from jfed.models.published import forward
 from jfed.models.published.loading import Pretrained
 from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers.layered import Axes, Functions, Layered, Parts, divides
@@ -37,8 +37,6 @@ def published(model: Pretrained) -> Layered:
     architecture, shapes = model.architecture, jax.eval_shape(model.init, jax.random.key(0))
     if architecture.head == "none" or architecture.dropout:
         raise ValueError(f"published({model}): it needs a head and no dropout; load it with classes=, dropout=0.0.")
-    if any(map(_quantised.is_quantised, _quantised.by_path(shapes).values())):
-        raise ValueError(f"published({model}): {_quantised.FROZEN}")
     names = forward.block_names(architecture)
     size = 0 if architecture.side else shapes["embed"]["tokens"]["embedding"].shape[0]
     tied = architecture.head == "tokens" and "embedding" not in shapes.get("head", {}).get("out", {})

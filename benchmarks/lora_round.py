@@ -6,7 +6,7 @@ Four clients take two Adam steps of 4 x 128 tokens, with rank 8 on query and val
 all cores, without gradient checkpointing, and starts from the adapter that jfed saves. In GPT-2, that is one pair of
 rank 16 for the joint matrix of queries, keys and values, so there the losses drift apart.
 
-Command: python benchmarks/lora.py  # needs torch, transformers and peft; five minutes on two CPU cores
+Command: python benchmarks/lora_round.py  # needs torch, transformers and peft; five minutes on two CPU cores
 
 Expected: the ratios in docs/results/pretrained.md.
 """
