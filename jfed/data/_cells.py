@@ -78,6 +78,11 @@ class Asked(NamedTuple):
     optional: Sequence[str] = ()  # columns that are read if the table has them
     texts: Sequence[str] = ()  # columns in which spaces count; rows without names belong to the first
 
+    @property
+    def allowed(self) -> _limits.Unpacked:
+        """What a compressed file may unpack to."""
+        return _limits.TEXTS if self.texts else _limits.TABLE
+
     def count(self, row: Iterable[Any]) -> int:
         """How many of the names a row has."""
         cells = {str(cell) for cell in row if not isinstance(cell, list | dict)}

@@ -77,13 +77,22 @@ def _layout(path: Path, encoding: str, asked: Asked, form: Format) -> tuple[Text
         _, *names = file.split(top.lines[0])
         padded |= bool(names) and all(name.startswith(" ") for name in names)
         file = file._replace(start=top.line + len(top.lines))
-    file = file._replace(padded=padded)
+    file = file._replace(padded=padded or _is_padded(file, header, asked))
     body = file.sample()
     if not body:
         raise ValueError(f"{path}: there are no rows below the header; export the table again.")
     if below and _has_row_names(body, len(header)):
         header = ["", *header]
     return file, header
+
+
+def _is_padded(file: TextFile, header: Sequence[str], asked: Asked) -> bool:
+    """Whether a space follows every separator in the first rows, also before a column that is no text."""
+    texts = {*map(_cells.folded, asked.texts)}
+    if texts.issuperset(map(_cells.folded, header[1:])):
+        return False
+    cells = [cell for row in file.sample() for cell in row.cells[1:]]
+    return bool(cells) and all(cell.startswith(" ") for cell in cells)
 
 
 def _fit(sample: Sequence[Row], asked: Asked, columns: Sequence[str] | None) -> tuple[float, ...]:

@@ -43,7 +43,10 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
       ValueError: if there is no such table; the message names the line and the fix.
     """
     if isinstance(source, str | os.PathLike):
-        cells = _of_file(_files.located(source), asked, form)
+        try:
+            cells = _of_file(_files.located(source), asked, form)
+        except MemoryError as error:
+            raise ValueError(f"{source}: its cells do not fit in memory; split it.") from error
     else:
         cells = _of_object(source, asked, form)
     cells = _without_repeated_header(cells)
@@ -62,7 +65,7 @@ def _of_file(path: Path, asked: Asked, form: Format) -> Cells:
         raise ValueError(f"{path}: this is an old or locked workbook; save it as .xlsx or .csv, without a password.")
     if mark in (b"ARRO", b"\xff\xff\xff\xff"):
         raise ValueError(f"{path}: this is an Arrow file; load it by datasets or pandas, and give the result.")
-    _limits.check_text_file(path)
+    _limits.check_text_file(path, asked.allowed)
     encoding = _encodings.detect(path, form.encoding)
     with _encodings.opened(path, encoding) as text:
         start = text.read(_limits.BLOCK)
@@ -114,11 +117,13 @@ def _of_parquet(path: Path, asked: Asked, form: Format) -> Cells:
         ranges = [one["name"] for one in index if isinstance(one, dict) and one["name"]]  # they are not stored
         asked.require(path, schema.names + ranges)
         names = [schema.names[i] for i in asked.places(path, schema.names)]
-        _check_parquet(path, names)
+        _check_parquet(path, names, asked.allowed)
         nested = [name for name in names if asked.texts and arrow.types.is_nested(schema.field(name).type)]
         frame = pandas.read_parquet(path, engine="pyarrow", columns=names, dtype_backend="numpy_nullable")
         for name in nested:  # pandas makes floats of nested integers beside a null
             frame[name] = np.fromiter(parquet.read_table(path, columns=[name])[name].to_pylist(), object)
+    except MemoryError:  # Arrow's is an `ArrowException` too, but no sign of damage
+        raise
     except (arrow.ArrowException, OSError) as error:
         raise ValueError(f"{path}: it is damaged ({_validate.shown(error, str)}); fetch it again.") from error
     cells = _of_frame(path, frame, asked._replace(some=True), form)
@@ -128,7 +133,7 @@ def _of_parquet(path: Path, asked: Asked, form: Format) -> Cells:
     return cells._replace(class_names=_parquet._class_names(path, schema), from_arrow=True)
 
 
-def _check_parquet(path: Path, names: list[str]) -> None:
+def _check_parquet(path: Path, names: list[str], allowed: _limits.Unpacked) -> None:
     """Checks the size of some columns by the file's metadata, and that of strings before repeats are copied."""
     parquet = _machine.optional("pyarrow.parquet", "tables")
     fix = "read it by pandas if you trust the file, and give the frame"
@@ -139,14 +144,15 @@ def _check_parquet(path: Path, names: list[str]) -> None:
     chunks = [group.column(i) for group in groups for i in range(group.num_columns)]
     chunks = [one for one in chunks if wanted & {one.path_in_schema, one.path_in_schema.partition(".")[0]}]
     size = sum(max(chunk.total_uncompressed_size, chunk.num_values) for chunk in chunks)
-    _limits.check_unpacked(path, size, metadata.num_rows, fix)
+    _limits.check_unpacked(path, allowed, size, metadata.num_rows, fix)
+    _limits.check_unpacked_cells(path, sum(chunk.num_values for chunk in chunks), fix)
     strings = sorted({chunk.path_in_schema for chunk in chunks if chunk.physical_type == "BYTE_ARRAY"})
     size = 0
     with parquet.ParquetFile(path, read_dictionary=strings) as file:
         for group in range(metadata.num_row_groups):
             for column in file.read_row_group(group, columns=strings).columns:
                 size += sum(map(_string_bytes, column.chunks))
-            _limits.check_unpacked(path, size, metadata.num_rows, fix)
+            _limits.check_unpacked(path, allowed, size, metadata.num_rows, fix)
 
 
 def _string_bytes(array: Any) -> int:

@@ -2,7 +2,7 @@
 
 import io
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -16,9 +16,20 @@ OBJECTS = 50_000_000  # rows times columns of JSON and Excel files, whose cells 
 VALUES = 2**32  # in the array that a reader returns
 NESTING = 100  # levels of lists and objects in a cell
 
-# A compressed file may always unpack to the first number, and beyond it to the second for each byte that it stores.
-UNPACKED_BYTES, BYTES_PER_BYTE = 2**26, 200
-UNPACKED_ROWS, ROWS_PER_BYTE = 2**21, 10
+
+class Unpacked(NamedTuple):
+    """What a compressed file may unpack to, however small it is."""
+
+    size: int  # bytes
+    rows: int
+
+
+TABLE = Unpacked(2**29, 2**24)  # sparse and sorted columns compress very well, and pandas reads them fast
+TEXTS = Unpacked(2**28, 2**21)  # every row may repeat a long prompt
+DOCUMENT = Unpacked(2**26, 2**21)  # a workbook, a single text, or the empty rows of a table
+JSON_VALUES = Unpacked(2**28, 2**25)  # counted by their commas, before they are parsed
+UNPACKED_CELLS = 2**27
+BYTES_PER_BYTE, ROWS_PER_BYTE = 200, 10  # beyond these sizes, for each byte that the file stores
 
 BLOCK = 2**18  # bytes that are read at once
 UNPACK = "unpack it yourself if you trust the file"
@@ -30,16 +41,21 @@ def check(where: Any, count: int, limit: int, what: str, fix: str = "split it") 
         raise ValueError(f"{where}: it has more than {limit:,} {what}, which is the limit; {fix}.")
 
 
-def check_unpacked(path: Path, size: int, rows: int, fix: str, unit: str = "rows") -> None:
+def check_unpacked(path: Path, allowed: Unpacked, size: int, rows: int, fix: str, unit: str = "rows") -> None:
     """Refuses a compressed file whose `size` in bytes or whose `rows` are out of proportion to what it stores."""
     stored = path.stat().st_size
-    check(path, size, max(UNPACKED_BYTES, BYTES_PER_BYTE * stored), "bytes when unpacked", fix)
-    check(path, rows, max(UNPACKED_ROWS, ROWS_PER_BYTE * stored), f"{unit} when unpacked", fix)
+    check(path, size, max(allowed.size, BYTES_PER_BYTE * stored), "bytes when unpacked", fix)
+    check(path, rows, max(allowed.rows, ROWS_PER_BYTE * stored), f"{unit} when unpacked", fix)
 
 
-def check_text_file(path: Path) -> None:
-    """Counts the bytes and lines of a file, which may be compressed, a block at a time."""
-    size = lines = 0
+def check_unpacked_cells(path: Path, cells: int, fix: str) -> None:
+    """Refuses a compressed file with too many cells, each of which takes more memory than its bytes in the file."""
+    check(path, cells, max(UNPACKED_CELLS, BYTES_PER_BYTE * path.stat().st_size), "cells when unpacked", fix)
+
+
+def check_text_file(path: Path, allowed: Unpacked) -> None:
+    """Counts the bytes, lines and cells of a file, which may be compressed, a block at a time."""
+    size = lines = cells = 0
     with _files.opened(path) as file:
         is_compressed = not isinstance(file, io.BufferedReader)
         if not is_compressed and path.stat().st_size <= ROWS:
@@ -50,4 +66,6 @@ def check_text_file(path: Path) -> None:
             lines += max(int(np.count_nonzero(codes == end)) for end in b"\n\r")
             check(path, lines, ROWS, "lines")
             if is_compressed:
-                check_unpacked(path, size, lines, UNPACK)
+                check_unpacked(path, allowed, size, lines, UNPACK)
+                cells += max(int(np.count_nonzero(codes == separator)) for separator in b",;\t|")
+                check_unpacked_cells(path, cells, UNPACK)

@@ -56,6 +56,7 @@ class TextFile(NamedTuple):
         closed = rf'(?: *+"{_INSIDE}"|(?! *+"))[^{sign}]*+{sign}'
         ends_open = re.compile(rf'(?:{closed})*+ *+"{_INSIDE}')
         lines = self.lines()
+        empty_rows = empty_size = 0
         for number, line in lines:
             if not self.quoted or '"' not in line:
                 row = Row(number, [line], self.split(line))
@@ -67,6 +68,11 @@ class TextFile(NamedTuple):
                 row = Row(number, [line], self.split(line), is_broken=True)
             if any(map(str.strip, row.cells)):
                 yield row
+                continue
+            empty_rows += 1
+            empty_size += sum(map(len, row.lines))
+            if empty_rows > _limits.DOCUMENT.rows or empty_size > _limits.DOCUMENT.size:
+                _limits.check_unpacked(self.path, _limits.DOCUMENT, empty_size, empty_rows, "delete its empty rows")
 
     def sample(self) -> list[Row]:
         """Returns the first rows; fewer if they are very long."""

@@ -61,10 +61,12 @@ def read(where: Any, value: Any, asked: Asked, form: Format) -> Cells:
 
 def _parse(path: Path, encoding: str) -> tuple[list[Any], list[int]]:
     """Returns the values in a file, and the line in which each starts."""
+    _limits.check_text_file(path, _limits.TEXTS)  # also of a table, since its cells become Python objects
     with _encodings.opened(path, encoding) as file:
         text = file.read()
     objects = text.count("{") + text.count("[")
-    _limits.check_unpacked(path, len(text), objects, _limits.UNPACK, "lists and objects")
+    _limits.check_unpacked(path, _limits.TEXTS, len(text), objects, _limits.UNPACK, "lists and objects")
+    _limits.check_unpacked(path, _limits.JSON_VALUES, len(text), text.count(","), _limits.UNPACK, "commas")
     decoder = json.JSONDecoder()
     values, lines = [], []
     line, start, end = 1, 0, 0
@@ -81,6 +83,8 @@ def _parse(path: Path, encoding: str) -> tuple[list[Any], list[int]]:
             raise ValueError(f"{path}, line {line}: a number has too many digits; write it as a string.") from error
         values.append(value)
         lines.append(line)
+        if len(values) % _limits.BLOCK == 0:  # they may all stand in one line
+            _limits.check_unpacked(path, _limits.TEXTS, end, len(values), _limits.UNPACK)
     return values, lines
 
 

@@ -53,7 +53,7 @@ def _entry(file: Path) -> str:
 
 
 def _text(path: Path, encoding: str | None) -> str:
-    _limits.check_text_file(path)
+    _limits.check_text_file(path, _limits.DOCUMENT)
     with _encodings.opened(path, _encodings.detect(path, encoding)) as file:
         text = file.read()
     if "\0" in text:

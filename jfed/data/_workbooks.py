@@ -29,7 +29,7 @@ def read(path: Path, asked: Asked, form: Format) -> Cells:
     for block in _unpacked(path):
         size += len(block)
         tags += block.count(b"<")
-        _limits.check_unpacked(path, size, tags, _AS_CSV, "XML tags")
+        _limits.check_unpacked(path, _limits.DOCUMENT, size, tags, _AS_CSV, "XML tags")
     with open(path, "rb") as file:
         with _undamaged(path):
             book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)

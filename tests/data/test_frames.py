@@ -186,7 +186,7 @@ def test_a_small_file_that_unpacks_to_a_huge_table_is_refused(saved, tmp_path):
         texts(saved(gzip.compress(b"a,1\n" * 2**18) * 9))
     with pytest.raises(ValueError, match="lists and objects when unpacked"):
         texts(saved(gzip.compress(b"{}," * 2**18) * 9, "a.json.gz"))
-    repeated = pd.Categorical.from_codes(np.zeros(1000, int), ["a" * 100_000])
+    repeated = pd.Categorical.from_codes(np.zeros(3000, int), ["a" * 100_000])
     pd.DataFrame({"text": repeated, "x": 1, "y": 1}).to_parquet(tmp_path / "a.parquet")
     with pytest.raises(ValueError, match="bytes when unpacked"):
         texts(tmp_path / "a.parquet")
@@ -207,3 +207,31 @@ def test_a_workbook_is_not_expanded_to_the_size_that_it_claims(tmp_path):
         ending_in(b'</sheetData><mergeCells><mergeCell ref="B2:XFD1048576"/></mergeCells>')
     with pytest.raises(ValueError, match="XML tags when unpacked"):
         ending_in(b"<row>" + b"<c/>" * 2**21 + b"</row></sheetData>")
+
+
+def test_sorted_columns_and_repeated_texts_are_read_though_they_compress_well(tmp_path):
+    pd.DataFrame({"x": np.zeros(2**21 + 1, np.int8), "y": np.int8(1)}).to_parquet(tmp_path / "a.parquet")
+    assert len(data.read_table(tmp_path / "a.parquet", label="y").examples["y"]) == 2**21 + 1
+    repeated = pd.Categorical.from_codes(np.zeros(1000, int), ["a" * 100_000])
+    pd.DataFrame({"text": repeated, "y": 1}).to_parquet(tmp_path / "a.parquet")
+    assert len(texts(tmp_path / "a.parquet")) == 1000
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "name", "content", "message"),
+    [
+        ("UNPACKED_CELLS", 9, "a.csv.gz", "text,y\n" + "," * 10**6, "cells when unpacked"),
+        ("DOCUMENT", _limits.Unpacked(9, 9), "a.csv.gz", "text,y" + "\n" * 10**4, "delete its empty rows"),
+        ("JSON_VALUES", _limits.Unpacked(10**6, 9), "a.json.gz", str([0] * 10**4), "commas when unpacked"),
+    ],
+    ids=range(3),
+)
+def test_cells_and_empty_rows_of_compressed_files_have_limits(limit, value, name, content, message, saved, monkeypatch):
+    monkeypatch.setattr(_limits, limit, value)
+    with pytest.raises(ValueError, match=message):
+        texts(saved(gzip.compress(content.encode()), name))
+
+
+def test_a_space_behind_every_separator_is_layout_also_below_a_header_without_any(saved):
+    assert texts(saved("id,text,y\n1, good, p\n2, bad, q\n")) == ["good", "bad"]
+    assert texts(saved("y,text\np, good\nq, bad\n")) == [" good", " bad"]
