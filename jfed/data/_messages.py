@@ -27,6 +27,7 @@ _SPEAKERS = (
 )
 _LIST_OF_OBJECTS = re.compile(r"""\s*+(\{\s*+["']\w+["']:\s*+)?\[\s*+\{\s*+["']""")
 _SPEAKER = re.compile(rf"""["'](role|from)["']\s*:\s*["']({"|".join(_SPEAKERS)})["']""", re.IGNORECASE)
+_CONTENT = re.compile(r"""["'](content|value|text|parts|tool_calls)["']\s*:""")
 
 
 def is_conversation(value: Any) -> bool:
@@ -36,7 +37,7 @@ def is_conversation(value: Any) -> bool:
 
 def is_written_out(text: str) -> bool:
     """Whether a text is a conversation in Python's or JSON's notation, as it ends up in a CSV file."""
-    return bool(_LIST_OF_OBJECTS.match(text) and _SPEAKER.search(text))
+    return bool(_LIST_OF_OBJECTS.match(text) and _SPEAKER.search(text) and _CONTENT.search(text))
 
 
 def encodable(text: str) -> str:

@@ -22,7 +22,13 @@ _WEEKDAY = "(mon|tues?|wed(nes)?|thu(rs)?|fri|sat(ur)?|sun)(day)?"
 _CURRENCY = (
     r"USD|EUR|GBP|JPY|CNY|RMB|CHF|CAD|AUD|NZD|HKD|SGD|INR|KRW|BRL|MXN|RUB|SEK|NOK|DKK|PLN|ZAR|Rs|kr|[A-Z]{1,2}\$"
 )
+_DAY = rf"({_MONTH})(\W++\d|(\d\d)?(19|20)\d\d$)"
 NO_WORD = re.compile(  # an amount, a date or a number with separated thousands
+    rf"\W*+(\d|{_DAY}|({_WEEKDAY})\W++({_DAY}|\d++(\w*\W*({_MONTH})|[-./]\d++[-./]\d))"
+    rf"|({_CURRENCY})(\.?\s\W*+|\.|(?<=\$)|(?<=USD|EUR|GBP)|(?=\d++[.,]\d))\d).*",
+    re.IGNORECASE,
+)
+_MAYBE_NO_WORD = re.compile(  # also codes that only start like one, such as rs1234, SEPT9 and CAD-7
     rf"\W*+(({_WEEKDAY})\W++)?(({_MONTH}|{_CURRENCY})\W*+)?\d.*|[^\W\d]++\.? \d\d?,? (19|20)\d\d", re.IGNORECASE
 )
 _AMOUNT = re.compile(r"[-+\u2013\u2212(]?[$€£¥]?\s?\d+([.,' \u00a0\u202f]\d{3})*([.,]\d+)?\s?[%$€£¥]?[-)]?")
@@ -65,7 +71,7 @@ def two_spellings(where: Any, column: str, names: Iterable[str]) -> str:
 
 def no_plain_numbers(where: Any, column: str, names: Collection[str]) -> str:
     """A message if the names are amounts, or if nearly all of many are amounts or dates; else ""."""
-    amounts = sorted(filter(NO_WORD.fullmatch, names))
+    amounts = sorted(filter(_MAYBE_NO_WORD.fullmatch, names))
     if not amounts or len(amounts) <= max(FEW, 0.9 * len(names)) and not all(map(_AMOUNT.fullmatch, names)):
         return ""
     return f"{where}: {column!r} has values like {min(amounts, key=_cells.is_number)!r:.60}, which are no plain numbers"

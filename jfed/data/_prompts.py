@@ -1,6 +1,7 @@
 """Makes texts, prompts and answers of the cells of a table."""
 
 import numbers
+import re
 import warnings
 from collections.abc import Callable, Sequence
 from decimal import Decimal
@@ -66,10 +67,12 @@ def plain_texts(cells: Cells, name: str, reason: str) -> list[str]:
 
 
 def holds_json(cells: Cells, name: str) -> bool:
-    """Whether the table has this column, with lists or objects in it, which may be written as JSON."""
-    return any(
-        _cells.is_nested(cell) or str(cell).lstrip().startswith(("[", "{")) for cell in cells.frame.get(name, ())
-    )
+    """Whether the table has this column, with objects or lists of them in it, which may be written as JSON."""
+    for cell in cells.frame.get(name, ()):
+        entries = cell if isinstance(cell, list | tuple | np.ndarray) else [cell]
+        if any(_cells.is_nested(one) or re.match(r'[\s\["]*\{', str(one)) for one in entries):
+            return True
+    return False
 
 
 def read(cells: Cells, columns: Columns, has_template: bool) -> list[Prompt]:

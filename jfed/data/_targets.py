@@ -15,6 +15,7 @@ from jfed import _labels
 from jfed.data import _cells, _names
 
 _WHOLE = re.compile(r"-?\d{1,100}")
+_CODE = re.compile(r"[A-Z]\d+(\.\d+)*|\d+(\.\d\d?){2,}")  # of a diagnosis or a section: V45.8, 1.2.3
 
 
 class Known(NamedTuple):
@@ -32,7 +33,7 @@ def class_name(cell: Any) -> str:
     """The name of a class: "1.0", as pandas writes 1 in a column with gaps, is "1"."""
     name = _names.word(cell)
     value = _cells.number(name, ".")
-    is_plain = re.fullmatch(r"[-+]?\d+", name)
+    is_plain = re.fullmatch(r"[-+]?\d+([eE]\d+)?", name)  # 2E1 is a code; programs write 2e+01
     return str(int(value)) if value is not None and value % 1 == 0 and not is_plain else name
 
 
@@ -49,7 +50,8 @@ def read(cells: _cells.Cells, column: str, known: Known) -> tuple[np.ndarray, li
     """
     labels = _labels_in(cells, column, known.missing)
     stored = cells.class_names.get(column, [])
-    if not known.classes and (known.are_scores or not stored):
+    are_classes = bool(stored) or cells.unit == "file"  # folders name classes
+    if not known.classes and (known.are_scores or not are_classes):
         scores = _scores(cells, column, labels, known)
         if scores is not None:
             return scores, []
@@ -61,9 +63,13 @@ def read(cells: _cells.Cells, column: str, known: Known) -> tuple[np.ndarray, li
     labels = [names.get(label, "") for label in labels]
     found = {*labels} - {""}
     classes = list(known.classes) or _of_model(cells.where, found, known.of_model) or stored
-    classes = classes or _sorted(cells, column, labels)
-    number = _numbers(found, classes)
-    if not number and not known.is_like and not any(map(_WHOLE.fullmatch, classes)):
+    if classes:
+        number = _numbers(found, classes)
+    else:
+        _warn_of_classes(cells, column, labels)
+        classes = _sorted(names if len(names) == len(found) else found)  # as written, unless 1 stands beside 1.0
+        number = {class_name(name): i for i, name in enumerate(classes)}
+    if not number and not known.is_like and not any(_WHOLE.fullmatch(class_name(name)) for name in classes):
         number = {str(i): i for i in range(len(classes))}
     _check_unknown(cells, column, labels, found - number.keys(), classes, known.is_like)
     return np.array([number.get(label, _labels.NO_LABEL) for label in labels], np.int32), classes
@@ -86,6 +92,9 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     numbers = [label for label in counts if _cells.is_number(label)]
     if not known.are_scores and 2 * sum(counts[label] for label in numbers) <= counts.total():
         return None
+    words = counts.keys() - numbers
+    if words and not known.are_scores and all(map(_CODE.fullmatch, words)):
+        return None
     decimal = known.decimal or "."
     if known.decimal is None and cells.separator == ";":  # elsewhere "3,7" may list two classes
         decimal = _cells.decimal_sign(cells.where, [numbers], cells.separator)
@@ -99,10 +108,18 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     if any(wrong):
         fix = "correct it, add it to missing=, give decimal= for its sign, or list the labels in classes="
         raise cells.error(column, wrong, f", but scores must be plain numbers; {fix}.")
-    if not known.are_scores and len(counts) <= min(_names.FEW, counts.total() / 10):
-        found = f"{cells.where}: {column!r} is read as scores, though it has only {len(counts)} different values"
+    if not known.are_scores and (sign := _sign_of_classes(counts)):
+        found = f"{cells.where}: {column!r} is read as scores, though it has {sign}"
         warnings.warn(f"{found}; list them in classes= if they are classes, or else give classes=1.", stacklevel=4)
     return np.array(values, np.float32)[:, None]
+
+
+def _sign_of_classes(counts: Counter[str]) -> str:
+    """What suggests that labels with fractions are classes; "" if nothing does."""
+    if len(counts) <= min(_names.FEW, counts.total() / 10):
+        return f"only {len(counts)} different values"
+    sections = [label for label in counts if re.fullmatch(r"\d+\.[1-9]", label) and f"{label}0" in counts]
+    return f"both {sections[0]} and {sections[0]}0" if sections else ""
 
 
 def _numbers(labels: Collection[str], classes: Sequence[str]) -> dict[str, int]:
@@ -139,8 +156,12 @@ def _of_model(where: Any, labels: set[str], classes: Sequence[str]) -> list[str]
     return [*classes, *others] if len({*number.values()}) == len(classes) else []
 
 
-def _sorted(cells: _cells.Cells, column: str, labels: list[str]) -> list[str]:
-    """The different labels in order, with warnings about those that are probably no class of their own."""
+def _sorted(names: Collection[str]) -> list[str]:
+    return sorted(sorted(names), key=int) if all(map(_WHOLE.fullmatch, names)) else sorted(names)
+
+
+def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> None:
+    """Warns of labels that are probably no class of their own."""
     found = {*labels} - {""}
     if message := _names.two_spellings(cells.where, column, found):
         warnings.warn(f"{message}, or list the classes in classes=.", stacklevel=4)
@@ -155,7 +176,6 @@ def _sorted(cells: _cells.Cells, column: str, labels: list[str]) -> list[str]:
     elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
         first = cells.describe(column, [label in lists for label in labels])
         warnings.warn(f"{first}, which is read as one class; give each row one label.", stacklevel=4)
-    return sorted(sorted(found), key=int) if all(map(_WHOLE.fullmatch, found)) else sorted(found)
 
 
 def _check_unknown(

@@ -325,3 +325,10 @@ def test_dates_and_amounts_in_any_notation_are_refused_unless_they_are_called_wo
 def test_a_dash_beside_several_classes_gets_a_warning(tmp_path):
     with pytest.warns(UserWarning, match="'state' has '-'"):
         table(tmp_path, CLEAN.replace("well", "-", 1))
+
+
+@pytest.mark.parametrize("form", ["rs12{}", "SEPT{}", "CAD-{}", "KR-{}", "Sun {}", "Mon {}h", "Wave {} 2020"])
+def test_codes_that_only_start_like_dates_or_amounts_are_categories(form):
+    with pytest.warns(UserWarning, match="are read as words"):
+        found = data.read_table([{"code": form.format(i), "y": 0} for i in range(20)], label="y")
+    assert found.examples["x"].shape == (20, 20)

@@ -4,6 +4,7 @@ import dataclasses
 import datetime
 import functools
 import json
+import warnings
 
 import numpy as np
 import pandas as pd
@@ -224,3 +225,31 @@ def test_the_folders_of_imdb_have_two_classes(tmp_path):
     assert labelled(tmp_path / "train", classes=["pos", "neg"]).examples["y"].tolist() == [1, 0]
     with pytest.raises(ValueError, match="are splits, not classes"):
         labelled(tmp_path)
+
+
+@pytest.mark.parametrize("names", [["1.0", "10.0", "2.0"], ["20", "2E1", "3A1"], ["250.0", "401.9", "V45.8"]])
+def test_classes_that_look_like_numbers_keep_their_spelling(names):
+    with warnings.catch_warnings(action="ignore"):  # of a word among numbers
+        train = labelled(names)
+    assert (train.classes, train.examples["y"].tolist()) == (names, [0, 1, 2])
+    assert labelled(names[::-1], like=train).examples["y"].tolist() == [2, 1, 0]
+
+
+def test_the_entries_of_a_folder_are_classes_though_they_have_fractions(tmp_path):
+    for name in ("1.1", "1.2"):
+        (tmp_path / f"{name}.txt").write_text("a")
+    assert labelled(tmp_path).classes == ["1.1", "1.2"]
+
+
+def test_json_with_a_role_but_no_content_is_a_text():
+    answer = '[{"name": "Al", "role": "user"}]'
+    assert tokens([{"text": "a", "json": answer}], answer="json") == tokens([[ASK, SAY | {"content": answer}]])
+
+
+def test_a_column_with_only_the_names_of_tools_is_not_read():
+    assert tokens([{"text": [ASK, SAY], "tools": ["search"]}]) == tokens([[ASK, SAY]])
+
+
+def test_sections_that_are_the_same_score_get_a_warning():
+    with pytest.warns(UserWarning, match="both 1.1 and 1.10"):
+        labelled(["1.1", "1.2", "1.10"])
