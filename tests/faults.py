@@ -1989,6 +1989,62 @@ FAULTS = [
         "",
         "tests/data/test_text_shapes.py -k imdb",
     ),
+    Fault(
+        "reader: tables have the limits of texts",
+        "jfed/data/_cells.py",
+        "if self.texts else _limits.TABLE",
+        "",
+        "tests/data/test_frames.py -k compress_well",
+    ),
+    Fault(
+        "reader: unpacked cells are not counted",
+        "jfed/data/_limits.py",
+        "check_unpacked_cells(path, cells, UNPACK)",
+        "pass",
+        "tests/data/test_frames.py -k have_limits",
+    ),
+    Fault(
+        "reader: empty rows are not counted",
+        "jfed/data/_quoting.py",
+        'empty_rows, "delete',
+        '0, "delete',
+        "tests/data/test_frames.py -k have_limits",
+    ),
+    Fault(
+        "reader: only a header shows padding",
+        "jfed/data/_delimited.py",
+        "padded or _is_padded(file, header, asked)",
+        "padded",
+        "tests/data/test_frames.py -k is_layout",
+    ),
+    Fault(
+        "reader: classes lose their spelling",
+        "jfed/data/_targets.py",
+        "names if len(names) == len(found) else found",
+        "found",
+        "tests/data/test_text_shapes.py -k keep_their_spelling",
+    ),
+    Fault(
+        "reader: folders are scores",
+        "jfed/data/_targets.py",
+        ' or cells.unit == "file"',
+        "",
+        "tests/data/test_text_shapes.py -k entries_of_a_folder",
+    ),
+    Fault(
+        "reader: a role makes a conversation",
+        "jfed/data/_messages.py",
+        " and _CONTENT.search(text)",
+        "",
+        "tests/data/test_text_shapes.py -k no_content",
+    ),
+    Fault(
+        "reader: codes are refused as amounts",
+        "jfed/data/table.py",
+        "_names.NO_WORD",
+        "_names._MAYBE_NO_WORD",
+        "tests/data/test_table.py -k only_start_like",
+    ),
 ]
 
 

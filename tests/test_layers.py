@@ -15,11 +15,11 @@ GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
         *("axis", "clock", "cores", "influence", "jaxpr", "keys", "labels", "machine", "moved", "noise", "optimizer"),
-        *("files", "hub", "kernels", "terminal", "transport", "validate", "xla_cpu"),
+        *("files", "hub", "kernels", "transport", "validate", "xla_cpu"),
     )
 }
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "sampling"}
-TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy"}
+TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_terminal"}
 DOORS = {"__main__", "experiments"}  # what a shell enters by
 MAY_IMPORT = (
     {room: GROUND | {room} for room in GROUND | FIRST}
@@ -27,8 +27,8 @@ MAY_IMPORT = (
     | {"analysis": GROUND | {"analysis"}, "collectives": GROUND | {"analysis", "compress", "collectives"}}
     | {"gossip": GROUND | FIRST | {"analysis", "collectives", "gossip"}}
     | {"parallel": GROUND | FIRST | {"analysis", "collectives", "models", "parallel"}}
-    | {room: GROUND | {room} for room in ("data", "models")}
-    | {"privacy": GROUND | {"local", "privacy"}, "vertical": GROUND | {"compress", "vertical"}}
+    | {"data": GROUND | {"data"}, "models": GROUND | {"_terminal", "models"}}
+    | {"privacy": GROUND | {"local", "privacy"}, "vertical": GROUND | {"compress", "_terminal", "vertical"}}
     | {"systems": GROUND | {"analysis", "availability", "systems"}}
     | {"incentives": GROUND | FIRST | {"incentives"}}
     | {"algorithms": GROUND | FIRST | {"algorithms", "models", "vertical"}}

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from jfed import _files, _machine
-from jfed._hub.files import ADAPTER, EXTRA, SMALL_FILES, WEIGHTS, settings
+from jfed._hub.files import ADAPTER, EXTRA, SMALL_FILES, WEIGHTS, is_broken_link, settings
 
 # The most seconds to wait for an answer; HF_HUB_ETAG_TIMEOUT, 10 by default, may lower them.
 _WAIT_WITH_CACHE = 5
@@ -70,6 +70,9 @@ def folder(where: str, name: str | os.PathLike, files: Sequence[str], revision: 
             )
             return usable
         state = f"the cache lacks {missing[0]}" if missing else "there is no such folder"
+        cached = Path(hub.constants.HF_HUB_CACHE).glob(f"models--{name.replace('/', '--')}/snapshots/*/*")
+        if broken := next(filter(is_broken_link, cached), None):
+            state = f"{broken} in the cache is a broken link"
         raise ValueError(f"{where}({name!r}): {state}, and {_cause(hub, error)}, or {fix}.") from error
 
 

@@ -43,12 +43,19 @@ _MOST_CLASSES = 10**6
 
 def needed(where: str, path: Path) -> Path:
     """Returns the path of a file that a model must have."""
+    if is_broken_link(path):
+        raise ValueError(f"{where}: {path} is a broken link; copy the cache with its folder blobs, or fetch it again.")
     if not path.is_file():
         raise ValueError(
             f"{where}: there is no {path.name} in {path.parent}; load the model and its tokenizer with transformers, "
             "and write both to one folder by save_pretrained."
         )
     return path
+
+
+def is_broken_link(path: Path) -> bool:
+    """Whether a path is a link to nothing, as in a cache that was copied in part."""
+    return path.is_symlink() and not path.exists()
 
 
 def settings(path: Path) -> dict[str, Any]:

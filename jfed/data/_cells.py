@@ -61,7 +61,7 @@ class Format(NamedTuple):
     separator: str | None
     decimal: str | None
     sheet: int | str
-    columns: Sequence[str] | None
+    column_names: Sequence[str] | None
     quoted: bool | None
 
 
@@ -114,12 +114,12 @@ class Asked(NamedTuple):
         if not rows:
             raise ValueError(f"{where}: it has no rows; export the table again{fix}.")
         if columns is not None:
-            self.require(where, columns, " in columns=")
+            self.require(where, columns, " in column_names=")
             has_header = [*map(folded, rows[0])] == [*map(folded, columns)]
             return list(columns), int(has_header)
         top = self.best_row(rows)
         header = [trimmed(cell) for cell in rows[top]]
-        self.require(where, header, f", or name all columns by columns= if the file has no header{fix}")
+        self.require(where, header, f", or name all columns by column_names= if the file has no header{fix}")
         return header, top + 1
 
     def places(self, where: Any, header: Sequence[Any]) -> dict[int, str]:

@@ -61,14 +61,14 @@ def _layout(path: Path, encoding: str, asked: Asked, form: Format) -> tuple[Text
     separators = "\t,;|" if {".tsv", ".tab", ".txt"} & {*map(str.lower, path.suffixes)} else _SEPARATORS
     if note := re.match(r'"?sep=(.)', first_line):  # for Excel
         file, separators = file._replace(start=2), note[1]
-    if form.columns is not None and len(form.columns) == 1:
+    if form.column_names is not None and len(form.column_names) == 1:
         separators = separators[0]  # one that is absent from the file would always fit
     candidates = [file._replace(separator=one) for one in form.separator or separators]
-    file = max(candidates, key=lambda one: _fit(one.sample(), asked, form.columns))
+    file = max(candidates, key=lambda one: _fit(one.sample(), asked, form.column_names))
 
     sample = file.sample()
     fix = ", or give separator= if it is none of comma, semicolon, tab and bar"
-    header, below = asked.header(path, [row.cells for row in sample], form.columns, fix)
+    header, below = asked.header(path, [row.cells for row in sample], form.column_names, fix)
     last = sample[-1]  # a row that is too wide ends the sample
     _limits.check(f"{path}, line {last.line}", len(last.cells), _limits.COLUMNS, "cells", "check its line ends")
     padded = not asked.texts

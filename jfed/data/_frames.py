@@ -14,7 +14,7 @@ from jfed.data._cells import Asked, Cells, Format
 
 
 def checked(caller: str, form: Format) -> Format:
-    """Checks the options of a file, and returns them with `columns` as a list of strings."""
+    """Checks the options of a file, and returns them with `column_names` as a list of strings."""
     if form.decimal not in (None, ".", ","):
         raise ValueError(f"{caller}(decimal={form.decimal!r}): choose '.' or ','.")
     if form.separator is not None and (not isinstance(form.separator, str) or form.separator in (r"\t", r"\s+", "tab")):
@@ -25,7 +25,11 @@ def checked(caller: str, form: Format) -> Format:
         "".encode(form.encoding or "utf-8")
     except LookupError as error:
         raise ValueError(f"{caller}(encoding={form.encoding!r}): give one that Python has, as 'cp1252'.") from error
-    return form if form.columns is None else form._replace(columns=[*map(str, _validate.listed(form.columns))])
+    return (
+        form
+        if form.column_names is None
+        else form._replace(column_names=[*map(str, _validate.listed(form.column_names))])
+    )
 
 
 def read(source: Any, asked: Asked, form: Format) -> Cells:
@@ -96,8 +100,8 @@ def _of_object(source: Any, asked: Asked, form: Format) -> Cells:
 
 
 def _of_frame(where: Any, frame: Any, asked: Asked, form: Format) -> Cells:
-    if form.columns is not None:
-        raise ValueError(f"{where}: its columns have names already; leave out columns=.")
+    if form.column_names is not None:
+        raise ValueError(f"{where}: its columns have names already; leave out column_names=.")
     if asked.count(name for name in frame.index.names if name is not None and name not in frame.columns):
         frame = frame.reset_index()  # otherwise it numbers the rows
     header = [_cells.trimmed(name) for name in frame.columns]

@@ -175,10 +175,10 @@ def _of_rows(where: Any, rows: list[Any], numbers: Sequence[int], unit: str, ask
     if not rows:
         raise ValueError(f"{where}: there are no {'texts' if asked.texts else 'rows'}; give at least one.")
     if all(isinstance(row, list | tuple) and not _messages.is_conversation(row) for row in rows):
-        header, below = asked.header(where, rows[:1], form.columns)
+        header, below = asked.header(where, rows[:1], form.column_names)
         rows, numbers = _with_names(where, header, rows, asked)[below:], numbers[below:]
-    elif form.columns is not None:
-        raise ValueError(f"{where}: columns= is for rows that are lists of cells; leave it out.")
+    elif form.column_names is not None:
+        raise ValueError(f"{where}: column_names= is for rows that are lists of cells; leave it out.")
     if asked.texts:
         rows = [row if isinstance(row, Mapping) else {asked.texts[0]: row} for row in rows]
     for number, row in zip(numbers, rows, strict=True):

@@ -42,9 +42,11 @@ def read(path: Path, asked: Asked, form: Format) -> Cells:
         filled = {i for row in rows for i in row}
         width = max(filled, default=-1) + 1
         sample = [[row.get(i, "") for i in range(max(row) + 1)] for row in rows[: _cells.TOP]]
-        header, below = asked.header(path, sample, form.columns, fix)
-        if form.columns is not None and len(header) < width:
-            raise ValueError(f"{path}: it has {width} columns, and columns= names {len(header)}; name all of them.")
+        header, below = asked.header(path, sample, form.column_names, fix)
+        if form.column_names is not None and len(header) < width:
+            raise ValueError(
+                f"{path}: it has {width} columns, and column_names= names {len(header)}; name all of them."
+            )
         places = asked.places(path, header + [""] * (width - len(header)))
         places = {i: name for i, name in places.items() if name or i in filled}
         lines, rows = lines[below:], rows[below:]

@@ -61,7 +61,7 @@ def read_table(
     decimal: str | None = None,
     sheet: int | str = 0,
     like: Table | Rules | str | os.PathLike | None = None,
-    columns: Sequence[str] | None = None,
+    column_names: Sequence[str] | None = None,
     quoted: bool | None = None,
 ) -> Table:
     """Reads a `pandas.DataFrame`, or a CSV, TSV, JSON, Excel or Parquet file, with one row for each example.
@@ -94,7 +94,7 @@ def read_table(
       decimal: "." or ","; by default the one that fits.
       sheet: number or name of an Excel sheet, or the key under which a JSON file has its rows.
       like: the first table or its rules, which then stand for `label`, `parties`, `leave_out`, `words` and `missing`.
-      columns: the names of all columns, for a file without a header.
+      column_names: the names of all columns, for a file without a header.
       quoted: whether quotation marks enclose cells, or are ordinary characters; by default what fits all rows.
 
     Returns:
@@ -116,7 +116,7 @@ def read_table(
         missing = rules.missing
     if label is None:
         raise ValueError("read_table(label=None): name the column to predict.")
-    form = _frames.checked("read_table", _cells.Format(encoding, separator, decimal, sheet, columns, quoted))
+    form = _frames.checked("read_table", _cells.Format(encoding, separator, decimal, sheet, column_names, quoted))
     leave_out, words, missing = map(listed, (leave_out, words, missing))
     leaves = {leaf: listed(own) for leaf, own in (parties or {}).items()}
     features, ends = (

@@ -58,7 +58,7 @@ def read_texts(
     tools: str | None = None,
     classes: Sequence[Any] | int | None = None,
     missing: Any = (),
-    columns: Sequence[str] | None = None,
+    column_names: Sequence[str] | None = None,
     encoding: str | None = None,
     separator: str | None = None,
     quoted: bool | None = None,
@@ -97,7 +97,7 @@ def read_texts(
       classes: the names of classes 0, 1, ..., or 1 for scores. By default the order is that of a pretrained classifier
         that names these labels, or that of the data set's `ClassLabel`, or sorted.
       missing: labels that mean no label, such as "-", -1, or "" for empty cells.
-      columns: the names of all columns, for a file without a header.
+      column_names: the names of all columns, for a file without a header.
       encoding: by default UTF-8, or that of the file's byte-order mark.
       separator: by default the one of comma, semicolon, tab and bar that fits.
       quoted: whether quotation marks enclose cells, or are ordinary characters; by default what fits all rows.
@@ -116,7 +116,7 @@ def read_texts(
         raise ValueError(f"read_texts(tokenizer={_validate.shown(tokenizer)}): load it by data.tokenizer(name).")
     answer, label, client, system, tools = map(_column_name, (answer, label, client, system, tools))
     names = _prompts.Columns([str(name) for name in _listed(text)], answer, system, tools)
-    form = _frames.checked("read_texts", _cells.Format(encoding, separator, decimal, sheet, columns, quoted))
+    form = _frames.checked("read_texts", _cells.Format(encoding, separator, decimal, sheet, column_names, quoted))
     known = _known(tokenizer, like, classes, missing, decimal)
     if not names.texts:
         raise ValueError("read_texts(text=[]): name the column of texts.")
@@ -184,7 +184,7 @@ def _of_folder(
     classes: Sequence[str],
     form: _cells.Format,
 ) -> Cells:
-    has_options = form.separator or form.sheet or form.columns or form.quoted is not None
+    has_options = form.separator or form.sheet or form.column_names or form.quoted is not None
     if names.answer or names.system or names.tools or names.texts[1:] or (label and client) or has_options:
         raise ValueError(f"{folder}: a folder holds single texts, by client or by class; name a table's file for more.")
     files = _text_folders.files_in(folder)
@@ -204,10 +204,10 @@ def _of_table(
     texts = [name for name in (*names.texts, names.answer, names.system) if name]
     wanted = list(dict.fromkeys(name for name in (*texts, names.tools, label, client) if name))
     is_text_file = isinstance(source, str | os.PathLike) and Path(source).suffix.lower() in _text_folders.SUFFIXES
-    if is_text_file and wanted == ["text"] and not (form.columns or form.separator):
-        fix = "give columns=['text'] for one text a line, or separator= if it is a table"
+    if is_text_file and wanted == ["text"] and not (form.column_names or form.separator):
+        fix = "give column_names=['text'] for one text a line, or separator= if it is a table"
         raise ValueError(f"{source}: if this is one text, name its folder; {fix}.")
-    if is_text_file and form.columns and len(form.columns) == 1:  # each whole line is a text
+    if is_text_file and form.column_names and len(form.column_names) == 1:  # each whole line is a text
         form = form._replace(separator=form.separator or "\n", quoted=bool(form.quoted))
     optional = [] if label else [name for name in (*_TOOLS, *_CONTEXTS, *_SYSTEMS, _HISTORY) if name not in wanted]
     asked = _cells.Asked("read_texts", wanted, wanted + optional, missing, optional=optional, texts=texts)

@@ -43,8 +43,10 @@ def test_tables_and_texts_take_the_same_options():
 def test_every_orient_of_pandas_gives_the_rows_of_the_frame(orient, rows, saved):
     path = saved(FRAME[:rows].to_json(orient=orient), "a.json")
     columns = ["text", "y"] if orient == "values" else None
-    assert texts(path, columns=columns) == texts(path, ["text"], columns=columns) == list(FRAME.text[:rows])
-    assert data.read_table(path, label="y", columns=columns).rules == data.read_table(FRAME[:rows], label="y").rules
+    assert texts(path, column_names=columns) == texts(path, ["text"], column_names=columns) == list(FRAME.text[:rows])
+    assert (
+        data.read_table(path, label="y", column_names=columns).rules == data.read_table(FRAME[:rows], label="y").rules
+    )
 
 
 @pytest.mark.parametrize(
@@ -108,10 +110,10 @@ def test_spaces_belong_to_a_text_unless_the_header_has_them_too(saved):
 def test_a_file_without_a_header_keeps_its_first_row(kind, tmp_path):
     path = tmp_path / "a.xlsx"
     getattr(FRAME, f"to_{kind}")(path, header=False, index=False)
-    with pytest.raises(ValueError, match="columns= if the file has no header"):
+    with pytest.raises(ValueError, match="column_names= if the file has no header"):
         texts(path)
-    assert texts(path, columns=["text", "y"]) == list(FRAME.text)
-    assert data.read_table(path, label="y", columns=["text", "y"]).examples["y"].tolist() == [0, 1, 0]
+    assert texts(path, column_names=["text", "y"]) == list(FRAME.text)
+    assert data.read_table(path, label="y", column_names=["text", "y"]).examples["y"].tolist() == [0, 1, 0]
 
 
 def test_unread_columns_are_not_checked(saved):

@@ -137,7 +137,7 @@ def test_rows_with_empty_answers_are_counted_and_left_out_with_their_clients():
 
 def test_a_file_may_have_one_text_a_line(tmp_path):
     (tmp_path / "a.txt").write_text('"a, b"\n\nc\td\n"e\n')
-    assert tokens(tmp_path / "a.txt", columns=["text"]) == tokens(['"a, b"', "c\td", '"e'])
+    assert tokens(tmp_path / "a.txt", column_names=["text"]) == tokens(['"a, b"', "c\td", '"e'])
 
 
 @pytest.mark.parametrize(

@@ -63,13 +63,14 @@ def test_each_pair_has_its_own_rank_and_scale(tmp_path):
         ({}, {"peft_type": "IA3"}, "its peft_type is 'IA3'"),
         ({}, {"base_model_name_or_path": "/no/such/model"}, "give its name or folder as base="),
         ({}, {"task_type": "SEQ_CLS"}, "saved without its head"),
-        ({}, {}, "has no LoRA matrices"),
+        ({"lm_head": (16, 2, 64)}, {}, "has no LoRA matrices"),
+        ({QUERY: (0, 2, 32)}, {}, "its tensors are empty"),
         ({QUERY: (8, 2, 32)}, {}, "give the right model as base="),
         ({QUERY.replace("0", "2"): (16, 2, 32)}, {}, "has no place for its 'model.layers.2"),
     ],
 )
 def test_an_adapter_that_would_be_computed_wrongly_is_refused(shapes, settings, words, tmp_path):
-    written(tmp_path, shapes, **settings)
+    written(tmp_path, shapes or {QUERY: (16, 2, 32)}, **settings)
     with pytest.raises(ValueError, match=words):
         models.load_adapter(tmp_path)
 

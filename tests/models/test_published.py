@@ -277,6 +277,9 @@ def test_damaged_and_missing_files_are_named(copy_of):
     (folder / "model.safetensors").unlink()
     with pytest.raises(ValueError, match="there is no model.safetensors"):
         models.pretrained(folder)
+    (folder / "model.safetensors").symlink_to("blob")
+    with pytest.raises(ValueError, match="is a broken link"):
+        models.pretrained(folder)
     with pytest.raises(ValueError, match="no folder and no name of a model"):
         models.pretrained(folder / "absent")
 

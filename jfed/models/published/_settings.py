@@ -112,7 +112,7 @@ def phi3(c: Config) -> Architecture:
     rope = _rope(c)
     if _rope_type(rope) in ("su", "yarn"):  # its older names for LongRoPE
         rope["rope_type"] = "longrope"
-    share = rope.get("partial_rotary_factor", c.get("partial_rotary_factor", 1.0))
+    share = (c | rope).get("partial_rotary_factor", 1.0)
     return _with_rotary(_decoder(c), rope, share)._replace(window=c.get("sliding_window"))
 
 

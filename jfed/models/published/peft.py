@@ -120,8 +120,11 @@ def _config(where: str, folder: Path) -> Config:
 
 def _tensors(folder: Path) -> dict[str, np.ndarray]:
     """The adapter's tensors, by their names without PEFT's wrappers."""
-    found = {}
-    for key, stored in _weights.in_file(folder / _hub.ADAPTER[0]).items():
+    path = folder / _hub.ADAPTER[0]
+    tensors, found = _weights.in_file(path), {}
+    if not tensors or any(0 in stored.shape for stored in tensors.values()):
+        raise ValueError(f"{path}: its tensors are empty, as after ZeRO-3 or FSDP; gather them, and save it again.")
+    for key, stored in tensors.items():
         if ".original_module." not in key:  # the frozen layer beside a trained copy
             found[_WRAPPERS.sub("", key)] = stored.read()
     return found
@@ -257,7 +260,7 @@ def _pairs(where: str, config: Config, tensors: dict[str, np.ndarray]) -> dict[s
             matrices.setdefault(match["module"], {})[match["letter"]] = x.T.astype(np.float32)
     found = {}
     for module, both in matrices.items():
-        if len(both) < 2 or any(x.ndim != 2 or not x.size for x in both.values()) or len(both["A"].T) != len(both["B"]):
+        if len(both) < 2 or any(x.ndim != 2 for x in both.values()) or len(both["A"].T) != len(both["B"]):
             raise ValueError(f"{where}: its tensors for {module!r} are no pair of matrices; {_MERGE}.")
         patterns = (config.get("alpha_pattern") or {}).items()
         alphas = (alpha for pattern, alpha in patterns if re.fullmatch(rf"(.*\.)?({pattern})", module))

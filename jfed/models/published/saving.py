@@ -266,7 +266,7 @@ def _small_files(model: Pretrained, without: Path | None = None) -> dict[Path, b
         *((model.folder_with(name), (name,)) for name in _SINGLE_FILES),
         (model.folder_with("modules.json"), _sentences.FILES if model.architecture.sentence else ()),
     ]
-    found = {}
+    found: dict[Path, bytes] = {}
     for folder, patterns in groups:
         if folder != without:
             found |= {path.relative_to(folder): path.read_bytes() for path in _folders.matching(folder, patterns)}
