@@ -169,6 +169,9 @@ class Shared(NamedTuple):
         of `jfed.local` apply it innermost, so that DP-SGD clips all of it.
       tampering: of a client that may be malicious; the works of `jfed.local` apply it outermost.
       at_server: True where the server trains with the clients' work, and so is never malicious; else None.
+      epoch: [] int32, passes that the client has completed in this round; local training gives it to its gradient.
+      trains: by path, where a parameter is trained in this step, so that DP-SGD clips only that; by default everywhere.
+        `local.gradients.training_only` sets it.
     """
 
     params: Tree
@@ -179,6 +182,8 @@ class Shared(NamedTuple):
     objective: Callable | None = None
     tampering: Tampering | None = None
     at_server: bool | None = None
+    epoch: jax.Array | None = None
+    trains: dict[str, Any] | None = None
 
 
 class ClientWork(NamedTuple):
@@ -247,6 +252,12 @@ class Summation(NamedTuple):
     normalise_by: float | None = None
     by_clients: bool = False
     apart: int = 0
+
+
+class Precise(NamedTuple):
+    """A message of unknown magnitude, whose numbers `privacy.fixed_point` sums in 64 bits instead of 32."""
+
+    message: Tree
 
 
 class Algorithm(NamedTuple):

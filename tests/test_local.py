@@ -187,6 +187,7 @@ def test_gradients_of_a_large_batch_are_not_added_up_in_float16(count):
     np.testing.assert_allclose(kept, 100, rtol=1e-2)
 
 
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_long_sums_of_gradients_do_not_stall_in_half_precision():
     """Summed in bfloat16 they would stop at 256."""
     work = local.full_batch(lambda p, x, key: p * x[:, 0], optax.sgd(1.0), chunk_size=1)

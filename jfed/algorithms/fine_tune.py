@@ -15,7 +15,7 @@ from jfed.algorithms._stages import sending
 from jfed.algorithms._work import chosen, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
-from jfed.local.gradients import Gradient, Sums
+from jfed.local.gradients import Gradient, Sums, training_only
 
 
 @declare.method("Federated fine-tuning", usual={"trains": declare.THE_HEAD})
@@ -39,6 +39,7 @@ def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any
         return some
 
     def of_some(gradient: Gradient, shared: Shared, client: Cohort, some: Tree, batch: Callable) -> Sums:
+        shared = training_only(shared, shared.extra, jax.tree.map(lambda x: True, some))
         sums = gradient(shared, client, tree.merged(some, shared.extra), batch)
         return sums._replace(gradient=trained(sums.gradient))
 

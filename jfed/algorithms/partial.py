@@ -21,6 +21,7 @@ from jfed import _validate, declare, tree
 from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
+from jfed.local.gradients import training_only
 from jfed.statistics import is_running
 
 Mask = Callable[[str], bool]
@@ -181,7 +182,14 @@ def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: i
 
         return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
 
-    phased = remade("fedrep", work, optimizer=in_turn)
+    def gradient_fn(gradient, shared, client, params, batch):
+        if work.by_example and shared.epoch is not None:
+            heads = shared.epoch < head_epochs
+            has_turn = {path: heads if is_local(path) else ~heads for path in tree.by_path(params)}
+            shared = training_only(shared, params, has_turn)
+        return gradient(shared, client, params, batch)
+
+    phased = remade("fedrep", work, gradient=gradient_fn, optimizer=in_turn)
     return _partially_local("fedrep", phased, is_local, num_clients, options)
 
 

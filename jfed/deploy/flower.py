@@ -30,7 +30,7 @@ from jfed.deploy import processes
 from jfed.deploy.node import Node, Request, tell
 
 _MEMORY = "jfed memory"
-_SETTINGS = ("work", "number", "used")  # of a request
+_SETTINGS = ("work", "number", "used", "frozen")  # of a request; servers of earlier versions lack the last
 _AWAY = (3, 4, 5, 8)
 """Flower's codes of errors for a request or reply that expired, a node that is offline, and an app that was killed."""
 
@@ -59,7 +59,7 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
         elif _MEMORY in context.state:
             node.memory = _listed(context.state[_MEMORY])
         settings = message.content["request"]
-        given = {name: settings[name] for name in _SETTINGS}
+        given = {name: settings[name] for name in _SETTINGS if name in settings}
         sent = node.answer(Request(arrays=_listed(message.content["arrays"]), **given))
         if file is None:
             context.state[_MEMORY] = _record(flwr, node.memory)

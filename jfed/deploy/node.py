@@ -23,6 +23,7 @@ from jfed._axis import as_bits, from_bits
 from jfed._keys import portable
 from jfed.algorithms._down import delivered
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
+from jfed.deploy import _frozen
 from jfed.tree import described
 
 Make = Callable[..., Algorithm]
@@ -56,6 +57,7 @@ class Request(NamedTuple):
     # The number of the last request whose answer counted; 0: none in this run; -1: the server does not know; -n: not
     # known, but none from n on.
     used: int
+    frozen: str = ""  # describes the server's frozen model, if it has one
 
     @property
     def round(self) -> int:
@@ -71,6 +73,7 @@ class Asked(NamedTuple):
     client: Cohort  # what one is sent
     reply: Tree
     name: str  # tells works of different shapes or settings apart, alike in every process
+    frozen: _frozen.Frozen = _frozen.Frozen([], [])
 
 
 class Node:
@@ -85,17 +88,24 @@ class Node:
       compiling: makes a context in which the node compiles a program.
     """
 
-    def __init__(self, make: Make, params: Tree, examples: Tree, *, client: int):
-        """Builds the method by `make` for the initial model `params`, as at the server.
+    def __init__(self, make: Make, params: Tree, examples: Tree, *, client: int, check_frozen: bool = True):
+        """Builds the method, as at the server.
 
-        `examples` are the rows of this client, leaves [n, ...], and `client` is its number, from 0 on.
+        Args:
+          make: `(client_map=...) -> method`.
+          params: the initial model.
+          examples: the rows of this client, leaves [n, ...].
+          client: its number, from 0 on.
+          check_frozen: whether to refuse a server whose frozen model, or any large array that the loss closes over, is
+            another than this node's.
         """
         _validate.whole_number("Node", "client", client, "clients are numbered from 0")
         sizes = {np.shape(x)[0] for x in jax.tree.leaves(examples)}
         if len(sizes) != 1 or 0 in sizes:
             raise ValueError(f"Node(client={client}): its leaves have {sorted(sizes)} rows; give one number above 0.")
         (self.rows,) = sizes
-        self.client = client
+        self.client, self._check_frozen = client, check_frozen
+        self._accepted = set[tuple[str, str]]()  # works, each with a frozen model of the server
         self._examples = jax.tree.map(jnp.asarray, examples)
         self._works, self._remembered, self._first = _built(make, params, self._examples, client, self.rows)
         self._memories = [(0, self._first)]  # each with the number of the request after which it was so
@@ -135,9 +145,11 @@ class Node:
         """Does the work that a server asks for, and returns the arrays to send.
 
         Raises:
-          ValueError: if the server's method, model or data have other shapes or settings.
+          ValueError: if the server's method, model or data have other shapes or settings, or its frozen model differs.
         """
         work, memories = self._own_name(request.work), self._memories
+        if request.frozen and self._check_frozen and (work, request.frozen) not in self._accepted:
+            self._accept(work, request.frozen)
         if request.used == 0:
             memories = [(0, self._first)]
         elif request.used != -1:
@@ -164,6 +176,17 @@ class Node:
         """Takes back what the last answer added to the memory, if it was to this request."""
         if len(self._memories) > 1 and self._memories[-1][0] == number:
             self._memories = self._memories[:-1]
+
+    def _accept(self, work: str, frozen: str) -> None:
+        """Raises a `ValueError` unless the server's frozen model is this node's."""
+        with self.compiling():
+            difference = _frozen.difference(frozen, self._works[work].frozen.text)
+        if difference:
+            raise ValueError(
+                f"node {self.client}: the server has another frozen model ({difference}); take the same model, "
+                "revision, dtype, bits and alpha on both sides, or Node(check_frozen=False) if they are to differ."
+            )
+        self._accepted.add((work, frozen))
 
     def _own_name(self, work: str) -> str:
         """This node's name of a server's work, which differs if they have other versions of JAX or kinds of device."""
@@ -256,34 +279,39 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     sent = jax.eval_shape(lambda s, c: (travelling(s), own(work, c)), shared, client)
     kinds = [described(x) for x in (*sent, reply)]
     versions = jax.__version__, jax.default_backend()  # others may compute the same by other operations
-    parts = zip((kinds, versions, _content(work, shared, client)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
+    program = _first_step(work, shared, client)
+    parts = zip((kinds, versions, _content(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
     name = "".join(hashlib.sha256(repr(part).encode()).hexdigest()[:length] for part, length in parts)
-    return Asked(work, sent[0], sent[1], reply, name)
+    return Asked(work, sent[0], sent[1], reply, name, _frozen.of(program))
 
 
-def _content(work: ClientWork, shared: Shared, client: Cohort) -> list[str]:
-    """The operations of a client's first step, with their shapes and numbers, in sorted order.
-
-    Arrays that the work closes over are data, which may differ from node to node: only their shapes count.
-    """
+def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> ClosedJaxpr:
+    """The program of a client that takes one step."""
 
     def one_step(shared: Shared, client: Cohort) -> Tree:
         return finished(work, shared, client, work.step(shared, client, work.start(shared, client), jnp.int32(0)))
 
+    # Server and nodes have other numbers of rows.
+    rows = jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), shared.examples)
+    given = jax.eval_shape(lambda s, c: (travelling(s), c), shared, client)
+    strong = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
+    return jax.make_jaxpr(one_step)(strong[0]._replace(examples=rows), strong[1])
+
+
+def _content(program: ClosedJaxpr) -> list[str]:
+    """The operations of a program, with their shapes and numbers, in sorted order; of arrays only the shapes count."""
+
     def lines(jaxpr: Jaxpr) -> Iterator[str]:
         for eqn in jaxpr.eqns:
-            numbers = [_number(v.val) for v in eqn.invars if isinstance(v, Literal)]
+            if _frozen.scale_in(eqn):  # earlier versions lack this label
+                continue
+            numbers = [_number(v.val) for v in eqn.invars if isinstance(v, Literal) and not np.ndim(v.val)]
             options = [(name, x) for name, x in eqn.params.items() if isinstance(x, int | float)]
             shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]
             yield f"{eqn.primitive.name} {numbers} {sorted(options)} {shapes}"
             for one in _jaxpr.inner(eqn):
                 yield from lines(one)
 
-    # Server and nodes have other numbers of rows.
-    rows = jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), shared.examples)
-    given = jax.eval_shape(lambda s, c: (travelling(s), c), shared, client)
-    strong = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
-    program: ClosedJaxpr = jax.make_jaxpr(one_step)(strong[0]._replace(examples=rows), strong[1])
     return sorted([*lines(program.jaxpr), *(_number(x) for x in program.consts if not np.ndim(x))])
 
 

@@ -10,6 +10,7 @@ import os
 import socket
 import struct
 import time
+import weakref
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -24,6 +25,9 @@ Address = tuple[str, int]
 _KEY = 16  # bytes of an authkey, at least
 _HEADER = struct.Struct("<16sq")  # of a request: its work, and the number of the last answer that counted
 _PROTOCOL = b"2"
+# Values of a message. Nodes of earlier versions cannot read `Request.frozen`, so a server first offers it. A node that
+# answers with the same value is from then on sent it as the last array of each request.
+_OFFERS_FROZEN, _WITH_FROZEN = 1.0, 2.0
 _COMPILING = 5.0  # seconds without a sign of life after which a node that compiles may be late
 
 
@@ -76,9 +80,12 @@ def run_node(
         remember(node, file)
 
     def answer(message: _transport.Message) -> tuple[int, float, bytes]:
+        if message.value == _OFFERS_FROZEN:
+            return message.number, _OFFERS_FROZEN, b""
         work, used = _HEADER.unpack_from(message.payload)
         arrays = _transport.unpacked(message.payload[_HEADER.size :])
-        request = Request(work.decode(), arrays, message.number, used)
+        frozen = arrays.pop().tobytes().decode() if message.value == _WITH_FROZEN else ""
+        request = Request(work.decode(), arrays, message.number, used, frozen)
         say.now_and_then(f"round {request.round + 1}")
         try:
             reply = node.answer(request)
@@ -136,6 +143,7 @@ class Processes:
         """Starts to accept nodes."""
         self.address: Address = door.getsockname()[:2]
         self._rows, self._say = dict[int, int](), _Teller()
+        self._read_frozen = weakref.WeakSet[_transport.Line]()
         self._members = _transport.Members(door, authkey, admit=self._admit, tell=self._say)
 
     def rows(self) -> dict[int, int]:
@@ -199,6 +207,15 @@ class Processes:
         self._rows[hello.number] = int(hello.value)
         return ""
 
+    def _post(self, line: _transport.Line, request: Request) -> None:
+        arrays, value = list(request.arrays), 0.0
+        if request.frozen and line in self._read_frozen:
+            arrays, value = [*arrays, np.frombuffer(request.frozen.encode(), np.uint8)], _WITH_FROZEN
+        elif request.frozen:
+            value = _OFFERS_FROZEN
+        header = _HEADER.pack(request.work.encode(), request.used)
+        line.post(_transport.REQUEST, request.number, value, header + _transport.packed(arrays))
+
     def _ask(
         self, client: int, line: _transport.Line, request: Request, timeout: float
     ) -> list[np.ndarray] | str | None:
@@ -221,9 +238,12 @@ class Processes:
             line.be_patient(max(timeout, 1.0))
             if line.unanswered and reply() is None:  # still at work for an earlier round, whose answer is dropped
                 return None
-            header = _HEADER.pack(request.work.encode(), request.used)
-            line.post(_transport.REQUEST, request.number, payload=header + _transport.packed(request.arrays))
+            self._post(line, request)
             message = reply()
+            if message is not None and message.value == _OFFERS_FROZEN:
+                self._read_frozen.add(line)
+                self._post(line, request)
+                message = reply()
             if message is None:
                 line.give_up(request.number)  # at once: a server that starts again does not know who was late
                 return None

@@ -57,6 +57,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
         row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
         shared = shared._replace(examples=row)  # to trace the work by
         one, count = asked(work, shared, clients), clients.ids.shape[0]
+        frozen = one.frozen.text  # now, since `exchange` may be called where it cannot use JAX
         common, rows = flat(travelling(shared)), flat(own(work, clients))
         present = (clients.steps > 0) | (clients.weight != 0)
         stacked = jax.tree.map(lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype), one.reply)
@@ -70,7 +71,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0) -> ClientMap:
             slots = {int(i): slot for slot, i in enumerate(ids) if present[slot]}
             number = requests_so_far.next(int(t), one.name)
             requests = {
-                i: Request(one.name, [*given, *(x[slot] for x in each)], number, requests_so_far.used(i))
+                i: Request(one.name, [*given, *(x[slot] for x in each)], number, requests_so_far.used(i), frozen)
                 for i, slot in slots.items()
             }
             answers = _fitting(nodes.exchange(requests, timeout), like)

@@ -224,6 +224,7 @@ def optimizer_of(where: str, optimizer: Any) -> optax.GradientTransformationExtr
 
 def of_each_peer(params: Tree, optimizer: optax.GradientTransformation, n: int) -> tuple[Tree, Tree]:
     """The first models and optimizer states of n peers, leaves [n, ...]."""
+    _optimizer.check_precision(params)
     models = jax.tree.map(lambda x: jnp.broadcast_to(jnp.asarray(x, jnp.result_type(x)), (n, *jnp.shape(x))), params)
     return models, _optimizer.strongly_typed(jax.vmap(optimizer.init)(models))
 

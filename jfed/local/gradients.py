@@ -140,6 +140,29 @@ def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> 
         )
 
 
+def training_only(shared: Shared, params: Tree, trained: Tree) -> Shared:
+    """Tells a gradient which of its entries will be used, so that DP-SGD spends its clipping norm on those alone.
+
+    Args:
+      shared: what the gradient would be given.
+      params: at which it is taken.
+      trained: a tree with some paths of `params`, whose leaves are bools or masks; all other paths are frozen. It must
+        not depend on examples.
+
+    Returns:
+      What to give the gradient instead. Entries that `shared` has frozen stay so.
+    """
+    before, now = shared.trains or {}, tree.by_path(trained)
+    both = {path: before.get(path, True) & (now.get(path, False) != 0) for path in tree.by_path(params)}
+    return shared._replace(trains=both)
+
+
+def inside_clipping(gradient_fn: Callable) -> Callable:
+    """Marks and returns a change of a gradient to other parameters, whose gradient DP-SGD then clips and perturbs."""
+    gradient_fn.inside_clipping = True  # type: ignore[attr-defined]
+    return gradient_fn
+
+
 def mean_of(sums: Sums) -> Tree:
     """The mean gradient; 0 over no example."""
     share = 1.0 / divisor(sums)

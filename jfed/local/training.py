@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _validate, shuffle, statistics, tree
+from jfed import _keys, _optimizer, _validate, shuffle, statistics, tree
 from jfed._influence import influence_each_other
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -131,7 +131,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size:
             row = client.start + shuffle.position(carry.order, place, client.size, epoch=epoch)
             return _batch(shared, client, row, real, t, ahead)
 
-        sums = sums_of(shared, client, carry.params, batch)
+        sums = sums_of(shared._replace(epoch=epoch), client, carry.params, batch)
         carry = carry._replace(loss=carry.loss + sums.loss, examples=carry.examples + sums.examples)
         return _descend(optimizer, shared, client, carry, sums, epoch, last=t + 1 >= client.steps)
 
@@ -167,11 +167,12 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
 
     def step_fn(shared: Shared, client: Cohort, carry: Carry, t: jax.Array) -> Carry:
         chunks = num_batches(client.size, chunk_size)
-        carry = _add_chunk(sums_of, chunk_size, shared, client, carry, t)
+        epoch = t // chunks
+        carry = _add_chunk(sums_of, chunk_size, shared._replace(epoch=epoch), client, carry, t)
 
         def end_of_pass(carry):
             last = t + chunks >= client.steps  # no further pass is completed
-            carry = _descend(optimizer, shared, client, carry, carry.so_far, t // chunks, last=last)
+            carry = _descend(optimizer, shared, client, carry, carry.so_far, epoch, last=last)
             return carry._replace(so_far=_nothing(shared))
 
         return jax.lax.cond((t + 1) % chunks == 0, end_of_pass, lambda c: c, carry)
@@ -310,7 +311,7 @@ def _descend(
         memory=client.state,
         **further,
     )
-    return carry._replace(params=optax.apply_updates(carry.params, updates), optimizer=state)
+    return carry._replace(params=_optimizer.stepped(carry.params, updates), optimizer=state)
 
 
 def _finish(shared: Shared, client: Cohort, carry: Carry) -> tuple[Tree, Tree]:

@@ -13,13 +13,15 @@ Notation: r the rank, H the width.
 
 import dataclasses
 import warnings
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _validate, tree
+from jfed import _optimizer, _validate, tree
 from jfed.core import Tree
 from jfed.models.model import Model
 from jfed.models.published import _quantised
@@ -30,6 +32,10 @@ Selection = str | Sequence[str] | Callable[[str], bool]
 Arrays = dict[str, Any]  # by path
 
 _LARGE = 10**8  # bytes of a frozen model
+_PARTS: "weakref.WeakSet[Part]" = weakref.WeakSet()
+
+SCALE = "jfed_lora_scale="
+"""Begins the label by which a traced program states alpha / r, so that `jfed.deploy` can compare it."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -51,6 +57,9 @@ class Part:
     into: Callable
     trains: tuple[str, ...]
     in_model: Callable[[str], str] = dataclasses.field(default_factory=lambda: str)
+
+    def __post_init__(self) -> None:
+        _PARTS.add(self)
 
     def __repr__(self) -> str:
         return f"Part(of {self.model!r})"
@@ -152,6 +161,12 @@ def lora(
     layers = {path.removesuffix("/kernel"): path for path in paths}
     if not layers:
         raise ValueError(f"lora(at): it selects no matrix among {_validate.shown(list(matrices))}; name one.")
+    if not shares and _optimizer.has_half_precision([matrices[path] for path in paths]):
+        warnings.warn(
+            "lora(params in half precision): this model is given W + A B in the dtype of W, where small changes are "
+            "rounded away; give float32 parameters, jfed.tree.wide(params).",
+            stacklevel=2,
+        )
 
     def init(key: jax.Array) -> Arrays:
         found = {}
@@ -165,6 +180,8 @@ def lora(
         changes = {}
         for layer, path in layers.items():
             a, b = own[f"{layer}/a"], own[f"{layer}/b"]
+            if layer == next(iter(layers)) and _validate.is_concrete(alpha):
+                b = checkpoint_name(b, f"{SCALE}{alpha / rank:.6g}")
             added = own.get(f"{layer}/added")  # by `algorithms.flora` and `fedex_lora`
             if shares:
                 block, name = layer.split("/")
@@ -267,6 +284,11 @@ def published(where: str, model: Any) -> tuple[Pretrained, Callable[[Tree], Tree
     if isinstance(model, Part):
         return _published_model(where, model.model), lambda params: model.into(model.frozen, params)
     return _published_model(where, model), lambda params: params
+
+
+def frozen_paths() -> dict[int, str]:
+    """The path of each frozen array of any part, by the array's `id`, to find it in a traced program."""
+    return {id(x): path for part in list(_PARTS) for path, x in tree.by_path(part.frozen).items()}
 
 
 def _published_model(where: str, model: Any) -> Pretrained:

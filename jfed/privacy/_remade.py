@@ -69,13 +69,16 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
       A private gradient, which decides between the two when it is traced.
     """
     private: Private = gradient.private  # type: ignore[attr-defined]
-    is_handled = hasattr(getattr(changed, "func", changed), "handles_noise")  # `remade` makes a partial of it
+    marked = getattr(changed, "func", changed)  # `remade` makes a partial of it
+    is_handled = hasattr(marked, "handles_noise")
 
     def plain(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
         return change(private.plain)(shared, client, params, batch)
 
     def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
         use = _Use() if is_handled else _use(change, shared, client, params, batch)
+        if hasattr(marked, "inside_clipping") and len(batch(0).real) == private.batch_size:
+            use = use._replace(bypasses_noise=True)
         if use.several_gradients:
             _warn("takes several gradients in a step", "take one")
         elif use.bypasses_noise and len(batch(0).real) != private.batch_size:

@@ -18,7 +18,7 @@ from jfed import _validate, tree
 from jfed._influence import influence_each_other
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
-from jfed.privacy import _remade
+from jfed.privacy import _frozen, _remade
 from jfed.privacy.users import clip_to, normal
 
 
@@ -33,6 +33,9 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
     Methods that use examples in another way than by one gradient a step have no such guarantee. Mime, MimeLite,
     q-FedAvg, AFL, IFCA and FedKSeed refuse this work; Per-FedAvg, FedMatch, pFedMe with several inner steps, and SemiFL
     with thresholds by client warn.
+
+    The norm that is clipped is that of the trained parameters. It leaves out what a method freezes, as `fine_tune`,
+    LoRA and FedRep do, and arrays that the optimizer freezes, as with `optax.freeze`.
 
     A later `remake` of this work stays private. A change of the gradient that reads the batch or its loss, or that
     mixes examples, is applied to each example alone and clipped with it, and so are all changes before it. Other
@@ -98,7 +101,7 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
                     return Batch(row, real[i][None], jax.random.fold_in(key, i))
 
                 sums = gradient(shared, client, params, alone)
-                clipped, _ = clip_to("private_examples", mean_of(sums), clip)
+                clipped, _ = clip_to("private_examples", _frozen.zeroed(shared, mean_of(sums)), clip)
                 return sums._replace(gradient=jax.tree.map(lambda g: jnp.where(own.real[i], g, 0.0), clipped))
 
             # One after another: a gradient for each example at once would leave a core's cache.
@@ -121,14 +124,14 @@ def _guarded(remake: Callable, change: Callable) -> ClientWork:
     def within_guarantee(gradient: Gradient, optimizer: optax.GradientTransformation) -> tuple:
         changed, descends = change(gradient, optimizer)
         if not _remade.is_private(gradient):  # this change adds the noise
-            return changed, descends
+            return _frozen.for_optimizer(changed, descends), descends
         if changed is not gradient:
             changed = _remade.kept_private(gradient, changed, lambda other: change(other, optimizer)[0])
         if descends is not optimizer:
             plain = optax.with_extra_args_support(descends)
             descends = _without_loss(plain)
             descends.update.computes_as = plain.update  # for folders of `compare`
-        return changed, descends
+        return _frozen.for_optimizer(changed, descends), descends
 
     work = remake(within_guarantee)
     return work._replace(remake=functools.partial(_guarded, work.remake), whole=None, by_example=True)

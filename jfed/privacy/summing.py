@@ -16,7 +16,7 @@ from jax.experimental import io_callback
 from jax.flatten_util import ravel_pytree
 
 from jfed import _validate
-from jfed.core import Cohort, Shared, Summation, Tree
+from jfed.core import Cohort, Precise, Shared, Summation, Tree
 from jfed.privacy import chacha20
 from jfed.privacy.secagg import protocol, together
 from jfed.privacy.secagg.protocol import Plan, plan
@@ -101,22 +101,31 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
         most = jnp.where(most > 0, most, 1.0)
         exponent = jnp.floor(jnp.log2((2**31 - count) / count / most) - 1e-6)
         unit = jnp.ldexp(jnp.ones(()), exponent.astype(jnp.int32))  # a power of two, exact in floats
-        return {"most": jnp.broadcast_to(most, count), "unit": jnp.broadcast_to(unit, count)}
+        finer = jnp.asarray(2.0 ** (31 - count.bit_length()))  # the unit of rounding errors, which are at most 1/2 each
+        return {name: jnp.broadcast_to(x, count) for name, x in {"most": most, "unit": unit, "finer": finer}.items()}
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: dict[str, jax.Array]) -> dict:
         leaves = jax.tree.leaves(message)
         if not all(jnp.issubdtype(x.dtype, jnp.floating) for x in leaves):
             raise ValueError("fixed_point(): the message holds integers already; follow discrete_gaussian by masks().")
 
-        def one(x: jax.Array) -> jax.Array:
-            kept = jnp.clip(x.astype(float), -row["most"], row["most"])
-            return jnp.round(kept * row["unit"]).astype(jnp.int32).astype(jnp.uint32)
+        def rounded(x: jax.Array) -> jax.Array:
+            return jnp.round(x).astype(jnp.int32).astype(jnp.uint32)
 
+        units = jax.tree.map(lambda x: jnp.clip(x.astype(float), -row["most"], row["most"]) * row["unit"], message)
         beyond = [jnp.sum(jnp.abs(x.astype(float)) > row["most"], dtype=jnp.uint32) for x in leaves]
-        return {"codes": jax.tree.map(one, message), "saturated": sum(beyond, jnp.uint32(0))}
+        sent = {"codes": jax.tree.map(rounded, units), "saturated": sum(beyond, jnp.uint32(0))}
+        if isinstance(message, Precise):
+            sent["errors"] = jax.tree.map(lambda x: rounded((x - jnp.round(x)) * row["finer"]), units)
+        return sent
 
     def decode(total: dict, state: Tree, shared: Shared, clients: Cohort, rows: dict) -> tuple[Tree, Tree, dict]:
-        floats = jax.tree.map(lambda x: x.astype(jnp.int32).astype(float) / rows["unit"][0], total["codes"])
+        def as_floats(codes: Tree, unit: jax.Array) -> Tree:
+            return jax.tree.map(lambda x: x.astype(jnp.int32).astype(float) / unit[0], codes)
+
+        floats = as_floats(total["codes"], rows["unit"])
+        if "errors" in total:
+            floats = jax.tree.map(jnp.add, floats, as_floats(total["errors"], rows["unit"] * rows["finer"]))
         return floats, state, {"saturated": total["saturated"]}
 
     return Summation(lambda message: (), prepare, encode, decode, by_clients=True)

@@ -180,6 +180,7 @@ def test_uplink_and_server_are_given_keys_and_the_uplinks_differ_by_client():
     assert len({float(x[0]) for x in (one, other, -by_server, by_server)}) == 4
 
 
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_messages_more_precise_than_the_model_leave_its_state_as_precise_as_it_was():
     params = jax.tree.map(lambda p: p.astype(jnp.bfloat16), PARAMS)
     robust = {"aggregator": aggregate.centred_clipping(1.0), "server": optax.sgd(1.0, momentum=0.9)}
@@ -200,6 +201,7 @@ def test_messages_more_precise_than_the_model_leave_its_state_as_precise_as_it_w
     ],
     ids=["fedadam", "adam", "scaffold"],
 )
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_a_server_steps_a_model_in_float16_as_one_in_float32(make):
     work = local.full_batch(lambda w, x, key: x * w.astype(float), optax.sgd(1.0), chunk_size=1)
     cohort = make_cohort(Population(np.float32([1e-3]), np.int32([0]), np.int32([1])), np.arange(1), steps=work.steps)
@@ -210,6 +212,7 @@ def test_a_server_steps_a_model_in_float16_as_one_in_float32(make):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_half_precision_and_traced_hyperparameters_pass_through_a_compiled_run():
     params = jax.tree.map(lambda p: p.astype(jnp.bfloat16), PARAMS)
 

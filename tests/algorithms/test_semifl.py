@@ -93,6 +93,7 @@ def test_a_client_has_lower_thresholds_for_classes_that_it_seldom_predicts_and_t
     problem.close(method.params(state), jax.tree.map(lambda w, g: w - 0.5 * g, mean, gradient))
 
 
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_the_server_trains_a_model_in_half_precision_in_that_precision():
     def loss(params, batch, key):
         seen.add(params["w"].dtype.name)

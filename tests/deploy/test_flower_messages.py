@@ -97,6 +97,12 @@ def test_messages_of_flower_carry_models_and_memory(kind):
     nodes.check_same(found, expected)
 
 
+def test_a_node_is_told_the_servers_frozen_model():
+    node = SimpleNamespace(client=0, rows=5, memory=[], answer=lambda request: [np.float32(request.frozen)])
+    found = deploy.flower.nodes(Loop(lambda client: node, clients=(0,)))
+    assert found.exchange({0: deploy.Request("work", [], 1, 0, "7")}, 10.0) == {0: [7]}
+
+
 def test_too_few_nodes_are_refused():
     with pytest.raises(ValueError, match=r"wait_for=4\): 3 connected .*; start the others"):
         deploy.flower.nodes(Loop(), wait_for=4, timeout=0.1)

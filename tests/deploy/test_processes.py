@@ -69,6 +69,14 @@ def appeared(there):
     return there[0]
 
 
+def test_a_node_is_told_the_servers_frozen_model_in_each_request(door):
+    address, there = door
+    node = Fake(0, lambda request: [*request.arrays, np.array(len(request.frozen))])
+    beside(deploy.run_node, node, address, authkey=nodes.AUTHKEY)
+    for number, frozen in enumerate(["abc", "abcde", ""], 1):
+        assert appeared(there).exchange({0: asked(number, 7)._replace(frozen=frozen)}, 30) == {0: [7, len(frozen)]}
+
+
 def test_a_late_answer_does_not_count_in_a_later_round_and_who_is_gone_does_not_answer(door):
     address, there = door
     waits, late = threading.Event(), threading.Event()

@@ -400,6 +400,7 @@ def test_a_round_on_a_large_ring_holds_no_array_of_peers_by_peers(method):
     assert n <= largest(jax.make_jaxpr(algorithm.round)(state, cohort, KEY).jaxpr) < 100 * n
 
 
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_the_corrections_of_d2_do_not_drift_in_bfloat16():
     method = gossip.d2(GRADIENT, topology.lazy(RING), optimizer=optax.sgd(0.1))
     state = after(method, jnp.zeros(D, jnp.bfloat16), 2000)

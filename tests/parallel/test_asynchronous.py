@@ -349,6 +349,7 @@ def test_a_buffer_adds_gradients_in_single_precision_or_better():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_a_buffer_of_bfloat16_gradients_adds_them_all_up():
     gradients = 512
     method = asynchronous(

@@ -240,6 +240,7 @@ def test_what_a_loss_and_what_a_message_draw_from_are_different_keys(make):
 @pytest.mark.parametrize(
     ("make", "dtype"), [(parallel.data_parallel, jnp.bfloat16), (parallel.zero2, jnp.float8_e4m3fn)]
 )
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_small_floats_are_added_up_in_single(make, dtype):
     """A thousand parts with a gradient of 1, and at the end the mean."""
     method = make(lambda w, x, key: w.astype(jnp.float32) * x, optax.sgd(1.0), workers=1, accumulate=1000)
@@ -248,6 +249,7 @@ def test_small_floats_are_added_up_in_single(make, dtype):
 
 
 @pytest.mark.parametrize("make", [parallel.data_parallel, parallel.zero2])
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_sums_over_examples_and_workers_may_be_more_than_float16_has(make):
     """Both are above 65504, and the mean is 40000."""
 

@@ -228,6 +228,7 @@ def test_gradients_of_convolutions_pass_any_all_reduce():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_activities_of_small_floats_travel_as_such_and_are_added_up_in_float32():
     low = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), PARAMS)
     rounded = jax.tree.map(lambda x: x.astype(jnp.float32), low)

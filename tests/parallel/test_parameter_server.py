@@ -270,6 +270,7 @@ MODELS = {
 @pytest.mark.parametrize(
     "name", [pytest.param("nothing", marks=pytest.mark.slow), "bfloat16, and a part without numbers"]
 )
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_models_of_any_leaves_are_served(name):
     (params, loss), port = MODELS[name], free_port()
     place = {"address": ("127.0.0.1", port), "authkey": b"x"}

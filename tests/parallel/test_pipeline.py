@@ -155,6 +155,7 @@ def test_empty_slots_and_messages_are_filled_as_is_said():
 
 
 @pytest.mark.parametrize("axis", [pytest.param("data", marks=pytest.mark.slow), "pipe"])
+@pytest.mark.filterwarnings("ignore:training in half precision")
 def test_gradients_of_small_floats_are_added_up_in_single(axis):
     """A sum of 512 shares of 1 / 512 stops at a half in bfloat16."""
     model, m = toy(jnp.bfloat16), 512

@@ -243,7 +243,7 @@ def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) ->
     (gradient,) = back(signal * (method.team.count / len(collected)))  # of the mean over this worker's examples
     gradient, _, _ = method.mean.update(gradient, (), (), features, key=key, round=count)
     updates, state = method.optimizer.update(gradient, state, features, value=value)
-    return HybridState(optax.apply_updates(features, updates), dense, state, dense_state, count + 1), {"loss": value}
+    return HybridState(_optimizer.stepped(features, updates), dense, state, dense_state, count + 1), {"loss": value}
 
 
 def _update_dense(
@@ -271,5 +271,5 @@ def _update_dense(
         if len(values) % period == 0:
             mean = jax.tree.map(lambda p, *g: (sum(wide(g)) / period).astype(p.dtype), dense, *gradients[-period:])
             updates, state = method.dense_optimizer.update(mean, state, dense, value=sum(values[-period:]) / period)
-            dense = optax.apply_updates(dense, updates)
+            dense = _optimizer.stepped(dense, updates)
     return dense, state, sum(values) / len(values), tuple(signals)

@@ -158,7 +158,7 @@ def on_mesh(
         program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(PartitionSpec(), specs))(on_each_device)
         value, gradient = program(state.params, batch)
         updates, inner = optimizer.update(gradient, state.optimizer, state.params, value=value)
-        state = MeshState(optax.apply_updates(state.params, updates), inner, state.step + 1)
+        state = MeshState(_optimizer.stepped(state.params, updates), inner, state.step + 1)
         return _placement.placed(state, specs_of(state), mesh), {"loss": value}
 
     return Algorithm(

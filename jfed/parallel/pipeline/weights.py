@@ -26,6 +26,7 @@ import numpy as np
 import optax
 from jax import lax
 
+from jfed import _optimizer
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Parts
 from jfed.parallel.schedules.table import DOES, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
@@ -114,7 +115,7 @@ def stashed(optimizer: optax.GradientTransformation, summed: Callable) -> Weight
             if found is not None:
                 found = jax.tree.map(lambda g, x: g.astype(x.dtype), summed(found, which), parts[which])
                 updates, states[which] = optimizer.update(found, states[which], parts[which])
-                parts[which] = optax.apply_updates(parts[which], updates)
+                parts[which] = _optimizer.stepped(parts[which], updates)
         return Parts(*parts), Parts(*states), stash
 
     return Weights(init_fn, forward_fn, backward_fn, learn_fn, lambda state: state[:2])

@@ -68,7 +68,7 @@ class Local(NamedTuple):
             (local, state), (t, batch) = carry, part
             value, gradient = self.gradient_of(local, batch, jax.random.fold_in(turn.own_key, t))
             updates, state = self.inner.update(gradient, state, local, value=value)
-            after = (optax.apply_updates(local, updates), state), value
+            after = (_optimizer.stepped(local, updates), state), value
             if turn.completed is None:
                 return after
             own = self.own(turn.completed)  # a slow worker's steps are spread evenly over the round
@@ -107,7 +107,7 @@ class Local(NamedTuple):
     def outer_step(self, turn: Turn, change: Tree, state: Tree, params: Tree, **extra: Any) -> tuple[Tree, Tree]:
         """Returns the model and the outer optimizer's state after its step; both stay if no worker is present."""
         updates, after = self.outer.update(change, state, params, **extra)
-        stepped = optax.apply_updates(params, updates), after
+        stepped = _optimizer.stepped(params, updates), after
         return stepped if turn.completed is None else tree.select(jnp.any(turn.completed > 0), stepped, (params, state))
 
     def round_of(self, spread: Callable) -> Callable:

@@ -96,7 +96,7 @@ def data_parallel(
         value, gradient = _workers.over_count(total, gradient, params)
         gradient, value, link = mean.update(gradient, value, link, params, key=wire_key, round=count)
         updates, inner = optimizer.update(gradient, inner, params, value=value)
-        return DataParallelState(optax.apply_updates(params, updates), inner, link, count + 1), {"loss": value}
+        return DataParallelState(_optimizer.stepped(params, updates), inner, link, count + 1), {"loss": value}
 
     spread = _workers.stepping(team, step, DataParallelState, "uplink")
     round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)

@@ -154,7 +154,7 @@ def _zero(
         updates, state = statistics.beside(_of_shares(optimizer, params, team)).update(
             gradient, state, mine, value=value
         )
-        whole = all_gather(optax.apply_updates(mine, updates), team.axis_name)
+        whole = all_gather(_optimizer.stepped(mine, updates), team.axis_name)
         params = jax.tree.map(lambda p, w: uncut(w.reshape(team.count, -1), p.size).reshape(p.shape), params, whole)
         return ZeroState(params, state, count + 1), {"loss": value}
 

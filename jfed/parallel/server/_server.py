@@ -114,7 +114,7 @@ def receive(
 
     def step(mean, value):
         updates, state = parts.optimizer.update(mean, server.optimizer, now, value=value)
-        return optax.apply_updates(now, updates), state
+        return _optimizer.stepped(now, updates), state
 
     if parts.buffer == 1:
         (params, state), full = step(gradient, value), jnp.array(True)

@@ -1,0 +1,124 @@
+"""Compares the frozen models of a server and a node, which never travel.
+
+Other hardware draws and quantises the same model with other last bits, so checksums would differ. Instead each array is
+reduced, on its device, to its norm and a few random projections. These differ by about the distance of two arrays.
+"""
+
+import collections
+import dataclasses
+import functools
+import json
+import math
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
+
+from jfed import _jaxpr, _keys, _validate
+from jfed.models import parts
+
+_LARGE = 1024  # numbers; smaller constants, such as class weights, may differ from node to node
+_COLUMNS, _PROJECTIONS = 1024, 4
+_LIMIT = 1e9  # masks hold infinities
+_ROUNDING = {1: 3e-3, 2: 5e-4, 4: 1e-5}  # the relative distance up to which arrays are equal, by bytes of a number
+
+
+class _Sketch(NamedTuple):
+    """What is compared of one array."""
+
+    path: str | None  # in the frozen model of a `Part`; None for other constants
+    shape: str
+    dtype: str
+    numbers: list[float]  # the norm, then the projections
+
+    def is_like(self, other: "_Sketch") -> bool:
+        """Whether two arrays are equal up to rounding."""
+        tolerance = _ROUNDING[min(jnp.dtype(self.dtype).itemsize, 4)] * self.numbers[0]
+        is_near = math.dist(self.numbers, other.numbers) <= tolerance * _PROJECTIONS**0.5
+        return (self.shape, self.dtype) == (other.shape, other.dtype) and is_near
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen:
+    """The frozen model in the program of a client's step."""
+
+    arrays: list[tuple[str | None, Any]]  # each with its path, as in `_Sketch`
+    scales: list[str]  # of LoRA
+
+    @functools.cached_property
+    def text(self) -> str:
+        """Describes it as JSON, the same in every version of JAX; "" if there is none."""
+        if not self.arrays:
+            return ""
+        with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace
+            sketches = list(thread.map(lambda named: _sketch(*named), self.arrays))
+        return json.dumps({"arrays": sketches, "scales": self.scales})
+
+
+def of(program: ClosedJaxpr) -> Frozen:
+    """Finds the arrays that a program reads of any `Part`, and its other large constants."""
+    programs = list(_programs(program))
+    equations = [eqn for one in programs for eqn in one.eqns]
+    constants = [x for one in programs for x in getattr(one, "consts", ())]
+    constants += [v.val for eqn in equations for v in eqn.invars if isinstance(v, Literal)]
+    arrays = {id(x): x for x in constants if _validate.is_concrete(x) and np.ndim(x) and not _keys.is_key(x)}
+    paths = parts.frozen_paths()
+    others = [x for number, x in arrays.items() if number not in paths]
+    has_layers = sum(x.size for x in others if x.ndim > 1) >= _LARGE
+    found: list = [(paths[number], x) for number, x in arrays.items() if number in paths]
+    found += [(None, x) for x in others if x.size >= _LARGE or (has_layers and x.ndim > 1)]
+    return Frozen(found, sorted(set(filter(None, map(scale_in, equations)))))
+
+
+def scale_in(eqn: JaxprEqn) -> str:
+    """The scale of LoRA, if an operation is the label that states it; else ""."""
+    return (_jaxpr.label(eqn) or "").partition(parts.SCALE)[2]
+
+
+def difference(of_server: str, of_node: str) -> str:
+    """Says how two `Frozen.text`s differ; "" if the models are equal."""
+    server, node = (json.loads(text or '{"arrays": [], "scales": []}') for text in (of_server, of_node))
+    if server["scales"] != node["scales"]:
+        return f"alpha / rank is {', '.join(server['scales'])} there and {', '.join(node['scales'])} here"
+    theirs, ours = _by_name(server["arrays"]), _by_name(node["arrays"])
+    for name in sorted(theirs.keys() | ours.keys()):
+        fewer, more = sorted((theirs[name], ours[name]), key=len)
+        if not fewer and more[0].path is not None:  # other constants may be tables for one kind of device
+            return f"only one side has {name}"
+        if not all(any(map(one.is_like, more)) for one in fewer):
+            return f"{name} has other values or another dtype"
+    return ""
+
+
+def _by_name(rows: list[list]) -> dict[str, list[_Sketch]]:
+    found = collections.defaultdict(list)
+    for sketch in map(_Sketch._make, rows):
+        found[sketch.path or f"a constant of the shape {sketch.shape}"].append(sketch)
+    return found
+
+
+def _programs(program: Any) -> Iterator[Any]:
+    """A program and all within it, with their constants."""
+    yield program
+    for eqn in program.eqns:
+        callee = _jaxpr.callee(eqn)
+        for inner in _jaxpr.inner(eqn) if callee is None else [callee]:
+            yield from _programs(inner)
+
+
+def _sketch(path: str | None, x: Any) -> _Sketch:
+    draw = np.random.RandomState(0)  # the generator whose numbers no version of numpy changes
+    left, right = (np.float32(draw.normal(size=(n, _PROJECTIONS))) for n in (-(-x.size // _COLUMNS), _COLUMNS))
+    return _Sketch(path, str(list(x.shape)), str(x.dtype), _projected(x, left, right).tolist())
+
+
+@jax.jit
+def _projected(x: jax.Array, left: jax.Array, right: jax.Array) -> jax.Array:
+    rows = jnp.pad(x.ravel(), (0, -x.size % _COLUMNS)).reshape(len(left), _COLUMNS)
+    rows = jnp.clip(jnp.nan_to_num(rows.real.astype(jnp.float32)), -_LIMIT, _LIMIT)
+    norm = jnp.sqrt(jnp.sum(jnp.sum(rows**2, 1)))
+    return jnp.append(norm, jnp.sum(left * jnp.matmul(rows, right, precision="highest"), 0))

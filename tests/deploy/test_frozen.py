@@ -1,0 +1,70 @@
+"""A node refuses a server with another frozen model, also where their settings cannot be compared."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import problem
+import pytest
+import tiny
+from problem import PARAMS, POPULATION
+
+from jfed import algorithms, data, deploy, local, models
+from jfed.deploy import _frozen
+
+KEY, TABLE = jax.random.key(0), np.float32(np.random.default_rng(0).normal(size=(40, 40)))
+
+
+def linear(scale=1.0, **options):
+    return models.lora(models.from_pair(None, problem.logits), optax.tree.scale(scale, PARAMS), rank=2, **options)
+
+
+def text_of(part, x=POPULATION.examples["x"]):
+    gradient = jax.grad(lambda params, x: jax.jit(part.apply)(params, x).sum())
+    return _frozen.of(jax.make_jaxpr(gradient)(jax.eval_shape(part.init, KEY), x)).text
+
+
+def reports(at_server, at_node, **options):
+    works = [local.sgd(models.cross_entropy(part), optax.sgd(0.1), batch_size=4) for part in (at_server, at_node)]
+    make, params = functools.partial(algorithms.fedavg, works[1]), at_server.init(KEY)
+    node = deploy.Node(make, params, data.client(POPULATION, 0), client=0, **options)
+    method = algorithms.fedavg(works[0], client_map=deploy.over(deploy.server.Here([node])))
+    return int(method.round(method.init(params), problem.cohort_of([0], works[0]), KEY)[1]["reports"])
+
+
+def test_a_node_with_other_weights_is_refused():
+    with pytest.raises(ValueError, match="another frozen model"):
+        reports(linear(), linear(1.001))
+
+
+@pytest.mark.slow
+def test_a_node_with_equal_weights_or_without_the_check_trains():
+    assert reports(linear(), linear()) == reports(linear(), linear(2.0), check_frozen=False) == 1
+
+
+def test_alpha_counts_and_rounding_does_not():
+    assert "8 there and 2 here" in _frozen.difference(text_of(linear()), text_of(linear(alpha=4)))
+    assert not _frozen.difference(text_of(linear()), text_of(linear(1 + 3e-7)))
+
+
+def test_large_constants_count_and_small_ones_do_not():
+    def differ(*constants):
+        programs = [jax.make_jaxpr(jax.jit(lambda x, c=c: jnp.sum(x * c)))(1.0) for c in constants]
+        return _frozen.difference(*(_frozen.of(program).text for program in programs))
+
+    assert differ(TABLE, TABLE[::-1])
+    assert not differ(TABLE, jnp.asarray(TABLE))
+    assert not differ(TABLE[0], TABLE[1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"dtype": "bfloat16"}, {"bits": 8}, {"bits": 4}])
+def test_dtype_and_bits_of_a_pretrained_model_count(options):
+    if "bits" in options:
+        pytest.importorskip("qwix")
+    loaded = [tiny.load("llama", **given) for given in ({}, options, options | {"recompute": True})]
+    plain, other, again = (text_of(models.lora(*one), np.ones((1, 4), np.int32)) for one in loaded)
+    assert _frozen.difference(plain, other)
+    assert not _frozen.difference(other, again)
