@@ -61,15 +61,10 @@ def widened(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientT
     return optax.GradientTransformationExtraArgs(lambda params: optimizer.init(tree.wide(params)), update_fn)
 
 
-def has_half_precision(params: Tree) -> bool:
-    """Whether any leaf is a float of fewer than 32 bits."""
-    dtypes = map(jnp.result_type, jax.tree.leaves(params))
-    return any(jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4 for dtype in dtypes)
-
-
 def check_precision(trained: Tree) -> None:
     """Warns if parameters that are trained have too few digits for small steps."""
-    if has_half_precision(trained):
+    dtypes = map(jnp.result_type, jax.tree.leaves(trained))
+    if any(jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4 for dtype in dtypes):
         warnings.warn(
             "training in half precision: steps below about 1/256 of a parameter in bfloat16, or 1/2048 in float16, are "
             "rounded away; start from float32 parameters, jfed.tree.wide(params), or train models.lora of a pretrained "

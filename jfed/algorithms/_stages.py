@@ -60,7 +60,7 @@ def first_state(options: Options, params: Tree) -> FederatedState:
     _validate.parts("init", params=params)
     params = jax.tree.map(jnp.asarray, params)
     like = options.message(params)
-    if _optimizer.has_half_precision(like):  # else such parameters are frozen, or local training warns
+    if any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(like)):  # frozen parameters are not sent
         _optimizer.check_precision(params)
     one = {"uplink": options.uplink.init(like), "memory": () if options.memory is None else options.memory(params)}
     if jax.tree.leaves(one) and options.num_clients is None:

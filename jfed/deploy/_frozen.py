@@ -71,10 +71,10 @@ def of(program: ClosedJaxpr) -> Frozen:
     has_layers = sum(x.size for x in others if x.ndim > 1) >= _LARGE
     found: list = [(paths[number], x) for number, x in arrays.items() if number in paths]
     found += [(None, x) for x in others if x.size >= _LARGE or (has_layers and x.ndim > 1)]
-    return Frozen(found, sorted(set(filter(None, map(scale_in, equations)))))
+    return Frozen(found, sorted(set(filter(None, map(_scale_in, equations)))))
 
 
-def scale_in(eqn: JaxprEqn) -> str:
+def _scale_in(eqn: JaxprEqn) -> str:
     """The scale of LoRA, if an operation is the label that states it; else ""."""
     return (_jaxpr.label(eqn) or "").partition(parts.SCALE)[2]
 

@@ -278,11 +278,14 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     reply = jax.eval_shape(lambda s, c: finished(work, s, c, work.start(s, c)), shared, client)
     sent = jax.eval_shape(lambda s, c: (travelling(s), own(work, c)), shared, client)
     kinds = [described(x) for x in (*sent, reply)]
-    versions = jax.__version__, jax.default_backend()  # others may compute the same by other operations
+    versions: tuple = jax.__version__, jax.default_backend()  # others may compute the same by other operations
     program = _first_step(work, shared, client)
+    frozen = _frozen.of(program)
+    if any(path is not None for path, _ in frozen.arrays):  # so do versions of jfed that do not compare frozen models
+        versions += ("frozen",)
     parts = zip((kinds, versions, _content(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
     name = "".join(hashlib.sha256(repr(part).encode()).hexdigest()[:length] for part, length in parts)
-    return Asked(work, sent[0], sent[1], reply, name, _frozen.of(program))
+    return Asked(work, sent[0], sent[1], reply, name, frozen)
 
 
 def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> ClosedJaxpr:
@@ -303,8 +306,6 @@ def _content(program: ClosedJaxpr) -> list[str]:
 
     def lines(jaxpr: Jaxpr) -> Iterator[str]:
         for eqn in jaxpr.eqns:
-            if _frozen.scale_in(eqn):  # earlier versions lack this label
-                continue
             numbers = [_number(v.val) for v in eqn.invars if isinstance(v, Literal) and not np.ndim(v.val)]
             options = [(name, x) for name, x in eqn.params.items() if isinstance(x, int | float)]
             shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]

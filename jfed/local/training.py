@@ -298,6 +298,7 @@ def _descend(
     last: jax.Array,
 ) -> Carry:
     """One step of the client optimizer along the mean gradient of a batch or a pass."""
+    _optimizer.check_precision(carry.params)
     further = {"last": last} if accumulates(carry.optimizer) else {}
     updates, state = optimizer.update(
         _mean(shared, sums, carry.params),
@@ -311,7 +312,7 @@ def _descend(
         memory=client.state,
         **further,
     )
-    return carry._replace(params=_optimizer.stepped(carry.params, updates), optimizer=state)
+    return carry._replace(params=optax.apply_updates(carry.params, updates), optimizer=state)
 
 
 def _finish(shared: Shared, client: Cohort, carry: Carry) -> tuple[Tree, Tree]:

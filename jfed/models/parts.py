@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _optimizer, _validate, tree
+from jfed import _validate, tree
 from jfed.core import Tree
 from jfed.models.model import Model
 from jfed.models.published import _quantised
@@ -161,7 +161,7 @@ def lora(
     layers = {path.removesuffix("/kernel"): path for path in paths}
     if not layers:
         raise ValueError(f"lora(at): it selects no matrix among {_validate.shown(list(matrices))}; name one.")
-    if not shares and _optimizer.has_half_precision([matrices[path] for path in paths]):
+    if not shares and any(matrices[path].dtype.itemsize < 4 for path in paths):
         warnings.warn(
             "lora(params in half precision): this model is given W + A B in the dtype of W, where small changes are "
             "rounded away; give float32 parameters, jfed.tree.wide(params).",

@@ -53,7 +53,7 @@ def test_a_part_takes_no_other_rank_and_two_matrices_named_a_and_b_are_no_part()
     assert jax.eval_shape(method.init, {"a": PARAMS["w"], "b": PARAMS["w"].T}).params.a["a"].shape == (4, 3)
 
 
-@pytest.mark.parametrize("name", ["hetlora", "flora", *slow("fedex_lora", "flexlora", "fedit", "ffa_lora")])
+@pytest.mark.parametrize("name", ["hetlora", *slow("flora", "fedex_lora", "flexlora", "fedit", "ffa_lora")])
 def test_small_steps_survive_a_secure_sum(name):
     ranks = {} if name in ("fedit", "ffa_lora") else {"ranks": [1, 2, 2]}
     exact, _ = one_round(name, optax.adam(2e-6), **ranks)

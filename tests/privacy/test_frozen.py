@@ -48,7 +48,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", [*list(CASES)[:4], *slow(*list(CASES)[4:])])
+@pytest.mark.parametrize("name", [*list(CASES)[:2], *slow(*list(CASES)[2:])])
 def test_a_long_gradient_moves_the_trained_parameters_by_the_clip(name):
     before, after = one_round(*CASES[name])
     assert in_clips(before.params, after.params) == pytest.approx(1, abs=1e-3)
