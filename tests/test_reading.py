@@ -78,5 +78,5 @@ def test_a_round_can_be_read_in_a_day():
     seen = reached(START)
     functions = sorted(place for place in seen if isinstance(contents(place[0])[0][place[1]], ast.FunctionDef))
     files = sorted({module for module, _ in seen})
-    assert len(functions) <= 112, functions
+    assert len(functions) <= 113, functions
     assert len(files) <= 25, files

@@ -104,6 +104,11 @@ class Part:
         return jax.tree.map(one, self.into(self.frozen, params), is_leaf=_has_factors)
 
     @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the classes, by number, if the model is a pretrained classifier."""
+        return getattr(self.model, "classes", ())
+
+    @property
     def before_logits(self) -> Callable | None:
         """As `Pretrained.before_logits`, of the part's parameters."""
         inner = getattr(self.model, "before_logits", None)

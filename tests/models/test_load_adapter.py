@@ -42,7 +42,7 @@ def test_an_adapter_returns_as_it_was_saved(name, options, tmp_path):
     problem.close(found, params, 0)
     problem.close(again.init(jax.random.key(5)), params, 0)
     problem.close(again.merged(found), part.merged(params))
-    assert (again.model.classes, again.model.architecture) == (part.model.classes, part.model.architecture)
+    assert (again.classes, again.model.architecture) == (part.model.classes, part.model.architecture)
 
 
 def test_each_pair_has_its_own_rank_and_scale(tmp_path):
