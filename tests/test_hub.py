@@ -151,3 +151,16 @@ def test_classes_are_named_by_number_and_num_labels_wins():
     assert _hub.class_names(config | {"num_labels": 3}) == ("LABEL_0", "LABEL_1", "LABEL_2")
     with pytest.raises(ValueError, match="num_labels"):
         _hub.class_names({"num_labels": 10**7})
+
+
+def test_a_cache_that_was_put_together_by_hand_serves_or_names_its_commit(tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    snapshot = tmp_path / "models--some--model" / "snapshots" / ("a" * 40)
+    snapshot.mkdir(parents=True)
+    (snapshot / "config.json").write_text("{}")
+    with pytest.raises(ValueError, match=f"revision='{snapshot.name}'"):
+        _hub.folder("pretrained", "some/model", ["config.json"], None)
+    (snapshot.parents[1] / "refs").mkdir()
+    (snapshot.parents[1] / "refs" / "main").write_text(f"{snapshot.name}\n")
+    assert _hub.folder("pretrained", "some/model", ["config.json"], None) == snapshot

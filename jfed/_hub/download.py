@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from jfed import _files, _machine
-from jfed._hub.files import ADAPTER, EXTRA, SMALL_FILES, WEIGHTS, is_broken_link, settings
+from jfed._hub.files import ADAPTER, EXTRA, SMALL_FILES, WEIGHTS, is_broken_link, settings, text
 
 # The most seconds to wait for an answer; HF_HUB_ETAG_TIMEOUT, 10 by default, may lower them.
 _WAIT_WITH_CACHE = 5
@@ -69,11 +69,25 @@ def folder(where: str, name: str | os.PathLike, files: Sequence[str], revision: 
                 stacklevel=3,
             )
             return usable
-        state = f"the cache lacks {missing[0]}" if missing else "there is no such folder"
-        cached = Path(hub.constants.HF_HUB_CACHE).glob(f"models--{name.replace('/', '--')}/snapshots/*/*")
-        if broken := next(filter(is_broken_link, cached), None):
-            state = f"{broken} in the cache is a broken link"
+        state = _state_of_cache(hub, name, missing)
         raise ValueError(f"{where}({name!r}): {state}, and {_cause(hub, error)}, or {fix}.") from error
+
+
+def _repository(hub: Any, name: str) -> Path:
+    """The cache's folder for all revisions of a model."""
+    return Path(hub.constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}"
+
+
+def _state_of_cache(hub: Any, name: str, missing: list[str]) -> str:
+    """Why the cache does not serve a model."""
+    files = sorted(_repository(hub, name).glob("snapshots/*/*"))
+    if broken := next(filter(is_broken_link, files), None):
+        return f"{broken} in the cache is a broken link"
+    if missing:
+        return f"the cache lacks {missing[0]}"
+    if files:
+        return f"the cache does not know this revision, though it has files of revision={files[0].parent.name!r}"
+    return f"there is no such folder, the cache {hub.constants.HF_HUB_CACHE} does not have it"
 
 
 def _wait(hub: Any, most: float) -> float:
@@ -95,6 +109,9 @@ def _cause(hub: Any, error: Exception) -> str:
 
 def _snapshot(hub: Any, name: str, revision: str | None) -> Path | None:
     """The cache's folder of a revision, if it has any file of settings."""
+    reference = _repository(hub, name) / "refs" / (revision or "main")
+    if reference.is_file():
+        revision = text(reference).strip()  # huggingface_hub misses a commit that an editor has ended with a line break
     for file in SMALL_FILES:
         cached = hub.try_to_load_from_cache(name, file, revision=revision)
         if isinstance(cached, str):

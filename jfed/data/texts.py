@@ -18,7 +18,7 @@ from jfed.data import _cells, _frames, _limits, _names, _prompts, _targets, _tex
 from jfed.data._cells import Cells
 from jfed.data._learned import learned_tokens
 from jfed.data.partition import natural
-from jfed.data.tokens import Tokenizer
+from jfed.data.tokens import Tokenizer, check_embedded
 
 _TOOLS = ("tools", "functions")  # OpenAI's names
 _CONTEXTS = ("input", "context")  # Alpaca's and Dolly's
@@ -146,6 +146,7 @@ def read_texts(
         _warn_of_unread(cells, names, client, of_context=isinstance(text, str) and not has_conversations)
     owner, clients = _owners(cells, client, like)
     examples, owner = _next_tokens(_learned(cells, tokenizer, names, length, pack), owner, tokenizer.pad, length, pack)
+    check_embedded(tokenizer, np.maximum(examples["x"].max(), examples["y"].max()))
     return Texts(examples, owner, clients, [])
 
 

@@ -31,6 +31,7 @@ class Tokenizer:
       classes: the names of classes 0, 1, ... of a published classifier of texts; empty if it names none.
       ends: all tokens at which generation stops: `end`, and those of generation_config.json and config.json.
       truncation_side: where `batch` cuts a long text, "right" or "left".
+      embedded: the number of tokens that the model has embeddings for, if its config says so.
     """
 
     pad: int
@@ -40,6 +41,7 @@ class Tokenizer:
     classes: tuple[str, ...] = ()
     ends: tuple[int, ...] = ()
     truncation_side: str = dataclasses.field(default="right", repr=False)
+    embedded: int | None = dataclasses.field(default=None, repr=False)
 
     def encode(self, text: str | Messages, tools: Tools = None) -> list[int]:
         """Returns the tokens of a text, with those that the model adds, such as BERT's [CLS] and [SEP].
@@ -83,6 +85,7 @@ class Tokenizer:
                 raise ValueError(f"text {i + 1} is {_validate.shown(text)}; give a plain text or a pair of them.")
             found = self._cut(parts, length)
             tokens[i, : len(found)], types[i, : len(found)] = found.ids, found.type_ids
+        check_embedded(self, tokens)
         return {"tokens": tokens, "types": types} if types.any() else tokens
 
     def decode(self, tokens: Sequence[int]) -> str:
@@ -141,6 +144,7 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
         classes=_classes(config | adapted),
         ends=tuple(dict.fromkeys(learned + stops)) if learned else (),
         truncation_side="left" if side in ("left", "Left") else "right",
+        embedded=sizes.get("vocab_size"),
     )
 
 
@@ -183,6 +187,18 @@ def _classes(config: dict[str, Any]) -> tuple[str, ...]:
         return ()
     names = _hub.class_names(config)
     return () if names == _hub.class_names({"num_labels": len(names)}) else names
+
+
+def check_embedded(tokenizer: Tokenizer, tokens: np.ndarray) -> None:
+    """Warns of tokens that were added to the tokenizer and not to the model, whose outputs are then NaN."""
+    largest = int(tokens.max(initial=0))
+    if tokenizer.embedded and largest >= tokenizer.embedded:
+        warnings.warn(
+            f"the token {tokenizer.inner.id_to_token(largest)!r} has the number {largest}, and the model has only "
+            f"{tokenizer.embedded} embeddings, so results will be NaN; remove it from the texts and the template, or "
+            "call resize_token_embeddings in transformers and save the model again.",
+            stacklevel=3,
+        )
 
 
 def as_messages(text: str | Messages, role: str) -> Messages:

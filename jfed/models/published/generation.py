@@ -73,7 +73,7 @@ def generate(
     if not rows or any(x.ndim != 1 or x.dtype.kind not in "iu" or np.any((x < 0) | (x >= size)) for x in rows):
         raise ValueError(
             f"generate(prompts={_validate.shown(prompts)}): each must be a list of at least one token in [0, {size}); "
-            "write [tokenizer.encode(text)]."
+            "write [tokenizer.encode(text)], without tokens that were added to the tokenizer alone."
         )
     longest, room = max(map(len, rows)), architecture.context - len(params["embed"].get("prompt", ()))
     architecture = _for_lengths(architecture, architecture.context - room + longest, tokens)
