@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _validate, tree
+from jfed import _jaxpr, _keys, _validate, tree
 from jfed.algorithms._pairs import BY_LAYER, Layout, Pair, first, norm_of_product
 from jfed.algorithms._stages import knows_model
 from jfed.algorithms._work import by_part, remade, seen_as, specialised
@@ -208,6 +208,8 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
         if work.by_example:
             is_trained = plan.trained(rank_of(client), sent, optax.tree.ones_like(params))
             shared = training_only(shared, model, is_trained)
+        if plan.rule.adds and plan.ranks is None and layout is BY_LAYER:  # only names suggest that this is LoRA
+            _check_added(plan.where, lambda at: gradient(shared._replace(params=sent), client, at, batch), model)
         sums = gradient(shared._replace(params=sent), client, model, batch)
         found = plan.trained(rank_of(client), sent, sums.gradient)  # the compiler leaves out unused gradients
         if plan.strength:
@@ -228,6 +230,16 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
         return message if plan.keep == 1 else (message, client.state + rank_of(client) - rank), added
 
     return training if plan.ranks is None else training._replace(finish=finish_fn)
+
+
+def _check_added(where: str, gradient_at: Callable[[Tree], Sums], model: Tree) -> None:
+    """Raises a `ValueError` if a model ignores "added", and so would lose what the server puts there."""
+    is_added = [path.rpartition("/")[2] == "added" for path in tree.by_path(model)]
+    if not any(_jaxpr.dependent(jax.make_jaxpr(gradient_at)(model).jaxpr, is_added, {})):
+        raise ValueError(
+            f'{where}: the model has layers of matrices "a" and "b", but ignores the change "added" beside them; take '
+            "models.lora, or give whole_model=True to make new LoRA matrices."
+        )
 
 
 def _rescaled(plan: _Plan, summation: Summation) -> Summation:

@@ -16,7 +16,8 @@ these methods train those matrices, and average any other arrays, such as a head
 `jfed.algorithms.ranks`.
 
 Given a whole model, they make its LoRA matrices, and each client that trains at once has a copy of the model. The first
-A is then the same in every run. `flora` draws the next ones from the run's key.
+A is then the same in every run. `flora` draws the next ones from the run's key. With `whole_model=True` any parameters
+count as a whole model, also those with such layers.
 
 Clients have W from the start and add the changes to it, which travel as factors, or as whole matrices where those are
 fewer bytes. A client that was absent also needs the changes that it missed. Its `"traffic"` includes them with
@@ -59,7 +60,8 @@ def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | No
       rank: r, for a whole model.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
-      **options: those of `fedavg` except `normalise_by`.
+      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
+        layer has matrices "a" and "b".
 
     Returns:
       The method.
@@ -78,7 +80,8 @@ def ffa_lora(
       rank: r, for a whole model.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
-      **options: those of `fedavg` except `normalise_by`.
+      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
+        layer has matrices "a" and "b".
 
     Returns:
       The method.
@@ -105,7 +108,8 @@ def fedex_lora(
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       count_missed: whether `"traffic"` includes the changes that a client missed while absent; needs `num_clients`.
       ranks: for a model of `models.lora`, the rank of each client, or one for all; by default the model's.
-      **options: those of `fedavg` except `normalise_by`.
+      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
+        layer has matrices "a" and "b".
 
     Returns:
       The method.
@@ -132,7 +136,8 @@ def flora(
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       count_missed: whether `"traffic"` includes the changes that a client missed while absent; needs `num_clients`.
       ranks: for a model of `models.lora`, the rank of each client, or one for all; by default the model's.
-      **options: those of `fedavg` except `normalise_by`.
+      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
+        layer has matrices "a" and "b".
 
     Returns:
       The method.
@@ -152,11 +157,14 @@ def _lora(
 ) -> Algorithm:
     """The method of a rule, for the LoRA matrices that the parameters have, or else for new ones."""
     _validate.at_least_one(where, "rank", rank, "8 is usual")
-    chosen_twice = f"{where}: models.lora has chosen rank and matrices; leave out rank and adapts."
+    whole_model = options.pop("whole_model", False)  # not a default of the methods, which `compare` checksums
+    if whole_model and ranks is not None:
+        raise ValueError(f"{where}(whole_model=True): ranks are for a model of models.lora; give rank instead.")
+    chosen_twice = f"{where}: models.lora has chosen rank and matrices; leave out rank and adapts"
     of_part = by_rule(where, work, ranks, rule, options, count_missed=count_missed)
     if ranks is not None:
         if (rank, adapts) != (8, None):
-            raise ValueError(chosen_twice)
+            raise ValueError(f"{chosen_twice}.")
         return of_part
     layout = Layout(_map_adapted, functools.partial(_stored, rule))
     of_whole = by_rule(
@@ -164,11 +172,11 @@ def _lora(
     )
 
     def init_fn(params: Tree) -> FederatedState:
-        pairs = _own_pairs(params, adapts)
+        pairs = [] if whole_model else _own_pairs(params, adapts)
         if not pairs:
             return of_whole.init(_adapted(where, jax.tree.map(jnp.asarray, params), rule, rank, adapts))
         if adapts is not None or any(rank not in (8, len(pair["b"])) for pair in pairs):
-            raise ValueError(chosen_twice)
+            raise ValueError(f"{chosen_twice}, or give whole_model=True to make new LoRA matrices.")
         return of_part.init(params)
 
     def is_whole(state: FederatedState) -> bool:

@@ -9,7 +9,7 @@ import dataclasses
 import functools
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -21,7 +21,9 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 from jfed import _jaxpr, _keys, _validate
 from jfed.models import parts
 
-_LARGE = 1024  # numbers; smaller constants, such as class weights, may differ from node to node
+_LARGE = 1024  # numbers; fewer, such as a matrix of costs, may differ from node to node
+_LAYERS = {"dot_general", "conv_general_dilated", "gather"}
+_EXAMPLES, _INPUT = frozenset({"examples"}), frozenset({"another input"})  # origins of a value, beside ids of constants
 _COLUMNS, _PROJECTIONS = 1024, 4
 _LIMIT = 1e9  # masks hold infinities
 _ROUNDING = {1: 3e-3, 2: 5e-4, 4: 1e-5}  # the relative distance up to which arrays are equal, by bytes of a number
@@ -59,19 +61,58 @@ class Frozen:
         return json.dumps({"arrays": sketches, "scales": self.scales})
 
 
-def of(program: ClosedJaxpr) -> Frozen:
-    """Finds the arrays that a program reads of any `Part`, and its other large constants."""
+def of(program: ClosedJaxpr, is_example: Sequence[bool]) -> Frozen:
+    """Finds the arrays that a program reads of any `Part`, and other weights; `is_example` marks its inputs."""
     programs = list(_programs(program))
     equations = [eqn for one in programs for eqn in one.eqns]
     constants = [x for one in programs for x in getattr(one, "consts", ())]
     constants += [v.val for eqn in equations for v in eqn.invars if isinstance(v, Literal)]
     arrays = {id(x): x for x in constants if _validate.is_concrete(x) and np.ndim(x) and not _keys.is_key(x)}
     paths = parts.frozen_paths()
-    others = [x for number, x in arrays.items() if number not in paths]
-    has_layers = sum(x.size for x in others if x.ndim > 1) >= _LARGE
+    weights = _weights(program, is_example) - paths.keys()
+    others = [x for number, x in arrays.items() if number in weights and x.size > max(x.shape)]  # no vectors
     found: list = [(paths[number], x) for number, x in arrays.items() if number in paths]
-    found += [(None, x) for x in others if x.size >= _LARGE or (has_layers and x.ndim > 1)]
+    if sum(x.size for x in others) >= _LARGE:
+        found += [(None, x) for x in others]
     return Frozen(found, sorted(set(filter(None, map(_scale_in, equations)))))
+
+
+def _weights(program: ClosedJaxpr, is_example: Sequence[bool]) -> set:
+    """The ids of the constants that first meet the examples in a matrix product, a convolution or a lookup."""
+    found: set = set()
+
+    def origin(constant: Any) -> frozenset:
+        return frozenset({id(constant)} if np.ndim(constant) else ())
+
+    def results(body: Any, operands: list[frozenset]) -> list[frozenset]:
+        jaxpr = getattr(body, "jaxpr", body)
+        constants = list(map(origin, getattr(body, "consts", ())))
+        count = len(jaxpr.constvars) + len(jaxpr.invars) - len(constants)
+        padded = [_INPUT] * count + operands  # branches and bodies of loops take the last operands
+        return _jaxpr.evaluate(jaxpr, constants + padded[len(operands) :], rule, lambda atom: origin(atom.val))
+
+    def joined(*origins: frozenset) -> frozenset:
+        return _EXAMPLES if _EXAMPLES in origins else frozenset().union(*origins)
+
+    def rule(eqn: JaxprEqn, operands: list[frozenset]) -> list[frozenset]:
+        name, bodies = eqn.primitive.name, _bodies(eqn)
+        if name in _LAYERS and _EXAMPLES in operands and all(getattr(v.aval, "ndim", 0) for v in eqn.invars):
+            found.update(*(operands[:1] if name == "gather" else operands))
+        if name in ("mul", "select_n") and _INPUT in operands and _EXAMPLES not in operands:
+            return [_INPUT]  # a mask on parameters
+        within = [results(body, operands) for body in bodies]
+        within = [one for one in within if len(one) == len(eqn.outvars)]
+        if within and not name.startswith("scatter"):  # whose body only combines two numbers
+            return list(map(joined, *within))
+        return [joined(*operands)] * len(eqn.outvars)
+
+    results(program, [_EXAMPLES if x else _INPUT for x in is_example])
+    return found
+
+
+def _bodies(eqn: JaxprEqn) -> list:
+    callee = _jaxpr.callee(eqn)
+    return _jaxpr.inner(eqn) if callee is None else [callee]
 
 
 def _scale_in(eqn: JaxprEqn) -> str:
@@ -105,8 +146,7 @@ def _programs(program: Any) -> Iterator[Any]:
     """A program and all within it, with their constants."""
     yield program
     for eqn in program.eqns:
-        callee = _jaxpr.callee(eqn)
-        for inner in _jaxpr.inner(eqn) if callee is None else [callee]:
+        for inner in _bodies(eqn):
             yield from _programs(inner)
 
 

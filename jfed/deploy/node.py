@@ -96,8 +96,8 @@ class Node:
           params: the initial model.
           examples: the rows of this client, leaves [n, ...].
           client: its number, from 0 on.
-          check_frozen: whether to refuse a server whose frozen model, or any large array that the loss closes over, is
-            another than this node's.
+          check_frozen: whether to refuse a server whose frozen model, or weights that the loss closes over, differ
+            from this node's.
         """
         _validate.whole_number("Node", "client", client, "clients are numbered from 0")
         sizes = {np.shape(x)[0] for x in jax.tree.leaves(examples)}
@@ -279,8 +279,8 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     sent = jax.eval_shape(lambda s, c: (travelling(s), own(work, c)), shared, client)
     kinds = [described(x) for x in (*sent, reply)]
     versions: tuple = jax.__version__, jax.default_backend()  # others may compute the same by other operations
-    program = _first_step(work, shared, client)
-    frozen = _frozen.of(program)
+    program, is_example = _first_step(work, shared, client)
+    frozen = _frozen.of(program, is_example)
     if any(path is not None for path, _ in frozen.arrays):  # so do versions of jfed that do not compare frozen models
         versions += ("frozen",)
     parts = zip((kinds, versions, _content(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
@@ -288,8 +288,8 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     return Asked(work, sent[0], sent[1], reply, name, frozen)
 
 
-def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> ClosedJaxpr:
-    """The program of a client that takes one step."""
+def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[ClosedJaxpr, list[bool]]:
+    """The program of a client that takes one step, and which of its inputs are examples."""
 
     def one_step(shared: Shared, client: Cohort) -> Tree:
         return finished(work, shared, client, work.step(shared, client, work.start(shared, client), jnp.int32(0)))
@@ -298,7 +298,9 @@ def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> ClosedJaxpr
     rows = jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), shared.examples)
     given = jax.eval_shape(lambda s, c: (travelling(s), c), shared, client)
     strong = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
-    return jax.make_jaxpr(one_step)(strong[0]._replace(examples=rows), strong[1])
+    inputs = strong[0]._replace(examples=rows), strong[1]
+    of_rows = set(map(id, jax.tree.leaves(rows)))
+    return jax.make_jaxpr(one_step)(*inputs), [id(x) in of_rows for x in jax.tree.leaves(inputs)]
 
 
 def _content(program: ClosedJaxpr) -> list[str]:

@@ -167,12 +167,13 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
 
     def step_fn(shared: Shared, client: Cohort, carry: Carry, t: jax.Array) -> Carry:
         chunks = num_batches(client.size, chunk_size)
-        epoch = t // chunks
+        # Only DP-SGD needs it here, and `deploy` compares these operations with those of nodes of other versions.
+        epoch = t // chunks if hasattr(sums_of, "private") else None
         carry = _add_chunk(sums_of, chunk_size, shared._replace(epoch=epoch), client, carry, t)
 
         def end_of_pass(carry):
             last = t + chunks >= client.steps  # no further pass is completed
-            carry = _descend(optimizer, shared, client, carry, carry.so_far, epoch, last=last)
+            carry = _descend(optimizer, shared, client, carry, carry.so_far, t // chunks, last=last)
             return carry._replace(so_far=_nothing(shared))
 
         return jax.lax.cond((t + 1) % chunks == 0, end_of_pass, lambda c: c, carry)

@@ -94,7 +94,7 @@ def vafl(
         for name, steps in stepping.items():
             mean = jax.tree.map(lambda g, p: (g / losses.shape[0]).astype(p.dtype), gradients[name], params[name])
             updates, after = optimizer.update(mean, inner[name], params[name])
-            moved = optax.apply_updates(params[name], updates), after
+            moved = _optimizer.stepped(params[name], updates), after
             params[name], inner[name] = tree.select(steps, moved, (params[name], inner[name]))
 
         due = jnp.where(done, durations(jax.random.fold_in(key, 2**31 - 1)), state.due - elapsed)

@@ -46,7 +46,7 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
                 gradient["parties"][name] = net.learn(name, own, batch[name], messages["down"], key, present)
             mean = jax.tree.map(lambda g, p: (g / losses.shape[0]).astype(p.dtype), gradient, params)
             updates, inner = optimizer.update(mean, inner, params)
-            return (optax.apply_updates(params, updates), inner), jnp.mean(losses)
+            return (_optimizer.stepped(params, updates), inner), jnp.mean(losses)
 
         (params, inner), losses = jax.lax.scan(step, (state.params, state.optimizer), length=steps)
         return FedBCDState(params, inner, state.step + 1), {"loss": losses[0]}

@@ -53,6 +53,22 @@ def test_a_part_takes_no_other_rank_and_two_matrices_named_a_and_b_are_no_part()
     assert jax.eval_shape(method.init, {"a": PARAMS["w"], "b": PARAMS["w"].T}).params.a["a"].shape == (4, 3)
 
 
+def test_a_whole_model_may_have_a_layer_of_matrices_named_a_and_b():
+    params = {"layer": {"a": np.ones((512, 2), np.float32), "b": np.ones((2, 8), np.float32)}}
+    model = models.from_pair(None, lambda p, x: x @ p["layer"]["a"] @ p["layer"]["b"])
+    work = local.sgd(models.squared_error(model), optax.sgd(0.1), batch_size=2)
+    cohort = sampling.full(steps=work.steps)(data.population(ROWS, [1, 2, 3]), KEY, 0)
+
+    def traced(**options):
+        method = algorithms.flora(work, **options)
+        return jax.eval_shape(lambda: method.round(method.init(params), cohort, KEY))[0].params
+
+    for options in ({}, {"rank": 3}, {"ranks": 2, "whole_model": True}):
+        with pytest.raises(ValueError, match="whole_model=True"):
+            traced(**options)
+    assert traced(rank=3, whole_model=True).a["layer"]["a"].shape == (512, 3)
+
+
 @pytest.mark.parametrize("name", ["hetlora", *slow("flora", "fedex_lora", "flexlora", "fedit", "ffa_lora")])
 def test_small_steps_survive_a_secure_sum(name):
     ranks = {} if name in ("fedit", "ffa_lora") else {"ranks": [1, 2, 2]}

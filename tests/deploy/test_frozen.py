@@ -23,7 +23,8 @@ def linear(scale=1.0, **options):
 
 def text_of(part, x=POPULATION.examples["x"]):
     gradient = jax.grad(lambda params, x: jax.jit(part.apply)(params, x).sum())
-    return _frozen.of(jax.make_jaxpr(gradient)(jax.eval_shape(part.init, KEY), x)).text
+    program = jax.make_jaxpr(gradient)(jax.eval_shape(part.init, KEY), x)
+    return _frozen.of(program, [False] * (len(program.in_avals) - 1) + [True]).text
 
 
 def reports(at_server, at_node, **options):
@@ -49,14 +50,32 @@ def test_alpha_counts_and_rounding_does_not():
     assert not _frozen.difference(text_of(linear()), text_of(linear(1 + 3e-7)))
 
 
-def test_large_constants_count_and_small_ones_do_not():
-    def differ(*constants):
-        programs = [jax.make_jaxpr(jax.jit(lambda x, c=c: jnp.sum(x * c)))(1.0) for c in constants]
-        return _frozen.difference(*(_frozen.of(program).text for program in programs))
+WEIGHTS = {
+    "beside LoRA": lambda c, w, x: x @ (c.T + w @ w),
+    "embedding": lambda c, w, x: jnp.take(c, x.argmax(-1), axis=0) @ w,
+    "convolution": lambda c, w, x: jax.lax.conv(x, c[..., None], (1,), "SAME") @ w,
+    "scanned": lambda c, w, x: jax.lax.scan(jax.checkpoint(lambda h, m: (h @ m, None)), x @ w, c[None])[0],
+}
+OWN = {
+    "mean image": lambda c, w, x: (x - c[None]) @ w,
+    "class weights": lambda c, w, x: (x @ w) * jnp.asarray(c.ravel())[x.argmax(-1)][..., None],
+    "mask": lambda c, w, x: x @ (w * c),
+    "anchor": lambda c, w, x: x @ w + jnp.vdot(w - c, w - c),
+}
 
-    assert differ(TABLE, TABLE[::-1])
-    assert not differ(TABLE, jnp.asarray(TABLE))
-    assert not differ(TABLE[0], TABLE[1])
+
+@pytest.mark.parametrize(
+    "name",
+    ["beside LoRA", "mean image", "mask", *tiny.slow("embedding", "convolution", "scanned", "class weights", "anchor")],
+)
+def test_of_other_constants_only_weights_count(name):
+    def text(constant):
+        apply = jax.jit(functools.partial((WEIGHTS | OWN)[name], constant))
+        work = local.sgd(lambda w, x, key: jnp.sum(apply(w, x) ** 2, (1, 2)), optax.sgd(0.1), batch_size=1)
+        node = deploy.Node(functools.partial(algorithms.fedavg, work), TABLE, TABLE[None], client=0)
+        return next(iter(node._works.values())).frozen.text
+
+    assert bool(_frozen.difference(text(TABLE), text(TABLE + 1))) == (name in WEIGHTS)
 
 
 @pytest.mark.slow

@@ -17,9 +17,11 @@ FACTORS, MLP = problem.factors_of(PARAMS), models.mlp(4, 16, 3)
 FROZEN_W = optax.chain(SGD, optax.freeze({"w": True, "b": False}))
 
 
-def one_round(make, loss=problem.loss, params=PARAMS, optimizer=SGD, *, noise=0.0, epochs=1):
+def one_round(make, loss=problem.loss, params=PARAMS, optimizer=SGD, *, noise=0.0, epochs=1, full=False):
     """The states before and after the round of a client with one example."""
     plain = local.sgd(loss, optimizer, batch_size=1, epochs=epochs)
+    if full:
+        plain = local.full_batch(loss, optimizer, chunk_size=1, epochs=epochs)
     work = privacy.private_examples(plain, clip=CLIP, noise=noise, batch_size=1)
     method = make(work, client_map=clients.vectorised())
     state = method.init(MLP.init(KEY) if params is None else params)
@@ -54,9 +56,10 @@ def test_a_long_gradient_moves_the_trained_parameters_by_the_clip(name):
     assert in_clips(before.params, after.params) == pytest.approx(1, abs=1e-3)
 
 
-def test_each_phase_of_fedrep_moves_its_part_by_the_clip():
+@pytest.mark.parametrize("full", [False, *slow(True)])
+def test_each_phase_of_fedrep_moves_its_part_by_the_clip(full):
     fedrep = method("fedrep", is_local=lambda path: path == "b", head_epochs=1, num_clients=12)
-    before, after = one_round(fedrep, epochs=2)
+    before, after = one_round(fedrep, epochs=2, full=full)
     assert [in_clips(before.params, after.params), in_clips(before.memory, after.memory)] == pytest.approx([1, 1], 1e-3)
 
 

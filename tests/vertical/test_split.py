@@ -114,6 +114,14 @@ def test_running_statistics_are_replaced_and_not_descended():
         np.testing.assert_allclose(method.params(state)["parties"]["right"]["mean"].value, mean, atol=1e-5)
 
 
+def test_training_in_half_precision_warns():
+    net, sgd, seconds = vertical.split(PARTIES, HEAD), optax.sgd(0.1), {"right": 1.0, "left": 1.0}
+    for method in (vertical.fedbcd(net, sgd), vertical.vafl(net, sgd, examples=ROWS, seconds=seconds)):
+        state = jax.eval_shape(method.init, optax.tree.cast(first(), jnp.bfloat16))
+        with pytest.warns(UserWarning, match="half precision"):
+            jax.eval_shape(method.round, state, ROWS | {"row": np.arange(48)}, KEY)
+
+
 def linear_parties(criterion):
     """Logistic regression over both parties' columns: each adds its part of the logits."""
 
