@@ -169,7 +169,7 @@ class Shared(NamedTuple):
         of `jfed.local` apply it innermost, so that DP-SGD clips all of it.
       tampering: of a client that may be malicious; the works of `jfed.local` apply it outermost.
       at_server: True where the server trains with the clients' work, and so is never malicious; else None.
-      epoch: [] int32, passes that the client has completed in this round; local training gives it to its gradient.
+      epoch: [] int32, passes that the client has completed in this round; local training gives it to DP-SGD.
       trains: by path, where a parameter is trained in this step, so that DP-SGD clips only that; by default everywhere.
         `local.gradients.training_only` sets it.
     """

@@ -2122,6 +2122,34 @@ FAULTS = [
         "",
         "tests/test_half_precision.py -k workers",
     ),
+    Fault(
+        "whole_model is ignored",
+        "jfed/algorithms/lora.py",
+        "[] if whole_model else",
+        "[] if False else",
+        "tests/algorithms/test_lora_engine.py -k whole_model",
+    ),
+    Fault(
+        "a model may ignore what FLoRA adds",
+        "jfed/algorithms/_lora_engine.py",
+        "and layout is BY_LAYER",
+        "and False",
+        "tests/algorithms/test_lora_engine.py -k whole_model",
+    ),
+    Fault(
+        "a node's mean image is a weight",
+        "jfed/deploy/_frozen.py",
+        "name in _LAYERS and ",
+        "",
+        "tests/deploy/test_frozen.py -k mean",
+    ),
+    Fault(
+        "VAFL is silent in half precision",
+        "jfed/vertical/asynchronous.py",
+        "_optimizer.stepped",
+        "optax.apply_updates",
+        "tests/vertical/test_split.py -k half_precision",
+    ),
 ]
 
 
