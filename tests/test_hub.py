@@ -3,6 +3,9 @@
 import hashlib
 import http.server
 import json
+import os
+import subprocess
+import sys
 import threading
 import types
 
@@ -164,3 +167,10 @@ def test_a_cache_that_was_put_together_by_hand_serves_or_names_its_commit(tmp_pa
     (snapshot.parents[1] / "refs").mkdir()
     (snapshot.parents[1] / "refs" / "main").write_text(f"{snapshot.name}\n")
     assert _hub.folder("pretrained", "some/model", ["config.json"], None) == snapshot
+
+
+def test_the_cache_is_searched_in_a_process_that_has_not_used_the_hub(tmp_path):
+    code = "from jfed import _hub; _hub.folder('pretrained', 'some/model', ['config.json'], None)"
+    env = os.environ | {"HF_HUB_CACHE": str(tmp_path), "HF_HUB_OFFLINE": "1"}
+    ran = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True)
+    assert f"the cache {tmp_path} does not have it" in ran.stderr.splitlines()[-1]

@@ -50,6 +50,7 @@ def folder(where: str, name: str | os.PathLike, files: Sequence[str], revision: 
     if not isinstance(name, str) or path.exists() or not _NAME.fullmatch(name) or re.search(r"--|\.\.|[.-]$", name):
         raise ValueError(f"{where}({str(name)!r}): this is no folder and no name of a model; {fix}.")
     hub = _machine.optional("huggingface_hub", EXTRA)
+    _machine.optional("huggingface_hub.constants", EXTRA)  # which the package does not import by itself
     snapshot = _snapshot(hub, name, revision)
     missing, unknown = _gaps(hub, name, snapshot, files) if snapshot else ([], [])
     usable = None if missing else snapshot
