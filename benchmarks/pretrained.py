@@ -1,12 +1,12 @@
 """Time, memory and bytes of a round in which 20 clients fine-tune distilgpt2 by LoRA.
 
-Claim: a further client at once takes less than a tenth of the model's memory, and a round less than twice the time of
-its arithmetic. That is four operations for each token and number of a matrix, two forward and two for the gradient by
-the input, at the rate of one large matrix product; computing blocks again does not count.
+Claim: a round takes less than twice the time of its arithmetic. That is four operations for each token and number of a
+matrix, two forward and two for the gradient by the input, at the rate of one large matrix product. With `--recompute`,
+a further client at once takes less than a tenth of the model's memory.
 
 Command: python benchmarks/pretrained.py  # five minutes on two CPU cores, and a download of 353 MB
 
-Expected: 6 % of the model for a further client, and 1.2 times the arithmetic with eight at once.
+Expected: 1.2 times the arithmetic with eight at once.
 """
 
 import argparse
@@ -24,9 +24,9 @@ CLIENTS, BATCH, LENGTH = 20, 8, 32
 PRODUCTS = 20  # of 2048 x 768 x 3072 that measure the machine's rate
 
 
-def main(name: str) -> None:
+def main(name: str, recompute: bool | None) -> None:
     """Prints a row for each client map."""
-    model, frozen = models.pretrained(name)
+    model, frozen = models.pretrained(name, recompute=recompute)
     small = models.lora(model, frozen, rank=8)
     texts = data.read_texts(data.speeches(roles=CLIENTS), data.tokenizer(name), length=LENGTH, client="role", pack=True)
     work = local.sgd(models.cross_entropy(small), optax.adam(3e-3), batch_size=BATCH)
@@ -66,4 +66,6 @@ def main(name: str) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on huggingface.co, or a folder")
-    main(parser.parse_args().model)
+    parser.add_argument("--recompute", action="store_const", const=True, help="keep only the input of each block")
+    given = parser.parse_args()
+    main(given.model, given.recompute)

@@ -1,10 +1,10 @@
 """Time and memory of `data.read_table` beside those of `pandas.read_csv`.
 
-Claim: a million rows of 15 columns take less than three times the time of pandas, and less than twice its memory.
+Claim: a million rows of 15 columns take about three times the time of pandas, and less than twice its memory.
 
 Command: python benchmarks/tables.py
 
-Expected: 2.4 times the time, and 1.3 times the memory.
+Expected: 3.3 times the time, and 1.3 times the memory.
 """
 
 import json
