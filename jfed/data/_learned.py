@@ -5,7 +5,7 @@ import numpy as np
 from jfed import _hub, _labels
 from jfed.data import _answers
 from jfed.data._templates import Messages, Span, Tools
-from jfed.data.tokens import Tokenizer, as_messages, joined, template_of
+from jfed.data.tokens import Tokenizer, as_messages, has_start, joined, template_of
 
 
 def learned_tokens(
@@ -31,7 +31,9 @@ def learned_tokens(
     if tokenizer.end is None:
         raise ValueError("read_texts: this model does not continue texts; give label=, the column of classes.")
     if isinstance(text, str) and answer is None:
-        tokens, spans = _ended(tokenizer, tokenizer.encode(text, tools), 0)
+        tokens = tokenizer.encode(text, tools)
+        is_doubled = tokens[:1] == tokens[1:2] and has_start(tokenizer, text)
+        tokens, spans = _ended(tokenizer, tokens[1:] if is_doubled else tokens, 0)
     elif isinstance(text, str) and isinstance(answer, str) and tokenizer.template is None and not tools:
         tokens, spans = _ended(tokenizer, *joined(tokenizer, text, answer))
     else:

@@ -23,6 +23,7 @@ from jfed.data.tokens import Tokenizer, check_embedded
 _TOOLS = ("tools", "functions")  # OpenAI's names
 _CONTEXTS = ("input", "context")  # Alpaca's and Dolly's
 _SYSTEMS = ("system", "system_prompt")
+_SAVED_TO_DISK = ("state.json", "dataset_dict.json")  # by the library datasets
 _HISTORY = "history"  # earlier turns beside an instruction
 
 
@@ -185,6 +186,8 @@ def _of_folder(
     classes: Sequence[str],
     form: _cells.Format,
 ) -> Cells:
+    if any((folder / name).is_file() for name in _SAVED_TO_DISK) and any(folder.rglob("*.arrow")):
+        raise ValueError(f"{folder}: this is a saved data set; give a split of datasets.load_from_disk(folder).")
     has_options = form.separator or form.sheet or form.column_names or form.quoted is not None
     if names.answer or names.system or names.tools or names.texts[1:] or (label and client) or has_options:
         raise ValueError(f"{folder}: a folder holds single texts, by client or by class; name a table's file for more.")

@@ -224,6 +224,21 @@ def template_of(tokenizer: Tokenizer) -> ChatTemplate:
 
 
 def joined(tokenizer: Tokenizer, question: str, answer: str) -> tuple[list[int], int]:
-    """The tokens of a question and its answer without a chat template, and how many precede the answer."""
+    """The tokens of a question and its answer without a chat template, and how many precede the answer.
+
+    Args:
+      tokenizer: of the model.
+      question: a line break follows it, unless it ends in white space.
+      answer: the text to learn.
+
+    Returns:
+      `(tokens, count)`.
+    """
     prompt = question if question[-1:].isspace() else question + "\n"
-    return _answers.split(tokenizer.inner, prompt, answer, add_special_tokens=True)
+    return _answers.split(tokenizer.inner, prompt, answer, add_special_tokens=not has_start(tokenizer, prompt))
+
+
+def has_start(tokenizer: Tokenizer, text: str) -> bool:
+    """Whether a text begins with the token that the tokenizer would put before it, as a rendered chat template may."""
+    added = tokenizer.encode("")
+    return bool(added) and text.startswith(tokenizer.inner.id_to_token(added[0]))

@@ -143,3 +143,17 @@ def test_a_token_that_the_model_has_no_embedding_for_is_named(label, tmp_path):
     tokenizer = data.tokenizer(tiny.copied(tmp_path, "gpt2", vocab_size=6))
     with pytest.warns(UserWarning, match="the token 'c' has the number 6"):
         data.read_texts([{"text": "abc", "label": 0}, {"text": "a", "label": 1}], tokenizer, length=4, label=label)
+
+
+@pytest.mark.parametrize("answer", [None, "b"])
+def test_a_text_that_has_its_start_token_gets_no_second_one(answer, tmp_path):
+    tokenizer = load(tmp_path, "gpt2", BYTE_LEVEL, bos_token="<s>", add_bos_token=True)
+    found, wanted = (learned_tokens(tokenizer, text, answer).tolist() for text in ("<s>a", "a"))
+    assert found == wanted and found[0][0] == 0
+
+
+def test_a_folder_that_the_library_datasets_saved_is_named(tmp_path):
+    for name in ("state.json", "data.arrow"):
+        (tmp_path / name).touch()
+    with pytest.raises(ValueError, match="datasets.load_from_disk"):
+        data.read_texts(tmp_path, data.tokenizer(tiny.FOLDER / "gpt2"), length=4, answer="output")

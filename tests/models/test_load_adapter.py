@@ -58,6 +58,7 @@ def test_each_pair_has_its_own_rank_and_scale(tmp_path):
 @pytest.mark.parametrize(
     ("shapes", "settings", "words"),
     [
+        ({}, {"r": 2, "rank_pattern": {"q_proj": 4}}, "has the rank 2, and adapter_config.json says 4"),
         ({}, {"use_dora": True}, "does not compute use_dora"),
         ({}, {"init_lora_weights": "pissa"}, "does not compute init_lora_weights='pissa'"),
         ({}, {"peft_type": "IA3"}, "its peft_type is 'IA3'"),

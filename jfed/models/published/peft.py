@@ -262,11 +262,22 @@ def _pairs(where: str, config: Config, tensors: dict[str, np.ndarray]) -> dict[s
     for module, both in matrices.items():
         if len(both) < 2 or any(x.ndim != 2 for x in both.values()) or len(both["A"].T) != len(both["B"]):
             raise ValueError(f"{where}: its tensors for {module!r} are no pair of matrices; {_MERGE}.")
-        patterns = (config.get("alpha_pattern") or {}).items()
-        alphas = (alpha for pattern, alpha in patterns if re.fullmatch(rf"(.*\.)?({pattern})", module))
-        alpha, rank = next(alphas, config.get("lora_alpha", 8)), len(both["B"])
+        rank = len(both["B"])
+        stated = _of_module(config.get("rank_pattern"), module, config.get("r", rank))
+        if stated != rank:
+            raise ValueError(
+                f"{where}: {module!r} has the rank {rank}, and adapter_config.json says {stated}, so its scale is "
+                "unknown; correct r, rank_pattern and alpha_pattern there."
+            )
+        alpha = _of_module(config.get("alpha_pattern"), module, config.get("lora_alpha", 8))
         found[module] = _Pair(both["A"], both["B"], alpha / (rank**0.5 if config.get("use_rslora") else rank))
     return found
+
+
+def _of_module(patterns: Config | None, module: str, default: Any) -> Any:
+    """The value of the first pattern that matches the end of a module's name."""
+    values = (value for pattern, value in (patterns or {}).items() if re.fullmatch(rf"(.*\.)?({pattern})", module))
+    return next(values, default)
 
 
 def _own_columns(joint: _Pair, place: kinds.Tensor) -> _Pair:
