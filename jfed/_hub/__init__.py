@@ -26,6 +26,7 @@ from jfed._hub.vocabulary import (
     pad_token,
     read_vocabulary,
     token_text,
+    tokenizer_end,
 )
 
 __all__ = [
@@ -52,4 +53,5 @@ __all__ = [
     "settings",
     "text",
     "token_text",
+    "tokenizer_end",
 ]

@@ -133,6 +133,12 @@ def classifies_texts(config: Json) -> bool:
     return any(str(name).endswith("ForSequenceClassification") for name in config.get("architectures") or ())
 
 
+def tokenizer_end(config: Json, folder: Path) -> int | None:
+    """The tokenizer's end of a text, if there is a tokenizer."""
+    vocabulary = _if_readable(config, folder)
+    return vocabulary.number("eos_token") if vocabulary else None
+
+
 def token_text(config: Json, folder: Path, token: int) -> str | None:
     """The text of an added or special token; None for other tokens, and without a tokenizer."""
     vocabulary = _if_readable(config, folder)

@@ -51,11 +51,20 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
             cells = _of_file(_files.located(source), asked, form)
         except MemoryError as error:
             raise ValueError(f"{source}: its cells do not fit in memory; split it.") from error
+    elif isinstance(source, list | tuple) and source and all(map(_is_file, source)):
+        raise ValueError(
+            f"{_validate.shown(source)} is a list of files; give one file, a folder of .txt files, or a frame that "
+            "pandas.concat has joined."
+        )
     else:
         cells = _of_object(source, asked, form)
     cells = _without_repeated_header(cells)
     decimal = form.decimal or _cells.decimal_sign(cells.where, _written_numbers(cells, asked), cells.separator)
     return cells._replace(decimal=decimal)
+
+
+def _is_file(entry: Any) -> bool:
+    return isinstance(entry, os.PathLike) or (isinstance(entry, str) and "." in entry and os.path.isfile(entry))
 
 
 def _of_file(path: Path, asked: Asked, form: Format) -> Cells:

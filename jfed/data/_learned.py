@@ -7,6 +7,8 @@ from jfed.data import _answers
 from jfed.data._templates import Messages, Span, Tools
 from jfed.data.tokens import Tokenizer, as_messages, has_start, joined, template_of
 
+_FLAGS = ("weight", "loss")  # by which OpenAI and AgentInstruct exclude a message
+
 
 def learned_tokens(
     tokenizer: Tokenizer,
@@ -20,7 +22,7 @@ def learned_tokens(
 
     Args:
       tokenizer: of the model.
-      text: a text, a question, or a conversation. A message whose "weight" is 0 is not learned.
+      text: a text, a question, or a conversation. A message with "weight": 0 or "loss": false is not learned.
       answer: None; a text, which is one more message of the assistant; or messages, and then only these are learned.
       tools: for the chat template.
       limit: the most tokens to return.
@@ -72,6 +74,6 @@ def _conversation(
             if set(end_tokens).isdisjoint(tokens[stop:]):  # without an end the model would never learn to stop
                 tokens = [*tokens, end_tokens[0]]
             stop = len(tokens)
-        if i >= first and messages[i].get("weight") != 0:
+        if i >= first and all(messages[i].get(flag) != 0 for flag in _FLAGS):
             spans.append((start, stop))
     return tokens, spans

@@ -46,7 +46,7 @@ def test_an_adapter_returns_as_it_was_saved(name, options, tmp_path):
 
 
 def test_each_pair_has_its_own_rank_and_scale(tmp_path):
-    shapes = {QUERY: (16, 4, 32), VALUE: (16, 1, 16), "lm_head": (16, 4, 64)}
+    shapes = {f"_orig_mod.{QUERY}": (16, 4, 32), VALUE: (16, 1, 16), "lm_head": (16, 4, 64)}
     query, value, head = written(tmp_path, shapes, use_rslora=True, alpha_pattern={"v_proj": 5})
     part, params = models.load_adapter(tmp_path)
     change = jax.tree.map(np.subtract, part.merged(params), tiny.load("llama")[1])

@@ -194,3 +194,10 @@ def test_a_llama_for_answers_has_the_prefix_of_transformers(tmp_path):
     models.save_pretrained(tmp_path, *tiny.load("llama", classes=2, head="answers"))
     assert "transformer.norm.weight" in load_file(tmp_path / "model.safetensors")
     assert models.pretrained(tmp_path)[0].architecture.head == "answers"
+
+
+def test_a_saved_model_stops_at_the_ends_that_were_learned(tmp_path):
+    folder = tiny.copied(tmp_path, "llama")
+    tiny.update(folder / "generation_config.json", eos_token_id=0)
+    saved = models.save_pretrained(tmp_path / "saved", *models.pretrained(folder), end=7)
+    assert settings(saved, "generation_config.json")["eos_token_id"] == [0, 2, 7]

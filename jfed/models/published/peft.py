@@ -43,6 +43,7 @@ _VARIANTS = (  # settings with which an adapter computes something else than x W
 _KEEP_THE_MODEL = (True, False, "gaussian", "eva", "orthogonal")  # other initialisations, such as PiSSA's, change W
 _FACTOR = re.compile(r"(?P<module>.+)\.lora_(embedding_)?(?P<letter>[AB])(\.weight)?")
 _WRAPPERS = re.compile(r"^base_model\.model\.|\.(base_layer|modules_to_save|default)(?=\.)")
+_COMPILED = "_orig_mod."  # the wrapper of torch.compile
 _MERGE = "merge it by PEFT's merge_and_unload, and load the result by models.pretrained"
 
 
@@ -126,7 +127,7 @@ def _tensors(folder: Path) -> dict[str, np.ndarray]:
         raise ValueError(f"{path}: its tensors are empty, as after ZeRO-3 or FSDP; gather them, and save it again.")
     for key, stored in tensors.items():
         if ".original_module." not in key:  # the frozen layer beside a trained copy
-            found[_WRAPPERS.sub("", key)] = stored.read()
+            found[_WRAPPERS.sub("", key.replace(_COMPILED, ""))] = stored.read()
     return found
 
 

@@ -8,6 +8,7 @@ import json
 import math
 import os
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,14 @@ _SINGLE_FILES = ("chat_template.jinja", "generation_config.json", "preprocessor_
 _ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
 
 
-def save_pretrained(folder: str | os.PathLike, model: Pretrained | Part, params: Tree, *, dtype: Any = None) -> Path:
+def save_pretrained(
+    folder: str | os.PathLike,
+    model: Pretrained | Part,
+    params: Tree,
+    *,
+    dtype: Any = None,
+    end: int | Sequence[int] | None = None,
+) -> Path:
     """Writes a model as a folder that `pretrained` and transformers read; LoRA matrices are merged into it.
 
     The folder gets model.safetensors, config.json and the model's other small files, such as those of its tokenizer.
@@ -38,6 +46,8 @@ def save_pretrained(folder: str | os.PathLike, model: Pretrained | Part, params:
       model: a transformer of `pretrained`, or a PEFT module of one. Quantised matrices are written unpacked.
       params: those of `model`.
       dtype: of the written tensors; by default the model's. `jnp.float32` keeps changes that bfloat16 rounds away.
+      end: further tokens at which transformers is to stop, besides the model's and the tokenizer's own. Give
+        `tokenizer.ends` if a base model has learned to end turns as its chat template does.
 
     Returns:
       The folder.
@@ -70,6 +80,8 @@ def save_pretrained(folder: str | os.PathLike, model: Pretrained | Part, params:
         _write_json(target / "preprocessor_config.json", _images.preprocessor(base.architecture))
     if base.architecture.causal and base.architecture.head == "classes":
         _write_padding(target, base)
+    if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
+        _write_ends(target, _hub.all_ends(end))
     return target
 
 
@@ -278,6 +290,17 @@ def _write_files(target: Path, files: dict[Path, bytes]) -> None:
         (target / name).parent.mkdir(exist_ok=True)
         (target / name).unlink(missing_ok=True)  # it may be a link into a cache
         (target / name).write_bytes(content)
+
+
+def _write_ends(target: Path, further: tuple[int, ...]) -> None:
+    """Makes transformers stop at the ends that training teaches; it does not ask the tokenizer for them."""
+    config, generation = _hub.settings(target / "config.json"), target / "generation_config.json"
+    path = generation if generation.is_file() else target / "config.json"
+    settings = _hub.settings(path)
+    listed = _hub.embedded(config, settings.get("eos_token_id"))
+    ends = _hub.embedded(config, *listed, _hub.tokenizer_end(config, target), *further)
+    if ends != listed:
+        _write_json(path, settings | {"eos_token_id": ends})
 
 
 def _write_padding(target: Path, model: Pretrained) -> None:
