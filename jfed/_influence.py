@@ -69,6 +69,7 @@ class OwnNoise(NamedTuple):
 _FEW = 8  # examples that the function is run on, if it takes so few
 _LARGE = 10**8  # numbers in `params`, above which it is not run
 _FROZEN = 10**7  # likewise in the arrays that it closes over, such as a frozen model
+_NOISE = 1e-8  # of the largest result, below which no difference counts
 _SOON = {"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes": True}  # compiles twice as fast
 _known: dict[int, bool] = {}  # answers, by the hash of the question
 
@@ -161,9 +162,12 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
                 a = [_fill(draw, shapes[i], scale=1.0, ones=0.75) for i in which]
                 b = [_fill(draw, shapes[i], scale=3.0, ones=0.5, lowest=lowest) for i in which]
                 ab, ba = (list(map(mixed, *pair)) for pair in ((a, b), (b, a)))
-                for x, y, xy, yx in zip(*map(results, (a, b, ab, ba)), strict=True):
+                found = list(map(results, (a, b, ab, ba)))
+                # A result may be nothing but rounding, as the gradient of a key's bias in attention is.
+                noise = _NOISE * max((np.abs(z).max(initial=0, where=np.isfinite(z)) for z in found[0]), default=0)
+                for x, y, xy, yx in zip(*found, strict=True):
                     off = xy - mixed(x, y) if x.shape[:1] == (rows,) else xy + yx - x - y
-                    if np.any(np.abs(off) > tolerance * max(np.abs(z).max(initial=0) for z in (x, y, xy, yx))):
+                    if np.any(np.abs(off) > noise + tolerance * max(np.abs(z).max(initial=0) for z in (x, y, xy, yx))):
                         return True
     except Exception:  # what does not run here cannot be shown to depend
         pass

@@ -1,5 +1,6 @@
 """The one reader behind `read_table` and `read_texts`: it finds the wanted columns in a file or a Python object."""
 
+import json
 import os
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -131,10 +132,12 @@ def _of_parquet(path: Path, asked: Asked, form: Format) -> Cells:
         asked.require(path, schema.names + ranges)
         names = [schema.names[i] for i in asked.places(path, schema.names)]
         _check_parquet(path, names, asked.allowed)
-        nested = [name for name in names if asked.texts and arrow.types.is_nested(schema.field(name).type)]
         frame = pandas.read_parquet(path, engine="pyarrow", columns=names, dtype_backend="numpy_nullable")
-        for name in nested:  # pandas makes floats of nested integers beside a null
-            frame[name] = np.fromiter(parquet.read_table(path, columns=[name])[name].to_pylist(), object)
+        for name in names if asked.texts else ():
+            kind = schema.field(name).type
+            if arrow.types.is_nested(kind) or _holds_json(kind):  # pandas makes floats of nested integers beside a null
+                values = parquet.read_table(path, columns=[name])[name].to_pylist()
+                frame[name] = np.fromiter(_with_json_decoded(path, values, kind), object)
     except MemoryError:  # Arrow's is an `ArrowException` too, but no sign of damage
         raise
     except (arrow.ArrowException, OSError) as error:
@@ -144,6 +147,28 @@ def _of_parquet(path: Path, asked: Asked, form: Format) -> Cells:
         count = len(frame) - len(cells.frame)
         warnings.warn(f"{path}: {count} rows are empty in {names!r:.200}, and are left out.", stacklevel=2)
     return cells._replace(class_names=_parquet._class_names(path, schema), from_arrow=True)
+
+
+def _holds_json(kind: Any) -> bool:
+    """Whether an Arrow type is that of JSON in strings, or has it at any depth."""
+    fields = (kind.field(i).type for i in range(kind.num_fields))
+    return getattr(kind, "extension_name", None) == "arrow.json" or any(map(_holds_json, fields))
+
+
+def _with_json_decoded(path: Path, values: list[Any], kind: Any) -> list[Any]:
+    """The values of an Arrow type, with objects for the strings that it marks as JSON."""
+
+    def decoded(value: Any, kind: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: decoded(one, kind.field(name).type) for name, one in value.items()}
+        if isinstance(value, list):
+            return [decoded(one, kind.field(0).type) for one in value]
+        return json.loads(value) if isinstance(value, str) and _holds_json(kind) else value
+
+    try:
+        return [decoded(value, kind) for value in values] if _holds_json(kind) else values
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{path}: a cell of the type JSON is invalid ({error}); save the file again.") from error
 
 
 def _check_parquet(path: Path, names: list[str], allowed: _limits.Unpacked) -> None:

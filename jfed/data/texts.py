@@ -174,6 +174,13 @@ def _known(tokenizer: Tokenizer, like: Texts | None, classes: Any, missing: Any,
             raise ValueError("read_texts(like=...): the first texts have other classes; leave out classes=.")
         names = like.classes
         are_scores = not names and np.asarray(like.examples["y"]).dtype.kind == "f"
+    given, of_model = ([*map(_cells.folded, some)] for some in (names, tokenizer.classes))
+    if classes is not None and given != of_model and sorted(given) == sorted(of_model):
+        warnings.warn(
+            f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}; leave "
+            "out classes=, unless you train a new head.",
+            stacklevel=3,
+        )
     marks = [_names.word(mark) for mark in _listed(missing)]
     return _targets.Known(names, like is not None and classes is None, are_scores, tokenizer.classes, marks, decimal)
 

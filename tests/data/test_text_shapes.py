@@ -253,3 +253,19 @@ def test_a_column_with_only_the_names_of_tools_is_not_read():
 def test_sections_that_are_the_same_score_get_a_warning():
     with pytest.warns(UserWarning, match="both 1.1 and 1.10"):
         labelled(["1.1", "1.2", "1.10"])
+
+
+def test_messages_of_the_type_json_in_parquet_are_decoded(tmp_path):
+    arrow, parquet = pytest.importorskip("pyarrow", "19"), pytest.importorskip("pyarrow.parquet")
+    messages = [{"role": "user", "content": "who"}, {"role": "assistant", "content": "me"}]
+    column = arrow.ListArray.from_arrays([0, 2], arrow.array(map(json.dumps, messages), arrow.json_()))
+    parquet.write_table(arrow.table({"text": column}), tmp_path / "a.parquet")
+    tokenizer, sources = data.tokenizer(tiny.FOLDER / "llama"), (tmp_path / "a.parquet", [{"text": messages}])
+    found, wanted = (data.read_texts(source, tokenizer, length=32).examples["y"].tolist() for source in sources)
+    assert found == wanted
+
+
+def test_classes_in_another_order_than_the_pretrained_heads_get_a_warning():
+    tokenizer = dataclasses.replace(data.tokenizer(tiny.FOLDER / "bert"), classes=("B", "A"))
+    with pytest.warns(UserWarning, match="the pretrained head has the order"):
+        data.read_texts([{"text": "a", "y": "a"}], tokenizer, length=4, label="y", classes=["a", "b"])

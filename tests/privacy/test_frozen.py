@@ -7,10 +7,11 @@ import numpy as np
 import optax
 import problem
 import pytest
+import tiny
 from problem import PARAMS
 from tiny import slow
 
-from jfed import algorithms, clients, local, models, privacy
+from jfed import algorithms, clients, data, local, models, privacy, sampling
 
 KEY, CLIP, SGD = jax.random.key(0), 0.01, optax.sgd(1.0)
 FACTORS, MLP = problem.factors_of(PARAMS), models.mlp(4, 16, 3)
@@ -80,3 +81,14 @@ def test_the_noise_of_a_whole_model_is_added_to_its_lora_matrices():
     before, after = one_round(method("fedit", rank=300), noise=5.0)
     assert np.std(after.params.a["w"] - before.params.a["w"]) == pytest.approx(5 * CLIP, rel=0.1)
     problem.close(after.params.model, PARAMS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["bert", "distilbert"])
+def test_a_gradient_that_is_only_rounding_is_no_influence_between_examples(name):
+    (model, params), key = tiny.load(name, classes=2), jax.random.key(0)
+    plain = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
+    work = privacy.private_examples(plain, clip=1.0, noise=0.3, batch_size=2)
+    population = data.population({"x": np.arange(4, 20).reshape(4, 4), "y": np.arange(4) % 2}, [4])
+    method, cohort = algorithms.fedavg(work), sampling.full(steps=work.steps)(population, key, 0)
+    assert method.round(method.init(params), cohort, key)[1]["reports"] == 1

@@ -122,6 +122,8 @@ def _config(where: str, folder: Path) -> Config:
 def _tensors(folder: Path) -> dict[str, np.ndarray]:
     """The adapter's tensors, by their names without PEFT's wrappers."""
     path = folder / _hub.ADAPTER[0]
+    if path.with_suffix(".bin").is_file() and path.with_suffix(".bin").stat().st_mtime > path.stat().st_mtime:
+        warnings.warn(f"{path} is read, and not the newer .bin file beside it; remove the outdated one.", stacklevel=3)
     tensors, found = _weights.in_file(path), {}
     if not tensors or any(0 in stored.shape for stored in tensors.values()):
         raise ValueError(f"{path}: its tensors are empty, as after ZeRO-3 or FSDP; gather them, and save it again.")
