@@ -37,6 +37,7 @@ _FORMAT = 1
 _NUMBERS = bool | int | float | complex
 _STEP = re.compile(r"step_(\d{8,})")
 _SUMS = re.compile(r"\.(server|memory)\b")  # of servers and peers, which older runs kept in the dtype of the model
+_LORA_ON_LORA = re.compile(r"\.params\.a\[.*\['a'\]$")  # which older runs trained without being asked
 # A killed `save` may leave such folders behind: steps that were being written or deleted.
 _LEFTOVER = re.compile(r"step_\d{8,}\.(saving|deleting)")
 
@@ -176,6 +177,8 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
             entry["dtype"] = entry["stored"]["dtype"] = "float32"
     if difference := _difference(leaves, like):
         cure = "restore with the model and method it was saved with, or choose another folder."
+        if any(_LORA_ON_LORA.search(entry["path"]) for entry in leaves):
+            cure = "its method made new LoRA matrices for those of the model, so give that method whole_model=True."
         raise ValueError(f"restore({folder}): step {step} {difference}; {cure}")
     return int(step), _load(_path(folder, step), leaves, like)
 

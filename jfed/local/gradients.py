@@ -72,7 +72,7 @@ def of_loss(loss: Loss) -> Gradient:
             if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
                 raise ValueError(
                     f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained; "
-                    "params must be floating, so keep counters and the like elsewhere."
+                    "params must be floating, so keep counters elsewhere, and train models.lora of a quantised model."
                 )
         least_one = real.at[0].set(True) if takes_real or objective else real  # a mean over rows never divides by 0
 

@@ -9,7 +9,7 @@ import tiny
 from problem import PARAMS, close
 from tiny import slow
 
-from jfed import algorithms, clients, data, local, models, privacy, run, sampling, tree
+from jfed import algorithms, checkpoint, clients, data, local, models, privacy, run, sampling, tree
 
 KEY, DRAW = jax.random.key(0), np.random.default_rng(0)
 LAYER = models.from_pair(None, lambda p, x: x @ p["dense"]["kernel"] + p["dense"]["bias"][None])
@@ -51,6 +51,14 @@ def test_a_part_takes_no_other_rank_and_two_matrices_named_a_and_b_are_no_part()
     with pytest.raises(ValueError, match="leave out rank"):
         method.init(problem.factors_of(PARAMS))
     assert jax.eval_shape(method.init, {"a": PARAMS["w"], "b": PARAMS["w"].T}).params.a["a"].shape == (4, 3)
+
+
+def test_a_checkpoint_of_lora_on_lora_names_the_argument_that_opens_it(tmp_path):
+    work = local.sgd(models.squared_error(PART), optax.sgd(0.1), batch_size=2)
+    twice = algorithms.fedit(work, whole_model=True).init(PART.init(KEY))
+    checkpoint.save(tmp_path, 1, twice)
+    with pytest.raises(ValueError, match="whole_model=True"):
+        checkpoint.restore(tmp_path, algorithms.fedit(work).init(PART.init(KEY)))
 
 
 def test_a_whole_model_may_have_a_layer_of_matrices_named_a_and_b():
