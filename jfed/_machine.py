@@ -3,6 +3,7 @@
 Functions import JAX themselves, because `jfed.launch` starts sooner without it.
 """
 
+import contextlib
 import importlib
 import math
 import os
@@ -57,6 +58,19 @@ def free_memory() -> float:
         return math.inf
     pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"
     return os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE") / 2
+
+
+def host_memory() -> float:
+    """Bytes of the host's memory, or of the part that a container or a cluster's job may use."""
+    if not hasattr(os, "sysconf"):  # not a Unix
+        return math.inf
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    with contextlib.suppress(OSError, IndexError):
+        own = Path(Path("/proc/self/cgroup").read_text(encoding="utf-8").split("::/")[1].strip())
+        files = [Path("/sys/fs/cgroup") / group / "memory.max" for group in (own, *own.parents)]
+        texts = [file.read_text(encoding="utf-8").strip() for file in files if file.exists()]
+        limits += [int(text) for text in texts if text.isdecimal()]
+    return min(limits)
 
 
 def peak_memory() -> int:

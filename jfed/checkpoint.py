@@ -7,6 +7,7 @@ writes and deletes nothing, so that a damaged or foreign folder stays unchanged.
 
     folder/step_00000020/jfed.json      the manifest
     folder/step_00000020/arrays/        an Orbax checkpoint
+    folder/step_00000020/clients/       client states that `run.init` has put on the host or on disk
     folder/step_00000010/               the step before, in case the newest is damaged
 
 The manifest's entry for a leaf also describes the array that is stored for it, which differs for typed keys.
@@ -30,10 +31,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jfed import _files, _validate
+from jfed import _files, _offload, _validate
+from jfed._offload import saving
 from jfed.core import Tree
 
 _FORMAT = 1
+_WITH_CLIENTS = 2  # the format of steps that have a folder `clients`
 _NUMBERS = bool | int | float | complex
 _STEP = re.compile(r"step_(\d{8,})")
 _SUMS = re.compile(r"\.(server|memory)\b")  # of servers and peers, which older runs kept in the dtype of the model
@@ -84,7 +87,7 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
         with _quiet(), context:
             ocp.save(partial / "arrays", arrays | {"step": np.asarray(step, np.int64)})
         if writer:
-            body = {"format": _FORMAT, "step": int(step), "leaves": leaves, "files": _digests(partial)}
+            body = {"format": _FORMAT, "step": int(step), "leaves": leaves} | _finished(partial, tree)
             _files.write(partial / "jfed.json", json.dumps({"manifest": body, "sha256": _digest(body)}))
             partial.rename(path)
             for old in _steps(os.listdir(folder))[:-keep]:
@@ -162,7 +165,7 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     if step not in steps:
         raise ValueError(f"restore(step={step!r}): {folder} holds steps {steps}; choose one of them.")
     try:
-        leaves = _verified(folder, step)
+        body = _verified(folder, step)
     except _Damaged as error:
         cure = "no other step is intact; choose a new folder to start afresh."
         for spare in sorted(set(steps) - {step}, reverse=True):
@@ -171,16 +174,27 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
                 cure = f"step {spare} is intact: use step={spare}, or move {_path(folder, step).name} away."
                 break
         raise ValueError(f"restore({folder}): step {step} {error}; {cure}") from error
+    leaves = body["leaves"]
     single = {name for name, leaf in _named(like) if _kind(leaf)["dtype"] == "float32" and _SUMS.search(name)}
     for entry in leaves:
-        if entry["path"] in single and entry["dtype"] in ("bfloat16", "float16"):
+        if "stored" in entry and entry["path"] in single and entry["dtype"] in ("bfloat16", "float16"):
             entry["dtype"] = entry["stored"]["dtype"] = "float32"
     if difference := _difference(leaves, like):
         cure = "restore with the model and method it was saved with, or choose another folder."
         if any(_LORA_ON_LORA.search(entry["path"]) for entry in leaves):
             cure = "its method made new LoRA matrices for those of the model, so give that method whole_model=True."
         raise ValueError(f"restore({folder}): step {step} {difference}; {cure}")
-    return int(step), _load(_path(folder, step), leaves, like)
+    return int(step), _load(_path(folder, step), leaves, body.get("clients", []), like)
+
+
+def _finished(path: Path, tree: Tree) -> dict[str, Any]:
+    """Writes the offloaded client states of a tree, and returns what the manifest says of them and of all files."""
+    entries, known = [], {}
+    for number, store in enumerate(_offload.stores(tree)):
+        entry, digests = saving.save(store, path / "clients" / str(number))
+        entries.append(entry)
+        known |= digests
+    return {"files": _digests(path, known)} | ({"format": _WITH_CLIENTS, "clients": entries} if entries else {})
 
 
 def _pack(tree: Tree) -> tuple[list[dict[str, Any]], dict[str, Any]]:
@@ -188,8 +202,11 @@ def _pack(tree: Tree) -> tuple[list[dict[str, Any]], dict[str, Any]]:
 
     Sharded arrays are written part by part, others as numpy. Orbax refuses empty arrays, which only have an entry.
     """
-    entries, arrays = [], {}
+    entries, arrays, stores = [], {}, _offload.stores(tree)
     for index, (name, leaf) in enumerate(_named(tree)):
+        if isinstance(leaf, _offload.Offloaded):
+            entries.append({"path": name, "clients": stores.index(leaf.store), "column": leaf.column} | _kind(leaf))
+            continue
         if not isinstance(leaf, jax.Array | np.ndarray | np.generic | _NUMBERS):
             raise ValueError(f"save: leaf {name or 'tree'} is a {type(leaf).__name__}; save arrays and numbers only.")
         entry = {"path": name} | _kind(leaf)
@@ -224,7 +241,7 @@ def _difference(entries: list[dict[str, Any]], like: Tree) -> str:
     return ""
 
 
-def _load(path: Path, entries: list[dict[str, Any]], like: Tree) -> Tree:
+def _load(path: Path, entries: list[dict[str, Any]], clients: list[dict[str, Any]], like: Tree) -> Tree:
     """Reads a tree like `like`, of the same kinds of leaves on the same devices; matched by path, not order.
 
     Arrays are read as numpy unless `like` has them in parts; then each process reads only its devices' parts.
@@ -232,26 +249,36 @@ def _load(path: Path, entries: list[dict[str, Any]], like: Tree) -> Tree:
     from orbax.checkpoint import v1 as ocp
 
     leaves, wanted = dict(_named(like)), {}
+    stores = [saving.opened(entry, path / "clients" / str(number)) for number, entry in enumerate(clients)]
+    offloaded = {}
     for index, entry in enumerate(entries):
+        if "clients" in entry:
+            offloaded[str(index)] = _offload.Offloaded(stores[entry["clients"]], entry["column"])
+            continue
         shape, dtype = entry["stored"]["shape"], jnp.dtype(entry["stored"]["dtype"])
         sharding = _asked(leaves[entry["path"]])  # a key's is also that of its words
         parts = isinstance(sharding, NamedSharding) and not sharding.is_fully_replicated and all(shape)
         wanted[str(index)] = jax.ShapeDtypeStruct(shape, dtype, sharding=sharding) if parts else np.empty(shape, dtype)
     stored = {index: array for index, array in wanted.items() if array.size} | {"step": np.empty((), np.int64)}
     with _quiet():
-        arrays = wanted | ocp.load(path / "arrays", stored)
+        arrays = wanted | offloaded | ocp.load(path / "arrays", stored)
     held = {entry["path"]: (arrays[str(index)], entry.get("impl")) for index, entry in enumerate(entries)}
-    return jax.tree.structure(like).unflatten(_place(*held[name], leaf) for name, leaf in _named(like))
+    found = [_place(*held[name], leaf) for name, leaf in _named(like)]
+    return jax.tree.structure(like).unflatten(saving.placed(found, like))
 
 
 def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:
     """Converts an array to a leaf like `like`; `impl` is the generator of a typed key."""
+    if isinstance(like, _offload.Offloaded):  # `saving.placed` moves all leaves of a client together
+        return array
+    if isinstance(array, _offload.Offloaded):
+        array = np.asarray(array)
     if not isinstance(like, jax.Array | jax.ShapeDtypeStruct):
         return array.item() if isinstance(like, _NUMBERS) else array if isinstance(like, np.ndarray) else array[()]
     sharding = _asked(like)
     if isinstance(array, jax.Array):  # where it belongs
         return _weak(array, sharding) if impl is None and like.weak_type else _key(array, impl)
-    if sharding is not None and not sharding.is_fully_addressable:
+    if sharding is not None and not (sharding.is_fully_addressable and sharding.is_fully_replicated):
         return _key(jax.make_array_from_callback(array.shape, sharding, lambda index: array[index]), impl)
     # A copy, lest the buffer of a donated leaf be memory that numpy owns.
     leaf = jnp.array(array)
@@ -289,8 +316,8 @@ def _kind(leaf: Any) -> dict[str, Any]:
     return {"shape": list(np.shape(leaf)), "dtype": str(dtype)}
 
 
-def _verified(folder: Path, step: int) -> list[dict[str, Any]]:
-    """Returns the leaves in a step's manifest, once all files listed there are intact.
+def _verified(folder: Path, step: int) -> dict[str, Any]:
+    """Returns a step's manifest, once all files listed there are intact.
 
     This runs before Orbax reads anything: on damaged files Orbax raises many kinds of errors, some in its own threads.
     """
@@ -305,21 +332,23 @@ def _verified(folder: Path, step: int) -> list[dict[str, Any]]:
         sound = False
     if not sound:
         raise _Damaged("has a damaged manifest jfed.json")
-    if body["format"] != _FORMAT:
-        cure = f"this jfed reads {_FORMAT}; use the jfed that wrote it."
+    if body["format"] not in (_FORMAT, _WITH_CLIENTS):
+        cure = f"this jfed reads {_FORMAT} and {_WITH_CLIENTS}; use the jfed that wrote it."
         raise ValueError(f"restore({folder}): step {step} has format {body['format']}, {cure}")
     found = _digests(path)
     for name, digest in body["files"].items():
         if found.get(name) != digest:
             raise _Damaged(f"has {'damaged' if name in found else 'lost'} its file {name}")
-    return body["leaves"]
+    return body
 
 
-def _digests(path: Path) -> dict[str, str]:
-    """Computes the SHA-256 of every file below `path`, except the manifest."""
+def _digests(path: Path, known: dict[Path, str] | None = None) -> dict[str, str]:
+    """Computes the SHA-256 of every file below `path`, except the manifest and those that are `known`."""
     found = {}
-    for file in sorted((path / "arrays").rglob("*")):
-        if file.is_file():
+    for file in sorted([*(path / "arrays").rglob("*"), *(path / "clients").rglob("*")]):
+        if known and file in known:
+            found[file.relative_to(path).as_posix()] = known[file]
+        elif file.is_file():
             with open(file, "rb") as stream:
                 found[file.relative_to(path).as_posix()] = hashlib.file_digest(stream, "sha256").hexdigest()
     return found

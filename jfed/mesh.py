@@ -14,6 +14,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jfed import _machine, _validate
 from jfed.core import Tree
+from jfed.tree import OffDevice
 
 
 def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)) -> Mesh:
@@ -120,6 +121,8 @@ def replicate(tree: Tree, mesh: Mesh) -> Tree:
     sharding = NamedSharding(mesh, PartitionSpec())
 
     def one(x):
+        if isinstance(x, OffDevice):
+            return x
         if jax.dtypes.issubdtype(getattr(x, "dtype", np.dtype(type(x))), jax.dtypes.prng_key):
             return jax.random.wrap_key_data(one(jax.random.key_data(x)), impl=jax.random.key_impl(x))
         x = np.asarray(x)
@@ -141,6 +144,8 @@ def onto(tree: Tree, mesh: Mesh | None) -> Tree:
     """
 
     def one(x):
+        if isinstance(x, OffDevice):
+            return x
         if not isinstance(x, jax.Array) or getattr(x, "weak_type", False):
             x = jnp.asarray(x, jnp.result_type(x))
         if mesh is None or (isinstance(x.sharding, NamedSharding) and x.sharding.mesh == mesh):

@@ -15,18 +15,28 @@ from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp
 
 
+class OffDevice:
+    """The type of the leaves that `run.init` keeps on the host or on disk; `x[ids]` reads some rows."""
+
+
 def take(tree: Tree, index: jax.Array) -> Tree:
     """Row `index` of every leaf; an index past the end reads the last row.
 
     >>> print(take({"a": jnp.arange(3.0)}, jnp.array([2, 0, 9]))["a"])
     [2. 0. 2.]
     """
-    if jnp.size(index) and any(jnp.shape(x)[:1] == (0,) for x in jax.tree.leaves(tree)):
+    if jnp.size(index) and any(np.shape(x)[:1] == (0,) for x in jax.tree.leaves(tree)):
         raise ValueError(
             "take(tree of 0 rows): there is no row to read; those of deploy.population stay at the nodes, so train "
             "with client_map=deploy.over(nodes), and choose clients without systems.losses_of."
         )
-    return jax.tree.map(lambda x: jnp.take(x, index, axis=0, mode="clip"), tree)
+
+    def rows(x: Any) -> jax.Array:
+        if isinstance(x, OffDevice):
+            return jnp.asarray(x[np.clip(index, 0, len(x) - 1)])
+        return jnp.take(x, index, axis=0, mode="clip")
+
+    return jax.tree.map(rows, tree)
 
 
 def put(tree: Tree, index: jax.Array, rows: Tree) -> Tree:

@@ -27,7 +27,7 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
     server = optax.stateless(lambda mean, params: optax.tree.zeros_like(params))
     training = alone._replace(finish=finish_fn)
     inner = personalised("local_only", training, options, server=server, num_clients=num_clients, **NO_MESSAGE)
-    return _without_traffic(inner)._replace(params=lambda state: jax.tree.map(lambda x: jnp.mean(x, 0), state.memory))
+    return _without_traffic(inner)._replace(params=lambda state: jax.tree.map(lambda x: x.mean(0), state.memory))
 
 
 @declare.method("Centralised training", clients="pooled")

@@ -20,7 +20,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cores, _validate, tree
+from jfed import _cores, _offload, _validate, tree
 from jfed.algorithms import _at_client, _at_server, _down, _stages
 from jfed.algorithms._at_client import AtClient, Result
 from jfed.algorithms._at_server import AtServer, Server, Stack, Updated
@@ -141,6 +141,8 @@ def build(
         return personal(sent(state.params, state.server, jnp.asarray(i)), tree.take(state.memory, i))
 
     def mean_of_personal(state: FederatedState) -> Tree:
+        if _offload.holds(state):
+            return _offload.mean(personal_fn, state)
         each = jax.vmap(personal_fn, (None, 0))(state, jnp.arange(options["num_clients"]))
         return jax.tree.map(lambda x: jnp.mean(x, 0), each)
 

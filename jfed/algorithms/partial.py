@@ -95,7 +95,7 @@ def _partially_local(
 
     return inner._replace(
         init=init_fn,
-        params=lambda state: tree.merged(state.params, jax.tree.map(lambda x: jnp.mean(x, 0), state.memory)),
+        params=lambda state: tree.merged(state.params, jax.tree.map(lambda x: x.mean(0), state.memory)),
         personal=lambda state, i: tree.merged(state.params, tree.take(state.memory, i)),
     )
 

@@ -19,14 +19,16 @@ import numpy as np
 from jfed import _files, clients, mesh, report
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import _folder, _format1
+from jfed.experiment._beginning import with_own_memory
 from jfed.experiment._by_name import Values
 from jfed.experiment._training import Goal
-from jfed.experiment.cell import Cell, Lists, has_diverged, initial
-from jfed.experiment.sweeps import Sweep, sweep
+from jfed.experiment.cell import Cell, Lists, Made, has_diverged, initial
+from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
 from jfed.report._cells import final_summary, seed_folder
 from jfed.report._folder import _plain
 from jfed.report._numbers import best_index, diverged, ending
 from jfed.report.comparison import Grid, read_grid
+from jfed.run import client_state, iterate
 
 
 def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, int]:
@@ -66,14 +68,14 @@ def best_on_validation(cell: Cell, goal: Goal) -> Values:
     """Runs all combinations of `tune`, and returns the best."""
     population, validation = cell.clients.for_tuning()
     every = cell.every if goal.last != 1 and cell.rounds % cell.every == 0 else cell.rounds
-    grid = _swept(cell.first(), cell.tune, population, validation, every=every)
+    grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
     best = _best(grid, cell, goal, lambda: (population, validation))
     if best is None:
         raise ValueError(f"compare(tune={cell.tune}): no run ended with a finite {goal.metric}; try lower rates.")
     return grid.settings[best]
 
 
-def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], title: str, *, wait: bool) -> bool:
+def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: str, *, wait: bool) -> bool:
     """Runs a cell's `grid` for those of the seeds that lack it; returns whether all have it."""
 
     def is_mine(seed: int, locks: contextlib.ExitStack, wait: bool) -> bool:
@@ -90,7 +92,7 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], title: str, *, 
                 while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
                     count += 1
                 options: Values = {"every": cell.every, "seeds": count, "first_seed": seed}
-                grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), **options)
+                grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
                 for i in range(count):
                     curves = {name: curve[:, i : i + 1] for name, curve in grid.curves.items()}
                     report.save(
@@ -168,7 +170,8 @@ def _best(
     if goal.order is None and len(grid.settings) > 1:
         population, examples = clients_and_examples()
         made = cell.first().made()
-        untrained = made.evaluation.means(made.algorithm.init(initial(cell, 0)[0]), examples, population)[goal.metric]
+        state = client_state.init(made.algorithm, initial(cell, 0)[0], client_state=goal.client_state)
+        untrained = made.evaluation.means(state, examples, population)[goal.metric]
         ends = ending(grid.curves[goal.metric], goal.last).mean(1)
         if np.sum(ends < untrained) > np.sum(ends > untrained):
             raise ValueError(
@@ -178,17 +181,69 @@ def _best(
     return best_index(grid.curves, goal.metric, goal.order or max, goal.last)
 
 
-def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, **options: Any) -> Grid:
-    """Runs all combinations of `lists` and evaluates them on `examples`; options are those of `sweep`."""
+def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, place: str, **options: Any) -> Grid:
+    """Runs all combinations of `lists` and evaluates them on `examples`.
+
+    `place` is a value of `client_state`, and options are those of `sweep`.
+    """
     traced = cell.fractions(lists) or {"nothing": [0.0]}
     settings, curves, began = [], [], time.monotonic()
     for fixed in cell.programs(lists):
-        found = _side_by_side(cell.with_values(fixed), traced, population, examples, options)
+        given = cell.with_values(fixed), traced, population, examples
+        if _is_on_device(cell.first().with_values(fixed), place):
+            found = _side_by_side(*given, options)
+        else:
+            found = _one_by_one(*given, place, **options)
         settings += [{name: (fixed | setting)[name] for name in lists} for setting in found.settings]
         curves.append(found.curves)
     seeds = options.get("seeds", 1)
     seconds = np.full(seeds, (time.monotonic() - began) / seeds)
     return Grid(settings, found.rounds, jax.tree.map(lambda *parts: np.concatenate(parts), *curves), seconds)
+
+
+def _is_on_device(cell: Cell, place: str) -> bool:
+    state = jax.eval_shape(lambda: cell.made().algorithm.init(initial(cell, 0)[0]))
+    place, _ = client_state.parsed("compare", place)
+    return not client_state.of_clients(state) or (client_state.fitting(state) if place == "auto" else place) == "device"
+
+
+def _one_by_one(
+    cell: Cell,
+    lists: Lists,
+    population: Population,
+    examples: Tree,
+    place: str,
+    *,
+    every: int,
+    seeds: int = 1,
+    first_seed: int = 0,
+) -> Sweep:
+    """What `_side_by_side` returns, for client states of which the device has no room for several."""
+
+    def curves_of(made: Made, seed: int) -> dict[str, np.ndarray]:
+        params, key = initial(cell, seed)
+        older = jax.live_arrays()
+        state = with_own_memory(client_state.init(made.algorithm, params, client_state=place), older)
+        points, given = [], (made.algorithm, made.sampler, population, state, key)
+        for _, state, log in iterate(*given, rounds=cell.rounds, every=every, donate=True):
+            points.append(jax.device_get((_training(log) | _evaluated(made, state, examples, population), _costs(log))))
+        means, costs = _stacked(points)
+        return {name: np.cumsum(x, dtype=float) for name, x in costs.items()} | means
+
+    settings, curves = _product(lists), []
+    for setting in settings:
+        made = cell.with_values(setting).made()
+        curves.append(_stacked([curves_of(made, first_seed + i) for i in range(seeds)]))
+    return Sweep(settings, np.arange(every, cell.rounds + 1, every), _stacked(curves), (), len(settings))
+
+
+def _stacked(trees: list[Tree]) -> Tree:
+    return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
+
+
+def _evaluated(made: Made, state: Tree, examples: Tree, population: Population) -> dict[str, jax.Array]:
+    flag = {"diverged": has_diverged(made.algorithm, state).astype(float)}
+    return flag | made.evaluation.means(state, examples, population)
 
 
 def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: Tree, options: Values) -> Sweep:
@@ -200,9 +255,7 @@ def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: T
         return cell.with_values(setting).made().algorithm
 
     def evaluate(state: Tree, **setting: Any) -> dict[str, jax.Array]:
-        made = cell.with_values(setting).made()
-        flag = {"diverged": has_diverged(made.algorithm, state).astype(float)}
-        return flag | made.evaluation.means(state, examples, population)
+        return _evaluated(cell.with_values(setting).made(), state, examples, population)
 
     try:
         return sweep(

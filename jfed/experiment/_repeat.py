@@ -17,7 +17,7 @@ DEFAULTS: Values = {"data": "fashion_small", "model": None, "rounds": 100}
 _TEXTS = ("data", "data_name", "out", "track", "metric")
 _TEXTS_OF_READER = ("label", "client", "layout", "train", "image", "separator")
 _LISTS = ("tune", "grid")
-_SINGLE = ("seeds", "job", "last", "resume", "keep_models", "download", *_TEXTS)
+_SINGLE = ("seeds", "job", "last", "resume", "keep_models", "client_state", "download", *_TEXTS)
 
 
 def arguments(options: Values) -> Values:

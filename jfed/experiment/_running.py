@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from jfed import report
 from jfed.experiment import _caption, _changes, _checks, _folder, _format1, _grids, _training
+from jfed.experiment._beginning import in_folder
 from jfed.experiment._data import Data
 from jfed.experiment._folder import Held
 from jfed.experiment._training import Goal
@@ -225,6 +226,7 @@ def _save_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any])
 def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *, wait: bool) -> Plan | None:
     """Tunes a cell and trains its seeds. Returns its plan, or None if another process holds a part of the work."""
     cell = task.cell
+    call = call._replace(goal=call.goal._replace(client_state=in_folder(call.goal.client_state, run.folder)))
     best: dict[str, Any] | None = {}
     if cell.tune:
         with _folder.locked_cell(run.folder, wait=wait) as is_mine:
@@ -237,7 +239,7 @@ def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *,
         if not _training.train(run, cell, task.seeds, call.goal, title, wait=wait):
             return None
     else:
-        if not _grids.run_seeds(run, cell, task.seeds, title, wait=wait):
+        if not _grids.run_seeds(run, cell, task.seeds, call.goal, title, wait=wait):
             return None
         with _folder.locked_cell(run.folder):
             index = {key_of(one): one for one in _folder.read_index(run.folder.parent)[0]}

@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import checkpoint, clients, models, report
+from jfed import _machine, checkpoint, clients, models, report, tree
 from jfed.clients.sharded import over_devices
 from jfed.core import Tree
 from jfed.experiment import _by_name, _folder, kept
+from jfed.experiment._beginning import is_large
 from jfed.experiment.cell import Cell, Made, has_diverged, initial
 from jfed.experiment.recording import fairness, record
 from jfed.report._cells import final_summary, last_round
@@ -30,6 +31,7 @@ class Goal(NamedTuple):
     order: Callable | None  # `min` or `max`; None if nothing says which
     keep_models: bool | None = None
     result: str = "last"  # or "best", the evaluation that tables show
+    client_state: str = "auto"
 
 
 def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: str, *, wait: bool) -> bool:
@@ -46,7 +48,7 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
     Returns:
       Whether all these seeds have finished.
     """
-    place: Callable[[Tree], Tree] = lambda tree: tree  # noqa: E731
+    place: Callable[[Tree], Tree] = lambda arrays: arrays  # noqa: E731
     if jax.device_count() > 1 and not {"client_map", "topology"} & cell.values.keys():
         if "client_map" in _by_name.takes(cell.method):
             client_map, place = over_devices(clients.lanes("auto"))
@@ -89,6 +91,8 @@ def _train_seed(
         evaluate=lambda state: made.evaluation.means(state, test, population),
         description=title,
         of_state=True,
+        client_state=goal.client_state,
+        donate=_donates(cell, jax.eval_shape(made.algorithm.init, params)),
     )
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:
@@ -110,6 +114,14 @@ def _train_seed(
         kept.write(run.folder, made, cell.declared, state, population)
     report.finish(run, summary, show=False)
     _prune(run, sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0)
+
+
+def _donates(cell: Cell, state: Tree) -> bool:
+    """Whether a run holds its state once. A user's `evaluate` may keep states, as long as memory has room for some."""
+    if cell.evaluate is None:
+        return is_large(state)
+    memory = _machine.host_memory() if jax.default_backend() == "cpu" else _machine.free_memory()
+    return tree.nbytes(state) > memory / 4
 
 
 def _reopen(run: report.Run, title: str) -> None:

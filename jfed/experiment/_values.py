@@ -19,7 +19,7 @@ _OBJECTS = (  # which no word or number can stand for
 )
 _KEYWORDS = (
     *("methods", "seeds", "metric", "last", "order", "job", "out", "resume", "track", "keep_models", "epsilon"),
-    *("protocol", "result"),
+    *("protocol", "result", "client_state"),
 )
 _OTHER_NAMES = {  # as other tools call them
     "lr": "learning_rate",

@@ -17,6 +17,7 @@ from jfed.report import page
 _OF_TRAINING = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
 _LAST_COUNTS = {*_OF_TRAINING, "methods", "tune"}  # if they are repeated; other options add up
 _OF_FOLDER = {"methods", "out", "resume", "seeds", "rounds", "columns", "track", "keep_models", "job", "seed"}
+_OF_FOLDER |= {"client_state"}
 _OF_ALL_METHODS = {*_OF_TRAINING, "momentum", "seeds", "data"}
 
 
@@ -51,6 +52,7 @@ class Compare:
       --attack X          such as backdoor, label_flip or min_max; --attackers X, a share or a number, default 0.1
       --attack-end N      rounds after which it ends, for the plot of its durability; also --attack-start N
       --aggregator X      such as median, multi_krum, flame or nnm+median; --byzantine N attackers a round to tolerate
+      --client-state X    device, sharded, host or disk; by default the first that has room for all clients' states
       --seed N            trains only this seed, as --job seed=N
 
     Examples:

@@ -32,6 +32,7 @@ from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell
 from jfed.report._numbers import known_order
 from jfed.report._orders import OF_ATTACKS
+from jfed.run.client_state import parsed
 
 _ORDERS = {min: min, max: max, "min": min, "max": max}
 
@@ -58,6 +59,7 @@ def compare(
     data_name: str | None = None,
     protocol: str | protocols.Protocol | None = None,
     result: protocols.Result | None = None,
+    client_state: str | None = None,
     **values: Any,
 ) -> report.Comparison:
     """Trains methods in several settings over several seeds, and returns their curves, figure and table.
@@ -157,6 +159,9 @@ def compare(
         examples, it adds the method `local_only`.
       result: "best" makes each run's best evaluation its result, which is chosen on the test examples; tuning and grids
         still decide by the end of a run. By default it is "last", unless the protocol says otherwise and `last` is 1.
+      client_state: where the states of clients are, as in `run.init`: "device", "sharded", "host" or "disk". By default
+        it is the first of these that has room. Elsewhere than on the device, the values of `tune` and `grid` run one
+        after another.
       **values: see above.
 
     Returns:
@@ -175,7 +180,7 @@ def compare(
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
     design = _design.design(methods, settings, shared)
     options: Values = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
-    options |= {"protocol": protocol, "result": result}
+    options |= {"protocol": protocol, "result": result, "client_state": client_state}
     design, options = _design.with_options(design, options | {"seed": values.get("seed")}, _data.reader_options(train))
     job = _jobs.of_options(options.pop("job", None), options.pop("seed", None))
     if job is not None and out is None:
@@ -199,6 +204,8 @@ def compare(
     metric = metric or ("rmse" if cells[0].regression else "accuracy")
     orders = _orders(cells, metric, options.get("order"))
     goal = Goal(metric, last, orders.get(metric, known_order(metric)), options.get("keep_models"), kind_of_result)
+    goal = goal._replace(client_state=str(options.pop("client_state", "auto")))  # of the machine, so it is not saved
+    parsed("compare", goal.client_state)
     seeds = _jobs.number_of_seeds(job, seeds)
     chosen = _jobs.chosen(job, cells, seeds)
     folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.located(out)

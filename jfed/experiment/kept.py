@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, declare, tree
+from jfed import _files, _offload, declare, tree
 from jfed.core import Population, Tree
 from jfed.experiment import _folder, _models
 from jfed.experiment.cell import Made
@@ -45,7 +45,7 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
         if algorithm.personal is None or declared.global_model or declared.tested == "peers":
             add(_GLOBAL, made.global_model(state, population))
         if algorithm.personal is not None:
-            personal = jax.jit(algorithm.personal)
+            personal = algorithm.personal if _offload.holds(state) else jax.jit(algorithm.personal)
             for client in range(len(population.size)):  # one at a time, since all may not fit into memory
                 add(str(client), personal(state, client))
     partial.replace(folder / FILE)

@@ -1,28 +1,25 @@
 """Runs rounds and records them in a run folder: metrics, checkpoints and bytes by client."""
 
 import contextlib
-import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jfed import _files, _validate, checkpoint, ledger, mesh, plot, privacy, report
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
+from jfed.experiment import _beginning
+from jfed.experiment._saver import Saver
 from jfed.report._cells import SUMMED
 from jfed.run.rounds import Moment, iterate
 from jfed.run.stream import stream
 
-_PAUSE = 10.0  # seconds between two checkpoints, at least
-_SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
 _MOST_CLIENTS, _MOST_CLASSES, _MOST_LABELS = 100_000, 100, 10_000_000  # that `labels_by_client.csv` counts
 
 
@@ -43,6 +40,8 @@ def record(
     judge: Callable[[Tree], dict[str, Any]] | None = None,
     track: Callable[[dict[str, Any]], None] | None = None,
     of_state: bool = False,
+    client_state: str = "device",
+    donate: bool | None = None,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -97,6 +96,12 @@ def record(
       track: is given each new row, by one process; for example `report.tensorboard(folder)`, or
         `lambda row: wandb.log(row, step=row["round"])`.
       of_state: whether `evaluate` gets the algorithm's whole state, and that is yielded, instead of its model.
+      client_state: where the states of clients are: "device", "sharded", "host", "disk" or "auto", as in `run.init`.
+        Files go to the run folder, unless it names another. A run may resume with another value.
+      donate: whether rounds reuse the memory of the state, so that the run holds it once. By default they do for a
+        state of 64 MB or more, unless `of_state` shows it: a state that was shown is then deleted by the next round.
+        `params` and the models that were yielded stay valid. Rounds then wait for checkpoints, and a run that is
+        interrupted between two rows resumes from its last checkpoint.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -125,8 +130,18 @@ def record(
     if save_every is not None:
         _validate.at_least_one("record", "save_every", save_every, "leave it out to save by time")
     evaluate = _validate.one_of("record", evaluate=evaluate, judge=judge) or (lambda params: {})
-    shown_of = (lambda state: state) if of_state else algorithm.params
-    start, state, sent = _last_checkpoint(run, algorithm.init(params), key, population.size.shape[0])
+    older = jax.live_arrays()
+    start, state, sent = _beginning.begun(run, algorithm, params, key, population.size.shape[0], client_state)
+    donate = not of_state and _beginning.is_large(state) if donate is None else donate
+    if donate and not start:
+        state = _beginning.with_own_memory(state, older)
+    del older
+
+    def shown_of(state: Tree) -> Tree:
+        if of_state:
+            return state
+        return jax.tree.map(_beginning.copied, algorithm.params(state)) if donate else algorithm.params(state)
+
     report.rewind(run, start)
     row = {"round": 0, "bytes_up": 0, "bytes_down": 0, "seconds": 0.0}
     if start:
@@ -137,12 +152,13 @@ def record(
     if run.writer and not start:
         _write_labels(run.folder, population)
 
-    options = {"rounds": rounds, "start": start, "every": every} | (streaming or {})
+    options = {"rounds": rounds, "start": start, "every": every, "donate": donate} | (streaming or {})
     runs: Callable[..., Iterator[Moment]] = stream if isinstance(population, Source) else iterate
     moments = runs(algorithm, sampler, population, state, key, **options)
+    del state  # which the first round may then free
     began = time.monotonic() - row["seconds"]
     bar = report.progress(rounds, description, start=start, writer=run.writer)
-    with _named_lost_process(run), Saver(run.checkpoints, save_every) as saver, bar as advance:
+    with _named_lost_process(run), Saver(run.checkpoints, save_every, donated=donate) as saver, bar as advance:
         for moment in moments:
             done, before = moment.round - row["round"], row
             if "traffic" in moment.metrics:
@@ -150,7 +166,8 @@ def record(
                 if "answered" in moment.metrics:  # by the nodes of a deployment
                     traffic = traffic._replace(up=np.where(moment.metrics["answered"], traffic.up, 0))
                 sent = ledger.add(sent, traffic)
-            results = {name: float(value) for name, value in evaluate(shown_of(moment.state)).items()}
+            model = shown_of(moment.state)
+            results = {name: float(value) for name, value in evaluate(model).items()}
             added_up = _accounts(moment, before, sent, began)
             for name in sorted(results.keys() & added_up.keys()):  # resuming reads these columns
                 warnings.warn(f"record(evaluate): its {name!r} is in the column 'evaluate_{name}'.", stacklevel=2)
@@ -169,7 +186,8 @@ def record(
             saver.show(moment.round, now, must=moment.round == rounds)
             shown = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
             advance(done, **shown)
-            yield row, shown_of(moment.state)
+            yield row, model
+            saver.goes_on()
 
 
 def fairness(
@@ -194,20 +212,6 @@ def fairness(
         lines = [f"{i},{value:.5g}\n" for i, value in enumerate(percent) if np.isfinite(value)]
         (run.folder / "accuracy_by_client.csv").write_text("client,accuracy\n" + "".join(lines), encoding="utf-8")
     return {f"clients_{name}": value for name, value in report.fairness(percent).items()}
-
-
-def _last_checkpoint(run: report.Run, state: Tree, key: jax.Array, num_clients: int) -> tuple[int, Tree, ledger.Ledger]:
-    """Returns rounds completed, state and ledger of the last checkpoint; without one, the run starts from `state`."""
-    sent = ledger.empty(num_clients)
-    if checkpoint.latest(run.checkpoints) is None:
-        return 0, state, sent
-    start, saved = checkpoint.restore(run.checkpoints, {"state": state, "key": key, "ledger": sent})
-    if not np.array_equal(jax.random.key_data(saved["key"]), jax.random.key_data(key)):
-        raise ValueError(
-            f"record({run.folder}): its checkpoint was made with another key; resume with that key, "
-            "or choose another folder."
-        )
-    return start, saved["state"], saved["ledger"]
 
 
 def _write_labels(folder: Path, population: Population | Source) -> None:
@@ -305,87 +309,3 @@ def _totals(metrics: dict) -> dict[str, Any]:
         if name in metrics and np.ndim(metrics[name]) == 1:
             last[name] = float(np.asarray(metrics[name])[-1])
     return last | {name: int(np.asarray(metrics[name]).sum()) for name in SUMMED if name in metrics}
-
-
-class Saver:
-    """Saves checkpoints during a run: the first state, required ones, and others by time or `every` rounds.
-
-    The state is copied to the host, and a thread writes it while the next rounds train. A state that is sharded over
-    several devices, or that several processes write together, is written before the run continues. Leaving its `with`
-    block waits for the checkpoint in flight. A run that is interrupted, or left by its caller, first saves its last
-    state.
-    """
-
-    def __init__(self, folder: Path, every: int | None):
-        self._folder, self._every = folder, every
-        self._thread = ThreadPoolExecutor(1, "jfed-checkpoint")
-        self._writing: Future[None] | None = None
-        self._saved: int | None = None
-        self._next = 0.0
-        self._unsaved: tuple[int, Tree] | None = None
-
-    def __enter__(self) -> "Saver":
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        try:
-            # With several processes the others may not have been interrupted, and would not take part in saving.
-            left = kind in (GeneratorExit, KeyboardInterrupt) and jax.process_count() == 1
-            if left and self._unsaved is not None and not sys.is_finalizing():
-                self._save(*self._unsaved)
-            self._wait()
-        finally:
-            self._thread.shutdown()
-
-    def show(self, step: int, tree: Tree, *, must: bool = False) -> None:
-        """Saves `tree` as `step` if a checkpoint is due; with `must`, always, and returns once it is on disk."""
-        if must or self._saved is None:  # the first at once, so that a state that cannot be saved is an early error
-            self._save(step, tree)
-        elif self._is_due(step):
-            self._save(step, tree, behind=jax.process_count() == 1 and all(map(_is_whole, jax.tree.leaves(tree))))
-        else:
-            self._unsaved = step, tree
-
-    def _is_due(self, step: int) -> bool:
-        if self._every is not None:
-            return step // self._every > (self._saved or 0) // self._every
-        if self._writing is not None and not self._writing.done():
-            return False
-        self._wait()
-        due = time.monotonic() >= self._next
-        if jax.process_count() == 1:
-            return due
-        from jax.experimental import multihost_utils
-
-        return bool(multihost_utils.broadcast_one_to_all(np.int32(due)))  # all processes must agree
-
-    def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
-        self._wait()
-        self._saved, self._unsaved = step, None
-        if behind:
-            self._writing = self._thread.submit(self._write, step, jax.tree.map(_on_host, tree))
-        else:
-            self._write(step, tree)
-
-    def _write(self, step: int, tree: Tree) -> None:
-        began = time.monotonic()
-        checkpoint.save(self._folder, step, tree)
-        now = time.monotonic()
-        self._next = now + max(_PAUSE, (now - began) / _SHARE)
-
-    def _wait(self) -> None:
-        if self._writing is not None:
-            wait([self._writing])  # if this is interrupted, the last save waits for the same future
-            writing, self._writing = self._writing, None
-            writing.result()
-
-
-def _is_whole(leaf: jax.Array | np.ndarray) -> bool:
-    return not isinstance(leaf, jax.Array) or leaf.is_fully_replicated
-
-
-def _on_host(leaf: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
-    """Copies a leaf, because the run may donate the original."""
-    if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
-        return jnp.copy(leaf)
-    return np.array(leaf)

@@ -3,9 +3,10 @@
 from typing import Any
 
 from jfed import _moved
+from jfed.run.client_state import init
 from jfed.run.evaluation import Scores, evaluate, evaluate_adapted, evaluate_clients, evaluate_peers
 from jfed.run.probe import linear_probe
-from jfed.run.rounds import Moment, iterate, scan_rounds
+from jfed.run.rounds import Moment, iterate, scan_rounds, step
 from jfed.run.stream import stream, stream_clients
 
 __all__ = [
@@ -21,10 +22,12 @@ __all__ = [
     "evaluate_adapted",
     "evaluate_clients",
     "evaluate_peers",
+    "init",
     "iterate",
     "linear_probe",
     "quickest_setting",
     "scan_rounds",
+    "step",
     "stream",
     "stream_clients",
     "sweep",

@@ -20,14 +20,14 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jfed import _validate, tree
+from jfed import _offload, _validate, tree
 from jfed._cores import Traced
 from jfed._influence import influence_each_other
 from jfed.clients import lanes
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 from jfed.local import client_rows
+from jfed.run._tables import check_clients
 
 Metrics = Callable[..., dict[str, tuple[jax.Array, jax.Array]]]
 
@@ -92,17 +92,37 @@ def evaluate_clients(
     _validate.parts("evaluate_clients", population=population)
     model, personal = _model_of("evaluate_clients", personal, params, population.size.shape[0])
     now = as_now("evaluate_clients", metrics, model, population.examples, batch_size)
-    return _evaluate_clients(now, batch_size, client_map, personal, pooled, params, population)
+    sums_of = functools.partial(_evaluate_clients, now, batch_size, client_map, population=population)
+    return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
 
-@functools.partial(jax.jit, static_argnums=range(5))
+def _in_chunks(sums_of: Callable, personal: Traced | None, params: Tree) -> dict[str, jax.Array]:
+    """Calls `sums_of(personal, params, ids)`: for all clients, or a chunk at a time if their states are offloaded."""
+    if personal is None or not _offload.holds(params):
+        return sums_of(personal, params, None)
+    chunks = _offload.by_chunks(personal, params)
+    parts = (sums_of(_in_chunk, (ids[0], models), ids) for ids, models in chunks)
+    return jax.tree.map(lambda *sums: jnp.concatenate(sums)[: _offload.stores(params)[0].count], *parts)
+
+
+def _in_chunk(chunk: tuple[jax.Array, Tree], i: jax.Array) -> Tree:
+    first, models = chunk
+    return tree.take(models, i - first)
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _means_of_clients(sums: dict[str, jax.Array], pooled: bool) -> dict[str, jax.Array]:
+    return _means(tree.total(sums) if pooled else sums)
+
+
+@functools.partial(jax.jit, static_argnums=range(4))
 def _evaluate_clients(
     metrics: Traced,
     batch_size: int,
     client_map: ClientMap | None,
-    personal: Traced | None,
-    pooled: bool,
+    personal: Callable | None,
     params: Tree,
+    ids: jax.Array | None,
     population: Population,
 ) -> dict[str, jax.Array]:
     def start_fn(shared: Shared, client: Cohort) -> tuple[Tree, dict]:
@@ -120,10 +140,10 @@ def _evaluate_clients(
         step=step_fn,
         finish=lambda shared, client, carry: (carry[1], ()),
     )
-    cohort = make_cohort(population, jnp.arange(population.size.shape[0]), steps=work.steps)
+    cohort = make_cohort(population, jnp.arange(population.size.shape[0]) if ids is None else ids, steps=work.steps)
     shared = Shared(params, cohort.examples, key=jax.random.key(0), round=jnp.zeros((), jnp.int32))
     sums, _ = (client_map or lanes(16))(work, shared, cohort._replace(examples=()))
-    return _means(tree.total(sums) if pooled else sums)
+    return sums
 
 
 class Scores(NamedTuple):
@@ -219,19 +239,21 @@ def evaluate_adapted(
         )
     model, personal = _model_of("evaluate_adapted", personal, params, n)
     now = as_now("evaluate_adapted", metrics, model, test.examples, batch_size)
-    return _evaluate_adapted(now, work, steps, batch_size, client_map, personal, pooled, params, train, test, key)
+    static = now, work, steps, batch_size, client_map
+    sums_of = functools.partial(_evaluate_adapted, *static, train=train, test=test, key=key)
+    return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
 
-@functools.partial(jax.jit, static_argnums=range(7))
+@functools.partial(jax.jit, static_argnums=range(6))
 def _evaluate_adapted(
     metrics: Traced,
     work: ClientWork,
     steps: int | None,
     batch_size: int,
     client_map: ClientMap | None,
-    personal: Traced | None,
-    pooled: bool,
+    personal: Callable | None,
     params: Tree,
+    ids: jax.Array | None,
     train: Population,
     test: Population,
     key: jax.Array,
@@ -257,26 +279,26 @@ def _evaluate_adapted(
         step=lambda shared, client, carry, t: work.step(*as_seen(shared, client), carry, t),
         finish=finish_fn,
     )
-    cohort = make_cohort(train, jnp.arange(train.size.shape[0]), steps=work.steps)
+    cohort = make_cohort(train, jnp.arange(train.size.shape[0]) if ids is None else ids, steps=work.steps)
     if steps is not None:
         cohort = cohort._replace(steps=jnp.where(cohort.size > 0, steps, 0).astype(jnp.int32))
     # The weight is 1 for every client, so that clients without training examples are evaluated too.
     clients = cohort._replace(
         examples=(),
         weight=jnp.ones(cohort.ids.shape),
-        state={"start": jnp.asarray(test.start), "size": jnp.asarray(test.size)},
+        state=tree.take({"start": test.start, "size": test.size}, cohort.ids),
     )
     examples = {"train": train.examples, "test": test.examples}
     shared = Shared(params, examples, key, jnp.zeros((), jnp.int32))
     sums, _ = (client_map or lanes(16))(adapting, shared, clients)
-    return _means(tree.total(sums) if pooled else sums)
+    return sums
 
 
 def _model_of(where: str, personal: Callable | None, params: Tree, clients: int) -> tuple[Tree, Traced | None]:
     """The shapes of a client's model, and `personal` as it is now."""
     if personal is None:
         return params, None
-    now = Traced(personal, params, jnp.zeros((), jnp.int32))
+    now = Traced(personal, _offload.as_shapes(params), jnp.zeros((), jnp.int32))
     check_clients(where, now.program, clients)
     return now.result, now
 
@@ -366,51 +388,3 @@ def _add(
 def _means(sums: dict[str, jax.Array]) -> dict[str, jax.Array]:
     """Divides totals by counts, from sums [..., 2]; NaN if the count is 0."""
     return {name: s[..., 0] / s[..., 1] for name, s in sums.items()}
-
-
-# Operations of indexing, after which an id is still an id. Other operations make groups of clients, as `id % 3` does.
-_STILL_ID = {"add", "broadcast_in_dim", "concatenate", "convert_element_type", "reshape", "select_n", "squeeze"}
-
-
-def check_clients(where: str, personal: ClosedJaxpr, clients: int) -> None:
-    """Raises a `ValueError` if `personal`, `(params, id) -> model`, has a table of another number of clients."""
-    rows, _ = _looked_up(personal.jaxpr, [False] * (len(personal.jaxpr.invars) - 1) + [True])
-    if other := rows - {clients}:
-        raise ValueError(
-            f"{where}(population of {clients} clients, personal models of {min(other)}): they must be the same "
-            "clients in the same order, those without examples too; align the parts with data.align."
-        )
-
-
-def _looked_up(jaxpr: Jaxpr, given: list[bool]) -> tuple[set[int], list[bool]]:
-    """Finds the lengths of the tables that are indexed by the client's id, and which results are still ids.
-
-    `given` tells whether each argument is an id. Entries of a table are not ids.
-    """
-    ids = {v for v, is_id in zip(jaxpr.invars, given, strict=True) if is_id}
-    rows: set[int] = set()
-
-    def is_id(v: Any) -> bool:
-        return not isinstance(v, Literal) and v in ids
-
-    for eqn in jaxpr.eqns:
-        if not any(map(is_id, eqn.invars)):
-            continue
-        if eqn.primitive.name in ("gather", "dynamic_slice"):
-            table, *index = eqn.invars
-            shape: tuple[int, ...] = getattr(table.aval, "shape", ())
-            by_row = eqn.primitive.name != "gather" or eqn.params["dimension_numbers"].start_index_map[:1] == (0,)
-            if by_row and is_id(index[0]) and eqn.params["slice_sizes"][0] == 1:
-                rows.add(shape[0])
-            continue
-        inner = eqn.params.get("jaxpr", eqn.params.get("call_jaxpr"))
-        inner = getattr(inner, "jaxpr", inner)
-        if isinstance(inner, Jaxpr) and len(inner.invars) == len(eqn.invars) and len(inner.outvars) == len(eqn.outvars):
-            found, out = _looked_up(inner, list(map(is_id, eqn.invars)))
-            rows |= found
-            ids |= {v for v, still in zip(eqn.outvars, out, strict=True) if still}
-        elif eqn.primitive.name in _STILL_ID:
-            chosen = eqn.invars[1:] if eqn.primitive.name == "select_n" else ()
-            if all(map(is_id, chosen)):
-                ids |= set(eqn.outvars)
-    return rows, list(map(is_id, jaxpr.outvars))

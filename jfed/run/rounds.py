@@ -16,9 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _cores, _validate, mesh
+from jfed import _cores, _offload, _validate, mesh
 from jfed._keys import of_round as keys_of_round
-from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run.evaluation import Metrics, as_now, evaluate
 
 _AHEAD = 16
@@ -44,7 +44,7 @@ def scan_rounds(
     """Runs many rounds as one compiled program, with sampling, training and evaluation on the device.
 
     On a CPU, clients of larger models train on all cores (`clients.on_cores`), for which the host starts a few programs
-    in each round.
+    in each round. It also does if `init` has put the states of clients on the host or on disk.
 
     It compiles once for each algorithm, sampler, report, `rounds`, `every` and shape of the population. Make these
     objects outside your loop; if a variable that they read has changed, such as the weight of a loss, make them anew.
@@ -55,7 +55,7 @@ def scan_rounds(
       algorithm: the method.
       sampler: `(population, key, t) -> Cohort`, see `jfed.sampling`.
       population: the data of all clients.
-      state: from `algorithm.init(params)`, or the last state of an earlier run.
+      state: from `algorithm.init(params)` or `init`, or the last state of an earlier run.
       key: the run's key, the same for all its parts.
       rounds: T, the number of rounds to run.
       start: rounds completed before, with the same key.
@@ -85,8 +85,8 @@ def scan_rounds(
     if metrics is not None and not jax.tree.leaves(examples):
         raise ValueError("scan_rounds(examples=()): there is nothing to evaluate on; give examples.")
     if metrics is not None:
-        metrics = as_now("scan_rounds", metrics, jax.eval_shape(algorithm.params, state), examples)
-    program = _scan_in_place if donate else _scan
+        metrics = as_now("scan_rounds", metrics, jax.eval_shape(algorithm.params, _offload.as_shapes(state)), examples)
+    program = _program(state, donate)
     before = _validate.EXAMPLES.set(getattr(population, "examples", None))
     try:
         state, log, evaluation, _ = program(
@@ -101,23 +101,93 @@ def _scan_rounds(algorithm, sampler, metrics, report, rounds, every, population,
     """Returns the state, the metrics of all rounds, the means of `metrics`, and the rounds completed."""
 
     def one_round(state, t):
-        sample_key, round_key = keys_of_round(key, t)
-        return algorithm.round(state, sampler(population, sample_key, t), round_key)
+        return sampled_round(algorithm, sampler, state, population, key, t)
 
     def stretch(state, first):
         state, log = jax.lax.scan(one_round, state, first + jnp.arange(every))
         evaluation = {} if metrics is None else evaluate(metrics, algorithm.params(state), examples)
         if report is not None:
-            shown = [name for name in log if name not in ("traffic", "answered")]
-            names = {name: f"train_{name}" if name in evaluation else name for name in shown}
-            row = jax.tree.map(lambda m: m[-1], {new: log[name] for name, new in names.items()}) | evaluation
-            numbers = functools.partial(jax.tree.map, lambda x: np.asarray(x).tolist())
-            io_callback(lambda t, row: report(int(t), numbers(row)), None, first + every, row, ordered=True)
+            row = _reported(log, evaluation)
+            io_callback(lambda t, row: report(int(t), _numbers(row)), None, first + every, row, ordered=True)
         return state, (log, evaluation)
 
     state, (log, evaluation) = jax.lax.scan(stretch, state, start + jnp.arange(0, rounds, every))
     log = jax.tree.map(lambda m: m.reshape(rounds, *m.shape[2:]), log)
     return state, log, evaluation, start + rounds
+
+
+def sampled_round(
+    algorithm: Algorithm, sampler: Sampler, state: Tree, population: Population, key: jax.Array, t: jax.Array
+) -> tuple[Tree, dict]:
+    """Draws the cohort of round t of a run, and trains it."""
+    sample_key, round_key = keys_of_round(key, t)
+    return algorithm.round(state, sampler(population, sample_key, t), round_key)
+
+
+def _reported(log: dict, evaluation: dict) -> dict:
+    shown = [name for name in log if name not in ("traffic", "answered")]
+    names = {name: f"train_{name}" if name in evaluation else name for name in shown}
+    return jax.tree.map(lambda m: m[-1], {new: log[name] for name, new in names.items()}) | evaluation
+
+
+def _numbers(row: dict) -> dict:
+    return jax.tree.map(lambda x: np.asarray(x).tolist(), row)
+
+
+def stacked(metrics: list[dict]) -> dict:
+    """The metrics of several rounds, with a leading axis."""
+    return jax.tree.map(lambda *each: jnp.stack(each), *metrics)
+
+
+def _loop_rounds(
+    donate: bool,
+    algorithm: Algorithm,
+    sampler: Sampler,
+    metrics: Metrics | None,
+    report: Callable | None,
+    rounds: int,
+    every: int,
+    population: Population,
+    state: Tree,
+    key: jax.Array,
+    start: int,
+    examples: Tree,
+) -> tuple[Tree, dict, dict, int]:
+    """`_scan_rounds` for offloaded client states, which the host loads and stores between rounds."""
+    state, first = mesh.onto(state, mesh.of((state, key, population))), int(start)
+    log, evaluations = [], []
+    for t in range(first, first + rounds):
+        given = state, population, key, np.int32(t)
+        state, of_round = _offload.call(sampled_round, (algorithm, sampler), *given, donate=donate or t > first)
+        log.append(of_round)
+        if len(log) % every == 0:
+            evaluations.append({} if metrics is None else evaluate(metrics, algorithm.params(state), examples))
+            if report is not None:
+                report(t + 1, _numbers(_reported(stacked([of_round]), evaluations[-1])))
+    return state, stacked(log), stacked(evaluations), first + rounds
+
+
+def _program(state: Tree, donate: bool) -> Callable:
+    if _offload.holds(state):
+        return functools.partial(_loop_rounds, donate)
+    return _scan_in_place if donate else _scan
+
+
+def step(algorithm: Algorithm, state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
+    """Runs `algorithm.round` in a loop of your own, wherever `init` has put the states of clients.
+
+    Args:
+      algorithm: the method.
+      state: from `init`, or from the round before.
+      cohort: the clients of this round.
+      key: of this round.
+
+    Returns:
+      The next state, and the metrics of the round.
+    """
+    if _offload.holds(state):
+        return _offload.call(algorithm.round, (), state, cohort, key)
+    return algorithm.round(state, cohort, key)
 
 
 def check_key(where: str, key: jax.Array) -> None:
@@ -176,10 +246,10 @@ def iterate(
     start = check_run("iterate", key, rounds, start, every)
     _validate.parts("iterate", algorithm=algorithm, sampler=sampler)
 
-    def moments():
+    def moments(now: Tree):  # an argument, so that the first state is freed
         # Without `onto`, the first round's result, on the mesh and strongly typed, would need a second program.
-        program, home = _scan_in_place if donate else _scan, mesh.of((state, key, population))
-        done, now, in_flight = start, mesh.onto(state, home), collections.deque()
+        program, home = _program(now, donate), mesh.of((now, key, population))
+        done, now, in_flight = start, mesh.onto(now, home), collections.deque()
         while done < rounds:
             stretch = min(every - done % every, rounds - done)
             before = _validate.EXAMPLES.set(getattr(population, "examples", None))
@@ -195,4 +265,4 @@ def iterate(
                 jax.block_until_ready(in_flight.popleft())
             yield Moment(done, now, metrics)
 
-    return moments()
+    return moments(state)

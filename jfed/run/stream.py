@@ -21,13 +21,13 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _cores, _keys, _machine, _validate
+from jfed import _cores, _keys, _machine, _offload, _validate
 from jfed.clients.sharded import deal_on_host
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays
 from jfed.data.source import Source, check_rows, fetch, row_of
 from jfed.mesh import devices_along, onto
-from jfed.run.rounds import Moment, check_key, check_run, keys_of_round
+from jfed.run.rounds import Moment, check_key, check_run, keys_of_round, stacked
 
 _MOST_ROWS = 2**31 - 1  # `start` is int32
 
@@ -45,6 +45,7 @@ def stream(
     capacity: int | None = None,
     mesh: Mesh | None = None,
     axis: str = "clients",
+    donate: bool = False,
 ) -> Iterator[Moment]:
     """Runs rounds like `iterate` for a population that stays on the host, and sends one cohort's rows at a time.
 
@@ -65,7 +66,7 @@ def stream(
 
     `capacity` is the number of rows in the buffer on each device. By default it is enough for any cohort: the rows of
     the C (with a mesh, `2 ceil(C / n)`) largest clients. Lower it if a few clients are far larger than the others; a
-    client drawn twice needs its rows once.
+    client drawn twice needs its rows once. `donate` is that of `iterate`.
 
     Raises:
       ValueError: from the iterator, if a cohort needs more rows than `capacity`. Other errors in the thread, such as
@@ -124,7 +125,7 @@ def stream(
 
         return _send(cohort, block_of, source.row, capacity, mesh, axis)
 
-    return _moments(algorithm, make, state, key, start, every, mesh)
+    return _moments(algorithm, make, state, key, start, every, mesh, donate)
 
 
 def stream_clients(
@@ -202,7 +203,7 @@ def stream_clients(
         cohort = cohort._replace(ids=np.where(real, t * cohort_size + cohort.ids, _keys.NO_CLIENT).astype(np.int32))
         return _send(cohort, lambda _: _block("stream_clients", row, capacity, taken), row, capacity, None, "")
 
-    return _moments(algorithm, make, state, key, int(start), every, None)
+    return _moments(algorithm, make, state, key, int(start), every, None, False)
 
 
 def _moments(
@@ -213,10 +214,11 @@ def _moments(
     start: int,
     every: int,
     mesh: Mesh | None,
+    donate: bool,
 ) -> Iterator[Moment]:
     """Runs round t on the cohort `make(t)`, until that is None; each is made while the previous round trains."""
     state, key = onto(state, mesh), onto(key, mesh)
-    shardings = None if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
+    one_round = _program(algorithm, state, mesh, donate)
     done, metrics, stretch = start, (), []
     device = jax.config.jax_default_device  # a context manager sets it for one thread
 
@@ -229,20 +231,27 @@ def _moments(
         while (cohort := ahead.result()) is not None:
             # Two cohorts are in memory now; a third is not started before the round of the first has finished.
             jax.block_until_ready(metrics)
-            state, metrics = _one_round(algorithm, shardings, state, cohort, key, np.int32(done))
+            state, metrics = one_round(state, cohort, key, np.int32(done))
             del cohort
             done += 1
             ahead = thread.submit(made, done)
             stretch.append(metrics)
             if done % every == 0:
-                yield Moment(done, state, _stacked(stretch))
+                yield Moment(done, state, stacked(stretch))
                 stretch = []
     if stretch:
-        yield Moment(done, state, _stacked(stretch))
+        yield Moment(done, state, stacked(stretch))
 
 
-@functools.partial(_cores.jit, static=2)
-def _one_round(
+def _program(algorithm: Algorithm, state: Tree, mesh: Mesh | None, donate: bool) -> Callable:
+    """`(state, cohort, key, t) -> (state, metrics)`, compiled, for states that are placed as this one is."""
+    if _offload.holds(state):
+        return functools.partial(_offload.call, _round, (algorithm, None), donate=donate)
+    shardings = None if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
+    return functools.partial(_one_round_in_place if donate else _one_round, algorithm, shardings)
+
+
+def _round(
     algorithm: Algorithm, shardings: tuple | None, state: Tree, cohort: Cohort, key: jax.Array, t: jax.Array
 ) -> tuple[Tree, dict]:
     """Runs a round as `scan_rounds` does; with a mesh, `shardings` are those of the leaves before and after."""
@@ -256,6 +265,10 @@ def _one_round(
     return state, metrics
 
 
+_one_round = _cores.jit(_round, static=2)
+_one_round_in_place = _cores.jit(_round, static=2, donate=2)
+
+
 @functools.partial(jax.jit, static_argnums=(0, 1))
 def _draw(sampler: Sampler, impl: str, size: jax.Array, key_data: jax.Array, t: jax.Array) -> Cohort:
     sample_key, _ = keys_of_round(jax.random.wrap_key_data(key_data, impl=impl), t)
@@ -265,10 +278,6 @@ def _draw(sampler: Sampler, impl: str, size: jax.Array, key_data: jax.Array, t: 
 @functools.partial(jax.jit, static_argnums=0)
 def _look_up(steps: Callable, start: jax.Array, size: jax.Array) -> Cohort:
     return make_cohort(Population((), start, size), jnp.arange(size.shape[0]), steps=steps)
-
-
-def _stacked(metrics: list[dict]) -> dict:
-    return jax.tree.map(lambda *each: jnp.stack(each), *metrics)
 
 
 def _lay_out(

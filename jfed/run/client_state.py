@@ -1,0 +1,195 @@
+"""Places the states of clients: on the device, sharded over devices, on the host, or on disk.
+
+A client's state is what a federated method and its uplink remember of it, such as SCAFFOLD's control variate, a
+personal model or the error of a compressor.
+
+Notation: N clients in the population.
+"""
+
+import functools
+import sys
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jfed import _files, _jaxpr, _machine, _offload, _optimizer, _validate, mesh, tree
+from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.run.rounds import sampled_round
+
+PLACES = ("device", "sharded", "host", "disk", "auto")
+
+_NOTABLE = 2**26  # bytes of an array that is worth a warning if it cannot be sharded
+
+
+def init(algorithm: Algorithm, params: Tree, *, client_state: str = "device") -> Tree:
+    """Makes the first state of a method, with the states of its clients where they fit.
+
+    | `client_state` | the states of all clients are | a device holds |
+    |---|---|---|
+    | `"device"` | arrays, as from `algorithm.init(params)` | all of them |
+    | `"sharded"` | split over the mesh of `params`, or else over all devices | its share |
+    | `"host"` | in the host's memory | those of the cohort |
+    | `"disk"`, `"disk:FOLDER"` | files below that folder, by default jfed's cache | those of the cohort |
+    | `"auto"`, `"auto:FOLDER"` | in the first of these places that has room | |
+
+    On the host and on disk, a client takes space from its first round on, and files are removed with the state. Run
+    such a state by `step`, `scan_rounds`, `iterate` or `stream`, outside `jax.jit`. `algorithm.params` and `personal`,
+    `evaluate_clients`, `evaluate_adapted` and `jfed.checkpoint` take it too. Of its leaves, `x[i]` reads one client.
+
+    Results do not depend on the place, up to rounding. What a server or a peer of `jfed.gossip` keeps is not moved.
+
+    Args:
+      algorithm: the method.
+      params: the initial model.
+      client_state: see above.
+
+    Returns:
+      The state, with the structure, shapes and values of `algorithm.init(params)`.
+
+    >>> import optax
+    >>> from jfed import algorithms, local
+    >>> work = local.sgd(lambda w, x, key: (x @ w) ** 2, optax.sgd(0.1), batch_size=2)
+    >>> init(algorithms.scaffold(work, num_clients=10**6), jnp.zeros(10**5), client_state="host").memory
+    Offloaded(float32[1000000, 100000] on the host)
+    """
+    _validate.parts("init", algorithm=algorithm)
+    place, folder = parsed("init", client_state)
+    if place == "auto":
+        place = fitting(jax.eval_shape(algorithm.init, params))
+    if place == "device":
+        return algorithm.init(params)
+    leaves, shapes = _without_repeats(algorithm.init, params)
+    whole = jax.tree.leaves(shapes)
+    for group in _groups(shapes):
+        arrays, count = [leaves[i] for i in group], whole[group[0]].shape[0]
+        if place == "sharded":
+            moved = [_sharded(x, count, mesh.of(params) or mesh.make()) for x in arrays]
+        else:
+            files = _offload.Folder(folder or _machine.cache_folder()) if place == "disk" else None
+            moved = _offload.offloaded(arrays, count, files).leaves()
+        for i, x in zip(group, moved, strict=True):
+            leaves[i] = x
+    return jax.tree.unflatten(jax.tree.structure(shapes), leaves)
+
+
+def parsed(where: str, client_state: Any) -> tuple[str, Path | None]:
+    """Checks the value of `client_state`, and returns one of `PLACES` and the folder that it names."""
+    place, _, folder = str(client_state).partition(":")
+    if place not in PLACES or (folder and place not in ("disk", "auto")):
+        raise ValueError(f"{where}(client_state={client_state!r}): choose {', '.join(PLACES)}, or disk:FOLDER.")
+    if place in ("host", "disk") and jax.process_count() > 1:
+        raise ValueError(f"{where}(client_state={place!r}): it serves one process; with several take 'sharded'.")
+    return place, _files.located(folder) if folder else None
+
+
+def fitting(state: Tree) -> str:
+    """The fastest place that has room for the client states among the shapes of a state; it prints any but "device".
+
+    They may take half of an accelerator's free memory, or a third of the host's memory, which all CPU devices share.
+    """
+    leaves, devices = of_clients(state), jax.device_count()
+    needed, of_host = tree.nbytes(leaves), _machine.host_memory() / 3
+    of_device = of_host / jax.local_device_count() if jax.default_backend() == "cpu" else _machine.free_memory() / 2
+    share = sum(tree.nbytes(x) / (1 if _axis(x.shape, devices) is None else devices) for x in leaves)
+    if jax.process_count() > 1:  # they must agree, whatever memory each has free
+        return "sharded"
+    if needed <= of_device:
+        return "device"
+    place = "sharded" if share <= of_device else "host" if needed <= of_host else "disk"
+    _say(f"jfed: client_state={place!r}, since the states of all clients take {needed / 1e9:.3g} GB")
+    return place
+
+
+@functools.cache
+def _say(choice: str) -> None:
+    print(choice, file=sys.stderr)
+
+
+def on_device(algorithm: Algorithm, sampler: Sampler, population: Population, state: Tree) -> tuple[Callable, tuple]:
+    """The program that a device runs in a round, for a compiler to estimate its memory.
+
+    Args:
+      algorithm: the method.
+      sampler: draws its cohorts.
+      population: the clients, or their shapes.
+      state: from `init`, or the shapes of one on the device.
+
+    Returns:
+      A function and its arguments, of which only shapes matter. A recorded run donates the first.
+    """
+    given = state, population, jax.random.key(0), jnp.int32(0)
+    if _offload.holds(state):
+        return _offload.program(sampled_round, (algorithm, sampler), *given)
+    return functools.partial(sampled_round, algorithm, sampler), given
+
+
+def of_clients(state: Tree) -> list[Any]:
+    """The leaves of a state that `init` places."""
+    leaves = jax.tree.leaves(state)
+    return [leaves[i] for group in _groups(state) for i in group]
+
+
+def _groups(state: Tree) -> list[list[int]]:
+    """The positions among all leaves of the client states, for each federated method in a state that has any.
+
+    Single numbers of each client are left out: they are small, and servers such as AFL's read them all.
+    """
+    from jfed.algorithms import FederatedState  # imported here, so that programs without a server start sooner
+
+    leaves, structure = jax.tree.flatten(state)
+
+    def is_large(i: int) -> bool:
+        x = leaves[i]
+        return len(getattr(x, "shape", ())) > 1 and x.size > 0 and not jnp.issubdtype(x.dtype, jax.dtypes.extended)
+
+    methods = _optimizer.nodes(jax.tree.unflatten(structure, range(len(leaves))), FederatedState)
+    groups = [list(filter(is_large, jax.tree.leaves((one.uplink, one.memory)))) for one in methods]
+    return [group for group in groups if group]
+
+
+def _without_repeats(init_fn: Callable[[Tree], Tree], params: Tree) -> tuple[list[Any], Tree]:
+    """The leaves of the first state, and its shapes; a client state that is the same for all has a single row."""
+    program, shapes = jax.make_jaxpr(init_fn, return_shape=True)(params)
+    results, moved = program.jaxpr.outvars, {i for group in _groups(shapes) for i in group}
+    needed_whole = {id(v) for eqn in program.jaxpr.eqns for v in eqn.invars}
+    needed_whole |= {id(v) for i, v in enumerate(results) if i not in moved}
+
+    def rule(eqn: JaxprEqn, operands: list) -> list:
+        if eqn.primitive.name == "broadcast_in_dim" and id(eqn.outvars[0]) not in needed_whole:
+            shape, axes = eqn.params["shape"], eqn.params["broadcast_dimensions"]
+            if shape and 0 not in axes:
+                return [jax.lax.broadcast_in_dim(operands[0], (1, *shape[1:]), axes)]
+        return _jaxpr.bound(eqn, operands)
+
+    leaves = _jaxpr.evaluate(program.jaxpr, [*program.consts, *jax.tree.leaves(params)], rule)
+    return [jnp.asarray(x) for x in leaves], shapes
+
+
+def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:
+    """Makes an array [N, ...] of which each device has a part, without ever making it whole."""
+    shape = count, *rows.shape[1:]
+    axis = _axis(shape, devices.size)
+    if axis is None and count * tree.nbytes(rows[:1]) > _NOTABLE:
+        warnings.warn(
+            f"init(client_state='sharded'): no axis of an array {list(shape)} is a multiple of the {devices.size} "
+            "devices, so each holds all of it; take such a number of clients, or client_state='host'.",
+            stacklevel=3,
+        )
+    spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, devices.axis_names)
+    return _repeating(shape, NamedSharding(devices, spec))(mesh.onto(rows, devices))
+
+
+def _axis(shape: tuple[int, ...], devices: int) -> int | None:
+    """The first axis that splits into equal parts for the devices."""
+    return next((axis for axis, size in enumerate(shape) if size % devices == 0), None)
+
+
+@functools.lru_cache(256)
+def _repeating(shape: tuple[int, ...], sharding: NamedSharding) -> Callable:
+    return jax.jit(lambda rows: jnp.broadcast_to(rows, shape), out_shardings=sharding)
