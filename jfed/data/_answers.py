@@ -17,6 +17,8 @@ from jfed.data._templates import ChatTemplate, Messages, Span, Tools
 _QUESTION, _ANSWER = "\ufdd2", "\ufdd3"  # noncharacters, which no template writes
 _SAMPLE = [{"role": "user", "content": _QUESTION}, {"role": "assistant", "content": _ANSWER}] * 2
 _CALL = {"id": "123456789", "type": "function", "function": {"name": _ANSWER, "arguments": {}}}
+_CALLING: Messages = [_SAMPLE[0], {"role": "assistant", "content": "", "tool_calls": [_CALL]}]
+_RESULT = {"role": "tool", "content": _QUESTION, "tool_call_id": _CALL["id"]}
 _SCHEMA = {"name": "f", "description": "f", "parameters": {"type": "object", "properties": {}, "required": []}}
 _TOOLS = [{"type": "function", "function": _SCHEMA}]
 _CONTEXT = 256  # so many characters before an answer's end decide how the text after it is split
@@ -29,13 +31,27 @@ def turn_ends(template: ChatTemplate, special: Sequence[str], added: Sequence[st
         with contextlib.suppress(ValueError):  # a template that fails says so when it is used
             *_, between, last = template(_SAMPLE, False, tools).split(_ANSWER)
             ends += (_occurring(special, last) or _occurring(added, last))[:1]
-            ends += [end for end in _occurring(special, between)[:1] if between.lstrip().startswith(end)]
+            ends += _leading(special, between)
     with contextlib.suppress(ValueError):
-        calling: Messages = [_SAMPLE[0], {"role": "assistant", "content": "", "tool_calls": [_CALL]}]
-        _, after_call = template(calling, False, _TOOLS).rsplit(_ANSWER, 1)
+        _, after_call = template(_CALLING, False, _TOOLS).rsplit(_ANSWER, 1)
         if not _occurring(ends, after_call):
-            ends += _occurring(special, after_call)[-1:]
+            ends += result_start(template, special) or _occurring(special, after_call)[-1:]
     return list(dict.fromkeys(ends))
+
+
+def result_start(template: ChatTemplate, tokens: Sequence[str]) -> list[str]:
+    """The token that opens a tool's result, if the template closes no turn, as GLM's; it then ends the tool call."""
+    with contextlib.suppress(ValueError):
+        is_open = template(_SAMPLE, False, _TOOLS).rstrip().endswith(_ANSWER)
+        call, with_result = template(_CALLING, False, _TOOLS), template([*_CALLING, _RESULT], False, _TOOLS)
+        if is_open and with_result.startswith(call):
+            return _leading(tokens, with_result.removeprefix(call))
+    return []
+
+
+def _leading(tokens: Sequence[str], text: str) -> list[str]:
+    """The token with which a text begins, if any."""
+    return [token for token in _occurring(tokens, text)[:1] if text.lstrip().startswith(token)]
 
 
 def _occurring(tokens: Sequence[str], text: str) -> list[str]:

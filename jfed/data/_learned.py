@@ -5,7 +5,7 @@ import numpy as np
 from jfed import _hub, _labels
 from jfed.data import _answers
 from jfed.data._templates import Messages, Span, Tools
-from jfed.data.tokens import Tokenizer, as_messages, has_start, joined, template_of
+from jfed.data.tokens import Tokenizer, as_messages, joined, template_of
 
 _FLAGS = ("weight", "loss")  # by which OpenAI and AgentInstruct exclude a message
 
@@ -33,9 +33,8 @@ def learned_tokens(
     if tokenizer.end is None:
         raise ValueError("read_texts: this model does not continue texts; give label=, the column of classes.")
     if isinstance(text, str) and answer is None:
-        tokens = tokenizer.encode(text, tools)
-        is_doubled = tokens[:1] == tokens[1:2] and has_start(tokenizer, text)
-        tokens, spans = _ended(tokenizer, tokens[1:] if is_doubled else tokens, 0)
+        tokens = tokenizer.encode(text, tools) if tools else tokenizer.prefix(text)  # `encode` refuses the tools
+        tokens, spans = _ended(tokenizer, tokens, 0)
     elif isinstance(text, str) and isinstance(answer, str) and tokenizer.template is None and not tools:
         tokens, spans = _ended(tokenizer, *joined(tokenizer, text, answer))
     else:
@@ -72,7 +71,8 @@ def _conversation(
             break
         if i == len(messages) - 1 and set(end_tokens).isdisjoint(tokens[start:stop][-1:]):
             if set(end_tokens).isdisjoint(tokens[stop:]):  # without an end the model would never learn to stop
-                tokens = [*tokens, end_tokens[0]]
+                of_call = _answers.result_start(template_of(tokenizer), ends) if messages[i].get("tool_calls") else []
+                tokens = [*tokens, inner.token_to_id(of_call[0]) if of_call else end_tokens[0]]
             stop = len(tokens)
         if i >= first and all(messages[i].get(flag) != 0 for flag in _FLAGS):
             spans.append((start, stop))

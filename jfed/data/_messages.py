@@ -1,7 +1,8 @@
 """Brings conversations of OpenAI, ShareGPT and TRL into the form that chat templates take.
 
 A message then has a `role`, a string as `content`, and maybe further keys such as `tool_calls`, whose `arguments` are
-a dict. The text of each `ValueError` here continues a sentence that starts with the name of a column.
+a dict if they spell a JSON object. The text of each `ValueError` here continues a sentence that starts with the name
+of a column.
 """
 
 import json
@@ -131,10 +132,20 @@ def _call(given: dict[str, Any]) -> dict[str, Any]:
     function = call.get("function")
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise ValueError("has a tool call without a name; give each a name and arguments")
-    arguments = _parsed(function.get("arguments") or {}, "arguments of a tool call")
-    if not isinstance(arguments, dict):
-        raise ValueError("has arguments of a tool call without names; write them as a JSON object")
-    return call | {"function": function | {"arguments": arguments}}
+    return call | {"function": function | {"arguments": _arguments(function.get("arguments"))}}
+
+
+def _arguments(given: Any) -> Any:
+    """The JSON object that a string spells. Other arguments, such as a program's code, stay as they are."""
+    if given in (None, ""):
+        return {}
+    try:
+        parsed = _parsed(given, "arguments")
+    except ValueError as error:
+        if isinstance(error.__cause__, json.JSONDecodeError):
+            return given
+        raise
+    return parsed if isinstance(parsed, dict) else given
 
 
 def _as_function(given: dict[str, Any]) -> dict[str, Any]:

@@ -91,6 +91,7 @@ def read(cells: Cells, columns: Columns, has_template: bool) -> list[Prompt]:
     rows = zip(questions, answers, systems, tools, strict=True)
     prompts = [_prompt(text, answer, system, offered, has_template) for text, answer, system, offered in rows]
     _warn_of_roles(cells, prompts)
+    _warn_of_arguments(cells, prompts)
     return prompts
 
 
@@ -147,9 +148,25 @@ def _text(cell: Any, cells: Cells) -> Text:
     return _messages.encodable(cell).replace("\r\n", "\n")
 
 
+def _messages_of(prompt: Prompt) -> list[Message]:
+    return [one for text in (prompt.text, prompt.answer) if isinstance(text, list) for one in text]
+
+
+def _warn_of_arguments(cells: Cells, prompts: Sequence[Prompt]) -> None:
+    for row, prompt in enumerate(prompts):
+        given = [call["function"]["arguments"] for one in _messages_of(prompt) for call in one.get("tool_calls", ())]
+        if others := [arguments for arguments in given if not isinstance(arguments, dict)]:
+            warnings.warn(
+                f"{cells.place(row)}: the arguments {others[0]!r:.60} of a tool call are no JSON object, and the chat "
+                "template gets them as they are; correct them if they are damaged.",
+                stacklevel=4,
+            )
+            return
+
+
 def _warn_of_roles(cells: Cells, prompts: Sequence[Prompt]) -> None:
     for row, prompt in enumerate(prompts):
-        roles = {one["role"] for text in (prompt.text, prompt.answer) if isinstance(text, list) for one in text}
+        roles = {one["role"] for one in _messages_of(prompt)}
         if unknown := roles - {*_messages.ROLES}:
             warnings.warn(
                 f"{cells.place(row)}: messages of the role {min(unknown)!r:.40} are not learned, and the chat template "

@@ -5,6 +5,7 @@ import datetime
 import functools
 import json
 import re
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -31,14 +32,25 @@ class ChatTemplate:
     Attributes:
       sources: Jinja templates by name. "default" is used, or with tools "tool_use" if there is one.
       special: the text of "bos_token", "eos_token" and the like.
+      variables: further values that the templates read, such as "enable_thinking".
     """
 
     sources: dict[str, str]
     special: dict[str, str]
+    variables: dict[str, Any] = dataclasses.field(default_factory=dict, kw_only=True)
 
     def __call__(self, messages: Messages, answer_follows: bool, tools: Tools = None) -> str:
         """Returns the text of the messages; if an answer follows, with the generation prompt."""
         return self._render(messages, answer_follows, tools, marked=False)
+
+    def with_variables(self, variables: dict[str, Any]) -> "ChatTemplate":
+        """The same templates with further variables; it warns of one that none of them names."""
+        for name in variables:
+            if name in ("messages", "tools", "add_generation_prompt"):
+                raise ValueError(f"the chat template gets {name!r} with each conversation; leave this variable out.")
+            if name not in re.findall(r"\w+", " ".join(self.sources.values())):
+                warnings.warn(f"the chat template does not read {name!r}; correct it, or leave it out.", stacklevel=3)
+        return dataclasses.replace(self, variables=self.variables | variables)
 
     def turns(self, messages: Messages, tools: Tools, text: str) -> list[Span]:
         """The parts of the messages' `text` that the template writes while its loop is at a message of the assistant.
@@ -66,7 +78,7 @@ class ChatTemplate:
         template = _compiled(self.sources[name], marked)
         given = {"messages": list(messages), "tools": tools, "documents": None, "add_generation_prompt": answer_follows}
         try:
-            return template.render(self.special | given)
+            return template.render(self.special | given | self.variables)
         except Exception as error:  # a template is a program, and may raise anything
             cause = " ".join(str(error).split())
             raise ValueError(f"the chat template failed ({cause:.200}); check the roles and their contents.") from error

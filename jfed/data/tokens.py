@@ -43,6 +43,13 @@ class Tokenizer:
     truncation_side: str = dataclasses.field(default="right", repr=False)
     embedded: int | None = dataclasses.field(default=None, repr=False)
 
+    def with_variables(self, **variables: Any) -> "Tokenizer":
+        """Returns a tokenizer whose chat template gets these variables, such as Qwen3's `enable_thinking=False`.
+
+        They are the further keywords of transformers' `apply_chat_template`, and TRL's `chat_template_kwargs`.
+        """
+        return dataclasses.replace(self, template=template_of(self).with_variables(variables))
+
     def encode(self, text: str | Messages, tools: Tools = None) -> list[int]:
         """Returns the tokens of a text, with those that the model adds, such as BERT's [CLS] and [SEP].
 
@@ -57,14 +64,28 @@ class Tokenizer:
         written = template_of(self)(messages, messages[-1]["role"] != "assistant", tools)
         return self.inner.encode(written, add_special_tokens=False).ids
 
+    def prefix(self, text: str | Messages) -> list[int]:
+        """Returns the tokens of a text to be continued: those of `encode`, without a second start token."""
+        tokens = self.encode(text)
+        is_doubled = isinstance(text, str) and tokens[:1] == tokens[1:2] and has_start(self, text)
+        return tokens[1:] if is_doubled else tokens
+
     def prompt(self, question: str | Messages, tools: Tools = None) -> list[int]:
-        """Returns the tokens that precede the answer to a question or a conversation in training, for `generate`."""
+        """Returns the tokens that precede the answer to a question or a conversation in training, for `generate`.
+
+        Where the template's generation prompt opens the reasoning, or differs under `with_variables`, that is returned.
+        """
         if isinstance(question, str) and self.template is None and not tools:
             tokens, count = joined(self, question, _ANY_ANSWER)
         else:
             messages = [*as_messages(question, "user"), *as_messages(_ANY_ANSWER, "assistant")]
-            text, answers = _answers.locate(template_of(self), messages, tools, ends=())
+            template = template_of(self)
+            text, answers = _answers.locate(template, messages, tools, ends=())
             start, _ = answers[-1]
+            asking = template(messages[:-1], True, tools)
+            may_reason = asking.startswith(text[:start]) and not text[start:].lstrip().startswith(_ANY_ANSWER)
+            if may_reason or (template.variables and not text.startswith(asking)):
+                return self.inner.encode(asking, add_special_tokens=False).ids
             tokens, count = _answers.split(self.inner, text[:start], text[start:], add_special_tokens=False)
         return tokens[:count]
 

@@ -8,7 +8,7 @@ import pytest
 import tiny
 from tokenizer_files import BYTE_LEVEL, load, pieces
 
-from jfed import _hub, data
+from jfed import _hub, data, models
 from jfed.data._learned import learned_tokens
 
 BODY = "{{ m.content }}{% for call in m.tool_calls %}<call>{{ call.function.name }}{% endfor %}"
@@ -70,6 +70,12 @@ def test_reasoning_is_learned_unless_the_prompt_holds_it(tmp_path):
     messages = [message | {"reasoning": "hm"} for message in chat("q", "x", "q", "y")]
     assert learned(chat_model(tmp_path, loop(turn) + ASK), messages) == ["x<end>", "(hm)y<end>"]
     assert learned(chat_model(tmp_path, loop(turn) + ASK.replace("\n\n", "\n\n(")), messages) == ["x<end>", "hm)y<end>"]
+
+
+def test_a_prompt_opens_the_reasoning_if_the_template_does(tmp_path):
+    turn = TURN.replace(BODY, "{{ ')' if m.role == 'assistant' }}" + BODY)
+    tokenizer = chat_model(tmp_path, loop(turn) + ASK.replace("\n\n", "\n\n("))
+    assert tokenizer.prompt("q") == tokenizer.encode("<s>user\n\nq<end>\n<s>assistant\n\n(")
 
 
 def test_a_completion_or_a_weight_chooses_among_the_answers(tmp_path):
@@ -170,3 +176,52 @@ def test_a_turn_without_loss_is_not_learned():
 def test_the_names_of_files_are_not_learned_as_texts():
     with pytest.raises(ValueError, match="is a list of files"):
         data.read_texts([__file__, tiny.__file__], data.tokenizer(tiny.FOLDER / "gpt2"), length=4)
+
+
+def test_a_tool_call_that_nothing_closes_ends_with_the_token_that_opens_its_result(tmp_path):
+    opening = "{{ {'user': '<end>', 'assistant': '<s>', 'tool': '<wait>'}[m.role] }}"
+    tokenizer = chat_model(tmp_path, loop(opening + BODY) + "{{ '<s>' if add_generation_prompt }}")
+    messages = [*chat("q", "x", "q"), CALLING, {"role": "tool", "content": "yes"}, CALLING]
+    assert learned(tokenizer, messages) == ["x<end>", "wait<call>rain<wait>", "wait<call>rain<wait>"]
+    assert pieces(tokenizer, tokenizer.ends) == "<end> <wait> </s>"
+
+
+@pytest.mark.parametrize("arguments", ["print(1)", '{"a": ', "[1,2]", [1, 2]])
+def test_arguments_that_are_no_json_object_are_learned_as_they_are(arguments, tmp_path):
+    tokenizer = chat_model(tmp_path, TEMPLATES["headers"].replace(".name", ".name ~ call.function.arguments"))
+    calling = CALLING | {"tool_calls": [{"name": "rain", "arguments": arguments}]}
+    with pytest.warns(UserWarning, match="row 1: the arguments .* are no JSON object"):
+        labels = data.read_texts([[*chat("q"), calling]], tokenizer, length=64).examples["y"]
+    assert tokenizer.decode(labels[labels >= 0]) == f"waitrain{arguments}"
+
+
+def completed_prompt(monkeypatch, tokenizer, text, **options):
+    """The tokens that `complete` gives to the model."""
+    seen = []
+
+    def generate(model, params, prompts, **options):
+        seen.extend(prompts)
+        return [[]]
+
+    monkeypatch.setattr("jfed.models.published.inference.generate", generate)
+    models.complete(*tiny.load("llama"), tokenizer, text, **options)
+    return seen[0]
+
+
+@pytest.mark.parametrize("thought", ["()", ""])
+def test_variables_reach_the_template_in_training_and_in_generation(thought, tmp_path, monkeypatch):
+    turn = TURN.replace(BODY, "{% if m.role == 'assistant' %}" + thought + "{% endif %}" + BODY)
+    usual = chat_model(tmp_path, loop(turn) + ASK + "{{ '()' if add_generation_prompt and thinks is false }}")
+    assert learned(usual.with_variables(thinks=False), "q", "x") == ["x<end>"]
+    assert learned(usual, "q", "x") == [f"{thought}x<end>"]
+    found = completed_prompt(monkeypatch, usual, "q", chat_template_kwargs={"thinks": False})
+    assert found == usual.encode("<s>user\n\nq<end>\n<s>assistant\n\n()")
+    with pytest.warns(UserWarning, match="does not read 'think'"):
+        usual.with_variables(think=False)
+    with pytest.raises(ValueError, match="gets 'tools' with each conversation"):
+        usual.with_variables(tools=[])
+
+
+def test_a_text_is_continued_after_one_start_token_as_it_was_learned(tmp_path, monkeypatch):
+    tokenizer = load(tmp_path, "gpt2", BYTE_LEVEL, bos_token="<s>", add_bos_token=True)
+    assert pieces(tokenizer, completed_prompt(monkeypatch, tokenizer, "<s>a")) == "<s> a"

@@ -110,7 +110,7 @@ def test_a_row_is_cut_or_divided_whatever_the_first_row_is():
         (datetime.date(2024, 3, 1), "is no text, but the date 2024-03-01"),
         (b"\xff", "has bytes that are not UTF-8"),
         ([ASK | {"content": [{"type": "image_url"}]}], "has content of the type 'image_url'"),
-        ([SAY | {"function_call": {"name": "f", "arguments": "{"}}], "has arguments of a tool call in broken JSON"),
+        ([SAY | {"function_call": "{"}], "has tool calls in broken JSON"),
         (json.dumps([{"value": "a", "from": "gpt"}], indent=1), "is a conversation as text"),
         (json.loads("[" * 102 + "]" * 102), "is nested more than 100 levels"),
     ],

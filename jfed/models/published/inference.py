@@ -145,6 +145,7 @@ def complete(
     *,
     answer: bool | None = None,
     tools: Sequence[Mapping[str, Any]] | None = None,
+    chat_template_kwargs: Mapping[str, Any] | None = None,
     key: jax.Array | None = None,
     batch_size: int = 16,
     **options: Any,
@@ -159,6 +160,8 @@ def complete(
       answer: whether a string is a question, which is written as `data.read_texts(answer=)` writes it in training, or
         the start of a text. By default it is a question if the model has a chat template.
       tools: the functions that the chat template offers to the model, as JSON schemas.
+      chat_template_kwargs: variables of the chat template, such as `{"enable_thinking": False}` for Qwen3, besides
+        those of `tokenizer.with_variables`.
       key: draws the tokens; without one, each is the most likely.
       batch_size: texts that are computed at once.
       **options: those of `generate`, such as `tokens=200`. The defaults of `tokens`, `end`, `repetition_penalty`, and
@@ -171,9 +174,12 @@ def complete(
     texts = _listed("complete", tokenizer, texts)
     texts = [texts] if isinstance(texts[0], Mapping) else texts
     answer = tokenizer.template is not None if answer is None else answer
-    if tools and not (answer and tokenizer.template):
-        raise ValueError("complete(tools=...): only a chat template writes tools; take a chat model, and answer=True.")
-    prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.encode(text) for text in texts]
+    if (tools or chat_template_kwargs) and not (answer and tokenizer.template):
+        name = "tools" if tools else "chat_template_kwargs"
+        raise ValueError(f"complete({name}=...): only a chat template reads them; take a chat model, and answer=True.")
+    if chat_template_kwargs:
+        tokenizer = tokenizer.with_variables(**chat_template_kwargs)
+    prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.prefix(text) for text in texts]
     if not all(prompts):
         raise ValueError(f"complete(texts): text {prompts.index([])} is empty; give it at least one token.")
     room = _room(base, whole(params)) - max(map(len, prompts)) + 1
