@@ -13,6 +13,7 @@ import huggingface_hub.constants
 import pytest
 
 from jfed import _hub
+from jfed.models.published import _sentences
 
 NAME, OLD, NEW = "someone/tiny", "a" * 40, "b" * 40
 SHARDS = {"model-1.safetensors": "1", "model-2.safetensors": "2"}
@@ -174,3 +175,14 @@ def test_the_cache_is_searched_in_a_process_that_has_not_used_the_hub(tmp_path):
     env = os.environ | {"HF_HUB_CACHE": str(tmp_path), "HF_HUB_OFFLINE": "1"}
     ran = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True)
     assert f"the cache {tmp_path} does not have it" in ran.stderr.splitlines()[-1]
+
+
+def test_the_files_of_a_dense_module_are_downloaded_and_a_failure_only_warns(hub):
+    modules = [{}, {"type": "Pooling", "path": "1_Pooling"}, {"type": "Dense", "path": "2_Dense"}]
+    dense = {"2_Dense/config.json": "{}", "2_Dense/model.safetensors": "cut short"}
+    hub.commits[OLD] |= dense | {"modules.json": json.dumps(modules)}
+    folder = _hub.folder("pretrained", NAME, _hub.SMALL_FILES, None)
+    for down, words in [(True, "Dense without 2_Dense/config.json"), (False, "Dense with damaged files")]:
+        hub.down = down
+        with pytest.warns(UserWarning, match=words):
+            _sentences.steps_of("pretrained", folder, NAME, None)

@@ -1,5 +1,7 @@
 """Adapters are read again; test_beside_transformers.py reads those that PEFT itself writes."""
 
+import os
+
 import jax
 import numpy as np
 import problem
@@ -100,3 +102,18 @@ def test_the_small_files_of_an_adapter_come_before_those_of_its_model(tmp_path):
         assert 9 in tokenizer.ends and tokenizer.template([{"content": "a"}], False) == "a!"
     for model in (loaded[0].model, models.pretrained(merged)[0], models.load_adapter(again)[0].model):
         assert model.architecture.sentence == ("max",)
+
+
+@pytest.mark.parametrize("name", ["phi3", *tiny.slow("gpt2")])
+def test_an_untrained_adapter_of_a_joint_matrix_keeps_its_rank(name, tmp_path):
+    part = models.lora(*tiny.load(name), rank=2, alpha=6)
+    params = part.init(jax.random.key(0))
+    problem.close(models.load_adapter(models.save_adapter(tmp_path, part, params))[1], params, 0)
+
+
+def test_a_newer_bin_file_is_not_passed_over_in_silence(tmp_path):
+    written(tmp_path, {QUERY: (16, 2, 32)})
+    os.utime(tmp_path / "adapter_model.safetensors", (0, 0))
+    (tmp_path / "adapter_model.bin").touch()
+    with pytest.warns(UserWarning, match="not the newer .bin file"):
+        models.load_adapter(tmp_path)

@@ -93,10 +93,27 @@ def test_a_sentence_encoder_pools_as_its_files_say_also_after_saving(tmp_path):
     assert not (tmp_path / "saved" / "modules.json").exists()
 
 
+def test_dense_modules_follow_the_pooling_in_their_order_also_after_saving(tmp_path):
+    folder, rng = sentence_encoder(tmp_path, ["Pooling", "Dense", "Normalize", "Dense"]), np.random.default_rng(0)
+    first, bias, second = (rng.normal(0, 0.3, shape).astype(np.float32) for shape in [(4, 16), 4, (4, 4)])
+    tiny.update(folder / "2_Dense/config.json")
+    tiny.update(folder / "4_Dense/config.json", activation_function="torch.nn.Identity", bias=False, use_residual=True)
+    save_file({"linear.weight": first, "linear.bias": bias}, folder / "2_Dense/model.safetensors")
+    save_file({"linear.weight": second}, folder / "4_Dense/model.safetensors")
+    model, params = models.pretrained(models.save_pretrained(tmp_path / "saved", *models.pretrained(folder)))
+    x = np.array([[5, 6, 7]])
+    found, states = jax.jit(lambda params: (model.features(params, x), model.hidden(params, x)))(params)
+    h = np.tanh(first @ np.asarray(states)[0].mean(0) + bias)
+    np.testing.assert_allclose(found[0], (second @ h + h) / np.linalg.norm(h), atol=1e-5)
+    tiny.update(folder / "2_Dense/config.json", activation_function="torch.nn.Mish")
+    with pytest.warns(UserWarning, match="Dense with torch.nn.Mish"):
+        models.pretrained(folder)
+
+
 def test_a_step_of_a_sentence_encoder_that_is_not_computed_gives_no_embedding(tmp_path):
-    with pytest.warns(UserWarning, match="the step 'Dense'"):
+    with pytest.warns(UserWarning, match="the step 'Dense without 2_Dense/config.json'"):
         model, params = models.pretrained(sentence_encoder(tmp_path, ["Pooling", "Dense"]))
-    with pytest.raises(ValueError, match="the step 'Dense'"):
+    with pytest.raises(ValueError, match="the step 'Dense"):
         jax.eval_shape(model.features, params, np.ones((1, 5), int))
 
 
@@ -201,3 +218,10 @@ def test_a_saved_model_stops_at_the_ends_that_were_learned(tmp_path):
     tiny.update(folder / "generation_config.json", eos_token_id=0)
     saved = models.save_pretrained(tmp_path / "saved", *models.pretrained(folder), end=7)
     assert settings(saved, "generation_config.json")["eos_token_id"] == [0, 2, 7]
+
+
+@pytest.mark.parametrize("end", ["</s>", [2, 64]])
+def test_an_end_that_is_no_token_is_refused_before_anything_is_written(end, tmp_path):
+    with pytest.raises(ValueError, match=r"give tokens in \[0, 64\)"):
+        models.save_pretrained(tmp_path, *tiny.load("llama"), end=end)
+    assert not list(tmp_path.iterdir())

@@ -62,7 +62,7 @@ class Architecture(NamedTuple):
     embedding_scale: float = 1.0
     norm_offset: float = 0.0  # is added to the scale of each norm
     position_pad: int | None = None  # replaces `pad` in `counts_from_pad`
-    sentence: tuple[str, ...] = ()  # the steps of a sentence encoder, which replace `pooled`
+    sentence: tuple[str | Callable, ...] = ()  # the steps of a sentence encoder, which replace `pooled`
     head_activation: str | None = None  # in a head for tokens, if it is not that of the blocks
 
     def for_length(self, length: int) -> "Architecture":

@@ -15,7 +15,8 @@ PREVIOUS_MODEL, PREVIOUS_ADAPTER = "previous_model", "previous_adapter"
 _ADAPTER = ("adapter_config.json", "adapter_model.safetensors", "adapter_model.bin", _hub.ADAPTED_CONFIG)
 _SHARDS = ("model.safetensors.index.json", "model-[0-9]*-of-[0-9]*.safetensors")
 _WEIGHTS = ("model.safetensors", *_SHARDS, "pytorch_model*.bin", "pytorch_model.bin.index.json")
-_BESIDE = tuple(name for name in _hub.SMALL_FILES if name not in ("config.json", *_ADAPTER))
+_DENSE = ("[0-9]_Dense/config.json", "[0-9]_Dense/model.safetensors")
+_BESIDE = tuple(name for name in (*_hub.SMALL_FILES, *_DENSE) if name not in ("config.json", *_ADAPTER))
 
 
 def clear_for_model(folder: Path) -> list[Path]:

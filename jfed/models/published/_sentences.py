@@ -3,6 +3,8 @@
 Notation: B texts of T tokens, H the width.
 """
 
+import contextlib
+import os
 import sys
 import warnings
 from collections.abc import Callable
@@ -13,10 +15,14 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _files, _hub
+from jfed.models.published import _dense
 from jfed.models.published._architecture import Tokens
 from jfed.tree import wide
 
 FILES = ("modules.json", "sentence_bert_config.json", "config_sentence_transformers.json", "[0-9]_*/*")
+
+Steps = tuple[str | Callable, ...]
+"""The names of poolings, and then "Normalize" and `Dense` modules; any other name is a step that is not computed."""
 
 _NORMALISE = "Normalize"
 
@@ -45,17 +51,35 @@ _FLAGS = {  # by which older files choose poolings, in the order in which their 
 }
 
 
-def steps_of(where: str, folder: Path) -> tuple[str, ...]:
-    """The poolings and further modules that follow the transformer; none if it is no sentence encoder."""
+def steps_of(where: str, folder: Path, source: str | os.PathLike, revision: str | None) -> Steps:
+    """The poolings and further modules that follow the transformer; none if it is no sentence encoder.
+
+    Args:
+      where: the user's call, for warnings.
+      folder: of the model or the adapter.
+      source: the name by which that folder was found; `Dense` modules are downloaded from there.
+      revision: of the source.
+
+    Returns:
+      The steps in their order.
+    """
     path = folder / "modules.json"
     modules = _files.read_json(path) if path.is_file() else []
     if not isinstance(modules, list) or not all(isinstance(module, dict) for module in modules):
         raise ValueError(f"{path}: it holds no list of modules; fetch it again.")
-    steps: list[str] = []
+    steps: list[str | Callable] = []
     for module in modules[1:]:
         name = str(module.get("type")).rpartition(".")[2]
         file = folder / Path(str(module.get("path"))).name / "config.json"
-        if name != "Pooling":
+        if not steps and name != "Pooling":
+            steps.append(f"{name} before any Pooling")
+        elif name == "Dense":
+            needed = [f"{file.parent.name}/{one}" for one in _dense.FILES]
+            if not all((folder / one).is_file() for one in needed):
+                with contextlib.suppress(ValueError):  # the warning below names what is missing
+                    _hub.folder("pretrained", source, needed, revision)
+            steps.append(_dense.read(file.parent))
+        elif name != "Pooling":
             steps.append(name)
         elif file.is_file():
             steps += _poolings(_hub.settings(file))
@@ -85,14 +109,17 @@ def kept_columns(folder: Path) -> slice:
     return slice(_hub.settings(folder / "config_sentence_transformers.json").get("truncate_dim"))
 
 
-def pooled(steps: tuple[str, ...], state: Tokens) -> jax.Array:
-    """The embedding of each text, [B, H] for each pooling, from the last hidden states."""
+def pooled(steps: Steps, state: Tokens) -> jax.Array:
+    """The embedding of each text, from the last hidden states: [B, H] for each pooling, unless `Dense` follows."""
     if problem := _problem(steps):
         raise ValueError(f"features: {problem}")
     state = state._replace(h=wide(state.h))
-    vectors = jnp.concatenate([_POOLINGS[step](state) for step in steps if step != _NORMALISE], 1)
-    if _NORMALISE in steps:
-        return vectors / optax.safe_norm(vectors, 1e-12, axis=1, keepdims=True)
+    vectors = jnp.concatenate([_POOLINGS[str(step)](state) for step in steps if step in _POOLINGS], 1)
+    for step in steps:
+        if callable(step):
+            vectors = step(vectors)
+        elif step == _NORMALISE:
+            vectors /= optax.safe_norm(vectors, 1e-12, axis=1, keepdims=True)
     return vectors
 
 
@@ -101,8 +128,8 @@ def _poolings(settings: dict) -> list[str]:
     return [modes] if isinstance(modes, str) else list(modes)
 
 
-def _problem(steps: tuple[str, ...]) -> str | None:
-    unknown = [step for step in steps if step not in (*_POOLINGS, _NORMALISE)]
+def _problem(steps: Steps) -> str | None:
+    unknown = [step for step in steps if not callable(step) and step not in (*_POOLINGS, _NORMALISE)]
     if not unknown:
         return None
     return (

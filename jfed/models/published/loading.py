@@ -209,7 +209,7 @@ def pretrained(
         dropout=dropout,
     )
     if architecture.head not in CLASSIFIERS:
-        architecture = architecture._replace(sentence=_sentences.steps_of(where, folder))
+        architecture = architecture._replace(sentence=_sentences.steps_of(where, folder, name, revision))
     published, new, unused = files.read(architecture, dtype, bits, len(names))
     if names:
         config.pop("problem_type", None)  # of the head that is replaced

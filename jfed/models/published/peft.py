@@ -4,6 +4,7 @@ Notation: r the rank; a matrix has m inputs and n outputs.
 """
 
 import dataclasses
+import json
 import os
 import re
 import warnings
@@ -14,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate, tree
+from jfed import _hub, _machine, _validate, tree
 from jfed.core import Tree
 from jfed.models import parts
 from jfed.models.published import _images, _quantised, _sentences, _weights, kinds
@@ -25,6 +26,9 @@ from jfed.models.published.loading import AdapterNotApplied, Pretrained, pretrai
 
 TASKS = {"classes": "SEQ_CLS", "token classes": "TOKEN_CLS", "answers": "QUESTION_ANS"}
 """PEFT's name for the task of each head."""
+
+OWNERS = "jfed_rank_owners"
+"""The entry of a file's metadata that lists, for a module with untrained ranks, the parameter that each rank adapts."""
 
 _FEATURES = "FEATURE_EXTRACTION"
 _VARIANTS = (  # settings with which an adapter computes something else than x W + s (x A) B
@@ -81,7 +85,9 @@ def load_adapter(
     config = _config(where, folder)
     tensors = _tensors(folder)
     model = _base_model(where, folder, config, tensors, base, options)
-    arrays, pairs, whole = _placed(where, model, config, tensors)
+    if model.architecture.head not in CLASSIFIERS and (steps := _sentences.steps_of(where, folder, name, revision)):
+        model = dataclasses.replace(model, architecture=model.architecture._replace(sentence=steps))
+    arrays, pairs, whole = _placed(where, model, config, tensors, _owners(folder))
     if drawn := [path for path in model.new if path not in whole and not options.get("classes")]:
         warnings.warn(f"{where}: neither it nor its model has {drawn[0]}, which is drawn; train it.", stacklevel=2)
 
@@ -133,6 +139,12 @@ def _tensors(folder: Path) -> dict[str, np.ndarray]:
     return found
 
 
+def _owners(folder: Path) -> dict[str, list[str]]:
+    """What `save_adapter` has noted under `OWNERS`; PEFT notes nothing, and its ranks serve the whole module."""
+    with _machine.optional("safetensors", _hub.EXTRA).safe_open(folder / _hub.ADAPTER[0], "numpy") as file:
+        return json.loads((file.metadata() or {}).get(OWNERS, "{}"))
+
+
 def _base_model(
     where: str, folder: Path, config: Config, tensors: dict[str, np.ndarray], base: Any, options: dict[str, Any]
 ) -> Pretrained:
@@ -162,7 +174,7 @@ def _base_model(
     if config.get("task_type") in TASKS.values() and model.architecture.head not in CLASSIFIERS:
         raise ValueError(f"{where}: it was saved without its head for classes; give classes=, and train a new one.")
     settings = model.config | {"problem_type": adapted.get("problem_type")}
-    architecture = _with_own_files(where, folder, model, (implied | options)["side"])
+    architecture = _with_preprocessor(where, folder, model, (implied | options)["side"])
     model = dataclasses.replace(model, architecture=architecture, config=settings, adapter_folder=folder)
     if config.get("task_type") == _FEATURES and architecture.head == "tokens":
         headless = {name: x for name, x in model.params.items() if name != "head"}
@@ -189,18 +201,16 @@ def _head(config: Config, of_model: Config) -> str:
     return heads[0] if heads else "classes"
 
 
-def _with_own_files(where: str, folder: Path, model: Pretrained, side: int | None) -> Architecture:
-    """The model's settings with the pooling and the preprocessor that the adapter has brought."""
+def _with_preprocessor(where: str, folder: Path, model: Pretrained, side: int | None) -> Architecture:
+    """The model's settings with the preprocessor that the adapter has brought."""
     architecture = model.architecture
-    if architecture.head not in CLASSIFIERS:
-        architecture = architecture._replace(sentence=_sentences.steps_of(where, folder) or architecture.sentence)
     if preprocessor := _images.settings_in(folder):
         return _images.prepared(where, architecture, model.kind.preprocessor | preprocessor, side)
     return architecture
 
 
 def _placed(
-    where: str, model: Pretrained, config: Config, tensors: dict[str, np.ndarray]
+    where: str, model: Pretrained, config: Config, tensors: dict[str, np.ndarray], owners: dict[str, list[str]]
 ) -> tuple[dict[str, Any], dict[str, _Pair], dict[str, np.ndarray]]:
     """By path: the model's parameters, the pairs of its blocks, and the parameters that the adapter replaces."""
     arrays = _quantised.by_path(model.params)
@@ -217,7 +227,11 @@ def _placed(
     pairs = {}
     for module, joint in _pairs(where, config, tensors).items():
         for path, place in places.of(f"{module}.weight").items():
-            pair = _Pair(joint.b.T, joint.a.T, joint.scale) if path == HEAD_TABLE else _own_columns(joint, place)
+            if path == HEAD_TABLE:
+                pair = _Pair(joint.b.T, joint.a.T, joint.scale)
+            else:
+                of_others = [rank for rank, owner in enumerate(owners.get(module, ())) if owner != path]
+                pair = _own_columns(joint, place, of_others)
             matrix = whole.get(path, before.get(path))
             _check_fit(where, module, (len(pair.a), pair.b.shape[1]), matrix)
             if not path.startswith("block_"):
@@ -283,11 +297,11 @@ def _of_module(patterns: Config | None, module: str, default: Any) -> Any:
     return next(values, default)
 
 
-def _own_columns(joint: _Pair, place: kinds.Tensor) -> _Pair:
+def _own_columns(joint: _Pair, place: kinds.Tensor, of_others: list[int]) -> _Pair:
     """The part of a pair that adapts one parameter, without the ranks that pad it or serve other parameters alone."""
     b = joint.b[:, place.columns(joint.b.shape[1])]
     is_untrained = joint.a.any(0) & ~joint.b.any(1)
-    is_own = b.any(1) | is_untrained
+    is_own = b.any(1) | (is_untrained & ~np.isin(np.arange(len(b)), of_others))
     return _Pair(joint.a[:, is_own], b[is_own], joint.scale)
 
 

@@ -3,6 +3,7 @@
 Notation: r the rank of factors.
 """
 
+import contextlib
 import itertools
 import json
 import math
@@ -10,12 +11,12 @@ import os
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, _hub, _machine, tree
+from jfed import _files, _hub, _machine, _validate, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _folders, _images, _quantised, _sentences, _weights, kinds, peft
@@ -25,6 +26,14 @@ from jfed.models.published.loading import Pretrained
 
 _SINGLE_FILES = ("chat_template.jinja", "generation_config.json", "preprocessor_config.json")
 _ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
+
+
+class _Joint(NamedTuple):
+    """The LoRA matrices of one module of the files, whose product is yet to be scaled."""
+
+    a: np.ndarray  # [inputs, r]
+    b: np.ndarray  # [r, outputs]
+    owners: list[str]  # for each rank, the path of the parameter that it adapts
 
 
 def save_pretrained(
@@ -63,6 +72,7 @@ def save_pretrained(
         raise ValueError(f"{where}({str(folder)!r}): the model was loaded from there; name another folder.")
     arrays, factors = _arrays_and_factors(whole(params))
     places = _places(where, base, arrays)
+    ends = _checked_ends(end, len(arrays.get(_weights.EMBEDDING, ())))
     if dtype is not None and isinstance(model, Part):  # as they are trained, before a forward pass rounds them
         own = {model.in_model(path): x for path, x in tree.by_path(params).items()}
         arrays |= {path: own[path] for path in model.trains}
@@ -81,7 +91,7 @@ def save_pretrained(
     if base.architecture.causal and base.architecture.head == "classes":
         _write_padding(target, base)
     if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
-        _write_ends(target, _hub.all_ends(end))
+        _write_ends(target, ends)
     return target
 
 
@@ -122,9 +132,9 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
     joined = {kinds.module_name(kind, name): pair for name, pair in _joined(factors, places, scale).items()}
     if base.architecture.sentence:  # sentence-transformers loads the model without its head
         joined = {name.removeprefix(kind.prefix): pair for name, pair in joined.items()}
-    rank = max(a.shape[1] for a, _ in joined.values())
+    rank = max(len(joint.b) for joint in joined.values())
     tensors = {places[path].name: _as_stored(base, path, places[path], arrays[path]) for path in head}
-    for module, (a, b) in joined.items():
+    for module, (a, b, _) in joined.items():
         missing = rank - a.shape[1]
         tensors[f"{module}.lora_A.weight"] = np.pad(a.T, ((0, missing), (0, 0)))
         tensors[f"{module}.lora_B.weight"] = np.pad(b.T, ((0, 0), (0, missing)))
@@ -147,7 +157,9 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
     small = _small_files(base, without=base.folder)
     if target.resolve() != base.folder.resolve():
         _folders.clear_for_adapter(target, name)
-    _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config)
+    owners = {module: joint.owners for module, joint in joined.items() if not joint.b.any(1).all()}
+    metadata = {peft.OWNERS: json.dumps(owners)} if owners else {}  # a row of zeros does not show whose it is
+    _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config, **metadata)
     _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base, arrays))
     _write_files(target, small)
     return target
@@ -197,18 +209,19 @@ def _tensors(model: Pretrained, places: dict[str, kinds.Tensor], arrays: dict[st
     return tensors
 
 
-def _joined(
-    factors: dict[str, Factors], places: dict[str, kinds.Tensor], scale: float
-) -> dict[str, tuple[np.ndarray, np.ndarray]]:
-    """One pair [inputs, r] and [r, outputs] for each module of the files, whose product is yet to be scaled."""
-    pairs: dict[str, list[tuple[np.ndarray, np.ndarray]]] = {}
+def _joined(factors: dict[str, Factors], places: dict[str, kinds.Tensor], scale: float) -> dict[str, _Joint]:
+    """One pair for each module of the files."""
+    found: dict[str, _Joint] = {}
     for path, one in factors.items():
         place = places[_kernel_of(path)]
         outputs = one.b.shape[1] * place.part[1] // place.span
         b = np.zeros((len(one.b), outputs), np.float32)
         b[:, place.columns(outputs)] = np.asarray(one.b, np.float32) * np.float32(one.scale / scale)
-        pairs.setdefault(place.name.removesuffix(".weight"), []).append((np.asarray(one.a, np.float32), b))
-    return {name: (np.hstack([a for a, _ in some]), np.vstack([b for _, b in some])) for name, some in pairs.items()}
+        module, a = place.name.removesuffix(".weight"), np.asarray(one.a, np.float32)
+        before = found.get(module, _Joint(a[:, :0], b[:0], []))
+        owners = before.owners + [_kernel_of(path)] * len(b)
+        found[module] = _Joint(np.hstack([before.a, a]), np.vstack([before.b, b]), owners)
+    return found
 
 
 def _head_module(tensor: str) -> str:
@@ -292,6 +305,17 @@ def _write_files(target: Path, files: dict[Path, bytes]) -> None:
         (target / name).write_bytes(content)
 
 
+def _checked_ends(end: Any, vocabulary: int) -> tuple[int, ...]:
+    """The tokens that `end` stands for, which the model must have."""
+    with contextlib.suppress(TypeError, ValueError):
+        ends = _hub.all_ends(end)
+        if all(0 <= token < vocabulary for token in ends):
+            return ends
+    raise ValueError(
+        f"save_pretrained(end={_validate.shown(end)}): give tokens in [0, {vocabulary}), such as tokenizer.ends."
+    )
+
+
 def _write_ends(target: Path, further: tuple[int, ...]) -> None:
     """Makes transformers stop at the ends that training teaches; it does not ask the tokenizer for them."""
     config, generation = _hub.settings(target / "config.json"), target / "generation_config.json"
@@ -316,11 +340,13 @@ def _write_json(path: Path, settings: dict[str, Any]) -> None:
     _files.write(path, json.dumps(settings, indent=2) + "\n")
 
 
-def _write(folder: Path, weights: str, tensors: dict[str, np.ndarray], settings: str, config: dict[str, Any]) -> None:
+def _write(
+    folder: Path, weights: str, tensors: dict[str, np.ndarray], settings: str, config: dict[str, Any], **metadata: str
+) -> None:
     save_file = _machine.optional("safetensors.numpy", _hub.EXTRA).save_file
     folder.mkdir(parents=True, exist_ok=True)
     partial = folder / f"{weights}.tmp"
     # safetensors 0.8 writes the memory of a transposed array in the order in which it lies.
-    save_file({name: np.ascontiguousarray(x) for name, x in tensors.items()}, partial, {"format": "pt"})
+    save_file({name: np.ascontiguousarray(x) for name, x in tensors.items()}, partial, {"format": "pt"} | metadata)
     partial.replace(folder / weights)
     _write_json(folder / settings, config)
