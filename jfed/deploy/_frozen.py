@@ -122,17 +122,27 @@ def _scale_in(eqn: JaxprEqn) -> str:
 
 def difference(of_server: str, of_node: str) -> str:
     """Says how two `Frozen.text`s differ; "" if the models are equal."""
+    return next((text for text, _ in _differences(of_server, of_node)), "")
+
+
+def is_one_constant_apart(of_server: str, of_node: str) -> bool:
+    """Whether two `Frozen.text`s differ only in one matrix outside any `Part`, which may be a node's preprocessing."""
+    return [is_of_part for _, is_of_part in _differences(of_server, of_node)] == [False]
+
+
+def _differences(of_server: str, of_node: str) -> Iterator[tuple[str, bool]]:
+    """Yields a description of each difference, and whether it lies in the frozen model of a `Part`."""
     server, node = (json.loads(text or '{"arrays": [], "scales": []}') for text in (of_server, of_node))
     if server["scales"] != node["scales"]:
-        return f"alpha / rank is {', '.join(server['scales'])} there and {', '.join(node['scales'])} here"
+        yield f"alpha / rank is {', '.join(server['scales'])} there and {', '.join(node['scales'])} here", True
     theirs, ours = _by_name(server["arrays"]), _by_name(node["arrays"])
     for name in sorted(theirs.keys() | ours.keys()):
         fewer, more = sorted((theirs[name], ours[name]), key=len)
         if not fewer and more[0].path is not None:  # other constants may be tables for one kind of device
-            return f"only one side has {name}"
-        if not all(any(map(one.is_like, more)) for one in fewer):
-            return f"{name} has other values or another dtype"
-    return ""
+            yield f"only one side has {name}", True
+        for i, one in enumerate(fewer):
+            if one not in fewer[:i] and not any(map(one.is_like, more)):  # a program may hold copies of a constant
+                yield f"{name} has other values or another dtype", one.path is not None
 
 
 def _by_name(rows: list[list]) -> dict[str, list[_Sketch]]:

@@ -10,8 +10,9 @@ import functools
 import hashlib
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
@@ -45,19 +46,48 @@ _MEMORIES = 4
 """Memories that a node keeps: a server that saves every round may resume two rounds before the last."""
 
 
-class Request(NamedTuple):
-    """A server's request to a node.
-
-    Numbers of requests grow with the rounds, and a server that resumes a run goes on with those of its round.
-    """
-
+class _RequestFields(NamedTuple):
     work: str  # which of the method's works, and with which settings; 16 characters
     arrays: Sequence[np.ndarray]
     number: int  # of this request, from 1 on
     # The number of the last request whose answer counted; 0: none in this run; -1: the server does not know; -n: not
     # known, but none from n on.
     used: int
-    frozen: str = ""  # describes the server's frozen model, if it has one
+
+
+class Request(_RequestFields):
+    """A server's request to a node: the tuple `(work, arrays, number, used)`.
+
+    Numbers of requests grow with the rounds, and a server that resumes a run goes on with those of its round.
+
+    Attributes:
+      frozen: describes the server's frozen model, if it has one. It is no part of the tuple, which transports unpack.
+    """
+
+    frozen: str = ""
+
+    def __new__(cls, work: str, arrays: Sequence[np.ndarray], number: int, used: int, frozen: str = "") -> Self:
+        """Makes a request.
+
+        Args:
+          work: the name of the work.
+          arrays: what the client is sent.
+          number: of this request.
+          used: the number of the last request whose answer counted.
+          frozen: describes the server's frozen model.
+
+        Returns:
+          The tuple of the first four, with the attribute `frozen`.
+        """
+        request = super().__new__(cls, work, arrays, number, used)
+        if frozen:  # without one, earlier versions can unpickle it
+            request.frozen = frozen
+        return request
+
+    def _replace(self, **changes: Any) -> Self:
+        return type(self)(**self._asdict() | {"frozen": self.frozen} | changes)
+
+    __replace__ = _replace
 
     @property
     def round(self) -> int:
@@ -96,10 +126,11 @@ class Node:
           params: the initial model.
           examples: the rows of this client, leaves [n, ...].
           client: its number, from 0 on.
-          check_frozen: whether to refuse a server whose frozen model, or weights that the loss closes over, differ
-            from this node's.
+          check_frozen: whether to refuse a server whose frozen model differs from this node's, and to warn if a single
+            matrix that the loss closes over does.
         """
         _validate.whole_number("Node", "client", client, "clients are numbered from 0")
+        _validate.flags("Node", check_frozen=check_frozen)
         sizes = {np.shape(x)[0] for x in jax.tree.leaves(examples)}
         if len(sizes) != 1 or 0 in sizes:
             raise ValueError(f"Node(client={client}): its leaves have {sorted(sizes)} rows; give one number above 0.")
@@ -180,8 +211,15 @@ class Node:
     def _accept(self, work: str, frozen: str) -> None:
         """Raises a `ValueError` unless the server's frozen model is this node's."""
         with self.compiling():
-            difference = _frozen.difference(frozen, self._works[work].frozen.text)
-        if difference:
+            of_node = self._works[work].frozen.text
+        difference = _frozen.difference(frozen, of_node)
+        if _frozen.is_one_constant_apart(frozen, of_node):
+            warnings.warn(
+                f"node {self.client}: {difference} at the server; take the same on both sides if it is a frozen model, "
+                "or Node(check_frozen=False) if it is this node's own, as a whitening matrix is.",
+                stacklevel=3,
+            )
+        elif difference:
             raise ValueError(
                 f"node {self.client}: the server has another frozen model ({difference}); take the same model, "
                 "revision, dtype, bits and alpha on both sides, or Node(check_frozen=False) if they are to differ."

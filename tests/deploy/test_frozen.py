@@ -1,6 +1,7 @@
 """A node refuses a server with another frozen model, also where their settings cannot be compared."""
 
 import functools
+import pickle
 
 import jax
 import jax.numpy as jnp
@@ -43,6 +44,23 @@ def test_a_node_with_other_weights_is_refused():
 @pytest.mark.slow
 def test_a_node_with_equal_weights_or_without_the_check_trains():
     assert reports(linear(), linear()) == reports(linear(), linear(2.0), check_frozen=False) == 1
+
+
+def test_one_matrix_may_be_a_nodes_own_but_two_layers_are_another_model():
+    def model(first, second):
+        width = POPULATION.examples["x"].shape[1]
+        up, down = (np.resize(TABLE, shape) / 30 for shape in ((width, 1024), (1024, width)))
+        return models.from_pair(lambda key: PARAMS, lambda p, x: problem.logits(p, x @ (first * up) @ (second * down)))
+
+    with pytest.warns(UserWarning, match="if it is this node's own"):
+        assert reports(model(1, 1), model(2, 1)) == 1
+    with pytest.raises(ValueError, match="another frozen model"):
+        reports(model(1, 1), model(2, 2))
+
+
+def test_a_request_is_a_tuple_of_four_whose_copies_keep_the_frozen_model():
+    request = pickle.loads(pickle.dumps(deploy.Request("work", [], 1, 0, "model")))._replace(number=2)
+    assert (tuple(request), request.frozen) == (("work", [], 2, 0), "model")
 
 
 def test_alpha_counts_and_rounding_does_not():
