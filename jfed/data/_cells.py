@@ -36,6 +36,9 @@ class Cells(NamedTuple):
 
     def place(self, row: int) -> str:
         """Says where people find a row of the frame, which is counted from 0."""
+        if self.frame.index.nlevels > 1:  # of several files
+            file_and_unit, number = self.frame.index[row]
+            return f"{file_and_unit} {number}"
         return f"{self.where}, {self.unit} {self.frame.index[row]}"
 
     def describe(self, name: str, wrong: Any) -> str:
@@ -71,7 +74,7 @@ class Asked(NamedTuple):
     caller: str
     names: Sequence[str]  # of columns
     words: Sequence[str]  # columns to read as they are written
-    gaps: Sequence[str]  # words that mean a gap
+    missing: Sequence[str]  # words that mean a missing value
     some: bool = False  # whether some of the names may be absent
     leave_out: Sequence[str] = ()
     others: bool = False  # whether columns beyond `names` are read
@@ -204,7 +207,7 @@ def is_nested(cell: Any) -> bool:
 
 
 def is_blank(cell: Any) -> bool:
-    """Whether a cell is a gap, or a list without entries."""
+    """Whether a cell is a missing value, or a list without entries."""
     return not len(cell) if is_nested(cell) else is_gap(cell)
 
 

@@ -32,7 +32,7 @@ def read(path: Path, encoding: str, asked: Asked, form: Format) -> Cells:
     file, header = _layout(path, encoding, asked, form)
     places = asked.places(path, header)
     if not asked.texts and _is_regular(file, len(header)):
-        parse = _parser_of_file(file, len(header), places, asked.gaps)
+        parse = _parser_of_file(file, len(header), places, asked.missing)
     else:
         if form.quoted is None:
             file = file._replace(quoted=_quoting.is_quoted(file, _named_width(header)))
@@ -122,10 +122,10 @@ def _named_width(header: Sequence[str]) -> int:
 
 def _number_columns(sample: Sequence[Row], places: Mapping[int, str], asked: Asked) -> dict[int, list[str]]:
     """The first cells of each column that starts with numbers, by its place."""
-    numbers, words, gaps = {}, {*asked.words}, {*asked.gaps}
+    numbers, words, missing = {}, {*asked.words}, {*asked.missing}
     for i, name in places.items():
         written = dict.fromkeys(row.cells[i].strip() for row in sample if i < len(row.cells))
-        cells = [cell for cell in written if cell not in gaps]
+        cells = [cell for cell in written if cell not in missing]
         if cells and name not in words and all(map(_cells.is_number, cells)):
             numbers[i] = cells
     return numbers
@@ -156,18 +156,18 @@ def _is_regular(file: TextFile, width: int) -> bool:
     return True
 
 
-def _parser_of_file(file: TextFile, width: int, places: Collection[int], gaps: Sequence[str]) -> Parse:
+def _parser_of_file(file: TextFile, width: int, places: Collection[int], missing: Sequence[str]) -> Parse:
     """Lets pandas read a regular file."""
     how = {"sep": file.separator, "encoding": file.encoding, "skiprows": file.start - 1, "skipinitialspace": True}
 
     def parse(numbers: Collection[int], decimal: str) -> Any:
         with _files.opened(file.path) as raw:
             source = file.path if isinstance(raw, io.BufferedReader) else raw  # pandas reads a path in parallel
-            frame = _frame(source, range(width), numbers, gaps, decimal=decimal, **how)
+            frame = _frame(source, range(width), numbers, missing, decimal=decimal, **how)
         frame = frame.set_axis(range(file.start, file.start + len(frame)))
         empty = frame[_cells.empty_rows(frame[list(places)])]
         if len(empty):
-            frame = frame.drop(empty.index[(empty.isna() | empty.astype(object).isin(gaps)).all(axis=1)])
+            frame = frame.drop(empty.index[(empty.isna() | empty.astype(object).isin(missing)).all(axis=1)])
         return frame[list(places)]
 
     return parse
@@ -176,7 +176,7 @@ def _parser_of_file(file: TextFile, width: int, places: Collection[int], gaps: S
 def _parser_of_copy(file: TextFile, header: Sequence[str], places: Mapping[int, str], asked: Asked) -> Parse:
     """Checks every row, and lets pandas read a copy of the columns at `places`."""
     lines, stray = array.array("q"), []
-    gaps, only_gaps = set() if asked.texts else {*asked.gaps}, []
+    missing, only_missing = set() if asked.texts else {*asked.missing}, []
     least, most = _named_width(header), len(header)
     copy = io.TextIOWrapper(io.BytesIO(), "utf-8", newline="")
     writer = csv.writer(copy, quoting=csv.QUOTE_ALL)
@@ -190,7 +190,7 @@ def _parser_of_copy(file: TextFile, header: Sequence[str], places: Mapping[int, 
             stray.append(row.line)
         writer.writerow(cells)
         lines.append(row.line)
-        only_gaps.append(gaps.issuperset(row.cells))
+        only_missing.append(missing.issuperset(row.cells))
     if stray:
         warnings.warn(
             f"{file.path}, line {stray[0]}: a text goes on behind its closing quotation mark, and keeps all its marks "
@@ -200,8 +200,8 @@ def _parser_of_copy(file: TextFile, header: Sequence[str], places: Mapping[int, 
     content = copy.detach().getvalue()
 
     def parse(numbers: Collection[int], decimal: str) -> Any:
-        frame = _frame(io.BytesIO(content), places, numbers, asked.gaps, decimal=decimal).set_axis(np.asarray(lines))
-        return frame[~(_cells.empty_rows(frame) & only_gaps)]
+        frame = _frame(io.BytesIO(content), places, numbers, asked.missing, decimal=decimal).set_axis(np.asarray(lines))
+        return frame[~(_cells.empty_rows(frame) & only_missing)]
 
     return parse
 
@@ -230,7 +230,7 @@ def _without_nul(file: TextFile, row: Row, cells: list[str]) -> list[str]:
     return cells
 
 
-def _frame(source: Any, places: Collection[int], numbers: Collection[int], gaps: Sequence[str], **how: Any) -> Any:
+def _frame(source: Any, places: Collection[int], numbers: Collection[int], missing: Sequence[str], **how: Any) -> Any:
     """Reads the columns in `numbers` as such, the others as text."""
     pandas = _machine.optional("pandas", "tables")
     text: Any = object  # Python's own strings are slower, and need no extra
@@ -238,7 +238,7 @@ def _frame(source: Any, places: Collection[int], numbers: Collection[int], gaps:
         text = pandas.ArrowDtype(_machine.optional("pyarrow", "tables").large_string())
     how |= {"header": None, "names": range(len(places)), "index_col": False, "compression": None}
     how["dtype"] = {i: text for i, place in enumerate(places) if place not in numbers}
-    how["na_values"] = {i: list(gaps) for i, place in enumerate(places) if place in numbers}
+    how["na_values"] = {i: list(missing) for i, place in enumerate(places) if place in numbers}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", pandas.errors.DtypeWarning)
         return pandas.read_csv(source, keep_default_na=False, **how).set_axis(list(places), axis=1)

@@ -1,7 +1,7 @@
 """The one reader behind `read_table` and `read_texts`: it finds the wanted columns in a file or a Python object."""
 
+import contextlib
 import json
-import os
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _files, _machine, _validate
-from jfed.data import _cells, _delimited, _encodings, _limits, _parquet, _records, _workbooks
+from jfed.data import _cells, _delimited, _encodings, _limits, _parquet, _records, _shards, _workbooks
 from jfed.data._cells import Asked, Cells, Format
 
 
@@ -18,7 +18,10 @@ def checked(caller: str, form: Format) -> Format:
     """Checks the options of a file, and returns them with `column_names` as a list of strings."""
     if form.decimal not in (None, ".", ","):
         raise ValueError(f"{caller}(decimal={form.decimal!r}): choose '.' or ','.")
-    if form.separator is not None and (not isinstance(form.separator, str) or form.separator in (r"\t", r"\s+", "tab")):
+    are_characters = all(
+        isinstance(one, str) for one in np.ravel(form.separator or "")
+    )  # of several, the one that fits
+    if form.separator and (not are_characters or form.separator in (r"\t", r"\s+", "tab")):
         raise ValueError(f"{caller}(separator={form.separator!r}): give the character itself, such as '\\t' or ' '.")
     if form.quoted is not None:
         _validate.flags(caller, quoted=form.quoted)
@@ -37,7 +40,8 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
     """Reads the columns that are asked for; no other column is checked.
 
     Args:
-      source: a text, JSON, Excel or Parquet file, a frame, a Hugging Face `Dataset`, rows, or a dict of columns.
+      source: a text, JSON, Excel or Parquet file or a list of them, a frame, a Hugging Face `Dataset` or the folder
+        in which it is saved, rows, or a dict of columns.
       asked: the columns.
       form: how a file is written, as `checked` returns it.
 
@@ -47,38 +51,33 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
     Raises:
       ValueError: if there is no such table; the message names the line and the fix.
     """
-    if isinstance(source, str | os.PathLike):
+    if paths := _shards.paths_in(source):
+        files = [file for path in paths for file in _shards.files_of(_files.located(path))]
         try:
-            cells = _of_file(_files.located(source), asked, form)
+            cells = _shards.read(files, asked, lambda file, wanted: _of_file(file, wanted, form))
         except MemoryError as error:
-            raise ValueError(f"{source}: its cells do not fit in memory; split it.") from error
-    elif isinstance(source, list | tuple) and source and all(map(_is_file, source)):
-        raise ValueError(
-            f"{_validate.shown(source)} is a list of files; give one file, a folder of .txt files, or a frame that "
-            "pandas.concat has joined."
-        )
+            raise ValueError(f"{source!s:.300}: its cells do not fit in memory; split it.") from error
     else:
+        _shards.warn_of_names(asked.caller, source)
         cells = _of_object(source, asked, form)
     cells = _without_repeated_header(cells)
     decimal = form.decimal or _cells.decimal_sign(cells.where, _written_numbers(cells, asked), cells.separator)
     return cells._replace(decimal=decimal)
 
 
-def _is_file(entry: Any) -> bool:
-    return isinstance(entry, os.PathLike) or (isinstance(entry, str) and "." in entry and os.path.isfile(entry))
-
-
 def _of_file(path: Path, asked: Asked, form: Format) -> Cells:
     with open(path, "rb") as file:
-        mark = file.read(4)
+        mark, rest = file.read(4), file.read(4)
     if mark == b"PAR1":
         return _of_parquet(path, asked, form)
     if mark == b"PK\x03\x04":
         return _workbooks.read(path, asked, form)
     if mark == b"\xd0\xcf\x11\xe0":
         raise ValueError(f"{path}: this is an old or locked workbook; save it as .xlsx or .csv, without a password.")
-    if mark in (b"ARRO", b"\xff\xff\xff\xff"):
-        raise ValueError(f"{path}: this is an Arrow file; load it by datasets or pandas, and give the result.")
+    if mark == b"\xff\xff\xff\xff":
+        return _of_arrow_stream(path, asked, form)
+    if mark + rest == b"ARROW1\0\0":
+        raise ValueError(f"{path}: this is a Feather file; read it by pandas.read_feather, and give the frame.")
     _limits.check_text_file(path, asked.allowed)
     encoding = _encodings.detect(path, form.encoding)
     with _encodings.opened(path, encoding) as text:
@@ -124,8 +123,8 @@ def _of_frame(where: Any, frame: Any, asked: Asked, form: Format) -> Cells:
 
 
 def _of_parquet(path: Path, asked: Asked, form: Format) -> Cells:
-    pandas, arrow, parquet = (_machine.optional(name, "tables") for name in ("pandas", "pyarrow", "pyarrow.parquet"))
-    try:
+    pandas, parquet = (_machine.optional(name, "tables") for name in ("pandas", "pyarrow.parquet"))
+    with _undamaged(path):
         schema = parquet.read_schema(path)
         index = (schema.pandas_metadata or {}).get("index_columns", [])
         ranges = [one["name"] for one in index if isinstance(one, dict) and one["name"]]  # they are not stored
@@ -134,19 +133,63 @@ def _of_parquet(path: Path, asked: Asked, form: Format) -> Cells:
         _check_parquet(path, names, asked.allowed)
         frame = pandas.read_parquet(path, engine="pyarrow", columns=names, dtype_backend="numpy_nullable")
         for name in names if asked.texts else ():
-            kind = schema.field(name).type
-            if arrow.types.is_nested(kind) or _holds_json(kind):  # pandas makes floats of nested integers beside a null
-                values = parquet.read_table(path, columns=[name])[name].to_pylist()
-                frame[name] = np.fromiter(_with_json_decoded(path, values, kind), object)
+            if _holds_objects(schema.field(name).type):
+                frame[name] = _objects(path, parquet.read_table(path, columns=[name])[name])
+    return _with_schema(path, frame, schema, asked, form)
+
+
+def _of_arrow_stream(path: Path, asked: Asked, form: Format) -> Cells:
+    """Reads a shard of `save_to_disk`."""
+    arrow = _machine.optional("pyarrow", "tables")
+    with _undamaged(path), arrow.OSFile(str(path)) as file:
+        stream = arrow.ipc.open_stream(file)
+        asked.require(path, stream.schema.names)
+        places = list(asked.places(path, stream.schema.names))
+        batches, rows, size = [], 0, 0
+        for whole in stream:
+            batch = whole.select(places)
+            batch.validate(full=True)  # Arrow trusts the offsets in a file
+            rows += len(batch)
+            size += batch.nbytes + sum(map(_string_bytes, batch.columns))
+            _limits.check(path, rows, _limits.ROWS, "rows")
+            _limits.check_unpacked(path, asked.allowed, size, rows, "load it by datasets if you trust the file")
+            batches.append(batch)
+        table = arrow.Table.from_batches(batches, arrow.schema(map(stream.schema.field, places)))
+        frame = table.to_pandas(integer_object_nulls=True)
+        for name in table.column_names if asked.texts else ():
+            if _holds_objects(table[name].type):
+                frame[name] = _objects(path, table[name])
+    return _with_schema(path, frame, stream.schema, asked, form)
+
+
+@contextlib.contextmanager
+def _undamaged(path: Path) -> Iterator[None]:
+    arrow = _machine.optional("pyarrow", "tables")
+    try:
+        yield
     except MemoryError:  # Arrow's is an `ArrowException` too, but no sign of damage
         raise
     except (arrow.ArrowException, OSError) as error:
         raise ValueError(f"{path}: it is damaged ({_validate.shown(error, str)}); fetch it again.") from error
+
+
+def _with_schema(path: Path, frame: Any, schema: Any, asked: Asked, form: Format) -> Cells:
+    """The cells of some columns of a Parquet or Arrow file, with the classes that its schema names."""
+    names = list(frame.columns)
     cells = _of_frame(path, frame, asked._replace(some=True), form)
     if len(cells.frame) < len(frame) and len(names) < len(schema.names):
         count = len(frame) - len(cells.frame)
         warnings.warn(f"{path}: {count} rows are empty in {names!r:.200}, and are left out.", stacklevel=2)
     return cells._replace(class_names=_parquet._class_names(path, schema), from_arrow=True)
+
+
+def _holds_objects(kind: Any) -> bool:
+    """Whether an Arrow type is one that pandas changes: it makes floats of nested integers beside a null."""
+    return _machine.optional("pyarrow", "tables").types.is_nested(kind) or _holds_json(kind)
+
+
+def _objects(path: Path, column: Any) -> np.ndarray:
+    return np.fromiter(_with_json_decoded(path, column.to_pylist(), column.type), object)
 
 
 def _holds_json(kind: Any) -> bool:
@@ -196,7 +239,7 @@ def _check_parquet(path: Path, names: list[str], allowed: _limits.Unpacked) -> N
 def _string_bytes(array: Any) -> int:
     """The bytes that the dictionary-encoded strings in an Arrow array stand for."""
     arrow, compute = (_machine.optional(name, "tables") for name in ("pyarrow", "pyarrow.compute"))
-    if arrow.types.is_dictionary(array.type):
+    if arrow.types.is_dictionary(array.type) and not arrow.types.is_primitive(array.type.value_type):
         return compute.sum(compute.binary_length(array.dictionary).take(array.indices)).as_py() or 0
     if arrow.types.is_struct(array.type):
         return sum(map(_string_bytes, array.flatten()))
@@ -221,13 +264,13 @@ def _without_repeated_header(cells: Cells) -> Cells:
 def _written_numbers(cells: Cells, asked: Asked) -> Iterator[Iterable[Any]]:
     """Yields the different cells of each column that is mostly numbers which are written as text."""
     yield from cells.parsed
-    words, gaps = {*asked.words}, {*asked.gaps}
+    words, missing = {*asked.words}, {*asked.missing}
     for name, dtype in cells.frame.dtypes.items():
         if name not in words and dtype.kind in "OU" and _may_have_decimals(cells.frame[name]):
             place, found = _cells.distinct(cells, name, "name the column in leave_out=")
             counts = np.bincount(place + 1, minlength=len(found) + 1)[1:]
             numbers = counts[[_cells.is_number(cell) for cell in found]].sum()
-            if 2 * numbers > counts[[cell not in gaps for cell in found]].sum():
+            if 2 * numbers > counts[[cell not in missing for cell in found]].sum():
                 yield found
 
 

@@ -23,7 +23,8 @@ _CURRENCY = (
     r"USD|EUR|GBP|JPY|CNY|RMB|CHF|CAD|AUD|NZD|HKD|SGD|INR|KRW|BRL|MXN|RUB|SEK|NOK|DKK|PLN|ZAR|Rs|kr|[A-Z]{1,2}\$"
 )
 _DAY = rf"({_MONTH})(\W++\d|(\d\d)?(19|20)\d\d$)"
-NO_WORD = re.compile(  # an amount, a date or a number with separated thousands
+_DAY_OF_ANY_YEAR = re.compile(rf"(({_WEEKDAY})\W++)?({_MONTH})\W++\d\d?(st|nd|rd|th)?", re.IGNORECASE)
+_NO_WORD = re.compile(  # an amount, a date or a number with separated thousands
     rf"\W*+(\d|{_DAY}|({_WEEKDAY})\W++({_DAY}|\d++(\w*\W*({_MONTH})|[-./]\d++[-./]\d))"
     rf"|({_CURRENCY})(\.?\s\W*+|\.|(?<=\$)|(?<=USD|EUR|GBP)|(?=\d++[.,]\d))\d).*",
     re.IGNORECASE,
@@ -35,7 +36,7 @@ _AMOUNT = re.compile(r"[-+\u2013\u2212(]?[$€£¥]?\s?\d+([.,' \u00a0\u202f]\d{
 
 
 def word(cell: Any) -> str:
-    """A cell as people write it; "" for a gap.
+    """A cell as people write it; "" for a missing value.
 
     >>> word(101.0), word(b"101"), word(" good "), word(None)
     ('101', '101', 'good', '')
@@ -75,6 +76,18 @@ def no_plain_numbers(where: Any, column: str, names: Collection[str]) -> str:
     if not amounts or len(amounts) <= max(FEW, 0.9 * len(names)) and not all(map(_AMOUNT.fullmatch, names)):
         return ""
     return f"{where}: {column!r} has values like {min(amounts, key=_cells.is_number)!r:.60}, which are no plain numbers"
+
+
+def are_no_categories(names: Collection[str], rows: int) -> bool:
+    """Whether the different values in so many rows are surely amounts or dates.
+
+    Those that start with a word may be categories if they repeat, as prices of plans do, or have no year, as "May 1".
+    """
+    if len(names) <= FEW or not all(map(_NO_WORD.fullmatch, names)):
+        return False
+    if all(re.match(r"\W*+\d", name) for name in names):
+        return True
+    return 2 * len(names) > rows and not all(map(_DAY_OF_ANY_YEAR.fullmatch, names))
 
 
 def warn_of_marks(where: Any, column: str, names: Collection[str], fix: str) -> None:

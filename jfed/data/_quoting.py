@@ -144,17 +144,16 @@ def is_quoted(file: TextFile, width: int) -> bool:
             doubtful = doubtful or row
     if doubtful is None or not _all_fit(plain.rows(), width):
         return True
-    message = (
-        f"{file.path}, line {doubtful.line}: quotation marks join {len(doubtful.lines)} lines that may each be a row; "
-        "give quoted=False if they are rows, and quoted=True if they are one."
-    )
-    if _joins_rows(file, doubtful):
-        if has_tabs:
-            return False
-        raise ValueError(message)
-    if has_tabs:
-        warnings.warn(message, stacklevel=2)
-    return True
+    joins_rows = _joins_rows(file, doubtful)
+    are_rows = joins_rows and has_tabs  # a text seldom holds tabs, but often commas
+    if joins_rows or has_tabs:
+        warnings.warn(
+            f"{file.path}, line {doubtful.line}: quotation marks join {len(doubtful.lines)} lines, which are read as "
+            f"{'a row each' if are_rows else 'one row'}; give quoted=False if they are rows, and quoted=True if they "
+            "are one.",
+            stacklevel=2,
+        )
+    return not are_rows
 
 
 def _all_fit(rows: Iterable[Row], width: int) -> bool:

@@ -15,7 +15,7 @@ from jfed import _labels
 from jfed.data import _cells, _names
 
 _WHOLE = re.compile(r"-?\d{1,100}")
-_CODE = re.compile(r"[A-Z]\d+(\.\d+)*|\d+(\.\d\d?){2,}")  # of a diagnosis or a section: V45.8, 1.2.3
+_CODE = re.compile(r"[A-Z]\d+(\.\d+)*|\d+(\.\d\d?){2,}|\d+(,\d\d?){2,}")  # V45.8, 1.2.3, or classes 1,2,3
 
 
 class Known(NamedTuple):
@@ -30,7 +30,7 @@ class Known(NamedTuple):
 
 
 def class_name(cell: Any) -> str:
-    """The name of a class: "1.0", as pandas writes 1 in a column with gaps, is "1"."""
+    """The name of a class: "1.0", as pandas writes 1 in a column with missing values, is "1"."""
     name = _names.word(cell)
     value = _cells.number(name, ".")
     is_plain = re.fullmatch(r"[-+]?\d+([eE]\d+)?", name)  # 2E1 is a code; programs write 2e+01
@@ -87,7 +87,7 @@ def _labels_in(cells: _cells.Cells, column: str, missing: Sequence[str]) -> list
 
 
 def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -> np.ndarray | None:
-    """The labels as numbers, if that is asked for, or if most are numbers and one has a fraction."""
+    """The labels as numbers, if that is asked for, or if most are numbers with fractions and no sign of classes."""
     counts = Counter(label for label in labels if label and not _names.is_mark(label))
     numbers = [label for label in counts if _cells.is_number(label)]
     if not known.are_scores and 2 * sum(counts[label] for label in numbers) <= counts.total():
@@ -101,16 +101,17 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     written = zip(labels, cells.frame[column].tolist(), strict=True)
     values = [_cells.number(label, decimal if isinstance(cell, str) else ".") for label, cell in written]
     has_fraction = any(value % 1 for value in values if value is not None)
-    mostly_commas = 2 * sum(counts[label] for label in numbers if "," in label) > counts.total()
-    if not (known.are_scores or has_fraction or mostly_commas):
+    if not (known.are_scores or has_fraction):
+        return None
+    sign = _sign_of_classes(counts)
+    if sign and not known.are_scores and known.decimal is None:
+        found = f"{cells.where}: {column!r} is read as classes, since it has {sign}"
+        warnings.warn(f"{found}; give classes=1 if they are scores, or else list them in classes=.", stacklevel=4)
         return None
     wrong = [bool(label) and value is None for label, value in zip(labels, values, strict=True)]
     if any(wrong):
         fix = "correct it, add it to missing=, give decimal= for its sign, or list the labels in classes="
         raise cells.error(column, wrong, f", but scores must be plain numbers; {fix}.")
-    if not known.are_scores and (sign := _sign_of_classes(counts)):
-        found = f"{cells.where}: {column!r} is read as scores, though it has {sign}"
-        warnings.warn(f"{found}; list them in classes= if they are classes, or else give classes=1.", stacklevel=4)
     return np.array(values, np.float32)[:, None]
 
 
@@ -171,6 +172,9 @@ def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> Non
     if 0 < 2 * sum(is_word) <= sum(map(bool, labels)):
         fix = "correct it, add it to missing=, or list all in classes="
         warnings.warn(f"{cells.describe(column, is_word)}, a class of its own among numbers; {fix}.", stacklevel=4)
+    elif 2 * sum(map(_cells.is_number, words)) > len(words):
+        fix = "give decimal=',' if they are scores, or else list them in classes="
+        warnings.warn(f"{cells.where}: {column!r} is read as classes, such as {min(words)!r:.60}; {fix}.", stacklevel=4)
     elif message := _names.no_plain_numbers(cells.where, column, words):
         warnings.warn(f"{message}; save scores as such, or list the classes in classes=.", stacklevel=4)
     elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:

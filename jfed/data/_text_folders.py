@@ -13,15 +13,23 @@ _UNLABELLED = ("unsup", "unlabeled", "unlabelled")  # IMDB has the first beside 
 
 
 def files_in(folder: Path) -> list[Path]:
-    """Lists the text files below a folder, relative to it, without hidden files and notes about the data."""
+    """Lists the text files below a folder, relative to it, without hidden files, README and LICENSE."""
     files = []
     for path in sorted(folder.rglob("*")):
         file = path.relative_to(folder)
         is_hidden = any(part.startswith((".", "__MACOSX", "README", "LICENSE")) for part in file.parts)
-        is_note = len(file.parts) == 1 and file.stem.lower() in _NOTES
-        if path.is_file() and path.suffix.lower() in SUFFIXES and not is_hidden and not is_note:
+        if path.is_file() and path.suffix.lower() in SUFFIXES and not is_hidden:
             files.append(file)
     return files
+
+
+def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> None:
+    """Warns of a file such as license.txt, which may be a client or a class, or a note about the data."""
+    doubtful = {*_NOTES} - {*map(_cells.folded, classes)}
+    for file in files:
+        if len(file.parts) == 1 and file.stem.lower() in doubtful:
+            fix = "move it away if it only describes the data"
+            warnings.warn(f"{folder / file}: it is read as a text like the others; {fix}.", stacklevel=4)
 
 
 def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:

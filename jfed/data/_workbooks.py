@@ -55,7 +55,7 @@ def read(path: Path, asked: Asked, form: Format) -> Cells:
         cells = Cells(path, _cells.named(path, _cells.frame_of(columns, lines), places))
         needed = {i: name for i, name in places.items() if name and name not in asked.optional}
         _check_errors(cells, needed, asked)
-        _check_gaps(cells, needed, book[title])
+        _check_missing(cells, needed, book[title])
     texts = {name: np.array([*map(_text, cells.frame[name])], object) for name in asked.texts}
     return cells._replace(frame=cells.frame.assign(**texts))
 
@@ -102,7 +102,7 @@ def _text(cell: Any) -> Any:
 
 
 def _check_errors(cells: Cells, places: Mapping[int, str], asked: Asked) -> None:
-    errors = [error for error in _ERRORS if error not in asked.gaps]
+    errors = [error for error in _ERRORS if error not in asked.missing]
     fix = "delete its row" if asked.texts else "add this to missing="
     for name in places.values():
         for row in np.flatnonzero(cells.frame[name].isin(errors)):
@@ -110,16 +110,16 @@ def _check_errors(cells: Cells, places: Mapping[int, str], asked: Asked) -> None
             raise ValueError(f"{cells.place(int(row))}: {name!r} is missing, {cause}.")
 
 
-def _check_gaps(cells: Cells, places: Mapping[int, str], sheet: Any) -> None:
+def _check_missing(cells: Cells, places: Mapping[int, str], sheet: Any) -> None:
     """Raises a `ValueError` for a cell that is empty in the file, though people see a value in it."""
-    gaps = {i: cells.frame.index[_cells.is_empty(cells.frame[name])] for i, name in places.items()}
-    gaps = {i: lines for i, lines in gaps.items() if len(lines)}
-    if not gaps:
+    missing = {i: cells.frame.index[_cells.is_empty(cells.frame[name])] for i, name in places.items()}
+    missing = {i: lines for i, lines in missing.items() if len(lines)}
+    if not missing:
         return
     for (left, top, right, bottom), is_merged in _hidden_ranges(sheet):
-        for i in (i for i in gaps if left <= i + 1 <= right):
+        for i in (i for i in missing if left <= i + 1 <= right):
             first = top + 1 if is_merged and i + 1 == left else top  # the corner holds the value of merged cells
-            for line in gaps[i][gaps[i].slice_indexer(first, bottom)]:
+            for line in missing[i][missing[i].slice_indexer(first, bottom)]:
                 cause = "a formula without its value; open the file in Excel and save it"
                 if is_merged:
                     cause = "since cells are merged; give each row its value"

@@ -82,7 +82,8 @@ def read_table(
     keeps what this needs in a run folder, as a file that `like` takes too.
 
     Args:
-      path: the file, frame or list of rows. Excel and Parquet files need `pip install "jfed[tables]"`.
+      path: the file, a list of files with the same columns, a folder of `datasets`' `save_to_disk`, a frame or a list
+        of rows. Excel, Parquet and Arrow files need `pip install "jfed[tables]"`.
       label: the column to predict.
       client: the column that names the client of each row.
       parties: `{party: columns}` makes a leaf for each party, for `jfed.vertical`; by default all columns are in "x".
@@ -202,7 +203,7 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], 
         gap = np.array([not text for text in texts])[place] | np.isin(value, marks)
         wrong = ~gap & np.isnan(value)
         if plain or known is None and wrong.any() and 2 * wrong.sum() >= (~gap).sum():
-            kinds = _kinds(cells.where, name, {*texts} - {""}, known)
+            kinds = _kinds(cells.where, name, {*texts} - {""}, known, int((~gap).sum()))
             order = {kind: i for i, kind in enumerate(kinds)}
             value = np.array([order.get(text, -1) for text in texts])[place]
             return _Column(value, value < 0, kinds)
@@ -214,14 +215,14 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], 
     return _Column(value, gap, mean if known is None else known)
 
 
-def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | None) -> list[str]:
+def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | None, rows: int) -> list[str]:
     """The words of a column, in alphabetical order; refuses many amounts or dates, and two words that are one."""
     kinds = known if isinstance(known, list) else sorted(words)
     if message := _names.two_spellings(where, name, {*kinds, *words}):
         raise ValueError(f"{message}.")
     if known is None and (found := _names.no_plain_numbers(where, name, kinds)):
         cure = "save them as such, or name the column in words= or leave_out="
-        if len(kinds) > _names.FEW and all(map(_names.NO_WORD.fullmatch, kinds)):
+        if _names.are_no_categories(kinds, rows):
             raise ValueError(f"{found}; {cure}.")
         warnings.warn(f"{found}, and are read as words; {cure}.", stacklevel=2)  # a few may be categories, as doses are
     return kinds

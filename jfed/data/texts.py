@@ -14,7 +14,7 @@ import numpy as np
 
 from jfed import _files, _labels, _validate
 from jfed.core import Tree
-from jfed.data import _cells, _frames, _limits, _names, _prompts, _targets, _text_folders
+from jfed.data import _cells, _frames, _limits, _messages, _names, _prompts, _shards, _targets, _text_folders
 from jfed.data._cells import Cells
 from jfed.data._learned import learned_tokens
 from jfed.data.partition import natural
@@ -23,7 +23,6 @@ from jfed.data.tokens import Tokenizer, check_embedded
 _TOOLS = ("tools", "functions")  # OpenAI's names
 _CONTEXTS = ("input", "context")  # Alpaca's and Dolly's
 _SYSTEMS = ("system", "system_prompt")
-_SAVED_TO_DISK = ("state.json", "dataset_dict.json")  # by the library datasets
 _HISTORY = "history"  # earlier turns beside an instruction
 
 
@@ -81,9 +80,9 @@ def read_texts(
     examples are padded. docs/texts.md has the call for each well-known data set.
 
     Args:
-      source: a `pandas.DataFrame`, a Hugging Face `Dataset`, a list of rows, or a file of JSON Lines, JSON, Parquet,
-        CSV, TSV or Excel. Or a folder of .txt and .md files, each one text: every file or subfolder in it is a client,
-        or with `label=` a class.
+      source: a `pandas.DataFrame`, a Hugging Face `Dataset` or the folder of its `save_to_disk`, a list of rows, a file
+        of JSON Lines, JSON, Parquet, CSV, TSV or Excel, or a list of such files. Or a folder of .txt and .md files,
+        each one text: every file or subfolder in it is a client, or with `label=` a class.
       tokenizer: of the model, from `data.tokenizer`.
       length: T.
       text: the column of texts. Without `label`, an empty line joins several, such as `("instruction", "input")`.
@@ -126,9 +125,10 @@ def read_texts(
     if not label and (classes is not None or known.missing or decimal):
         raise ValueError("read_texts: classes=, missing= and decimal= describe labels; name their column by label=.")
 
-    if isinstance(source, str | os.PathLike) and _files.located(source).is_dir():
+    path = _files.located(source) if isinstance(source, str | os.PathLike) else None
+    if path and path.is_dir() and not _shards.is_saved(path):
         client = client or (None if label else "client")
-        cells = _of_folder(_files.located(source), names, label, client, known.classes, form)
+        cells = _of_folder(path, names, label, client, known.classes, form)
     else:
         cells = _of_table(source, names, label, client, known.missing, form)
     if not pack:
@@ -142,7 +142,7 @@ def read_texts(
         cells = _prompts.with_text(cells, [answer])
     has_conversations = any(map(_cells.is_nested, cells.frame[names.texts[0]].tolist()))
     if has_conversations and not tools:
-        names = names._replace(tools=next((name for name in _TOOLS if _prompts.holds_json(cells, name)), None))
+        names = names._replace(tools=_column_of_tools(cells))
     if answer or has_conversations:
         _warn_of_unread(cells, names, client, of_context=isinstance(text, str) and not has_conversations)
     owner, clients = _owners(cells, client, like)
@@ -178,7 +178,7 @@ def _known(tokenizer: Tokenizer, like: Texts | None, classes: Any, missing: Any,
     if classes is not None and given != of_model and sorted(given) == sorted(of_model):
         warnings.warn(
             f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}; leave "
-            "out classes=, unless you train a new head.",
+            "out classes= and give the labels as names, unless you train a new head.",
             stacklevel=3,
         )
     marks = [_names.word(mark) for mark in _listed(missing)]
@@ -193,14 +193,13 @@ def _of_folder(
     classes: Sequence[str],
     form: _cells.Format,
 ) -> Cells:
-    if any((folder / name).is_file() for name in _SAVED_TO_DISK) and any(folder.rglob("*.arrow")):
-        raise ValueError(f"{folder}: this is a saved data set; give a split of datasets.load_from_disk(folder).")
     has_options = form.separator or form.sheet or form.column_names or form.quoted is not None
     if names.answer or names.system or names.tools or names.texts[1:] or (label and client) or has_options:
         raise ValueError(f"{folder}: a folder holds single texts, by client or by class; name a table's file for more.")
     files = _text_folders.files_in(folder)
     if label:
         files = _text_folders.with_a_class(folder, files, classes)
+    _text_folders.warn_of_notes(folder, files, classes)
     return _text_folders.read(folder, files, (names.texts[0], label or client or ""), form.encoding)
 
 
@@ -214,15 +213,29 @@ def _of_table(
 ) -> Cells:
     texts = [name for name in (*names.texts, names.answer, names.system) if name]
     wanted = list(dict.fromkeys(name for name in (*texts, names.tools, label, client) if name))
-    is_text_file = isinstance(source, str | os.PathLike) and Path(source).suffix.lower() in _text_folders.SUFFIXES
+    paths = _shards.paths_in(source)
+    is_text_file = bool(paths) and all(Path(path).suffix.lower() in _text_folders.SUFFIXES for path in paths)
     if is_text_file and wanted == ["text"] and not (form.column_names or form.separator):
         fix = "give column_names=['text'] for one text a line, or separator= if it is a table"
-        raise ValueError(f"{source}: if this is one text, name its folder; {fix}.")
+        raise ValueError(f"{paths[0]}: if this is one text, name its folder; {fix}.")
     if is_text_file and form.column_names and len(form.column_names) == 1:  # each whole line is a text
         form = form._replace(separator=form.separator or "\n", quoted=bool(form.quoted))
     optional = [] if label else [name for name in (*_TOOLS, *_CONTEXTS, *_SYSTEMS, _HISTORY) if name not in wanted]
     asked = _cells.Asked("read_texts", wanted, wanted + optional, missing, optional=optional, texts=texts)
     return _frames.read(source, asked, form)
+
+
+def _column_of_tools(cells: Cells) -> str | None:
+    """The well-known column of tools, if there is one and it can be read; the caller has not asked for it."""
+    name = next((name for name in _TOOLS if _prompts.holds_json(cells, name)), None)
+    for row, cell in enumerate(cells.frame[name].tolist() if name else ()):
+        try:
+            if not _cells.is_blank(cell):
+                _messages.tools(cell, cells.from_arrow)
+        except ValueError as error:
+            warnings.warn(f"{cells.place(row)}: no prompt gets its tools, since {name!r} {error}.", stacklevel=3)
+            return None
+    return name
 
 
 def _warn_of_unread(cells: Cells, names: _prompts.Columns, client: str | None, *, of_context: bool) -> None:

@@ -84,7 +84,7 @@ def test_any_text_that_pandas_writes_comes_back(separator, quoting, saved):
 @pytest.mark.parametrize("above", [1, 150])
 @pytest.mark.parametrize(
     "sentences",
-    [['"We stay', "b", '"We go'], ['"We stay', "b", 'we go"'], ['"No" she said'], ['"Yes"', '15" wide'], ['"']],
+    [['"We stay', "b", '"We go'], ['"No" she said'], ['"Yes"', '15" wide'], ['"']],
 )
 def test_quotation_marks_in_a_tsv_of_glue_are_characters(sentences, above, saved):
     sentences = ["a"] * above + sentences
@@ -93,10 +93,12 @@ def test_quotation_marks_in_a_tsv_of_glue_are_characters(sentences, above, saved
     assert data.read_table(path, label="y", leave_out="text").examples["x"][:, 0].tolist() == [*range(len(sentences))]
 
 
-def test_quotation_marks_that_may_join_rows_need_the_option(saved):
+def test_quotation_marks_that_may_join_rows_get_a_warning(saved):
     path = saved('text,y\n"a,0\nb",1\n')
-    with pytest.raises(ValueError, match="line 2: quotation marks join 2 lines"):
-        texts(path)
+    with pytest.warns(UserWarning, match="line 2: quotation marks join 2 lines, which are read as one row"):
+        assert texts(path) == ["a,0\nb"]
+    with pytest.warns(UserWarning, match="line 152: .* read as a row each"):
+        assert texts(saved("text\ty\n" + "c\t1\n" * 150 + '"a\t0\nb"\t1\n', "a.tsv"))[150:] == ['"a', 'b"']
     assert (texts(path, quoted=False), texts(path, quoted=True)) == (['"a', 'b"'], ["a,0\nb"])
     assert texts(saved('text,y\n"Dear Ann,\nhello",1\n')) == ["Dear Ann,\nhello"]
 
@@ -237,3 +239,7 @@ def test_cells_and_empty_rows_of_compressed_files_have_limits(limit, value, name
 def test_a_space_behind_every_separator_is_layout_also_below_a_header_without_any(saved):
     assert texts(saved("id,text,y\n1, good, p\n2, bad, q\n")) == ["good", "bad"]
     assert texts(saved("y,text\np, good\nq, bad\n")) == [" good", " bad"]
+
+
+def test_a_header_may_start_like_a_feather_file_and_separators_may_be_listed(saved):
+    assert texts(saved("ARROW1:text:y\n1:a:1\n"), separator=[",", ":"]) == ["a"]

@@ -49,7 +49,7 @@ VARIANTS = {
     "the same with commas": "sep=,\n" + CLEAN,
     "a title above": "Patients of 2026\n\n" + CLEAN,
     "empty rows": CLEAN.replace("\n", "\n,,,\n", 7) + "\n\n",
-    "a row of gaps": CLEAN + "NA,-,,\n",
+    "a row of missing values": CLEAN + "NA,-,,\n",
     "the same below an empty line": CLEAN + "\nNA,-,,\n",
     "an empty column": CLEAN.replace("\n", ",\n"),
     "quoted": "\n".join(",".join(f'"{cell}"' for cell in row) for row in [HEADER, *ROWS]),
@@ -332,3 +332,10 @@ def test_codes_that_only_start_like_dates_or_amounts_are_categories(form):
     with pytest.warns(UserWarning, match="are read as words"):
         found = data.read_table([{"code": form.format(i), "y": 0} for i in range(20)], label="y")
     assert found.examples["x"].shape == (20, 20)
+
+
+@pytest.mark.parametrize(("form", "repeats"), [("May {}", 1), ("USD {}", 2), ("May 20{}", 2)])
+def test_days_without_a_year_and_repeated_amounts_are_categories(form, repeats):
+    with pytest.warns(UserWarning, match="are read as words"):
+        found = data.read_table([{"x": form.format(i), "y": 0} for i in range(10, 30)] * repeats, label="y")
+    np.testing.assert_array_equal(found.examples["x"], np.tile(np.eye(20), (repeats, 1)))

@@ -164,9 +164,14 @@ def test_labels_become_classes_or_scores(labels, options, y, classes):
     assert texts.examples["y"].dtype == (np.int32 if classes else np.float32)
 
 
-def test_a_few_repeated_fractions_may_be_classes():
-    with pytest.warns(UserWarning, match="read as scores, though it has only 2 different values"):
-        labelled([1.1, 1.2] * 10)
+@pytest.mark.parametrize(
+    ("labels", "for_scores"),
+    [(["1.5", "2.5"] * 10, {"classes": 1}), (["1,5", "2,5"], {"decimal": ","})],
+)
+def test_a_few_repeated_fractions_and_numbers_with_commas_are_classes(labels, for_scores):
+    with pytest.warns(UserWarning, match=f"read as classes, .* give {min(for_scores)}="):
+        assert labelled(labels).classes == labels[:2]
+    assert labelled(labels, **for_scores).examples["y"][:2].tolist() == [[1.5], [2.5]]
 
 
 def test_a_test_part_has_the_kind_of_labels_of_the_first():
@@ -269,3 +274,19 @@ def test_classes_in_another_order_than_the_pretrained_heads_get_a_warning():
     tokenizer = dataclasses.replace(data.tokenizer(tiny.FOLDER / "bert"), classes=("B", "A"))
     with pytest.warns(UserWarning, match="the pretrained head has the order"):
         data.read_texts([{"text": "a", "y": "a"}], tokenizer, length=4, label="y", classes=["a", "b"])
+
+
+def test_a_file_called_license_may_be_a_class(tmp_path):
+    for name in ("billing", "license"):
+        (tmp_path / f"{name}.txt").write_text("a")
+    with pytest.warns(UserWarning, match="license.txt: it is read as a text"):
+        assert labelled(tmp_path).classes == ["billing", "license"]
+    assert labelled(tmp_path, classes=["license", "billing"]).examples["y"].tolist() == [1, 0]
+
+
+def test_broken_tools_are_refused_only_if_they_are_asked_for():
+    rows = [{"text": [ASK, SAY], "tools": "{broken"}]
+    with pytest.warns(UserWarning, match="row 1: no prompt gets its tools"):
+        assert tokens(rows) == tokens([[ASK, SAY]])
+    with pytest.raises(ValueError, match="broken JSON"):
+        tokens(rows, tools="tools")
