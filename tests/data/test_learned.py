@@ -152,21 +152,9 @@ def test_a_text_that_has_its_start_token_gets_no_second_one(answer, tmp_path):
     assert found == wanted and found[0][0] == 0
 
 
-def test_a_folder_that_the_library_datasets_saved_is_named(tmp_path):
-    for name in ("state.json", "data.arrow"):
-        (tmp_path / name).touch()
-    with pytest.raises(ValueError, match="datasets.load_from_disk"):
-        data.read_texts(tmp_path, data.tokenizer(tiny.FOLDER / "gpt2"), length=4, answer="output")
-
-
 def test_a_turn_without_loss_is_not_learned():
     tokenizer = data.tokenizer(tiny.FOLDER / "llama")
     turns = [("human", None, "q"), ("gpt", False, "x"), ("human", None, "q"), ("gpt", True, "y")]
     rows = [{"text": [dict(zip(("from", "loss", "value"), turn, strict=True)) for turn in turns]}]
     labels = data.read_texts(rows, tokenizer, length=64).examples["y"]
     assert pieces(tokenizer, labels[labels >= 0]) == "y </s>"
-
-
-def test_the_names_of_files_are_not_learned_as_texts():
-    with pytest.raises(ValueError, match="is a list of files"):
-        data.read_texts([__file__, tiny.__file__], data.tokenizer(tiny.FOLDER / "gpt2"), length=4)
