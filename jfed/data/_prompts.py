@@ -1,5 +1,6 @@
 """Makes texts, prompts and answers of the cells of a table."""
 
+import datetime
 import numbers
 import re
 import warnings
@@ -43,16 +44,14 @@ def with_text(cells: Cells, names: Sequence[str]) -> Cells:
     return cells._replace(frame=cells.frame[~blank])
 
 
-def texts(cells: Cells, name: str, *, is_answer: bool = False) -> list[Text]:
+def texts(cells: Cells, name: str) -> list[Text]:
     """The text or conversation in each row of a column; "" where it is blank."""
     found = _converted(cells, name, lambda cell: _text(cell, cells))
     written = cells.frame[name].tolist()
     is_scalar = np.array([_is_scalar(cell) and not _cells.is_blank(cell) for cell in written])
-    if is_answer:  # the digits of a whole number leave no doubt, and are the usual answer to a sum
-        is_scalar &= [isinstance(cell, bool) or not isinstance(cell, numbers.Integral) for cell in written]
     if is_scalar.any():
         first = cells.describe(name, is_scalar)
-        warnings.warn(f"{first}, which is no text, and is read as shown here; save it as text.", stacklevel=4)
+        warnings.warn(f"{first}, which is no text, and is read as Python prints it; save it as text.", stacklevel=4)
     return found
 
 
@@ -83,7 +82,7 @@ def read(cells: Cells, columns: Columns, has_template: bool) -> list[Prompt]:
     else:
         parts = [plain_texts(cells, name, "text= with several columns") for name in columns.texts]
         questions = [_joined(row) for row in zip(*parts, strict=True)]
-    answers = texts(cells, columns.answer, is_answer=True) if columns.answer else absent
+    answers = texts(cells, columns.answer) if columns.answer else absent
     systems = plain_texts(cells, columns.system, "system=") if columns.system else absent
     tools = absent
     if columns.tools:
@@ -91,6 +90,7 @@ def read(cells: Cells, columns: Columns, has_template: bool) -> list[Prompt]:
     rows = zip(questions, answers, systems, tools, strict=True)
     prompts = [_prompt(text, answer, system, offered, has_template) for text, answer, system, offered in rows]
     _warn_of_roles(cells, prompts)
+    _warn_of_arguments(cells, prompts)
     return prompts
 
 
@@ -125,7 +125,8 @@ def _converted(cells: Cells, name: str, convert: Callable[[Any], Any]) -> list[A
 
 
 def _is_scalar(cell: Any) -> bool:
-    return isinstance(cell, numbers.Real | Decimal | np.bool_)
+    is_day = type(cell) is datetime.date  # a `datetime` would add a time that a spreadsheet does not show
+    return is_day or isinstance(cell, numbers.Real | Decimal | np.bool_)
 
 
 def _text(cell: Any, cells: Cells) -> Text:
@@ -147,9 +148,25 @@ def _text(cell: Any, cells: Cells) -> Text:
     return _messages.encodable(cell).replace("\r\n", "\n")
 
 
+def _messages_of(prompt: Prompt) -> list[Message]:
+    return [one for text in (prompt.text, prompt.answer) if isinstance(text, list) for one in text]
+
+
+def _warn_of_arguments(cells: Cells, prompts: Sequence[Prompt]) -> None:
+    for row, prompt in enumerate(prompts):
+        given = [call["function"]["arguments"] for one in _messages_of(prompt) for call in one.get("tool_calls", ())]
+        if others := [arguments for arguments in given if not isinstance(arguments, dict)]:
+            warnings.warn(
+                f"{cells.place(row)}: the arguments {others[0]!r:.60} of a tool call are no JSON object, and the chat "
+                "template gets them as they are; correct them if they are damaged.",
+                stacklevel=4,
+            )
+            return
+
+
 def _warn_of_roles(cells: Cells, prompts: Sequence[Prompt]) -> None:
     for row, prompt in enumerate(prompts):
-        roles = {one["role"] for text in (prompt.text, prompt.answer) if isinstance(text, list) for one in text}
+        roles = {one["role"] for one in _messages_of(prompt)}
         if unknown := roles - {*_messages.ROLES}:
             warnings.warn(
                 f"{cells.place(row)}: messages of the role {min(unknown)!r:.40} are not learned, and the chat template "
