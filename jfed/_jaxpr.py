@@ -5,10 +5,11 @@ import functools
 import hashlib
 import math
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
@@ -78,9 +79,36 @@ def inner(eqn: JaxprEqn) -> list[Jaxpr]:
     return found
 
 
+def operations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
+    """Yields all operations of a jaxpr, at any depth."""
+    for eqn in jaxpr.eqns:
+        yield eqn
+        for body in inner(eqn):
+            yield from operations(body)
+
+
 def primitives(jaxpr: Jaxpr) -> set[str]:
     """Returns the names of all operations in a jaxpr, at any depth."""
-    return {eqn.primitive.name for eqn in jaxpr.eqns}.union(*(primitives(x) for eqn in jaxpr.eqns for x in inner(eqn)))
+    return {eqn.primitive.name for eqn in operations(jaxpr)}
+
+
+def floats(jaxpr: Jaxpr) -> set[np.dtype]:
+    """Returns the floating dtypes that the operations of a jaxpr read or compute, at any depth.
+
+    >>> sorted(map(str, floats(jax.make_jaxpr(jax.jit(lambda x: x.astype("bfloat16") > 0))(1.0).jaxpr)))
+    ['bfloat16', 'float32']
+    """
+    dtypes = {getattr(v.aval, "dtype", None) for eqn in operations(jaxpr) for v in (*eqn.invars, *eqn.outvars)}
+    return {dtype for dtype in dtypes if dtype is not None and jnp.issubdtype(dtype, jnp.floating)}
+
+
+def outline(jaxpr: Jaxpr) -> list[tuple]:
+    """The name and the literal numbers of each operation, without shapes."""
+
+    def numbers(eqn: JaxprEqn) -> list[bytes]:
+        return [np.asarray(v.val).tobytes() for v in eqn.invars if isinstance(v, Literal) and np.ndim(v.val) == 0]
+
+    return [(eqn.primitive.name, *numbers(eqn)) for eqn in operations(jaxpr)]
 
 
 def label(eqn: JaxprEqn) -> str | None:

@@ -2,7 +2,6 @@
 
 import functools
 import math
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _xla_cpu
+from jfed import _jaxpr, _xla_cpu
 from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp
 
@@ -145,8 +144,8 @@ def sum_and_gradient(total: Callable) -> Callable:
     """
 
     def gradient_fn(*args: Any) -> tuple[tuple, Tree]:
-        program = str(jax.make_jaxpr(lambda *args: total(*args))(*args))
-        overflows = re.search(r"\bf(4|8|16)(_\w+)?\[", program)  # not in bf16, which ends where float32 does
+        floats = _jaxpr.floats(jax.make_jaxpr(lambda *args: total(*args))(*args).jaxpr)
+        overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does
 
         def divided(*args: Any) -> tuple[jax.Array, tuple]:
             value, count, *rest = total(*args)

@@ -6,7 +6,6 @@ evaluations, and descends g z_j. A client's change is then a sum of c_j z_j, and
 Notation: K directions, w the model, epsilon half the distance between the two evaluations.
 """
 
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -15,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _optimizer, _validate, declare, tree
+from jfed import _jaxpr, _optimizer, _validate, declare, tree
 from jfed._influence import check_examples
 from jfed.algorithms._stages import knows_model
 from jfed.algorithms._work import optimizer_of, remade, seen_as, side_by_side, specialised
@@ -66,7 +65,8 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
         """The estimate g z_j of the gradient, and g in the j-th coefficient, which the optimizer moves alike."""
         j = jax.random.randint(jax.random.fold_in(batch(0).key, seeds), (), 0, seeds)
         z, shared = direction(j, params["model"]), shared._replace(params=shared.params["model"])
-        if re.search(r"\bb?f16\[", str(jax.make_jaxpr(lambda w: gradient(shared, client, w, batch).loss)(z))):
+        program = jax.make_jaxpr(lambda w: gradient(shared, client, w, batch).loss)(z)
+        if any(dtype.itemsize == 2 for dtype in _jaxpr.floats(program.jaxpr)):
             raise ValueError(
                 "fedkseed(work): its loss computes in 16 bits, whose rounding hides the slopes; take float32."
             )

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import statistics
+from jfed import _jaxpr, statistics
 from jfed._axis import shifted
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
@@ -228,7 +228,7 @@ def _chunk(parts: Parts, chunk: jax.Array | int) -> list:
 
 def _refuse_permutes(f: Callable, *given: Any) -> None:
     """Rejects models with permutes: those of XLA:CPU wait for all devices, some of which run another operation."""
-    if "ppermute" in str(jax.make_jaxpr(f)(*given)):
+    if "ppermute" in _jaxpr.primitives(jax.make_jaxpr(f)(*given).jaxpr):
         raise ValueError(
             "pipeline: the model sends by permutes (ring or zigzag attention, overlap=True), and while it does other "
             "stages run something else, so messages would get lost; take all_to_all_attention, or overlap=False."

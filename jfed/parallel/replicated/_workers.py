@@ -6,7 +6,6 @@ Notation: n workers, B examples in a batch, m microbatches.
 """
 
 import inspect
-import re
 import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -17,7 +16,7 @@ import optax
 from jax import lax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _keys, _optimizer, _validate, mesh
+from jfed import _axis, _jaxpr, _keys, _optimizer, _validate, mesh
 from jfed._influence import influence_each_other
 from jfed.collectives import compressed, dedicated_servers_all_reduce
 from jfed.core import Tree
@@ -293,10 +292,10 @@ def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
         twice = jax.tree.map(lambda x: jnp.concatenate([x, x]), batch)
         return 1 + (loss(params, twice, key) - loss(params, batch, key)) ** 2
 
-    def program(copies: int) -> str:
+    def program(copies: int) -> list:
         """The loss's program for that many copies of the batch, without shapes: that of a mean divides by B."""
         longer = jax.tree.map(lambda x: jax.ShapeDtypeStruct((copies * x.shape[0], *x.shape[1:]), x.dtype), batch)
-        return re.sub(r"\[[^\[\]]*\]", "", str(jax.make_jaxpr(loss)(params, longer, key)))
+        return _jaxpr.outline(jax.make_jaxpr(loss)(params, longer, key).jaxpr)
 
     try:
         one_number = jax.eval_shape(loss, params, batch, key).shape == () and program(1) == program(2)
