@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _machine
+from jfed import _jaxpr, _machine
 from jfed._cores import content
 from jfed._optimizer import nodes
 from jfed.core import ClientWork, Tree
@@ -91,8 +91,9 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     be a sum or mean over examples, plus terms that do not depend on the batch. `batch` has leaves [B, ...], and `rest`
     may hold a key. Only shapes and dtypes are used, so arguments may be tracers or `jax.ShapeDtypeStruct`s.
 
-    The result is True only if numbers showed an influence. It is False too if the function fails on made-up numbers,
-    returns none that are finite, has side effects, has more than 10^8 parameters, or closes over more than 10^7.
+    The result is True only if numbers showed an influence. It is False too if the function returns none that are
+    finite, has side effects, has more than 10^8 parameters, or closes over more than 10^7; and with a warning if it
+    fails on made-up numbers.
 
     >>> influence_each_other(lambda w, x: x * w, 1.0, jnp.ones(4))
     False
@@ -106,14 +107,22 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     if len(sizes) != 1 or sizes <= {(), (0,), (1,)} or sum(x.size for x in jax.tree.leaves(params)) > _LARGE:
         return False
     program = _traced(function, params, batch, rest)  # in each call, since a variable that it reads may have changed
-    if program is not None and sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN:
-        return False
     first = len(jax.tree.leaves(params))
     which, x64 = range(first, first + len(jax.tree.leaves(batch))), jax.config.jax_enable_x64
-    question = hash((content(program), which, x64))
-    if question not in _known:
-        with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
-            _known[question] = thread.submit(_probe, program, which, x64).result()
+    try:
+        if program is not None and sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN:
+            return False
+        question = hash((content(program), which, x64))
+        if question not in _known:
+            with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
+                _known[question] = thread.submit(_probe, program, which, x64).result()
+    except Exception as error:  # what does not run here cannot be shown to depend
+        warnings.warn(
+            f"{_jaxpr.not_understood(error)}, and assumes that the examples of a batch do not influence each other; if "
+            "they do, let the loss or the metrics take an argument `real`.",
+            stacklevel=3,
+        )
+        return False
     return _known[question]
 
 
@@ -144,33 +153,30 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
     floats = [dtype for dtype in floats if jnp.issubdtype(dtype, jnp.floating)]
     tolerance = max([1e-4, *(8 * float(jnp.finfo(dtype).eps) for dtype in floats)])  # above rounding
     home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until jax 0.8
-    try:
-        with home.enable_x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"):
-            consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else c for c in program.consts]
-            run = jax.jit(jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts)), compiler_options=_SOON)
-            others = [None if i in which else _fill(draw, shape) for i, shape in enumerate(shapes)]
+    with home.enable_x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
+        consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else c for c in program.consts]
+        run = jax.jit(jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts)), compiler_options=_SOON)
+        others = [None if i in which else _fill(draw, shape) for i, shape in enumerate(shapes)]
 
-            def mixed(a: np.ndarray, b: np.ndarray) -> np.ndarray:
-                return np.stack([a, b])[which_batch, np.arange(rows)]
+        def mixed(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+            return np.stack([a, b])[which_batch, np.arange(rows)]
 
-            def results(batch: list) -> list[np.ndarray]:
-                found = run(*others[: which.start], *batch, *others[which.stop :])
-                return [np.asarray(x, float) for x in found]
+        def results(batch: list) -> list[np.ndarray]:
+            found = run(*others[: which.start], *batch, *others[which.stop :])
+            return [np.asarray(x, float) for x in found]
 
-            for lowest in (-1, 0):  # -1 often marks padding, and may be out of range elsewhere
-                # Unlike in size and in padding, so that a mean over what is valid is none over rows.
-                a = [_fill(draw, shapes[i], scale=1.0, ones=0.75) for i in which]
-                b = [_fill(draw, shapes[i], scale=3.0, ones=0.5, lowest=lowest) for i in which]
-                ab, ba = (list(map(mixed, *pair)) for pair in ((a, b), (b, a)))
-                found = list(map(results, (a, b, ab, ba)))
-                # A result may be nothing but rounding, as the gradient of a key's bias in attention is.
-                noise = _NOISE * max((np.abs(z).max(initial=0, where=np.isfinite(z)) for z in found[0]), default=0)
-                for x, y, xy, yx in zip(*found, strict=True):
-                    off = xy - mixed(x, y) if x.shape[:1] == (rows,) else xy + yx - x - y
-                    if np.any(np.abs(off) > noise + tolerance * max(np.abs(z).max(initial=0) for z in (x, y, xy, yx))):
-                        return True
-    except Exception:  # what does not run here cannot be shown to depend
-        pass
+        for lowest in (-1, 0):  # -1 often marks padding, and may be out of range elsewhere
+            # Unlike in size and in padding, so that a mean over what is valid is none over rows.
+            a = [_fill(draw, shapes[i], scale=1.0, ones=0.75) for i in which]
+            b = [_fill(draw, shapes[i], scale=3.0, ones=0.5, lowest=lowest) for i in which]
+            ab, ba = (list(map(mixed, *pair)) for pair in ((a, b), (b, a)))
+            found = list(map(results, (a, b, ab, ba)))
+            # A result may be nothing but rounding, as the gradient of a key's bias in attention is.
+            noise = _NOISE * max((np.abs(z).max(initial=0, where=np.isfinite(z)) for z in found[0]), default=0)
+            for x, y, xy, yx in zip(*found, strict=True):
+                off = xy - mixed(x, y) if x.shape[:1] == (rows,) else xy + yx - x - y
+                if np.any(np.abs(off) > noise + tolerance * max(np.abs(z).max(initial=0) for z in (x, y, xy, yx))):
+                    return True
     return False
 
 

@@ -23,6 +23,14 @@ ELEMENTWISE = frozenset(
 )
 """Primitives that compute each number of their result from the numbers at its place."""
 
+_PIECE = 2**22  # numbers of an array that a checksum holds on the host at once
+
+
+def not_understood(error: Exception) -> str:
+    """Begins the warning of a function that could not read or run a program, and goes on without."""
+    cause = str(error).partition("\n")[0][:120]
+    return f"jfed cannot examine this program with JAX {jax.__version__} ({type(error).__name__}: {cause})"
+
 
 def bound(eqn: Any, values: list) -> list:
     """Results of one operation on `values`."""
@@ -215,7 +223,9 @@ def digest(closed: ClosedJaxpr) -> str:
         if value is None or isinstance(value, bool | int | float | complex | str | enum.Enum | np.dtype):
             return str(value)
         if hasattr(value, "shape") and hasattr(value, "dtype") and hasattr(value, "__array__"):
-            return checksum(value)
+            if id(value) not in known:
+                known[id(value)] = checksum(value), value
+            return known[id(value)][0]
         return type(value).__name__  # of a function, a mesh or a sharding
 
     return described(closed)
@@ -224,8 +234,25 @@ def digest(closed: ClosedJaxpr) -> str:
 def checksum(array: Any) -> str:
     """The shape of an array, and a checksum of its bytes; keys of `jax.random` are arrays too."""
     is_key = jax.dtypes.issubdtype(array.dtype, jax.dtypes.extended)
-    numbers = np.asarray(jax.random.key_data(array) if is_key else array)
-    return f"{list(numbers.shape)} {zlib.crc32(numbers.tobytes()):08x}"
+    numbers, crc = jax.random.key_data(array) if is_key else array, 0
+    for piece in pieces(numbers):
+        crc = zlib.crc32(piece, crc)
+    return f"{list(np.shape(numbers))} {crc:08x}"
+
+
+def pieces(array: Any) -> Iterator[bytes]:
+    """The bytes of an array, some rows at a time.
+
+    JAX keeps what numpy has fetched from an accelerator for as long as the array lives, so this fetches copies.
+    """
+    devices = array.devices() if isinstance(array, jax.Array) else set()
+    if [device.platform for device in devices] in ([], ["cpu"]) or array.size <= 1:
+        array = np.atleast_1d(array)
+    rows = max(_PIECE // max(math.prod(array.shape[1:]), 1), 1)
+    for start in range(0, len(array), rows):
+        with jax.ensure_compile_time_eval():
+            piece = array[start : start + rows].copy()
+        yield np.asarray(piece).tobytes()
 
 
 def _kind(aval: Any) -> str:

@@ -178,3 +178,13 @@ def test_several_threads_may_call_it():
         found = list(threads.map(lambda i: cut(X + i, W), range(12)))
     for i, each in enumerate(found):
         problem.close(each, cut(X + i, W))
+
+
+@pytest.mark.parametrize(("name", "new"), [("_CALLS", ("renamed",)), ("scanned", None), ("bound", None)])
+def test_a_program_of_an_unknown_form_runs_whole_with_a_warning(name, new, monkeypatch):
+    _cores.operations.check_version.cache_clear()
+    monkeypatch.setattr(_cores.operations, name, new)
+    program = _cores.jit(in_a_call)
+    with pytest.warns(UserWarning, match="cannot examine this program.*on one core"):
+        problem.close(program(X, W), jax.jit(in_a_call)(X, W))
+    assert not program.is_cut()

@@ -3,6 +3,7 @@
 import functools
 import inspect
 import threading
+import warnings
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -11,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed import _validate
-from jfed._cores.operations import holds_map, read
+from jfed import _jaxpr, _validate, tree
+from jfed._cores.operations import check_version, holds_map, read
 from jfed._cores.plan import Plan, compiled
 from jfed.core import Tree
 
@@ -75,6 +76,8 @@ class Jitted:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
         leaves, structure = jax.tree.flatten(args[self._static :])
+        if any(isinstance(x, tree.OffDevice) for x in leaves):
+            raise ValueError("round(state): its client states are off the device; call run.step(method, state, ...).")
         kinds = [(getattr(x, "shape", ()), getattr(x, "dtype", type(x))) for x in leaves]
         signature = (*args[: self._static], structure, *kinds)
         if signature in self._uncut or (device := _cpu_of(leaves)) is None:
@@ -105,11 +108,20 @@ class Jitted:
 
     def _cut(self, trace: Any, arrays: list, donated: range) -> Plan | None:
         """The program in several steps; None if it has no maps, or closes over values of an outer trace."""
-        takes_all = len(trace.in_avals) == len(arrays)
-        if not takes_all or not _validate.is_concrete(trace.consts) or not holds_map(trace.jaxpr):
+        try:
+            check_version()
+            takes_all = len(trace.in_avals) == len(arrays)
+            if not takes_all or not _validate.is_concrete(trace.consts) or not holds_map(trace.jaxpr):
+                return None
+            body = read(trace)
+            return compiled(body, arrays, [body.given[i] for i in donated])
+        except Exception as error:  # if the program itself is at fault, `jax.jit` says so
+            warnings.warn(
+                f"{_jaxpr.not_understood(error)}, so clients train on one core; for all cores call "
+                "jfed.mesh.use_cores() first, and give client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1)).",
+                stacklevel=3,
+            )
             return None
-        body = read(trace)
-        return compiled(body, arrays, [body.given[i] for i in donated])
 
 
 def _cpu_of(leaves: list) -> jax.Device | None:
@@ -136,7 +148,11 @@ class Traced:
         # A function of its own, since JAX would keep the trace.
         self.program, self.result = jax.make_jaxpr(lambda *args: function(*args), return_shape=True)(*args)
         self.function, self.shapes = function, jax.eval_shape(lambda *args: args, *args)
-        self._content = content(self.program)
+        try:
+            self._content = content(self.program)
+        except Exception as error:
+            warnings.warn(f"{_jaxpr.not_understood(error)}, so each evaluation compiles anew.", stacklevel=2)
+            self._content = object()
         self._hash = hash(self._content)
 
     def __call__(self, *args: Tree) -> Tree:
@@ -180,7 +196,7 @@ def content(value: Any) -> Hashable:
             return id(value)
         if not getattr(value, "is_fully_addressable", True):
             return id(value)
-        return value.shape, value.dtype, np.asarray(value).tobytes()
+        return value.shape, value.dtype, *_jaxpr.pieces(value)
     try:
         hash(value)
     except TypeError:

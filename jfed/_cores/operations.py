@@ -1,5 +1,6 @@
 """The operations of a traced program in order; calls that hold a `side_by_side` map are taken apart."""
 
+import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -88,6 +89,17 @@ class Body(NamedTuple):
 def holds_map(jaxpr: jex.Jaxpr) -> bool:
     """Whether a program can be cut: it holds a `side_by_side` map or `on_host`, within no control flow but scans."""
     return any(_is_map(eqn) or _is_on_host(eqn) or any(map(holds_map, _opened(eqn))) for eqn in jaxpr.eqns)
+
+
+@functools.cache
+def check_version() -> None:
+    """Raises a `NotImplementedError` if this version of JAX traces a map in a loop to something unknown."""
+
+    def rounds(x: jax.Array) -> jax.Array:
+        return lax.map(lambda parts: side_by_side(jnp.add, x, parts), x)
+
+    if not holds_map(jax.make_jaxpr(jax.jit(rounds))(jax.ShapeDtypeStruct((2, 2), jnp.float32)).jaxpr):
+        raise NotImplementedError("its calls or loops have a new form")
 
 
 def read(closed: jex.ClosedJaxpr) -> Body:

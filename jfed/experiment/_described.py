@@ -87,8 +87,9 @@ def _is_users(function: Any) -> bool:
 
 
 def _sample(params: Tree) -> list[np.ndarray]:
-    """Some numbers of each array of a large model."""
-    return [np.asarray(x).ravel()[:: np.size(x) // 1000 + 1] for x in jax.tree.leaves(params)]
+    """Some numbers of each array of a large model, chosen on its device."""
+    arrays = [x if isinstance(x, jax.Array) else np.asarray(x) for x in jax.tree.leaves(params)]
+    return [np.asarray(x.ravel()[:: x.size // 1000 + 1]) for x in arrays]
 
 
 def _parts(value: Any) -> Sequence[Any]:
