@@ -29,7 +29,7 @@ def test_the_checksums_of_a_frozen_model_leave_no_copy_on_the_host(monkeypatch):
     monkeypatch.setattr(_jaxpr, "_PIECE", 120)
     kernel = np.arange(4000, dtype=np.float32).reshape(100, 40)
     split = jax.device_put(kernel, jax.NamedSharding(mesh.make((2,)), jax.P(None, "clients")))  # numpy must fetch it
-    layer = models.from_pair(None, lambda params, x: x @ params["dense"]["kernel"])
+    layer = models.from_pair(lambda key: {}, lambda params, x: x @ params["dense"]["kernel"])
     here, there = (described(models.lora(layer, {"dense": {"kernel": x}}, rank=2)) for x in (kernel, split))
     assert here == there and _jaxpr.checksum(split) == f"[100, 40] {zlib.crc32(kernel.tobytes()):08x}"
     assert split._npy_value is None
