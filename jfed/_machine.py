@@ -60,6 +60,22 @@ def free_memory() -> float:
     return os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE") / 2
 
 
+def on_accelerator() -> bool:
+    """Whether programs that are traced now run on a GPU or TPU, unless their arguments lie elsewhere."""
+    import jax
+
+    device = jax.config.jax_default_device
+    return (getattr(device, "platform", device) or jax.default_backend()) != "cpu"
+
+
+def device_memory() -> float:
+    """Bytes that JAX may use on one accelerator, whether in use or not; those of a T4 if the device does not tell."""
+    import jax
+
+    stats = jax.local_devices()[0].memory_stats() or {}
+    return stats.get("bytes_limit") or 11.7e9
+
+
 def host_memory() -> float:
     """Bytes of the host's memory, or of the part that a container or a cluster's job may use."""
     if not hasattr(os, "sysconf"):  # not a Unix
