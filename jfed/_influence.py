@@ -25,6 +25,9 @@ from jfed._cores import content
 from jfed._optimizer import nodes
 from jfed.core import ClientWork, Tree
 
+probing = jax.make_user_context(default_value=False)
+"""Whether a probe runs. Mixed precision then does not round, which would look like an influence, or hide one."""
+
 
 def check_examples(where: str, work: ClientWork, why: str) -> None:
     """Raises a `ValueError` if the noise of `work` protects single examples, which a method uses as `why` says."""
@@ -162,7 +165,8 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
             return np.stack([a, b])[which_batch, np.arange(rows)]
 
         def results(batch: list) -> list[np.ndarray]:
-            found = run(*others[: which.start], *batch, *others[which.stop :])
+            with probing(True):
+                found = run(*others[: which.start], *batch, *others[which.stop :])
             return [np.asarray(x, float) for x in found]
 
         for lowest in (-1, 0):  # -1 often marks padding, and may be out of range elsewhere

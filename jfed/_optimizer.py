@@ -67,8 +67,8 @@ def check_precision(trained: Tree) -> None:
     if any(jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4 for dtype in dtypes):
         warnings.warn(
             "training in half precision: steps below about 1/256 of a parameter in bfloat16, or 1/2048 in float16, are "
-            "rounded away; start from float32 parameters, jfed.tree.wide(params), or train models.lora of a pretrained "
-            "model.",
+            "rounded away; start from float32 parameters, jfed.tree.wide(params), and compute in 16 bits by "
+            "models.mixed_precision(model), or train models.lora of a pretrained model.",
             stacklevel=1,  # once, and not for each caller
         )
 

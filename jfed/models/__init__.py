@@ -12,6 +12,7 @@ from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, cross_entropy_of, metrics, squared_error
 from jfed.models.model import from_linen, from_nnx
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
+from jfed.models.precision import mixed_precision, rematerialised
 from jfed.models.projection import projected
 from jfed.models.published.generation import generate
 from jfed.models.published.inference import Classified, classify, complete, embed
@@ -57,11 +58,13 @@ __all__ = [
     "lora",
     "max_pool",
     "metrics",
+    "mixed_precision",
     "mlp",
     "only",
     "pfllib_cnn",
     "pretrained",
     "projected",
+    "rematerialised",
     "resnet",
     "resnet10",
     "resnet18",

@@ -2,9 +2,11 @@
 
 It works on the jaxpr and not on layers, since a pool is a plain function, and since a module may call `jax.lax` itself
 or hold layers inside `jit`, `scan` or `remat`. Programs for accelerators still end up with XLA's own operations.
+Mixed precision and rematerialisation rewrite programs with the same functions.
 """
 
 import functools
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -43,7 +45,7 @@ def rewritten(function: Callable[..., Tree]) -> Callable[..., Tree]:
         leaves, structure = jax.tree.flatten(returned[0])
         if len(leaves) > len(program.out_avals):  # texts, or objects that may hold values of this trace
             return function(*args)
-        return jax.tree.unflatten(structure, jaxpr_as_fun(_replaced(program))())
+        return jax.tree.unflatten(structure, jaxpr_as_fun(replaced(program, _operation))())
 
     return _as(function, rewritten_fn)
 
@@ -81,35 +83,61 @@ def _is_compiling() -> bool:
     return not _validate.is_concrete(jnp.zeros(()))
 
 
-def _replaced(value: Any) -> Any:
-    """A jaxpr, or a parameter of an operation, with jfed's operations in it; the same object if nothing changes."""
-    if type(value) is tuple:
-        parts = tuple(map(_replaced, value))
-        return value if all(new is old for new, old in zip(parts, value, strict=True)) else parts
-    if isinstance(value, Jaxpr):
-        eqns = list(map(_operation, value.eqns))
-        return value if all(new is old for new, old in zip(eqns, value.eqns, strict=True)) else value.replace(eqns=eqns)
-    if isinstance(value, ClosedJaxpr):
-        inner = _replaced(value.jaxpr)
-        return value if inner is value.jaxpr else ClosedJaxpr(inner, value.consts)
-    return value
+def computed_by(run: Callable[[ClosedJaxpr], list], function: Callable[[], Tree]) -> Tree:
+    """Traces `function()`, and returns its result with the arrays that `run` computes from the traced program."""
+    returned = []
+
+    def arrays() -> list[jax.Array]:
+        returned.append(function())
+        return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.core.Tracer)]
+
+    computed = iter(run(jax.make_jaxpr(arrays)()))
+    return jax.tree.map(lambda leaf: next(computed) if isinstance(leaf, jax.core.Tracer) else leaf, returned[0])
+
+
+def replaced(program: ClosedJaxpr, rule: Callable[[JaxprEqn], JaxprEqn]) -> ClosedJaxpr:
+    """A program with `rule(eqn)` for each operation, also in calls and loops; the same object if nothing changes."""
+    known: dict[int, Any] = {}  # so that layers which share a program still do
+
+    def within(value: Any) -> Any:
+        if type(value) is tuple:
+            parts = tuple(map(within, value))
+            return value if all(map(operator.is_, parts, value)) else parts
+        if isinstance(value, Jaxpr | ClosedJaxpr) and id(value) not in known:
+            known[id(value)] = changed(value)
+        return known.get(id(value), value)
+
+    def changed(body: Any) -> Any:
+        if isinstance(body, Jaxpr):
+            eqns = list(map(operation, body.eqns))
+            return body if all(map(operator.is_, eqns, body.eqns)) else body.replace(eqns=eqns)
+        inner = within(body.jaxpr)
+        return body if inner is body.jaxpr else ClosedJaxpr(inner, body.consts)
+
+    def operation(eqn: JaxprEqn) -> JaxprEqn:
+        if eqn.primitive.name not in _HOLD_PROGRAMS:
+            return rule(eqn)
+        given = tuple(eqn.params.values())
+        found = within(given)
+        return eqn if found is given else eqn.replace(params=dict(zip(eqn.params, found, strict=True)))
+
+    return within(program)
+
+
+def as_call(eqn: JaxprEqn, compiled: Callable) -> JaxprEqn:
+    """Replaces an operation by the call of a function of `jax.jit` with the same operands and results."""
+    (call,) = jax.make_jaxpr(compiled)(*(v.aval for v in eqn.invars)).eqns
+    return eqn.replace(primitive=call.primitive, params=call.params)
 
 
 def _operation(eqn: JaxprEqn) -> JaxprEqn:
-    if eqn.primitive.name in _HOLD_PROGRAMS:
-        given = tuple(eqn.params.values())
-        found = _replaced(given)
-        return eqn if found is given else eqn.replace(params=dict(zip(eqn.params, found, strict=True)))
     if eqn.primitive.name not in _REPLACEMENTS:
         return eqn
     operands: list[Any] = [v.aval for v in eqn.invars]
     if not all(isinstance(size, int) for x in operands for size in x.shape):  # symbolic, for `jax.export`
         return eqn
     function = _REPLACEMENTS[eqn.primitive.name](*operands, **eqn.params)
-    if function is None:
-        return eqn
-    (call,) = jax.make_jaxpr(function)(*operands).eqns
-    return eqn.replace(primitive=call.primitive, params=call.params)
+    return eqn if function is None else as_call(eqn, function)
 
 
 def _convolution(x: Any, kernel: Any, **of: Any) -> Callable | None:

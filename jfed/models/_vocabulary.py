@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
 from jfed.core import Tree
+from jfed.models._autocast import autocast
 from jfed.models.published._attention import capped
 from jfed.models.published.forward import token_logits
 from jfed.tree import wide, wide_dtype
@@ -21,11 +22,22 @@ from jfed.tree import wide, wide_dtype
 _CHUNK = 2048  # tokens
 
 
+@jax.tree_util.register_static
+class Precision(str):
+    """The entry "precision" of a last layer: the dtype of its products under `mixed_precision`."""
+
+
 def scores(h: jax.Array, out: Tree, y: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Computes the negative log-likelihood of labels [...] and the most likely token, of `token_logits(h, out)`."""
-    total, best = _log_sum_exp(h.reshape(-1, h.shape[-1]), out)
+    dtype = out.get("precision")
+    log_sum_exp = _log_sum_exp if dtype is None else autocast(_log_sum_exp, str(dtype))
+    total, best = log_sum_exp(h.reshape(-1, h.shape[-1]), out)
     at_label = jax.tree.map(lambda x: wide(jnp.take(x, y, axis=0, mode="clip")), out)
-    logit = jnp.sum(wide(h) * at_label["embedding"], -1) + at_label.get("bias", 0.0)
+    if dtype is None:
+        logit = jnp.sum(wide(h) * at_label["embedding"], -1)
+    else:  # rounded as in the total, or the loss of a sure prediction could be negative
+        logit = autocast(jnp.einsum, str(dtype))("...h,...h->...", wide(h), at_label["embedding"])
+    logit += at_label.get("bias", 0.0)
     return total.reshape(y.shape) - capped(logit, out.get("cap")), best.reshape(y.shape).astype(jnp.int32)
 
 

@@ -194,6 +194,7 @@ _weights = _bilinear(
     matmul=ways.matmul_weights,
     by_image=False,
 )
+PRIMITIVES = (_forward, _input, _weights)
 
 
 def _transpose(operand: int, gradient: Primitive, *, cotangent_first: bool) -> Callable:

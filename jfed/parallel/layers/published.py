@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec
 from jfed import _labels, tree
 from jfed.core import Tree
 from jfed.models.losses import cross_entropy_of
+from jfed.models.precision import MixedPretrained, mixed_precision
 from jfed.models.published import forward
 from jfed.models.published.loading import Pretrained
 from jfed.parallel.layers import conjugate, tensor
@@ -65,7 +66,7 @@ def published(model: Pretrained) -> Layered:
             divides("published", sizes, "tensor", vocabulary_size=size)
 
     specs = jax.tree.map_with_path(spec, jax.eval_shape(split_fn, shapes))
-    return Layered(
+    layered = Layered(
         model.init,
         split_fn,
         join_fn,
@@ -76,6 +77,7 @@ def published(model: Pretrained) -> Layered:
         axes=("tensor",),
         predict=lambda axes, params, h: _functions(architecture, size, axes)[1](params, h),
     )
+    return mixed_precision(layered, model.precision) if isinstance(model, MixedPretrained) else layered
 
 
 def _functions(architecture: forward.Architecture, size: int, axes: Axes) -> tuple[Functions, Callable]:
