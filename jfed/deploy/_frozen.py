@@ -22,7 +22,7 @@ from jfed import _jaxpr, _keys, _validate
 from jfed.models import parts
 
 _LARGE = 1024  # numbers; fewer, such as a matrix of costs, may differ from node to node
-_LAYERS = {"dot_general", "conv_general_dilated", "gather"}
+_LAYERS = {"dot_general", "conv_general_dilated", "half_product", "gather"}
 _EXAMPLES, _INPUT = frozenset({"examples"}), frozenset({"another input"})  # origins of a value, beside ids of constants
 _COLUMNS, _PROJECTIONS = 1024, 4
 _LIMIT = 1e9  # masks hold infinities

@@ -14,6 +14,7 @@ import numpy as np
 
 from jfed import _jaxpr, local, models
 from jfed.core import Tree
+from jfed.models.precision import MixedPretrained
 from jfed.models.published.forward import Architecture
 
 _LIBRARIES = ("jfed", "jax", "optax", "flax")
@@ -98,6 +99,8 @@ def _parts(value: Any) -> Sequence[Any]:
         return [*value, str(jax.eval_shape(value.init, jax.random.key(0)))]
     if isinstance(value, models.Part):
         return value.model, value.into, _sample(value.frozen), str(jax.eval_shape(value.init, jax.random.key(0)))
+    if isinstance(value, MixedPretrained):
+        return value.name, value.architecture, _sample(value.params), value.precision
     if isinstance(value, models.Pretrained):
         return value.name, value.architecture, _sample(value.params)
     if isinstance(value, Architecture):  # folders hold the checksum of these fields; the traced program has the others

@@ -244,6 +244,8 @@ def _cell(
     )
     if following is not None and following.symmetric_pixels and blueprint.inputs:
         blueprint = blueprint._replace(inputs=[[0.5], [0.5]])
+    precision, remat = _recipe.arithmetic(given, recipe)
+    blueprint = blueprint._replace(precision=precision, remat=remat)
     model = _models.built(blueprint, given["model"])
     if regression:
         loss = given.get("loss") or _models.regression_loss(model, blueprint)

@@ -46,6 +46,8 @@ class Blueprint(NamedTuple):
     inputs: Sequence[Sequence[float]] | None = None  # mean and deviation by channel, if the model standardises
     targets: Sequence[float] | None = None  # mean and deviation, if the model predicts standardised numbers
     target_shape: Sequence[int] = ()
+    precision: str = "float32"  # of `models.mixed_precision`
+    remat: bool = False
 
 
 def blueprint(
@@ -93,6 +95,9 @@ def built(plan: Blueprint, given: Any = None) -> Any:
             f"compare(model): a {type(model).__name__} is no model of jfed; give a name such as 'two_nn', or wrap it "
             "with models.from_nnx, from_linen or from_pair."
         )
+    model = models.mixed_precision(model, plan.precision)
+    if plan.remat:
+        model = models.rematerialised(model)
     if plan.targets is not None:
         model = _predicting(model, plan.targets, tuple(plan.target_shape))
     if plan.inputs is not None:

@@ -1,4 +1,4 @@
-"""The training recipe of a comparison: augmentation, standardisation, weight decay, rate decay and gradient clipping.
+"""The training recipe of a comparison: augmentation, standardisation, precision, weight and rate decay, clipping.
 
 A local step with gradient g, which includes a method's terms, is that of PyTorch's `clip_grad_norm_` and `SGD`:
 
@@ -21,9 +21,11 @@ from jfed.core import ClientWork
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.local import regularisers
+from jfed.models.precision import precision_name
 
 OF_WORK = ("augment", "weight_decay", "decay", "clip")
 OF_MODEL = ("standardise", "standardize")
+OF_ARITHMETIC = ("precision", "remat")
 
 
 def sgd(
@@ -72,7 +74,7 @@ def spellings(name: str) -> set[str]:
 def set_in(given: Values) -> set[str]:
     """Returns the names of the recipe's values that are not None, or have a list to try."""
     names = {name for name, value in given.items() if value is not None}
-    return names.union(given.get("tune", {}), given.get("grid", {})) & {*OF_WORK, *OF_MODEL}
+    return names.union(given.get("tune", {}), given.get("grid", {})) & {*OF_WORK, *OF_MODEL, *OF_ARITHMETIC}
 
 
 def check_has_default_work(label: str, names: Set[str], values: Values) -> None:
@@ -95,10 +97,28 @@ def standardises(given: Values, names: Set[str]) -> bool:
     """Whether a cell standardises its inputs, by either spelling; `names` are those that the recipe takes."""
     flags = {name: given[name] for name in OF_MODEL if name in names and name in given}
     _validate.flags("compare", **flags)
-    own_work = "work" in given and not {"loss", "model"} & _by_name.takes(given["work"])
-    if any(flags.values()) and (own_work or "loss" in given or "metrics" in given):
+    if any(flags.values()) and (_trains_own_model(given) or "metrics" in given):
         raise ValueError(
             "compare(standardise=True): your loss, metrics or work hold the model as it was; give standardise=False, "
             "and make them of models.standardised(model, mean, deviation)."
         )
     return any(flags.values())
+
+
+def arithmetic(given: Values, names: Set[str]) -> tuple[str, bool]:
+    """A cell's precision, and whether it recomputes activations; `names` are those that the recipe takes."""
+    taken = {name: given[name] for name in names if name in given}
+    precision, remat = precision_name("compare", taken.get("precision", "float32")), taken.get("remat", False)
+    _validate.flags("compare", remat=remat)
+    if (remat or precision != "float32") and _trains_own_model(given):
+        value = "remat=True" if remat else f"precision={precision!r}"
+        model = "rematerialised(model)" if remat else f"mixed_precision(model, {precision!r})"
+        raise ValueError(
+            f"compare({value}): your loss or work holds the model as it was; leave the value out, and make them of "
+            f"models.{model}."
+        )
+    return precision, bool(remat)
+
+
+def _trains_own_model(given: Values) -> bool:
+    return "loss" in given or ("work" in given and not {"loss", "model"} & _by_name.takes(given["work"]))

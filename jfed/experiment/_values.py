@@ -31,6 +31,9 @@ _OTHER_NAMES = {  # as other tools call them
     "clients_per_round": "cohort",
     "num_rounds": "rounds",
     "wd": "weight_decay",
+    "amp": "precision",
+    "mixed_precision": "precision",
+    "gradient_checkpointing": "remat",
     "defence": "aggregator",
     "defense": "aggregator",
 }
@@ -48,6 +51,8 @@ def understood(given: Values) -> Values:
     usual = _by_name.declaration(given["method"]).usual
     defaults |= {name: x for name, x in usual.items() if isinstance(x, int | float)}
     of_users = named_by_users(given)
+    if "remat" not in of_users:
+        defaults["remat"] = False
 
     of_kit = _by_name.takes(given["method"]) | {*FUNCTIONS, *STRUCTURE, "cohort", "loss", "metrics"}
     of_kit |= set() if "work" in given else {*_NUMBERS}
@@ -96,7 +101,7 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
     for kind in ("tune", "grid"):
         if odd := given.get(kind, {}).keys() - tunable:
             hint = _hint(min(odd), (tunable | {*_recipe.OF_WORK}) - {*_OBJECTS})
-            hint = "give its values as `settings`." if min(odd) in _threat.NAMES else hint
+            hint = "give its values as `settings`." if min(odd) in (*_threat.NAMES, *_recipe.OF_ARITHMETIC) else hint
             raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
     if given.get("pick") and not any(cell.grid for cell in cells):
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
@@ -109,7 +114,8 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
                 "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
             )
             raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
-        known = read | {*_recipe.OF_WORK, "standardise", "attack"} | ({*_KEYWORDS} if is_shared else set())
+        known = read | {*_recipe.OF_WORK, *_recipe.OF_ARITHMETIC, "standardise", "attack"}
+        known |= {*_KEYWORDS} if is_shared else set()
         if isinstance(given[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")

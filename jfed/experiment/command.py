@@ -42,6 +42,7 @@ class Compare:
       --epochs N          default 1; --batch-size N, default 10; --learning-rate X, default 0.05
       --momentum X        of the clients' SGD; also --weight-decay X, --clip X, and --decay X for the rate in each round
       --augment X         such as crop_flip or shift:2; --standardise standardises the inputs by channel
+      --precision X       bfloat16, or float16 for a T4: mixed precision; --remat recomputes activations
       --test X            a share of each client's examples, such as 0.2; a part of a folder; or a second table
       --label COLUMN      of a table; also --client COLUMN, --leave-out COLUMN ..., --task classification|regression
       --side N            resizes the images of a folder; also --layout client/class, --channels 1

@@ -77,6 +77,8 @@ def compare(
     | `weight_decay` | None | times the weights, is added to the gradient after `clip`, as in PyTorch's SGD |
     | `augment` | None | of training batches: `"crop_flip"`, `"shift:2"`, `"file.py:function"` or `(key, x) -> x` |
     | `standardise` | False | whether the model standardises inputs by channel, with the mean and deviation of `train` |
+    | `precision` | `"float32"` | `"bfloat16"`, or `"float16"` for a T4: the model under `models.mixed_precision` |
+    | `remat` | False | whether gradients compute activations again to save memory, by `models.rematerialised` |
     | `server_rate`, `server_momentum` | by method | `learning_rate` and `momentum` of FedAvgM, FedAdam and the like |
     | `topology` | `"ring"` | of decentralised methods |
     | `epsilon` | None | of `"dp_fedavg"`, which is added to the methods if none takes the value |
@@ -103,9 +105,9 @@ def compare(
     number}` to evaluate. The sampler takes its steps from `work`, so change batches and epochs there and not inside a
     method. If a function declares nothing, a `learning_rate` or `momentum` for which it has a default is its server's.
 
-    If a function has an argument `decay`, `clip`, `weight_decay`, `augment`, `standardise`, `epsilon`, `seed`, `job`,
-    `order`, `keep_models`, `data_name`, `protocol`, `result` or `attack`, a shared value of that name goes only to such
-    functions. Other methods take the first five as their own values: `"fedavg:decay=0.998"`.
+    If a function has an argument `decay`, `clip`, `weight_decay`, `augment`, `standardise`, `precision`, `remat`,
+    `epsilon`, `seed`, `job`, `order`, `keep_models`, `data_name`, `protocol`, `result` or `attack`, a shared value of
+    that name goes only to such functions. Other methods take the first seven as their own: `"fedavg:decay=0.998"`.
 
     A `protocol` replaces the defaults above. The usual values of a method come before it, so FedRep keeps its epoch for
     the head, and all that you give comes before both.

@@ -71,8 +71,9 @@ def load_model(
       model: the model that the comparison was given, unless it was given by name.
 
     Returns:
-      `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation. For a
-      table, `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the logits stand for.
+      `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation and
+      precision. For a table, `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the
+      logits stand for.
     """
     out = _files.located(folder)
     plans = {key_of(plan): plan for plan in _folder.read_index(out)[0]}

@@ -130,9 +130,8 @@ class MixedPretrained(Pretrained):
         """Computes what a classifier reads."""
         return autocast(super().features, self.precision)(params, x)
 
-    @functools.wraps(Pretrained.features_and_logits)
     def features_and_logits(self, *args: Any, **kwargs: Any) -> tuple[jax.Array, jax.Array]:
-        """Computes the input of the head and the logits in one pass."""
+        """Computes the input of the head and the logits, with the arguments of `Pretrained.features_and_logits`."""
         return autocast(super().features_and_logits, self.precision)(*args, **kwargs)
 
     @property
