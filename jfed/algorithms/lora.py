@@ -219,9 +219,9 @@ def _of_pairs(where: str, work: ClientWork, rule: Rule) -> ClientWork:
         now = shared.extra._replace(a=params["a"], b=params["b"])
         sums = gradient(shared, client, _merged(now), batch)
         by_w = jax.tree.map(lambda a, g: g.reshape(a.shape[0], -1), now.a, _with_factors(now, sums.gradient))
-        found = {"b": jax.tree.map(lambda a, g: a.T @ g, now.a, by_w)}
+        found = {"b": jax.tree.map(lambda a, g: jnp.matmul(a.T, g, precision="highest"), now.a, by_w)}
         if "a" in rule.trains:
-            found["a"] = jax.tree.map(lambda b, g: g @ b.T, now.b, by_w)
+            found["a"] = jax.tree.map(lambda b, g: jnp.matmul(g, b.T, precision="highest"), now.b, by_w)
         return sums._replace(gradient=found)
 
     return remade(where, work, gradient=gradient_fn)

@@ -193,7 +193,7 @@ def lora(
                 factors = *whole[block][name].get("factors", ()), Factors(a, b, added, alpha / rank, dropout)
                 whole = whole | {block: whole[block] | {name: whole[block][name] | {"factors": factors}}}
             else:
-                changes[path] = a @ b + (0 if added is None else added)
+                changes[path] = jnp.matmul(a, b, precision="highest") + (0 if added is None else added)
         return _changed(whole, changes, lambda x, change: _plus(x, alpha / rank * change))
 
     return _part("lora", model, params, init, into, trains)
