@@ -222,13 +222,18 @@ def digest(closed: ClosedJaxpr) -> str:
             return hashed(*map(described, value))
         if value is None or isinstance(value, bool | int | float | complex | str | enum.Enum | np.dtype):
             return str(value)
-        if hasattr(value, "shape") and hasattr(value, "dtype") and hasattr(value, "__array__"):
+        if is_array(value):
             if id(value) not in known:
                 known[id(value)] = checksum(value), value
             return known[id(value)][0]
         return type(value).__name__  # of a function, a mesh or a sharding
 
     return described(closed)
+
+
+def is_array(value: Any) -> bool:
+    """Whether a value in a program is an array; some versions of JAX have a type of their own for literals."""
+    return not isinstance(value, type) and all(hasattr(value, name) for name in ("shape", "dtype", "__array__"))
 
 
 def checksum(array: Any) -> str:
@@ -247,7 +252,7 @@ def pieces(array: Any) -> Iterator[bytes]:
     """
     devices = array.devices() if isinstance(array, jax.Array) else set()
     if [device.platform for device in devices] in ([], ["cpu"]) or array.size <= 1:
-        array = np.atleast_1d(array)
+        array = np.atleast_1d(np.asarray(array))
     rows = max(_PIECE // max(math.prod(array.shape[1:]), 1), 1)
     for start in range(0, len(array), rows):
         with jax.ensure_compile_time_eval():

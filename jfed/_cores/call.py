@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
 from jfed import _jaxpr, _validate, tree
@@ -189,7 +188,7 @@ def content(value: Any) -> Hashable:
         return tuple((name, content(value[name])) for name in sorted(value, key=str))
     if isinstance(value, tuple | list):
         return type(value), *map(content, value)
-    if isinstance(value, jax.Array | np.ndarray | np.generic):
+    if _jaxpr.is_array(value):
         is_key = jnp.issubdtype(value.dtype, jax.dtypes.extended)
         is_large = isinstance(value, jax.Array) and value.size > _LARGE  # such as a frozen model's; it cannot change
         if is_key or is_large or not _validate.is_concrete(value):

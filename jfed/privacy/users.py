@@ -183,6 +183,8 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
     _validate.at_least_one("correlated", "rounds", rounds, "it is the number of rounds of the run")
     _validate.at_least_one("correlated", "apart", apart, "sampling.in_turns keeps ceil(N / clients)")
     _validate.at_least_one("correlated", "bands", bands, "16 is usual, and 1 makes the noise independent")
+    if not hasattr(jax, "enable_x64"):  # jax-privacy uses this name, which JAX has from 0.8 on
+        vars(jax)["enable_x64"] = vars(jax.experimental)["enable_x64"]
     toeplitz = _machine.optional("jax_privacy.matrix_factorization.toeplitz", "privacy")
     with jax.core.eval_context():  # the matrix depends on whole numbers alone, also where a sweep traces the noise
         coefficients = toeplitz.optimize_banded_toeplitz(rounds, min(bands, apart, rounds))
