@@ -5,7 +5,7 @@ Claim: a run holds the states of its clients once, and only those of a cohort if
 Command: python benchmarks/client_state.py [--parts places kill t4]
 
     places   300 clients with a million parameters each, in each place
-    kill     5000 such clients on disk, once whole, and once killed and resumed; it needs 45 GB of disk
+    kill     5000 such clients on disk, killed after all have trained, and resumed; it needs 25 GB of disk
     t4       ResNet-18 on a T4, by the estimates of its compiler; see gpus.py
 
 Expected: under 3 GB of memory for 20 GB of states on disk, and the same bits after a kill.
@@ -55,15 +55,18 @@ def train(place: str, num_clients: int, rounds: int, folder: str) -> dict[str, A
         return core.make_cohort(population, (t * COHORT + jnp.arange(COHORT)) % num_clients, steps=work.steps)
 
     method, opened = algorithms.scaffold(work, num_clients=num_clients), report.open_run(folder, {}, resume=True)
-    given, seconds = (method, in_turns, population, model.init(KEY), KEY), []
-    for row, params in experiment.record(opened, *given, rounds=rounds, client_state=place, save_every=rounds // 4):
-        seconds.append(row["seconds"])
-        bits = zlib.crc32(b"".join(x.tobytes() for x in jax.tree.leaves(params)))
+    given = method, in_turns, population, model.init(KEY), KEY
+
+    def measured(params: core.Tree) -> dict[str, int]:
+        return {"checksum": zlib.crc32(b"".join(x.tobytes() for x in jax.tree.leaves(params))), "peak": peak_memory()}
+
+    options: dict[str, Any] = {"rounds": rounds, "evaluate": measured, "save_every": num_clients // COHORT}
+    rows = [row for row, _ in experiment.record(opened, *given, client_state=place, **options)]
     return {
-        "states, GB": num_clients * tree.nbytes(params) / 1e9,
+        "states, GB": num_clients * tree.nbytes(model.init(KEY)) / 1e9,
         "peak memory, GB": peak_memory() / 1e9,
-        "a round, s": float(np.median(np.diff(seconds))),
-        "final model": f"{bits:08x}",
+        "a round, s": float(np.median(np.diff([row["seconds"] for row in rows]))),
+        "final model": f"{int(rows[-1]['checksum']):08x}",
     }
 
 
@@ -78,19 +81,26 @@ def places(num_clients: int) -> str:
 
 
 def kill(num_clients: int) -> str:
-    """A table of a whole run on disk, and of one that is killed halfway; the last rounds read the earliest states."""
-    rows, rounds = [], num_clients // COHORT + 8
-    for name in ("whole", "killed and resumed"):
-        with tempfile.TemporaryDirectory(dir=".") as folder:
-            given = "--train", json.dumps(["disk", num_clients, rounds, folder])
-            if name != "whole":
-                with subprocess.Popen([sys.executable, __file__, *given], stderr=subprocess.DEVNULL) as process:
-                    while process.poll() is None and _rounds_logged(Path(folder)) < 0.6 * rounds:
-                        time.sleep(0.05)
-                    process.kill()
-            start = checkpoint.latest(Path(folder) / "checkpoints") or 0
-            rows.append({"run": name, "from round": start} | in_a_process(__file__, *given))
-    return report.table(f"{num_clients} clients on disk, {rounds} rounds", rows)
+    """A table of a run on disk that is killed five rounds after its checkpoint, and computes these rounds again."""
+    turn = num_clients // COHORT
+    with tempfile.TemporaryDirectory(dir=".") as folder:
+        given = "--train", json.dumps(["disk", num_clients, turn + 10, folder])
+        with subprocess.Popen([sys.executable, __file__, *given]) as process:
+            while process.poll() is None and _rounds_logged(Path(folder)) < turn + 5:
+                time.sleep(0.05)
+            process.kill()
+        start, before = checkpoint.latest(Path(folder) / "checkpoints"), report.rows(folder)
+        resumed = in_a_process(__file__, *given)
+        pairs = zip(before[start:], report.rows(folder)[start:], strict=False)
+        same = [first["checksum"] == again["checksum"] for first, again in pairs]
+    row = {
+        "states, GB": resumed["states, GB"],
+        "peak before the kill, GB": before[-1]["peak"] / 1e9,
+        "after it, GB": resumed["peak memory, GB"],
+        "resumed at round": start,
+        "repeated with the same bits": f"{sum(same)} of {len(same)}",
+    }
+    return report.table(f"{num_clients} clients on disk", [row])
 
 
 def _rounds_logged(folder: Path) -> int:

@@ -7,7 +7,7 @@ writes and deletes nothing, so that a damaged or foreign folder stays unchanged.
 
     folder/step_00000020/jfed.json      the manifest
     folder/step_00000020/arrays/        an Orbax checkpoint
-    folder/step_00000020/clients/       client states that `run.init` has put on the host or on disk
+    folder/step_00000020/clients/       the states of clients, if they are offloaded or those of a large recorded run
     folder/step_00000010/               the step before, in case the newest is damaged
 
 The manifest's entry for a leaf also describes the array that is stored for it, which differs for typed keys.
@@ -272,7 +272,8 @@ def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:
     if isinstance(like, _offload.Offloaded):  # `saving.placed` moves all leaves of a client together
         return array
     if isinstance(array, _offload.Offloaded):
-        array = np.asarray(array)
+        is_for_device = isinstance(like, jax.Array | jax.ShapeDtypeStruct)
+        array = saving.on_device(array, _asked(like)) if is_for_device else np.asarray(array)
     if not isinstance(like, jax.Array | jax.ShapeDtypeStruct):
         return array.item() if isinstance(like, _NUMBERS) else array if isinstance(like, np.ndarray) else array[()]
     sharding = _asked(like)

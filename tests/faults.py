@@ -1481,8 +1481,8 @@ FAULTS = [
     Fault(
         "compare: the checksum of a program ignores its arrays",
         "jfed/_jaxpr.py",
-        "            return checksum(value)",
-        "            return str(value.shape)",
+        "= checksum(value), value",
+        "= str(value.shape), value",
         "tests/experiment/test_changes.py",
     ),
     Fault(

@@ -1,9 +1,11 @@
-"""Offloaded client states in a checkpoint, which are written and read one client at a time.
+"""Client states in a checkpoint, which are written and read a few clients at a time.
 
-rows    the row that all clients start with, and then those that were on the host
+rows    the row that all clients start with, and then those that were on the host or on a device
 ID      the row of a client on disk: a hard link, which costs neither time nor space until the client trains again
 """
 
+import dataclasses
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +15,40 @@ import numpy as np
 
 from jfed import tree
 from jfed._offload.files import File, link
-from jfed._offload.store import Offloaded, Store, offloaded, stores
+from jfed._offload.store import Offloaded, Store, as_bytes, offloaded, stores
 from jfed.core import Tree
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Fetched(Store):
+    """Arrays on a device as a store that can only be saved: it fetches a chunk of clients at a time."""
+
+    arrays: Sequence[jax.Array]  # [N, ...]
+
+    @classmethod
+    def of(cls, arrays: Sequence[jax.Array]) -> "Fetched":
+        """Makes one."""
+        plain = offloaded([x[:1] for x in arrays], len(arrays[0]), None)
+        return cls(plain.columns, plain.first, None, plain.count, None, arrays)
+
+    def own_rows(self) -> Iterator[tuple[int, np.ndarray | File]]:
+        """The ids and rows of all clients."""
+        for ids in self.chunks():
+            parts = [as_bytes(x) for x in _take(self.arrays, ids)]
+            for slot, i in enumerate(ids.tolist()):
+                yield i, np.concatenate([part[slot] for part in parts])
+
+
+_take = jax.jit(tree.take)
+_put = jax.jit(tree.put, donate_argnums=0)
+
+
+def on_device(leaf: Offloaded, sharding: Any) -> jax.Array:
+    """Loads a whole leaf, a chunk of clients at a time; a `sharding` of None takes the default device."""
+    whole = jnp.zeros(leaf.shape, leaf.dtype, device=sharding)
+    for ids in leaf.store.chunks():
+        whole = jax.block_until_ready(_put(whole, ids, leaf[ids]))
+    return whole if sharding is None else jax.device_put(whole, sharding)
 
 
 def save(store: Store, folder: Path) -> tuple[dict[str, Any], dict[Path, str]]:
@@ -23,7 +57,7 @@ def save(store: Store, folder: Path) -> tuple[dict[str, Any], dict[Path, str]]:
     together, alone, digests = [], [], {}
     with open(folder / "rows", "wb") as stream:
         stream.write(store.first.data)
-        for i, row in store.rows.items():
+        for i, row in store.own_rows():
             if isinstance(row, File):
                 link(row.path, folder / str(i))
                 digests[folder / str(i)] = row.sha256

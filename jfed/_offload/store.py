@@ -18,7 +18,7 @@ from jfed import tree
 from jfed._offload.files import File, Folder
 from jfed.core import Tree
 
-CHUNK = 2**28
+CHUNK = 2**27
 """Bytes of client states that a pass over all clients holds at once."""
 
 
@@ -38,6 +38,10 @@ class Store:
         if self._rows is None:
             raise ValueError("client_state: this state was donated to a later round; give donate=False to keep it.")
         return self._rows
+
+    def own_rows(self) -> Iterator[tuple[int, np.ndarray | File]]:
+        """The ids and rows of the clients that have taken part."""
+        return iter(self.rows.items())
 
     def leaves(self) -> list["Offloaded"]:
         """A leaf [N, ...] for each column."""
@@ -60,10 +64,7 @@ class Store:
             else:
                 target[:] = row[start : start + target.size]
         parts = np.split(block, np.cumsum([tree.nbytes(one) for one in columns])[:-1], axis=1)
-        return [
-            np.ascontiguousarray(part).view(one.dtype).reshape(len(ids), *one.shape)
-            for part, one in zip(parts, columns, strict=True)
-        ]
+        return [part.view(one.dtype).reshape(len(ids), *one.shape) for part, one in zip(parts, columns, strict=True)]
 
     def written(self, ids: np.ndarray, arrays: Sequence[Any], *, donate: bool = False) -> "Store":
         """A store with new arrays [K, ...] of some clients; an id past the last writes nothing.
@@ -73,7 +74,7 @@ class Store:
         rows = self.rows if donate else dict(self.rows)
         if donate:
             self._rows = None
-        parts = [_as_bytes(x) for x in arrays]
+        parts = [as_bytes(x) for x in arrays]
         for slot in np.flatnonzero(ids < self.count):
             rows[int(ids[slot])] = self.kept(np.concatenate([part[slot] for part in parts]))
         return dataclasses.replace(self, _rows=rows)
@@ -150,7 +151,7 @@ def offloaded(arrays: Sequence[Any], count: int, folder: Folder | None) -> Store
       The store.
     """
     columns = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in arrays]
-    store = Store(columns, np.concatenate([_as_bytes(x[:1])[0] for x in arrays]), folder, count, {})
+    store = Store(columns, np.concatenate([as_bytes(x[:1])[0] for x in arrays]), folder, count, {})
     if all(len(x) == 1 for x in arrays):
         return store
     for ids in store.chunks():
@@ -173,5 +174,6 @@ def as_shapes(state: Tree) -> Tree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype) if isinstance(x, Offloaded) else x, state)
 
 
-def _as_bytes(array: Any) -> np.ndarray:
+def as_bytes(array: Any) -> np.ndarray:
+    """An array [K, ...] as [K, bytes]."""
     return np.ascontiguousarray(array).reshape(len(array), -1).view(np.uint8)

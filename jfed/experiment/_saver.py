@@ -11,6 +11,7 @@ import numpy as np
 
 from jfed import _offload, checkpoint
 from jfed.core import Tree
+from jfed.run.client_state import to_save
 
 _PAUSE = 10.0  # seconds between two checkpoints, at least
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
@@ -80,7 +81,7 @@ class Saver:
         if behind:
             self._writing = self._thread.submit(self._write, step, jax.tree.map(_on_host, tree))
         else:
-            self._write(step, tree)
+            self._write(step, to_save(tree) if self._donated else tree)
 
     def _write(self, step: int, tree: Tree) -> None:
         began = time.monotonic()

@@ -19,6 +19,7 @@ from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jfed import _files, _jaxpr, _machine, _offload, _optimizer, _validate, mesh, tree
+from jfed._offload.saving import Fetched
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
 
@@ -135,6 +136,17 @@ def of_clients(state: Tree) -> list[Any]:
     return [leaves[i] for group in _groups(state) for i in group]
 
 
+def to_save(state: Tree) -> Tree:
+    """A state of which `checkpoint.save` fetches a few clients at a time, instead of copying all to the host."""
+    leaves, structure = jax.tree.flatten(state)
+    for group in _groups(state) if jax.process_count() == 1 else ():
+        arrays = [leaves[i] for i in group]
+        if all(isinstance(x, jax.Array) for x in arrays):
+            for i, x in zip(group, Fetched.of(arrays).leaves(), strict=True):
+                leaves[i] = x
+    return jax.tree.unflatten(structure, leaves)
+
+
 def _groups(state: Tree) -> list[list[int]]:
     """The positions among all leaves of the client states, for each federated method in a state that has any.
 
@@ -149,8 +161,11 @@ def _groups(state: Tree) -> list[list[int]]:
         return len(getattr(x, "shape", ())) > 1 and x.size > 0 and not jnp.issubdtype(x.dtype, jax.dtypes.extended)
 
     methods = _optimizer.nodes(jax.tree.unflatten(structure, range(len(leaves))), FederatedState)
-    groups = [list(filter(is_large, jax.tree.leaves((one.uplink, one.memory)))) for one in methods]
-    return [group for group in groups if group]
+    groups: dict[tuple[int, int], list[int]] = {}
+    for number, method in enumerate(methods):
+        for i in filter(is_large, jax.tree.leaves((method.uplink, method.memory))):
+            groups.setdefault((number, leaves[i].shape[0]), []).append(i)
+    return list(groups.values())
 
 
 def _without_repeats(init_fn: Callable[[Tree], Tree], params: Tree) -> tuple[list[Any], Tree]:

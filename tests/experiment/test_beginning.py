@@ -36,6 +36,7 @@ def test_client_states_stay_in_one_buffer_also_after_resuming(tmp_path):
         for _ in recorded(tmp_path, rounds=rounds, params=jnp.zeros(37), save_every=2):
             buffers |= {x.unsafe_buffer_pointer() for x in jax.live_arrays() if x.shape == (12, 37)}
         assert len(buffers) == 1
+    assert (tmp_path / "checkpoints/step_00000006/clients/0/rows").stat().st_size == (1 + 12) * 37 * 4
 
 
 def test_the_arrays_of_the_caller_outlast_the_run(tmp_path):
