@@ -13,7 +13,7 @@ import huggingface_hub.constants
 import pytest
 
 from jfed import _hub
-from jfed.models.published import _sentences
+from jfed.models.published import _sentences, _weights
 
 NAME, OLD, NEW = "someone/tiny", "a" * 40, "b" * 40
 SHARDS = {"model-1.safetensors": "1", "model-2.safetensors": "2"}
@@ -37,7 +37,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if hub.closing.is_set():
             return
         content = (body or "").encode()
-        self.send_response(503 if hub.down else 200 if body else 404)
+        status = 503 if hub.down else 200 if body else 404
+        self.send_response(401 if "Authorization" in self.headers else status)
         self.send_header("X-Repo-Commit", commit)
         self.send_header("ETag", hashlib.sha256(content).hexdigest())
         self.send_header("Content-Length", str(len(content)))
@@ -68,6 +69,8 @@ def hub(tmp_path, monkeypatch):
         for name, value in constants.items():
             monkeypatch.setattr(huggingface_hub.constants, name, value)
         monkeypatch.setattr(huggingface_hub, "model_info", huggingface_hub.HfApi(address).model_info)
+        for name in _hub.download._TOKEN_VARIABLES:
+            monkeypatch.delenv(name, raising=False)
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         huggingface_hub.close_session()
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
@@ -186,3 +189,29 @@ def test_the_files_of_a_dense_module_are_downloaded_and_a_failure_only_warns(hub
         hub.down = down
         with pytest.warns(UserWarning, match=words):
             _sentences.steps_of("pretrained", folder, NAME, None)
+
+
+@pytest.mark.parametrize(
+    ("file", "read"),
+    [("1_Pooling/config.json", _hub.settings), ("vocab.txt", _hub.text), ("model-1.safetensors", _weights.in_file)],
+)
+def test_the_download_that_is_named_replaces_a_damaged_file(hub, file, read):
+    path = _hub.folder("pretrained", NAME, [file], None) / file
+    path.write_bytes(b"\xff")
+    with pytest.raises(ValueError, match=f"`hf download {NAME} {file} --revision {OLD} --force-download`"):
+        read(path)
+    huggingface_hub.hf_hub_download(NAME, file, revision=OLD, force_download=True)
+    assert path.read_text() == hub.commits[OLD][file]
+
+
+def test_an_expired_token_is_named_with_its_source(hub, monkeypatch, tmp_path):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_TOKEN_PATH", str(tmp_path / "token"))
+    monkeypatch.setenv("HF_TOKEN", "expired")
+    with pytest.raises(ValueError, match="rejects your access token.*unset HF_TOKEN"):
+        fetched(_hub.SMALL_FILES)
+    monkeypatch.delenv("HF_TOKEN")
+    assert fetched(_hub.SMALL_FILES) == SMALL
+    (tmp_path / "token").write_text("expired")
+    with pytest.raises(ValueError, match="rejects your access token.*hf auth logout"):
+        fetched(_hub.WEIGHTS)

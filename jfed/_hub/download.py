@@ -22,6 +22,7 @@ _WAIT_WITH_CACHE = 5
 _WAIT_FOR_LIST = 20
 _WAIT_FOR_FILE = 600  # a mirror may fetch a whole file before it answers
 
+_TOKEN_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")  # these override a login
 _NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _SINGLE, _INDEX, _SHARDS = WEIGHTS
 
@@ -97,10 +98,15 @@ def _wait(hub: Any, most: float) -> float:
 
 def _cause(hub: Any, error: Exception) -> str:
     """Why a download failed, with the fix."""
-    if getattr(getattr(error, "response", None), "status_code", None) in (401, 403, 404):
-        return (
-            "huggingface.co does not have it or does not offer it to you; check name and revision, run `hf auth login`"
-        )
+    response: Any = getattr(error, "response", None)
+    status = getattr(response, "status_code", None)
+    variable = next(filter(os.environ.get, _TOKEN_VARIABLES), None)
+    login = f"renew or unset {variable}" if variable else "run `hf auth login`"
+    if status == 401 and "authorization" in response.request.headers:
+        fix = login if variable else "run `hf auth logout` and log in again"
+        return f"huggingface.co rejects your access token, which may have expired; {fix}"
+    if status in (401, 403, 404):
+        return f"huggingface.co does not have it or does not offer it to you; check name and revision, {login}"
     if hub.constants.HF_HUB_OFFLINE:
         return "HF_HUB_OFFLINE forbids asking huggingface.co; unset it"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ConnectionError | TimeoutError):

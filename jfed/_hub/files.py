@@ -39,18 +39,53 @@ ADAPTER = ("adapter_model.safetensors",)
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "model-*.safetensors")
 
 _MOST_CLASSES = 10**6
+_SAVE_AGAIN = "load the model and its tokenizer with transformers, and write both to one folder by save_pretrained"
 
 
-def needed(where: str, path: Path) -> Path:
-    """Returns the path of a file that a model must have."""
+def needed(where: str, path: Path, fix: str = _SAVE_AGAIN) -> Path:
+    """Checks that a model has a file.
+
+    Args:
+      where: the calling function, for errors.
+      path: of the file.
+      fix: what to do if no subfolder has the file either.
+
+    Returns:
+      The path.
+    """
     if is_broken_link(path):
         raise ValueError(f"{where}: {path} is a broken link; copy the cache with its folder blobs, or fetch it again.")
     if not path.is_file():
-        raise ValueError(
-            f"{where}: there is no {path.name} in {path.parent}; load the model and its tokenizer with transformers, "
-            "and write both to one folder by save_pretrained."
-        )
+        raise ValueError(f"{where}: there is no {path.name} in {path.parent}; {_name_a_subfolder(path) or fix}.")
     return path
+
+
+def _name_a_subfolder(path: Path) -> str | None:
+    """The fix if a missing file lies deeper: in a checkpoint, a named adapter, or a snapshot of the cache."""
+    found = [*path.parent.glob(f"*/{path.name}"), *path.parent.glob(f"snapshots/*/{path.name}")]
+    folders = sorted(file.parent for file in found)
+    names = [str(folder) for folder in folders if (folder / "adapter_config.json").is_file() or has_config(folder)]
+    return f"name a subfolder that has one, such as {' or '.join(names[:3])}" if names else None
+
+
+def forced_download(path: Path) -> str | None:
+    """The fix for a damaged file of the cache, which a plain download leaves as it is; None for any other file."""
+    for snapshot in path.parents:
+        kind, *name = snapshot.parent.parent.name.split("--")
+        if kind == "models" and name and snapshot.parent.name == "snapshots":
+            file = path.relative_to(snapshot).as_posix()
+            return f"run `hf download {'/'.join(name)} {file} --revision {snapshot.name} --force-download`"
+    return None
+
+
+def read_json(path: Path) -> Any:
+    """Reads a JSON file of a model."""
+    try:
+        return _files.read_json(path)
+    except ValueError as error:
+        if fix := forced_download(path):
+            raise ValueError(f"{path}: is cut short or not JSON; {fix}.") from error
+        raise
 
 
 def is_broken_link(path: Path) -> bool:
@@ -60,7 +95,7 @@ def is_broken_link(path: Path) -> bool:
 
 def settings(path: Path) -> dict[str, Any]:
     """Reads a JSON file of settings; a missing file has none."""
-    found = _files.read_json(path) if path.is_file() else {}
+    found = read_json(path) if path.is_file() else {}
     if not isinstance(found, dict):
         raise ValueError(f"{path}: it holds no settings by name; fetch it again.")
     return found
@@ -76,7 +111,8 @@ def text(path: Path) -> str:
     try:
         return _files.content(path).decode("utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError as error:
-        raise ValueError(f"{path}: this is not UTF-8; fetch it again, or save it as UTF-8.") from error
+        fix = forced_download(path) or "fetch it again, or save it as UTF-8"
+        raise ValueError(f"{path}: this is not UTF-8; {fix}.") from error
 
 
 def class_names(config: dict[str, Any]) -> tuple[str, ...]:

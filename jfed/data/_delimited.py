@@ -8,6 +8,7 @@ import array
 import contextlib
 import csv
 import io
+import itertools
 import re
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -218,8 +219,18 @@ def _check_row(file: TextFile, row: Row, least: int, most: int) -> None:
         fix = "quote words with separators, or delete the line"
         if file.quoted and '"' in row.lines[0]:
             fix += f"; or {_quoting.FIX}"
+        if _is_cut_by_return(file, row):
+            fix = "a lone carriage return (\\r, ^M) cuts this row in two, so remove it or quote its cell"
         start = row.lines[0].strip()[:30]
         raise ValueError(f"{where}: it has {len(row.cells)} cells, and the header {least}, at {start!r}; {fix}.")
+
+
+def _is_cut_by_return(file: TextFile, row: Row) -> bool:
+    """Whether a row starts or ends at a lone carriage return, in a file whose other lines end with a line feed."""
+    lines = itertools.islice(file._replace(start=1).lines(), row.line + len(row.lines))
+    ends = "".join(line[-1] for _, line in lines)
+    follows_return = ends[: row.line - 1].endswith("\r")
+    return "\n" in (ends[0], ends[-1]) and (follows_return or row.lines[-1].endswith("\r"))
 
 
 def _without_nul(file: TextFile, row: Row, cells: list[str]) -> list[str]:

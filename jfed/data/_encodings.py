@@ -38,18 +38,27 @@ def opened(path: Path, encoding: str) -> Iterator[TextIO]:
     except UnicodeDecodeError as error:
         raise ValueError(
             f"{path}, line {_undecodable_line(path, encoding)}: byte 0x{error.object[error.start]:02x} is not "
-            f"{encoding.upper()}; save the file as UTF-8, or give its encoding, such as encoding='cp1252' for Western "
-            "Europe."
+            f"{encoding.upper()}; save the file as UTF-8, or give its encoding, such as "
+            f"encoding={_western_encoding(path)!r} for Western Europe."
         ) from error
 
 
-def _undecodable_line(path: Path, encoding: str) -> int:
+def _western_encoding(path: Path) -> str:
+    """An encoding that reads the file: that of Windows, unless the file has one of the five bytes that it lacks."""
+    return "latin-1" if _undecodable_line(path, "cp1252") else "cp1252"
+
+
+def _undecodable_line(path: Path, encoding: str) -> int | None:
+    """The line of the first byte that does not fit, whatever the line ends; None if all bytes fit."""
     decoder = codecs.getincrementaldecoder(encoding)()
+    line_ends = io.IncrementalNewlineDecoder(None, translate=True)
     line = 1
     with _files.opened(path) as file:
         try:
             while block := file.read(_limits.BLOCK):
-                line += decoder.decode(block).count("\n")
+                line += line_ends.decode(decoder.decode(block)).count("\n")
+            decoder.decode(b"", final=True)
         except UnicodeDecodeError as error:
-            line += error.object[: error.start].count(b"\n")
-    return line
+            before = error.object[: error.start].decode(encoding, "replace")
+            return line + line_ends.decode(before, final=True).count("\n")
+    return None

@@ -31,7 +31,10 @@ def learned_tokens(
       [2, n] int32: the tokens, and the same with -100 for those that are not learned.
     """
     if tokenizer.end is None:
-        raise ValueError("read_texts: this model does not continue texts; give label=, the column of classes.")
+        raise ValueError(
+            "read_texts: this model does not continue texts; give label=, the column of classes, or pass texts without "
+            "labels as strings to models.classify or tokenizer.batch."
+        )
     if isinstance(text, str) and answer is None:
         tokens = tokenizer.encode(text, tools) if tools else tokenizer.prefix(text)  # `encode` refuses the tools
         tokens, spans = _ended(tokenizer, tokens, 0)

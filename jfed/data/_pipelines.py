@@ -43,7 +43,8 @@ def _from_vocabulary(where: str, folder: Path, vocabulary: _hub.Vocabulary) -> J
     name = vocabulary.tokenizer_class
     if name == "BertTokenizer":
         if "unk_token" not in vocabulary.special:
-            raise ValueError(f"{folder / 'vocab.txt'}: it has no [UNK]; fetch it again.")
+            fix = _hub.forced_download(folder / "vocab.txt") or "fetch it again"
+            raise ValueError(f"{folder / 'vocab.txt'}: it has no [UNK]; {fix}.")
         model: Json = {"type": "WordPiece", "vocab": vocabulary.plain, "unk_token": vocabulary.special["unk_token"]}
         return {"version": "1.0", "model": model | {"continuing_subword_prefix": "##", "max_input_chars_per_word": 100}}
     if name not in _BYTE_LEVEL:

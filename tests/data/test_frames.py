@@ -243,3 +243,21 @@ def test_a_space_behind_every_separator_is_layout_also_below_a_header_without_an
 
 def test_a_header_may_start_like_a_feather_file_and_separators_may_be_listed(saved):
     assert texts(saved("ARROW1:text:y\n1:a:1\n"), separator=[",", ":"]) == ["a"]
+
+
+@pytest.mark.parametrize("content", ["text,y\na\rb,p\n", "y,text\r\np,a\rb\r\n", "y\ttext\np\ta\rb"])
+def test_a_lone_carriage_return_is_named_unless_all_lines_end_so(content, saved):
+    with pytest.raises(ValueError, match="lone carriage return"):
+        texts(saved(content))
+    assert len(texts(saved(content.replace("a\rb", '"a\rb"')))) == 1
+    with pytest.raises(ValueError, match="delete the line"):
+        texts(saved(content.replace("\n", "\r")))
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r", b"\r\n"])
+@pytest.mark.parametrize(("last", "encoding"), [(b"\x80", "cp1252"), (b"\x9d", "latin-1")])
+def test_the_encoding_that_is_suggested_reads_the_file(end, last, encoding, saved):
+    path = saved(end.join([b"text,y", b"a,p", b"\xe9,q", last + b",p"]))
+    with pytest.raises(ValueError, match=f"line 3: .*encoding='{encoding}'"):
+        texts(path)
+    assert texts(path, encoding=encoding) == ["a", "é", last.decode(encoding)]

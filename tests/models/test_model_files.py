@@ -225,3 +225,26 @@ def test_an_end_that_is_no_token_is_refused_before_anything_is_written(end, tmp_
     with pytest.raises(ValueError, match=r"give tokens in \[0, 64\)"):
         models.save_pretrained(tmp_path, *tiny.load("llama"), end=end)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_folder_of_checkpoints_or_named_adapters_names_its_subfolders(tmp_path):
+    tiny.copied(tmp_path, "llama")
+    tiny.update(tmp_path / "1_Pooling" / "config.json")
+    tiny.update(tmp_path / "first" / "adapter_config.json")
+    for load, name in [(models.pretrained, "llama"), (models.load_adapter, "first")]:
+        with pytest.raises(ValueError, match="subfolder") as caught:
+            load(tmp_path)
+        assert str(caught.value).endswith(f"such as {tmp_path / name}.")
+
+
+def test_an_encoder_names_what_takes_texts_without_labels():
+    tokenizer = data.tokenizer(tiny.FOLDER / "bert")
+    with pytest.raises(ValueError, match="without labels.*tokenizer.batch"):
+        data.read_texts([{"text": "a"}], tokenizer, length=4)
+    assert tokenizer.batch(["a"], 4).shape == (1, 4)
+
+
+@pytest.mark.parametrize(("name", "size"), [("model.norm.weight", 0), ("model.layers.0.mlp.up_proj.weight", 50)])
+def test_the_shard_of_one_process_is_refused_with_its_cause(name, size, tmp_path):
+    with pytest.raises(ValueError, match="FSDP; gather"):
+        models.pretrained(with_tensors(tiny.copied(tmp_path, "llama"), {name: np.ones(size, np.float32)}))

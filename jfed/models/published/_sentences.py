@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _files, _hub
+from jfed import _hub
 from jfed.models.published import _dense
 from jfed.models.published._architecture import Tokens
 from jfed.tree import wide
@@ -64,7 +64,7 @@ def steps_of(where: str, folder: Path, source: str | os.PathLike, revision: str 
       The steps in their order.
     """
     path = folder / "modules.json"
-    modules = _files.read_json(path) if path.is_file() else []
+    modules = _hub.read_json(path) if path.is_file() else []
     if not isinstance(modules, list) or not all(isinstance(module, dict) for module in modules):
         raise ValueError(f"{path}: it holds no list of modules; fetch it again.")
     steps: list[str | Callable] = []

@@ -52,7 +52,7 @@ def in_file(path: Path) -> dict[str, Stored]:
     try:
         opened = safetensors.safe_open(path, "numpy")
     except safetensors.SafetensorError as error:
-        cure = "fetch it again, in a clone by `git lfs pull`"
+        cure = _hub.forced_download(path) or "fetch it again, in a clone by `git lfs pull`"
         raise ValueError(f"{path}: is cut short or no safetensors file ({error}); {cure}.") from error
     found = {}
     for name in opened.keys():
@@ -198,6 +198,11 @@ class Files(NamedTuple):
         """Refuses tensors of other sizes than config.json says, from the headers of the files."""
         for path, name in names.items():
             stored = self.stored[name].shape
+            if 0 in stored or (len(stored) == 1 and path.endswith(("/kernel", "/embedding"))):
+                raise ValueError(
+                    f"{self.where}: its tensor {name!r} is empty or flattened, of the shape {list(stored)}, as after "
+                    "ZeRO-3 or FSDP; gather the full state dict, and save it again."
+                )
             shape = as_parameter(places[path], np.broadcast_to(False, stored or (0,))).shape
             wanted = _implied_shape(architecture, path)
             has_sizes = wanted is None or (

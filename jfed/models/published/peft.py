@@ -111,9 +111,8 @@ def load_adapter(
 def _config(where: str, folder: Path) -> Config:
     """The content of adapter_config.json, if jfed computes all of it."""
     for file in ("adapter_config.json", *_hub.ADAPTER):
-        if not (folder / file).is_file():
-            cure = "load it in PEFT and save it again, or load a whole model by models.pretrained"
-            raise ValueError(f"{where}: there is no {file} in {folder}; {cure}.")
+        fix = "load it in PEFT and save it again, or load a whole model by models.pretrained"
+        _hub.needed(where, folder / file, fix)
     config = _hub.settings(folder / "adapter_config.json")
     unknown = [name for name in _VARIANTS if config.get(name)]
     if config.get("peft_type") != "LORA":
