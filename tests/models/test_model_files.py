@@ -248,3 +248,19 @@ def test_an_encoder_names_what_takes_texts_without_labels():
 def test_the_shard_of_one_process_is_refused_with_its_cause(name, size, tmp_path):
     with pytest.raises(ValueError, match="FSDP; gather"):
         models.pretrained(with_tensors(tiny.copied(tmp_path, "llama"), {name: np.ones(size, np.float32)}))
+
+
+@pytest.mark.parametrize("save", [models.save_pretrained, models.save_adapter])
+def test_the_tokenizer_of_training_is_saved_with_its_template(save, tmp_path):
+    base, chat = tiny.copied(tmp_path, "gpt2"), tiny.copied(tmp_path / "chat", "gpt2")
+    (base / "chat_template.jinja").write_text("old {{ messages[-1].content }}")
+    tiny.update(chat / "tokenizer_config.json", chat_template="new {{ messages[-1].content }}")
+    model = models.lora(*models.pretrained(base))
+    params = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), jax.eval_shape(model.init, jax.random.key(0)))
+    for source, text in [(base, "old a"), (chat, "new a")]:
+        tokenizer = data.tokenizer(save(tmp_path / "saved", model, params, tokenizer=source))
+        assert tokenizer.template([{"role": "user", "content": "a"}], False) == text
+    with pytest.raises(ValueError, match="name or folder"):
+        save(tmp_path / "saved", model, params, tokenizer=tokenizer)
+    with pytest.raises(ValueError, match="another folder"):
+        save(base, model, params, tokenizer=chat)

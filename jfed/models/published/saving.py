@@ -43,6 +43,7 @@ def save_pretrained(
     *,
     dtype: Any = None,
     end: int | Sequence[int] | None = None,
+    tokenizer: str | os.PathLike | None = None,
 ) -> Path:
     """Writes a model as a folder that `pretrained` and transformers read; LoRA matrices are merged into it.
 
@@ -57,6 +58,7 @@ def save_pretrained(
       dtype: of the written tensors; by default the model's. `jnp.float32` keeps changes that bfloat16 rounds away.
       end: further tokens at which transformers is to stop, besides the model's and the tokenizer's own. Give
         `tokenizer.ends` if a base model has learned to end turns as its chat template does.
+      tokenizer: the name or folder of the tokenizer and chat template used in training, if not the model's own.
 
     Returns:
       The folder.
@@ -80,7 +82,7 @@ def save_pretrained(
         patches = base.architecture.side // base.architecture.patch
         arrays["embed/positions"] = _images.resized_positions(arrays["embed/positions"], patches)
     arrays = _merged(arrays, factors, dtype)
-    tensors, small = _tensors(base, places, arrays), _small_files(base)
+    tensors, small = _tensors(base, places, arrays), _with_tokenizer(where, _small_files(base), tokenizer)
     replaced = _folders.clear_for_model(target)
     _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays))
     for path in replaced:
@@ -95,7 +97,9 @@ def save_pretrained(
     return target
 
 
-def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
+def save_adapter(
+    folder: str | os.PathLike, model: Part, params: Tree, *, tokenizer: str | os.PathLike | None = None
+) -> Path:
     """Writes the factors of `lora`, and a head for classes, as a folder that PEFT and `load_adapter` read.
 
     GPT-2 and Phi-3 keep queries, keys and values in one matrix, so their factors are written as one pair of their joint
@@ -106,6 +110,7 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
         the adapter to that one; the model that the adapter was trained on stays.
       model: a result of `lora` or `load_adapter`.
       params: those of `model`.
+      tokenizer: the name or folder of the tokenizer and chat template used in training, if not the model's own.
 
     Returns:
       The folder.
@@ -154,9 +159,14 @@ def save_adapter(folder: str | os.PathLike, model: Part, params: Tree) -> Path:
         "bias": "none",
     }
     tensors = {f"base_model.model.{name}": x for name, x in tensors.items()}
-    small = _small_files(base, without=base.folder)
+    small = _with_tokenizer(where, _small_files(base, without=base.folder), tokenizer)
     if target.resolve() != base.folder.resolve():
         _folders.clear_for_adapter(target, name)
+    elif tokenizer is not None:
+        raise ValueError(f"{where}(tokenizer=...): it would replace the model's own in {target}; name another folder.")
+    if tokenizer is not None:
+        for outdated in _folders.matching(target, _hub.TOKENIZER_FILES):
+            outdated.unlink()
     owners = {module: joint.owners for module, joint in joined.items() if not joint.b.any(1).all()}
     metadata = {peft.OWNERS: json.dumps(owners)} if owners else {}  # a row of zeros does not show whose it is
     _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config, **metadata)
@@ -296,6 +306,18 @@ def _small_files(model: Pretrained, without: Path | None = None) -> dict[Path, b
         if folder != without:
             found |= {path.relative_to(folder): path.read_bytes() for path in _folders.matching(folder, patterns)}
     return found
+
+
+def _with_tokenizer(where: str, files: dict[Path, bytes], name: str | os.PathLike | None) -> dict[Path, bytes]:
+    """Replaces all files of the tokenizer by those of another one, if that is named."""
+    if name is None:
+        return files
+    folder = _hub.folder(where, name, _hub.SMALL_FILES, None) if isinstance(name, str | os.PathLike) else None
+    if folder is None or not _hub.has_tokenizer(folder):
+        raise ValueError(f"{where}(tokenizer={_validate.shown(name)}): give the name or folder of a tokenizer's files.")
+    kept = {path: content for path, content in files.items() if path.as_posix() not in _hub.TOKENIZER_FILES}
+    paths = _folders.matching(folder, _hub.TOKENIZER_FILES)
+    return kept | {path.relative_to(folder): path.read_bytes() for path in paths}
 
 
 def _write_files(target: Path, files: dict[Path, bytes]) -> None:
