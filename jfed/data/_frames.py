@@ -18,9 +18,8 @@ def checked(caller: str, form: Format) -> Format:
     """Checks the options of a file, and returns them with `column_names` as a list of strings."""
     if form.decimal not in (None, ".", ","):
         raise ValueError(f"{caller}(decimal={form.decimal!r}): choose '.' or ','.")
-    are_characters = all(
-        isinstance(one, str) for one in np.ravel(form.separator or "")
-    )  # of several, the one that fits
+    separators = np.ravel(form.separator or "")  # of several, the one that fits is taken
+    are_characters = all(isinstance(one, str) for one in separators)
     if form.separator and (not are_characters or form.separator in (r"\t", r"\s+", "tab")):
         raise ValueError(f"{caller}(separator={form.separator!r}): give the character itself, such as '\\t' or ' '.")
     if form.quoted is not None:

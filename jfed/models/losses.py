@@ -38,6 +38,8 @@ def cross_entropy(model: AnyModel) -> Callable:
     To average over the labelled examples of [B] alone, as `metrics` do, train with a loss that returns the pair
     `(loss(params, batch, key), (batch["y"] >= 0).astype(float))`.
 
+    For a pretrained head for question answering, "y" is [B, 2]: the positions of the answer's first and last token.
+
     | label | in [B, T] | in [B] |
     |---|---|---|
     | 0 to V - 1 | class | class |
@@ -192,6 +194,8 @@ def _without_logits(model: AnyModel) -> Any:
             raise ValueError(f"{whole} has no head that jfed computes; load it with classes=, their number.")
 
         return types.SimpleNamespace(apply=refuse)
+    if isinstance(whole, Pretrained) and whole.architecture.head == "answers":  # its classes are the T positions
+        return types.SimpleNamespace(apply=lambda params, x, key=None: model.apply(params, x, key).swapaxes(1, 2))
     if (before := getattr(model, "before_logits", None)) is None:
         return model
     return types.SimpleNamespace(apply=lambda params, x, key=None: _Logits(*before(params, x, key)))

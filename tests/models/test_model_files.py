@@ -264,3 +264,11 @@ def test_the_tokenizer_of_training_is_saved_with_its_template(save, tmp_path):
         save(tmp_path / "saved", model, params, tokenizer=tokenizer)
     with pytest.raises(ValueError, match="another folder"):
         save(base, model, params, tokenizer=chat)
+
+
+def test_a_head_for_answers_learns_the_positions_of_start_and_end():
+    model, params = tiny.load("llama", classes=2, head="answers")
+    batch = {"x": np.arange(4, 10)[None], "y": np.array([[2, 4]])}
+    [scores] = jax.nn.log_softmax(jax.jit(model.apply)(params, batch["x"]), axis=1)
+    loss = jax.jit(models.cross_entropy(model))(params, batch)
+    np.testing.assert_allclose(loss, -(scores[2, 0] + scores[4, 1]) / 2, rtol=1e-5)
