@@ -225,3 +225,50 @@ def test_an_end_that_is_no_token_is_refused_before_anything_is_written(end, tmp_
     with pytest.raises(ValueError, match=r"give tokens in \[0, 64\)"):
         models.save_pretrained(tmp_path, *tiny.load("llama"), end=end)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_folder_of_checkpoints_or_named_adapters_names_its_subfolders(tmp_path):
+    tiny.copied(tmp_path, "llama")
+    tiny.update(tmp_path / "1_Pooling" / "config.json")
+    tiny.update(tmp_path / "first" / "adapter_config.json")
+    for load, name in [(models.pretrained, "llama"), (models.load_adapter, "first")]:
+        with pytest.raises(ValueError, match="subfolder") as caught:
+            load(tmp_path)
+        assert str(caught.value).endswith(f"such as {tmp_path / name}.")
+
+
+def test_an_encoder_names_what_takes_texts_without_labels():
+    tokenizer = data.tokenizer(tiny.FOLDER / "bert")
+    with pytest.raises(ValueError, match="without labels.*tokenizer.batch"):
+        data.read_texts([{"text": "a"}], tokenizer, length=4)
+    assert tokenizer.batch(["a"], 4).shape == (1, 4)
+
+
+@pytest.mark.parametrize(("name", "size"), [("model.norm.weight", 0), ("model.layers.0.mlp.up_proj.weight", 50)])
+def test_the_shard_of_one_process_is_refused_with_its_cause(name, size, tmp_path):
+    with pytest.raises(ValueError, match="FSDP; gather"):
+        models.pretrained(with_tensors(tiny.copied(tmp_path, "llama"), {name: np.ones(size, np.float32)}))
+
+
+@pytest.mark.parametrize("save", [models.save_pretrained, models.save_adapter])
+def test_the_tokenizer_of_training_is_saved_with_its_template(save, tmp_path):
+    base, chat = tiny.copied(tmp_path, "gpt2"), tiny.copied(tmp_path / "chat", "gpt2")
+    (base / "chat_template.jinja").write_text("old {{ messages[-1].content }}")
+    tiny.update(chat / "tokenizer_config.json", chat_template="new {{ messages[-1].content }}")
+    model = models.lora(*models.pretrained(base))
+    params = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), jax.eval_shape(model.init, jax.random.key(0)))
+    for source, text in [(base, "old a"), (chat, "new a")]:
+        tokenizer = data.tokenizer(save(tmp_path / "saved", model, params, tokenizer=source))
+        assert tokenizer.template([{"role": "user", "content": "a"}], False) == text
+    with pytest.raises(ValueError, match="name or folder"):
+        save(tmp_path / "saved", model, params, tokenizer=tokenizer)
+    with pytest.raises(ValueError, match="another folder"):
+        save(base, model, params, tokenizer=chat)
+
+
+def test_a_head_for_answers_learns_the_positions_of_start_and_end():
+    model, params = tiny.load("llama", classes=2, head="answers")
+    batch = {"x": np.arange(4, 10)[None], "y": np.array([[2, 4]])}
+    [scores] = jax.nn.log_softmax(jax.jit(model.apply)(params, batch["x"]), axis=1)
+    loss = jax.jit(models.cross_entropy(model))(params, batch)
+    np.testing.assert_allclose(loss, -(scores[2, 0] + scores[4, 1]) / 2, rtol=1e-5)
