@@ -24,10 +24,10 @@ import make  # noqa: E402
 from sphinx.cmd.build import build_main  # noqa: E402
 
 PAGES = ("compare", "write_a_method", "clusters", "coming_from", "methods", "images", "pretrained", "texts")
-PAGES += ("privacy", "attacks", "deployment", "scale_out", "slow_links", "architecture", "contributing")
+PAGES += ("privacy", "attacks", "deployment", "accelerators", "scale_out", "slow_links", "architecture", "contributing")
 TOUR = (
     *("quickstart", "your_own_model", "your_own_method", "three_methods"),
-    *("send_less", "rings_and_pipelines", "without_a_server", "privacy", "fine_tune"),
+    *("send_less", "rings_and_pipelines", "without_a_server", "privacy", "fine_tune", "check_your_accelerator"),
 )
 
 

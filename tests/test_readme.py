@@ -103,6 +103,13 @@ def test_the_backdoor_of_the_manual_succeeds_and_its_defence_stops_it():
 
 
 @pytest.mark.slow
+def test_the_code_for_accelerators_runs():
+    names = run(HOUSE / "docs" / "accelerators.md")
+    assert names["history"]["loss"][-1] < names["history"]["loss"][0] and "on the host" in str(names["state"].memory)
+    assert jnp.abs(names["rough"] - names["exact"]).max() < 0.2 < jnp.abs(names["exact"]).max()
+
+
+@pytest.mark.slow
 def test_the_code_of_scaling_out_runs():
     names = run(HOUSE / "docs" / "scale_out.md")
     assert float(names["moments"][-1].metrics["loss"][-1]) < 2.3  # less than a guess among 10 classes
@@ -168,6 +175,7 @@ def test_no_other_page_has_code_that_is_not_run():
     assert with_code == {
         *("README.md", "compare.md", "coming_from.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
+        "accelerators.md",
         *("images.md", "attacks.md", "texts.md", "write_a_method.md"),  # the latter runs in algorithms/test_builder.py
     }
 
