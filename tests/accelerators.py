@@ -168,7 +168,7 @@ KINDS = {
     ),
     "aggregator": (aggregator, AGGREGATORS, ["bulyan"]),
     "vertical": (split_network, [], ["fedbcd"]),
-    "ResNet": (resnet, ["20 group", "18 batch", "50 group"], ["8 batch", "18 group"]),
+    "ResNet": (resnet, ["20 group", "18 batch", "50 group"], ["10 batch", "18 group"]),
     "pretrained": (pretrained, ["gpt2", "gemma2", "phi3", "qwen3", "llama 8", "llama 4"], ["llama"]),
 }
 

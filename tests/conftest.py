@@ -3,6 +3,7 @@
 import gc
 import os
 import tempfile
+from importlib import metadata
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # Half of the time goes into compiling. Unoptimised programs compile in two thirds of it, and compute as fast on small
@@ -10,6 +11,8 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ["XLA_FLAGS"] = " ".join(
     (os.environ.get("XLA_FLAGS", ""), "--xla_force_host_platform_device_count=8", "--xla_backend_optimization_level=0")
 )
+if tuple(map(int, metadata.version("jaxlib").split(".")[:2])) < (0, 11):  # these have a second, quicker code generator
+    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes longer than a run gains
 # Scripts run in a home of their own, where Matplotlib would look for all fonts again.
 os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matplotlib-{os.getuid()}")

@@ -223,3 +223,8 @@ def test_notebooks_install_what_the_cell_for_colab_does():
     texts = [path for path in (HOUSE / "notebooks").glob("*.py") if path.stem != "make"]
     assert not [path.name for path in texts if address not in path.read_text() or flax not in path.read_text()]
     assert ("colab-badge" in README) == ("github.com" in address)
+
+
+def test_ci_tests_the_oldest_jax_that_the_project_allows():
+    lowest = re.findall(r'"(jax|jaxlib)>=([\d.]+)', (HOUSE / "pyproject.toml").read_text())
+    assert (HOUSE / ".ci" / "oldest.txt").read_text().split() == ["==".join(pair) for pair in lowest]
