@@ -102,7 +102,7 @@ for name, make in methods.items():
     check(name, lambda make=make: agreement(make, small))
 check("SCAFFOLD, states on the host", lambda: agreement(scaffold, small, client_state="host"))
 check(f"FedAvg in {half}", lambda: agreement(algorithms.fedavg, small, precision=half))
-check("FedAvg, ResNet-20", lambda: agreement(algorithms.fedavg, models.resnet(20, (28, 28, 1))))
+check("FedAvg, a CNN with GroupNorm", lambda: agreement(algorithms.fedavg, models.lenet_gn((28, 28, 1))))
 
 
 # %% [markdown]

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from convolution import Sum
+from double import enable_x64
 
 from jfed import _kernels
 from jfed.models import _conv_ways, conv2d
@@ -66,7 +67,7 @@ def test_a_convolution_and_its_gradients_equal_the_sums(case):
 @slow
 @pytest.mark.parametrize("case", TILES + PATCHES)
 def test_float64_has_kernels_of_its_own(case):
-    with jax.enable_x64():
+    with enable_x64():
         assert_equals_the_sums(*case, dtype=np.float64, tolerance=1e-13)
 
 

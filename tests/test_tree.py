@@ -2,6 +2,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from double import enable_x64
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -87,7 +88,7 @@ def test_total_of_rows_on_many_devices():
 def test_sums_are_made_in_single_precision_or_better():
     found = tree.wide({"half": jnp.ones(2, jnp.bfloat16), "count": jnp.arange(3)})
     assert {x.dtype for x in jax.tree.leaves(found)} == {np.dtype("float32")}
-    with (jax if hasattr(jax, "enable_x64") else jax.experimental).enable_x64(True):
+    with enable_x64(True):
         assert tree.wide_dtype(np.float64) == np.float64
 
 

@@ -11,6 +11,7 @@ import jax.export
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from double import enable_x64
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -167,7 +168,7 @@ def test_other_shapes_equal_numpy(slots, columns, way):
 @slow
 def test_float64_has_its_own_precision(way):
     arrays = problem(43, 3000, dtype=np.float64)
-    with jax.enable_x64():
+    with enable_x64():
         assert_close(computed(primitives, *arrays), in_numpy(*arrays), 1e-13)
 
 

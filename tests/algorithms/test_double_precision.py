@@ -6,6 +6,7 @@ import numpy as np
 import peer_methods
 import problem
 import pytest
+from double import enable_x64
 from methods import METHODS
 
 from jfed import gossip, local
@@ -33,7 +34,7 @@ def rounded(algorithm, cohort):
 
 @pytest.mark.parametrize("name", sorted(FEDERATED | PEERS))
 def test_no_number_of_a_round_is_rounded(name):
-    with jax.enable_x64(True):
+    with enable_x64(True):
         if name in PEERS:
             algorithm, cohort = peer_methods.METHODS[name](), peer_methods.sampler(0)
         else:
@@ -44,7 +45,7 @@ def test_no_number_of_a_round_is_rounded(name):
 
 def test_peers_descend_and_mix_as_a_loop_in_numpy_to_the_last_digits():
     numbers = np.random.default_rng(0).normal(size=3)
-    with jax.enable_x64(True):
+    with enable_x64(True):
         work = local.gradient(lambda w, x, key: (w - x) ** 2 / 2)
         algorithm = gossip.dpsgd(work, gossip.topology.ring(3), client_map=vectorised())
         population = Population(jnp.asarray(numbers), jnp.arange(3), jnp.ones(3, jnp.int32))

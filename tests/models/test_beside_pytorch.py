@@ -9,6 +9,7 @@ import jax
 import numpy as np
 import optax
 import pytest
+from double import enable_x64
 
 from jfed import algorithms, data, local, models, run, sampling, tree
 
@@ -29,7 +30,7 @@ def test_two_rounds_equal_those_of_pytorch(name, monkeypatch):
         arrays = {path.removesuffix("/value"): torch.tensor(np.asarray(a)) for path, a in tree.by_path(params).items()}
         return torch_models.resnet(net, arrays).cpu()
 
-    with jax.enable_x64():
+    with enable_x64():
         model = models.resnet(net.depth, norm=net.norm)
         first = jax.tree.map(lambda a: a.astype(float), model.init(jax.random.key(0)))
         work = local.sgd(models.cross_entropy(model), optax.sgd(0.01, 0.9), batch_size=max(SIZES), epochs=EPOCHS)

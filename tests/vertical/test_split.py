@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 from cases import cases
+from double import enable_x64
 
 from jfed import algorithms, compress, data, local, mesh, models, run, sampling, statistics, vertical
 from jfed.clients import lanes
@@ -149,7 +150,7 @@ def test_the_loss_under_encryption_is_that_of_logistic_regression_near_0():
 @pytest.mark.slow
 @pytest.mark.parametrize("criterion", [optax.softmax_cross_entropy_with_integer_labels, vertical.taylor])
 def test_linear_parties_are_a_regression_in_one_place(criterion):
-    with jax.enable_x64(True):
+    with enable_x64(True):
         rows = {name: jnp.asarray(x, float if name != "y" else int) for name, x in ROWS.items()}
         columns = jnp.concatenate([rows["left"], rows["right"]], axis=1)
         net = linear_parties(criterion)
