@@ -151,7 +151,10 @@ def by_rule(
                 f"models.lora(model, params, rank={largest})."
             )
         if rule.adds and any("added" not in pair for pair in pairs):
-            params = layout.map(lambda pair: {"added": jnp.zeros_like(pair["a"] @ pair["b"])} | pair, params)
+            params = layout.map(
+                lambda pair: {"added": jnp.zeros_like(jnp.matmul(pair["a"], pair["b"], precision="highest"))} | pair,
+                params,
+            )
         return method.init(params)
 
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
