@@ -254,7 +254,8 @@ class Client:
 
         def of_batch(batch: Forward) -> tuple[jax.Array, jax.Array]:
             labels = _one_hot(batch)
-            return labels.T @ tree.wide(batch.features).reshape(len(labels), -1), jnp.sum(labels, 0)
+            features = tree.wide(batch.features).reshape(len(labels), -1)
+            return jnp.matmul(labels.T, features, precision="highest"), jnp.sum(labels, 0)
 
         total, counts = self._added(of_batch, params)
         return Share(tree.ratio(total, counts[:, None]), counts)

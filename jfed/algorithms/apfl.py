@@ -42,7 +42,10 @@ def apfl(work: ClientWork, *, alpha: float, num_clients: int, alpha_learning_rat
         sums = gradient(shared, client, params["w"], batch)
         at_mixture = gradient(shared, client, mix(params["alpha"], params["v"], params["w"]), batch).gradient
         slopes = jax.tree.map(
-            lambda v, w, g: jnp.vdot(v - w, g), params["v"], params["w"], tree.without_running(at_mixture)
+            lambda v, w, g: jnp.vdot(v - w, g, precision="highest"),
+            params["v"],
+            params["w"],
+            tree.without_running(at_mixture),
         )
         slope = sum(jax.tree.leaves(slopes)).astype(params["alpha"].dtype)
         own = tree.with_running(scaled(params["alpha"], at_mixture), at_mixture)

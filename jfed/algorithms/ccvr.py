@@ -58,10 +58,10 @@ def calibrate_head(
 
     # A covariance of ReLU features is singular, so it has no Cholesky factor.
     variances, axes = jnp.linalg.eigh(covariances)
-    roots = jnp.einsum("kdi,ki,kei->kde", axes, jnp.sqrt(jnp.maximum(variances, 0)), axes)
+    roots = jnp.einsum("kdi,ki,kei->kde", axes, jnp.sqrt(jnp.maximum(variances, 0)), axes, precision="highest")
     noise = jax.random.normal(draw_key, (len(counts), virtual_features, means.shape[1]), means.dtype)
     order = jnp.argsort(counts == 0, stable=True)  # classes without examples come last, and are cut off
-    features = (means[:, None] + noise @ roots)[order]
+    features = (means[:, None] + jnp.matmul(noise, roots, precision="highest"))[order]
     examples = {"x": features.reshape(-1, means.shape[1]), "y": jnp.repeat(order, virtual_features)}
 
     def loss(head: models.DenseHead, batch: Tree, key: jax.Array) -> jax.Array:
@@ -87,7 +87,8 @@ def _moments(model: Any, params: Tree, population: Population, classes: int) -> 
         z = features(examples) - origin
         labels = jax.nn.one_hot(examples["y"], classes, dtype=z.dtype)
         labels = tree.select(real, labels, jnp.zeros_like(labels)).reshape(-1, classes)
-        return jnp.sum(labels, 0), labels.T @ z, jnp.einsum("bk,bd,be->kde", labels, z, z, precision="highest")
+        sums = jnp.matmul(labels.T, z, precision="highest")
+        return jnp.sum(labels, 0), sums, jnp.einsum("bk,bd,be->kde", labels, z, z, precision="highest")
 
     counts, total, squares = pooled_sum(sums, population)
     means = tree.ratio(total, counts[:, None])

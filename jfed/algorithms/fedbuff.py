@@ -165,7 +165,7 @@ def asynchronous(
         total = jnp.maximum(jnp.sum(due["weights"]), jnp.finfo(jnp.float32).tiny)
         share = due["weights"] * staleness(returns.staleness) / total
         changes = jax.vmap(recalled, (None, 0))(params, due["messages"])
-        mean = jax.tree.map(lambda m: jnp.tensordot(share.astype(m.dtype), m, 1), changes)
+        mean = jax.tree.map(lambda m: jnp.tensordot(share.astype(m.dtype), m, 1, precision="highest"), changes)
         return mean, state | {"new": new}
 
     inner = specialised(

@@ -44,7 +44,7 @@ def feddecorr(work: ClientWork, model: Any, *, beta: float = 0.1, **options: Any
         variance = tree.ratio(jnp.sum(centred**2, 0, keepdims=True), count - 1)
         z = centred * jax.lax.rsqrt(variance + _EPSILON)
         # Z Z^T has the same sum of squares as Z^T Z, and only B x B entries.
-        off_diagonal = jnp.sum((z @ z.T) ** 2) - jnp.sum(jnp.sum(z**2, 0) ** 2)
+        off_diagonal = jnp.sum(jnp.matmul(z, z.T, precision="highest") ** 2) - jnp.sum(jnp.sum(z**2, 0) ** 2)
         return batch.loss + beta * off_diagonal / max(width * (width - 1), 1) / count
 
     return build(work, model, name="feddecorr", loss=loss, **options)

@@ -121,8 +121,8 @@ def _nearest(prototypes: jax.Array, allowed: jax.Array) -> models.DenseHead:
 def distance_to_prototype(batch: Forward, prototypes: Share) -> jax.Array:
     """The mean of `(z - P_y)^2` over the features of each example, [B]; 0 if its class has no prototype."""
     labels = jax.nn.one_hot(batch["y"], len(prototypes.value))
-    squares = jnp.mean((batch.features - labels @ prototypes.value) ** 2, -1)
-    counted = squares * (labels @ (prototypes.weight > 0))
+    squares = jnp.mean((batch.features - jnp.matmul(labels, prototypes.value, precision="highest")) ** 2, -1)
+    counted = squares * jnp.matmul(labels, prototypes.weight > 0, precision="highest")
     return jnp.mean(counted.reshape(len(counted), -1), 1)
 
 

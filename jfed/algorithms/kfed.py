@@ -94,7 +94,7 @@ def _centres(count: int, iterations: int) -> ClientWork:
     def assigned(shared: Shared, client: Cohort, centres: jax.Array) -> tuple[jax.Array, jax.Array]:
         def chunk(carry: tuple, x: jax.Array, real: jax.Array, t: jax.Array) -> tuple:
             mine = jax.nn.one_hot(jnp.argmin(_squares(x, centres), 1), count) * real[:, None]
-            return carry[0] + mine.T @ x, carry[1] + jnp.sum(mine, 0)
+            return carry[0] + jnp.matmul(mine.T, x, precision="highest"), carry[1] + jnp.sum(mine, 0)
 
         return over_rows(shared, client, (jnp.zeros_like(centres), jnp.zeros(count)), chunk)
 
@@ -148,7 +148,8 @@ def _over_clients(own: jax.Array, sizes: jax.Array, clusters: int) -> tuple[jax.
     belongs = jnp.argmin(_squares(points, taken), 1)
     mine = jax.nn.one_hot(belongs, clusters) * filled[:, None]
     count = jnp.sum(mine, 0)[:, None]
-    return jnp.where(count > 0, mine.T @ points / jnp.maximum(count, 1), taken), belongs.reshape(sizes.shape)
+    sums = jnp.matmul(mine.T, points, precision="highest")
+    return jnp.where(count > 0, sums / jnp.maximum(count, 1), taken), belongs.reshape(sizes.shape)
 
 
 def _of_examples(flat: Population, kept: Tree, belongs: jax.Array) -> jax.Array:

@@ -49,7 +49,7 @@ def perfedavg(work: ClientWork, *, alpha: float, **options) -> Algorithm:
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:
         # In reverse: running statistics have no forward derivative.
-        return jax.grad(lambda w: sum(jax.tree.leaves(jax.tree.map(jnp.vdot, at(w), v))))(w)
+        return jax.grad(lambda w: sum(jax.tree.leaves(jax.tree.map(optax.tree.vdot, at(w), v))))(w)
 
     return _meta("perfedavg", work, alpha, product, options)
 

@@ -38,7 +38,8 @@ def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> A
         change, added = work.finish(shared, client, carry)  # w - w_k
         sums = whole(shared, client, shared.params)
         loss = tree.ratio(sums.loss, sums.examples) + _TINY
-        square = sum(jnp.vdot(x, x) for x in jax.tree.leaves(tree.wide(tree.without_running(change))))
+        leaves = jax.tree.leaves(tree.wide(tree.without_running(change)))
+        square = sum(jnp.vdot(x, x, precision="highest") for x in leaves)
         h = q * loss ** (q - 1) * (lipschitz**2 * square) + lipschitz * loss**q
         return {"delta": tree.with_running(scaled(loss**q * lipschitz, change), change), "h": h}, added
 

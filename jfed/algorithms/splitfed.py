@@ -104,7 +104,7 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
         weight = jnp.where(dropped, 0.0, clients.weight)
         share = tree.ratio(weight, jnp.sum(weight))
         lower = jax.tree.map(
-            lambda old, new: old + jnp.tensordot(share, new - old[None], 1).astype(old.dtype),
+            lambda old, new: old + jnp.tensordot(share, new - old[None], 1, precision="highest").astype(old.dtype),
             state.params["parties"],
             carries.params["parties"],
         )

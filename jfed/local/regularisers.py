@@ -30,7 +30,7 @@ def clip_gradient(max_norm: float | jax.Array) -> optax.GradientTransformation:
     """Scales a gradient down to a global norm of at most `max_norm`, as `torch.nn.utils.clip_grad_norm_` does."""
 
     def clipped(gradient: Tree, params: Tree) -> Tree:
-        norm = jnp.sqrt(sum(jnp.vdot(g, g).real for g in jax.tree.leaves(tree.wide(gradient))))
+        norm = jnp.sqrt(sum(jnp.vdot(g, g, precision="highest").real for g in jax.tree.leaves(tree.wide(gradient))))
         factor = jnp.minimum(max_norm / (norm + _EPSILON), 1.0)
         return jax.tree.map(lambda g: (g * factor).astype(g.dtype), gradient)
 

@@ -41,7 +41,7 @@ def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss
     def loss(params: Tree, batch: Tree, key: jax.Array, real: jax.Array) -> jax.Array:
         seen = jnp.concatenate([_unit(code(params, *view, real)) for view in _views(augment, key, batch["x"])])
         size = real.shape[0]
-        alike = seen @ seen.T / temperature  # [2 B, 2 B]
+        alike = jnp.matmul(seen, seen.T, precision="highest") / temperature  # [2 B, 2 B]
         others = jnp.tile(real, 2)[None] & ~jnp.eye(2 * size, dtype=bool)
         pair = jnp.roll(jnp.arange(2 * size), size)
         value = jax.nn.logsumexp(jnp.where(others, alike, -jnp.inf), 1) - alike[jnp.arange(2 * size), pair]

@@ -32,7 +32,7 @@ def input_of(kernel: jax.Array, bias: jax.Array) -> jax.Array:
     >>> print(input_of(**gradient).round())
     [ 3. -2.]
     """
-    return tree.ratio(kernel @ bias, jnp.sum(bias**2))  # least squares over all outputs
+    return tree.ratio(jnp.matmul(kernel, bias, precision="highest"), jnp.sum(bias**2))  # least squares over all outputs
 
 
 def label_of(bias: jax.Array) -> jax.Array:

@@ -184,7 +184,8 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
     _validate.at_least_one("correlated", "apart", apart, "sampling.in_turns keeps ceil(N / clients)")
     _validate.at_least_one("correlated", "bands", bands, "16 is usual, and 1 makes the noise independent")
     toeplitz = _machine.optional("jax_privacy.matrix_factorization.toeplitz", "privacy")
-    with jax.core.eval_context():  # the matrix depends on whole numbers alone, also where a sweep traces the noise
+    # The matrix depends on whole numbers alone, also where a sweep traces the noise.
+    with jax.core.eval_context(), jax.default_matmul_precision("highest"):
         coefficients = toeplitz.optimize_banded_toeplitz(rounds, min(bands, apart, rounds))
         spread = math.sqrt(float(toeplitz.minsep_sensitivity_squared(coefficients, apart, n=rounds)))
         mixing: Any = toeplitz.inverse_as_streaming_matrix(coefficients)
@@ -194,7 +195,8 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
 
     def decode(total: Tree, state: Tree, shared: Shared, clients_: Cohort, rows: jax.Array) -> tuple[Tree, Tree, dict]:
         drawn = normal(jax.random.fold_in(shared.key, _keys.NOISE), total, noise * clip * spread)
-        drawn, state = mixing.multiply_next(drawn, state)
+        with jax.default_matmul_precision("highest"):  # the guarantee is that of these coefficients
+            drawn, state = mixing.multiply_next(drawn, state)
         return jax.tree.map(lambda x, e: x + e.astype(x.dtype), total, drawn), state, {}
 
     return Summation(

@@ -47,7 +47,7 @@ def _labelled(encode: Callable, part: Tree, num_classes: int) -> tuple[jax.Array
 
 
 def _scores(params: dict, codes: jax.Array) -> jax.Array:
-    return codes @ params["w"] + params["b"][None]
+    return jnp.matmul(codes, params["w"], precision="highest") + params["b"][None]
 
 
 @functools.partial(jax.jit, static_argnames="num_classes")

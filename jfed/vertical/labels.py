@@ -23,7 +23,7 @@ def by_norm(gradients: jax.Array) -> jax.Array:
 def by_cosine(gradients: jax.Array, known: jax.Array) -> jax.Array:
     """Scores examples by how alike their gradients [B, H] are to that of a known example of class 1, [H]."""
     lengths = jnp.linalg.norm(gradients, axis=1) * jnp.linalg.norm(known)
-    return gradients @ known / jnp.maximum(lengths, 1e-30)
+    return jnp.matmul(gradients, known, precision="highest") / jnp.maximum(lengths, 1e-30)
 
 
 def auc(scores: jax.Array, y: jax.Array) -> jax.Array:
@@ -94,7 +94,7 @@ def marvell(power: float, *, steps: int = 10) -> Callable:
         found = distance * _best_noise(power, spread_1, spread_0, share, gradients.shape[1], steps)
         drawn = jax.random.normal(key, gradients.shape)
         direction = apart / jnp.sqrt(jnp.maximum(distance, 1e-30))
-        along = (drawn @ direction)[:, None] * direction[None]
+        along = jnp.matmul(drawn, direction, precision="highest")[:, None] * direction[None]
         of_class = [jnp.sqrt(jnp.where((y == 1)[:, None], found[i], found[i + 1])) for i in (0, 2)]
         noisy = gradients + of_class[0] * along + of_class[1] * (drawn - along)
         longest = jnp.max(jnp.where(real, jnp.linalg.norm(gradients, axis=1), 0.0))

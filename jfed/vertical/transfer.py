@@ -57,7 +57,7 @@ def transfer(source: Network, target: Network, *, gamma: float = 0.0) -> Transfe
         return mean(y, run(source, params["source"], x, None, None))
 
     def apply_fn(params: Tree, x: Tree, phi: jax.Array) -> jax.Array:
-        logit = run(target, params["target"], x, None, None) @ phi
+        logit = jnp.matmul(run(target, params["target"], x, None, None), phi, precision="highest")
         return jnp.stack([jnp.zeros_like(logit), logit], axis=1)
 
     def loss_fn(
@@ -69,7 +69,7 @@ def transfer(source: Network, target: Network, *, gamma: float = 0.0) -> Transfe
         others = run(target, params["target"], batch["target"], keys[1], real)
         y, missing = _labels.two("transfer", batch["y"])
         common = batch["present"]["target"] & ~missing
-        losses = jax.nn.softplus((1 - 2 * y) * (others @ mean(batch["y"], own, real)))
+        losses = jax.nn.softplus((1 - 2 * y) * jnp.matmul(others, mean(batch["y"], own, real), precision="highest"))
         losses += gamma * jnp.sum(jnp.square(own - others), axis=1)
         return jnp.where(common, losses, 0.0), common.astype(float)
 
