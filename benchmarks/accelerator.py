@@ -9,6 +9,8 @@ Command: python benchmarks/accelerator.py  # on a GPU or TPU; elsewhere add --sm
     cohorts   rounds of several sizes, at the best number of lanes
     cifar     all 1500 rounds of pfl-research's CIFAR-10 benchmark, on made-up images
     tpu       memory and cycles by the compiler for TPU; needs `pip install libtpu`, but no TPU
+    gpu       kernels and waits of the host by the compiler for GPUs; needs what gpus.py names, but no GPU
+    memory    default widths and their memory by the same compiler
 
 Expected: `--parts tpu` estimates 1.01 times the cycles of a plain vmap for the CNN with 16 clients at once.
 """
@@ -31,11 +33,13 @@ import numpy as np
 import optax
 import tyro
 
-from jfed import algorithms, clients, core, data, local, models, report, run, sampling, tree
+from jfed import algorithms, clients, core, data, local, models, report, run, sampling
 
 sys.path.insert(0, str(Path(__file__).parent))
 import cycles
+import estimates
 import simulation
+from estimates import plain_steps
 from roofline import flops, pfl_cnn
 
 CONTEXT, WIDTH, BLOCKS, SYMBOLS = 64, 128, 2, 80  # of the transformer
@@ -56,6 +60,7 @@ class Config:
     rounds: int = 1500  # of "cifar"
     minutes: float = 8.5  # cells that would start later are left out
     smoke: bool = False  # tiny sizes, to see that it works
+    target: Literal["t4", "a100"] = "t4"  # of "gpu" and "memory"
 
 
 class Task(NamedTuple):
@@ -221,18 +226,6 @@ def beside_torch(config: Config) -> None:
         print(report.table(f"{task}, a round", simulation.shown(found)), flush=True)
 
 
-def plain_steps(model: models.Model, params: core.Tree, examples: core.Tree, rows: jax.Array, steps: jax.Array) -> Any:
-    """Local steps of L clients as a plain `vmap`, on `rows` [steps, L, B] that were shuffled beforehand."""
-
-    def step(params: core.Tree, rows: jax.Array) -> core.Tree:
-        gradient = jax.grad(lambda p: models.cross_entropy(model)(p, tree.take(examples, rows)).mean())(params)
-        return jax.tree.map(lambda p, g: p - 0.05 * g, params, gradient)
-
-    each = jax.tree.map(lambda x: jax.lax.broadcast(x, rows.shape[1:2]), params)
-    each = jax.lax.fori_loop(0, steps, lambda t, each: jax.vmap(step)(each, rows[t]), each)
-    return jax.tree.map(lambda x: x.mean(0), each)
-
-
 def xla_conv2d(x: jax.Array, kernel: jax.Array, padding: str) -> jax.Array:
     """XLA's convolution, with JAX's own gradients."""
     return jax.lax.conv_general_dilated(x, kernel, (1, 1), padding, dimension_numbers=("NHWC", "HWIO", "NHWC"))
@@ -286,6 +279,10 @@ def main(config: Config) -> None:
         beside_torch(config)
     if "tpu" in config.parts:
         print(report.table(f"Estimated cycles of {config.client_map} on TPU v5e", shown(tpu(config))))
+    for part in config.parts:
+        for title, rows_of in estimates.TABLES.get(part, {}).items():
+            heading = f"{title}, estimated by the compiler for {config.target.upper()}"
+            print(report.table(heading, list(rows_of(config.target, config.smoke))), flush=True)
     if not {"widths", "cohorts", "cifar"} & set(config.parts):
         return
     if jax.default_backend() == "cpu" and not config.smoke:

@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, data, experiment, models, report
+from jfed import algorithms, data, experiment, models, report
 
 
 @dataclasses.dataclass(frozen=True)
@@ -83,7 +83,7 @@ def main(config: Config) -> None:
             if name not in ("fedavg", "fedavgm"):
                 grid["tau"] = config.tau if task == "skewed" else (config.tau[len(config.tau) // 2],)
             methods[label]["settings"][task] = {"grid": grid}
-    given = {"settings": tasks, "cohort": config.cohort, "client_map": clients.lanes(1), "last": 0.25}
+    given = {"settings": tasks, "cohort": config.cohort, "client_map": experiment.client_map(), "last": 0.25}
     result = experiment.compare("adaptive_servers", config, methods, **tasks[config.tasks[0]], **given)
     summary = {"seeds": config.seeds, "rounds": tasks[config.tasks[0]]["rounds"]}
     fastest, within = {}, {}

@@ -21,7 +21,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from jfed import algorithms, availability, clients, core, data, experiment, report, run, sampling
+from jfed import algorithms, availability, core, data, experiment, report, run, sampling
 
 METHODS = ("FedAvg", "FedBuff", "FedAsync")
 
@@ -73,7 +73,7 @@ def main(config: Config) -> None:
         rounds=config.updates,
         grid={"learning_rate": config.learning_rates},
         pick=lambda grid: run.quickest_setting(grid, "accuracy", config.target, at="simulated_seconds").index,
-        client_map=clients.lanes(1),
+        client_map=experiment.client_map(),
         **config.named("epochs", "batch_size", "target"),
     )
     summary = {"seeds": config.seeds, "target": config.target}

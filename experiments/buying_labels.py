@@ -50,7 +50,7 @@ def main(config: Config) -> None:
     model = models.two_nn()
     loss, metrics = models.cross_entropy(model), models.metrics(model)
     work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)
-    client_map, place = experiment.over_devices(clients.lanes(1))
+    client_map, place = experiment.over_devices(experiment.client_map())
     method = algorithms.fedavg(work, client_map=client_map)
     sampler = sampling.by_size(config.cohort, steps=work.steps)  # draws no writer without examples
     spread, shared_test = place((population, test))

@@ -142,7 +142,7 @@ def learned(config: Config) -> report.Comparison:
 
     def method(work, topology, way, learning_rate, step_size):
         optimizer = optax.sgd(lambda t: learning_rate / (1 + t / config.halved))
-        options = {"optimizer": optimizer, "client_map": clients.vectorised()}
+        options = {"optimizer": optimizer, "client_map": experiment.client_map(on_cpu=clients.vectorised())}
         if way == "exact":
             return gossip.adapt_then_combine(work, topology, **options)
         compressor = compress.over_tree(WAYS[way].compressor())

@@ -87,7 +87,7 @@ def main(config: Config) -> None:
                 method = algorithms.federated(
                     work,
                     aggregator=incentives.free_riding(aggregator, riding, noise=1e-3),
-                    client_map=clients.vectorised(),
+                    client_map=experiment.client_map(on_cpu=clients.vectorised()),
                 )
                 state = method.init(model.init(keys[0]))
                 state, _ = run.scan_rounds(method, members, population, state, keys[1], rounds=config.rounds)

@@ -215,7 +215,9 @@ def compared(name: str, config: Training, methods: dict, settings: dict, paper: 
         return gossip.conditions.lost_messages(all_peers, rate=lost) if lost else all_peers
 
     def evaluate(algorithm, state, examples, metrics):
-        scores = run.evaluate_peers(metrics, algorithm, state, examples, client_map=clients.vectorised())["accuracy"]
+        scores = run.evaluate_peers(
+            metrics, algorithm, state, examples, client_map=experiment.client_map(on_cpu=clients.vectorised())
+        )["accuracy"]
         return dict(zip(COLUMNS, (scores.mean, scores.lowest, scores.spread, scores.averaged), strict=True))
 
     def tried(rates: list[float]) -> dict[str, Any] | None:

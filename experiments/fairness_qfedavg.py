@@ -33,7 +33,7 @@ import jax
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, mesh, models, plot, report, run, sampling, tree
+from jfed import algorithms, core, data, experiment, local, mesh, models, plot, report, run, sampling, tree
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Config(experiment.Options):
     learning_rates: tuple[float, ...] = (0.1,)  # of the clients; the best of several is chosen at q = 0
     mixture_rates: tuple[float, ...] = (0.0001, 0.001, 0.01, 0.1)  # of AFL's mixture; the best is chosen
     data_seed: int = 0  # seed of the data set, which every run splits anew
-    lanes: int = 1  # clients training at once on each device; on a CPU each core is one
+    lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
 
 
 SMOKE = {
@@ -111,7 +111,7 @@ def main(config: Config) -> None:
 def task_of(config: Config) -> Task:
     """Logistic regression, q-FedAvg and AFL."""
     model = models.logistic_regression(60, 10)
-    loss, client_map = models.cross_entropy(model), clients.lanes(config.lanes)
+    loss, client_map = models.cross_entropy(model), experiment.client_map(config.lanes)
 
     def work(learning_rate: float) -> core.ClientWork:
         return local.sgd(loss, optax.sgd(learning_rate), batch_size=config.batch_size, epochs=config.epochs)
@@ -294,4 +294,4 @@ def draw(whole: report.Run, config: Config, spreads: dict, results: dict) -> Non
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})

@@ -26,7 +26,7 @@ from typing import Literal
 import jax
 import optax
 
-from jfed import algorithms, clients, data, experiment, local, models, plot, report, run, sampling
+from jfed import algorithms, data, experiment, local, models, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Config(experiment.Options):
     decay: float | None = None  # factor of the learning rate every `decay_rounds`
     decay_rounds: int | None = None
     every: int | None = None  # rounds between evaluations
-    lanes: int = 1  # clients training at once on each device; more on an accelerator
+    lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     download: bool = False  # fetch MNIST if it is not found
 
 
@@ -86,7 +86,7 @@ def main(config: Config) -> None:
         local.scale_by_round(lambda t: config.decay ** (t // config.decay_rounds)),
     )
     work = local.sgd(models.cross_entropy(model), optimizer, batch_size=config.batch_size, epochs=config.epochs)
-    client_map, place = experiment.over_devices(clients.lanes(config.lanes))
+    client_map, place = experiment.over_devices(experiment.client_map(config.lanes))
     fedavg = algorithms.fedavg(work, client_map=client_map)
     population, test = place((population, test))
     sampler = sampling.uniform(config.cohort, steps=work.steps)
@@ -142,4 +142,4 @@ def main(config: Config) -> None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})

@@ -19,7 +19,7 @@ import jax
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, data, experiment, local, models, plot, report, run, sampling
+from jfed import algorithms, data, experiment, local, models, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Config(experiment.Options):
     batch_size: int = 10  # windows of 80 characters
     learning_rate: float = 1.0
     clip: float = 5.0  # norm of a local gradient
-    lanes: int = 1  # clients training at once on each device; more on an accelerator
+    lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     every: int = 5  # rounds between evaluations
     min_speeches: int = 2  # roles with fewer are left out
 
@@ -58,7 +58,7 @@ def main(config: Config) -> None:
     metrics = models.metrics(model)
     optimizer = optax.chain(optax.clip_by_global_norm(config.clip), optax.sgd(config.learning_rate))
     work = local.sgd(models.cross_entropy(model), optimizer, batch_size=config.batch_size, epochs=config.epochs)
-    client_map, place = experiment.over_devices(clients.lanes(config.lanes))
+    client_map, place = experiment.over_devices(experiment.client_map(config.lanes))
     spread_train, spread_test = place((train, test))
     fedavg = algorithms.fedavg(work, client_map=client_map)
     sampler = sampling.uniform(config.cohort, steps=work.steps)
@@ -119,4 +119,4 @@ def frequency_baseline(train, test) -> float:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})

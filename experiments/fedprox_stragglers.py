@@ -24,7 +24,7 @@ from typing import Any, Literal
 import jax
 import numpy as np
 
-from jfed import availability, clients, data, experiment, report, sampling, tree
+from jfed import availability, data, experiment, report, sampling, tree
 
 SETTINGS = {
     "iid": "Synthetic IID",
@@ -54,7 +54,7 @@ class Config(experiment.Options):
     mnist_rounds: int = 100
     judged: int = 10_000  # randomly chosen training examples for the training loss; fewer if there are fewer
     data_seed: int = 0  # seed of the data sets, which are the same in every run
-    lanes: int = 1  # clients training at once on each device; on a CPU each core is one
+    lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     download: bool = False  # fetch MNIST if it is not found
 
 
@@ -110,7 +110,7 @@ def main(config: Config) -> None:
         sampler=partial,
         every=1,
         last=LAST,
-        client_map=clients.lanes(config.lanes),
+        client_map=experiment.client_map(config.lanes),
         **config.named("cohort", "epochs", "batch_size") | tasks[config.settings[0]],
     )
     gains = {title: gains_of(result, title) for title in titles.values()}
@@ -229,4 +229,4 @@ def two_digits(rng: np.random.Generator, labels: np.ndarray, num_clients: int) -
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import optax
 
-from jfed import clients, core, data, experiment, local, models, plot, report, vertical
+from jfed import core, data, experiment, local, models, plot, report, vertical
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,7 +75,7 @@ def main(config: Config) -> None:
         return values | {"evaluate": evaluate, "rounds": epochs // every * every, "every": every}
 
     cells = {f"{way}, {n}": {"method": "centralised"} | values_of(way, n) for way in WAYS for n in config.common}
-    given = {"rounds": config.steps, "metric": "auc", "client_map": clients.lanes(1)}
+    given = {"rounds": config.steps, "metric": "auc", "client_map": experiment.client_map()}
     result = experiment.compare("few_in_common", config, cells, None, None, test, **given)
     results = {name: result[name]["auc"][:, result[name]["auc"].mean(0).argmax()] for name in cells}
     rows: list[Mapping[str, Any]] = [

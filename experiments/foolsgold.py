@@ -108,7 +108,7 @@ def main(config: Config) -> None:
         settings=settings,
         attack=f"label_flip:source={SOURCE},target={TARGET}",
         sampler=lambda: one_step_of_all,
-        client_map=clients.vectorised(),
+        client_map=experiment.client_map(on_cpu=clients.vectorised()),
         **config.named("rounds", "every", "batch_size", "learning_rate", "weight_decay"),
     )
     summary: dict[str, Any] = {"rounds": config.rounds, "seeds": config.seeds}

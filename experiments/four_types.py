@@ -335,7 +335,7 @@ def distributed(config: Config, task: Task, key: jax.Array) -> dict[str, tuple]:
 def federated(config: Config, task: Task, key: jax.Array) -> dict[str, tuple]:
     """A few devices a round train the server's model; at the end the server sends it to all devices."""
     n, sizes = config.devices, np.asarray(task.population.size)
-    client_map, place = experiment.over_devices(clients.lanes(1))
+    client_map, place = experiment.over_devices(experiment.client_map())
     work = local.sgd(task.loss, optax.sgd(config.rate), batch_size=config.batch_size, epochs=config.epochs)
     method, sampler = algorithms.fedavg(work, client_map=client_map), sampling.uniform(config.cohort, steps=work.steps)
     init_key, train_key = jax.random.split(key)
@@ -361,7 +361,7 @@ def collaborative(name: str, graph: topology.Topology) -> Callable:
 
     def way(config: Config, task: Task, key: jax.Array) -> dict[str, tuple]:
         n, sizes = config.devices, np.asarray(task.population.size)
-        client_map, place = experiment.over_devices(clients.lanes(1))
+        client_map, place = experiment.over_devices(experiment.client_map())
         work = local.sgd(task.loss, optax.sgd(config.rate), batch_size=config.batch_size, epochs=config.epochs)
         method = gossip.adapt_then_combine(work, graph, client_map=client_map, by_edge=True)
         sampler = sampling.full(steps=work.steps)

@@ -27,7 +27,6 @@ from jax import lax
 
 from jfed import (
     algorithms,
-    clients,
     compress,
     core,
     data,
@@ -138,7 +137,7 @@ def accuracy(defence: Defence, config: Config, model: models.Model, train: dict,
     owner = data.partition.iid(jax.random.key(0), len(train["y"]), num_clients=100)
     population = data.by_owner(train, owner, num_classes=10)
     work = local.sgd(models.cross_entropy(model), optax.sgd(config.learning_rate), batch_size=10)
-    client_map, place = experiment.over_devices(clients.lanes(1))
+    client_map, place = experiment.over_devices(experiment.client_map())
     fedavg = algorithms.fedavg(work, uplink=defence.uplink, num_clients=100, client_map=client_map)
     state, population, key = place((fedavg.init(model.init(jax.random.key(0))), population, jax.random.key(2)))
     sampler = sampling.uniform(20, steps=work.steps)

@@ -42,7 +42,7 @@ class Config(experiment.Options):
     batch_size: int = 10
     learning_rate: float = 0.1
     centralised_learning_rate: float = 0.03  # without a federation; with 0.1 the end of training is noisy
-    lanes: int = 1  # clients training at once on each device; on a CPU each core is one
+    lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     repeats: int = 5  # of each timed round; the fastest counts
     download: bool = False  # fetch MNIST if it is not found
 
@@ -71,8 +71,9 @@ class Way(NamedTuple):
 
 def main(config: Config) -> None:
     """Trains in four ways and times rounds with different clients, then shows both."""
-    client_map, place = experiment.over_devices(clients.lanes(config.lanes))
+    client_map, place = experiment.over_devices(experiment.client_map(config.lanes))
     side_by_side, _ = experiment.over_devices(clients.vectorised())
+    in_lanes, _ = experiment.over_devices(clients.lanes(config.lanes or 1))
     task = task_of(config, place)
     loss, metrics = models.cross_entropy(task.model), models.metrics(task.model)
     work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size)
@@ -95,7 +96,7 @@ def main(config: Config) -> None:
             ylabel="test accuracy, %",
             title=f"One client with {config.large} examples, {config.small} with one",
         )
-        times = rounds_timed(config, work, (client_map, side_by_side), task.population, initial, train_key)
+        times = rounds_timed(config, work, (in_lanes, side_by_side), task.population, initial, train_key)
         print(report.table("Time of a round", [{k: readable(v) for k, v in row.items()} for row in times]), "\n")
         return found | {f"round_of_{row['cohort'].replace(' ', '_')}": row["seconds"] for row in times}
 
@@ -228,4 +229,4 @@ def readable(value: str | float) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})

@@ -22,7 +22,7 @@ from typing import Any, Literal
 
 import jax
 
-from jfed import clients, core, data, experiment, report
+from jfed import core, data, experiment, report
 
 METHODS = ("FedAvg", "FedProx", "SCAFFOLD", "FedNova")
 SPLITS = {
@@ -79,7 +79,7 @@ def main(config: Config) -> None:
         test,
         settings={SPLITS[split]: {"train": population_of(config, split, train)} for split in config.splits},
         grid={"learning_rate": config.learning_rates} | ({"mu": config.mus} if "FedProx" in config.methods else {}),
-        client_map=clients.lanes(1),
+        client_map=experiment.client_map(),
         cohort=None,
         **config.named("rounds", "every", "epochs", "batch_size", "momentum"),
     )

@@ -26,7 +26,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import clients, data, experiment, local, report, run, sampling
+from jfed import data, experiment, local, report, run, sampling
 
 METHODS = ("alone", "FedAvg", "Per-FedAvg", "pFedMe", "Ditto", "APFL")
 TITLES = {"mnist": "MNIST, two digits a client", "synthetic": "Synthetic(.5, .5)"}
@@ -118,7 +118,7 @@ def main(config: Config) -> None:
         grid={"learning_rate": config.learning_rates},
         sampler=lambda cohort: sampling.uniform(cohort, steps=lambda size: jnp.full(size.shape, config.steps)),
         evaluate=evaluate,
-        client_map=clients.lanes(1),
+        client_map=experiment.client_map(),
         **config.named("rounds", "every", "batch_size") | tasks[config.sets[0]],
     )
     summary: dict[str, Any] = {"seeds": config.seeds}

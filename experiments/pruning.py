@@ -18,7 +18,7 @@ import jax
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, compress, core, data, experiment, local, models, plot, report, run, sampling
+from jfed import algorithms, compress, core, data, experiment, local, models, plot, report, run, sampling
 from jfed.compress import lossless
 
 
@@ -104,7 +104,7 @@ def trained(config: Config, population: core.Population, test: dict, sparsity: f
     work = local.sgd(models.cross_entropy(model), optimizer, batch_size=config.batch_size, epochs=config.epochs)
     schedule = compress.cubic(sparsity, begin=config.begin, end=config.end)
     server = optax.chain(optax.sgd(1.0), compress.prune(schedule))
-    client_map, place = experiment.over_devices(clients.lanes(1))
+    client_map, place = experiment.over_devices(experiment.client_map())
     sampler = sampling.uniform(config.cohort, steps=work.steps)
 
     def method(link):

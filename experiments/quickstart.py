@@ -13,11 +13,12 @@ Expected: 84 % after 150 rounds.
 """
 
 import dataclasses
+from collections.abc import Callable
 
 import jax
 import optax
 
-from jfed import algorithms, clients, data, experiment, local, models, plot, report, run, sampling
+from jfed import algorithms, clients, core, data, experiment, local, models, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,12 +32,23 @@ class Config(experiment.Options):
     epochs: int = 5  # over a client's data, a round
     batch_size: int = 10
     learning_rate: float = 0.1
-    lanes: int = 1  # clients training at once on each device; on a CPU each core is one
+    lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     centralised_epochs: int = 20  # with all data in one place
     centralised_learning_rate: float = 0.03  # with 0.1 the end of centralised training is noisy
+    centralised_batches: int | None = None  # joined into one step; by default 1 on a CPU, and 10 on an accelerator
 
 
 SMOKE = {"num_clients": 50, "cohort": 10, "rounds": 20, "epochs": 1, "centralised_epochs": 1}
+
+
+def works(config: Config, loss: Callable) -> tuple[core.ClientWork, core.ClientWork]:
+    """The local training of a client, and an epoch of centralised training."""
+    work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)
+    joined = config.centralised_batches
+    if joined is None:  # 20,000 small steps in a row would launch several times the kernels of all of FedAvg
+        joined = 1 if jax.default_backend() == "cpu" else 10
+    optimizer = optax.sgd(config.centralised_learning_rate * joined**0.5)
+    return work, local.sgd(loss, optimizer, batch_size=joined * config.batch_size)
 
 
 def main(config: Config) -> None:
@@ -48,17 +60,15 @@ def main(config: Config) -> None:
 
     model = models.two_nn()
     loss, metrics = models.cross_entropy(model), models.metrics(model)
-    client_map, place = experiment.over_devices(clients.lanes(config.lanes))
+    client_map, place = experiment.over_devices(experiment.client_map(config.lanes))
     spread, test = place((population, test))
 
-    optimizer = optax.sgd(config.learning_rate)
-    work = local.sgd(loss, optimizer, batch_size=config.batch_size, epochs=config.epochs)
+    work, epoch = works(config, loss)
     fedavg = algorithms.fedavg(work, client_map=client_map)
     sampler = sampling.uniform(config.cohort, steps=work.steps)
 
     # Centralised training is FedAvg with one client that has all data.
     everything = data.population(train, [len(train["y"])])
-    epoch = local.sgd(loss, optax.sgd(config.centralised_learning_rate), batch_size=config.batch_size)
     centralised = algorithms.fedavg(epoch, client_map=clients.lanes(1))
 
     def evaluate(params):
@@ -116,4 +126,4 @@ def main(config: Config) -> None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})

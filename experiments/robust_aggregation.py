@@ -116,7 +116,7 @@ def method(loss: Callable, aggregator: optax.GradientTransformation, number: jax
         uplink=optax.ema(config.momentum, debias=False),
         aggregator=aggregate.attacked(aggregator, attack(jnp.int32(number), config), lambda ids: ids >= config.honest),
         server=optax.sgd(config.learning_rate / (1 - config.momentum)),  # the paper's momentum is a sum, `ema` a mean
-        client_map=clients.vectorised(),
+        client_map=experiment.client_map(on_cpu=clients.vectorised()),
         num_clients=config.workers,
     )
 

@@ -21,7 +21,7 @@ import itertools
 import jax
 import numpy as np
 
-from jfed import algorithms, clients, data, experiment, local, plot, report, run, sampling
+from jfed import algorithms, data, experiment, local, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,7 +101,7 @@ def main(config: Config) -> None:
         pick=lambda grid: run.quickest_setting(grid, "accuracy", config.target).index,
         sampler=lambda work, cohort: sampling.equally_weighted(sampling.uniform(cohort, steps=work.steps)),
         batch_size=config.examples // config.batches,
-        client_map=clients.lanes(1),
+        client_map=experiment.client_map(),
         **config.named("cohort", "every", "mu", "target"),
     )
     paper = {(label(name, e), titled(0)): rounds for name, row in PAPER.items() for e, rounds in row.items()}

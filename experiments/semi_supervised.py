@@ -61,7 +61,7 @@ def main(config: Config) -> None:
     augmented = augment.chain(augment.shift(2), augment.hole(8))
     work = local.sgd(loss, optimizer, batch_size=config.batch_size, epochs=config.epochs)
     sampler = sampling.uniform(config.cohort, steps=work.steps)
-    client_map, place = experiment.over_devices(clients.lanes(1))
+    client_map, place = experiment.over_devices(experiment.client_map())
     spread, test = place((population, test))
 
     def evaluate(params: core.Tree) -> float:

@@ -148,7 +148,7 @@ def main(config: Config) -> None:
     def whole() -> dict:
         net = cut(CUTS[0])
         work = local.sgd(net.loss, optimizer, **options)
-        method = algorithms.fedavg(work, client_map=clients.lanes(1))
+        method = algorithms.fedavg(work, client_map=experiment.client_map())
         return without(curve(net, method, population, sampling.uniform(config.cohort, steps=work.steps)))
 
     def sent_data() -> dict:

@@ -187,7 +187,7 @@ def a_day(config: Config) -> dict[str, tuple[np.ndarray, np.ndarray]]:
     work = local.gradient(lambda w, x, key: (w - x[:, 0]) ** 2, chunk_size=200)
     available = systems.charging(jax.random.key(2))
     method = systems.clocked(
-        algorithms.fedsgd(work, learning_rate=0.1, client_map=clients.lanes(16)),
+        algorithms.fedsgd(work, learning_rate=0.1, client_map=experiment.client_map(on_cpu=clients.lanes(16))),
         systems.phones(jax.random.key(1), n),
         batch_size=200,
         deadline=270.0,

@@ -20,7 +20,7 @@ import jax
 import numpy as np
 import optax
 
-from jfed import clients, core, data, experiment, local, models, plot, report, vertical
+from jfed import core, data, experiment, local, models, plot, report, vertical
 
 
 @dataclasses.dataclass(frozen=True)
@@ -77,7 +77,7 @@ def main(config: Config) -> None:
         work=lambda model: local.sgd(model.loss, optax.adam(config.learning_rate), batch_size=config.batch_size),
         evaluate=evaluate,
         metric="auc",
-        client_map=clients.lanes(1),
+        client_map=experiment.client_map(),
     )
     auc = {
         "network": {name: result.final(name) for name in PARTIES},

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, models, plot, report, run, sampling
+from jfed import algorithms, core, data, experiment, local, models, plot, report, run, sampling
 from jfed.data import augment
 from jfed.local import unlabelled
 
@@ -72,7 +72,7 @@ def main(config: Config) -> None:
     encoder, predictor = models.mlp(784, HIDDEN, CODE), head()
     projected = models.chain(encoder, head())  # losses compare projections, and classifiers see what is projected
     augmented = augment.chain(augment.crop(0.6), augment.shift(2), augment.hole(7))
-    client_map, place = experiment.over_devices(clients.lanes(1))
+    client_map, place = experiment.over_devices(experiment.client_map())
     spread = place(population)
     num_clients = population.size.shape[0]
 

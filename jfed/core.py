@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _machine, _validate
 
 Tree = Any
 """Any pytree of arrays."""
@@ -40,7 +40,7 @@ class Population(NamedTuple):
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True, eq=False)
 class Drawn:
-    """How clients were chosen, as far as noise for privacy has to know it; a cohort has it in its structure.
+    """How clients were chosen, as far as noise for privacy and client maps have to know it while they are traced.
 
     Attributes:
       why: how one client decides whether or how much another counts, if one does.
@@ -49,6 +49,10 @@ class Drawn:
       apart: rounds from one part of a client to its next, at least; 0 is unknown.
       by_sampler: whether the note is that of a sampler which `privacy.epsilon` refuses anyway. It then counts as no
         difference in structure, so that `lax.cond` and `jax.tree.map` join the cohorts of all samplers.
+      usual_steps: local steps of a client of the mean size. This and the next two only shape the programs of
+        accelerators, and results are right with any value; 0 is unknown.
+      usual_clients: slots that are expected to hold a client.
+      at_once: clients that the client map trains side by side.
     """
 
     why: str = ""
@@ -56,9 +60,13 @@ class Drawn:
     by_examples: bool = False
     apart: int = 0
     by_sampler: bool = False
+    usual_steps: int = dataclasses.field(default=0, repr=False)
+    usual_clients: int = dataclasses.field(default=0, repr=False)
+    at_once: int = dataclasses.field(default=0, repr=False)
 
-    def _compared(self) -> tuple[str, str, bool]:
-        return ("", "", False) if self.by_sampler else (self.why, self.cure, self.by_examples)
+    def _compared(self) -> tuple[tuple[str, str, bool], int]:
+        note = ("", "", False) if self.by_sampler else (self.why, self.cure, self.by_examples)
+        return note, self.at_once
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Drawn) and self._compared() == other._compared()
@@ -323,4 +331,15 @@ def make_cohort(
         steps=jnp.where(size > 0, steps(size), 0).astype(jnp.int32),
         weight=jnp.where(size > 0, jnp.asarray(weight, float), 0.0),
         examples=population.examples,
+        drawn=Drawn(usual_steps=_usual_steps(population.examples, n, size, steps)),
     )
+
+
+def _usual_steps(examples: Tree, clients: int, size: jax.Array, steps: Callable) -> int:
+    """The local steps of a client of the mean size, which shapes tell even if sizes are traced; 0 on a CPU."""
+    rows = [np.shape(leaf)[0] for leaf in jax.tree.leaves(examples) if np.ndim(leaf)]
+    if not rows or not _machine.on_accelerator():
+        return 0
+    with jax.ensure_compile_time_eval():
+        usual = steps(jnp.full(size.shape, max(rows[0] // clients, 1), size.dtype))
+    return int(np.max(np.asarray(usual))) if _validate.is_concrete(usual) else 0

@@ -8,6 +8,7 @@ equal. Wrappers of samplers, for stragglers and availability, are in `jfed.avail
 Notation: N clients in the population, C clients in a cohort, T rounds of a schedule.
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable
 
@@ -31,7 +32,7 @@ def uniform(cohort_size: int, *, steps: Steps) -> Sampler:
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         n = _clients_for("uniform", cohort_size, population)
         ids = _distinct(key, n, cohort_size)
-        return make_cohort(population, ids, steps=steps)._replace(drawn=Drawn(apart=1))
+        return _noted(make_cohort(population, ids, steps=steps), Drawn(apart=1))
 
     return sample
 
@@ -46,7 +47,7 @@ def with_replacement(cohort_size: int, *, steps: Steps) -> Sampler:
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         _validate.parts("with_replacement", population=population)
         ids = jax.random.randint(key, (cohort_size,), 0, population.size.shape[0])
-        return make_cohort(population, ids, steps=steps)._replace(drawn=Drawn(*_TWICE, by_sampler=True))
+        return _noted(make_cohort(population, ids, steps=steps), Drawn(*_TWICE, by_sampler=True))
 
     return sample
 
@@ -69,9 +70,8 @@ def by_size(cohort_size: int, *, steps: Steps) -> Sampler:
         ids = jnp.where(countable, jnp.searchsorted(last_row, row, side="right"), 0)
         cohort = make_cohort(population, ids, steps=steps, weight=jnp.ones(cohort_size))
         why = "by_size(...): the size of one client decides how often others are drawn"
-        return cohort._replace(
-            weight=jnp.where(countable, cohort.weight, jnp.nan), drawn=Drawn(why, _TWICE[1], by_sampler=True)
-        )
+        cohort = cohort._replace(weight=jnp.where(countable, cohort.weight, jnp.nan))
+        return _noted(cohort, Drawn(why, _TWICE[1], by_sampler=True))
 
     return sample
 
@@ -90,7 +90,7 @@ def distinct_by_size(cohort_size: int, *, steps: Steps) -> Sampler:
         _, ids = jax.lax.top_k(jnp.log(population.size) + jax.random.gumbel(key, (n,)), cohort_size)
         why = "distinct_by_size(...): the size of one client decides which others are drawn"
         cohort = make_cohort(population, ids, steps=steps, weight=jnp.ones(cohort_size))
-        return cohort._replace(drawn=Drawn(why, _TWICE[1], by_sampler=True))
+        return _noted(cohort, Drawn(why, _TWICE[1], by_sampler=True))
 
     return sample
 
@@ -108,7 +108,7 @@ def poisson(rate: float, *, capacity: int, steps: Steps) -> Sampler:
         n = _clients_for("poisson", capacity, population, name="capacity")
         # The lowest draws are a uniform choice among those below the rate.
         lowest, ids = jax.lax.top_k(-jax.random.uniform(key, (n,)), capacity)
-        return make_cohort(population, jnp.where(-lowest < rate, ids, n), steps=steps)._replace(drawn=Drawn(apart=1))
+        return _noted(make_cohort(population, jnp.where(-lowest < rate, ids, n), steps=steps), Drawn(apart=1))
 
     return _independent(sample, rate, capacity)
 
@@ -125,7 +125,7 @@ def in_turns(cohort_size: int, *, steps: Steps, seed: int = 0) -> Sampler:
         turn = t % -(-n // cohort_size) * cohort_size + jnp.arange(cohort_size)
         ids = shuffle.position(shuffle.draw(jax.random.key(seed)), jnp.minimum(turn, n - 1), n, epoch=0)
         cohort = make_cohort(population, jnp.where(turn < n, ids, n), steps=steps)
-        return cohort._replace(drawn=Drawn(apart=-(-n // cohort_size)))
+        return _noted(cohort, Drawn(apart=-(-n // cohort_size)))
 
     return sample
 
@@ -135,7 +135,7 @@ def full(*, steps: Steps) -> Sampler:
 
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         _validate.parts("full", population=population)
-        return make_cohort(population, jnp.arange(population.size.shape[0]), steps=steps)._replace(drawn=Drawn(apart=1))
+        return _noted(make_cohort(population, jnp.arange(population.size.shape[0]), steps=steps), Drawn(apart=1))
 
     return _independent(sample, 1.0)
 
@@ -157,7 +157,7 @@ def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
         ordered, n = np.sort(ids, 1), population.size.shape[0]
         twice = (ordered[:, 1:] == ordered[:, :-1]) & (ordered[:, 1:] >= 0) & (ordered[:, 1:] < n)
         cohort = make_cohort(population, jnp.asarray(ids)[t % ids.shape[0]], steps=steps)
-        return cohort._replace(drawn=Drawn(*_TWICE, by_sampler=True)) if np.any(twice) else cohort
+        return _noted(cohort, Drawn(*_TWICE, by_sampler=True)) if np.any(twice) else cohort
 
     return sample
 
@@ -179,6 +179,11 @@ def equally_weighted(sampler: Sampler) -> Sampler:
         return cohort._replace(weight=jnp.where(cohort.weight > 0, 1.0, cohort.weight))
 
     return sample
+
+
+def _noted(cohort: Cohort, drawn: Drawn) -> Cohort:
+    """The cohort with a note of how it was drawn."""
+    return cohort._replace(drawn=dataclasses.replace(drawn, usual_steps=cohort.drawn.usual_steps))
 
 
 def _independent(sampler: Sampler, rate: float, capacity: int | None = None) -> Sampler:

@@ -74,6 +74,14 @@ def test_an_accelerator_is_measured_and_without_one_the_script_says_so():
     assert refused.returncode == 1 and refused.stderr.endswith("or --parts tpu for the TPU compiler.\n")
 
 
+def test_the_gpu_compiler_gives_a_local_step_about_the_kernels_of_a_plain_vmap():
+    pytest.importorskip("jax_cuda12_plugin")
+    shown = smoke("accelerator.py", "--parts", "gpu", JAX_PLATFORMS="cpu", JAX_SKIP_CUDA_CONSTRAINTS_CHECK="1")
+    [row] = [line.split() for line in shown.splitlines() if line.split()[:1] == ["2NN"]]
+    kernels, _, ratio, waits = map(float, row[1:])
+    assert "centralised baseline" in shown and kernels > 8 and ratio <= 1.15 and waits < 0.2
+
+
 def test_the_tpu_compiler_accepts_a_federated_round():
     pytest.importorskip("libtpu")
     options = "--parts", "tpu", "--models", "2NN"

@@ -15,7 +15,7 @@ GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
         *("axis", "clock", "cores", "influence", "jaxpr", "keys", "labels", "machine", "moved", "noise", "optimizer"),
-        *("files", "hub", "kernels", "offload", "transport", "validate", "xla_cpu"),
+        *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
     )
 }
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "sampling"}

@@ -74,9 +74,10 @@ def by_default() -> ClientMap:
     | several CPU devices, cohorts of tiny models on a CPU | `lanes(16)` |
     | one CPU device | `on_cores(lanes(width), cores)`, with one lane except for small models |
     | one core, or several processes on CPUs | `lanes(width)` |
-    | accelerators | `waves(width)`, by the model, the cohort and the free memory |
+    | accelerators | `waves(width)`, by the model, the cohort and the device's total memory |
 
-    It prints the last three once to stderr. Give that as `client_map` to get the same bits on another machine.
+    It prints the last three once to stderr. Give that as `client_map` to get the same bits on another machine. If
+    it uses one of several accelerators, it also prints how to use all.
     """
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
@@ -84,6 +85,8 @@ def by_default() -> ClientMap:
         cores, width = suitable(work, shared, clients, usable)
         if cores == 0:
             _say(f"clients.waves({width})")
+            if jax.local_device_count() > 1 and clients.ids.shape[0] > 1 and not _is_on_a_mesh((shared, clients)):
+                _say_how_to_use(jax.device_count())
             return waves(width)(work, shared, clients)
         if jax.local_device_count() > 1:
             cores, width = 1, 16
@@ -96,6 +99,19 @@ def by_default() -> ClientMap:
 
 
 chosen = by_default
+
+
+def _is_on_a_mesh(arrays: Tree) -> bool:
+    """Whether the program that is being traced runs on several devices."""
+    meshes = [jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in jax.tree.leaves(arrays))]
+    return any(mesh.size > 1 for mesh in meshes)
+
+
+@functools.cache
+def _say_how_to_use(devices: int) -> None:
+    if jax.process_index() == 0:
+        all_devices = 'client_map=jfed.clients.sharded(jfed.mesh.make(), jfed.clients.lanes("auto"))'
+        print(f"jfed: clients train on 1 of {devices} accelerators; to use all, give {all_devices}", file=sys.stderr)
 
 
 @functools.cache

@@ -6,8 +6,6 @@ work there is and memory the number of lanes. Waves need no schedule, which cost
 Notation: C clients in the cohort, L lanes.
 """
 
-import math
-import re
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -16,13 +14,13 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _machine, _validate, tree
+from jfed.clients import _accelerators
+from jfed.clients._accelerators import TURNS, repeat
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 
 WIDTHS = (1, 4, 16, 64)
 _SMALL = 250_000  # bytes of training state of a whole cohort that one core trains as fast as several
 _CACHE = 200_000  # bytes of training state in all lanes of a core; more do not stay in its cache
-_ON_CHIP = 64e6  # bytes of training state that the compiler for TPU v5e keeps in fast memory
-_TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
 
 
 def lanes(width: int | Literal["auto"]) -> ClientMap:
@@ -38,8 +36,8 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     Reverse-mode differentiation through it is not defined; use `vectorised(max_steps=...)`.
 
     More lanes, L = `width`, keep an accelerator busier and need more memory; on a CPU one for each core (`on_cores`) is
-    usually best. "auto" takes as many as fit a core's cache or an accelerator's fast memory. `jfed.clients.explain`
-    measures what each width costs.
+    usually best. "auto" takes as many as fit a core's cache, and on an accelerator `waves` that fit its memory.
+    `jfed.clients.explain` measures what each width costs.
     """
     if width != "auto":
         _validate.at_least_one("lanes", "width", width, "a good start is 16, and 'auto' goes by the model")
@@ -47,8 +45,9 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
         lane_count = min(suitable(work, shared, clients, 1)[1] if width == "auto" else width, count)
-        if lane_count == 1:
-            return waves(1)(work, shared, clients)
+        if lane_count == 1 or (width == "auto" and _machine.on_accelerator()):
+            return waves(lane_count)(work, shared, clients)
+        clients = _accelerators.at_once(clients, lane_count)
         step = jax.vmap(work.step, (None, 0, 0, 0))
         some = max(lane_count // 4, 1)  # lanes that turn over at once
         start = over_lanes(work.start, (None, 0), some)
@@ -69,6 +68,12 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
 
             def done(t):
                 return (row < count) & (t >= client.steps)
+
+            if _accelerators.host_runs_loops():
+                left = jnp.where(row < count, client.steps - t, 0)
+                fewest = jnp.min(jnp.where(row < count, left, jnp.max(left)))
+                carry = repeat(fewest, lambda i, carry: step(shared, client, carry, t + i), carry, clients)
+                return done(t + fewest), carry, t + fewest
 
             # Under an outer `vmap`, cohorts without a client left wait for the others.
             t, carry = lax.while_loop(
@@ -115,6 +120,8 @@ def waves(width: int) -> ClientMap:
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
         at_once = -(-count // -(-count // width))  # so that the last wave is nearly full too
+        if at_once == count > 1 and _machine.on_accelerator():  # a single wave needs no queue and no loop
+            return vectorised()(work, shared, clients)
         row_at, waiting = _queue(clients)
 
         def wave(number: jax.Array, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
@@ -122,7 +129,7 @@ def waves(width: int) -> ClientMap:
             client = tree.take(clients, row)
             if at_once == 1:  # without a client axis or a mask, for which XLA would copy the carry in every step
                 carry = work.start(shared, client)
-                carry = lax.fori_loop(0, client.steps, lambda t, c: work.step(shared, client, c, t), carry)
+                carry = repeat(client.steps, lambda t, c: work.step(shared, client, c, t), carry, clients)
                 kept, added = work.finish(shared, client, carry)
             else:
                 steps, weight = (jnp.where(row < count, x, 0) for x in (client.steps, client.weight))
@@ -167,6 +174,7 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
                     f"vectorised(max_steps={max_steps}): a client of this cohort does {longest} steps; "
                     f"raise max_steps to {longest}, or lower the clients' steps."
                 )
+        clients = _accelerators.at_once(clients, clients.ids.shape[0])
         carry = jax.vmap(work.start, (None, 0))(shared, clients)
         step = jax.vmap(work.step, (None, 0, 0, None))
 
@@ -174,8 +182,7 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
             return tree.select(t < clients.steps, step(shared, clients, carry, t), carry)
 
         if max_steps is None:
-            longest = jnp.max(clients.steps, initial=0)
-            carry = lax.fori_loop(0, longest, advance, carry)
+            carry = repeat(_longest(clients), advance, carry, clients)
         else:
             carry, _ = lax.scan(lambda c, t: (advance(t, c), None), carry, jnp.arange(max_steps))
         results = jax.vmap(work.finish, (None, 0, 0))(shared, clients, carry)
@@ -184,6 +191,14 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
         return kept, tree.total(added)
 
     return map_fn
+
+
+def _longest(clients: Cohort) -> jax.Array:
+    """The most local steps of a client; for a GPU it is not traced unless the steps are."""
+    if _accelerators.host_runs_loops() and _validate.is_concrete(clients.steps):
+        with jax.ensure_compile_time_eval():
+            return jnp.max(clients.steps, initial=0)
+    return jnp.max(clients.steps, initial=0)
 
 
 def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:
@@ -205,7 +220,7 @@ def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:
 def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tuple[int, int]:
     """The number of CPU cores, at most `cores`, and of lanes on each that suit a cohort; only shapes matter.
 
-    Tiny models take 1 and 16. Accelerators take no core, and as many lanes as fit their fast and their free memory.
+    Tiny models take 1 and 16. Accelerators take no core, and as many lanes as fit their memory.
     """
     count = clients.ids.shape[0]
     one = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
@@ -213,16 +228,8 @@ def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tup
     model = shared.params if isinstance(shared, Shared) else ()
     carry = jax.eval_shape(work.start, shared, one)
     held = max(tree.nbytes(x) for x in (carry, model, one.state))
-    device = jax.config.jax_default_device
-    if (getattr(device, "platform", device) or jax.default_backend()) != "cpu":
-        # All arrays of a step, as if none were freed: more than a client needs. Processes must agree on the width.
-        program = str(jax.make_jaxpr(work.step)(shared, one, carry, one.steps))
-        program = re.sub(r"lambda .*?\.\s+let", "", program, flags=re.DOTALL)  # without inputs, such as all examples
-        results = re.findall(r":[a-z]+(\d+)\[([\d,]+)\]", program)
-        needed = held + sum(math.prod(map(int, [bits, *shape.split(",")])) for bits, shape in results) / 8
-        fit = _machine.free_memory() / max(needed, 1) if jax.process_count() == 1 else 16
-        most = min(_ON_CHIP / max(held, 1), fit, max(16, count / _TURNS))
-        return 0, max(w for w in (*WIDTHS, 256) if w == 1 or w <= most)
+    if _machine.on_accelerator():
+        return 0, _accelerators.width_for(work, shared, clients, held)
     if held * count < _SMALL:
         return 1, 16
-    return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * _TURNS <= count))
+    return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * TURNS <= count))

@@ -9,6 +9,7 @@ Clients are assigned by list scheduling, longest first (Graham 1969).
 Notation: C clients in the cohort, N clients in the population, n devices.
 """
 
+import dataclasses
 import heapq
 from collections.abc import Callable
 
@@ -154,7 +155,8 @@ def assign(clients: Cohort, devices: int) -> tuple[Cohort, jax.Array]:
     place = jnp.full(devices * slots, count, jnp.int32).at[slot].set(jnp.arange(count, dtype=jnp.int32))
     assigned = tree.take(clients, place)
     steps, weight = jnp.where(place < count, assigned.steps, 0), jnp.where(place < count, assigned.weight, 0.0)
-    return assigned._replace(steps=steps, weight=weight), slot
+    drawn = dataclasses.replace(clients.drawn, usual_clients=-(-count // devices))
+    return assigned._replace(steps=steps, weight=weight, drawn=drawn), slot
 
 
 def deal(steps: jax.Array, devices: int, slots: int) -> jax.Array:

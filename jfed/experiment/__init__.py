@@ -3,12 +3,13 @@
 from jfed.clients.sharded import over_devices
 from jfed.experiment.kept import load_model
 from jfed.experiment.recording import fairness, record
-from jfed.experiment.script import Options, as_script, cli, compare, conclude, over_cells, over_seeds
+from jfed.experiment.script import Options, as_script, cli, client_map, compare, conclude, over_cells, over_seeds
 
 __all__ = [
     "Options",
     "as_script",
     "cli",
+    "client_map",
     "compare",
     "conclude",
     "fairness",

@@ -19,7 +19,9 @@ from typing import Any, Literal
 
 import jax
 
-from jfed import _files, _machine, _validate, mesh, report
+from jfed import _files, _machine, _validate, clients, mesh, report
+from jfed.clients.cores import by_default
+from jfed.core import ClientMap
 from jfed.experiment import _config, _over_cells_folders, _parser, _single_seed, _stored_options
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
@@ -137,6 +139,22 @@ def as_script(main: Callable[[], None]) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)  # a normal exit would wait for the other processes, which may have ended
+
+
+def client_map(lanes: int | None = None, *, on_cpu: ClientMap | None = None) -> ClientMap:
+    """The client map of an experiment: `clients.lanes(lanes)` if the user gives a number, else one for the machine.
+
+    An accelerator takes the default client map, which goes by its memory. A CPU takes `on_cpu`, by default
+    `clients.lanes(1)`, since `cli` makes each core a device.
+    """
+    if lanes is not None:
+        return clients.lanes(lanes)
+    on_cpu = on_cpu or clients.lanes(1)
+    if not _machine.on_accelerator():
+        return on_cpu
+    default = by_default()
+    default.computes_as = on_cpu  # type: ignore[attr-defined]  # for folders of `compare`
+    return default
 
 
 def over_seeds(

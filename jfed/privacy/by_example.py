@@ -14,12 +14,14 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _validate, tree
+from jfed import _machine, _memory, _validate, tree
 from jfed._influence import influence_each_other
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 from jfed.privacy import _frozen, _remade
 from jfed.privacy.users import clip_to, normal
+
+_SHARE = 1 / 4  # of an accelerator's memory, for the per-example gradients of all clients that train at once
 
 
 def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size: int) -> ClientWork:
@@ -36,6 +38,8 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
 
     The norm that is clipped is that of the trained parameters. It leaves out what a method freezes, as `fine_tune`,
     LoRA and FedRep do, and arrays that the optimizer freezes, as with `optax.freeze`.
+
+    An accelerator computes as many per-example gradients at once as fit a quarter of its memory.
 
     A later `remake` of this work stays private. A change of the gradient that reads the batch or its loss, or that
     mixes examples, is applied to each example alone and clipped with it, and so are all changes before it. Other
@@ -104,9 +108,7 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
                 clipped, _ = clip_to("private_examples", _frozen.zeroed(shared, mean_of(sums)), clip)
                 return sums._replace(gradient=jax.tree.map(lambda g: jnp.where(own.real[i], g, 0.0), clipped))
 
-            # One after another: a gradient for each example at once would leave a core's cache.
-            nothing = tree.zeros(jax.eval_shape(one, jnp.int32(0)))
-            total = lax.fori_loop(0, batch_size, lambda i, sums: jax.tree.map(jnp.add, sums, one(i)), nothing)
+            total = _sum_over_examples(one, batch_size, client)
             drawn = normal(jax.random.fold_in(own.key, 2**31 - 1), total.gradient, noise * clip)
             # What counts may depend on the examples, so the mean divides by the batch size.
             loss = tree.ratio(batch_size * total.loss, total.examples)
@@ -116,6 +118,26 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
         return _remade.noted(gradient_fn, _remade.Private(gradient, change, batch_size))
 
     return _guarded(work.remake, lambda gradient, optimizer: (change(gradient), _without_loss(optimizer)))
+
+
+def _sum_over_examples(one: Callable[[jax.Array], Sums], batch_size: int, client: Cohort | None) -> Sums:
+    """Adds up `one(i)` over the examples of a batch."""
+    program, shapes = jax.make_jaxpr(one, return_shape=True)(jnp.int32(0))
+    fit = 1  # on a CPU, a gradient for each example at once would leave a core's cache
+    if _machine.on_accelerator():
+        clients = 1 if client is None else max(client.drawn.at_once, 1)
+        room = _SHARE * (_machine.device_memory() - _memory.constant_bytes(program))
+        fit = max(int(room / clients / _memory.live_bytes(program.jaxpr)), 1)
+    chunks = -(-batch_size // fit)
+    width = -(-batch_size // chunks)
+
+    def several(chunk: jax.Array) -> Sums:
+        rows = chunk * width + jnp.arange(width)
+        each = jax.vmap(one)(jnp.minimum(rows, batch_size - 1))
+        return tree.total(tree.select(rows < batch_size, each, tree.zeros(each)))
+
+    of_chunk = one if width == 1 else several
+    return lax.fori_loop(0, chunks, lambda i, sums: jax.tree.map(jnp.add, sums, of_chunk(i)), tree.zeros(shapes))
 
 
 def _guarded(remake: Callable, change: Callable) -> ClientWork:

@@ -5,7 +5,8 @@ Metrics are `(params, batch) -> {name: (total, count)}`, see `jfed.models.metric
 sum of counts for any batch size: padding rows of the last batch do not count. If examples of a batch influence each
 other, metrics must take an argument `real`, [B] bool, False for these rows.
 
-`batch_size` is the number of examples at once. `client_map` decides how clients or peers run, by default `lanes(16)`.
+`batch_size` is the number of examples at once. `client_map` decides how clients or peers run: by default `lanes(16)`
+on a CPU, and `lanes("auto")` on an accelerator.
 
 Each call traces the metrics, in milliseconds, and compiles only if they compute something new. So a threshold that they
 read counts with its current value, and metrics may be made in a loop.
@@ -21,7 +22,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _offload, _validate, tree
+from jfed import _machine, _offload, _validate, tree
 from jfed._cores import Traced
 from jfed._influence import influence_each_other
 from jfed.clients import lanes
@@ -96,6 +97,10 @@ def evaluate_clients(
     return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
 
+def _default_map() -> ClientMap:
+    return lanes("auto" if _machine.on_accelerator() else 16)
+
+
 def _in_chunks(sums_of: Callable, personal: Traced | None, params: Tree) -> dict[str, jax.Array]:
     """Calls `sums_of(personal, params, ids)`: for all clients, or a chunk at a time if their states are offloaded."""
     if personal is None or not _offload.holds(params):
@@ -142,7 +147,7 @@ def _evaluate_clients(
     )
     cohort = make_cohort(population, jnp.arange(population.size.shape[0]) if ids is None else ids, steps=work.steps)
     shared = Shared(params, cohort.examples, key=jax.random.key(0), round=jnp.zeros((), jnp.int32))
-    sums, _ = (client_map or lanes(16))(work, shared, cohort._replace(examples=()))
+    sums, _ = (client_map or _default_map())(work, shared, cohort._replace(examples=()))
     return sums
 
 
@@ -290,7 +295,7 @@ def _evaluate_adapted(
     )
     examples = {"train": train.examples, "test": test.examples}
     shared = Shared(params, examples, key, jnp.zeros((), jnp.int32))
-    sums, _ = (client_map or lanes(16))(adapting, shared, clients)
+    sums, _ = (client_map or _default_map())(adapting, shared, clients)
     return sums
 
 

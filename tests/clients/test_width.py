@@ -55,12 +55,12 @@ def test_tiny_models_and_several_devices_have_sixteen_lanes(default, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("size", "count", "free", "width"),
-    [(10, 2000, 1e10, 256), (200_000, 2000, 1e10, 64), (200_000, 50, 1e10, 16), (200_000, 2000, 1e8, 4)],
+    ("size", "count", "memory", "width"),
+    [(10, 2000, 1e10, 2000), (200_000, 2000, 1e10, 64), (200_000, 50, 1e10, 50), (200_000, 20, 4.07e9, 4)],
 )
-def test_waves_on_accelerators_go_by_model_cohort_and_free_memory(default, monkeypatch, size, count, free, width):
+def test_waves_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size, count, memory, width):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    monkeypatch.setattr(cores._machine, "free_memory", lambda: free)
+    monkeypatch.setattr(cores._machine, "device_memory", lambda: memory)
     choice, printed = default(size, count)
     assert choice == f"waves({width})" and choice in printed
 

@@ -1,0 +1,190 @@
+"""The programs that jfed writes for accelerators, run on the CPU."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jfed
+from jfed import _jaxpr, _machine, _memory, algorithms, core, data, experiment, local, mesh, privacy, run, sampling
+from jfed.clients import cores, lanes, sharded, vectorised, waves
+from jfed.clients.width import choose
+from jfed.experiment._described import described
+from jfed.models import conv2d
+
+KEY = jax.random.key(0)
+STEPS = [3, 0, 37, 8, 16, 21, 0]
+HASHING = core.ClientWork(  # a step that is skipped, repeated or out of order gives another number
+    steps=lambda size: size,
+    start=lambda shared, client: client.ids,
+    step=lambda shared, client, carry, t: (31 * carry + t) % 10007,
+    finish=lambda shared, client, carry: (carry, carry),
+)
+slow = functools.partial(pytest.param, marks=pytest.mark.slow)
+
+
+@pytest.fixture(autouse=True)
+def memory(monkeypatch):
+    """Pretends that the CPU is a GPU; returns a function that sets its memory."""
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    monkeypatch.delattr(_machine, "free_memory")  # no choice may depend on it
+    return lambda size: monkeypatch.setattr(_machine, "device_memory", lambda: size)
+
+
+def cohort_of(steps):
+    ids, steps = np.arange(len(steps), dtype=np.int32), np.array(steps, np.int32)
+    return core.Cohort(ids, ids, steps, steps, np.ones(len(steps), np.float32))
+
+
+def operations(function, *arguments):
+    return list(_jaxpr.operations(jax.make_jaxpr(function)(*arguments).jaxpr))
+
+
+def loops(function, *arguments):
+    """The lengths of a program's loops, outer ones first; None is unknown."""
+    return [e.params.get("length") for e in operations(function, *arguments) if e.primitive.name in ("scan", "while")]
+
+
+@pytest.mark.parametrize(
+    "client_map", [lanes("auto"), lanes(3), waves(1), slow(waves(3)), slow(sharded(mesh.make((3,)), lanes("auto")))]
+)
+def test_blocks_of_steps_give_the_result_of_a_plain_loop(client_map):
+    expected = [functools.reduce(lambda c, t: (31 * c + t) % 10007, range(n), i) for i, n in enumerate(STEPS)]
+    kept, added = jax.jit(functools.partial(client_map, HASHING, ()))(cohort_of(STEPS))
+    assert kept.tolist() == expected and added == sum(expected)
+
+
+def test_a_cohort_that_is_not_traced_has_a_loop_of_known_length():
+    assert loops(lambda: lanes("auto")(HASHING, (), cohort_of(STEPS))) == [37]
+
+
+@pytest.mark.parametrize(("backend", "size", "expected"), [("gpu", 26, [13]), ("gpu", 1, []), ("tpu", 26, [])])
+def test_blocks_divide_the_steps_of_a_usual_client(monkeypatch, backend, size, expected):
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+
+    def one_round(population):
+        cohort = sampling.full(steps=HASHING.steps)(population, KEY, 0)
+        return vectorised()(HASHING, (), cohort._replace(examples=()))
+
+    assert [n for n in loops(one_round, data.population(np.zeros(3 * size), [size] * 3)) if n] == expected
+
+
+def width_of(size, count, *, examples=0, activations=1, frozen=0, state=()):
+    """The default width for `count` clients; the other numbers are bytes."""
+    constant = np.zeros(frozen, np.int8)
+    work = HASHING._replace(
+        start=lambda shared, client: shared.params,
+        step=jax.jit(lambda s, c, w, t: w + jnp.full(activations, w[0]).max() + jnp.max(constant, initial=0)),
+        finish=lambda shared, client, carry: ((), carry),
+    )
+    shared = core.Shared(*(jax.ShapeDtypeStruct((n,), np.int8) for n in (size, examples)), KEY, 0)
+    return choose(work, shared, cohort_of([1] * count)._replace(state=state))
+
+
+def test_thousands_of_small_models_and_several_large_ones_train_at_once():
+    assert width_of(10**4, 5000) == 5000
+    assert width_of(45 * 10**6, 10) == 10
+
+
+@pytest.mark.parametrize(
+    "more", [{"examples": 700_000}, {"frozen": 700_000}, {"activations": 50_000}, {"state": np.zeros(200, np.int8)}]
+)
+def test_the_width_leaves_room_for_all_else(memory, more):
+    memory(10**6)
+    assert 1 <= width_of(10**4, 200, **more) < width_of(10**4, 200) <= 16
+
+
+def test_a_model_that_fills_the_memory_trains_alone(memory):
+    memory(10**6)
+    assert width_of(2 * 10**6, 10) == 1
+
+
+def test_devices_leave_their_spare_slots_out_of_the_width():
+    widths = []
+
+    def inner(*given):
+        widths.append(choose(*given))
+        return waves(1)(*given)
+
+    jax.eval_shape(functools.partial(sharded(mesh.make((4,)), inner), HASHING, ()), cohort_of([1] * 12))
+    assert widths == [3]
+
+
+def test_a_program_that_cannot_be_examined_warns_and_trains_one_client_at_a_time(monkeypatch):
+    monkeypatch.delattr(_jaxpr, "inner")
+    with pytest.warns(UserWarning, match="one at a time"):
+        assert width_of(10, 10) == 1
+
+
+def test_live_bytes_count_what_is_read_later_and_what_a_loop_holds():
+    def program(x):
+        early = -x
+        return early + jax.lax.scan(lambda x, _: (jnp.sin(-x), None), x, length=9)[0]
+
+    assert _memory.live_bytes(jax.make_jaxpr(program)(np.ones(100, np.float32)).jaxpr) == 4 * 400
+
+
+def test_live_bytes_count_the_patches_of_a_convolution_with_a_kernel_for_each_client():
+    x, kernels = np.ones((2, 1, 8, 8, 4), np.float32), np.ones((2, 3, 3, 4, 4), np.float32)
+    assert _memory.live_bytes(jax.make_jaxpr(jax.vmap(conv2d))(x, kernels).jaxpr) == (1 + 9) * x.nbytes
+
+
+def test_all_clients_are_evaluated_at_once():
+    population = data.population(np.zeros(100), [1] * 100)
+    found = operations(lambda p: run.evaluate_clients(lambda w, x: {"sine": (jnp.sin(x), 1)}, (), p), population)
+    assert {e.outvars[0].aval.shape for e in found if e.primitive.name == "sin"} == {(100, 32)}
+
+
+@pytest.mark.parametrize(("size", "at_once"), [(6e5, range(2, 7)), slow(1e9, [7])])
+def test_private_gradients_are_vectorised_within_the_memory(memory, size, at_once):
+    memory(size)
+    x = np.random.default_rng(0).normal(size=(13, 1000)).astype(np.float32)
+    work = local.full_batch(lambda w, x, key: jnp.sin(x @ w), optax.sgd(1.0), chunk_size=7)
+    work = privacy.private_examples(work, clip=1.0, noise=0.0, batch_size=7)
+    shared = core.Shared(np.zeros(1000, np.float32), x, KEY, 0)
+    cohort = cohort_of([1, 1])._replace(start=np.array([0, 7]), size=np.array([7, 6]))
+    train = jax.jit(lambda shared: vectorised()(work, shared, cohort)[0])
+    (sines,) = {e.outvars[0].aval.size for e in operations(train, shared) if e.primitive.name == "sin"}
+    assert sines // 2 in at_once
+    clipped = x / np.linalg.norm(x, axis=1, keepdims=True)
+    np.testing.assert_allclose(train(shared), [clipped[:7].sum(0) / 7, clipped[7:].sum(0) / 7], atol=1e-6)
+
+
+def test_experiments_take_the_default_unless_lanes_are_given(monkeypatch):
+    def loops_of(client_map):
+        return loops(functools.partial(client_map, HASHING, ()), cohort_of(STEPS))
+
+    assert loops_of(experiment.client_map()) == loops_of(vectorised()) != loops_of(experiment.client_map(1))
+    assert described(experiment.client_map()) == described(lanes(1))  # as folders of `compare` hold it
+    monkeypatch.setattr(jax, "default_backend", lambda: "cpu")
+    assert loops_of(experiment.client_map()) == [None, None]
+
+
+def test_a_run_on_one_of_several_accelerators_says_once_how_to_use_all(capsys):
+    def printed(client_map):
+        jax.eval_shape(functools.partial(client_map, HASHING, ()), cohort_of(STEPS))
+        return capsys.readouterr().err
+
+    cores._say_how_to_use.cache_clear()
+    assert "to use all" not in printed(sharded(mesh.make(), cores.by_default()))
+    assert "1 of 8 accelerators; to use all" in printed(cores.by_default())
+    assert "to use all" not in printed(cores.by_default())
+
+
+@pytest.mark.slow
+def test_the_printed_client_map_trains_the_same_model_on_all_devices(capsys):
+    work = local.sgd(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1), batch_size=2, epochs=3)
+    population, sampler = data.population(np.arange(55.0), range(1, 11)), sampling.uniform(9, steps=work.steps)
+
+    def trained(client_map):
+        method = algorithms.scaffold(work, num_clients=10, client_map=client_map)
+        return run.scan_rounds(method, sampler, population, method.init(jnp.zeros(())), KEY, rounds=2)[0].params
+
+    cores._say_how_to_use.cache_clear()
+    on_one = trained(None)
+    on_all = trained(eval(capsys.readouterr().err.partition("give client_map=")[2], {"jfed": jfed}))
+    assert len(on_all.devices()) == 8
+    np.testing.assert_allclose([on_one, on_all], trained(vectorised(max_steps=15)), rtol=1e-5)
