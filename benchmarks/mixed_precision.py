@@ -1,6 +1,6 @@
 """What mixed precision and rematerialisation do to a local step on a GPU, by the estimates of XLA's compiler.
 
-    python benchmarks/mixed_precision.py t4 resnet18 transformer
+    python benchmarks/mixed_precision.py t4
 
 For each model it compiles one step of SGD, and prints its temporary memory and the dtypes in which its matrix products
 and convolutions get their operands. It needs no GPU, but the compiler that `gpus.py` describes.
@@ -38,6 +38,7 @@ MODELS: dict[str, tuple[Callable, tuple[int, ...]]] = {  # and the shape of a ba
     "resnet18": (lambda: models.resnet18(image_shape=(32, 32, 3)), (128, 32, 32, 3)),
     "transformer": (lambda: models.from_linen(Transformer(), jnp.zeros((1, 256, 256))), (32, 256, 256)),
 }
+SMALL: dict[str, tuple[Callable, tuple[int, ...]]] = {"lenet5": (models.lenet5, (64, 28, 28, 1))}
 
 
 def operand_dtypes(text: str) -> collections.Counter:
@@ -63,11 +64,10 @@ def main() -> None:
     """Prints the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("target", choices=["t4", "a100"])
-    parser.add_argument("models", nargs="+", choices=list(MODELS))
+    parser.add_argument("--smoke", action="store_true", help="only a small model")
     options = parser.parse_args()
     print("| model | precision | remat | temporaries, MB | products by operands |\n|---|---|---|---|---|")
-    for name in options.models:
-        make, shape = MODELS[name]
+    for name, (make, shape) in (SMALL if options.smoke else MODELS).items():
         for precision in ("float32", "float16" if options.target == "t4" else "bfloat16"):
             mixed = models.mixed_precision(make(), precision)
             for remat, model in (("no", mixed), ("yes", models.rematerialised(mixed))):

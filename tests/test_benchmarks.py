@@ -91,6 +91,14 @@ def test_the_tpu_compiler_accepts_a_federated_round():
     assert min(step, end, once) > 1000 and 0.5 < beside_plain < 2
 
 
+@pytest.mark.parametrize(("target", "operands"), [("t4", "f16"), ("a100", "bf16")])
+def test_the_gpu_compiler_keeps_all_products_of_mixed_precision_in_16_bits(target, operands):
+    pytest.importorskip("jax_cuda12_plugin")
+    shown = smoke("mixed_precision.py", target, JAX_PLATFORMS="cpu", JAX_SKIP_CUDA_CONSTRAINTS_CHECK="1")
+    products = [line.split("|")[-2].split()[1:] for line in shown.splitlines() if "lenet5" in line]
+    assert products == [["f32"], ["f32"], [operands], [operands]]
+
+
 def test_peers_without_a_server_are_measured():
     shown = smoke("gossip.py")
     rows = [re.split(r"\s{2,}", line.strip()) for line in shown.splitlines()]

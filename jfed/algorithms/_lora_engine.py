@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _jaxpr, _keys, _validate, tree
-from jfed.algorithms._pairs import BY_LAYER, Layout, Pair, first, norm_of_product
+from jfed.algorithms._pairs import BY_LAYER, Layout, Pair, first, norm_of_product, product
 from jfed.algorithms._stages import knows_model
 from jfed.algorithms._work import by_part, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
@@ -151,10 +151,7 @@ def by_rule(
                 f"models.lora(model, params, rank={largest})."
             )
         if rule.adds and any("added" not in pair for pair in pairs):
-            params = layout.map(
-                lambda pair: {"added": jnp.zeros_like(jnp.matmul(pair["a"], pair["b"], precision="highest"))} | pair,
-                params,
-            )
+            params = layout.map(lambda pair: {"added": jnp.zeros_like(product(pair["a"], pair["b"]))} | pair, params)
         return method.init(params)
 
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:

@@ -259,7 +259,6 @@ def test_gradients_are_as_near_to_float32_as_those_of_torch_autocast(dtype):
         loss = torch.nn.functional.cross_entropy(logits, torch.tensor(Y), reduction="sum")
     theirs = [x.numpy() / 1024 for x in torch.autograd.grad(1024 * loss, (kernel, head))]
     exact, ours = (gradient_of(one, IMAGES, Y)(params) for one in (model, models.mixed_precision(model, dtype)))
-    print("TORCH", dtype, error(ours, exact), error(theirs, exact))
     assert 0.3 < error(ours, exact) / error(theirs, exact) < 1.2
 
 
