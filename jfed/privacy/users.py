@@ -186,7 +186,8 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
     if not hasattr(jax, "enable_x64"):  # jax-privacy uses this name, which JAX has from 0.8 on
         vars(jax)["enable_x64"] = vars(jax.experimental)["enable_x64"]
     toeplitz = _machine.optional("jax_privacy.matrix_factorization.toeplitz", "privacy")
-    with jax.core.eval_context():  # the matrix depends on whole numbers alone, also where a sweep traces the noise
+    # The matrix depends on whole numbers alone, also where a sweep traces the noise.
+    with jax.core.eval_context(), jax.default_matmul_precision("highest"):
         coefficients = toeplitz.optimize_banded_toeplitz(rounds, min(bands, apart, rounds))
         spread = math.sqrt(float(toeplitz.minsep_sensitivity_squared(coefficients, apart, n=rounds)))
         mixing: Any = toeplitz.inverse_as_streaming_matrix(coefficients)
@@ -196,7 +197,8 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
 
     def decode(total: Tree, state: Tree, shared: Shared, clients_: Cohort, rows: jax.Array) -> tuple[Tree, Tree, dict]:
         drawn = normal(jax.random.fold_in(shared.key, _keys.NOISE), total, noise * clip * spread)
-        drawn, state = mixing.multiply_next(drawn, state)
+        with jax.default_matmul_precision("highest"):  # the guarantee is that of these coefficients
+            drawn, state = mixing.multiply_next(drawn, state)
         return jax.tree.map(lambda x, e: x + e.astype(x.dtype), total, drawn), state, {}
 
     return Summation(
