@@ -14,6 +14,7 @@ The manifest's entry for a leaf also describes the array that is stored for it, 
 """
 
 import contextlib
+import errno
 import hashlib
 import json
 import logging
@@ -84,7 +85,7 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
         context = ocp.Context()
         # Orbax finds the parts of its usual format by a pattern, in which brackets of the path would not match.
         context.array.saving.use_ocdbt = "[" not in str(folder)
-        with _quiet(), context:
+        with _quiet(), context, _named_full_disk(folder, arrays):
             ocp.save(partial / "arrays", arrays | {"step": np.asarray(step, np.int64)})
         if writer:
             body = {"format": _FORMAT, "step": int(step), "leaves": leaves} | _finished(partial, tree)
@@ -93,7 +94,10 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
             for old in _steps(os.listdir(folder))[:-keep]:
                 _remove(folder, old)
     except OSError as error:
-        raise ValueError(f"save({folder}): cannot be written ({error.strerror}); choose another folder.") from error
+        if writer:
+            shutil.rmtree(partial, ignore_errors=True)  # which would keep a full disk full
+        cure = "choose another folder" + (", or make room" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "")
+        raise ValueError(f"save({folder}): cannot be written ({error.strerror}); {cure}.") from error
     if jax.process_count() > 1:
         from jax.experimental import multihost_utils
 
@@ -373,6 +377,17 @@ def _path(folder: Path, step: int) -> Path:
 
 def _steps(names: list[str]) -> list[int]:
     return sorted(int(match[1]) for name in names if (match := _STEP.fullmatch(name)))
+
+
+@contextlib.contextmanager
+def _named_full_disk(folder: Path, arrays: dict[str, Any]) -> Iterator[None]:
+    """Raises an `OSError` in place of the `ValueError` by which Orbax reports that the arrays have no room."""
+    try:
+        yield
+    except ValueError as error:
+        if shutil.disk_usage(folder).free > sum(x.nbytes for x in arrays.values()):
+            raise
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
 
 
 @contextlib.contextmanager

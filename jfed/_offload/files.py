@@ -29,7 +29,7 @@ class Folder:
     def __init__(self, parent: Path):
         try:
             parent.mkdir(parents=True, exist_ok=True)
-            _remove_abandoned(parent)
+            remove_abandoned(parent)
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent)).absolute()
         except OSError as error:
             raise _unwritable(parent, error) from error
@@ -51,7 +51,10 @@ class Folder:
     def link(self, source: Path) -> "File":
         """Makes a new file with the content of another."""
         file = self._new()
-        link(source, file.path)
+        try:
+            link(source, file.path)
+        except OSError as error:
+            raise _unwritable(self.path.parent, error) from error
         return file
 
     def _new(self) -> "File":
@@ -109,7 +112,8 @@ def _locked(folder: Path) -> Any:
     return lock
 
 
-def _remove_abandoned(parent: Path) -> None:
+def remove_abandoned(parent: Path) -> None:
+    """Removes the working folders that killed processes have left in `parent`."""
     for mark in list(parent.glob(f"{_PREFIX}*/locked")):
         if (lock := _locked(mark.parent)) is not None:
             _remove(mark.parent, lock, os.getpid())

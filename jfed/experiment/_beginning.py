@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import checkpoint, ledger, report, tree
+from jfed._offload.files import remove_abandoned
 from jfed.core import Algorithm, Tree
 from jfed.run.client_state import init, of_clients
 
@@ -45,7 +46,11 @@ def begun(
 
 
 def in_folder(client_state: str, folder: Path) -> str:
-    """Names a folder for the files of client states, unless `client_state` names one or needs none."""
+    """Names a folder for the files of client states, unless `client_state` names one or needs none.
+
+    It clears the folder of those of a killed run, which may have had another `client_state`.
+    """
+    remove_abandoned(folder)
     return f"{client_state}:{folder}" if client_state in ("disk", "auto") else client_state
 
 

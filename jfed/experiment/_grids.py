@@ -204,7 +204,9 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
 def _is_on_device(cell: Cell, place: str) -> bool:
     state = jax.eval_shape(lambda: cell.made().algorithm.init(initial(cell, 0)[0]))
     place, _ = client_state.parsed("compare", place)
-    return not client_state.of_clients(state) or (client_state.fitting(state) if place == "auto" else place) == "device"
+    if place == "auto":
+        place = client_state.fitting(state, mesh.make())  # a sweep has a state on each device
+    return place == "device" or not client_state.of_clients(state)
 
 
 def _one_by_one(

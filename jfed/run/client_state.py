@@ -15,8 +15,8 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
 from jfed import _files, _jaxpr, _machine, _offload, _optimizer, _validate, mesh, tree
 from jfed._offload.saving import Fetched
@@ -62,7 +62,10 @@ def init(algorithm: Algorithm, params: Tree, *, client_state: str = "device") ->
     _validate.parts("init", algorithm=algorithm)
     place, folder = parsed("init", client_state)
     if place == "auto":
-        place = fitting(jax.eval_shape(algorithm.init, params))
+        shapes = jax.eval_shape(algorithm.init, params)
+        place = fitting(shapes, mesh.of(params))
+        if place != "device" and jax.process_count() == 1:
+            _say(place, tree.nbytes(of_clients(shapes)))
     if place == "device":
         return algorithm.init(params)
     leaves, shapes = _without_repeats(algorithm.init, params)
@@ -89,27 +92,30 @@ def parsed(where: str, client_state: Any) -> tuple[str, Path | None]:
     return place, _files.located(folder) if folder else None
 
 
-def fitting(state: Tree) -> str:
-    """The fastest place that has room for the client states among the shapes of a state; it prints any but "device".
+def fitting(state: Tree, home: Mesh | None = None) -> str:
+    """The fastest place that has room for the client states among the shapes of a state.
 
     They may take half of an accelerator's free memory, or a third of the host's memory, which all CPU devices share.
+    `home` is the mesh of the model, if it has one; each of its devices would hold a copy.
     """
-    leaves, devices = of_clients(state), jax.device_count()
+    leaves, devices = of_clients(state), jax.device_count() if home is None else home.size
     needed, of_host = tree.nbytes(leaves), _machine.host_memory() / 3
-    of_device = of_host / jax.local_device_count() if jax.default_backend() == "cpu" else _machine.free_memory() / 2
+    if jax.default_backend() == "cpu":
+        devices = 1 if home is None else devices  # further CPU devices bring no memory
+        of_device = of_host / devices
+    else:
+        of_device = _machine.free_memory() / 2
     share = sum(tree.nbytes(x) / (1 if _axis(x.shape, devices) is None else devices) for x in leaves)
     if jax.process_count() > 1:  # they must agree, whatever memory each has free
         return "sharded"
     if needed <= of_device:
         return "device"
-    place = "sharded" if share <= of_device else "host" if needed <= of_host else "disk"
-    _say(f"jfed: client_state={place!r}, since the states of all clients take {needed / 1e9:.3g} GB")
-    return place
+    return "sharded" if share <= of_device else "host" if needed <= of_host else "disk"
 
 
 @functools.cache
-def _say(choice: str) -> None:
-    print(choice, file=sys.stderr)
+def _say(place: str, needed: int) -> None:
+    print(f"jfed: client_state={place!r}, since the states of all clients take {needed / 1e9:.3g} GB", file=sys.stderr)
 
 
 def on_device(algorithm: Algorithm, sampler: Sampler, population: Population, state: Tree) -> tuple[Callable, tuple]:
@@ -171,19 +177,30 @@ def _groups(state: Tree) -> list[list[int]]:
 def _without_repeats(init_fn: Callable[[Tree], Tree], params: Tree) -> tuple[list[Any], Tree]:
     """The leaves of the first state, and its shapes; a client state that is the same for all has a single row."""
     program, shapes = jax.make_jaxpr(init_fn, return_shape=True)(params)
-    results, moved = program.jaxpr.outvars, {i for group in _groups(shapes) for i in group}
+    moved = {i for group in _groups(shapes) for i in group}
+    if not moved:
+        return jax.tree.leaves(init_fn(params)), shapes
+    return [jnp.asarray(x) for x in _with_single_rows(program, jax.tree.leaves(params), moved)], shapes
+
+
+def _with_single_rows(program: ClosedJaxpr, values: list, moved: set[int]) -> list:
+    """Evaluates a program; the results at the positions `moved` get one row if they only repeat it."""
+    results = program.jaxpr.outvars
     needed_whole = {id(v) for eqn in program.jaxpr.eqns for v in eqn.invars}
     needed_whole |= {id(v) for i, v in enumerate(results) if i not in moved}
 
     def rule(eqn: JaxprEqn, operands: list) -> list:
-        if eqn.primitive.name == "broadcast_in_dim" and id(eqn.outvars[0]) not in needed_whole:
+        single = {i for i, v in enumerate(eqn.outvars) if id(v) not in needed_whole}
+        if single and eqn.primitive.name == "broadcast_in_dim":
             shape, axes = eqn.params["shape"], eqn.params["broadcast_dimensions"]
             if shape and 0 not in axes:
                 return [jax.lax.broadcast_in_dim(operands[0], (1, *shape[1:]), axes)]
+        places_results = any(isinstance(x, Sharding) for x in eqn.params.get("out_shardings", ()))
+        if single and not places_results and (body := _jaxpr.callee(eqn)) is not None:
+            return _with_single_rows(body, operands, single)
         return _jaxpr.bound(eqn, operands)
 
-    leaves = _jaxpr.evaluate(program.jaxpr, [*program.consts, *jax.tree.leaves(params)], rule)
-    return [jnp.asarray(x) for x in leaves], shapes
+    return _jaxpr.evaluate(program.jaxpr, [*program.consts, *values], rule)
 
 
 def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:

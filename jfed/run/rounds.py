@@ -9,7 +9,7 @@ Notation: T rounds, C clients in a cohort, N clients in the population, E exampl
 import collections
 import functools
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -87,6 +87,7 @@ def scan_rounds(
     if metrics is not None:
         metrics = as_now("scan_rounds", metrics, jax.eval_shape(algorithm.params, _offload.as_shapes(state)), examples)
     program = _program(state, donate)
+    state = unshared(state, (population, key, start, examples)) if donate else state
     before = _validate.EXAMPLES.set(getattr(population, "examples", None))
     try:
         state, log, evaluation, _ = program(
@@ -171,6 +172,18 @@ def _program(state: Tree, donate: bool) -> Callable:
     if _offload.holds(state):
         return functools.partial(_loop_rounds, donate)
     return _scan_in_place if donate else _scan
+
+
+def unshared(state: Tree, others: Tree) -> Tree:
+    """Copies the arrays that a state has twice, or in common with other arguments; JAX cannot donate such."""
+    seen = {id(x) for x in jax.tree.leaves(others)}
+
+    def one(x: Any) -> Any:
+        is_shared = isinstance(x, jax.Array) and id(x) in seen
+        seen.add(id(x))
+        return jnp.copy(x) if is_shared else x
+
+    return jax.tree.map(one, state)
 
 
 def step(algorithm: Algorithm, state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
@@ -265,4 +278,4 @@ def iterate(
                 jax.block_until_ready(in_flight.popleft())
             yield Moment(done, now, metrics)
 
-    return moments(state)
+    return moments(unshared(state, (population, key)) if donate else state)

@@ -27,7 +27,7 @@ from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays
 from jfed.data.source import Source, check_rows, fetch, row_of
 from jfed.mesh import devices_along, onto
-from jfed.run.rounds import Moment, check_key, check_run, keys_of_round, stacked
+from jfed.run.rounds import Moment, check_key, check_run, keys_of_round, stacked, unshared
 
 _MOST_ROWS = 2**31 - 1  # `start` is int32
 
@@ -125,6 +125,7 @@ def stream(
 
         return _send(cohort, block_of, source.row, capacity, mesh, axis)
 
+    state = unshared(state, key) if donate else state
     return _moments(algorithm, make, state, key, start, every, mesh, donate)
 
 

@@ -60,6 +60,14 @@ def test_a_run_that_is_interrupted_within_a_row_resumes_to_the_same_bits(place, 
     chex.assert_trees_all_equal(found, wanted[1:])
 
 
+def test_the_files_of_a_killed_run_are_removed_though_it_resumes_in_another_place(tmp_path):
+    rows, left = recorded(tmp_path, rounds=1, client_state="host"), tmp_path / "jfed-client-state-killed"
+    left.mkdir()
+    (left / "locked").touch()
+    list(rows)
+    assert not left.exists()
+
+
 GRID = {"grid": {"learning_rate": [0.1, 0.3]}, "seeds": 2}
 
 

@@ -212,3 +212,37 @@ def test_the_first_place_with_room_is_chosen(backend, free, host, wanted, monkey
 def test_an_unknown_place_is_refused(place):
     with pytest.raises(ValueError, match="choose device, sharded, host, disk"):
         run.init(METHOD, PARAMS, client_state=place)
+
+
+def test_cpu_devices_share_the_states_only_if_the_model_is_on_them(monkeypatch):
+    monkeypatch.setattr(_machine, "host_memory", lambda: 4 * 12 * 8 * 4)
+    for params, devices in (jnp.zeros(8), 1), (mesh.replicate(jnp.zeros(8), mesh.make((4,))), 4):
+        assert run.init(METHOD, params, client_state="auto").uplink.trace.addressable_data(0).size == 12 * 8 / devices
+
+
+def test_a_jitted_init_makes_no_row_for_each_client(tmp_path):
+    state = run.init(METHOD._replace(init=jax.jit(METHOD.init)), PARAMS, client_state=f"disk:{tmp_path}")
+    assert not files(tmp_path)
+    chex.assert_trees_all_equal(whole(state), METHOD.init(PARAMS))
+
+
+@pytest.mark.parametrize("runs", [run.scan_rounds, run.iterate, run.stream])
+def test_a_state_may_be_donated_though_it_has_an_array_twice_and_the_key_of_the_run(runs):
+    method = METHOD._replace(round=lambda state, cohort, key: ((state[0] + 1, state[1] + 2, key), {}))
+    population = data.on_host(POPULATION.examples, POPULATION.size) if runs is run.stream else POPULATION
+    zeros, key = jnp.zeros(1), jax.random.key(0)
+    found = runs(method, SAMPLER, population, (zeros, zeros, key), key, rounds=2, donate=True)
+    state = found[0] if runs is run.scan_rounds else list(found)[-1].state
+    assert state[:2] == (2, 4) and zeros.is_deleted() and not key.is_deleted()
+
+
+def test_a_checkpoint_on_a_full_disk_says_so_and_frees_its_space(tmp_path, monkeypatch):
+    def save(path, arrays):
+        raise ValueError("RESOURCE_EXHAUSTED: Error writing local file")
+
+    full = shutil.disk_usage(tmp_path)._replace(free=0)
+    monkeypatch.setattr("orbax.checkpoint.v1.save", save)
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: full)
+    with pytest.raises(ValueError, match="No space left.*make room"):
+        checkpoint.save(tmp_path, 1, PARAMS)
+    assert not list(tmp_path.iterdir())
