@@ -35,7 +35,6 @@ class Config(experiment.Options):
     lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     centralised_epochs: int = 20  # with all data in one place
     centralised_learning_rate: float = 0.03  # with 0.1 the end of centralised training is noisy
-    centralised_batches: int | None = None  # joined into one step; by default 1 on a CPU, and 10 on an accelerator
 
 
 SMOKE = {"num_clients": 50, "cohort": 10, "rounds": 20, "epochs": 1, "centralised_epochs": 1}
@@ -44,11 +43,7 @@ SMOKE = {"num_clients": 50, "cohort": 10, "rounds": 20, "epochs": 1, "centralise
 def works(config: Config, loss: Callable) -> tuple[core.ClientWork, core.ClientWork]:
     """The local training of a client, and an epoch of centralised training."""
     work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)
-    joined = config.centralised_batches
-    if joined is None:  # 20,000 small steps in a row would launch several times the kernels of all of FedAvg
-        joined = 1 if jax.default_backend() == "cpu" else 10
-    optimizer = optax.sgd(config.centralised_learning_rate * joined**0.5)
-    return work, local.sgd(loss, optimizer, batch_size=joined * config.batch_size)
+    return work, local.sgd(loss, optax.sgd(config.centralised_learning_rate), batch_size=config.batch_size)
 
 
 def main(config: Config) -> None:
