@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jfed import _cores, _jaxpr, _keys, _validate, clients
+from jfed import _cores, _jaxpr, _keys, _machine, _validate, clients
 from jfed._axis import as_bits, from_bits
 from jfed._keys import portable
 from jfed.algorithms._down import delivered
@@ -338,7 +338,9 @@ def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Close
     strong = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
     inputs = strong[0]._replace(examples=rows), strong[1]
     of_rows = set(map(id, jax.tree.leaves(rows)))
-    return jax.make_jaxpr(one_step)(*inputs), [id(x) in of_rows for x in jax.tree.leaves(inputs)]
+    with jax.default_device(_machine.cpu()):  # on an accelerator, DP-SGD has other operations for the same result
+        program = jax.make_jaxpr(one_step)(*inputs)
+    return program, [id(x) in of_rows for x in jax.tree.leaves(inputs)]
 
 
 def _content(program: ClosedJaxpr) -> list[str]:

@@ -6,12 +6,28 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import problem
 import pytest
 
 import jfed
-from jfed import _jaxpr, _machine, _memory, algorithms, core, data, experiment, local, mesh, privacy, run, sampling
+from jfed import (
+    _jaxpr,
+    _machine,
+    _memory,
+    algorithms,
+    core,
+    data,
+    experiment,
+    local,
+    mesh,
+    privacy,
+    run,
+    sampling,
+    tree,
+)
 from jfed.clients import cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
+from jfed.deploy import node
 from jfed.experiment._described import described
 from jfed.models import conv2d
 
@@ -188,3 +204,15 @@ def test_the_printed_client_map_trains_the_same_model_on_all_devices(capsys):
     on_all = trained(eval(capsys.readouterr().err.partition("give client_map=")[2], {"jfed": jfed}))
     assert len(on_all.devices()) == 8
     np.testing.assert_allclose([on_one, on_all], trained(vectorised(max_steps=15)), rtol=1e-5)
+
+
+def test_a_node_on_a_gpu_and_a_server_on_a_cpu_see_the_same_private_work():
+    def seen():
+        plain = local.sgd(problem.loss, optax.sgd(0.1), batch_size=4)
+        work = privacy.private_examples(plain, clip=1.0, noise=1.0, batch_size=4)
+        shared = core.Shared(problem.PARAMS, problem.POPULATION.examples, KEY, jnp.int32(0))
+        return node._content(node._first_step(work, shared, tree.take(cohort_of([1]), 0))[0])
+
+    with jax.default_device("cpu"):
+        on_cpu = seen()
+    assert seen() == on_cpu
