@@ -110,7 +110,7 @@ def _rounds_logged(folder: Path) -> int:
 
 def t4() -> str:
     """A table of the memory of a round of ResNet-18, with the place that `compare` chooses on a T4."""
-    model, rows = models.resnet(18), []
+    model, rows = models.resnet(18), list[Any]()
     params = model.init(KEY)
     work = local.sgd(models.cross_entropy(model), optax.sgd(0.05), batch_size=32)
     examples = jax.eval_shape(lambda: {"x": jnp.zeros((50_000, 32, 32, 3)), "y": jnp.zeros(50_000, int)})

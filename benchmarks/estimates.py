@@ -11,7 +11,7 @@ import optax
 from launches import counted
 
 from jfed import algorithms, clients, core, data, experiment, local, models, privacy, report, run, sampling, tree
-from jfed.experiments import quickstart
+from jfed.experiments import quickstart  # type: ignore[attr-defined]
 
 MODELS: dict[str, tuple[Callable, tuple[int, ...], int]] = {  # the model, the shape of an image, the batch size
     "2NN": (models.two_nn, (28, 28, 1), 10),
@@ -61,7 +61,7 @@ def _rounds(
 
 def of_quickstart(target: str, smoke: bool) -> Iterator[dict]:
     """The programs that train and evaluate in the quickstart, with the cohorts of its first seed; each is one wave."""
-    config, every = quickstart.Config(**(quickstart.SMOKE if smoke else {})), 10  # type: ignore[arg-type]
+    config, every = quickstart.Config(**(quickstart.SMOKE if smoke else {})), 10
     (train, test), key, model = data.fashion_small(), jax.random.key(0), models.two_nn()
     owner = data.partition.dirichlet(key, train["y"], num_clients=config.num_clients, alpha=config.alpha)
     population, everything = data.by_owner(train, owner), data.population(train, [len(train["y"])])

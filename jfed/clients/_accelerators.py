@@ -33,7 +33,8 @@ def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int
     try:
         each, common = needed_bytes(work, shared, clients)
     except Exception as error:
-        jax.eval_shape(lambda s, c: _one_step(work, s, tree.take(c, 0)), shared, clients)  # raises the user's mistakes
+        first = jax.eval_shape(tree.take, clients, 0)
+        jax.eval_shape(lambda s, c: _one_step(work, s, c), shared, first)  # raises the user's mistakes
         warnings.warn(
             f"{_jaxpr.not_understood(error)}; clients train one at a time unless you give a client_map.", stacklevel=2
         )
