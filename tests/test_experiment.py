@@ -1,3 +1,4 @@
+import concurrent.futures
 import dataclasses
 import os
 import shutil
@@ -174,7 +175,7 @@ def test_what_fails_in_the_background_is_told(tmp_path, monkeypatch):
 
 
 def test_a_run_interrupted_while_it_waits_for_a_checkpoint_saves_its_last_after_that(tmp_path, monkeypatch):
-    order, go_on, wait, waits = [], threading.Event(), recording.wait, []
+    order, go_on, wait, waits = [], threading.Event(), concurrent.futures.wait, []
 
     def save(folder, step, state):
         order.append(step)
