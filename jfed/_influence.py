@@ -120,6 +120,8 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
             with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
                 _known[question] = thread.submit(_probe, program, which, x64).result()
     except Exception as error:  # what does not run here cannot be shown to depend
+        if program is not None and "shard_map" in _jaxpr.primitives(program.jaxpr):  # it needs its mesh, as is known
+            return False
         warnings.warn(
             f"{_jaxpr.not_understood(error)}, and assumes that the examples of a batch do not influence each other; if "
             "they do, let the loss or the metrics take an argument `real`.",

@@ -22,6 +22,8 @@ import jax
 jax.config.update("jax_numpy_rank_promotion", "raise")
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
+collect_ignore = ["accelerators.py"]  # a script that sets its own environment
+
 MANY = 20_000  # memory mappings of a process; Linux allows 65,530
 
 
