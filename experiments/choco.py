@@ -140,9 +140,10 @@ def learned(config: Config) -> report.Comparison:
 
     least = minimum(lambda params: jnp.mean(loss(params, population.examples)), model.init(jax.random.key(0)))
 
+    # Run folders hold a checksum of the text of this function.
     def method(work, topology, way, learning_rate, step_size):
         optimizer = optax.sgd(lambda t: learning_rate / (1 + t / config.halved))
-        options = {"optimizer": optimizer, "client_map": experiment.client_map(on_cpu=clients.vectorised())}
+        options = {"optimizer": optimizer, "client_map": clients.vectorised()}
         if way == "exact":
             return gossip.adapt_then_combine(work, topology, **options)
         compressor = compress.over_tree(WAYS[way].compressor())

@@ -214,10 +214,9 @@ def compared(name: str, config: Training, methods: dict, settings: dict, paper: 
         all_peers = sampling.full(steps=work.steps)
         return gossip.conditions.lost_messages(all_peers, rate=lost) if lost else all_peers
 
+    # Run folders hold a checksum of the text of this function.
     def evaluate(algorithm, state, examples, metrics):
-        scores = run.evaluate_peers(
-            metrics, algorithm, state, examples, client_map=experiment.client_map(on_cpu=clients.vectorised())
-        )["accuracy"]
+        scores = run.evaluate_peers(metrics, algorithm, state, examples, client_map=clients.vectorised())["accuracy"]
         return dict(zip(COLUMNS, (scores.mean, scores.lowest, scores.spread, scores.averaged), strict=True))
 
     def tried(rates: list[float]) -> dict[str, Any] | None:
