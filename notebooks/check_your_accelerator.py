@@ -54,7 +54,8 @@ def check(name, measure):
 #
 # Each method trains two rounds with eight clients. The difference is that between the changes of the two models,
 # relative to the change on the CPU. Accelerators multiply float32 with fewer digits by default, so these runs ask for
-# the highest precision. A second run on the device shows whether it repeats its own bits, which resuming relies on.
+# the highest precision. A second run on the device shows whether it repeats its own bits in this process.
+# A GPU may choose other kernels in the next one, so resuming to the same bits also needs the manual's `XLA_FLAGS`.
 
 
 # %%
