@@ -50,6 +50,8 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
     The following go unnoticed, and void the guarantee: a `start`, `step` or `finish` that reads examples, put in by
     `work._replace`; examples that a function closes over, or that a method keeps in `client.state` or `shared.extra`;
     a change that gives several steps the same key; and mixing that a probe on random numbers does not show.
+    An example whose gradient is not finite voids it too, since its client is dropped. Under `models.mixed_precision`
+    in float16, that is one with activations of a norm above 1e19.
 
     Args:
       work: the local training, such as `local.sgd(...)`.
@@ -127,7 +129,7 @@ def _sum_over_examples(one: Callable[[jax.Array], Sums], batch_size: int, client
     if _machine.on_accelerator():
         clients = 1 if client is None else max(client.drawn.at_once, 1)
         room = _SHARE * (_machine.device_memory() - _memory.constant_bytes(program))
-        fit = max(int(room / clients / _memory.live_bytes(program.jaxpr)), 1)
+        fit = max(int(room / clients / _memory.live_bytes(program.jaxpr, vectorised=True)), 1)
     chunks = -(-batch_size // fit)
     width = -(-batch_size // chunks)
 

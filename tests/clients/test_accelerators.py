@@ -1,6 +1,9 @@
 """The programs that jfed writes for accelerators, run on the CPU."""
 
+import ast
 import functools
+import zlib
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -29,7 +32,7 @@ from jfed.clients import cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import node
 from jfed.experiment._described import described
-from jfed.models import conv2d
+from jfed.models import conv2d, from_pair, mixed_precision
 
 KEY = jax.random.key(0)
 STEPS = [3, 0, 37, 8, 16, 21, 0]
@@ -148,6 +151,21 @@ def test_live_bytes_count_the_patches_of_a_convolution_with_a_kernel_for_each_cl
     assert _memory.live_bytes(jax.make_jaxpr(jax.vmap(conv2d))(x, kernels).jaxpr) == (1 + 9) * x.nbytes
 
 
+def test_mixed_precision_has_patches_of_16_bits():
+    x, kernels = np.ones((2, 1, 8, 8, 4), np.float32), np.ones((3, 3, 4, 4, 2), np.float32)
+    apply = jax.vmap(mixed_precision(from_pair(None, lambda w, x: conv2d(x, w))).apply, (4, 0))
+    assert _memory.live_bytes(jax.make_jaxpr(apply)(kernels, x).jaxpr) == (1 + 9 / 2) * x.nbytes
+
+
+def test_the_patches_of_per_example_gradients_fit_their_share(memory):
+    x, kernel = np.ones((16, 16, 16, 4), np.float32), np.ones((5, 5, 4, 1), np.float32)
+    memory(4 * 25 * x[:5].nbytes)  # a quarter holds the patches of five examples
+    work = local.sgd(lambda w, x, key: jnp.sin(conv2d(x, w).sum((1, 2, 3))), optax.sgd(1.0), batch_size=16)
+    work = privacy.private_examples(work, clip=1.0, noise=0.0, batch_size=16)
+    found = operations(lambda shared: waves(1)(work, shared, cohort_of([1])), core.Shared(kernel, x, KEY, 0))
+    assert {e.outvars[0].aval.size for e in found if e.primitive.name == "sin"} == {4}
+
+
 def test_all_clients_are_evaluated_at_once():
     population = data.population(np.zeros(100), [1] * 100)
     found = operations(lambda p: run.evaluate_clients(lambda w, x: {"sine": (jnp.sin(x), 1)}, (), p), population)
@@ -177,6 +195,13 @@ def test_experiments_take_the_default_unless_lanes_are_given(monkeypatch):
     assert described(experiment.client_map()) == described(lanes(1))  # as folders of `compare` hold it
     monkeypatch.setattr(jax, "default_backend", lambda: "cpu")
     assert loops_of(experiment.client_map()) == [None, None]
+
+
+@pytest.mark.parametrize(("script", "released"), [("choco", "5d92f091"), ("decentralised_noniid", "e238305e")])
+def test_functions_that_name_a_client_map_keep_the_text_that_released_folders_know(script, released):
+    source = (Path(__file__).parents[2] / "experiments" / f"{script}.py").read_text(encoding="utf-8")
+    texts = [ast.get_source_segment(source, x) for x in ast.walk(ast.parse(source)) if isinstance(x, ast.FunctionDef)]
+    assert released in {f"{zlib.crc32(text.encode()):08x}" for text in texts}
 
 
 def test_a_run_on_one_of_several_accelerators_says_once_how_to_use_all(capsys):
