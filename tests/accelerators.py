@@ -50,8 +50,8 @@ AGGREGATORS = runpy.run_path(str(HERE / "aggregate" / "test_common.py"))["AGGREG
 CALLS_HOST = {"method: secure sum"}
 """Programs with host callbacks, which need a real device to be lowered."""
 
-ONLY_FLOAT32 = {"method: fedkseed", "method: flora", "method: fedex_lora"}
-"""Methods that refuse parameters in half precision."""
+ONLY_FLOAT32 = {"method: fedkseed", "method: flora", "method: fedex_lora", "float16 and remat: lenet_gn"}
+"""Methods that refuse parameters in half precision, and a program that has another one."""
 
 
 def cast(tree, dtype):
@@ -142,6 +142,11 @@ def resnet(name, dtype, on):
     return fedavg_of(model, {"x": np.ones((8, 32, 32, 3), np.float32), "y": np.arange(8)})
 
 
+def in_float16(name, dtype, on):
+    model = models.rematerialised(models.mixed_precision(getattr(models, name)(), "float16"))
+    return fedavg_of(model, {"x": np.ones((8, 28, 28, 1), dtype), "y": np.arange(8)})
+
+
 def pretrained(name, dtype, on):
     family, _, bits = name.partition(" ")
     model = models.lora(*tiny.load(family, dtype=dtype, bits=int(bits) if bits else None), rank=2)
@@ -169,6 +174,7 @@ KINDS = {
     "aggregator": (aggregator, AGGREGATORS, ["bulyan"]),
     "vertical": (split_network, [], ["fedbcd"]),
     "ResNet": (resnet, ["20 group", "18 batch", "50 group"], ["10 batch", "18 group"]),
+    "float16 and remat": (in_float16, [], ["lenet_gn"]),
     "pretrained": (pretrained, ["gpt2", "gemma2", "phi3", "qwen3", "llama 8", "llama 4"], ["llama"]),
 }
 

@@ -2535,6 +2535,34 @@ FAULTS = [
         "if all(_LORA_ON_LORA",
         "tests/algorithms/test_lora_engine.py -k names_the_argument",
     ),
+    Fault(
+        "patches in mixed precision take no memory",
+        "jfed/_memory.py",
+        'if name == "half_product":',
+        "if False:",
+        "tests/clients/test_accelerators.py -k patches_of_16",
+    ),
+    Fault(
+        "patches of per-example gradients take no memory",
+        "jfed/privacy/by_example.py",
+        "vectorised=True",
+        "vectorised=False",
+        "tests/clients/test_accelerators.py -k fit_their_share",
+    ),
+    Fault(
+        "a function whose text released folders know is edited",
+        "experiments/decentralised_noniid.py",
+        "client_map=clients.vectorised())",
+        "client_map=experiment.client_map())",
+        "tests/clients/test_accelerators.py -k keep_the_text",
+    ),
+    Fault(
+        "differences: mixed precision is overlooked",
+        "jfed/algorithms/_differences.py",
+        " | {one.dtype for one in products}",
+        "",
+        "tests/algorithms/test_differences.py",
+    ),
 ]
 
 

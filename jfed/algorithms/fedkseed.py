@@ -14,8 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _jaxpr, _optimizer, _validate, declare, tree
+from jfed import _optimizer, _validate, declare, tree
 from jfed._influence import check_examples
+from jfed.algorithms._differences import all_digits, half_dtypes
 from jfed.algorithms._stages import knows_model
 from jfed.algorithms._work import optimizer_of, remade, seen_as, side_by_side, specialised
 from jfed.algorithms.federated import FederatedState
@@ -65,15 +66,16 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
         """The estimate g z_j of the gradient, and g in the j-th coefficient, which the optimizer moves alike."""
         j = jax.random.randint(jax.random.fold_in(batch(0).key, seeds), (), 0, seeds)
         z, shared = direction(j, params["model"]), shared._replace(params=shared.params["model"])
-        program = jax.make_jaxpr(lambda w: gradient(shared, client, w, batch).loss)(z)
-        if any(dtype.itemsize == 2 for dtype in _jaxpr.floats(program.jaxpr)):
+        if half_dtypes(lambda w: gradient(shared, client, w, batch).loss, z):
             raise ValueError(
                 "fedkseed(work): its loss computes in 16 bits, whose rounding hides the slopes; take float32."
             )
         # Only losses are read, so the compiler leaves out the gradients.
-        ahead, behind = (
-            gradient(shared, client, optax.tree.add_scale(params["model"], by, z), batch) for by in (epsilon, -epsilon)
-        )
+        with all_digits():
+            ahead, behind = (
+                gradient(shared, client, optax.tree.add_scale(params["model"], by, z), batch)
+                for by in (epsilon, -epsilon)
+            )
         slope = (ahead.loss - behind.loss) / (2 * epsilon)
         found = {"model": optax.tree.scale(slope, z), "coefficients": slope * (jnp.arange(seeds) == j)}
         return Sums(found, (ahead.loss + behind.loss) / 2, ahead.examples)

@@ -13,6 +13,7 @@ client whole.
 Notation of the paper: f_i loss of client i, alpha the rate of the inner step, D, D', D'', delta.
 """
 
+import warnings
 from collections.abc import Callable
 
 import jax
@@ -21,6 +22,7 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._influence import handles_noise, warn_of_examples
+from jfed.algorithms._differences import all_digits, half_dtypes
 from jfed.algorithms._work import remade, scaled
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientWork, Tree
@@ -84,8 +86,15 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
     _validate.positive("perfedavg_hf", "delta", delta, "0.001 is usual")
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:
-        ahead = at(jax.tree.map(lambda w, v: w + delta * v, w, v))
-        behind = at(jax.tree.map(lambda w, v: w - delta * v, w, v))
+        if "bfloat16" in half_dtypes(at, w):
+            warnings.warn(
+                "perfedavg_hf(work): its loss computes in bfloat16, whose rounding spoils the difference of gradients; "
+                "take perfedavg, or float32.",
+                stacklevel=2,
+            )
+        with all_digits():
+            ahead = at(jax.tree.map(lambda w, v: w + delta * v, w, v))
+            behind = at(jax.tree.map(lambda w, v: w - delta * v, w, v))
         return jax.tree.map(lambda a, b: (a - b) / (2 * delta), ahead, behind)
 
     return _meta("perfedavg_hf", work, alpha, product, options)
