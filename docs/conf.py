@@ -6,9 +6,12 @@ from typing import Any
 
 project = "jfed"
 copyright = "the jfed authors"  # noqa: A001
-extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
 html_theme = "furo"
 html_title = "jfed"
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
+copybutton_exclude = ".linenos, .gp, .go"  # the prompts and results of examples
 html_show_sourcelink = False
 default_role = "literal"  # `name` in docstrings is code, as in Markdown
 autodoc_typehints = "none"  # signatures have them already

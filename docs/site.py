@@ -23,8 +23,12 @@ import api  # noqa: E402
 import make  # noqa: E402
 from sphinx.cmd.build import build_main  # noqa: E402
 
-PAGES = ("compare", "write_a_method", "clusters", "coming_from", "methods", "images", "pretrained", "texts")
-PAGES += ("privacy", "attacks", "deployment", "accelerators", "scale_out", "slow_links", "architecture", "contributing")
+START = ("compare", "write_a_method", "coming_from", "glossary", "faq")
+GUIDES = (
+    *("data", "images", "texts", "pretrained", "compression", "privacy", "attacks", "decentralised", "accelerators"),
+    *("scale_out", "mesh", "slow_links", "clusters", "deployment"),
+)
+REFERENCE = ("methods", "reference/index", "limits", "support", "architecture", "contributing", "changelog")
 TOUR = (
     *("quickstart", "your_own_model", "your_own_method", "three_methods"),
     *("send_less", "rings_and_pipelines", "without_a_server", "privacy", "fine_tune", "check_your_accelerator"),
@@ -44,16 +48,18 @@ def write_sources(folder: Path) -> None:
     (folder / "reference").mkdir()
     for room in api.ROOMS:
         (folder / "reference" / f"{room}.rst").write_text(reference(room), encoding="utf-8")
+    topics = "".join(toctree(topic, rooms.split(), shown=True) for topic, rooms in api.TOPICS.items())
+    (folder / "reference" / "index.md").write_text(f"# Functions and types\n{topics}", encoding="utf-8")
     (folder / "index.md").write_text(front(), encoding="utf-8")
     for page in folder.rglob("*.md"):
         page.write_text(without_strays(page, folder), encoding="utf-8")
     results = sorted(path.stem for path in (DOCS / "results").glob("*.md") if path.stem != "README")
     (folder / "index.md").write_text(
         (folder / "index.md").read_text(encoding="utf-8")
-        + toctree("Learn", [f"notebooks/{name}" for name in TOUR])
-        + toctree("Read", [*PAGES, "experiments", "changelog"])
-        + toctree("Results", ["results/README", *(f"results/{name}" for name in results)])
-        + toctree("Reference", [f"reference/{room}" for room in api.ROOMS]),
+        + toctree("Start", [*START, *(f"notebooks/{name}" for name in TOUR)])
+        + toctree("Guides", [*GUIDES])
+        + toctree("Reference", [*REFERENCE])
+        + toctree("Results", ["results/README", *(f"results/{name}" for name in results), "experiments"]),
         encoding="utf-8",
     )
 
@@ -61,7 +67,7 @@ def write_sources(folder: Path) -> None:
 def front() -> str:
     """The README, whose links lead to pages of the site."""
     text = (HOUSE / "README.md").read_text(encoding="utf-8")
-    text = text.replace("](docs/api.md)", "](reference/core.rst)").replace("](docs/", "](")
+    text = text.replace("](docs/", "](")
     return text.replace("](CHANGELOG.md)", "](changelog.md)")
 
 
@@ -73,23 +79,31 @@ def without_strays(page: Path, folder: Path) -> str:
         known = not target or ":" in target or (page.parent / target).exists()
         return link[0] if known else link[1]
 
-    text = page.read_text(encoding="utf-8").replace("](docs/", "](")
+    text = page.read_text(encoding="utf-8").replace("](docs/", "](").replace("](api.md)", "](reference/index.md)")
+    text = text.replace("](../notebooks/", "](notebooks/")
     return re.sub(r"(?<!!)\[([^\[\]]*)\]\(([^()\s]*)\)", one, text)
 
 
-def toctree(caption: str, pages: list[str]) -> str:
-    """A part of the site's navigation."""
-    return "\n```{toctree}\n:hidden:\n:caption: " + caption + "\n\n" + "\n".join(pages) + "\n```\n"
+def toctree(caption: str, pages: list[str], *, shown: bool = False) -> str:
+    """A part of the site's navigation, which may be `shown` on its page too."""
+    options = [":maxdepth: 1" if shown else ":hidden:", f":caption: {caption}"]
+    return "\n".join(["", "```{toctree}", *options, "", *pages, "```", ""])
 
 
 def reference(room: str) -> str:
-    """The page of a module: every public name with its docstring."""
-    title = f"jfed.{room}"
+    """The page of a module: every public name with its docstring, the main ones first."""
+    title, values = f"jfed.{room}", api.offered(room)
     # `parallel.hybrid` is a function and a module.
     option = "   :no-index:\n" if room == "parallel.hybrid" else ""
-    if elsewhere := api.of_parts(room):
-        option += f"   :exclude-members: {', '.join(sorted(elsewhere))}\n"
-    return f"{title}\n{'=' * len(title)}\n\n.. automodule:: {title}\n{option}"
+    parts = [f"{title}\n{'=' * len(title)}\n", f".. automodule:: {title}\n   :no-members:\n{option}"]
+    constants = api.constants(sys.modules[title])
+    for name in api.entries(room):
+        value = values[name]
+        if callable(value) and str(getattr(value, "__module__", "")).startswith("jfed"):
+            parts.append(f".. auto{'class' if isinstance(value, type) else 'function'}:: {title}::{name}\n{option}")
+        else:
+            parts.append(f".. data:: {name}\n{option}\n   {api.first_line(constants.get(name)).replace('`', '``')}\n")
+    return "\n".join(parts)
 
 
 def gallery() -> str:

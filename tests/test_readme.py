@@ -3,6 +3,8 @@
 The code of other frameworks is fenced as `py` and not as `python`, and is not run.
 """
 
+import importlib
+import inspect
 import os
 import re
 import runpy
@@ -15,12 +17,13 @@ import jax.numpy as jnp
 import pytest
 import tiny
 
+import jfed
 from jfed import algorithms, compress, gossip, local
 from jfed.core import Algorithm
 
 HOUSE = Path(__file__).parents[1]
 README = (HOUSE / "README.md").read_text()
-PAGES = [HOUSE / "README.md", *(HOUSE / "docs").rglob("*.md")]
+PAGES = [HOUSE / "README.md", HOUSE / "CONTRIBUTING.md", *(HOUSE / "docs").rglob("*.md")]
 
 
 def run(page, blocks=None):
@@ -33,17 +36,16 @@ def run(page, blocks=None):
 
 @pytest.mark.slow
 def test_the_code_of_the_readme_runs_and_learns(capsys):
-    names = run(HOUSE / "README.md")
-    assert 0.3 < float(names["run"].evaluate(
-        names["models"].metrics(names["model"]), names["fedavg"].params(names["state"]), names["test"]
-    )["accuracy"])  # fmt: skip
-    assert "accuracy" in capsys.readouterr().out
+    run(HOUSE / "README.md")
+    stated, found = (float(re.search(r"^accuracy (\S+)$", text, re.M)[1]) for text in (README, capsys.readouterr().out))
+    assert found == pytest.approx(stated, abs=0.02)
 
 
 def test_the_method_in_the_readme_is_the_one_that_its_command_names():
     (name,) = re.findall(r"-m jfed compare .* mine\.py:(\w+)", README)
-    work = local.gradient(lambda params, batch, key: params * batch["x"])
-    assert isinstance(run(HOUSE / "README.md", blocks=1)[name](work), Algorithm)
+    work, names = local.gradient(lambda params, batch, key: params * batch["x"]), {}
+    exec(re.findall(r"```python\n(.*?)```", README, re.DOTALL)[1], names)
+    assert isinstance(names[name](work), Algorithm)
 
 
 def printed(page, folder):
@@ -183,6 +185,27 @@ def test_no_other_page_has_code_that_is_not_run():
 def test_the_list_of_public_names_is_that_of_the_kit():
     made = runpy.run_path(str(HOUSE / "docs" / "api.py"))["page"]()
     assert (HOUSE / "docs" / "api.md").read_text().strip() == made.strip(), "python docs/api.py > docs/api.md"
+
+
+def test_every_public_name_has_an_entry_and_no_alias_has():
+    sections = re.findall(r"^### (\S+)\n(.*?)(?=^##|\Z)", (HOUSE / "docs" / "api.md").read_text(), re.M | re.S)
+    listed = {path: re.findall(r"^\| `(\w+)`", text, re.M) for path, text in sections}
+    described = {id(getattr(importlib.import_module(path), name)) for path in listed for name in listed[path]}
+    missing, modules = [], [jfed]
+    for module in modules:
+        own = [name for name, x in vars(module).items() if getattr(x, "__module__", "") == module.__name__]
+        for name in getattr(module, "__all__", [name for name in own if not name.startswith("_")]):
+            if inspect.ismodule(value := getattr(module, name)):
+                modules.append(value)
+            elif id(value) not in described:
+                missing.append(f"{module.__name__}.{name}")
+    assert not missing and "secure_sum" in listed["jfed.privacy"] and "dealt" not in listed["jfed.clients"]
+
+
+def test_the_readme_and_the_site_list_every_page():
+    site = (HOUSE / "docs" / "site.py").read_text()
+    names = [path.stem for path in (HOUSE / "docs").glob("*.md")]
+    assert [name for name in names if f"(docs/{name}.md)" not in README or f'"{name}"' not in site] == ["api"]
 
 
 def test_every_public_name_says_what_it_is():
