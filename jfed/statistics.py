@@ -50,9 +50,17 @@ def is_running(node: Any) -> bool:
 def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     """Returns `output`, and defines `old - new` as the gradient at `old`.
 
-    A model calls it on its predictions in training, so that the gradient of any loss updates its running statistics.
-    `old` is the value of a `Running` node, and `new` has the same structure. It has no forward-mode derivative.
-    The methods of jfed average the gradients of several calls; in a training loop of your own, `vjp` does that.
+    A model calls it in training, so that the gradient of any loss updates its running statistics. It has no
+    forward-mode derivative. The methods of jfed average the gradients of several calls; in a training loop of your own,
+    `vjp` does that.
+
+    Args:
+      output: the model's predictions.
+      old: the value of a `Running` node.
+      new: the updated statistics, of the same structure.
+
+    Returns:
+      `output`, unchanged.
 
     >>> print(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0)))(5.0))
     3.0

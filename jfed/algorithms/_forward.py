@@ -55,7 +55,15 @@ class Forward:
     """
 
     def __init__(self, setting: Setting, params: Tree, examples: Tree, real: jax.Array, key: jax.Array | None):
-        """Is called by `build`."""
+        """Is called by `build`.
+
+        Args:
+          setting: the model and the loss, which all batches of a method share.
+          params: the parameters of the model.
+          examples: the batch, leaves [B, ...].
+          real: [B] bool, False for padding rows.
+          key: the random key of the batch; None in evaluation mode.
+        """
         self._setting, self.params, self.examples, self.real, self.key = setting, params, examples, real, key
 
     def __getitem__(self, name: Any) -> Tree:
@@ -174,7 +182,15 @@ class Client:
     """
 
     def __init__(self, setting: Setting, work: ClientWork, shared: Shared, client: Cohort, path_length: Tree = None):
-        """Is called by `build`; `shared.examples` are None if only shapes are wanted."""
+        """Is called by `build`; `shared.examples` are None if only shapes are wanted.
+
+        Args:
+          setting: the model and the loss, which all batches of a method share.
+          work: the local training routine.
+          shared: what all clients of the round share, such as the global model.
+          client: this client's row of the cohort.
+          path_length: the value of `client.path_length`; None if it was not measured.
+        """
         self._setting, self._work, self._shared, self._client = setting, work, shared, client
         self._path_length = path_length
         self.id, self.round, self.size, self.steps = client.ids, shared.round, client.size, client.steps

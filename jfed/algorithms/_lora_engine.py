@@ -339,7 +339,14 @@ def _sent_down(
 def caught_up(change: jax.Array, matrices: np.number, missed: Tree, cohort: Cohort) -> tuple[jax.Array, Tree]:
     """Bytes of the changes of W that each client of a round is sent, [C], and of those that all clients then lack.
 
-    `missed` has the latter before the round, [N]; without it, no client has missed any.
+    Args:
+      change: the bytes of the latest change of the frozen weights W.
+      matrices: the bytes of the adapted matrices in full, which is the most that a client can lack.
+      missed: [N], the bytes that each client lacks before the round; an empty tree if no client has missed a change.
+      cohort: the clients of the round.
+
+    Returns:
+      `(sent, missed)`, the bytes sent to the cohort, [C], and `missed` after the round.
     """
     here = cohort.size > 0
     if not jax.tree.leaves(missed):

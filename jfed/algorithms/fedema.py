@@ -32,12 +32,17 @@ def fedema(
 ) -> Algorithm:
     """FedEMA; with `strength=0` it is FedAvg.
 
-    `strength` is lambda. By default each client has its own, `first / |W - W_k|`, with the global model W after the
-    client's first round; `first` is the paper's tau, 0.7. A client on a machine of its own (`jfed.deploy`) takes the W
-    that it receives when it returns.
+    Args:
+      work: the local training routine, usually `local.sgd(...)` with a self-supervised loss of `jfed.local.unlabelled`.
+      num_clients: the number of clients in the population, N.
+      strength: lambda. By default each client has its own, `first / |W - W_k|`, with the global model W after the
+        client's first round. A client on a machine of its own (`jfed.deploy`) takes the W that it receives when it
+        returns.
+      first: tau, which sets the default `strength`; 0.7 in the paper.
+      **options: `server`, and those of `fedavg`.
 
-    `work` is usually `local.sgd(...)` with a loss of `jfed.local.unlabelled`, and `num_clients` the size of the
-    population. Options are `server` and those of `fedavg`.
+    Returns:
+      The method, in which each client keeps its last model as client state.
     """
     if strength is not None:
         _validate.at_least_zero("fedema", "strength", strength, "0 is FedAvg; leave it out to adapt it")
@@ -66,9 +71,15 @@ def fedu(
 ) -> Algorithm:
     """FedU; with an infinite `threshold` it is FedAvg.
 
-    `is_predictor` tells whether a leaf belongs to the predictor, by its path, such as `"predictor/kernel"`. A client
-    whose other leaves are farther than `threshold` from the global ones keeps its predictor. Other arguments are those
-    of `fedema`.
+    Args:
+      work: the local training routine, usually `local.sgd(...)` with a self-supervised loss of `jfed.local.unlabelled`.
+      is_predictor: `path -> bool`, whether a leaf such as `"predictor/kernel"` belongs to the predictor.
+      threshold: a client keeps its own predictor if its encoder is farther than this from the global one.
+      num_clients: the number of clients in the population, N.
+      **options: `server`, and those of `fedavg`.
+
+    Returns:
+      The method, in which each client keeps its last model as client state.
     """
     _validate.within("fedu", "threshold", threshold, 0.0, jnp.inf, "float('inf') is FedAvg")
 

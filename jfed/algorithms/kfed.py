@@ -55,6 +55,9 @@ def kfed(
       client_map: such as `clients.lanes(16)`.
       iterations: of Lloyd's method at each client.
       leaf: name of the leaf.
+
+    Returns:
+      A `Clusters` with the global centres, each client's centres, and the cluster of each example.
     """
     for name, value in {"clusters": clusters, "own": own}.items():
         _validate.at_least_one("kfed", name, value, "the square root of `clusters` is a good `own`")

@@ -55,6 +55,9 @@ def semifl(
         left out.
       server: the server optimizer, which descends the clients' mean first; by default `optax.sgd(1.0)`.
       **options: those of `fedavg`.
+
+    Returns:
+      The method, in which clients train on pseudo-labels and the server on its labelled examples.
     """
     if threshold is None:
         warn_of_examples("semifl", work, "all examples of a client decide which labels are kept")
@@ -85,7 +88,16 @@ def semifl(
 def trained_on(
     labelled: Tree, work: ClientWork, server: optax.GradientTransformationExtraArgs
 ) -> optax.GradientTransformationExtraArgs:
-    """A server optimizer that also trains on rows of its own, after the clients' mean."""
+    """A server optimizer that also trains on rows of its own, after the clients' mean.
+
+    Args:
+      labelled: the server's examples, leaves [E, ...].
+      work: the training routine that the server runs on them in each round.
+      server: the server optimizer, which applies the clients' mean update first.
+
+    Returns:
+      An optax transform with the state of `server`. Its `update` needs `params`, `key` and `round`.
+    """
     rows = jax.tree.map(jnp.asarray, labelled)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, key: jax.Array, round: Any, **extra: Any) -> Any:

@@ -34,9 +34,15 @@ def splitfed_v1(
 ) -> Algorithm:
     """SplitFed version 1: the server keeps an upper part for each client and averages them, as FedAvg does.
 
-    `net` is from `vertical.split`, with a single party and a label holder without columns. `optimizer` trains both the
-    clients' and the server's parts; its state starts anew each round. A round makes `epochs` passes over a client's
-    examples. Options are those of `fedavg`.
+    Args:
+      net: a network from `vertical.split`, with a single party and a label holder without columns.
+      optimizer: trains both the client-side and the server-side model; its state is reset in each round.
+      batch_size: the number of examples in a local step.
+      epochs: the number of passes over a client's examples in a round.
+      **options: those of `fedavg`, except `uplink`.
+
+    Returns:
+      The method. Its metric `"traffic"` includes the activations and their gradients.
     """
     _check("splitfed_v1", net)
     if options.get("uplink") is not None:
@@ -60,7 +66,15 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
     Clients train one after another, so a round takes longer to simulate. A client with an update that is not finite is
     dropped from then on, and counted.
 
-    Arguments are those of `splitfed_v1`, without options.
+    Args:
+      net: a network from `vertical.split`, with a single party and a label holder without columns.
+      optimizer: trains both the client-side and the server-side model; its state is reset in each round.
+        `optax.MultiSteps` is refused.
+      batch_size: the number of examples in a local step.
+      epochs: the number of passes over a client's examples in a round.
+
+    Returns:
+      The method, whose state is a `SplitFedState`.
     """
     _check("splitfed_v2", net)
     if isinstance(getattr(getattr(optimizer, "update", None), "__self__", None), optax.MultiSteps):

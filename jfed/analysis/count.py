@@ -63,8 +63,14 @@ def total(counted: Counted) -> int:
 def over(f: Callable, n: int, x: Tree) -> tuple[Callable, Tree]:
     """Wraps `f(x, "devices")` in a `shard_map` over n devices that need not exist.
 
-    `f` returns a tree, and `x` is the operand of one device, a tree of arrays or `jax.ShapeDtypeStruct`s. Returns
-    `(program, shapes)`, with the operands of all devices; pass both to `traced`, `lowered`, `lint.check` or a compiler.
+    Args:
+      f: `(x, axis_name) -> tree`, the function that each device runs.
+      n: the number of devices.
+      x: the operand of one device, a tree of arrays or of `jax.ShapeDtypeStruct`.
+
+    Returns:
+      `(program, shapes)`, where `shapes` describes the operands of all devices. Pass both to `traced`, `lowered`,
+      `lint.check` or a compiler.
     """
     _validate.at_least_one("over", "n", n, "a good start is 8")
     devices = AbstractMesh((int(n),), ("devices",), axis_types=(AxisType.Auto,))
@@ -80,7 +86,13 @@ def over(f: Callable, n: int, x: Tree) -> tuple[Callable, Tree]:
 def all_reduce(f: Callable, n: int, x: Tree) -> Counted:
     """Counts the bytes and rounds of an all-reduce, or of any function `f(x, axis_name)`, on n devices.
 
-    The devices need not exist. The arguments are those of `over`.
+    Args:
+      f: `(x, axis_name) -> tree`, the function that each device runs.
+      n: the number of devices, which need not exist.
+      x: the operand of one device, a tree of arrays or of `jax.ShapeDtypeStruct`.
+
+    Returns:
+      A `Counted` with the bytes, communication rounds and messages.
 
     >>> from jfed.collectives import ring_all_reduce
     >>> counted = all_reduce(ring_all_reduce, 4, jax.ShapeDtypeStruct((100,), jnp.float32))
@@ -101,8 +113,13 @@ def traced(f: Callable, *args: Any, trips: int | None = None) -> Counted:
     the same. The jaxpr does not show collectives that the compiler adds for arrays sharded without `shard_map`;
     `compiled` counts them.
 
-    `f` calls `jax.shard_map` over a mesh or an `AbstractMesh`; `args` are arrays or `jax.ShapeDtypeStruct`s. `trips` is
-    the number of iterations of each `while` loop that sends and does not count up to a constant.
+    Args:
+      f: a function that calls `jax.shard_map` over a mesh or an `AbstractMesh`.
+      *args: its arguments, as arrays or `jax.ShapeDtypeStruct`.
+      trips: the number of iterations of each `while` loop that sends and does not count up to a constant.
+
+    Returns:
+      A `Counted` with the bytes, communication rounds and messages.
 
     >>> from jfed import mesh
     >>> @mesh.shard_map(mesh=mesh.make((1,)), in_specs=PartitionSpec("clients"), out_specs=PartitionSpec("clients"))

@@ -44,7 +44,13 @@ class Network(NamedTuple):
 def switch(n: int, *, alpha: float, beta: float) -> Network:
     """Connects every device to one switch, by a link in each direction; the switch itself is never busy.
 
-    `alpha` is in seconds a message, for both links together, and `beta` in seconds a byte, on either link.
+    Args:
+      n: the number of devices.
+      alpha: the latency in seconds per message, for both links together.
+      beta: the inverse bandwidth of each link, in seconds per byte.
+
+    Returns:
+      A `Network` of n devices.
     """
     _check("switch", (alpha, beta), n=n)
     names = tuple([("up", i) for i in range(n)] + [("down", i) for i in range(n)])
@@ -52,15 +58,30 @@ def switch(n: int, *, alpha: float, beta: float) -> Network:
 
 
 def ring(n: int, *, alpha: float, beta: float) -> Network:
-    """Connects each device to both neighbours on a ring; messages take the shorter direction."""
+    """Connects each device to both neighbours on a ring; messages take the shorter direction.
+
+    Args:
+      n: the number of devices.
+      alpha: the latency of each link, in seconds per message.
+      beta: the inverse bandwidth of each link, in seconds per byte.
+
+    Returns:
+      A `Network` of n devices.
+    """
     return torus(1, n, alpha=alpha, beta=beta)
 
 
 def torus(rows: int, columns: int, *, alpha: float, beta: float) -> Network:
     """Connects devices to four neighbours on a 2-D torus; messages go along the row, then the column.
 
-    Devices are numbered row by row. `alpha`, in seconds a message, and `beta`, in seconds a byte, are those of each
-    link.
+    Args:
+      rows: the number of rows; devices are numbered row by row.
+      columns: the number of columns.
+      alpha: the latency of each link, in seconds per message.
+      beta: the inverse bandwidth of each link, in seconds per byte.
+
+    Returns:
+      A `Network` of `rows * columns` devices.
     """
     _check("torus", (alpha, beta), rows=rows, columns=columns)
     return _lattice(rows, columns, alpha, beta, wraps=(True, True))
@@ -72,8 +93,15 @@ def grid(rows: int, columns: int, *, alpha: float, beta: float, wraps: tuple[boo
     TPU v5e and v6e wrap around along axes of 16 chips only: a slice of 4 x 4 is a grid, one of 8 x 16 has
     `wraps=(False, True)`, and 16 x 16 is a `torus`.
 
-    `wraps` tells whether the last row is linked to the first, and the last column to the first. Other arguments are
-    those of `torus`.
+    Args:
+      rows: the number of rows; devices are numbered row by row.
+      columns: the number of columns.
+      alpha: the latency of each link, in seconds per message.
+      beta: the inverse bandwidth of each link, in seconds per byte.
+      wraps: whether the last row is linked to the first, and whether the last column is linked to the first.
+
+    Returns:
+      A `Network` of `rows * columns` devices.
 
     >>> from jfed.analysis import count
     >>> from jfed.collectives import bidirectional_ring_all_reduce
@@ -115,8 +143,15 @@ def _lattice(rows: int, columns: int, alpha: float, beta: float, wraps: tuple[bo
 def hosts(count: int, devices: int, *, inside: tuple[float, float], across: tuple[float, float]) -> Network:
     """Connects devices by a switch within each host, and hosts by one network card each.
 
-    Each of the `count` hosts has `devices` devices, numbered host by host, which share its network card. `inside` and
-    `across` are `(alpha, beta)`, in seconds a message and seconds a byte, within a host and between hosts.
+    Args:
+      count: the number of hosts.
+      devices: the number of devices in each host, which share its network card. Devices are numbered host by host.
+      inside: `(alpha, beta)` within a host, the latency in seconds per message and the inverse bandwidth in seconds per
+        byte.
+      across: `(alpha, beta)` between hosts.
+
+    Returns:
+      A `Network` of `count * devices` devices.
     """
     _check("hosts", inside, across, count=count, devices=devices)
     n = count * devices

@@ -73,7 +73,13 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
 def nodes(grid: Any, *, wait_for: int = 1, timeout: float = 600.0) -> "FlowerNodes":
     """The nodes of a Flower grid, a transport for `deploy.over`.
 
-    `grid` is what Flower gives the main function of a `ServerApp`. Waits `timeout` seconds for `wait_for` nodes.
+    Args:
+      grid: the grid that Flower passes to the main function of a `ServerApp`.
+      wait_for: the number of nodes to wait for.
+      timeout: the seconds to wait for them.
+
+    Returns:
+      The transport, once at least `wait_for` nodes have answered.
 
     Raises:
       ValueError: if too few nodes answer in time, or two have one number.
@@ -105,7 +111,13 @@ class FlowerNodes:
     """
 
     def __init__(self, grid: Any, ids: Mapping[int, int], rows: Mapping[int, int]):
-        """Takes Flower's id and the number of examples of each client."""
+        """Takes Flower's id and the number of examples of each client.
+
+        Args:
+          grid: the grid that Flower passes to the main function of a `ServerApp`.
+          ids: `{client: Flower's node id}`.
+          rows: `{client: number of examples}`.
+        """
         self._grid, self._ids, self._rows = grid, dict(ids), dict(rows)
         self._flwr = _machine.optional("flwr.app", "flower")
         self._missing: set[int] = set()  # clients that did not answer when they were last asked

@@ -164,7 +164,13 @@ class Node:
     def alike(self, examples: Tree, *, client: int, rows: int | None = None) -> "Node":
         """A node of another client that runs the same compiled program, if its leaves have as many rows.
 
-        The first `rows` of the examples are real, by default all.
+        Args:
+          examples: the other client's examples, leaves [n, ...].
+          client: its id, counted from 0.
+          rows: the number of real examples, which come before any padding; by default all.
+
+        Returns:
+          A new `Node` with the initial client state.
         """
         other = copy.copy(self)
         other.client, other._memories = client, [(0, self._first)]
@@ -305,7 +311,16 @@ def _built(make: Make, params: Tree, examples: Tree, client: int, rows: int) -> 
 
 
 def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
-    """Describes a work by what a client map is given."""
+    """Describes a work by what a client map is given.
+
+    Args:
+      work: the local training routine.
+      shared: what all clients of the round share, such as the global model.
+      clients: the cohort, leaves [C, ...].
+
+    Returns:
+      An `Asked` with the shapes of request and reply, and a name that identifies the work in every process.
+    """
     state = clients.state
     if isinstance(state, dict) and "summed" in state:
         raise ValueError(
@@ -367,7 +382,17 @@ def _number(x: Any) -> str:
 
 
 def finished(work: ClientWork, shared: Shared, client: Cohort, carry: Tree) -> Tree:
-    """A client's answer when its work is done; a work without `send` sends all that `finish` returns."""
+    """A client's answer when its work is done; a work without `send` sends all that `finish` returns.
+
+    Args:
+      work: the local training routine.
+      shared: what all clients of the round share, such as the global model.
+      client: this client's row of the cohort.
+      carry: the state of local training after its last step.
+
+    Returns:
+      The tree that the node sends to the server.
+    """
     return work.finish(shared, client, carry) if work.send is None else work.send(shared, client, carry)
 
 

@@ -38,9 +38,15 @@ def listen(address: Address, *, authkey: bytes, nodes: int, timeout: float = 600
     Nodes may leave and join again at any time; `run_node` connects them. They end with the `with` block; if it fails or
     is killed, they wait for the server to start again.
 
-    `address` is a host and port, such as `("127.0.0.1", 47000)`; port 0 takes any free one, see `transport.address`.
-    `authkey` is a secret of at least 16 bytes that all nodes have. `nodes` is how many to wait for, and `timeout` for
-    how many seconds.
+    Args:
+      address: `(host, port)`, such as `("127.0.0.1", 47000)`. Port 0 takes any free port, which `transport.address`
+        then names.
+      authkey: a secret of at least 16 bytes with which all nodes authenticate.
+      nodes: the number of nodes to wait for.
+      timeout: the seconds to wait for them.
+
+    Yields:
+      The transport, once that many nodes have connected.
 
     Raises:
       ValueError: if the address is taken, or too few nodes connect in time.
@@ -66,8 +72,12 @@ def run_node(
 ) -> None:
     """Connects a node to a server and answers its requests until the server ends.
 
-    `address` is the server's host and port, `authkey` its secret. The node waits `timeout` seconds for the server to
-    start, or to restart if it dies. `memory` is a file to keep `node.memory` in, so that the node can restart too.
+    Args:
+      node: the `Node` that holds the client's examples and state.
+      address: the server's `(host, port)`.
+      authkey: the secret that the server and all nodes share.
+      timeout: the seconds to wait for the server to start, or to restart if it dies.
+      memory: a file in which the client state, `node.memory`, is saved, so that the node can restart too.
 
     Raises:
       ValueError: if there is no server, it has another key, its method has other shapes or settings, or another process

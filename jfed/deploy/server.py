@@ -197,7 +197,13 @@ def population(nodes: Nodes, examples: Tree) -> Population:
 def here(make: Make, params: Tree, clients: Population) -> "Here":
     """Nodes for all clients of a population in this process, to try a deployment before there are machines.
 
-    `make` is `(client_map=...) -> method` and `params` the initial model, as for `Node`.
+    Args:
+      make: `(client_map=...) -> method`, which builds the same method as at the server.
+      params: the initial model.
+      clients: the population, with its examples.
+
+    Returns:
+      A transport for `over`, with one `Node` for each client.
     """
     longest, last = int(jnp.max(clients.size)), jax.tree.leaves(clients.examples)[0].shape[0] - 1
     nodes: list[Node] = []

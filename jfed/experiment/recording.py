@@ -195,12 +195,15 @@ def fairness(
 ) -> dict[str, float]:
     """Plots how accuracy is distributed over clients, and returns its fairness measures for the summary.
 
-    `accuracies` are [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
-    `evaluated_on` (or `judged_on`) names the examples in words, such as `"the client's test images"`. The seed's folder
-    `run` gets the plot `clients.png` and the table `accuracy_by_client.csv`.
+    Args:
+      run: the seed's run, whose folder gets the plot `clients.png` and the table `accuracy_by_client.csv`.
+      accuracies: [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
+      evaluated_on: names the examples in the axis label, such as `"the client's test images"`.
+      judged_on: an alias of `evaluated_on`.
 
-    Returns `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per
-    cent; see `report.fairness`. `conclude` shows them.
+    Returns:
+      `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per cent;
+      see `report.fairness`. `conclude` shows them.
     """
     examples = _validate.one_of("fairness", evaluated_on=evaluated_on, judged_on=judged_on)
     xlabel = "accuracy, %" if examples is None else f"accuracy on {examples}, %"

@@ -166,11 +166,15 @@ def over_seeds(
     resumed with more seeds adds them, and moves a single one to `seed_0`; `report.seed_folders` finds each seed once.
     An experiment that fails before it records anything leaves no folder.
 
-    `one_seed(run folder, key)` runs one seed and returns its summary. The default folder's name starts with `name`. A
-    resumed run must agree in all `options` except `out`, `resume`, `seeds` and `track`.
+    Args:
+      name: the name of the experiment, with which the name of its default folder starts.
+      options: the experiment's options. A resumed run must agree in all of them except `out`, `resume`, `seeds` and
+        `track`.
+      one_seed: `(run, key) -> summary`, which runs one seed in the folder of `run`.
 
-    Returns `(run, summary)`: the experiment's own folder, and the mean over seeds of every number. With several seeds,
-    `<name>_std` is its sample standard deviation. Pass both to `conclude` or `report.finish` at the end.
+    Returns:
+      `(run, summary)`, the experiment's own folder and the mean over seeds of every number. With several seeds,
+      `<name>_std` is its sample standard deviation. Pass both to `conclude` or `report.finish` at the end.
     """
     summaries = []
     with _opened(name, options, ("out", "resume", "seeds")) as (whole, _):
@@ -190,9 +194,14 @@ def over_cells(
     A cell is, for example, a method in a setting, over all its seeds (`run.sweep`). Its result is saved, so that a run
     that was killed resumes with the next cell.
 
-    `cells` has a function for each cell, which returns numbers, words and lists of them, under the name of its folder.
-    `name` and `options` are those of `over_seeds`, but a resumed run must agree in `seeds` too. Returns
-    `(run, results)`: the experiment's own folder, and the result of each cell.
+    Args:
+      name: the name of the experiment, with which the name of its default folder starts.
+      options: the experiment's options. A resumed run must agree in all of them except `out`, `resume` and `track`.
+      cells: `{folder name: function}`. Each function computes one cell, and returns a dict of numbers, strings and
+        lists of them.
+
+    Returns:
+      `(run, results)`, the experiment's own folder and the result of each cell by its name.
     """
     if odd := [cell for cell in cells if Path(cell).name != cell or cell in (".", "..")]:
         raise ValueError(f"over_cells(cells={odd}): each names a folder; leave out slashes.")
@@ -211,10 +220,18 @@ def over_cells(
 def compare(name: str, options: Options, *arguments: Any, **values: Any) -> report.Comparison:
     """Calls `run.compare` with the folder and the seeds of an experiment's options, which are those of `over_seeds`.
 
-    Pass `result.run` to `conclude` or `report.finish` at the end.
-
     A folder that the experiment has written with `over_cells` resumes too, with the seeds that it has. If that run has
     finished, its summary is printed and the script ends here. Otherwise its cells are kept in `out/over_cells/`.
+
+    Args:
+      name: the name of the experiment, with which the name of its default folder starts.
+      options: the experiment's options. A resumed run must agree in all of them except `out`, `resume`, `seeds` and
+        `track`.
+      *arguments: the positional arguments of `run.compare`.
+      **values: its keyword arguments, except `seeds` and `out`.
+
+    Returns:
+      The `report.Comparison`. Pass its `run` to `conclude` or `report.finish` at the end.
     """
     left_out = ("out", "resume") if _over_cells_folders.holds(options.out) else ("out", "resume", "seeds")
     with _opened(name, options, left_out) as (whole, _):
@@ -225,9 +242,12 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
 def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[str, Any]) -> None:
     """Ends an experiment: prints a table of its results and its summary as one line of JSON.
 
-    `run` and `summary` are from `over_seeds`; the summary is written to `summary.json`. `shown` maps the names of the
-    table's rows to formatted values. Rows for fairness, privacy, costs until a target (`report.costs_to`), bytes and
-    time follow, if the summary has them, and then the folder.
+    Args:
+      run: the experiment's folder, from `over_seeds`.
+      title: the title of the table.
+      shown: `{row name: formatted value}`, the first rows of the table. Rows for fairness, privacy, costs until a
+        target (`report.costs_to`), bytes and time follow if the summary has them, and then the folder.
+      summary: the summary from `over_seeds`, which is written to `summary.json`.
     """
     own = {row: formatted(summary[name]) for name, (row, formatted) in _ROWS.items() if summary.get(name) is not None}
     rows = shown | own | {"plots and metrics": str(run.folder)} | shown  # the experiment's values, if both have a name

@@ -292,7 +292,13 @@ def _largest_chunk(bytes_of: Callable[[int], float], count: int, budget: float) 
 def best_setting(result: Sweep, metric: str, *, order: Callable | None = None) -> dict[str, float]:
     """Returns the setting with the best final metric, averaged over seeds; settings that diverge are never best.
 
-    `order` is `max` if more is better, `min` if less is; by default `min` for losses, errors and perplexities.
+    Args:
+      result: the result of `sweep`.
+      metric: the name of an evaluated metric.
+      order: `max` if higher is better, `min` if lower is; by default `min` for losses, errors and perplexities.
+
+    Returns:
+      The hyperparameters of that setting, by name.
     """
     best = _best("best_setting", result, metric, order)
     if best is None:
@@ -316,8 +322,15 @@ def quickest_setting(
     A seed that does not reach the target counts with its whole length. If no seed of any setting reaches it, the
     setting with the best final metric is chosen.
 
-    Curves are interpolated as in `report.reached`, over rounds or over a rising metric `at`, such as seconds. `order`
-    is that of `best_setting`.
+    Args:
+      result: the result of `sweep`.
+      metric: the name of an evaluated metric.
+      target: the value to reach. Curves are interpolated linearly, as in `report.reached`.
+      at: the name of an increasing metric, such as seconds, that measures the cost; by default rounds do.
+      order: `max` if higher is better, `min` if lower is; by default `min` for losses, errors and perplexities.
+
+    Returns:
+      A `Quickest` with the setting, its index, and the cost at which each seed reaches the target.
 
     >>> curves = {"accuracy": np.array([[[0.25, 0.5]], [[0.5, 1.0]]])}
     >>> result = Sweep([{"mu": 0.0}, {"mu": 0.1}], np.array([10, 20]), curves, (), 1)
@@ -358,8 +371,16 @@ at_an_end = at_grid_edge
 def sweep_table(result: Sweep, metric: str, *, order: Callable | None = None, title: str = "Sweep") -> str:
     """Formats a sweep as a table: one row per setting, with the mean over seeds of every final metric.
 
-    With several seeds, `<name>_std` is the sample standard deviation. A star marks the setting that
-    `best_setting(result, metric, order=order)` returns.
+    With several seeds, `<name>_std` is the sample standard deviation.
+
+    Args:
+      result: the result of `sweep`.
+      metric: the metric by which `best_setting` chooses the row that is marked with a star.
+      order: `max` if higher is better, `min` if lower is; by default `min` for losses, errors and perplexities.
+      title: the title of the table.
+
+    Returns:
+      The table as text.
 
     >>> curves = {"accuracy": np.array([[[0.5], [0.7]], [[0.8], [0.9]]])}
     >>> result = Sweep([{"mu": 0.0}, {"mu": 0.1}], np.array([10]), curves, (), 1)

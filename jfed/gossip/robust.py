@@ -61,9 +61,15 @@ def robust(
 
     All messages of a round are in memory at once: S times the models of all peers.
 
-    `mixing`, `mix.sparse()` or `mix.on_mesh(...)`, carries the messages. `rule` is `clipped(radius)`,
-    `clipped_adaptive(...)`, `from_aggregator(aggregator)` or your own. `attack` computes the messages of the peers
-    whose ids are in `byzantine`.
+    Args:
+      mixing: carries the messages, such as `mix.sparse()` or `mix.on_mesh(...)`.
+      rule: the robust aggregation rule, which is `clipped(radius)`, `clipped_adaptive(...)`,
+        `from_aggregator(aggregator)` or your own.
+      byzantine: the ids of the Byzantine peers.
+      attack: computes their messages; give it together with `byzantine`.
+
+    Returns:
+      A mixing that a gossip method takes in place of `mixing`.
 
     Raises:
       ValueError: when traced, by a method that mixes changes instead of models, as `choco` does, or reads single

@@ -39,6 +39,14 @@ def uncertainty(logits: jax.Array, *, kind: Literal["entropy", "margin", "least"
 def most_uncertain(uncertainties: Any, population: Population, count: int) -> np.ndarray:
     """The `count` examples of each client with the highest uncertainty, [E] bool; all of a client that has fewer.
 
+    Args:
+      uncertainties: [E], one for each example of the population; NaN is refused.
+      population: says which client owns each example.
+      count: the number of labels to request from each client.
+
+    Returns:
+      A mask that is True for the examples to label.
+
     >>> two = Population((), jnp.array([0, 3]), jnp.array([3, 1]))
     >>> most_uncertain([0.1, 0.9, 0.5, 0.2], two, 2).tolist()
     [False, True, True, True]
@@ -67,9 +75,18 @@ def own_uncertainty(
 ) -> np.ndarray:
     """The uncertainty of each client's own model, trained from the global one, about the client's examples.
 
-    `work` trains a client, such as `local.sgd(...)` with a loss that skips examples without a label, and `logits` are
-    `(params, x [B, ...]) -> [B, K]`, or `apply` of `vertical.split`. The result is [E], with 0 for rows without an
-    owner.
+    Args:
+      work: the local training routine, such as `local.sgd(...)` with a loss that skips unlabelled examples.
+      logits: `(params, x [B, ...]) -> [B, K]`, or `apply` of `vertical.split`.
+      population: the clients, with their examples.
+      params: the global model.
+      key: the random key of local training.
+      client_map: how clients run, such as `clients.lanes(16)`.
+      kind: `"entropy"` is that of the predicted classes, `"margin"` is 1 minus the lead of the likeliest class over the
+        next, and `"least"` is 1 minus the probability of the likeliest.
+
+    Returns:
+      The uncertainty of each example, [E]; 0 for examples without an owner.
     """
     longest = int(np.max(population.size))
 

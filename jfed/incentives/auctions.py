@@ -120,11 +120,16 @@ Numbers = Any
 def buyer(sampler: Sampler, auction: Auction, *, bids: Numbers, values: Numbers | None = None) -> Sampler:
     """A sampler that keeps the clients which an auction buys from; the others are absent.
 
-    `auction` is, for example, `proportional_share(budget)`, with a budget for each round. `bids` are the clients'
-    prices for taking part, in money, minutes or joules: [N], or `cohort -> [C]`. `values` are the worth of their work,
-    by default their numbers of examples. A client that `sampler` draws twice bids once.
-
     A method with user-level DP warns that no epsilon holds: a bid decides who else takes part.
+
+    Args:
+      sampler: draws the bidders; a client that is drawn twice bids once.
+      auction: the mechanism, such as `proportional_share(budget)` with a budget for each round.
+      bids: the clients' prices for taking part, in money, minutes or joules; [N], or `cohort -> [C]`.
+      values: the worth of each client's work, in the same form; by default its number of examples.
+
+    Returns:
+      A sampler, `(population, key, round) -> cohort`.
     """
     buy = _market("buyer", auction, bids, values, by_sampler=True)
     return lambda population, key, t: buy(sampler(population, key, t))[0]
@@ -136,8 +141,16 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
     Put it around `systems.clocked`, not inside, so that only clients that were bought take time and energy. Clients
     that come too late are paid.
 
-    Metrics, beside the method's: `"paid"`, [C]. `experiment.record` writes their sum since the run began. Arguments and
-    warnings are those of `buyer`.
+    A method with user-level DP warns that no epsilon holds: a bid decides who else takes part.
+
+    Args:
+      algorithm: the method whose cohorts bid; a client that is drawn twice bids once.
+      auction: the mechanism, such as `proportional_share(budget)` with a budget for each round.
+      bids: the clients' prices for taking part, in money, minutes or joules; [N], or `cohort -> [C]`.
+      values: the worth of each client's work, in the same form; by default its number of examples.
+
+    Returns:
+      The method with the additional metric `"paid"`, [C]. `experiment.record` writes its sum since the run began.
     """
     buy = _market("paying", auction, bids, values)
 

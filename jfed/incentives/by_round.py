@@ -64,6 +64,9 @@ def shapley_by_round(
       truncate: in a random order, once the value of the clients so far is this near to that of all clients, the
         remaining ones are credited with 0.
       tolerance: sampling ends when the last ten estimates differ by less, relative to their size, after 30 orders.
+
+    Returns:
+      An aggregator whose state is a `Credits`.
     """
     _validate.at_least_one("shapley_by_round", "num_clients", num_clients, "it is that of the population")
     if permutations is not None:

@@ -33,9 +33,15 @@ def free_riding(
 ) -> optax.GradientTransformationExtraArgs:
     """An aggregator some of whose clients replace their updates.
 
-    `is_free_rider` maps ids [C] to [C] bool. With `sends="last"` these clients send the previous round's aggregate,
-    zeros in the first round, plus noise; with `"random"` they send normal noise alone. `noise` is its standard
-    deviation; the paper adds 0.001.
+    Args:
+      aggregator: aggregates all updates, including the replaced ones.
+      is_free_rider: `ids [C] -> [C]` bool, which marks the free riders.
+      sends: with `"last"`, they send the previous round's aggregate (zeros in the first round) plus noise. With
+        `"random"`, they send noise alone.
+      noise: the standard deviation of the Gaussian noise; 0.001 in the paper. `"random"` needs it to be above 0.
+
+    Returns:
+      An optax transform to pass as a method's `aggregator`.
     """
     _validate.at_least_zero("free_riding", "noise", noise, "0.001 is the paper's")
     if sends not in ("last", "random") or (sends == "random" and not noise):
@@ -72,13 +78,21 @@ def without_free_riders(
 ) -> optax.GradientTransformationExtraArgs:
     """An aggregator that leaves out updates that repeat the last aggregate, or have an unusual length.
 
-    An update repeats the last aggregate if their cosine is above `alike`, and it is closer to that direction than a
-    `factor`-th of the median update: if clients have similar data, honest updates also hardly change from round to
-    round, but none is much closer than the others. A length is unusual if it is more than `factor` times that of the
-    median update, or less than a `factor`-th of it, unless the client's weight explains it.
+    An update repeats the last aggregate if it meets the conditions of both `alike` and `factor`. If clients have
+    similar data, honest updates also hardly change from round to round, but none is much closer than the others.
 
-    `state.aggregator.times` counts how often each client was left out. Noise hides a repeated aggregate once both are
-    equally long. Random updates of a usual length are not found.
+    Noise hides a repeated aggregate once both have the same norm. Random updates of a usual norm are not detected.
+
+    Args:
+      aggregator: aggregates the remaining updates.
+      num_clients: the number of clients in the population, N.
+      alike: a repeated update has a cosine similarity above this with the last aggregate.
+      factor: a repeated update is this many times closer to the last aggregate's direction than the median update is. A
+        norm is unusual if it is above or below the median norm by more than this factor, unless the client's weight
+        explains it.
+
+    Returns:
+      An aggregator. `state.aggregator.times` counts how often each client was left out.
     """
     _validate.at_least_one("without_free_riders", "num_clients", num_clients, "it is that of the population")
     _validate.within("without_free_riders", "alike", alike, 0.0, 1.0, "0.8 is a start")

@@ -91,10 +91,17 @@ def value_by_training(
     Clients outside a coalition are absent. Without any client the value is that of the initial model. Methods that
     use `local.full_batch` give clients with equal data equal values; with `local.sgd` each draws its own batches.
 
-    `train` is a pure function `sampler -> params`, such as `lambda sampler: method.params(run.scan_rounds(method,
-    sampler, clients, state, key, rounds=30)[0])`. `sampler` is that of a run with all clients, and `value` maps params
-    to a scalar, such as the accuracy on test data; higher is better. The result is for `sampled_shapley`;
-    `shapley(value(coalitions(n)))` is exact.
+    Args:
+      train: a pure function `sampler -> params`, such as
+        `lambda sampler: method.params(run.scan_rounds(method, sampler, clients, state, key, rounds=30)[0])`.
+      sampler: the sampler of a run with all clients.
+      value: `params -> scalar`, the utility of a model, such as its test accuracy; higher is better.
+      num_clients: the number of clients in the population, n.
+      at_once: the number of coalitions that are trained in parallel.
+
+    Returns:
+      A function `f` from masks [M, n] bool to the values of these coalitions, [M]. Pass it to `sampled_shapley`, or
+      compute exact Shapley values by `shapley(f(coalitions(n)))`.
     """
     _validate.at_least_one("value_by_training", "num_clients", num_clients, "it is that of the population")
     _validate.at_least_one("value_by_training", "at_once", at_once, "16 is a start")
@@ -137,8 +144,15 @@ def sampled_shapley(value: Value, num_clients: int, *, trainings: int, seed: int
     They sum exactly to the value of all clients minus that of none. Each is near the exact one if clients are alike;
     the more their labels differ, the more trainings it takes.
 
-    M, the number of `trainings`, is at least 2 n + 2: none, all, each client alone, all but one, and random coalitions
-    of random size.
+    Args:
+      value: `masks [M, n] bool -> [M]`, the values of coalitions, as from `value_by_training`.
+      num_clients: the number of clients, n, at least 2.
+      trainings: the number of coalitions to evaluate, M, at least 2 n + 2. They are the empty one, all clients, each
+        client alone, all but one, and random coalitions of random size.
+      seed: the seed of the random draws.
+
+    Returns:
+      The estimated Shapley value of each client, [n].
 
     >>> worth = np.array([1.0, 2.0, 4.0, 3.0])
     >>> sampled_shapley(lambda masks: masks @ worth, 4, trainings=10).round(6).tolist()

@@ -32,8 +32,13 @@ Augment = Callable[[jax.Array, jax.Array], jax.Array]
 def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss:
     """The normalised, temperature-scaled cross-entropy between two augmentations of each example.
 
-    `encode(params, x)` maps [B, ...] to [B, D]. `temperature` is the paper's tau; lower ones weigh similar examples
-    more.
+    Args:
+      encode: the encoder, `(params, x [B, ...]) -> [B, D]`.
+      augment: `(key, x) -> x`, which draws an augmented view of a batch.
+      temperature: the paper's tau; a lower one gives similar examples more weight.
+
+    Returns:
+      A loss for `local.sgd`, with a value for each example of `batch["x"]`.
     """
     _validate.positive("simclr", "temperature", temperature, "0.5 is usual in small batches")
     code = _with_key_and_real(encode)
@@ -53,8 +58,14 @@ def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss
 def simsiam(encode: Apply, predict: Apply, augment: Augment) -> Loss:
     """1 minus the cosine between the prediction from one augmentation and the code of the other.
 
-    `encode(params["encoder"], x)` maps [B, ...] to [B, D]; it should normalise over the batch, or codes become alike.
-    `predict(params["predictor"], codes)` maps [B, D] to [B, D]; in the papers it normalises over the batch as well.
+    Args:
+      encode: the encoder, `(params["encoder"], x [B, ...]) -> [B, D]`. It should normalise over the batch, or the
+        representations collapse.
+      predict: the predictor, `(params["predictor"], [B, D]) -> [B, D]`. In the papers it normalises over the batch too.
+      augment: `(key, x) -> x`, which draws an augmented view of a batch.
+
+    Returns:
+      A loss for `local.sgd`, with a value for each example of `batch["x"]`.
     """
     return _with_real_if_needed(_mismatch(encode, predict, augment), encode, predict)
 
@@ -67,7 +78,15 @@ def byol(encode: Apply, predict: Apply, augment: Augment, *, decay: float = 0.99
     `algorithms.fedema` and `fedu` keep the target network on the client, as their papers do; `fedema(strength=0)` is
     FedAvg of the rest. Other methods send it and average it, like running statistics.
 
-    The running mean decays by `decay` in each local step. Other arguments are those of `simsiam`.
+    Args:
+      encode: the encoder, `(params["encoder"], x [B, ...]) -> [B, D]`. It should normalise over the batch, or the
+        representations collapse.
+      predict: the predictor, `(params["predictor"], [B, D]) -> [B, D]`. In the papers it normalises over the batch too.
+      augment: `(key, x) -> x`, which draws an augmented view of a batch.
+      decay: the decay of the target network's exponential moving average, in each local step.
+
+    Returns:
+      A loss for `local.sgd`, with a value for each example of `batch["x"]`.
     """
     _validate.within("byol", "decay", decay, 0.0, 1.0, "0.99 is usual")
     mismatch = _mismatch(encode, predict, augment)

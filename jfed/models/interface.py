@@ -84,9 +84,13 @@ def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
     """Declares the head of a model whose `apply` was just made, and returns the model.
 
     Args:
-      model: its `apply` must be a function that no other model uses.
-      features_and_logits: as in `classifier`.
-      head: as in `classifier`.
+      model: the model, whose `apply` must be a function that no other model uses.
+      features_and_logits: `(params, x, key) -> (features, logits)`, where a key of None means evaluation. With batch
+        statistics it has a fourth argument `real`.
+      head: the path of the head in the parameters, such as "head" or "mlp/dense_1".
+
+    Returns:
+      The same `model`, whose `apply` is marked in place.
     """
     model.apply.head = _Head(head, features_and_logits)  # type: ignore[attr-defined]
     return model

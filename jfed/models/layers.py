@@ -48,13 +48,32 @@ def keys_from(key: jax.Array | int) -> Keys:
 
 
 def normal(draw: Callable, key: jax.Array, shape: tuple[int, ...], deviation: jax.Array | float) -> jax.Array:
-    """Normal values, drawn as a vector: XLA takes seconds to compile draws of narrow matrices for a CPU."""
+    """Normal values, drawn as a vector: XLA takes seconds to compile draws of narrow matrices for a CPU.
+
+    Args:
+      draw: `(key, shape) -> array`, such as `jax.random.normal`.
+      key: a random key.
+      shape: the shape of the result.
+      deviation: the factor by which the drawn values are scaled.
+
+    Returns:
+      An array of that shape.
+    """
     drawn = computed_once(draw(key, (math.prod(shape),)))  # else its last factor is merged with the next, and rounded
     return drawn.reshape(shape) * deviation
 
 
 def kernel(keys: Keys, *shape: int, dtype: Any = float) -> jax.Array:
-    """Draws a kernel [..., inputs, outputs] of LeCun normal values."""
+    """Draws a kernel [..., inputs, outputs] of LeCun normal values.
+
+    Args:
+      keys: an iterator of random keys, of which one is consumed.
+      *shape: the kernel's dimensions; all but the last make up the fan-in.
+      dtype: the dtype of the kernel.
+
+    Returns:
+      The kernel, from a truncated normal distribution of variance 1 / fan-in.
+    """
     deviation = jnp.sqrt(jnp.array(1 / math.prod(shape[:-1]), dtype)) / jnp.array(_CUT_DEVIATION, dtype)
 
     def draw(key: jax.Array, shape: tuple[int, ...]) -> jax.Array:
@@ -64,7 +83,16 @@ def kernel(keys: Keys, *shape: int, dtype: Any = float) -> jax.Array:
 
 
 def new_dense(keys: Keys, inputs: int, outputs: int) -> Tree:
-    """Makes the parameters of `dense`."""
+    """Makes the parameters of `dense`.
+
+    Args:
+      keys: an iterator of random keys, of which two are consumed.
+      inputs: the number of input features.
+      outputs: the number of output features.
+
+    Returns:
+      A dict with a LeCun normal `"kernel"`, [inputs, outputs], and a `"bias"` of zeros, both float32.
+    """
     weights = kernel(keys, inputs, outputs, dtype=jnp.float32)
     next(keys)
     return {"bias": jnp.zeros(outputs, jnp.float32), "kernel": weights}
@@ -78,14 +106,30 @@ def dense(layer: Tree, x: jax.Array) -> jax.Array:
 
 
 def new_conv(keys: Keys, side: int, inputs: int, outputs: int) -> Tree:
-    """Makes the parameters of `conv`, with a window of `side` x `side`."""
+    """Makes the parameters of `conv`, with a window of `side` x `side`.
+
+    Args:
+      keys: an iterator of random keys, of which one is consumed.
+      side: the height and width of the kernel.
+      inputs: the number of input channels.
+      outputs: the number of output channels.
+
+    Returns:
+      A dict with a LeCun normal `"kernel"`, [side, side, inputs, outputs], and a `"bias"` of zeros.
+    """
     return {"bias": jnp.zeros(outputs), "kernel": kernel(keys, side, side, inputs, outputs)}
 
 
 def conv(layer: Tree, x: jax.Array, **window: Any) -> jax.Array:
     """Applies a convolution with a bias: [B, H, W, inputs] -> [B, H', W', outputs].
 
-    `window` has the strides and the padding of `conv2d`. Images may be bytes.
+    Args:
+      layer: the parameters from `new_conv`.
+      x: images or feature maps; images may be bytes.
+      **window: the strides and the padding, which are passed to `conv2d`.
+
+    Returns:
+      The feature maps, before any activation.
     """
     dtype = jnp.result_type(x, layer["kernel"])
     x, weights = (jnp.asarray(a, dtype) for a in (x, layer["kernel"]))
@@ -105,7 +149,16 @@ def layer_norm(layer: Tree, x: jax.Array) -> jax.Array:
 
 
 def group_norm(layer: Tree, x: jax.Array, groups: int) -> jax.Array:
-    """Normalises each example over the positions and channels of a group: [B, H, W, C] -> [B, H, W, C]."""
+    """Normalises each example over the positions and channels of a group: [B, H, W, C] -> [B, H, W, C].
+
+    Args:
+      layer: the parameters `"scale"` and `"bias"`, [C] each.
+      x: the feature maps.
+      groups: the number of groups, which must divide C.
+
+    Returns:
+      The feature maps after normalisation, scale and bias.
+    """
     y = _norms.group_norm(x, layer["scale"], layer["bias"], groups=groups, epsilon=1e-6)
     return y.astype(jnp.result_type(x, layer["scale"], layer["bias"]))
 
@@ -125,7 +178,16 @@ def _normalised(layer: Tree, x: jax.Array, mean: jax.Array, variance: jax.Array)
 
 
 def new_embedding(keys: Keys, vocabulary_size: int, width: int) -> Tree:
-    """Makes the parameters of `embed`."""
+    """Makes the parameters of `embed`.
+
+    Args:
+      keys: an iterator of random keys, of which one is consumed.
+      vocabulary_size: the number of tokens in the vocabulary.
+      width: the embedding dimension.
+
+    Returns:
+      A dict with the table `"embedding"`, [vocabulary_size, width] float32.
+    """
     return {"embedding": _embedding_normal(next(keys), (vocabulary_size, width), jnp.float32)}
 
 
@@ -147,7 +209,16 @@ def rows(table: jax.Array, tokens: jax.Array) -> jax.Array:
 
 
 def dropout(key: jax.Array | None, rate: float, x: jax.Array) -> jax.Array:
-    """Drops entries with probability `rate` and scales up the others; without a key it does nothing."""
+    """Drops entries with probability `rate` and scales up the others; without a key it does nothing.
+
+    Args:
+      key: a random key, or None in evaluation.
+      rate: the dropout rate, from 0 to 1.
+      x: the activations.
+
+    Returns:
+      An array like `x`, whose remaining entries are divided by `1 - rate`.
+    """
     if key is None or rate == 0.0:
         return x
     if rate == 1.0:  # no division by zero, also in the gradient

@@ -65,7 +65,16 @@ class Part:
         return f"Part(of {self.model!r})"
 
     def apply(self, params: Tree, x: Tree, key: jax.Array | None = None) -> Tree:
-        """Predicts as the model does, with the part in it."""
+        """Predicts as the model does, with the part in it.
+
+        Args:
+          params: the trainable parameters of the PEFT module.
+          x: a batch of the model's inputs.
+          key: the random key for dropout, or None in evaluation.
+
+        Returns:
+          The outputs of the model's `apply`.
+        """
         return self.model.apply(self.into(self.frozen, params), x, key)
 
     def features_and_logits(
@@ -139,12 +148,17 @@ def lora(
     Args:
       model: any model without running statistics.
       params: its parameters, which stay frozen.
-      rank: r.
-      alpha: the factors' product is multiplied by alpha / r.
-      at: the matrices to adapt. Blocks of a published model have "query", "key", "value", "attention_out", "mlp_in",
-        "mlp_out" and in some "mlp_gate"; "all" names these. By default query and value, and all of other models.
-      dropout: the share of x that training drops before the factors; for published models.
-      trains: parameters to train whole beside the factors.
+      rank: the rank r of the LoRA matrices.
+      alpha: their product is multiplied by alpha / r.
+      at: the weight matrices to adapt. Blocks of a pretrained model have "query", "key", "value", "attention_out",
+        "mlp_in", "mlp_out" and in some "mlp_gate"; "all" names these. The default is the query and value projections of
+        a pretrained model, and all matrices of any other.
+      dropout: the dropout rate on the input of the LoRA matrices; for pretrained models.
+      trains: the model's own parameters to train as well, by names in their paths or by a function `path -> bool`. A
+        new head of `pretrained` is always among them, unless `trains=()`.
+
+    Returns:
+      A `Part`, a model whose parameters are the LoRA matrices and those that `trains` selects.
 
     >>> from jfed.models import mlp
     >>> model = mlp(784, 200, 10)
@@ -203,7 +217,17 @@ def soft_prompt(model: Pretrained, params: Tree, *, length: int = 16, trains: Se
     """Trains `length` vectors that come before every input (Lester et al. 2021, arXiv:2104.08691).
 
     They start as the embeddings of random tokens, or for images as normal values of deviation 0.02. Predictions keep
-    their shape: these positions have none. A text may be `length` tokens shorter than without them.
+    their shape: these positions have none.
+
+    Args:
+      model: a transformer from `pretrained`.
+      params: its parameters, which stay frozen.
+      length: the number of prompt vectors. The longest possible text is shorter by as many tokens.
+      trains: the model's own parameters to train as well, by names in their paths or by a function `path -> bool`. A
+        new head of `pretrained` is always among them, unless `trains=()`.
+
+    Returns:
+      A `Part`, a model whose parameters are the prompt and those that `trains` selects.
     """
     _validate.at_least_one("soft_prompt", "length", length, "16 is usual")
     width = _published_model("soft_prompt", model).architecture.width
@@ -220,6 +244,16 @@ def adapters(model: Pretrained, params: Tree, *, size: int = 16, trains: Selecti
     """Trains a small MLP of `size` units after each attention and each MLP (Houlsby et al. 2019, arXiv:1902.00751).
 
     A branch's output y becomes y + up(gelu(down(y))); `up` starts at 0, so training starts at the published model.
+
+    Args:
+      model: a transformer from `pretrained`.
+      params: its parameters, which stay frozen.
+      size: the bottleneck dimension of each adapter.
+      trains: the model's own parameters to train as well, by names in their paths or by a function `path -> bool`. A
+        new head of `pretrained` is always among them, unless `trains=()`.
+
+    Returns:
+      A `Part`, a model whose parameters are the adapters and those that `trains` selects.
     """
     _validate.at_least_one("adapters", "size", size, "16 to 64 are usual")
     architecture = _published_model("adapters", model).architecture
@@ -239,6 +273,15 @@ def adapters(model: Pretrained, params: Tree, *, size: int = 16, trains: Selecti
 
 def only(model: Model | Pretrained, params: Tree, trains: Selection) -> Part:
     """Trains some of a model's own parameters: "bias" (BitFit, arXiv:2106.10199), "head", or `("block_5", "head")`.
+
+    Args:
+      model: any model without running statistics.
+      params: its parameters; those that are not selected stay frozen.
+      trains: the parameters to train, by names in their paths or by a function `path -> bool`. A new head of
+        `pretrained` is always among them.
+
+    Returns:
+      A `Part`, a model whose parameters are the selected ones.
 
     >>> from jfed.models import mlp
     >>> model = mlp(784, 200, 10)

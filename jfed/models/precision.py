@@ -119,7 +119,16 @@ class MixedPretrained(Pretrained):
     precision: str = "bfloat16"
 
     def apply(self, params: Tree, x: Tree, key: jax.Array | None = None) -> jax.Array:
-        """Predicts as `Pretrained.apply` does."""
+        """Predicts as `Pretrained.apply` does.
+
+        Args:
+          params: the parameters of the model.
+          x: tokens [B, T], `{"tokens", "types"}` for pairs of texts, or images [B, height, width, channels].
+          key: the random key for dropout, or None in evaluation.
+
+        Returns:
+          The logits, or the features of a model without a head, computed in mixed precision.
+        """
         return autocast(super().apply, self.precision)(params, x, key)
 
     def hidden(self, params: Tree, x: Tree) -> jax.Array:

@@ -42,9 +42,18 @@ def plot_bands(
 ) -> None:
     """Plots the mean over seeds of each curve in a band of one standard deviation, with a panel for each title.
 
-    `smooth` points, rounded up to an odd number, are averaged; fewer at both ends. `size` is width and height in
-    inches; by default one panel fits a column of a paper and several fit its page, with text of 7 to 8 points. The
-    legend of a panel with a target says where each curve reaches it. `description` goes into the file's metadata.
+    Args:
+      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      panels: `{title: Panel}`. The legend of a panel with a target says where each curve reaches it.
+      xlabel: the label of the x axis.
+      ylabel: the label of the y axis.
+      log_x: whether the x axis is logarithmic.
+      log_y: whether the y axis is logarithmic.
+      smooth: the window of a moving average in points, rounded up to an odd number; it is shorter at both ends.
+      ylim: the lower and upper limit of the y axis; either may be None.
+      size: width and height in inches. By default one panel fits a column of a paper and several fit its page, with
+        text of 7 to 8 points.
+      description: a text for the file's metadata.
     """
     from matplotlib.figure import Figure
 

@@ -34,7 +34,13 @@ def plot_graphs(path: str | os.PathLike, graphs: Mapping[str, Graph], *, title: 
     """Plots communication graphs, one per panel.
 
     A line joins two peers that receive from each other; an arrow points to a peer that only receives. An edge is bent
-    if it would cross another peer or cover an edge of an earlier round. A row has `across` panels.
+    if it would cross another peer or cover an edge of an earlier round.
+
+    Args:
+      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      graphs: `{name: Graph}`, with the edges and the positions of the peers.
+      title: the title of the plot, one line.
+      across: the number of panels in a row.
     """
     from matplotlib.lines import Line2D
 
@@ -112,7 +118,10 @@ class Chunks(NamedTuple):
 def plot_chunks(path: str | os.PathLike, phases: Mapping[str, Mapping[str, Chunks]], *, title: str) -> None:
     """Plots the chunks of an all-reduce on every device, with a panel for each step and an arrow for each message.
 
-    `phases` are `{phase: {step: Chunks}}`, the chunks after each step; each phase starts a new line of panels.
+    Args:
+      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      phases: `{phase: {step: Chunks}}`, the chunks after each step. Each phase starts a new row of panels.
+      title: the title of the plot, one line.
     """
     titled = [[(f"{phase}: {name}", step) for name, step in named.items()] for phase, named in phases.items()]
     steps = [panel for panels in titled for panel in panels]
@@ -207,8 +216,12 @@ def plot_schedule(
 ) -> None:
     """Plots pipeline schedules: a panel for each schedule, a line for each device, and the microbatches as numbers.
 
-    `schedules` are `{name: (op, chunk, microbatch)}`, each [ticks, devices]; op 0 is idle. Later chunks are paler.
-    `names` and `lasts` give the name and duration of each op, by number; a tick takes as long as its slowest op.
+    Args:
+      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      schedules: `{name: (op, chunk, microbatch)}`, each [ticks, devices]; op 0 is idle. Later chunks are paler.
+      title: the title of the plot, one line.
+      names: the name of each op, by its number.
+      lasts: the duration of each op, by its number; a tick takes as long as its slowest op.
     """
     from matplotlib.patches import Patch
 
@@ -269,8 +282,11 @@ def plot_images(
 ) -> None:
     """Plots rows of images, each with a name on its left and captions below its images.
 
-    `rows` are `{name: images}`, [B, height, width] or [B, height, width, channels], with values in [0, 1]. `captions`
-    are `{name of a row: a caption for each image}`.
+    Args:
+      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      rows: `{name: images}`, [B, height, width] or [B, height, width, channels], with values in [0, 1].
+      title: the title of the plot, one line.
+      captions: `{name of a row: a caption for each image}`.
     """
     if not rows:
         raise ValueError("plot_images(rows={}): needs at least one row; check that there are results.")

@@ -44,6 +44,9 @@ def epsilon(
       clients: N, for `sampling.poisson`, where one client more can leave out another if its `capacity` is
         reached (Ganesh et al. 2025, arXiv:2508.15089). Without it, a warning says that this is not counted.
 
+    Returns:
+      The epsilon of the (epsilon, delta)-DP guarantee; infinity if `noise` is 0.
+
     >>> round(epsilon(noise=1.0, rate=0.001, rounds=10_000, delta=1e-6), 3)
     0.555
     """
@@ -65,6 +68,20 @@ def noise_for(
     clients: int | None = None,
 ) -> float:
     """The smallest noise multiplier that guarantees an epsilon; the arguments are those of `epsilon`.
+
+    Args:
+      epsilon: the privacy budget of the whole run.
+      rounds: the number of rounds, T; 1 for `correlated` noise.
+      delta: the delta of the guarantee, usually below 1 / N.
+      rate: the probability q with which each client is sampled; or the sampler itself, `sampling.poisson` or
+        `sampling.full`, also under `availability.dropout`, `distributed_steps` and `over_time`.
+      accountant: `"pld"` (privacy loss distribution) is tighter than `"rdp"` (Renyi DP), which cannot account for
+        clients that a full cohort leaves out.
+      clients: the population size N, for `sampling.poisson`, where one more client can displace another if its
+        `capacity` is reached. Without it, a warning says that this is not accounted for.
+
+    Returns:
+      The noise multiplier z, to pass as `noise` to `gaussian`, `discrete_gaussian` or `correlated`.
 
     >>> round(noise_for(1.0, rounds=1, delta=1e-5), 3)
     3.731

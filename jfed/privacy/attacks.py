@@ -51,8 +51,14 @@ def imprint(features: int, bins: int, *, mean: float, spread: float) -> dict[str
     a normal distribution, so that neighbouring outputs differ by the examples between two quantiles. Follow the layer
     by a ReLU and a sum, or a model that gives all outputs the same weight.
 
-    The more bins, the more examples are alone in theirs. `mean` and `spread` are those of an input's mean, over
-    examples. The layer is `{"kernel": [F, J], "bias": [J]}`.
+    Args:
+      features: the number of input features, F.
+      bins: the number of outputs, J. With more bins, more examples are alone in theirs.
+      mean: the average over examples of an input's mean.
+      spread: the standard deviation over examples of an input's mean.
+
+    Returns:
+      The parameters of a dense layer, a dict with `"kernel"`, [F, J], and `"bias"`, [J].
     """
     _validate.at_least_one("imprint", "bins", bins, "four times the number of examples is usual")
     _validate.positive("imprint", "spread", spread, "it is the standard deviation of an input's mean")
@@ -85,9 +91,18 @@ def invert(
     It minimises 1 - cosine similarity plus the images' total variation, by Adam on the signs of the gradient (Geiping
     et al. 2020, arXiv:2003.14053). Run it under `jax.vmap` over keys and keep the best, or over victims.
 
-    `simulate` maps images [B, height, width, channels] of this `shape` to what the client would have sent, a tree like
-    `observed`. The labels must be known; `label_of` finds them. The learning rate falls to a tenth after 3/8, 5/8 and
-    7/8 of the steps. `smoothness` weighs the total variation.
+    Args:
+      observed: the victim's gradient, or its update after several local steps.
+      simulate: maps images to what the client would have sent, a tree like `observed`. The labels must be known;
+        `label_of` finds them.
+      shape: the shape of the images, (B, height, width, channels).
+      key: draws the initial images.
+      steps: the number of Adam steps.
+      learning_rate: the initial learning rate, which falls to a tenth after 3/8, 5/8 and 7/8 of the steps.
+      smoothness: the weight of the total variation.
+
+    Returns:
+      The reconstructed images.
     """
     if len(shape) != 4:
         raise ValueError(f"invert(shape={shape}): give [images, height, width, channels].")
@@ -116,12 +131,16 @@ def invert(
 def likelihood_ratio(observed: jax.Array, scores: jax.Array, member: jax.Array) -> jax.Array:
     """LiRA: how much likelier a score is if the example was trained on.
 
-    `observed`, [E], is the attacked model's score of each example, such as the logit of the true label's probability.
-    `scores`, [M, E], are those of the attacker's own models, and `member`, [M, E] bool, marks the examples that each
-    was trained on; every example must be a member of some models but not of all. Returns the logarithm of the ratio of
-    two normal densities, [E].
-
     Source: Carlini et al. 2022 (arXiv:2112.03570), Algorithm 1.
+
+    Args:
+      observed: [E], the target model's score of each example, such as the logit of the true label's probability.
+      scores: [M, E], the scores of the attacker's M shadow models.
+      member: [M, E] bool, whether each shadow model was trained on the example. Every example must be a member of some
+        models but not of all.
+
+    Returns:
+      The logarithm of the ratio of two normal densities, [E].
     """
 
     def log_density(where: jax.Array) -> jax.Array:
@@ -136,6 +155,14 @@ def true_positives(scores: jax.Array, member: jax.Array, *, false_positives: flo
     """The share of members that score higher than all but this share of the others.
 
     Report this at few false positives: an attack's accuracy says little (Carlini et al. 2022, arXiv:2112.03570).
+
+    Args:
+      scores: [E], the scores of a membership inference attack; higher means more likely a member.
+      member: [E] bool, whether each example was trained on.
+      false_positives: the false positive rate, from 0 to 1.
+
+    Returns:
+      The true positive rate at that false positive rate, a scalar.
 
     >>> print(true_positives(jnp.arange(8.0), jnp.arange(8) >= 3, false_positives=0.34))
     1.0
@@ -152,8 +179,14 @@ def canary_epsilon(trained: np.ndarray, left_out: np.ndarray, *, delta: float, c
     A correct method stays below its accountant's epsilon; a bug in clipping or noise shows as a larger value. The
     method is that of `jax-privacy` (`CanaryScoreAuditor`).
 
-    `trained` and `left_out` are the scores in independent runs with and without the canaries; the first are higher if
-    anything leaks. `delta` is the accountant's. The bound holds with probability `confidence`.
+    Args:
+      trained: the scores in independent runs that trained on the canaries; they are higher if anything leaks.
+      left_out: the scores in independent runs without the canaries.
+      delta: the delta that the accountant was given.
+      confidence: the probability with which the bound holds.
+
+    Returns:
+      The empirical lower bound on epsilon.
     """
     _validate.within("canary_epsilon", "confidence", confidence, 0.5, 1.0, "0.95 is usual")
     auditing = _machine.optional("jax_privacy.auditing", "privacy")

@@ -36,12 +36,17 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float)
     round, so random sampling does not protect from it: against the server, take `rate=1.0` and the number of rounds in
     which a client takes part.
 
-    The noise suffices if `fewest` clients report. In a round with fewer, the server has seen a sum with less
-    noise; it discards this sum, which counts as 0. The metric `"too_few"` shows it.
+    Args:
+      clip: the clipping norm of a client's update, c.
+      noise: the noise multiplier z. The sum has noise of standard deviation z c, and up to 4 % more for rounding; it
+        has more if more than `fewest` clients report.
+      fewest: the number of clients that must report for the noise to suffice, usually 0.8 times `clients`. In a round
+        with fewer, the server has seen a sum with less noise; it discards this sum, which counts as 0. The metric
+        `"too_few"` shows it.
+      clients: the expected number of clients in a round, by which the sum is divided.
 
-    With c = `clip` and z = `noise`, the sum has noise of standard deviation z c, and up to 4 % more for rounding; it
-    has more if more than `fewest` clients report. `clients` is the expected number of clients a round, and `fewest`
-    usually 0.8 times that.
+    Returns:
+      A `Summation` to pass as a method's `summed_as`, or to `chain`.
 
     Raises:
       ValueError: when traced, if the cohort has fewer than `fewest` places, its sum could overflow, or
@@ -102,7 +107,13 @@ def draw(key: jax.Array, shape: tuple[int, ...], *, sigma: float) -> jax.Array:
 
     Each number inverts the distribution by 64 random bits.
 
-    `sigma` may be up to a few thousand. Like `jax.random`, this is no cryptographic generator.
+    Args:
+      key: a key of `jax.random`, which is not a cryptographic generator.
+      shape: the shape of the result.
+      sigma: the scale, at most a few thousand.
+
+    Returns:
+      An array of independent samples.
 
     >>> drawn = jax.jit(lambda key: draw(key, (100_000,), sigma=0.5))(jax.random.key(0))
     >>> print(np.asarray(drawn).var().round(2))  # not 0.25

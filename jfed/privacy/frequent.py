@@ -30,6 +30,15 @@ class Votes(NamedTuple):
 def votes(num_users: int, *, epsilon: float, delta: float, length: int = 10) -> Votes:
     """The votes that guarantee (epsilon, delta) to each user, over all rounds.
 
+    Args:
+      num_users: the number of users, n, each of whom has one word.
+      epsilon: the privacy budget of all rounds together.
+      delta: the delta of the guarantee, usually n^-2.
+      length: the number of letters of the longest word, which is also the number of rounds.
+
+    Returns:
+      A `Votes` with the number of users who vote in a round, `asked`, and the threshold for a prefix, `needed`.
+
     >>> votes(30_918, epsilon=4.0, delta=30_918**-2)
     Votes(asked=784, needed=13)
     """
@@ -61,6 +70,9 @@ def frequent_words(
       length: letters of the longest word that is looked for, and rounds, L; longer ones are cut off.
       seed: of the users who vote; by default drawn by the operating system. The guarantee needs it to be secret, so
         give one in simulations only. Each further call on the same words spends epsilon again.
+
+    Returns:
+      The heavy hitters that were found, without their counts.
     """
     asked, needed = votes(
         len(words), epsilon=epsilon, delta=max(len(words), 2) ** -2 if delta is None else delta, length=length

@@ -134,8 +134,17 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
 def secure_sum(*, largest: float = 10.0, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
     """Secure aggregation inside the compiled round, for up to 100,000 clients a round: `fixed_point`, then `masks`.
 
-    Arguments are those of both. After `gaussian` or `correlated` take a `largest` of 1.0: coarse steps would add to the
-    norm of a clipped update. `fixed_point` alone ends in the same model, and is much faster with many clients.
+    `fixed_point` alone ends in the same model, and is much faster with many clients.
+
+    Args:
+      largest: the largest magnitude of an entry of an update, before it is weighted. Larger entries are clipped, and
+        counted in the metric `"saturated"`. After `gaussian` or `correlated` take 1.0, since coarse quantisation would
+        add to the norm of a clipped update.
+      corrupt: the largest fraction of clients that collude with the server.
+      dropout: the largest fraction of clients that drop out.
+
+    Returns:
+      A `Summation` to pass as a method's `summed_as`, or to `chain`.
     """
     return chain(fixed_point(largest=largest), masks(corrupt=corrupt, dropout=dropout))
 

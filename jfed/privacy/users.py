@@ -66,8 +66,13 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
     nor are the local parts of methods such as FedPer. The server sees single updates; if `secure_sum(largest=1.0)`
     follows in a `chain`, it sees their sum.
 
-    `clip` is S, or an `AdaptiveClip`. `noise` is z: the noise has standard deviation z S, and 0 only clips. `clients`
-    is the expected number of clients a round, q N.
+    Args:
+      clip: the clipping norm S of a client's update, or an `AdaptiveClip`.
+      noise: the noise multiplier z. The noise has standard deviation z S, and 0 only clips.
+      clients: the expected number of clients in a round, q N, by which the sum is divided.
+
+    Returns:
+      A `Summation` to pass as a method's `summed_as`, or to `chain`.
 
     Raises:
       ValueError: when traced, if the model keeps running statistics.
@@ -123,13 +128,32 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
 
 
 def clip_client(where: str, message: Tree, client: Cohort, norm: jax.Array | float) -> tuple[Tree, jax.Array]:
-    """A client's message, unweighted and clipped as one vector, and the norm that it had before."""
+    """A client's message, unweighted and clipped as one vector, and the norm that it had before.
+
+    Args:
+      where: the name of the caller, for error messages.
+      message: the client's update times its weight.
+      client: this client's row of the cohort, which holds that weight.
+      norm: the clipping norm.
+
+    Returns:
+      `(clipped update, L2 norm before clipping)`.
+    """
     weight = jnp.where(client.weight > 0, client.weight, 1.0)
     return clip_to(where, jax.tree.map(lambda x: x.astype(float) / weight, message), norm)
 
 
 def clip_to(where: str, update: Tree, norm: jax.Array | float) -> tuple[Tree, jax.Array]:
-    """A tree scaled down to this norm if it is longer, in float32 or better, and its norm before."""
+    """A tree scaled down to this norm if it is longer, in float32 or better, and its norm before.
+
+    Args:
+      where: the name of the caller, for error messages.
+      update: a tree of floats without running statistics.
+      norm: the clipping norm.
+
+    Returns:
+      `(clipped update, L2 norm before clipping)`.
+    """
     if tree.has_running(update):
         raise ValueError(
             f"{where}(...): this model keeps running statistics, which clipping would mix with its weights; take a "
@@ -147,7 +171,16 @@ def clip_to(where: str, update: Tree, norm: jax.Array | float) -> tuple[Tree, ja
 
 
 def normal(key: jax.Array, like: Tree, scale: jax.Array | float) -> Tree:
-    """Independent Gaussian noise of this standard deviation for every number of a tree."""
+    """Independent Gaussian noise of this standard deviation for every number of a tree.
+
+    Args:
+      key: a random key.
+      like: a tree that gives the shapes and dtypes.
+      scale: the standard deviation.
+
+    Returns:
+      The noise, as a tree of that structure.
+    """
     return optax.tree.scale(scale, optax.tree.random_like(key, like, sampler=jax.random.normal))
 
 
@@ -176,6 +209,9 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
       rounds: T, at most; later rounds have no guarantee.
       apart: two rounds of the same client are at least this far apart, `ceil(N / clients)` for `sampling.in_turns`.
       bands: b, rounds whose noise is combined; the state holds as many models. More than `apart` are not used.
+
+    Returns:
+      A `Summation` to pass as a method's `summed_as`, or to `chain`.
     """
     _validate.positive("correlated", "clip", clip, "0.1 to 1 is usual")
     _validate.at_least_zero("correlated", "noise", noise, "privacy.noise_for(epsilon, rounds=1, ...) computes it")

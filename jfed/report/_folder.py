@@ -62,10 +62,6 @@ def open_run(
 ) -> Run:
     """Starts a run in a new folder, or resumes the run in an existing one.
 
-    `folder` is created if it does not exist. `config` is a dict or dataclass of numbers, strings, lists and dicts.
-    `resume=True` resumes the run in the folder, or starts one if it holds none; check `run.finished` before you train.
-    `writer` is whether this process writes the files; by default only process 0 of `jax.distributed` does.
-
     With `track`, `log` and `finish` also send rows and summary to a tracker, in which the folder is one run with its
     config. A resumed run continues that run, and sends the rows after its checkpoint again.
 
@@ -74,6 +70,16 @@ def open_run(
     | `"tensorboard"` | `folder/tensorboard/`; see it with `tensorboard --logdir runs` |
     | `"wandb"` | the project `WANDB_PROJECT`, by default "jfed" |
     | `"mlflow"` | the experiment `MLFLOW_EXPERIMENT_NAME`, by default "jfed", at `MLFLOW_TRACKING_URI` |
+
+    Args:
+      folder: the run's folder, which is created if it does not exist.
+      config: a dict or dataclass of numbers, strings, lists and dicts.
+      resume: whether to resume the run in the folder; if it holds none, a new run starts.
+      writer: whether this process writes the files; by default only process 0 of `jax.distributed` does.
+      track: one of the experiment trackers in the table, or None.
+
+    Returns:
+      A `Run`; check `run.finished` before you train.
 
     Raises:
       ValueError: if `folder` holds a run and `resume` is False, a run with another config, or other files;
@@ -224,8 +230,14 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
     """Writes the summary of a run and prints it as one line of JSON, the last line of an experiment's output.
 
     For a run that has finished before, `finish(run, run.summary)` prints the same line again and writes nothing.
-    `summary` holds numbers, strings, lists and dicts; `show=False` suits a run that is part of a larger one. Every
-    process returns the summary as JSON has it.
+
+    Args:
+      run: the run, from `open_run`.
+      summary: a dict of numbers, strings, lists and dicts.
+      show: whether to print the summary; False suits a run that is part of a larger one.
+
+    Returns:
+      The summary in the types of JSON, in every process.
     """
     plain: dict[str, Any] = _plain(summary, "summary")
     if run.writer:

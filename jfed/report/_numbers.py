@@ -86,9 +86,16 @@ def _is_real(value: Any) -> bool:
 def rounds_to(rows: list[dict[str, Any]], name: str, target: float, *, order: Callable | None = None) -> float | None:
     """Computes the rounds until the best `name` so far reaches `target`, by linear interpolation between rows.
 
-    McMahan et al. 2017 (arXiv:1602.05629) read their curves in this way. None in a row counts as no improvement; the
-    result is None if the target is never reached. `order` is `max` if more is better, `min` if less is; by default
-    `min` for losses, errors and perplexities. The rows must be in the order of their rounds.
+    McMahan et al. 2017 (arXiv:1602.05629) read their curves in this way.
+
+    Args:
+      rows: the rows of a run, in the order of their rounds.
+      name: the name of the metric. A value of None counts as no improvement.
+      target: the value to reach.
+      order: `max` if higher is better, `min` if lower is; by default `min` for losses, errors and perplexities.
+
+    Returns:
+      The number of rounds, or None if the target is never reached.
 
     >>> rounds_to([{"round": 1, "a": 0.5}, {"round": 2, "a": 0.3}, {"round": 3, "a": 0.9}], "a", 0.7)
     2.5
@@ -100,8 +107,14 @@ def rounds_to(rows: list[dict[str, Any]], name: str, target: float, *, order: Ca
 def reached(at: Sequence[float], values: Sequence[float], target: float, *, order: Callable = max) -> float | None:
     """Finds where the best of `values` so far reaches `target`, by linear interpolation between points.
 
-    `at` are rising rounds, seconds or bytes, one for each value. NaN counts as no improvement; the result is None if
-    the target is never reached. `order` is `max` if more is better, `min` if less is.
+    Args:
+      at: increasing rounds, seconds or bytes, one for each value.
+      values: the values of a metric. NaN counts as no improvement.
+      target: the value to reach.
+      order: `max` if higher is better, `min` if lower is.
+
+    Returns:
+      The rounds, seconds or bytes, or None if the target is never reached.
 
     >>> reached([10.0, 20.0, 30.0], [0.5, 0.3, 0.9], 0.7)
     25.0
@@ -122,10 +135,16 @@ def costs_to(
 ) -> dict[str, float | None]:
     """The costs of a run until the best value of a metric reaches `target`, interpolated as in `reached`.
 
-    Arguments are those of `rounds_to`, for the rows that `experiment.record` wrote.
+    Args:
+      rows: the rows that `experiment.record` wrote, in the order of their rounds.
+      name: the name of the metric. A value of None counts as no improvement.
+      target: the value to reach.
+      order: `max` if higher is better, `min` if lower is; by default `min` for losses, errors and perplexities.
 
-    Returns `rounds_to_target`, `bytes_up_to_target` and, if the run has them, `simulated_seconds_to_target`,
-    `joules_to_target` and `paid_to_target`; None if the target is never reached. `experiment.conclude` shows them.
+    Returns:
+      A dict with `rounds_to_target`, `bytes_up_to_target` and, if the run has them, `simulated_seconds_to_target`,
+      `joules_to_target` and `paid_to_target`. Each is None if the target is never reached. `experiment.conclude` shows
+      them.
 
     >>> rows = [{"round": 1, "accuracy": 0.5, "bytes_up": 10}, {"round": 2, "accuracy": 0.9, "bytes_up": 20}]
     >>> costs_to(rows, "accuracy", 0.7)

@@ -188,6 +188,14 @@ class Comparison:
         """The rounds, or a `cost` such as `"bytes_up"`, until each seed reaches the target, [K]; NaN if it does not.
 
         Curves are interpolated as in `report.reached`, and end where a seed diverges.
+
+        Args:
+          method: the name of a method.
+          setting: the name of a setting; leave it out if the comparison has no settings.
+          cost: the name of the increasing column that measures the cost.
+
+        Returns:
+          The cost for each of the K seeds.
         """
         cell = self.cell(method, setting)
         if cell.target is None:
@@ -207,9 +215,18 @@ class Comparison:
     ) -> Path:
         """Plots mean and band of a `metric` over `x`, such as `"bytes_up"`, with a panel for each of the `settings`.
 
-        The ending of `path` chooses PDF, SVG or PNG; the file's description is the caption. `methods` are by default
-        all. `look` has arguments of `plot.plot_bands`, such as `log_x`, `smooth`, `size` and `ylim`. Returns the path.
-        A curve ends where one of its seeds diverges, and the legend says so.
+        The file's description is the caption. A curve ends where one of its seeds diverges, and the legend says so.
+
+        Args:
+          path: the file to write, whose suffix chooses PDF, SVG or PNG.
+          metric: the column on the y axis; by default the comparison's metric.
+          x: the column on the x axis.
+          settings: the names of the settings to plot; by default all.
+          methods: the names of the methods to plot; by default all.
+          **look: arguments of `plot.plot_bands`, such as `log_x`, `smooth`, `size` and `ylim`.
+
+        Returns:
+          The path of the file.
         """
         metric = metric or self.metric
         with_x = {key_of(cell) for cell in having(self, x)}

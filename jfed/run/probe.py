@@ -19,12 +19,18 @@ def linear_probe(
 ) -> float:
     """The accuracy of logistic regression on the codes of an encoder that does not change.
 
-    It lies between 0 and 1. Compare it with that on the inputs themselves, `encode=lambda x: x`: an encoder that does
-    worse has learnt nothing that a linear classifier can use.
+    Compare it with the accuracy on the inputs themselves, `encode=lambda x: x`: an encoder that does worse has learnt
+    nothing that a linear classifier can use. Examples without a label, -100, are left out.
 
-    `encode` maps `x` [E, ...] to codes [E, ...]. The classifier trains on `examples`, a few hundred or thousand, and is
-    evaluated on `unseen`; both are `{"x", "y"}`. Features are standardised over `examples`, and those without a label,
-    -100, are left out. The mean loss gains `penalty / 2` times the squared norm of the weights.
+    Args:
+      encode: the frozen encoder, which maps `x` [E, ...] to representations [E, ...].
+      examples: `{"x", "y"}`, a few hundred or thousand training examples. Features are standardised over them.
+      unseen: `{"x", "y"}`, the test examples.
+      num_classes: the number of classes.
+      penalty: the L2 regularisation, which adds `penalty / 2` times the squared norm of the weights to the mean loss.
+
+    Returns:
+      The accuracy on `unseen`, between 0 and 1.
 
     >>> blobs = {"x": jnp.array([[0.0], [0.1], [1.0], [0.9], [0.8]]), "y": jnp.array([0, 0, 1, 1, -100])}
     >>> linear_probe(lambda x: x, blobs, blobs, num_classes=2)

@@ -82,6 +82,9 @@ def clocked(
     A method with differential privacy warns under `first`, `available` and most selections: one client then decides
     about others, and no epsilon holds.
 
+    Returns:
+      The method with a simulated clock. Its state is a `ClockedState`, which holds that of `algorithm` as `method`.
+
     Raises:
       ValueError: in a round, if the method has no traffic or a clock of its own.
     """
@@ -186,9 +189,15 @@ def clocked(
 def duration(fleet: Fleet, *, batch_size: int, down: float, up: float) -> Callable[[jax.Array, Cohort], jax.Array]:
     """How long each client takes, for methods with a clock of their own, such as `fedbuff` and `gossip.ad_psgd`.
 
-    A client receives `down` bytes and sends `up`. The result, `(key, cohort) -> [C]` seconds, is a duration of
-    `jfed.availability`. For the workers of `parallel.simulated`, who have one example each whatever their batches, take
-    a fleet whose `seconds` are those of a batch.
+    Args:
+      fleet: as many devices as there are clients, or a fleet of scalars. The workers of `parallel.simulated` have one
+        example each whatever their batches, so for them take a fleet whose `seconds` are those of a batch.
+      batch_size: the batch size of local training.
+      down: the bytes that a client receives.
+      up: the bytes that a client sends.
+
+    Returns:
+      `(key, cohort) -> [C]` seconds, a duration of `jfed.availability`.
     """
     _validate.at_least_one("duration", "batch_size", batch_size, "give that of local.sgd")
 

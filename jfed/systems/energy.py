@@ -149,6 +149,9 @@ def step(
       computing: seconds until all have computed, where it is not the time of the slowest, as in a pipeline.
       network: joules a byte between devices, such as `FIXED_LINE`.
 
+    Returns:
+      A `Step` with the seconds of the whole step, the seconds of its computation, and the joules of each device.
+
     >>> from jfed.analysis import count
     >>> from jfed.collectives import ring_all_reduce
     >>> from jfed.systems import devices

@@ -64,6 +64,19 @@ def devices(
 ) -> Fleet:
     """A fleet from given speeds, links and power: one number for all devices, or [N].
 
+    Args:
+      seconds: the time to train on one example once.
+      down: the download bandwidth, in bytes per second.
+      up: the upload bandwidth, in bytes per second.
+      watts: the power of a device while it trains.
+      receiving: the power of its radio while it receives, in watts.
+      sending: the power of its radio while it sends, in watts.
+      battery: the capacity of its battery, in joules.
+      varies: the standard deviation of the logarithm of its rates, from round to round.
+
+    Returns:
+      A `Fleet` of float32 arrays.
+
     >>> devices(seconds=0.1, down=1e6, up=1e6).seconds.shape
     ()
     """
@@ -81,8 +94,14 @@ def devices(
 def phones(key: jax.Array, num_clients: int, *, work: float = 1.0) -> Fleet:
     """Draws phones on WiFi, whose fastest tenth is 8 times as fast as the slowest, and whose links differ 18-fold.
 
-    A phone's numbers depend on `key` and its id. `work` is the computation for an example, relative to the phones'
-    benchmark, assumed to be like MobileNetV2 (1.8 GFLOP to train on an example).
+    Args:
+      key: a random key; a phone's speed and bandwidth depend only on it and on the phone's id.
+      num_clients: the number of phones, N.
+      work: the computation for an example, relative to the phones' benchmark, which is assumed to be like MobileNetV2
+        (1.8 GFLOP to train on an example).
+
+    Returns:
+      A `Fleet` of N phones.
 
     >>> fleet = phones(jax.random.key(0), 100_000)
     >>> print(bool(0.040 < jnp.median(fleet.seconds) / 3 < 0.042))  # forward alone
@@ -173,6 +192,9 @@ def charging(
       best: the hour of the day at which most phones are available.
       hold: half-hours for which a phone keeps its u.
       restless: share of phones that keep it for one half-hour only.
+
+    Returns:
+      `(ids [C], seconds []) -> [C]` bool, whether each phone is available at that moment of simulated time.
 
     >>> available = jax.jit(charging(jax.random.key(0)))
     >>> at_night, at_noon = (available(jnp.arange(10_000), jnp.float32(3600 * hour)).mean() for hour in (3, 15))

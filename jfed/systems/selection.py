@@ -144,6 +144,9 @@ def tifl(
       credits: rounds in which each tier may be chosen: one number, or S, the fastest tier's first.
       speeds: S.
       every: rounds between two measurements of the losses, whose time the clock does not count.
+
+    Returns:
+      A `Selection` for `clocked(selection=...)`.
     """
     _validate.at_least_one("tifl", "count", count, "sample five times as many")
     _validate.at_least_one("tifl", "num_clients", num_clients, "it is the number of clients in the population")
@@ -238,13 +241,22 @@ class _Known(NamedTuple):
 def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) -> Selection:
     """Takes clients with useful data and high speed, and a share of clients that have not taken part yet.
 
-    The utility of a client is its number of examples times its loss when it was last chosen. Clients slower than a
-    share `speed` of the others are worth less, by the square of their time. Of k clients to take, those whose worth is
-    at least 95 % of the k-th highest are drawn in proportion to it. The share of unknown clients falls from .9 to .2;
-    they are drawn by size and speed.
+    The utility of a client is its number of examples times its loss when it was last chosen. Clients whose utility is
+    at least 95 % of the k-th highest are drawn in proportion to it. The share of unexplored clients falls from .9 to
+    .2; they are drawn by size and speed.
 
     The paper takes the root mean square of the examples' losses, and adapts `speed` while it trains; here the loss is
     the mean, and `speed` is fixed.
+
+    Args:
+      count: the number of clients to select, k; sample a few times as many.
+      losses: `(params, cohort, key) -> [C]`, the mean loss of each client, such as `losses_of(work)`.
+      num_clients: the number of clients in the population, N.
+      speed: a quantile of the offered clients' durations. The utility of a slower client falls with the square of its
+        duration.
+
+    Returns:
+      A `Selection` for `clocked(selection=...)`.
     """
     _validate.at_least_one("oort", "count", count, "sample a few times as many")
     _validate.at_least_one("oort", "num_clients", num_clients, "it is the number of clients in the population")

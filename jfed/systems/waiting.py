@@ -50,6 +50,9 @@ def timeline(
       latency: seconds that each transfer takes besides its bytes.
       timeout: seconds that workers wait for one that was there in the round before, until they go on without it.
 
+    Returns:
+      A `Timeline` with the time at which each round ends, how long each worker waited, and for whom.
+
     >>> from jfed.systems import devices
     >>> fleet = devices(seconds=[1.0, 2.0], up=100.0)
     >>> found = timeline(fleet, [Transfer(300, 10, 10)], [[10, 10]], steps=10, batch_size=1)

@@ -51,6 +51,9 @@ def vafl(
       examples: all that are trained on, leaves [E, ...], or their shapes; only these matter.
       seconds: how long each party takes for a batch: a number, or a function of a key that draws it. The label holder
         may be left out; it then steps only when another party finishes. The first draws are the same in every run.
+
+    Returns:
+      An `Algorithm` whose state is a `VAFLState`.
     """
     for name, value in seconds.items():
         if not callable(value):

@@ -29,7 +29,13 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
     draws batches. Each party repeats the gradient that it was sent, through its own changing network. The label holder
     repeats the values that it was sent, through its own changing head. Metrics: `"loss"`, the mean over the batch.
 
-    A Q of 3 to 10 saves exchanges; with many more, training may not converge.
+    Args:
+      net: a network from `split`.
+      optimizer: any optax optimizer.
+      steps: the number of local steps, Q. 3 to 10 save communication; with many more, training may not converge.
+
+    Returns:
+      An `Algorithm` whose state is a `FedBCDState`.
     """
     _validate.at_least_one("fedbcd", "steps", steps, "5 is usual")
     optimizer = statistics.beside(_optimizer.transform_of("fedbcd", "optimizer", optimizer))

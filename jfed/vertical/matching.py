@@ -81,8 +81,13 @@ def blind_again(values: Iterable[bytes], key: bytes) -> list[bytes]:
 def common(order: Sequence[int], own: Sequence[bytes], others: Iterable[bytes]) -> list[int]:
     """The rows of a party whose ids the other has too, in an order that is the same for both.
 
-    `own` is the party's first message and `others` that of the other party, each raised to both secrets. `order`, from
-    `blind`, is the row of each id in `own`.
+    Args:
+      order: the row of each id in `own`, from `blind`.
+      own: the party's first message, raised to both secrets.
+      others: the other party's first message, raised to both secrets.
+
+    Returns:
+      The indices of the party's rows in the intersection.
     """
     theirs = set(others)
     return [row for value, row in sorted(zip(own, order, strict=True)) if value in theirs]

@@ -59,7 +59,18 @@ def coded(compressor: optax.GradientTransformation) -> Callable:
 
 
 def cross(rules: Crossing, values: jax.Array, y: jax.Array, real: jax.Array, key: jax.Array) -> jax.Array:
-    """The values as the label holder receives them; their gradient is what it sends back."""
+    """The values as the label holder receives them; their gradient is what it sends back.
+
+    Args:
+      rules: how activations and gradients are encoded between a party and the label holder.
+      values: the party's activations at the cut layer, [B, H].
+      y: the labels, [B], which `rules.down` may use.
+      real: [B] bool, False for padding rows, whose gradient is 0.
+      key: the random key for both rules.
+
+    Returns:
+      The decoded activations, [B, H].
+    """
 
     @jax.custom_vjp
     def border(values: jax.Array, y: jax.Array, real: jax.Array, keys: jax.Array) -> jax.Array:
@@ -145,6 +156,9 @@ def split(
       crossing: rules for what parties send each other; by default they send values and gradients unchanged.
       absence: share of the examples that each other party does not know, in training. The head then learns to do
         without it: `net.apply(params, x, present={party: False})`, with any numbers as its columns.
+
+    Returns:
+      A `Split`, whose parameters have the entries `"parties"` and `"head"`.
 
     >>> from jfed import models
     >>> net = split({"left": models.mlp(3, 4), "right": models.mlp(2, 4)}, models.mlp(8, 2), holder="right")
@@ -249,7 +263,18 @@ def split(
 
 
 def run(network: Network, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> jax.Array:
-    """A network's outputs; it is told which rows of a batch are real if it asks."""
+    """A network's outputs; it is told which rows of a batch are real if it asks.
+
+    Args:
+      network: the network of a party, or the head.
+      params: its parameters.
+      x: its inputs, leaves [B, ...].
+      key: the random key of a training step, or None in evaluation.
+      real: [B] bool, False for padding rows; None if there are none.
+
+    Returns:
+      The result of `network.apply`.
+    """
     if takes(network.apply, "real") and key is not None:
         rows = jax.tree.leaves(x)[0].shape[0]
         return network.apply(params, x, key, real=jnp.ones(rows, bool) if real is None else real)
@@ -289,8 +314,13 @@ def taylor(predictions: jax.Array, y: jax.Array) -> jax.Array:
 def nbytes(net: Any, params: Tree, batch: Tree) -> dict[str, dict[str, int]]:
     """Bytes that cross in a training step, for each party: up to the label holder, and down to the party.
 
-    `net` is from `split` or `same_shape_parties`. The batch has the leaves that `net.loss` takes, as arrays or their
-    shapes.
+    Args:
+      net: a network from `split` or `same_shape_parties`.
+      params: its parameters.
+      batch: the leaves that `net.loss` takes, as arrays or their shapes.
+
+    Returns:
+      A dict with the bytes `"up"` and `"down"` under the name of each party except the label holder.
     """
     shapes = jax.eval_shape(net.sent, params, batch, jax.random.key(0))
     return {name: {way: tree.nbytes(message) for way, message in ways.items()} for name, ways in shapes.items()}
@@ -319,9 +349,17 @@ def same_shape_parties(
     It equals `split` with P such parties and a label holder without columns. All parties run as one batched program, or
     each on its own device; then only their outputs [B, P H] and gradients travel between devices.
 
-    `network` returns [B, H], and `head`, the label holder's, takes the outputs side by side, [B, P H]. With a mesh that
-    has an axis "party", whose length divides P, `init` places each party's parameters on its device. Other arguments
-    are those of `split`.
+    Args:
+      network: the bottom model of each party, which returns [B, H].
+      head: the label holder's top model, which takes the concatenated outputs, [B, P H].
+      parties: the number of parties, P.
+      criterion: `(predictions, y) -> [B]`; by default the loss of `models.cross_entropy`.
+      crossing: rules for what parties send each other; by default they send activations and gradients unchanged.
+      mesh: a mesh with an axis "party" whose length divides P. `init` then places each party's parameters on its
+        device.
+
+    Returns:
+      A `SameShapeParties`, whose batches have the inputs `"x"`, [B, P, ...], and the labels `"y"`.
 
     >>> from jfed import models
     >>> net = same_shape_parties(models.mlp(3, 4), models.mlp(8, 2), parties=2)

@@ -33,7 +33,13 @@ def transfer(source: Network, target: Network, *, gamma: float = 0.0) -> Transfe
     All people of A in a batch shape phi, so batches should be large; the loss is the mean over those in common.
     `matching.join_tables` makes such tables.
 
-    Both networks return [B, H]. `gamma` weighs the squared distance between both representations of a person.
+    Args:
+      source: the network of party A, which has the labels; it returns [B, H].
+      target: the network of party B, which has none; it returns [B, H].
+      gamma: the weight of the squared distance between both representations of a person.
+
+    Returns:
+      A `Transfer`, whose parameters have the entries `"source"` and `"target"`.
 
     >>> from jfed import models
     >>> net = transfer(models.mlp(3, 4), models.mlp(2, 4))

@@ -70,9 +70,17 @@ def boost(
 ) -> Trees:
     """Fits boosted trees to two classes by the logistic loss. Compile it with `jax.jit`, the settings fixed.
 
-    Each party has its columns as bins, [E, F_p] uint8, see `binned`; y is 0 or 1, or -100 for no label. With any other
-    label the trees are NaN. `regularisation` is lambda, on the squares of leaf values, and `least_weight` the smallest
-    sum of second derivatives in a child.
+    Args:
+      parties: each party's features as bins, [E, F_p] uint8, by its name; see `binned`.
+      y: the labels, [E], which are 0 or 1, or -100 for no label. With any other label the trees are NaN.
+      trees: the number of trees.
+      depth: the depth of each tree.
+      learning_rate: the shrinkage, by which each tree's leaf values are multiplied.
+      regularisation: lambda, the L2 penalty on leaf values.
+      least_weight: the minimum child weight, which is the smallest sum of second derivatives in a child.
+
+    Returns:
+      The fitted `Trees`.
     """
     for name, value in (("trees", trees), ("depth", depth)):
         _validate.at_least_one("boost", name, value, "40 trees of depth 6 are usual")

@@ -43,7 +43,16 @@ def golomb(positions: Any, d: int) -> bytes:
 
 
 def golomb_decode(data: bytes, count: int, d: int) -> np.ndarray:
-    """Decodes the bytes of `golomb` to [count] int64 positions; truncated data raise a `ValueError`."""
+    """Decodes the bytes of `golomb` to [count] int64 positions; truncated data raise a `ValueError`.
+
+    Args:
+      data: the bytes that `golomb` returned.
+      count: the number of encoded positions, k.
+      d: the length of the vector, as it was given to `golomb`.
+
+    Returns:
+      The positions in [0, d), in ascending order.
+    """
     return read_golomb(io.BytesIO(data), count, d)
 
 

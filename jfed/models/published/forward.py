@@ -73,7 +73,17 @@ WHOLE = Split()
 
 
 def dense(layer: Tree, x: jax.Array, key: jax.Array | None = None, summed: Callable = WHOLE.summed) -> jax.Array:
-    """Computes x W + (x A) B + bias in the dtype of x: [..., inputs] -> [..., outputs]."""
+    """Computes x W + (x A) B + bias in the dtype of x: [..., inputs] -> [..., outputs].
+
+    Args:
+      layer: the parameters `"kernel"` and, if the layer has them, `"bias"` and the LoRA matrices `"factors"`.
+      x: the input activations.
+      key: the random key for LoRA dropout, or None in evaluation.
+      summed: sums x W over devices if the layer is split by its inputs; by default the identity.
+
+    Returns:
+      The output activations.
+    """
     y = summed(_product(x, layer["kernel"]))
     for i, factors in enumerate(layer.get("factors", ())):
         dropped = layers.dropout(_key(key, str(i)), factors.dropout, x)
@@ -83,7 +93,16 @@ def dense(layer: Tree, x: jax.Array, key: jax.Array | None = None, summed: Calla
 
 
 def norm(architecture: Architecture, layer: Tree, x: jax.Array) -> jax.Array:
-    """Normalises over the last axis, in float32 or better."""
+    """Normalises over the last axis, in float32 or better.
+
+    Args:
+      architecture: chooses between LayerNorm and RMSNorm, and gives their epsilon.
+      layer: the parameters `"scale"` and, if the layer has one, `"bias"`, [H] each.
+      x: the activations, [..., H].
+
+    Returns:
+      An array of the shape and dtype of `x`.
+    """
     y = wide(x)
     y = y if architecture.rms else y - y.mean(-1, keepdims=True)
     y *= jax.lax.rsqrt(jnp.square(y).mean(-1, keepdims=True) + architecture.epsilon)
@@ -92,7 +111,17 @@ def norm(architecture: Architecture, layer: Tree, x: jax.Array) -> jax.Array:
 
 
 def embed(architecture: Architecture, params: Tree, x: Tree, split: Split = WHOLE) -> Tokens:
-    """Embeds texts or images; the vectors of a soft prompt come first."""
+    """Embeds texts or images; the vectors of a soft prompt come first.
+
+    Args:
+      architecture: the sizes and settings of the model.
+      params: the entry `"embed"` of the model's parameters.
+      x: tokens [B, T], `{"tokens", "types"}` for pairs of texts, or images [B, height, width, channels].
+      split: the collectives of a tensor-parallel model; by default there are none.
+
+    Returns:
+      The input of the first block, a `Tokens` with hidden states [B, T, H], padding mask and positions.
+    """
     if architecture.side:
         h = _prompted(params, _patches(architecture, params, x))
         return Tokens(h, jnp.ones(h.shape[:2], bool), jnp.zeros(h.shape[:2], jnp.int32))
@@ -117,7 +146,16 @@ def embed(architecture: Architecture, params: Tree, x: Tree, split: Split = WHOL
 
 
 def placed(params: Tree, h: jax.Array, positions: jax.Array) -> jax.Array:
-    """Adds the embeddings of positions [B, T], if the model has learned ones."""
+    """Adds the embeddings of positions [B, T], if the model has learned ones.
+
+    Args:
+      params: the entry `"embed"` of the model's parameters.
+      h: the token embeddings, [B, T, H].
+      positions: the integer position of each token.
+
+    Returns:
+      An array of the shape and dtype of `h`.
+    """
     return h + params["positions"]["embedding"][positions].astype(h.dtype) if "positions" in params else h
 
 
@@ -252,12 +290,30 @@ def block_names(architecture: Architecture) -> list[str]:
 
 
 def hidden(architecture: Architecture, params: Tree, h: jax.Array) -> jax.Array:
-    """The last hidden states, of the last block's output."""
+    """The last hidden states, of the last block's output.
+
+    Args:
+      architecture: the sizes and settings of the model.
+      params: the parameters of the whole model.
+      h: the output of the last block, [B, T, H].
+
+    Returns:
+      `h` after the final normalisation, or unchanged if the model has none.
+    """
     return norm(architecture, params["norm"], h) if "norm" in params else h
 
 
 def features(architecture: Architecture, params: Tree, state: Tokens) -> jax.Array:
-    """The vector that a classifier reads of each example: [B, H], or [B, 2 H] for "first and mean"."""
+    """The vector that a classifier reads of each example: [B, H], or [B, 2 H] for "first and mean".
+
+    Args:
+      architecture: the sizes and settings of the model.
+      params: the parameters of the whole model.
+      state: the output of the last block, with its padding mask.
+
+    Returns:
+      The last hidden states, pooled over positions as the architecture specifies.
+    """
     h = hidden(architecture, params, state.h)
     if architecture.sentence:
         return _sentences.pooled(architecture.sentence, state._replace(h=h))
@@ -267,7 +323,16 @@ def features(architecture: Architecture, params: Tree, state: Tokens) -> jax.Arr
 
 
 def class_logits(architecture: Architecture, params: Tree, state: Tokens) -> jax.Array:
-    """Applies a head for classes: [B, classes], or [B, T, classes] for those of tokens; float32 or better."""
+    """Applies a head for classes: [B, classes], or [B, T, classes] for those of tokens; float32 or better.
+
+    Args:
+      architecture: the sizes and settings of the model.
+      params: the parameters of the whole model.
+      state: the output of the last block, with its padding mask.
+
+    Returns:
+      The logits of each example, or of each token.
+    """
     if architecture.head != "classes":
         return dense(params["head"]["out"], wide(hidden(architecture, params, state.h)))
     head, x = params["head"], wide(features(architecture, params, state))
@@ -275,7 +340,16 @@ def class_logits(architecture: Architecture, params: Tree, state: Tokens) -> jax
 
 
 def before_logits(architecture: Architecture, params: Tree, h: jax.Array) -> tuple[jax.Array, Tree]:
-    """Applies a head for tokens up to its last layer; returns its input [B, T, H] and that layer."""
+    """Applies a head for tokens up to its last layer; returns its input [B, T, H] and that layer.
+
+    Args:
+      architecture: the sizes and settings of the model.
+      params: the parameters of the whole model.
+      h: the output of the last block, [B, T, H].
+
+    Returns:
+      `(h, layer)`, the arguments of `token_logits`. The layer of a tied head holds the token embeddings.
+    """
     head, h = params.get("head", {}), hidden(architecture, params, h)
     if "dense" in head:
         activation = ACTIVATIONS[architecture.head_activation or architecture.activation]

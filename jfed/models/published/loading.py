@@ -59,7 +59,16 @@ class Pretrained:
         return f"Pretrained({self.name!r})"
 
     def apply(self, params: Tree, x: Tree, key: jax.Array | None = None) -> jax.Array:
-        """Predicts logits of tokens [B, T, V] or classes [B, (T,) classes]; without a head it returns `features`."""
+        """Predicts logits of tokens [B, T, V] or classes [B, (T,) classes]; without a head it returns `features`.
+
+        Args:
+          params: the parameters of the model.
+          x: tokens [B, T], `{"tokens", "types"}` for pairs of texts, or images [B, height, width, channels].
+          key: the random key for dropout, or None in evaluation.
+
+        Returns:
+          The logits, or the features of a model without a head.
+        """
         if self.before_logits is not None:
             return forward.token_logits(*self.before_logits(params, x, key))
         last = forward.class_logits if self.architecture.head in CLASSIFIERS else forward.features

@@ -67,6 +67,14 @@ _ZIGZAG = _Layout(_Part((0, 2), (0, 1)), _Part((1, 2), (0, 2)))
 def causal_attention(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
     """Causal attention on one device, without keeping a [T, T] array for the gradient.
 
+    Args:
+      q: the queries, [b, T, N, D] for b examples, T tokens and N heads of dimension D.
+      k: the keys, of the same shape.
+      v: the values, of the same shape.
+
+    Returns:
+      The attention output, of the shape and dtype of `q`.
+
     >>> v = jnp.array([1.0, 3.0, 8.0]).reshape(1, 3, 1, 1)
     >>> print(jax.jit(causal_attention)(jnp.zeros_like(v), v, v).ravel())  # means of the values so far
     [1. 2. 4.]
@@ -79,6 +87,15 @@ def ring_attention(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: str | No
 
     Sent by a device: forward 2 (s - 1) arrays of the size of k; backward 2 s - 1 of that size, s - 1 such arrays of
     float32, and 2 (s - 1) of [b, N, t] float32. Its memory is that of a few [b, N, t, t] of scores.
+
+    Args:
+      q: the queries of this device's t consecutive tokens, [b, t, N, D] for b examples and N heads of dimension D.
+      k: the keys, of the same shape.
+      v: the values, of the same shape.
+      axis_name: the axis of the s devices that share the sequence; None for one device.
+
+    Returns:
+      The attention output, of the shape and dtype of `q`.
 
     >>> v = jnp.array([1.0, 3.0, 8.0]).reshape(3, 1, 1, 1, 1)  # three devices of one token
     >>> f = jax.vmap(lambda v: ring_attention(jnp.zeros_like(v), v, v, "sequence"), axis_name="sequence")
@@ -93,7 +110,17 @@ def zigzag_attention(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: str | 
     """Ring attention with equal work for all devices: s + 1 half blocks each instead of up to 2 s.
 
     The sequence has 2 s parts, and device i attends for parts i and 2 s - 1 - i. This function sends them there and
-    back: up to 4 more arrays of the size of q forward, and as many backward. t must be even.
+    back: up to 4 more arrays of the size of q forward, and as many backward.
+
+    Args:
+      q: the queries of this device's t consecutive tokens, [b, t, N, D] for b examples and N heads of dimension D. On
+        several devices, t must be even.
+      k: the keys, of the same shape.
+      v: the values, of the same shape.
+      axis_name: the axis of the s devices that share the sequence; None for one device.
+
+    Returns:
+      The attention output, of the shape and dtype of `q`.
 
     >>> v = jnp.array([1.0, 3.0, 8.0, 4.0]).reshape(2, 1, 2, 1, 1)  # two devices of two tokens
     >>> f = jax.vmap(lambda v: zigzag_attention(jnp.zeros_like(v), v, v, "sequence"), axis_name="sequence")
@@ -118,9 +145,18 @@ def all_to_all_attention(
 ) -> jax.Array:
     """All-to-all attention: each device attends over whole sequences with N / s of the heads.
 
-    Sent by a device: 4 arrays of the size of q times (s - 1) / s, forward and backward. s must divide N. `attention`
-    maps q, k, v [b, T, N / s, D] to an array of that shape, for instance `jax.nn.dot_product_attention` with
-    `is_causal=True` and an implementation.
+    Sent by a device: 4 arrays of the size of q times (s - 1) / s, forward and backward.
+
+    Args:
+      q: the queries of this device's t consecutive tokens, [b, t, N, D] for b examples and N heads of dimension D.
+      k: the keys, of the same shape.
+      v: the values, of the same shape.
+      axis_name: the axis of the s devices that share the sequence; None for one device. s must divide N.
+      attention: maps q, k, v [b, T, N / s, D] to an array of that shape, for instance `jax.nn.dot_product_attention`
+        with `is_causal=True` and an implementation.
+
+    Returns:
+      The attention output, of the shape and dtype of `q`.
 
     >>> v = jnp.array([[1.0, 1.0], [3.0, 5.0]]).reshape(2, 1, 1, 2, 1)  # two devices of one token and two heads
     >>> f = lambda v: all_to_all_attention(jnp.zeros_like(v), v, v, "sequence")

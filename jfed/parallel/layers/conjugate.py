@@ -82,7 +82,13 @@ def summed(x: jax.Array, axis_name: str | None) -> jax.Array:
 def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """All-gathers along `axis` for computations that differ between devices; reduce-scatters gradients.
 
-    x is [..., d, ...], the result [..., n d, ...].
+    Args:
+      x: this device's shard, [..., d, ...].
+      axis_name: the axis of the n devices; None for one device.
+      axis: the axis of `x` along which shards are concatenated; not negative.
+
+    Returns:
+      The shards of all devices, [..., n d, ...].
 
     >>> f = jax.grad(lambda x, w: (gathered(x, "tensor", 0) * w).sum())
     >>> x, w = jax.numpy.ones((2, 1)), jax.numpy.array([[1.0, 2.0], [3.0, 4.0]])
@@ -96,7 +102,13 @@ def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
 def scattered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """Reduce-scatters along `axis`; all-gathers gradients.
 
-    x is [..., n d, ...], the result [..., d, ...].
+    Args:
+      x: this device's term of the sum, [..., n d, ...].
+      axis_name: the axis of the n devices; None for one device.
+      axis: the axis of `x` to split; not negative.
+
+    Returns:
+      This device's shard of the sum, [..., d, ...].
 
     >>> x = jax.numpy.array([[1.0, 2.0], [3.0, 4.0]])
     >>> print(jax.vmap(lambda x: scattered(x, "tensor", 0), axis_name="tensor")(x).T)
@@ -110,7 +122,13 @@ def scattered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
 def sliced(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """Takes this device's part along `axis` of a value that all devices hold; all-gathers gradients.
 
-    x is [..., n d, ...], the result [..., d, ...].
+    Args:
+      x: the replicated array, [..., n d, ...].
+      axis_name: the axis of the n devices; None for one device.
+      axis: the axis of `x` to split; not negative.
+
+    Returns:
+      This device's shard, [..., d, ...].
 
     >>> x = jax.numpy.array([[1.0, 2.0], [1.0, 2.0]])
     >>> print(jax.vmap(lambda x: sliced(x, "tensor", 0), axis_name="tensor")(x).T)
@@ -124,7 +142,13 @@ def sliced(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
 def assembled(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """All-gathers along `axis` for a computation that is the same on all devices; each keeps its part of the gradient.
 
-    x is [..., d, ...], the result [..., n d, ...].
+    Args:
+      x: this device's shard, [..., d, ...].
+      axis_name: the axis of the n devices; None for one device.
+      axis: the axis of `x` along which shards are concatenated; not negative.
+
+    Returns:
+      The shards of all devices, [..., n d, ...].
 
     >>> f = jax.grad(lambda x: (assembled(x, "tensor", 0) ** 2).sum() / 2)
     >>> print(jax.jit(jax.vmap(f, axis_name="tensor"))(jax.numpy.array([[1.0], [3.0]])).T)
@@ -139,8 +163,14 @@ def exchanged(x: jax.Array, axis_name: str | None, split: int, join: int) -> jax
 
     Device j receives the j-th part of all devices. Gradients are exchanged back.
 
-    x is [..., n d, ..., e, ...], the result [..., d, ..., n e, ...]: `split` is the axis of n d, and `join` that of e,
-    which may be the same.
+    Args:
+      x: this device's array, [..., n d, ..., e, ...].
+      axis_name: the axis of the n devices; None for one device.
+      split: the axis of length n d; not negative.
+      join: the axis of length e; not negative. It may be the same as `split`.
+
+    Returns:
+      The parts that this device receives, [..., d, ..., n e, ...].
 
     >>> x = jax.numpy.array([[1.0, 2.0], [3.0, 4.0]])
     >>> print(jax.vmap(lambda x: exchanged(x, "expert", 0, 0), axis_name="expert")(x))

@@ -94,7 +94,11 @@ class Layered(NamedTuple):
 def divides(where: str, sizes: Mapping[str, int], axis: str, **dimension: int) -> None:
     """Raises a `ValueError` for `where` if an axis of the mesh does not divide a dimension, given as `name=length`.
 
-    `sizes` has the devices along each axis; a missing one has 1.
+    Args:
+      where: the name of the caller, for the error message.
+      sizes: the number of devices along each axis of the mesh; a missing axis has 1.
+      axis: the name of the mesh axis.
+      **dimension: exactly one dimension, such as `heads=12`.
 
     >>> divides("transformer", {"tensor": 4}, "tensor", heads=8)
     """

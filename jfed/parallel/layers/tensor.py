@@ -67,12 +67,16 @@ product.defvjp(lambda x, kernel: (product(x, kernel), (x, kernel)), _product_bac
 def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax.Array:
     """Matrix product overlapped with the all-gather of its tokens, whose chunks pass around a ring.
 
-    The result is the product of all devices' tokens with this device's kernel. The next device's chunk is in flight
-    while the chunk at hand is multiplied. The backward pass is `matmul_scatter` for x's gradient; the kernel's needs no
-    messages, since received tokens are kept.
+    The next device's chunk is in flight while the chunk at hand is multiplied. The backward pass is `matmul_scatter`
+    for x's gradient; the kernel's needs no messages, since received tokens are kept.
 
-    x is [..., T / n, K], the kernel [K, N / n], of other columns on each device, and the result [..., T, N / n]
-    float32.
+    Args:
+      x: this device's tokens, [..., T / n, K].
+      kernel: this device's columns of the weight matrix, [K, N / n].
+      axis_name: the axis of the n devices; None for one device.
+
+    Returns:
+      The product of all devices' tokens with this device's kernel, [..., T, N / n] float32.
 
     >>> x, kernel = jnp.arange(2.0).reshape(2, 1, 1), jnp.ones((1, 1))
     >>> y = jax.jit(jax.vmap(lambda x: gather_matmul(x, kernel, "tensor"), axis_name="tensor"))(x)
@@ -85,11 +89,16 @@ def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax
 def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax.Array:
     """Matrix product overlapped with the reduce-scatter of its result, whose partial sums pass around a ring.
 
-    The result is the sum over devices of their products, for this device's tokens. A partial sum is in flight while the
-    next chunk of tokens is multiplied. The backward pass is `gather_matmul`.
+    A partial sum is in flight while the next chunk of tokens is multiplied. The backward pass is `gather_matmul`.
 
-    x is [..., T, K / n], the kernel [K / n, N], of other rows on each device, and the result [..., T / n, N] of x's
-    dtype, in which partial sums are sent.
+    Args:
+      x: this device's input features of all tokens, [..., T, K / n].
+      kernel: this device's rows of the weight matrix, [K / n, N].
+      axis_name: the axis of the n devices; None for one device.
+
+    Returns:
+      The sum of all devices' products for this device's tokens, [..., T / n, N]. It has the dtype of `x`, in which
+      partial sums are sent.
 
     >>> x, kernel = jnp.arange(4.0).reshape(2, 2, 1), jnp.ones((1, 1))
     >>> y = jax.jit(jax.vmap(lambda x: matmul_scatter(x, kernel, "tensor"), axis_name="tensor"))(x)
@@ -206,8 +215,16 @@ def column_dense(
 ) -> jax.Array:
     """A dense layer split by columns: each device computes some of the outputs.
 
-    x is [..., T, K] in the layout, kernel and bias are [K, N / n] and [N / n], and the result is [..., T, N / n] of
-    `dtype`, by default x's; the bias is added before rounding.
+    Args:
+      x: the inputs, [..., T, K], or [..., T / n, K] if the layout splits tokens.
+      kernel: this device's columns of the weight matrix, [K, N / n].
+      bias: this device's shard of the bias, [N / n], or None.
+      axis_name: the axis of the n devices; None for one device.
+      layout: the layout of `x`, which is `WHOLE`, `SPLIT` or `OVERLAPPED`.
+      dtype: the dtype of the result, by default that of `x`. The bias is added before rounding.
+
+    Returns:
+      This device's output features, [..., T, N / n].
 
     >>> print(column_dense(jnp.ones((2, 3)), jnp.ones((3, 1)), jnp.ones(1)))
     [[4.]
@@ -227,8 +244,16 @@ def row_dense(
 ) -> jax.Array:
     """A dense layer split by rows: each device takes some of the inputs, and partial products are summed.
 
-    x is [..., T, K / n], kernel and bias are [K / n, N] and [N], the bias the same on all devices. The result is
-    [..., T, N] in the layout, of x's dtype, in which partial products are summed.
+    Args:
+      x: this device's input features of all tokens, [..., T, K / n].
+      kernel: this device's rows of the weight matrix, [K / n, N].
+      bias: [N], the same on all devices, or None.
+      axis_name: the axis of the n devices; None for one device.
+      layout: the layout of the result, which is `WHOLE`, `SPLIT` or `OVERLAPPED`.
+
+    Returns:
+      The outputs, [..., T, N], or [..., T / n, N] if the layout splits tokens. They have the dtype of `x`, in which
+      partial products are summed.
 
     >>> print(row_dense(jnp.ones((2, 3)), jnp.ones((3, 1)), jnp.ones(1)))
     [[4.]
@@ -241,8 +266,16 @@ def row_dense(
 def layer_norm(x: jax.Array, params: Tree, axis_name: str | None = None, *, layout: Layout = WHOLE) -> jax.Array:
     """Layer normalisation over the last axis (Ba et al. 2016, arXiv:1607.06450).
 
-    1e-6 is added to the variance, as in flax. `params` are `scale` and `bias`, [H], the same on all devices. The result
-    is like x, computed in float32.
+    1e-6 is added to the variance, as in flax.
+
+    Args:
+      x: the activations, [..., H].
+      params: `"scale"` and `"bias"`, [H] each, the same on all devices.
+      axis_name: the axis of the n devices; None for one device.
+      layout: the layout of `x`, which is `WHOLE`, `SPLIT` or `OVERLAPPED`.
+
+    Returns:
+      An array of the shape and dtype of `x`, computed in float32.
 
     >>> print(layer_norm(jnp.array([1.0, 3.0]), {"scale": jnp.ones(2), "bias": jnp.zeros(2)}).round(3))
     [-1.  1.]
@@ -264,9 +297,15 @@ def embedding(
 ) -> jax.Array:
     """Looks up tokens in an embedding table that is split by the vocabulary.
 
-    Tokens are [..., T] int, the same on all devices; one outside [0, V) gives a row of NaN. The table is [V / n, H].
-    The result is [..., T, H], or [..., T / n, H] if the layout splits tokens. It and the messages are of `dtype`, by
-    default the table's. The table's gradient is summed in its own dtype.
+    Args:
+      tokens: [..., T] int, the same on all devices. A token outside [0, V) gives a row of NaN.
+      table: this device's rows of the table, [V / n, H]. Its gradient is summed in its own dtype.
+      axis_name: the axis of the n devices; None for one device.
+      layout: the layout of the result, which is `WHOLE`, `SPLIT` or `OVERLAPPED`.
+      dtype: the dtype of the result and of the messages, by default that of the table.
+
+    Returns:
+      The embeddings, [..., T, H], or [..., T / n, H] if the layout splits tokens.
 
     >>> print(embedding(jnp.array([1, 0, 2]), jnp.array([[5.0], [7.0]])).T)
     [[ 7.  5. nan]]
@@ -288,8 +327,14 @@ def cross_entropy(logits: jax.Array, labels: jax.Array, axis_name: str | None = 
 
     Devices reduce three numbers a position: the largest logit, the sum of exponentials, and the label's logit.
 
-    Logits are [..., V / n]. Labels, [...] int as in `jfed.models.cross_entropy`, and the result, [...] float32, are the
-    same on all devices.
+    Args:
+      logits: this device's shard of the logits, [..., V / n].
+      labels: [...] int, the same on all devices. -1 and -100 are padding, with loss 0. In a compiled program, any other
+        label outside [0, V) makes the loss and its gradient NaN.
+      axis_name: the axis of the n devices; None for one device.
+
+    Returns:
+      The loss at each position, [...] float32, the same on all devices.
 
     >>> print(jax.jit(cross_entropy)(jnp.zeros((3, 4)), jnp.array([2, -1, 4])).round(3))
     [1.386 0.      nan]

@@ -253,7 +253,15 @@ def specs_like(tree: Tree, params: Tree, specs: Tree) -> Tree:
     """PartitionSpecs for a tree that contains copies of the params' structure, such as an optimizer's state.
 
     A leaf whose path and shape end in those of a parameter has the parameter's spec for these last axes; its other
-    axes, and all other leaves, are not split. `tree` and `params` hold arrays or their shapes; `specs` is like params.
+    axes, and all other leaves, are not split.
+
+    Args:
+      tree: the tree to shard, as arrays or their shapes.
+      params: the parameters, as arrays or their shapes.
+      specs: a tree like `params`, with a `PartitionSpec` for each array.
+
+    Returns:
+      A tree like `tree`, with a `PartitionSpec` for each leaf.
 
     >>> import optax
     >>> params = {"w": jax.numpy.zeros((4, 6)), "b": jax.numpy.zeros(6)}

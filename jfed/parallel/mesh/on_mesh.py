@@ -96,6 +96,9 @@ def on_mesh(
         differs from one device if it looks at shapes, names or norms. Needed to resume runs that were saved before this
         argument existed, with adafactor, muon or masks by number of axes.
 
+    Returns:
+      An `Algorithm` whose round is one optimizer step, and whose state is a `MeshState`.
+
     >>> from jfed import mesh
     >>> from jfed.parallel import transformer
     >>> model = transformer(16, width=8, layers=2, heads=2, context=4)

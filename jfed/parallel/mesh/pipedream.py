@@ -49,9 +49,17 @@ def pipedream(
     Guarantees:
       * With one stage it equals training on one microbatch after another.
 
-    Arguments are as in `on_mesh`, but the mesh needs an axis "pipe", and `optimizer` must be elementwise and treat all
-    blocks equally, as sgd and adam do. Embedding, blocks and head each have an optimizer state of their own, for a
-    device's part. Each of the m microbatches has B / m examples. `recompute` uses the stashed weights.
+    Args:
+      model: a layered model, such as `transformer(...)`.
+      optimizer: an elementwise optax optimizer that treats all blocks equally, as sgd and adam do. Embedding, blocks
+        and head each have an optimizer state of their own, for a device's shard.
+      mesh: has an axis "pipe" of p stages; its other axes are among `layered.AXES`.
+      microbatches: the number of microbatches in a round, m, each of B / m examples.
+      recompute: whether to keep only the input of a stage, and recompute its activations in the backward pass with the
+        stashed weights.
+
+    Returns:
+      An `Algorithm` whose state is a `MeshState`.
 
     >>> from jfed import mesh
     >>> from jfed.parallel import transformer

@@ -13,10 +13,17 @@ from jfed.parallel.replicated._workers import Workers
 def islands(mesh: Mesh, params: Tree, specs: Tree) -> Workers:
     """Makes `workers` for `diloco` and its kin whose models are split over devices, as in a data centre each.
 
-    `specs` has a `PartitionSpec` for each array of `params`, which may be shapes alone. The axes of the mesh that
-    they name split a worker's model and its optimizers' states; the other axes are the workers. Loss and optimizers are
-    written for whole arrays, and the compiler adds the messages inside a worker. So Muon, which looks at whole
-    matrices, computes what it does on one device.
+    Loss and optimizers are written for whole arrays, and the compiler adds the messages inside a worker. So Muon, which
+    looks at whole matrices, computes what it does on one device.
+
+    Args:
+      mesh: the devices of all workers. The axes that `specs` names shard a worker's model and its optimizer states; the
+        other axes are the workers.
+      params: the parameters, as arrays or their shapes.
+      specs: a tree like `params`, with a `PartitionSpec` for each array.
+
+    Returns:
+      The value to pass as `workers`.
     """
     if jax.tree.structure(params) != jax.tree.structure(specs):  # type: ignore[operator]
         raise ValueError("islands(specs): give a PartitionSpec for each array of params, as by jax.tree.map.")

@@ -40,9 +40,6 @@ def run(
 ) -> Callable:
     """The program of one device of a pipeline, `(given, batch, scale) -> (loss, result)`.
 
-    It takes the initial state of `weights` (parts, blocks [v, l, ...]), a batch [m, b, ...], and the factor of each
-    loss. The loss is summed over examples, on the device that has the last stage; on others it is 0.
-
     Args:
       functions: the model.
       schedule: its table, of as many devices as the axis has.
@@ -50,6 +47,10 @@ def run(
       axis_name: the axis of stages.
       recompute: keep the input of each stage only, and compute the rest again for the gradient.
       fill: the value of unused buffers and messages; NaN shows whether any is read.
+
+    Returns:
+      A function of the initial state of `weights` (parts, blocks [v, l, ...]), a batch [m, b, ...], and the factor of
+      each loss. Its loss is summed over examples on the device that has the last stage, and is 0 on the others.
     """
     slots = assigned(schedule)
     tables = schedule.op, schedule.chunk, schedule.microbatch, slots._replace(counts=())

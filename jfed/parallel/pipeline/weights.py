@@ -139,7 +139,16 @@ def read(buffers: Tree, slot: jax.Array | int) -> Tree:
 
 
 def written(buffers: Tree, slot: jax.Array, values: Tree) -> Tree:
-    """Buffers [slots, ...] with `values` in one slot."""
+    """Buffers [slots, ...] with `values` in one slot.
+
+    Args:
+      buffers: a tree with leaves [slots, ...].
+      slot: the index to overwrite, [] int.
+      values: a tree like `buffers`, without the first axis.
+
+    Returns:
+      The updated buffers.
+    """
     return jax.tree.map(lambda s, x: lax.dynamic_update_index_in_dim(s, x, slot, 0), buffers, values)
 
 

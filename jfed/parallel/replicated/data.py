@@ -67,6 +67,9 @@ def data_parallel(
         normalisation per worker. The result then depends on n and m; running statistics are the workers' mean.
         Without it, such a loss is treated alike, with a warning.
 
+    Returns:
+      An `Algorithm` whose round is one optimizer step, and whose state is a `DataParallelState`.
+
     Raises:
       ValueError: when traced, if n m does not divide the batch or, unless `separate`, the loss is a sum over examples.
 

@@ -50,17 +50,26 @@ def diloco(
     `round(state, batch, key)`: leaves of the batch are [n H b, ...], worker by worker and step by step. Metrics:
     `"loss"`, the mean over all steps.
 
-    Each worker takes H = `steps` steps with the optimizer `inner`; the paper takes 500 with AdamW. `outer` steps by the
-    mean of `params - new params`; by default it is the paper's, SGD of rate 0.7 with Nesterov momentum 0.9.
+    Args:
+      loss: `(params, batch, key) -> [b]`, or their mean, or a pair `(total, count)` for a mean over tokens. Each step
+        uses a batch of the worker's own, whose examples may influence each other; averages weight all steps and workers
+        equally.
+      inner: the optimizer of the local steps; AdamW in DiLoCo's paper.
+      outer: the optimizer that steps by the mean pseudo-gradient, `params - new params`. The default is the paper's,
+        SGD with learning rate 0.7 and Nesterov momentum 0.9.
+      workers: a mesh, all of whose devices take part; a number of workers to simulate on one device; or `islands`, each
+        a group of devices over which a worker's model is sharded.
+      steps: the number of local steps in a round, H; 500 in the paper.
+      all_reduce: `(x, axis_name) -> sum over workers`, which sums the pseudo-gradients; by default `jax.lax.psum`. Any
+        of `jfed.collectives` fits, also a compressed one.
+      uplink: compresses each worker's pseudo-gradient, such as `compress.error_feedback(compress.top_k(0.01))`.
+      completed: `round -> [n]`, the steps that each worker completes, to simulate stragglers and failures. A worker
+        with 0 is absent: it is left out of the mean, keeps its states, and returns to the global model. A round in
+        which all are absent changes nothing, and its loss is NaN. An uplink that averages by itself, as
+        `power_sgd(axis_name=)` does, counts absent workers as zeros.
 
-    Other arguments are those of `data_parallel`; `all_reduce` and `uplink` apply to the changes. Each step uses a batch
-    [b] of the worker's own, whose examples may influence each other; averages weight all steps and workers equally.
-    `workers` may also be `islands`, each a group of devices over which its model is split.
-
-    `completed(round)` gives the steps [n] that each worker completes, for slow workers and lost ones. One with 0 is
-    absent: it is left out of the mean, keeps its states, and returns to the common model. A round in which all are
-    absent changes nothing, and its loss is NaN. An uplink that averages by itself, as `power_sgd(axis_name=)` does,
-    counts absent workers as zeros.
+    Returns:
+      An `Algorithm` whose state is a `DiLoCoState`.
 
     >>> method = diloco(lambda w, x, key: (w - x) ** 2 / 2, inner=optax.sgd(0.5), workers=2, steps=2)
     >>> state, _ = jax.jit(method.round)(method.init(0.0), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))
@@ -81,7 +90,19 @@ def local_sgd(
 ) -> Algorithm:
     """Local SGD: H local steps on each worker, then the mean of all models.
 
-    Arguments are those of `diloco`; each worker keeps the state of its `optimizer` over rounds.
+    Args:
+      loss: `(params, batch, key) -> [b]`, or their mean, or a pair `(total, count)` for a mean over tokens. Each step
+        uses a batch of the worker's own, whose examples may influence each other; averages weight all steps and workers
+        equally.
+      optimizer: the optimizer of the local steps; each worker keeps its state over rounds.
+      workers: a mesh, all of whose devices take part, or a number of workers to simulate on one device.
+      steps: the number of local steps in a round, H.
+      all_reduce: `(x, axis_name) -> sum over workers`, which sums the pseudo-gradients; by default `jax.lax.psum`. Any
+        of `jfed.collectives` fits, also a compressed one.
+      uplink: compresses each worker's pseudo-gradient, such as `compress.error_feedback(compress.top_k(0.01))`.
+
+    Returns:
+      An `Algorithm` whose round takes a batch with leaves [n H b, ...], worker by worker and step by step.
 
     >>> method = local_sgd(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(0.5), workers=2, steps=2)
     >>> state, _ = jax.jit(method.round)(method.init(0.0), jnp.array([4.0, 4.0, 8.0, 8.0]), jax.random.key(0))
@@ -136,9 +157,21 @@ def muloco(
 ) -> Algorithm:
     """MuLoCo: DiLoCo whose workers step by Muon in the hidden matrices, and by AdamW in all other arrays.
 
-    `is_hidden(path)` selects among the arrays of two axes; by default those of blocks, and not embeddings or the head.
-    Muon's steps are scaled to the size of AdamW's (Liu et al. 2025, arXiv:2502.16982), so both take one `learning_rate`
-    and `weight_decay`. Options are those of `diloco` except `inner`.
+    Muon's steps are scaled to the size of AdamW's (Liu et al. 2025, arXiv:2502.16982), so both share their
+    hyperparameters.
+
+    Args:
+      loss: `(params, batch, key) -> [b]`, or their mean, or a pair `(total, count)` for a mean over tokens. Each step
+        uses a batch of the worker's own, whose examples may influence each other; averages weight all steps and workers
+        equally.
+      learning_rate: the learning rate of both optimizers, a number or an optax schedule.
+      weight_decay: the weight decay of both optimizers.
+      is_hidden: `path -> bool`, which selects Muon's matrices among the arrays of two axes. By default it selects those
+        of blocks, and not the embeddings or the head.
+      **options: those of `diloco`, except `inner`; `workers` and `steps` are required.
+
+    Returns:
+      An `Algorithm` whose round takes a batch with leaves [n H b, ...], worker by worker and step by step.
     """
 
     def labels(params: Tree) -> Tree:

@@ -43,15 +43,30 @@ def gossip_diloco(
 ) -> Algorithm:
     """DiLoCo by gossip: H local steps, an outer step by the worker's own change, and the mean with a random partner.
 
-    Two workers with a linear outer optimizer, such as SGD with momentum, are `diloco`, whose arguments these are.
-    `partners(n, round, seed=seed)` names the pairs. `outer` is not given the loss. `params` returns the mean of the
-    models that have trained for the most rounds, and `personal(state, i)` a worker's own.
+    With two workers and a linear outer optimizer, such as SGD with momentum, it equals `diloco`.
 
     | worker | |
     |---|---|
     | is absent | keeps its model |
     | has no partner, or an absent one | keeps the result of its outer step |
     | has a model of fewer rounds than its partner's | takes the partner's model, and starts its outer optimizer anew |
+
+    Args:
+      loss: `(params, batch, key) -> [b]`, or their mean, or a pair `(total, count)` for a mean over tokens. Each step
+        uses a batch of the worker's own, whose examples may influence each other; averages weight all steps and workers
+        equally.
+      inner: the optimizer of the local steps; AdamW in DiLoCo's paper.
+      outer: the optimizer that steps by the worker's own pseudo-gradient; it is not given the loss. The default is SGD
+        with learning rate 0.7 and Nesterov momentum 0.9.
+      workers: a mesh, all of whose devices take part; a number of workers to simulate on one device; or `islands`, each
+        a group of devices over which a worker's model is sharded.
+      steps: the number of local steps in a round, H.
+      completed: `round -> [n]`, the steps that each worker completes; a worker with 0 is absent.
+      seed: the seed of the random pairs, which `partners(n, round, seed=seed)` names.
+
+    Returns:
+      An `Algorithm`. Its `params` returns the mean of the models that have trained for the most rounds, and
+      `personal(state, i)` a worker's own.
     """
     local = _local.checked("gossip_diloco", loss, inner, outer, workers, steps, completed)
     _validate.whole_number("gossip_diloco", "seed", seed, "0 is usual")
@@ -99,6 +114,14 @@ def partners(workers: int, round: jax.Array | int, *, seed: int = 0) -> jax.Arra
 
     A round draws one of the matchings of a round-robin tournament, so every pair is equally likely, and a program
     holds fewer than n + 1 patterns of messages.
+
+    Args:
+      workers: the number of workers, n.
+      round: the round, counted from 0.
+      seed: the seed that `gossip_diloco` was given.
+
+    Returns:
+      The index of each worker's partner.
 
     >>> found = partners(4, 0)
     >>> print(found[found])

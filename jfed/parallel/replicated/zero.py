@@ -58,14 +58,24 @@ def zero1(
       * It equals `data_parallel`, with any optimizer.
 
     Sent by a worker: 2 k (n - 1) / n bytes a step on a ring; with an optimizer that is not elementwise also the model,
-    the gradient and the optimizer's state. `clip_norm` sends one number.
+    the gradient and the optimizer's state.
 
-    `loss`, `optimizer`, `workers`, `accumulate` and `separate` are those of `data_parallel`. `clip_norm`, if given,
-    bounds the norm of the whole model's gradient before the optimizer. Prefer it to the equivalent
-    `optax.clip_by_global_norm`, with which every worker gathers the whole state in every step.
+    Args:
+      loss: `(params, batch, key) -> [B]`, or their mean, or a pair `(total, count)` for a mean over tokens.
+      optimizer: any optax optimizer; it is also given `value`, the loss.
+      workers: a mesh, all of whose devices take part, or a number of workers to simulate on one device.
+      reduce_scatter: a function of `(x, axis_name)` that maps leaves [n, ...] to [...], such as
+        `jfed.collectives.ring_reduce_scatter`; by default JAX's own.
+      all_gather: a function of `(x, axis_name)` that maps leaves [...] to [n, ...]; by default JAX's own.
+      accumulate: the number of microbatches, m, over which each worker accumulates gradients.
+      clip_norm: if given, the gradient is clipped to this global norm before the optimizer, for which a worker sends
+        one number. Prefer it to the equivalent `optax.clip_by_global_norm`, with which every worker gathers the whole
+        state in every step.
+      separate: whether to treat each microbatch as a batch of its own, whose examples may influence each other, as in
+        batch normalisation per worker. The result then depends on n and m.
 
-    `reduce_scatter(x, axis_name)`, such as `jfed.collectives.ring_reduce_scatter`, maps leaves [n, ...] to [...], and
-    `all_gather(x, axis_name)` maps [...] to [n, ...]; both are by default JAX's own.
+    Returns:
+      An `Algorithm` whose round is one optimizer step on a batch with leaves [B, ...].
 
     >>> method = zero1(lambda w, x, key: jnp.sum((w[None] - x) ** 2, 1) / 2, optax.adam(0.5), workers=2)
     >>> state, _ = jax.jit(method.round)(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))
@@ -88,7 +98,24 @@ def zero2(
 ) -> Algorithm:
     """`zero1` with the gradients of microbatches sharded, too (ZeRO, stage 2).
 
-    Sent by a worker: (m + 1) k (n - 1) / n bytes a step on a ring. Arguments are those of `zero1`.
+    Sent by a worker: (m + 1) k (n - 1) / n bytes a step on a ring.
+
+    Args:
+      loss: `(params, batch, key) -> [B]`, or their mean, or a pair `(total, count)` for a mean over tokens.
+      optimizer: any optax optimizer; it is also given `value`, the loss.
+      workers: a mesh, all of whose devices take part, or a number of workers to simulate on one device.
+      reduce_scatter: a function of `(x, axis_name)` that maps leaves [n, ...] to [...], such as
+        `jfed.collectives.ring_reduce_scatter`; by default JAX's own.
+      all_gather: a function of `(x, axis_name)` that maps leaves [...] to [n, ...]; by default JAX's own.
+      accumulate: the number of microbatches, m, over which each worker accumulates gradients.
+      clip_norm: if given, the gradient is clipped to this global norm before the optimizer, for which a worker sends
+        one number. Prefer it to the equivalent `optax.clip_by_global_norm`, with which every worker gathers the whole
+        state in every step.
+      separate: whether to treat each microbatch as a batch of its own, whose examples may influence each other, as in
+        batch normalisation per worker. The result then depends on n and m.
+
+    Returns:
+      An `Algorithm` whose round is one optimizer step on a batch with leaves [B, ...].
 
     >>> method = zero2(lambda w, x, key: jnp.sum((w[None] - x) ** 2, 1) / 2, optax.sgd(0.5), workers=2, accumulate=2)
     >>> state, metrics = jax.jit(method.round)(method.init(jnp.zeros(3)), jnp.ones((4, 3)), jax.random.key(0))

@@ -206,7 +206,15 @@ def adaptive_delay_compensation(
     """Delay compensation with the adaptive strength `lambda / sqrt(v + eps)` (DC-ASGD-a, Zheng et al. 2017).
 
     v is a moving mean of `g * g`, `v <- decay v + (1 - decay) g * g` before it is used, from 0; one v for the gradients
-    of all workers. Strength is lambda.
+    of all workers.
+
+    Args:
+      strength: lambda, at least 0; 0 corrects nothing.
+      decay: the decay of the moving mean, from 0 to 1.
+      eps: a positive number that keeps the denominator away from 0.
+
+    Returns:
+      An optax transform to pass as `correction` to `asynchronous` or `run_server`.
 
     >>> correct = adaptive_delay_compensation(0.5, decay=0.0)
     >>> w, w_stale = jnp.array(3.0), jnp.array(2.0)

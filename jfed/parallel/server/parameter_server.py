@@ -82,6 +82,9 @@ def run_server(
         "seconds"}`, and a function that returns the latest model. Gradients wait while it runs, and its time does not
         count towards `timeout`.
 
+    Returns:
+      A `Served` with the final model, the trace of arrivals, the loss of each batch, and the workers that were lost.
+
     Raises:
       ConnectionError: if the server cannot listen at the address, not all workers join in time, or the last is lost.
 
@@ -137,12 +140,18 @@ def run_worker(
 ) -> int:
     """Runs a worker: computes gradients for the parameter server at `address` until training ends.
 
-    `worker` is its number, from 0. `loss` and `batch` are those of `asynchronous`; `batch` draws from `examples`, which
-    must be the same for all workers if the run is to be replayed. `params` gives only shapes and dtypes; the values
-    come from the server. `address` and `authkey` are those of `run_server`.
+    Args:
+      loss: `(params, batch, key) -> [B]`, or their mean, or a pair `(total, count)` for a mean over tokens.
+      params: gives only the shapes and dtypes of the model; the values come from the server.
+      examples: the training data, which must be the same for all workers if the run is to be replayed.
+      batch: `(examples, key, worker) -> batch`, a pure function such as `random_batch(B)`.
+      address: the server's `(host, port)`.
+      authkey: the secret that the server and all workers share.
+      worker: the id of this worker, counted from 0.
+      timeout: the seconds to wait for the server to listen, and then for each of its messages.
 
-    It waits `timeout` seconds for the server to listen, and then for each of its messages. Returns the number of its
-    gradients that the server used.
+    Returns:
+      The number of this worker's gradients that the server used.
 
     Raises:
       ConnectionError: if there is no such server, it rejects the worker, or the connection is lost.

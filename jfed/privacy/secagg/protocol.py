@@ -43,8 +43,13 @@ def plan(clients: int, *, corrupt: float = 0.05, dropout: float = 0.05) -> Plan:
     that lies about who dropped out cannot restore both secrets of a client, unless corrupt neighbours help it. The
     clients' graph stays connected with a probability that is not part of this calculation.
 
-    `corrupt`, gamma, is the largest share of clients that work with the server, and `dropout`, delta, of those that
-    drop out.
+    Args:
+      clients: the number of clients in a round, n, at least 2.
+      corrupt: gamma, the largest fraction of clients that collude with the server.
+      dropout: delta, the largest fraction of clients that drop out.
+
+    Returns:
+      A `Plan` with the number of neighbours, k, and the threshold, t.
 
     >>> plan(1000)
     Plan(neighbours=30, threshold=17)
@@ -69,7 +74,15 @@ def plan(clients: int, *, corrupt: float = 0.05, dropout: float = 0.05) -> Plan:
 def graph(clients: int, neighbours: int, rng: np.random.Generator) -> np.ndarray:
     """Neighbours of each client: [n, k] int64, sorted, in a random regular graph.
 
-    The clients are placed on a circle at random, where each is joined to the nearest k, an even number or n - 1.
+    The clients are placed on a circle at random, where each is joined to the nearest k.
+
+    Args:
+      clients: the number of clients, n.
+      neighbours: the degree k, an even number or n - 1.
+      rng: draws the order on the circle.
+
+    Returns:
+      An array whose row i holds the ids of the neighbours of client i.
     """
     place = rng.permutation(clients)
     half = neighbours // 2
@@ -111,8 +124,13 @@ class Client(NamedTuple):
 def advertise(number: int, round: bytes, *, random: Callable[[int], bytes] = os.urandom) -> tuple[Client, bytes]:
     """Round 0: makes two key pairs.
 
-    The client's `number` lies in [0, 2^31 - 2), and `round` names the round, equal for all its clients. The message is
-    the public keys, 64 bytes. `random` maps a number to as many unpredictable bytes.
+    Args:
+      number: the client's id, in [0, 2^31 - 2).
+      round: identifies the round, and is the same for all its clients.
+      random: maps a number to as many cryptographically random bytes, as `os.urandom` does.
+
+    Returns:
+      `(state, message)`, where the message is the two public keys, 64 bytes.
     """
     client = Client(number, round, channel=random(32), masking=random(32), seed=random(32), stage=1)
     return client, secrets.public_key(client.channel) + secrets.public_key(client.masking)
@@ -123,8 +141,14 @@ def share(
 ) -> tuple[Client, dict[int, bytes]]:
     """Round 1: sends each neighbour a share of both secrets, encrypted for it.
 
-    `public` holds the neighbours' public keys, by number, and `threshold` shares restore a secret. There is a message
-    of 104 bytes for each neighbour.
+    Args:
+      client: the client's state after `advertise`.
+      public: the neighbours' public keys, by id.
+      threshold: the number of shares that reconstruct a secret, t.
+      random: maps a number to as many cryptographically random bytes, as `os.urandom` does.
+
+    Returns:
+      `(state, messages)`, with a message of 104 bytes for each neighbour, by id.
 
     Raises:
       ValueError: if there are fewer neighbours than the threshold, or so few shares suffice that a server could
@@ -155,8 +179,13 @@ def share(
 def mask(client: Client, sealed: Mapping[int, bytes], values: np.ndarray) -> tuple[Client, np.ndarray]:
     """Round 2: adds all masks to the client's integers.
 
-    `sealed` holds the messages of `share` for this client, by sender; neighbours that sent none have dropped out. The
-    message is [D] uint32 as the values are, and uniform whatever these are.
+    Args:
+      client: the client's state after `share`.
+      sealed: the messages of `share` for this client, by sender. Neighbours that sent none have dropped out.
+      values: the client's input, [D] uint32.
+
+    Returns:
+      `(state, message)`, where the message is [D] uint32, and uniformly distributed whatever the values are.
 
     Raises:
       ValueError: if fewer neighbours than the threshold are left.
@@ -194,7 +223,16 @@ def mask_keys(client: Client) -> list[tuple[bytes, int]]:
 
 
 def pair_key(masking: bytes, public: bytes, round: bytes) -> bytes:
-    """The key of the mask of two clients, from one's private and the other's public key."""
+    """The key of the mask of two clients, from one's private and the other's public key.
+
+    Args:
+      masking: the private masking key of one client.
+      public: the public masking key of the other.
+      round: identifies the round, and is the same for all its clients.
+
+    Returns:
+      The key of the pairwise mask, which is the same for both clients.
+    """
     return secrets.derive(secrets.agree(masking, public), b"jfed mask" + round)
 
 
@@ -204,8 +242,14 @@ def unmask(client: Client, reported: Iterable[int], dropped: Iterable[int]) -> t
     For a neighbour whose masked values arrived, the server needs its seed. For one that dropped out before, it needs
     its masking key, since the masks that others share with it do not cancel. With both it could read a single update.
 
-    The message is a share, 44 bytes, of the seed of each neighbour in `reported`, or of the masking key of each in
-    `dropped`: those that sent shares but no masked values.
+    Args:
+      client: the client's state after `mask`.
+      reported: the neighbours whose masked values arrived.
+      dropped: the neighbours that sent shares but no masked values.
+
+    Returns:
+      `(state, message)`. The message has a share of 44 bytes for each neighbour, of its seed if it reported and of its
+      masking key if it dropped out.
 
     Raises:
       ValueError: if the server asks for both secrets of a client, or asks again.
@@ -278,7 +322,13 @@ def mask_keys_left(
 ) -> list[tuple[bytes, int]]:
     """After `unmask`: the keys of the masks that are left in the sum, and their signs.
 
-    The masked values of `reported` clients are in the sum; `shares` are the answers to `unmask`, by client.
+    Args:
+      server: the server's state after `shares_for`.
+      reported: the clients whose masked values are in the sum.
+      shares: the answers to `unmask`, by client.
+
+    Returns:
+      A list of `(key, sign)` for `unmasked`, where each sign is 1 or -1.
 
     Raises:
       ValueError: if fewer clients than the threshold have answered for some client.

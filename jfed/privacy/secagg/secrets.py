@@ -84,8 +84,14 @@ _LIMBS = 11
 def split(secret: bytes, points: Sequence[int], threshold: int, random: Callable[[int], bytes]) -> np.ndarray:
     """Shares of a secret of 32 bytes.
 
-    There is a share, 11 uint32, for each of the `points` at which the polynomials are evaluated, different numbers in
-    [1, 2^31 - 1). `random` maps a number to as many unpredictable bytes, as `os.urandom` does.
+    Args:
+      secret: the bytes to split by Shamir's secret sharing.
+      points: the points at which the polynomials are evaluated, distinct numbers in [1, 2^31 - 1).
+      threshold: the number of shares that reconstruct a secret, t.
+      random: maps a number to as many cryptographically random bytes, as `os.urandom` does.
+
+    Returns:
+      A share for each point, [points, 11] uint32.
     """
     limbs = np.frombuffer(secret + b"\0", np.uint8).reshape(_LIMBS, 3).astype(np.uint64) @ np.array(
         [1, 2**8, 2**16], np.uint64

@@ -42,6 +42,9 @@ def secure_sum(
       lost: for each round of the protocol, the clients that drop out before they send its message.
       progress: called with 1 whenever a client's masked values have arrived.
 
+    Returns:
+      A `Sum` with the total modulo 2^32, the clients in it, and the seconds and bytes of each round of the protocol.
+
     Raises:
       ValueError: if too many clients drop out. The server then learns no sum.
 
@@ -89,7 +92,16 @@ def secure_sum(
 def advertised(
     present: Collection[int], clients: int, sizes: Plan
 ) -> tuple[Server, dict[int, Client], dict[int, bytes]]:
-    """Round 0 of all clients: the server, the clients' states and their public keys."""
+    """Round 0 of all clients: the server, the clients' states and their public keys.
+
+    Args:
+      present: the ids of the clients that send their keys.
+      clients: the number of clients, n, including absent ones.
+      sizes: the number of neighbours and the threshold, from `plan`.
+
+    Returns:
+      `(server, states, public keys)`; the last two are dicts by client.
+    """
     entropy = os.urandom(32)
     neighbours = graph(clients, sizes.neighbours, np.random.default_rng(np.frombuffer(entropy, np.uint32)))
     server = Server(os.urandom(16), neighbours.tolist(), sizes.threshold)
@@ -100,13 +112,31 @@ def advertised(
 def shared(
     server: Server, states: dict[int, Client], keys: dict[int, dict[int, bytes]]
 ) -> tuple[Server, dict[int, Client], dict[int, dict[int, bytes]]]:
-    """Round 1 of all clients: the server, the clients' states, and what each is sent next."""
+    """Round 1 of all clients: the server, the clients' states, and what each is sent next.
+
+    Args:
+      server: the server's state after `keys_for`.
+      states: the state of each client that is still present, by id.
+      keys: the public keys of each client's neighbours, from `keys_for`.
+
+    Returns:
+      `(server, states, shares)`, where the encrypted shares are indexed by recipient and then by sender.
+    """
     found = {i: protocol.share(state, keys[i], server.threshold) for i, state in states.items()}
     server, routed = protocol.shares_for(server, {i: messages for i, (_, messages) in found.items()})
     return server, {i: state for i, (state, _) in found.items()}, routed
 
 
 def asked(server: Server, client: int, reported: Collection[int]) -> tuple[set[int], set[int]]:
-    """The neighbours of a client that reported, and those that dropped out after they sent shares."""
+    """The neighbours of a client that reported, and those that dropped out after they sent shares.
+
+    Args:
+      server: the server's state after `shares_for`.
+      client: the client's id.
+      reported: the clients whose masked values are in the sum.
+
+    Returns:
+      `(reported, dropped)`, the two sets of ids that `unmask` takes.
+    """
     neighbours, arrived = set(server.neighbours[client]) & server.sharing, frozenset(reported)  # copies no frozenset
     return neighbours & arrived, neighbours - arrived
