@@ -80,7 +80,7 @@ def without_strays(page: Path, folder: Path) -> str:
         return link[0] if known else link[1]
 
     text = page.read_text(encoding="utf-8").replace("](docs/", "](").replace("](api.md)", "](reference/index.md)")
-    text = text.replace("](../notebooks/", "](notebooks/")
+    text = text.replace("](../notebooks/", "](notebooks/").replace("](../CHANGELOG.md)", "](changelog.md)")
     return re.sub(r"(?<!!)\[([^\[\]]*)\]\(([^()\s]*)\)", one, text)
 
 

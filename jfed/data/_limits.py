@@ -1,4 +1,4 @@
-"""Limits on tables and texts, which refuse a damaged file before it fills the memory; docs/texts.md lists them."""
+"""Limits on tables and texts, which refuse a damaged file before it fills the memory; docs/limits.md lists them."""
 
 import io
 from pathlib import Path
