@@ -2518,7 +2518,7 @@ FAULTS = [
         "deploy: a GPU describes its own DP-SGD",
         "jfed/deploy/node.py",
         "jax.default_device(_machine.cpu())",
-        "jax.default_device(None)",
+        "jax.default_device(jax.config.jax_default_device)",
         "tests/clients/test_accelerators.py -k node_on_a_gpu",
     ),
     Fault(

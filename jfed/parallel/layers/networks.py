@@ -79,8 +79,8 @@ def cnn(
       kernel_size: of the convolutions, which pad borders with 0.
 
     Returns:
-      A `Network`; `params` is `{"conv_0": {"kernel": [size, size, in, out], "bias": [out]}, ..., "dense": {"kernel":
-      [height, width, channels, hidden], ...}, "out": {"kernel": [hidden, num_classes], ...}}`.
+      A `Network`. Its `params` have a "kernel" and a "bias" for each layer. Kernels are [size, size, in, out] in
+      "conv_0" and so on, [height, width, channels, hidden] in "dense", and [hidden, num_classes] in "out".
 
     >>> model = cnn((28, 28, 1), (32, 64), 512, 10)
     >>> params = jax.eval_shape(model.init, jax.random.key(0))  # their shapes
