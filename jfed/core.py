@@ -40,7 +40,7 @@ class Population(NamedTuple):
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True, eq=False)
 class Drawn:
-    """How clients were chosen, as far as noise for privacy and client maps have to know it while they are traced.
+    """Static facts about how a cohort was sampled, for the checks of differential privacy and for client maps.
 
     Attributes:
       why: how one client decides whether or how much another counts, if one does.

@@ -2563,6 +2563,13 @@ FAULTS = [
         "",
         "tests/algorithms/test_differences.py",
     ),
+    Fault(
+        "record: Ctrl-C loses the rows of a donated run",
+        "jfed/experiment/_saver.py",
+        "if may_defer and",
+        "if not may_defer and",
+        "tests/experiment/test_beginning.py -k ctrl_c",
+    ),
 ]
 
 

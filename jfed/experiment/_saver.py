@@ -1,6 +1,9 @@
 """Decides when a run writes a checkpoint, and writes it beside the next rounds where it can."""
 
+import contextlib
+import signal
 import sys
+import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
@@ -23,7 +26,7 @@ class Saver:
     The state is copied to the host, and a thread writes it while the next rounds train. A state that is `donated` or
     sharded over several devices, or that several processes write together, is written before the run continues. Leaving
     its `with` block waits for the checkpoint in flight. A run that is interrupted, or left by its caller, first saves
-    its last state, if that still exists.
+    its last state. If running rounds have deleted that, the first Ctrl-C waits for them, and saves their state.
     """
 
     def __init__(self, folder: Path, every: int | None, *, donated: bool = False):
@@ -33,11 +36,13 @@ class Saver:
         self._saved: int | None = None
         self._next = 0.0
         self._unsaved: tuple[int, Tree] | None = None
+        self._is_interrupted = False
 
     def __enter__(self) -> "Saver":
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._stop_deferring()
         try:
             # With several processes the others may not have been interrupted, and would not take part in saving.
             left = kind in (GeneratorExit, KeyboardInterrupt) and jax.process_count() == 1
@@ -49,6 +54,10 @@ class Saver:
 
     def show(self, step: int, tree: Tree, *, must: bool = False) -> None:
         """Saves `tree` as `step` if a checkpoint is due; with `must`, always, and returns once it is on disk."""
+        self._stop_deferring()
+        if self._is_interrupted:
+            self._unsaved = step, tree
+            raise KeyboardInterrupt
         if must or self._saved is None:  # the first at once, so that a state that cannot be saved is an early error
             self._save(step, tree)
         elif self._is_due(step):
@@ -59,8 +68,22 @@ class Saver:
 
     def goes_on(self) -> None:
         """Notes that the next rounds begin, which delete a donated state."""
-        if self._donated:
-            self._unsaved = None
+        if not self._donated or self._unsaved is None:
+            return
+        may_defer = threading.current_thread() is threading.main_thread() and jax.process_count() == 1
+        if may_defer and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, self._defer)
+        self._unsaved = None
+
+    def _defer(self, *_: object) -> None:
+        self._stop_deferring()
+        self._is_interrupted = True
+        with contextlib.suppress(RuntimeError):  # the signal came within another write to stderr
+            print("jfed: stopping after the next evaluation, to save the run; Ctrl-C again stops now", file=sys.stderr)
+
+    def _stop_deferring(self) -> None:
+        if signal.getsignal(signal.SIGINT) == self._defer:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
 
     def _is_due(self, step: int) -> bool:
         if self._every is not None:

@@ -100,8 +100,8 @@ def record(
         Files go to the run folder, unless it names another. A run may resume with another value.
       donate: whether rounds reuse the memory of the state, so that the run holds it once. By default they do for a
         state of 64 MB or more, unless `of_state` shows it: a state that was shown is then deleted by the next round.
-        `params` and the models that were yielded stay valid. Rounds then wait for checkpoints, and a run that is
-        interrupted between two rows resumes from its last checkpoint.
+        `params` and the models that were yielded stay valid. Rounds then wait for checkpoints, and Ctrl-C may
+        wait for the next row, so that no row is lost.
 
     Yields:
       `(row, params)` after every `every` rounds.

@@ -40,7 +40,7 @@ SCALE = "jfed_lora_scale="
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Part:
-    """A frozen model and a small part to train; it stands wherever a `Model` does.
+    """A frozen model with a trainable PEFT module; it can be used wherever a `Model` can.
 
     Attributes:
       init: (key) -> the parameters of the part, float32 or better.

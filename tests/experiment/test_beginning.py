@@ -1,5 +1,7 @@
 """Recorded runs hold a large state once, and resume wherever the states of clients are."""
 
+import signal
+
 import chex
 import jax
 import jax.numpy as jnp
@@ -66,6 +68,21 @@ def test_the_files_of_a_killed_run_are_removed_though_it_resumes_in_another_plac
     (left / "locked").touch()
     list(rows)
     assert not left.exists()
+
+
+@pytest.mark.parametrize(("presses", "saved"), [(1, 4), (2, 1)])
+def test_ctrl_c_loses_no_row_unless_it_is_pressed_again(presses, saved, tmp_path, request):
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, before))
+
+    def press(row):
+        for _ in range(presses if row["round"] == 4 else 0):
+            signal.raise_signal(signal.SIGINT)
+
+    with pytest.raises(KeyboardInterrupt):
+        list(recorded(tmp_path, save_every=100, track=press))
+    assert checkpoint.latest(tmp_path / "checkpoints") == saved
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
 GRID = {"grid": {"learning_rate": [0.1, 0.3]}, "seeds": 2}

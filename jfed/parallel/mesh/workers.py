@@ -11,7 +11,7 @@ from jfed.parallel.replicated._workers import Workers
 
 
 def islands(mesh: Mesh, params: Tree, specs: Tree) -> Workers:
-    """Makes `workers` for `diloco` and its kin whose models are split over devices, as in a data centre each.
+    """Makes `workers` for `diloco` and its variants, whose models are split over devices, as in a data centre each.
 
     Loss and optimizers are written for whole arrays, and the compiler adds the messages inside a worker. So Muon, which
     looks at whole matrices, computes what it does on one device.
