@@ -11,6 +11,7 @@ only lowered for its platform, which finds missing operations but not what a com
 import argparse
 import collections
 import functools
+import gc
 import importlib.util
 import os
 import runpy
@@ -84,7 +85,8 @@ def offloaded(name, dtype, on):
 
 
 def peers(name, dtype, on):
-    method = peer_methods.make(name, **peer_methods.on(on(peers=8)))
+    how = peer_methods.on(on(peers=8)) if name in peer_methods.MIXES else {}
+    method = peer_methods.make(name, **how)
     return round_of(method, problem.PARAMS, peer_methods.sampler(0), dtype)
 
 
@@ -231,6 +233,7 @@ def main():
         for name in [*usual, *(rows if options.every_case or options.words else ())]
         if not options.words or any(word in f"{kind}: {name}" for word in options.words)
     }
+    gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
     warnings.filterwarnings("ignore", "training in half precision")
     counts = {target: collections.Counter() for target in options.targets}
     for target in options.targets:

@@ -8,9 +8,13 @@ from importlib import metadata
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # Half of the time goes into compiling. Unoptimised programs compile in two thirds of it, and compute as fast on small
 # arrays.
-os.environ["XLA_FLAGS"] = " ".join(
-    (os.environ.get("XLA_FLAGS", ""), "--xla_force_host_platform_device_count=8", "--xla_backend_optimization_level=0")
+FLAGS = (
+    "--xla_force_host_platform_device_count=8",
+    "--xla_backend_optimization_level=0",
+    "--xla_llvm_disable_expensive_passes=true",
+    "--xla_cpu_parallel_codegen_split_count=1",  # the other cores run other tests
 )
+os.environ["XLA_FLAGS"] = " ".join((os.environ.get("XLA_FLAGS", ""), *FLAGS))
 if tuple(map(int, metadata.version("jaxlib").split(".")[:2])) < (0, 11):  # these have a second, quicker code generator
     os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes longer than a run gains
@@ -20,11 +24,13 @@ os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matpl
 import jax
 
 jax.config.update("jax_numpy_rank_promotion", "raise")
+jax.config.update("jax_traceback_in_locations_limit", 0)  # only profilers read them
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
 collect_ignore = ["accelerators.py"]  # a script that sets its own environment
 
-MANY = 20_000  # memory mappings of a process; Linux allows 65,530
+# Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
+MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
 
 
 def group_of(item):
@@ -36,14 +42,29 @@ def pytest_addoption(parser):
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
 
 
+def runs_slow_cases(config):
+    """Returns whether the command asks for slow cases, by `--every-case` or by naming tests."""
+    asked_for = config.option.every_case or config.option.markexpr or config.option.keyword
+    return bool(asked_for) or any("::" in arg for arg in config.args)
+
+
 def pytest_collection_modifyitems(config, items):
     """Leaves out slow cases unless they are asked for, and puts tests that share programs side by side."""
-    asked_for = config.option.every_case or config.option.markexpr or config.option.keyword
-    if not asked_for and not any("::" in arg for arg in config.args):
+    if not runs_slow_cases(config):
         config.hook.pytest_deselected(items=[item for item in items if "slow" in item.keywords])
         items[:] = [item for item in items if "slow" not in item.keywords]
     places = {path: i for i, path in reversed(list(enumerate(item.path for item in items)))}
     items.sort(key=lambda item: (places[item.path], group_of(item)))
+
+
+def pytest_collection_finish():
+    """Keeps the garbage collector from visiting the imported modules again."""
+    gc.freeze()
+
+
+def pytest_sessionfinish():
+    """Keeps it from visiting JAX's caches several times while the process ends."""
+    gc.freeze()
 
 
 def mappings():
@@ -59,5 +80,5 @@ def pytest_runtest_teardown(item, nextitem):
     """Drops compiled programs when they hold many memory mappings, which Linux limits."""
     if nextitem is None or (item.path, group_of(item)) == (nextitem.path, group_of(nextitem)):
         return
-    if mappings() >= MANY:
+    if mappings() >= (MANY_WITH_SLOW_CASES if runs_slow_cases(item.config) else MANY):
         jax.clear_caches()
