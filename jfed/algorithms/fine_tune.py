@@ -1,6 +1,6 @@
 """Trains some layers of a pretrained model, and keeps the others: FedAvg that sends only what is trained.
 
-The usual choice is the last layer, the head. For changes of all layers at the cost of a few, see `flora` and its kin.
+The usual choice is the last layer, the head. For changes of all layers at the cost of a few, see `fedit` and `flora`.
 """
 
 from collections.abc import Callable

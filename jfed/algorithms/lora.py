@@ -53,7 +53,7 @@ class Adapted(NamedTuple):
 
 @declare.method("FedIT", paper="Zhang et al. 2023, arXiv:2305.05644")
 def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any) -> Algorithm:
-    """Averages both factors by themselves (FedIT, Zhang et al. 2023, arXiv:2305.05644).
+    """Averages the LoRA matrices A and B separately (FedIT, Zhang et al. 2023, arXiv:2305.05644).
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.
@@ -99,7 +99,7 @@ def fedex_lora(
     ranks: Ranks | None = None,
     **options: Any,
 ) -> Algorithm:
-    """Averages both factors, and adds what that loses to the model (FedEx-LoRA, Singhal et al. 2024, arXiv:2410.09432).
+    """Averages A and B, and adds the residual to the base model (FedEx-LoRA, Singhal et al. 2024, arXiv:2410.09432).
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.
@@ -127,7 +127,7 @@ def flora(
     ranks: Ranks | None = None,
     **options: Any,
 ) -> Algorithm:
-    """Adds the mean product to the model, and begins with new factors (FLoRA, Wang et al. 2024, arXiv:2409.05976).
+    """Merges the mean LoRA update into the model, and resets A and B (FLoRA, Wang et al. 2024, arXiv:2409.05976).
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.

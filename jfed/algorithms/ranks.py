@@ -35,7 +35,7 @@ __all__ += ["by_rule", "caught_up", "flexlora", "hetlora"]
 
 @declare.method("HetLoRA", paper="Cho et al. 2024, arXiv:2401.06432")
 def hetlora(work: ClientWork, *, ranks: Ranks, keep: float = 1.0, strength: float = 0.0, **options: Any) -> Algorithm:
-    """HetLoRA: clients train the first columns of shared factors (Cho et al. 2024, arXiv:2401.06432).
+    """HetLoRA: clients train the first columns of shared LoRA matrices (Cho et al. 2024, arXiv:2401.06432).
 
     Each pair of a client is weighted by the Frobenius norm of its product, and not by the client's examples. A column
     that no client of the round has keeps its value, since from zeros in both factors no gradient leads away. In a

@@ -1,4 +1,4 @@
-"""Models as pairs of pure functions, ready-made and published ones, small parts of them, losses and metrics."""
+"""Models as pairs of pure functions, ready-made and pretrained models, PEFT modules, losses and metrics."""
 
 from jfed import _moved
 from jfed.models.conv import conv2d

@@ -137,7 +137,7 @@ def lora(
     dropout: float = 0.0,
     trains: Selection | None = None,
 ) -> Part:
-    """Trains low-rank factors of a frozen model's matrices (LoRA, Hu et al. 2021, arXiv:2106.09685).
+    """Trains a low-rank update of a frozen model's weight matrices (LoRA, Hu et al. 2021, arXiv:2106.09685).
 
     A layer x W becomes x W + alpha / r (x A) B. The parameters are `{"a": A, "b": B}` at the path of each such layer.
     As in PEFT, A starts uniform within 1 / sqrt(inputs) and B at 0, so published learning rates carry over.

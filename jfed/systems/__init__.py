@@ -6,7 +6,7 @@
     clocked                                   a clock and a meter around any synchronous method
     duration                                  the same fleet for methods with a clock of their own
     step  links                               the same fleet for data-parallel workers, pipelines and peers
-    timeline  steps_by_speed                  the same fleet for DiLoCo and its kin: who waits for whom
+    timeline  steps_by_speed                  the same fleet for DiLoCo's variants: who waits for whom
     power_of_choice  tiers  tifl              choose clients by loss and speed; `losses_of` measures loss
     in_time  fedcs  oort
     Joules  total  carbon                     energy by device and cause, and what it emits

@@ -34,7 +34,7 @@ def timeline(
     latency: float = 0.0,
     timeout: float = 0.0,
 ) -> Timeline:
-    """Simulates the rounds of `parallel.diloco`, its kin or `data_parallel` on a fleet.
+    """Simulates the rounds of `parallel.diloco`, its variants or `data_parallel` on a fleet.
 
     A transfer starts when all its workers have reached it and their links are free. It runs at the rate of the slowest
     link among them. A worker trains on until it needs the result, and then waits. A worker that comes back starts when

@@ -100,7 +100,7 @@ def save_pretrained(
 def save_adapter(
     folder: str | os.PathLike, model: Part, params: Tree, *, tokenizer: str | os.PathLike | None = None
 ) -> Path:
-    """Writes the factors of `lora`, and a head for classes, as a folder that PEFT and `load_adapter` read.
+    """Writes the LoRA matrices, and a classification head, as a folder that PEFT and `load_adapter` read.
 
     GPT-2 and Phi-3 keep queries, keys and values in one matrix, so their factors are written as one pair of their joint
     rank; so are several factors of one matrix. Modules of ViT and DINOv2 have the names of transformers 5.27.

@@ -13,6 +13,7 @@ from jfed.privacy.secagg import protocol
 from jfed.privacy.secagg.protocol import Client, Plan, Server, graph, plan
 
 ROUNDS = ("advertise", "share", "mask", "unmask")
+"""The four rounds of the protocol, in their order."""
 
 
 class Sum(NamedTuple):
