@@ -8,13 +8,12 @@ from importlib import metadata
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # Half of the time goes into compiling. Unoptimised programs compile in two thirds of it, and compute as fast on small
 # arrays.
-FLAGS = (
-    "--xla_force_host_platform_device_count=8",
-    "--xla_backend_optimization_level=0",
-    "--xla_llvm_disable_expensive_passes=true",
-    "--xla_cpu_parallel_codegen_split_count=1",  # the other cores run other tests
+os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + (
+    " --xla_force_host_platform_device_count=8"
+    " --xla_backend_optimization_level=0"
+    " --xla_llvm_disable_expensive_passes=true"
+    " --xla_cpu_parallel_codegen_split_count=1"  # the other cores run other tests
 )
-os.environ["XLA_FLAGS"] = " ".join((os.environ.get("XLA_FLAGS", ""), *FLAGS))
 if tuple(map(int, metadata.version("jaxlib").split(".")[:2])) < (0, 11):  # these have a second, quicker code generator
     os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes longer than a run gains
