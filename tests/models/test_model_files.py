@@ -151,6 +151,11 @@ def test_nothing_of_an_earlier_model_stays_in_the_folder(tmp_path):
     assert {path.name for path in folder.iterdir()} == {"config.json", "model.safetensors", "expected.npz"}
 
 
+def test_whoever_may_read_the_config_may_read_the_weights(tmp_path):
+    folder = models.save_pretrained(tmp_path, *tiny.load("qwen2"))
+    assert (folder / "model.safetensors").stat().st_mode == (folder / "config.json").stat().st_mode
+
+
 def test_a_merged_model_and_an_adapter_never_share_a_folder_and_neither_is_lost(tmp_path):
     part = models.lora(*tiny.load("llama"))
     params = tiny.trained(part)

@@ -8,6 +8,7 @@ import itertools
 import json
 import math
 import os
+import shutil
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
@@ -372,3 +373,5 @@ def _write(
     save_file({name: np.ascontiguousarray(x) for name, x in tensors.items()}, partial, {"format": "pt"} | metadata)
     partial.replace(folder / weights)
     _write_json(folder / settings, config)
+    with contextlib.suppress(OSError):  # some mounted drives have no permissions
+        shutil.copymode(folder / settings, folder / weights)  # safetensors lets only the owner read
