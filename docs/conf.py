@@ -4,6 +4,8 @@ import inspect
 import re
 from typing import Any
 
+import examples
+
 project = "jfed"
 copyright = "the jfed authors"  # noqa: A001
 extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
@@ -17,7 +19,10 @@ default_role = "literal"  # `name` in docstrings is code, as in Markdown
 autodoc_typehints = "none"  # signatures have them already
 autodoc_member_order = "bysource"
 autodoc_default_options = {"members": True}
-myst_enable_extensions = ["dollarmath"]
+autodoc_preserve_defaults = True  # as written, and not as <function ...>
+napoleon_use_rtype = False  # what stands before a colon under Returns is no type
+highlight_language = "none"  # boxes without a language hold commands and output
+smartquotes = False  # they would turn the two hyphens of a flag into a dash
 myst_heading_anchors = 3
 nb_execution_excludepatterns = ["fine_tune.ipynb"]  # it needs a download; a test runs it on a tiny model
 nb_execution_timeout = 300
@@ -28,12 +33,21 @@ nb_merge_streams = True
 def setup(app: Any) -> None:
     """Adapts docstrings, which are plain text with a little Markdown, to reStructuredText."""
     app.connect("autodoc-process-docstring", _plain_text, priority=400)  # before napoleon reads the sections
+    app.connect("autodoc-process-docstring", _with_imports, priority=300)
     app.connect("autodoc-skip-member", _without_fields)
 
 
 def _plain_text(app: Any, what: str, name: str, thing: Any, options: Any, lines: list[str]) -> None:
     fields = _fields(thing) if what == "class" and issubclass(thing, tuple) and hasattr(thing, "_fields") else []
     lines[:] = _literal_columns([_marked(line) for line in _tables(lines)] + fields)
+
+
+def _with_imports(app: Any, what: str, name: str, thing: Any, options: Any, lines: list[str]) -> None:
+    """Begins the first example with the imports that it takes from its module."""
+    for i, line in enumerate(lines):
+        if prompt := re.match(r"\s*>>> ", line):
+            lines[i:i] = [prompt[0] + statement for statement in examples.imports(thing)]
+            return
 
 
 def _without_fields(app: Any, what: str, name: str, thing: Any, skip: bool, options: Any) -> bool:
@@ -79,7 +93,7 @@ def _tables(lines: list[str]) -> list[str]:
         if re.fullmatch(r"\s*\|[-| :]+\|", line):
             continue
         if i == 0 or not lines[i - 1].lstrip().startswith("|"):
-            found += ["", f"{indent}.. list-table::", ""]
+            found += ["", f"{indent}.. list-table::", f"{indent}   :header-rows: 1", ""]
         cells = [cell.strip() for cell in re.split(r"(?<!\\)\|", line.strip()[1:-1])]
         found += [f"{indent}   {'* -' if j == 0 else '  -'} {cell}".rstrip() for j, cell in enumerate(cells)]
         if i + 1 == len(lines) or not lines[i + 1].lstrip().startswith("|"):

@@ -4,13 +4,17 @@ A name is public if a module without an underscore in its path defines or export
 exempt; released/files_17a483d.txt lists them by their present paths.
 """
 
+import doctest
 import importlib
 import inspect
 import re
+import runpy
 from pathlib import Path
 
 import pytest
 from released import surface
+
+from jfed import run
 
 HOUSE = Path(__file__).parents[1]
 EXEMPT = (HOUSE / "tests/released/files_17a483d.txt").read_text(encoding="utf-8").split()
@@ -59,6 +63,7 @@ def faults(function):
         return []
     listed = re.findall(r"^  \**(\w+): \S", section(function, "Args"), re.M)
     found = [f"Args lacks {name}" for name in names if name not in listed]
+    found += [f"indent {line!r}" for line in re.findall(r"^  (?!\**\w+:)(\S.*)", section(function, "Args"), re.M)]
     if not any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values()):
         found += [f"{name} is no parameter" for name in listed if name not in names]
     returns_none = function.__name__ == "__init__" or signature.return_annotation in (None, "None")
@@ -91,6 +96,7 @@ def test_every_exempt_file_exists():
         ("  b: two.\n", "", ["Args lacks b"]),
         ("b: two.", "b:", ["Args lacks b"]),
         ("b:", "d:", ["Args lacks b", "d is no parameter"]),
+        ("b: two.", "b: two,\n  or so.", ["indent 'or so.'"]),
         ("Returns", "Raises", ["Returns is missing"]),
     ],
 )
@@ -100,3 +106,13 @@ def test_an_incomplete_docstring_is_found(old, new, expected):
 
     add.__doc__ = "Adds.\n\nArgs:\n  a: one.\n  b: two.\n  *c: more.\n\nReturns:\n  The sum.".replace(old, new)
     assert faults(add) == expected
+
+
+def test_the_site_gives_examples_the_imports_that_they_need_outside_their_module():
+    imports = runpy.run_path(str(HOUSE / "docs" / "examples.py"))["imports"]
+    for value in filter(inspect.isfunction, public_values()):
+        names = {}
+        exec("\n".join(imports(value)), {}, names)
+        assert all(found is getattr(inspect.getmodule(value), name) for name, found in names.items())
+    assert imports(run.init) == ["import jax.numpy as jnp", "from jfed.run import init"]
+    exec("\n".join([*imports(run.init), doctest.script_from_examples(run.init.__doc__)]), {})
