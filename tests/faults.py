@@ -2570,6 +2570,55 @@ FAULTS = [
         "if not may_defer and",
         "tests/experiment/test_beginning.py -k ctrl_c",
     ),
+    Fault(
+        "manual: saved weights stay private",
+        "jfed/models/published/saving.py",
+        "shutil.copymode(folder / settings, folder / weights)",
+        "pass",
+        "tests/models/test_model_files.py -k whoever_may_read",
+    ),
+    Fault(
+        "manual: a final value is drawn as a curve",
+        "jfed/report/comparison.py",
+        "len(at) != values.shape[1]",
+        "len(at) > values.shape[1]",
+        "tests/experiment/test_compare_grid.py -k final_state",
+    ),
+    Fault(
+        "manual: an example lacks its imports",
+        "docs/examples.py",
+        "return read - defined",
+        "return defined - read",
+        "tests/test_docstrings.py",
+    ),
+    Fault(
+        "manual: an example lacks the alias of a module",
+        "docs/examples.py",
+        "if last != name:",
+        "if False:",
+        "tests/test_docstrings.py",
+    ),
+    Fault(
+        "manual: the reference lists aliases",
+        "docs/api.py",
+        "return not is_alias and not any(",
+        "return not any(",
+        "tests/test_readme.py -k list_of_public_names",
+    ),
+    Fault(
+        "manual: the reference drops a name",
+        "docs/api.md",
+        "| `top_k` |",
+        "| top_k |",
+        "tests/test_readme.py -k has_an_entry",
+    ),
+    Fault(
+        "manual: an argument is not explained",
+        "jfed/run/client_state.py",
+        "      params: the initial model.\n",
+        "",
+        "tests/test_docstrings.py",
+    ),
 ]
 
 

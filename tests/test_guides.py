@@ -133,15 +133,17 @@ class TestDecentralised:
         np.testing.assert_array_equal(traffic.up, page.history["traffic"].up)
         assert 0.8 < traffic.down.sum() / traffic.up.sum() < 1
 
-    def test_a_comparison_takes_a_function_a_lossy_network_and_the_consensus_distance(self, page, tmp_path):
+    def test_the_consensus_distance_is_a_curve(self, page):
+        curve = page.tracked["adapt_then_combine"]["consensus_distance"]
+        assert curve.shape == (1, 4) and (curve > 0).all() and (page.folder / "consensus.pdf").exists()
+
+    def test_a_comparison_takes_a_function_and_a_lossy_network(self, page, tmp_path):
         def mine(work, topology):
             return gossip.choco(work, topology, compressor=compress.quantize(4, rounding="nearest"), step_size=0.5)
 
-        summarise = eval(re.search(r"`summarise=(.*?)`", (DOCS / "decentralised.md").read_text())[1])
-        options = {"sampler": page.lossy, "summarise": summarise, "rounds": 2, "seeds": 1, "out": tmp_path}
+        options = {"sampler": page.lossy, "rounds": 2, "seeds": 1, "out": tmp_path}
         result = run.compare([mine], page.model, page.peers, page.test, **options)
         assert result["mine"]["bytes_down"][0, -1] < result["mine"]["bytes_up"][0, -1]
-        assert result.final("mine", metric="consensus")[0] > 0 and "consensus" in result.table(columns=["consensus"])
 
 
 class TestMesh:

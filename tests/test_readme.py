@@ -59,9 +59,20 @@ def printed(page, folder):
 
 @pytest.mark.slow
 def test_the_script_of_a_comparison_writes_figure_table_and_page(tmp_path):
-    assert "ours" in printed(HOUSE / "docs" / "compare.md", tmp_path)  # its second block trains hundreds of runs
+    assert "ours" in printed(HOUSE / "docs" / "compare.md", tmp_path)
     assert (tmp_path / "accuracy.pdf").read_bytes().startswith(b"%PDF")
     assert all("SCAFFOLD" in (tmp_path / f"accuracy.{ending}").read_text("utf-8") for ending in ("tex", "html"))
+
+
+@pytest.mark.slow
+def test_the_declaration_and_the_tuned_comparison_of_the_manual_pass_all_checks_before_training(tmp_path, monkeypatch):
+    first, declaration, tuned = re.findall(r"```python\n(.*?)```", (HOUSE / "docs" / "compare.md").read_text(), re.S)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("jfed.experiment._running.run", lambda folder, call, *_: sys.exit(f"{len(call.cells)} cells"))
+    names = {}
+    with pytest.raises(SystemExit, match="^9 cells$"):
+        exec(first.partition("result = ")[0] + declaration + tuned, names)
+    assert jfed.declare.of(names["nesterov"]).usual == {"server_momentum": 0.5}
 
 
 @pytest.mark.slow
@@ -151,9 +162,10 @@ def test_the_files_of_deployment_run_as_they_stand(tmp_path):
 def test_fine_tuning_takes_twenty_lines_and_writes_an_adapter(path, tmp_path):
     text = (HOUSE / path).read_text().replace("distilbert/distilgpt2", str(tiny.FOLDER / "gpt2"))
     if path.endswith(".md"):
+        text = text.replace("distilbert/distilbert-base-uncased", str(tiny.FOLDER / "gpt2"))
         blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
         assert len(blocks[0].splitlines()) <= 20
-        text = "".join(blocks)
+        text = "".join(blocks) + "assert 7.9 < privacy.epsilon(noise=noise, **accounting) <= 8"
     subprocess.run([sys.executable, "-c", text], cwd=tmp_path, env=os.environ | {"MPLBACKEND": "agg"}, check=True)
     assert (tmp_path / "adapter" / "adapter_model.safetensors").exists()
 
@@ -212,6 +224,7 @@ def test_the_readme_and_the_site_list_every_page():
 def test_every_public_name_says_what_it_is():
     rows = re.findall(r"^\| `(\w+)` \| (.*) \|$", (HOUSE / "docs" / "api.md").read_text(), re.MULTILINE)
     assert len(rows) > 500 and not [name for name, line in rows if name[0].islower() and line[-1:] not in tuple(".`)")]
+    assert not [name for name, line in rows if not line]
 
 
 def test_every_method_stands_in_the_manual():

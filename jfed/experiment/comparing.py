@@ -92,7 +92,8 @@ def compare(
     | `stop` | False | whether a run ends at the target; its curves then repeat their last point |
     | `loss`, `metrics` | cross-entropy, accuracy | for float labels, squared error, and `mse`, `rmse`, `mae` |
     | `validation` | 0.1 | the share of each client's training examples to tune on, or examples |
-    | `work`, `sampler`, `evaluate` | SGD, uniform, `metrics` | functions that replace these parts |
+    | `work`, `sampler` | SGD, uniform | functions that return the local training and the client sampler |
+    | `evaluate` | None | a function that replaces the evaluation; each number that it returns becomes a curve |
     | `summarise` | None | like `evaluate`, but once after a run, on the host |
     | `pick` | the best result | a function from a `report.Grid` to the index of the setting to show |
 

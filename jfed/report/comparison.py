@@ -270,8 +270,7 @@ class Comparison:
           path: a file to write the table to.
           style: `"text"`, `"markdown"`, `"latex"` (booktabs) or `"csv"`; by default the ending of `path` tells.
           columns: by default the metric, rounds and bytes to the target, what is measured of an attack, and the tuned
-          values, where they apply. With
-            one column, settings stand side by side.
+            values, where they apply. With one column, settings stand side by side.
           beside: columns of your own, such as `{"paper": {"FedAvg": 81.2}}`, by method or by `(method, setting)`.
 
         Returns:
@@ -310,6 +309,11 @@ class Comparison:
     def _panel(self, cells: list[Cell], metric: str, x: str) -> plot.Panel:
         per_x, per_y = label_of(self, x)[1], label_of(self, metric)[1]
         curves = {c.method: (per_x * column_of(c, x).mean(0), per_y * until_divergence(c, metric)) for c in cells}
+        if any(len(at) != values.shape[1] for at, values in curves.values()):
+            raise ValueError(
+                f"figure(metric={metric!r}, x={x!r}): one of them was recorded only at the end of a run; show it with "
+                "table(columns=[...]), or record a curve with compare(evaluate=...)."
+            )
         notes = {c.method: _tables.in_seeds("diverged", self.diverged(*key_of(c))) for c in cells}
         target = cells[0].target
         if metric != self.metric or target is None:

@@ -91,6 +91,9 @@ def test_results_of_the_final_state_and_published_ones_stand_in_the_table(tmp_pa
     assert table.splitlines()[1] == "fedavg,,24,,81.2"
     with pytest.raises(ValueError, match="no key names a row"):
         result.table(beside={"paper": {"FedAvg": 81.2}})
+    for axes in ({"metric": "done"}, {"x": "done"}):
+        with pytest.raises(ValueError, match="only at the end of a run"):
+            result.figure(tmp_path / "done.png", **axes)
 
 
 @pytest.mark.slow
