@@ -85,18 +85,19 @@ def _marked(line: str) -> str:
 def _tables(lines: list[str]) -> list[str]:
     """Markdown tables as reStructuredText."""
     found: list[str] = []
+    is_row = [bool(re.fullmatch(r"\s*\|[ -].*\|", line)) for line in lines]  # not a line that starts with a norm, |x|
     for i, line in enumerate(lines):
         indent = line[: len(line) - len(line.lstrip())]
-        if not line.lstrip().startswith("|"):
+        if not is_row[i]:
             found.append(line)
             continue
         if re.fullmatch(r"\s*\|[-| :]+\|", line):
             continue
-        if i == 0 or not lines[i - 1].lstrip().startswith("|"):
+        if i == 0 or not is_row[i - 1]:
             found += ["", f"{indent}.. list-table::", f"{indent}   :header-rows: 1", ""]
         cells = [cell.strip() for cell in re.split(r"(?<!\\)\|", line.strip()[1:-1])]
         found += [f"{indent}   {'* -' if j == 0 else '  -'} {cell}".rstrip() for j, cell in enumerate(cells)]
-        if i + 1 == len(lines) or not lines[i + 1].lstrip().startswith("|"):
+        if i + 1 == len(lines) or not is_row[i + 1]:
             found.append("")
     return found
 
