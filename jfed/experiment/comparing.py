@@ -108,7 +108,8 @@ def compare(
 
     If a function has an argument `decay`, `clip`, `weight_decay`, `augment`, `standardise`, `precision`, `remat`,
     `epsilon`, `seed`, `job`, `order`, `keep_models`, `data_name`, `protocol`, `result` or `attack`, a shared value of
-    that name goes only to such functions. Other methods take the first seven as their own: `"fedavg:decay=0.998"`.
+    that name goes only to such functions. To give one of `decay` to `remat` to another method too, write it after that
+    method's name: `"fedavg:decay=0.998"`.
 
     A `protocol` replaces the defaults above. The usual values of a method come before it, so FedRep keeps its epoch for
     the head, and all that you give comes before both.
