@@ -17,6 +17,8 @@ from jfed import _files
 if TYPE_CHECKING:
     import jax
 
+FEWEST_THREADS = 2  # of XLA on a CPU, which leaks memory with one
+
 
 def cache_folder() -> Path:
     """Where the kit keeps downloads and compiled programs: `$JFED_CACHE`, or the user's cache."""

@@ -13,6 +13,8 @@ the same up to rounding, and `benchmarks/simulation.py` shows the time of a roun
     sum_of_squares    A reduction of a large array to one number takes several times as long as adding its quarters
                       until few numbers are left.
     on_cpu            Sorting takes one value at a time, and convolutions with a kernel for each client are slow.
+    NPROC             With a single thread, as on one core, the memory of XLA's matrix products grows with every step
+                      of a long program (jax 0.12), by gigabytes a minute. Importing this module asks for a second one.
 """
 
 import os
@@ -22,11 +24,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jfed import _machine
 from jfed.core import Tree
 
 APPLIED = os.environ.get("JFED_XLA_WORKAROUNDS", "1") != "0"
 DIVISIONS_STAY = APPLIED and jax.__version_info__ >= (0, 10)
 _LARGE = 10**4  # entries; below, all ways of reducing are as quick
+
+if APPLIED and _machine.usable_cores() < _machine.FEWEST_THREADS:
+    os.environ.setdefault("NPROC", str(_machine.FEWEST_THREADS))  # XLA reads it when JAX starts
 
 
 def on_cpu(*args: Any, cpu: Callable, default: Callable) -> Any:

@@ -54,10 +54,10 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     flags = re.sub(r"--xla_force_host_platform_device_count=\d+", "", os.environ.get("XLA_FLAGS", ""))
     flags = f"{flags} --xla_force_host_platform_device_count={devices_per_process}".strip()
-    cores = _machine.usable_cores()
+    threads = max(_machine.usable_cores() // processes, _machine.FEWEST_THREADS)
     # NPROC is the number of threads of XLA:CPU. Processes are not bound to cores: on a shared machine, a process bound
     # to a busy core would delay all others.
-    env = {"NPROC": str(max(cores // processes, 1))} | os.environ | {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": flags}
+    env = {"NPROC": str(threads)} | os.environ | {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": flags}
     children: list[subprocess.Popen] = []
     handles_signals = threading.current_thread() is threading.main_thread()  # no other thread may set handlers
     before = {signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM) if handles_signals}

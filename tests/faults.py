@@ -2571,6 +2571,13 @@ FAULTS = [
         "tests/experiment/test_beginning.py -k ctrl_c",
     ),
     Fault(
+        "manual: one core gets one thread",
+        "jfed/_xla_cpu.py",
+        "usable_cores() < _machine",
+        "usable_cores() > _machine",
+        "tests/test_xla_cpu.py -k one_core",
+    ),
+    Fault(
         "manual: saved weights stay private",
         "jfed/models/published/saving.py",
         "shutil.copymode(folder / settings, folder / weights)",

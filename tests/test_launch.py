@@ -90,7 +90,7 @@ def test_a_script_is_one_program_of_all_processes_and_the_failure_of_one_ends_al
     (addresses,) = [line.split()[2:] for line in out.splitlines() if line.startswith("listens at")]
     assert addresses and {address[-8:] for address in addresses} == {"0100007F"}  # 127.0.0.1 and no other network
     threads = [int(path.read_text().split()[1]) for path in tmp_path.glob("process_?")]
-    assert threads == [max(len(os.sched_getaffinity(0)) // 2, 1)] * 2
+    assert threads == [max(len(os.sched_getaffinity(0)) // 2, 2)] * 2
     assert not any(map(alive, processes_of(tmp_path)))
 
 

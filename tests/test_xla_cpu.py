@@ -1,6 +1,9 @@
 """How often XLA:CPU computes an array, and in which order."""
 
+import os
 import re
+import subprocess
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -103,3 +106,21 @@ def test_a_sum_of_squares_by_quarters_misses_no_number():
     x[:, -1, -1] = 100.0  # which no quarter holds
     found = jax.jit(jax.vmap(sum_of_squares))(x)
     np.testing.assert_allclose(found, np.sum(x.astype(float) ** 2, (1, 2)), rtol=1e-5)
+
+
+ON_ONE_CORE = """
+import os, pathlib
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+import jax
+from jfed import tree
+jax.numpy.ones(2).block_until_ready()
+print(sum("XLAEigen" in name.read_text() for name in pathlib.Path("/proc/self/task").glob("*/comm")))
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux" or jax.__version_info__ < (0, 10), reason="needs named threads in /proc")
+@pytest.mark.parametrize(("chosen", "threads"), [({}, 2), ({"NPROC": "3"}, 3)])
+def test_on_one_core_xla_gets_two_threads_unless_the_user_chooses(chosen, threads):
+    env = {"JAX_PLATFORMS": "cpu", "PYTHONPATH": os.pathsep.join(sys.path)} | chosen
+    done = subprocess.run([sys.executable, "-c", ON_ONE_CORE], env=env, capture_output=True, text=True, check=True)
+    assert int(done.stdout) == threads
