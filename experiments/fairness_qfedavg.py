@@ -20,7 +20,7 @@ Repeats: table 1 of Li et al. 2020, for Synthetic(1,1).
 
 Command: python -m jfed fairness_qfedavg  # 11 minutes on two CPU cores
 
-Expected: the variance falls by 28 % from q = 0 to q = 1.
+Expected: the variance falls by about a quarter from q = 0 to q = 1.
 """
 
 import dataclasses
