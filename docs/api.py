@@ -9,8 +9,8 @@ from types import ModuleType
 from typing import Any
 
 TOPICS = {
-    "Running and comparing": "run experiment report plot declare checkpoint ledger",
-    "Federated learning": "algorithms local local.unlabelled sampling clients core",
+    "Running and comparing": "run experiment experiment.protocols report plot declare checkpoint ledger",
+    "Federated learning": "algorithms local local.gradients local.unlabelled sampling clients core",
     "Data and models": "data data.partition data.skew data.shift data.augment models models.submodels",
     "Compression": "compress compress.lossless",
     "Privacy": "privacy privacy.secagg privacy.attacks",

@@ -46,7 +46,7 @@ class Config(experiment.Options):
     methods: tuple[Literal["FedIT", "local head", "FedSA-LoRA"], ...] = ("FedIT", "local head", "FedSA-LoRA")
     rank: int = 8
     alpha: float = 16.0
-    dropout: float = 0.0  # before the factors
+    dropout: float = 0.0  # before the LoRA matrices
     num_clients: int = 4  # all train in every round
     rounds: int = 4
     every: int = 2  # rounds between evaluations

@@ -1,6 +1,6 @@
-"""A published language model that clients fine-tune by LoRA: distilgpt2 among Shakespeare's roles, or your own.
+"""A pretrained language model that clients fine-tune by LoRA: distilgpt2 among Shakespeare's roles, or your own.
 
-Claim: factors of 0.2 % of the model's bytes lower its perplexity on held-out speeches in every round.
+Claim: LoRA matrices of 0.2 % of the model's bytes lower its perplexity on held-out speeches in every round.
 
 Source: FedIT (Zhang et al. 2023, arXiv:2305.05644); the other methods are those of `jfed.algorithms.ranks`. Their
 clients have the whole, half and a quarter of the rank, in turn. `docs/pretrained.md` has the command with FlowerTune's

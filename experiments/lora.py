@@ -1,13 +1,13 @@
-"""A pretrained model that clients train further: its head, small factors of all layers, or the whole model.
+"""A pretrained model that clients fine-tune: its head, LoRA matrices of all layers, or the whole model.
 
-Claim: a network that knows five kinds of clothing learns all ten from federated clients. Small factors
+Claim: a network that knows five kinds of clothing learns all ten from federated clients. LoRA matrices
 of all layers (FedIT) come nearer to the whole model than the last layer does, with a sixteenth of the bytes. The mean
-of the clients' factors is not the mean of their matrices, but the exact rules that repair this gain nothing here.
+of the clients' LoRA matrices is not the mean of their updates, but exact aggregation gains nothing here.
 
 Source: FedIT (Zhang et al. 2023, arXiv:2305.05644), FFA-LoRA (Sun et al. 2024, arXiv:2403.12313), FedEx-LoRA (Singhal
 et al. 2024, arXiv:2410.09432), FLoRA (Wang et al. 2024, arXiv:2409.05976). The data are 10,000 images of Fashion-MNIST
 that come with jfed: the model is trained on 1,000 images of each of the first five classes, and 50 clients have images
-of all (Dirichlet(0.5)). Each way has the best of three learning rates by final accuracy, which flatters all.
+of all (Dirichlet(0.5)). Each method has the best of three learning rates by final accuracy, which flatters all.
 
 Command: python -m jfed lora  # 10 minutes on two CPU cores
 
@@ -51,7 +51,7 @@ class Config(experiment.Options):
     rounds: int = 10
     epochs: int = 5  # of a client, a round
     batch_size: int = 20
-    rank: int = 8  # of the factors
+    rank: int = 8  # of the LoRA matrices
     learning_rates: tuple[float, ...] = (0.03, 0.1, 0.3)
     pretraining: int = 10  # epochs
     ways: tuple[str, ...] = tuple(WAYS)

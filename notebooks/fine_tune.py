@@ -2,7 +2,7 @@
 # # Fine-tune a language model among 20 clients
 #
 # Twenty of Shakespeare's roles teach distilgpt2 their speech. The model stays frozen; each client trains and sends
-# small factors of it (LoRA). This notebook downloads 353 MB, and takes about two minutes on two CPU cores.
+# only LoRA matrices. This notebook downloads 353 MB, and takes about two minutes on two CPU cores.
 
 # %%
 # In Colab, fill in the address: this cell then installs jfed, and a flax that fits Colab's JAX.
@@ -39,9 +39,9 @@ clients, test = data.split(data.by_owner(texts.examples, texts.owner), 0.98, key
 print(texts.clients[0], "-", tokenizer.decode(data.client(clients, 0)["x"][0]))
 
 # %% [markdown]
-# ## A small part of a frozen model
+# ## LoRA on a frozen model
 #
-# `lora` returns a model whose parameters are the factors alone. Everything else in jfed sees only these.
+# `lora` returns a model whose parameters are the LoRA matrices alone. Everything else in jfed sees only these.
 
 # %%
 whole, frozen = models.pretrained(name)

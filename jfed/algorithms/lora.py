@@ -1,4 +1,4 @@
-"""LoRA between clients: each trains small factors of a change to every matrix, and the model itself stays fixed.
+"""Federated LoRA: clients train a low-rank update of every matrix, and the base model stays frozen.
 
 A matrix W [m, n] becomes W + A B with A [m, r] and B [r, n] (Hu et al. 2021, arXiv:2106.09685). Clients send A_k and
 B_k, which are far smaller than W. The mean of their products is not the product of their means, so methods differ in
@@ -44,7 +44,7 @@ from jfed.local.gradients import Gradient, Sums, inside_clipping
 
 
 class Adapted(NamedTuple):
-    """A model and its factors; leaves without factors have None."""
+    """A model and its LoRA matrices; leaves without them have None."""
 
     model: Tree
     a: Tree  # [m, r]

@@ -5,7 +5,7 @@ Client k trains and sends the first r_k <= r columns of A and rows of B. All sca
 
 | method | a client starts from | the server's next factors |
 |---|---|---|
-| `hetlora` | the first r_k of the factors | means of the factors, padded with 0 and weighted by the norm of A_k B_k |
+| `hetlora` | the first r_k ranks of A and B | means of A and B, padded with 0 and weighted by the norm of A_k B_k |
 | `flexlora` | the best approximation of rank r_k | the best approximation of rank r to the mean product |
 | `flora(ranks=)` | new factors | the mean product goes to `"added"`; A is drawn anew, B is 0 |
 | `fedex_lora(ranks=)` | the whole model, with the other r - r_k frozen | means; what they lose goes to `"added"` |
@@ -46,7 +46,7 @@ def hetlora(work: ClientWork, *, ranks: Ranks, keep: float = 1.0, strength: floa
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)` for a model of `models.lora`.
-      ranks: r_k of every client, [N], at most the rank of the factors; or one for all. A client without one is dropped.
+      ranks: r_k of every client, [N], at most the model's LoRA rank; or one for all. A client without one is dropped.
       keep: gamma of rank self-pruning, in (0, 1]; 1 prunes nothing. A client's loss gains `strength` times the norm of
         A times that of B, over its columns from floor(gamma r_k) on. If training shrank that, it drops them for good.
       strength: lambda of that term.

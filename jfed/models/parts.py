@@ -1,6 +1,6 @@
 """Small trainable parts of a frozen model: low-rank factors, soft prompts, adapters, or some of its own parameters.
 
-A `Part` is a model whose parameters are the small part alone. Methods, compressors, noise and checkpoints see nothing
+A `Part` is a model whose parameters are the PEFT module alone. Methods, compressors, DP and checkpoints see nothing
 else, and clients that train at once share one frozen model in memory.
 
 Layers and parameters are selected by names in their paths, such as "query", "block_5", "block_0/mlp_in" or "bias", or
@@ -243,7 +243,7 @@ def soft_prompt(model: Pretrained, params: Tree, *, length: int = 16, trains: Se
 def adapters(model: Pretrained, params: Tree, *, size: int = 16, trains: Selection | None = None) -> Part:
     """Trains a small MLP of `size` units after each attention and each MLP (Houlsby et al. 2019, arXiv:1902.00751).
 
-    A branch's output y becomes y + up(gelu(down(y))); `up` starts at 0, so training starts at the published model.
+    A branch's output y becomes y + up(gelu(down(y))); `up` starts at 0, so training starts at the pretrained model.
 
     Args:
       model: a transformer from `pretrained`.
@@ -297,7 +297,7 @@ def only(model: Model | Pretrained, params: Tree, trains: Selection) -> Part:
 def together(**parts: Part) -> Part:
     """Trains several parts of one frozen model; the parameters are theirs, by the names given here.
 
-    For dual adapters, give two sets of factors, and let `algorithms.partially_local` keep one at the clients.
+    For dual adapters, give two LoRA modules, and let `algorithms.partially_local` keep one at the clients.
 
     >>> from jfed.models import mlp
     >>> model = mlp(784, 10)

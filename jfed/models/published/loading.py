@@ -22,7 +22,7 @@ from jfed.models.published._architecture import CLASSIFIERS
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Pretrained:
-    """A published transformer; it stands wherever a `Model` does.
+    """A pretrained transformer; it can be used wherever a `Model` can.
 
     Texts are tokens [B, T], padded at the end, or for pairs of texts `{"tokens", "types"}`, as `data.read_texts` makes
     them. Images are [B, height, width, 1 or 3], bytes or numbers in [0, 1]; the model resizes and normalises them.

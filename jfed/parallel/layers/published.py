@@ -1,4 +1,4 @@
-"""A published transformer of `jfed.models.pretrained`, as a layered model for any mesh of data, pipe and tensor.
+"""A transformer of `jfed.models.pretrained`, as a layered model for any mesh of data, pipe and tensor.
 
 A tensor axis splits heads, hidden units and the vocabulary. A vocabulary of an odd size, such as GPT-2's 50257, cannot
 be stored in equal parts: every device then holds its table whole, and computes with its own part of the padded table.

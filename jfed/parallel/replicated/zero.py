@@ -62,7 +62,7 @@ def zero1(
 
     Args:
       loss: `(params, batch, key) -> [B]`, or their mean, or a pair `(total, count)` for a mean over tokens.
-      optimizer: any optax optimizer; it is also given `value`, the loss.
+      optimizer: an optax optimizer that needs no more than the gradient, the parameters and `value`, the loss.
       workers: a mesh, all of whose devices take part, or a number of workers to simulate on one device.
       reduce_scatter: a function of `(x, axis_name)` that maps leaves [n, ...] to [...], such as
         `jfed.collectives.ring_reduce_scatter`; by default JAX's own.
@@ -102,7 +102,7 @@ def zero2(
 
     Args:
       loss: `(params, batch, key) -> [B]`, or their mean, or a pair `(total, count)` for a mean over tokens.
-      optimizer: any optax optimizer; it is also given `value`, the loss.
+      optimizer: an optax optimizer that needs no more than the gradient, the parameters and `value`, the loss.
       workers: a mesh, all of whose devices take part, or a number of workers to simulate on one device.
       reduce_scatter: a function of `(x, axis_name)` that maps leaves [n, ...] to [...], such as
         `jfed.collectives.ring_reduce_scatter`; by default JAX's own.
