@@ -139,7 +139,8 @@ def _style(axes: Any, title: str, xlabel: str, ylabel: str) -> None:
     for axis in (axes.xaxis, axes.yaxis):
         low, high = sorted(axis.get_view_interval())
         if axis.get_scale() == "linear":
-            axis.set_major_locator(ticker.MaxNLocator("auto", steps=[1, 2, 5, 10]))  # no round 2.5
+            is_count = axis is axes.xaxis and all(np.all(np.mod(line.get_xdata(), 1) == 0) for line in axes.lines)
+            axis.set_major_locator(ticker.MaxNLocator("auto", steps=[1, 2, 5, 10], integer=is_count))  # no round 2.5
         elif high < 300 * low:  # too few powers of ten
             axis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5) if high > 5 * low else range(1, 10)))
             axis.set_major_formatter("{x:g}")

@@ -276,6 +276,14 @@ def test_a_figure_shows_the_smoothed_mean_in_a_band_of_one_deviation(monkeypatch
     assert axes.get_legend().get_texts()[0].get_text() == "a (1.5)"
 
 
+@pytest.mark.parametrize(("x", "whole"), [([1, 2], True), ([0.9, 2.1], False)])
+def test_an_axis_of_few_rounds_has_ticks_at_whole_rounds(monkeypatch, x, whole):
+    drawn = []
+    monkeypatch.setattr(plot.bands, "save", lambda figure, *_: drawn.append(figure))
+    plot.plot_bands("", {"": plot.Panel({"a": (x, [[0, 3]])})}, xlabel="", ylabel="")
+    assert all(tick % 1 == 0 for tick in drawn[0].axes[0].get_xticks()) == whole
+
+
 def test_a_comparison_is_read_from_a_copy_of_its_folder(result, tmp_path):
     shutil.copytree(result.folder, tmp_path / "copy")
     assert report.read_comparison(tmp_path / "copy").table(tmp_path / "t.tex") == result.table(style="latex")
