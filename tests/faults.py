@@ -2571,6 +2571,20 @@ FAULTS = [
         "tests/experiment/test_beginning.py -k ctrl_c",
     ),
     Fault(
+        "manual: a long legend takes the panel's room",
+        "jfed/plot/bands.py",
+        "_LEGEND_ROW = 0.15",
+        "_LEGEND_ROW = 0.0",
+        "tests/experiment/test_compare.py -k long_legend",
+    ),
+    Fault(
+        "manual: ticks between rounds",
+        "jfed/plot/bands.py",
+        "integer=is_count",
+        "integer=False",
+        "tests/experiment/test_compare.py -k few_rounds",
+    ),
+    Fault(
         "manual: one core gets one thread",
         "jfed/_xla_cpu.py",
         "usable_cores() < _machine",

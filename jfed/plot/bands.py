@@ -15,6 +15,8 @@ from jfed.plot._canvas import COLOURS, GREY, INK, add_legend, as_written, draw_b
 
 _COLUMN, _PAGE, _HEIGHT = 3.25, 6.75, 2.1  # inches; the widths of ICML's text, which other two-column styles exceed
 _ACROSS = 3  # panels in a row, at most
+_INSIDE = 8  # names in a legend that still fits into its panel
+_LEGEND_ROW = 0.15  # inches
 _DASHES = ("-", (0, (5, 1.5)), (0, (4, 1, 1, 1)), (0, (1, 1)))  # so that curves also differ in grey
 
 
@@ -84,8 +86,12 @@ def plot_bands(
             axes.set_ylim(*ylim)
         _style(axes, title, xlabel, ylabel if place % across == 0 else "")
     if any(panel.target is None for panel in panels.values()):
-        beside = {"loc": "outside upper center", "ncols": min(len(names), 6)}
-        parent, where = (axes, {"loc": "best"}) if len(panels) == 1 else (figure, beside)
+        columns = 2 if across == 1 else min(len(names), 6)
+        beside = {"loc": "outside upper center", "ncols": columns}
+        is_long = len(names) > _INSIDE
+        parent, where = (axes, {"loc": "best"}) if len(panels) == 1 and not is_long else (figure, beside)
+        if is_long and size is None:
+            figure.set_figheight(figure.get_figheight() + _LEGEND_ROW * len(names) / columns)
         add_legend(
             parent, [lines[name] for name in names], [_noted(name, panels) for name in names], fontsize=7, **where
         )

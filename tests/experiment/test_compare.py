@@ -284,6 +284,16 @@ def test_an_axis_of_few_rounds_has_ticks_at_whole_rounds(monkeypatch, x, whole):
     assert all(tick % 1 == 0 for tick in drawn[0].axes[0].get_xticks()) == whole
 
 
+def test_a_long_legend_leaves_room_for_the_curves(monkeypatch):
+    drawn = []
+    monkeypatch.setattr(plot.bands, "save", lambda figure, *_: drawn.append(figure))
+    plot.plot_bands("", {"": plot.Panel({f"method {i}": ([1, 2], [[0, i]]) for i in range(21)})}, xlabel="", ylabel="")
+    (figure,) = drawn
+    figure.draw_without_rendering()
+    panel = figure.axes[0].get_window_extent()
+    assert panel.height > 1.7 * figure.dpi and not panel.overlaps(figure.legends[0].get_window_extent())
+
+
 def test_a_comparison_is_read_from_a_copy_of_its_folder(result, tmp_path):
     shutil.copytree(result.folder, tmp_path / "copy")
     assert report.read_comparison(tmp_path / "copy").table(tmp_path / "t.tex") == result.table(style="latex")
