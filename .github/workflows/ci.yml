@@ -24,6 +24,17 @@ jobs:
             3.13
       - run: .ci/run
 
+  manual:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: pip install -e ".[test]" -c .ci/pinned.txt
+      - run: python -m pytest -n 2 --every-case tests/test_guides.py tests/test_readme.py
+
   site:
     runs-on: ubuntu-latest
     timeout-minutes: 30
