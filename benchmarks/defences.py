@@ -1,11 +1,11 @@
 """Time and memory of every defence, beside its version in numpy with BLAS and in PyTorch.
 
-Claim: with 100 updates of a million parameters each defence is at least about as fast as the faster of the two, and
+Claim: with 100 updates of a million parameters most defences are at least about as fast as the faster of the two, and
 memory holds the updates at most twice.
 
 Command: python benchmarks/defences.py  # three minutes on two cores
 
-Expected: all versions compute the same aggregate. The ratio is about 1 for norm clipping and FLTrust, and else lower.
+Expected: all versions compute the same aggregate. The ratio is about 1 for norm clipping, and lower for most others.
 """
 
 import argparse

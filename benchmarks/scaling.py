@@ -6,7 +6,7 @@ same model.
 
 Command: python benchmarks/scaling.py
 
-Expected: about 8 us for each of 1000 clients, from any population.
+Expected: about 6 us for each of 10,000 clients, from any population.
 """
 
 import dataclasses

@@ -8,7 +8,7 @@ alone. Each input has the best of four learning rates on validation data.
 
 Command: python -m jfed frozen_features  # a minute and a half on two CPU cores, and a download of 88 MB
 
-Expected: 80 % on features, and 76 % on pixels.
+Expected: 81 % on features, and 76 % on pixels.
 """
 
 import dataclasses
