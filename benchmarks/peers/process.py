@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 HERE = Path(__file__).parent
 ENVIRONMENTS = {
     "fedjax": ("fedjax==0.0.17", "jax==0.5.3", "jaxlib==0.5.3"),
-    "pfl": ("pfl==0.6.0", "torch==2.16.0"),
-    "flower": ("flwr[simulation]==1.42.0", "torch==2.16.0", "numpy==2.5.5"),
-    "torch": ("torch==2.16.0", "blazefl==2.0.3", "numpy==2.5.5"),
+    "pfl": ("pfl==0.6.0", "torch==2.14.1"),
+    "flower": ("flwr[simulation]==1.42.0", "torch==2.14.1", "numpy==2.5.5"),
+    "torch": ("torch==2.14.1", "blazefl==2.0.3", "numpy==2.5.5"),
 }
 """The packages that pip installs into each environment."""
 
