@@ -114,3 +114,11 @@ def test_the_clock_of_simulated_devices_is_timed():
 def test_defences_agree_with_their_plain_versions():
     shown = smoke("defences.py")
     assert "jfed / faster" in shown and "bucketing" in shown and "nan" not in shown
+
+
+def test_architectures_of_users_train_a_round(tmp_path):
+    shown = smoke("architectures.py", "--models", "lstm", "gru", "cnn3d", "--out", tmp_path / "found.json")
+    found = {name: peers["jfed"] for name, peers in json.loads((tmp_path / "found.json").read_text()).items()}
+    assert [result["error"] for result in found.values()] == [None] * 3
+    assert all(len(result["seconds"]) == 1 and 0 < result["loss"] < 10 for result in found.values())
+    assert found["lstm"]["parameters"] == 4 * 128 * (8 + 128 + 1) + 129 * 10 and "71,434" in shown

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 import venv
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -47,24 +48,26 @@ class Process(NamedTuple):
 
 def start(
     script: str,
-    environment: str | None,
+    environment: str | Path | None,
     spec: dict[str, Any],
     folder: Path,
     *,
     venvs: Path,
     patience: float,
     checkout: Path = HERE.parents[1],
+    variables: Mapping[str, str] | None = None,
 ):
     """Starts `peers/<script>.py` and waits until it has its arrays.
 
     Args:
       script: its name.
-      environment: a key of `ENVIRONMENTS`; None for this interpreter.
+      environment: a key of `ENVIRONMENTS`, or the path of an interpreter; None for this interpreter.
       spec: the job, see `protocol.load`.
       folder: for its files; must not exist.
       venvs: folder of the environments, which are made if they are missing.
       patience: seconds until a silent peer counts as hung.
       checkout: from which the peer imports jfed. Its cache is empty.
+      variables: further environment variables.
 
     Returns:
       A `Process`.
@@ -75,6 +78,7 @@ def start(
     python = _python_of(environment, venvs)
     folder.mkdir()
     (folder / "spec.json").write_text(json.dumps(spec))
+    places = {"PYTHONPATH": str(checkout.absolute()), "JFED_CACHE": str(folder / "cache")}
     began = time.perf_counter()
     with open(folder / "stderr.txt", "w") as log:
         popen = subprocess.Popen(
@@ -82,7 +86,7 @@ def start(
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
-            env=os.environ | SETTINGS | {"PYTHONPATH": str(checkout.absolute()), "JFED_CACHE": str(folder / "cache")},
+            env=os.environ | SETTINGS | places | dict(variables or {}),
             text=True,
             cwd=folder,
             start_new_session=True,
@@ -139,10 +143,12 @@ def _last_error(log: str) -> str:
     return (named or lines)[-1][:120]
 
 
-def _python_of(environment: str | None, venvs: Path) -> Path:
+def _python_of(environment: str | Path | None, venvs: Path) -> Path:
     """The interpreter of an environment, which is made if it is missing."""
     if environment is None:
         return Path(sys.executable)
+    if isinstance(environment, Path):
+        return environment.absolute()
     place = venvs.absolute() / environment
     python = place / "bin" / "python"
     if not (place / "pyvenv.cfg").is_file():
