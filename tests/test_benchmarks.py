@@ -122,3 +122,12 @@ def test_architectures_of_users_train_a_round(tmp_path):
     assert [result["error"] for result in found.values()] == [None] * 3
     assert all(len(result["seconds"]) == 1 and 0 < result["loss"] < 10 for result in found.values())
     assert found["lstm"]["parameters"] == 4 * 128 * (8 + 128 + 1) + 129 * 10 and "71,434" in shown
+
+
+def test_layers_are_timed_inside_a_loop(tmp_path):
+    only = "LeNet|U-Net transposed 2x2|Conformer|ResNet max pool|BatchNorm|embedding|cross-entropy"
+    shown = smoke("layers.py", "--only", only, "--out", tmp_path / "found.json")
+    found = {name: peers["jfed"] for name, peers in json.loads((tmp_path / "found.json").read_text()).items()}
+    assert [result["error"] for result in found.values()] == [None] * 7
+    assert all(name in shown and result["seconds"][0] > 0 for name, result in found.items())
+    assert found["U-Net transposed 2x2/2"]["outputs"] == 64 * 64 * 64
