@@ -7,7 +7,9 @@ import contextlib
 import importlib
 import math
 import os
+import stat
 import sys
+import tempfile
 from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -21,9 +23,80 @@ FEWEST_THREADS = 2  # of XLA on a CPU, which leaks memory with one
 
 
 def cache_folder() -> Path:
-    """Where the kit keeps downloads and compiled programs: `$JFED_CACHE`, or the user's cache."""
-    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return _files.located(os.environ.get("JFED_CACHE") or Path(base) / "jfed")
+    """Where the kit keeps downloads and compiled programs: `$JFED_CACHE`, or the user's cache.
+
+    The folder is created if that is possible, so that it is private whatever the umask and whoever writes to it first.
+    """
+    base = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+    folder = _files.located(os.environ.get("JFED_CACHE") or Path(base) / "jfed")
+    if folder.parts[:1] == ("~",):
+        return _cache_without_home()
+    with contextlib.suppress(OSError):  # those who write to it will say so
+        _create(folder)
+    return folder
+
+
+def _cache_without_home() -> Path:
+    """The user's own folder among the temporary files; if there can be none, a path that holds and takes no files."""
+    if hasattr(os, "getuid"):
+        with contextlib.suppress(OSError):
+            return private_folder(Path(tempfile.gettempdir()) / f"jfed-{os.getuid()}")
+    return Path(os.devnull) / "no-home-folder"
+
+
+def _create(folder: Path) -> None:
+    """Creates a folder and its missing parents, without letting other users write to them."""
+    for one in (*reversed(folder.parents), folder):
+        if not one.exists():
+            one.mkdir(mode=0o755, exist_ok=True)
+
+
+def private_folder(folder: Path) -> Path:
+    """Creates a folder if it is missing, and returns its path without links, which other users might redirect.
+
+    Raises:
+      OSError: if it cannot be created, or if a user other than this one and root could change what it holds.
+    """
+    folder = Path(os.path.realpath(folder))
+    _create(folder)
+    for one in (*reversed(folder.parents), folder):
+        if not is_private(one, may_be_sticky=one != folder):
+            raise PermissionError(f"other users can write to {one}")
+    return folder
+
+
+def is_private(path: Path, *, may_be_sticky: bool = False) -> bool:
+    """Whether only this user and root can change a file or folder on a Unix; a link never counts as private.
+
+    With `may_be_sticky` a folder like /tmp counts too, in which others can add entries but cannot replace ours.
+    """
+    status = path.lstat()
+    if status.st_uid not in (0, os.getuid()) or stat.S_ISLNK(status.st_mode):
+        return False
+    if may_be_sticky and status.st_mode & stat.S_ISVTX:
+        return True
+    if status.st_mode & stat.S_IWOTH:
+        return False
+    return not status.st_mode & stat.S_IWGRP or (_is_own_group(status.st_gid) and not _has_acl(path))
+
+
+def _is_own_group(gid: int) -> bool:
+    """Whether a group is this user's alone, as on systems whose umask is 002. Containers put any user into group 0."""
+    import grp
+    import pwd
+
+    try:
+        user, group = pwd.getpwuid(os.getuid()), grp.getgrgid(gid)
+    except KeyError:
+        return False
+    return gid == user.pw_gid != 0 and group.gr_name == user.pw_name and set(group.gr_mem) <= {user.pw_name}
+
+
+def _has_acl(path: Path) -> bool:
+    """Whether a path has an access control list, with which the group's permissions may stand for any user."""
+    with contextlib.suppress(OSError):  # a disk without attributes
+        return hasattr(os, "listxattr") and "system.posix_acl_access" in os.listxattr(path)
+    return False
 
 
 def version() -> str:

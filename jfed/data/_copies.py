@@ -19,7 +19,7 @@ def own_places(name: str, *below: str) -> list[Path]:
 
 def torchvision_places(*below: str) -> list[Path]:
     """Lists folders below those that users of torchvision usually name."""
-    return [root / part for root in (Path("data"), Path.home() / "data") for part in below]
+    return [root / part for root in (Path("data"), _files.located("~/data")) for part in below]
 
 
 def first_good(

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed import _files, _machine, _validate
 from jfed.data import _checks, _copies, _folders, federated
 from jfed.data import download as _download
 from jfed.data._listing import Example, Listing, Parts
@@ -176,7 +176,7 @@ def femnist(
     def fetch(folder: Path) -> None:
         _download.fetch_members(version.source, folder, files.__contains__)
 
-    keras = Path.home() / ".keras" / "datasets"
+    keras = _files.located("~/.keras/datasets")
     places = [*_copies.own_places("femnist", ""), *_copies.torchvision_places("", "femnist"), keras]
     return _copies.first_good("femnist", " and ".join(files), places, read, fetch if download else None)
 
