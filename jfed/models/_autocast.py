@@ -10,6 +10,10 @@ no sum then exceeds 240^2, which float16 holds. In a backward pass one operand i
 (Micikevicius et al. 2017, arXiv:1710.03740) with a scale for each product, and without state. Under `vmap` each client
 or example has its own scales. Bfloat16 has the range of float32, and is not scaled.
 
+A matrix product that sums nothing, such as positions times frequencies, is an elementwise multiplication: 16 bits would
+save no time, and bfloat16 cannot tell position 256 from 257. It gets the highest precision instead. Its derivatives,
+which do sum, inherit that, and an accelerator does not round them by default either.
+
 A CPU rounds as an accelerator does, and multiplies in float32.
 """
 
@@ -41,7 +45,7 @@ class Product(NamedTuple):
 
 
 def autocast(function: Callable[..., Tree], dtype: str) -> Callable[..., Tree]:
-    """Returns a function whose products have operands of `dtype`, except those that state a precision."""
+    """Returns a function whose products have operands of `dtype`, unless they state a precision or sum nothing."""
 
     def run(program: ClosedJaxpr) -> list[jax.Array]:
         return jaxpr_as_fun(_rewrite.replaced(program, functools.partial(_operation, dtype)))()
@@ -58,6 +62,8 @@ def _operation(dtype: str, eqn: JaxprEqn) -> JaxprEqn:
     if _is_eligible(eqn):
         if eqn.primitive in dense.PRIMITIVES:
             return _rewrite.as_call(eqn, jax.jit(autocast(eqn.primitive.impl, dtype)))
+        if _sums_nothing(eqn):
+            return eqn.replace(params=eqn.params | {"precision": (jax.lax.Precision.HIGHEST,) * 2})
         product = eqn.params.get("product") or Product(name, tuple(eqn.params.items()), dtype)
         return eqn.replace(primitive=_half, params={"product": product._replace(dtype=dtype)})
     if name.startswith(("custom_jvp_call", "custom_vjp_call")):
@@ -73,6 +79,15 @@ def _is_eligible(eqn: JaxprEqn) -> bool:
     operands: list[Any] = [v.aval for v in eqn.invars]
     is_default = precision in (None, "default", (jax.lax.Precision.DEFAULT,) * 2)
     return is_default and all(x.dtype in (jnp.float32, jnp.bfloat16, jnp.float16) for x in operands)
+
+
+def _sums_nothing(eqn: JaxprEqn) -> bool:
+    """Whether an operation is a matrix product whose contracted axes, if it has any, are all of size 1."""
+    if eqn.primitive is not jax.lax.dot_general_p:
+        return False
+    (contracted, _), _ = eqn.params["dimension_numbers"]
+    left: Any = eqn.invars[0].aval
+    return all(left.shape[axis] == 1 for axis in contracted)
 
 
 def _with_own_derivative(eqn: JaxprEqn, dtype: str) -> Callable:

@@ -26,6 +26,10 @@ def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
     All else stays float32: parameters, gradients, optimizer states, running statistics, norms, softmax, predictions and
     the loss. Products in float64, and those that state a precision, such as `precision="highest"`, stay as they are.
 
+    A matrix product that sums nothing stays float32 too, with its gradients: one that contracts no axis, or only axes
+    of size 1, as positions times frequencies in a rotary embedding. Every other product is rounded, also one between
+    constants, so give `precision="highest"` to one that computes angles from several coordinates.
+
     Float16 needs no loss scale from you. Each product scales its operands, gradients included, by powers of two that
     it computes from their norms. So none overflows while norms are below 1e19, and no step is skipped.
 
@@ -41,8 +45,8 @@ def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
       A model of the same type, with the same parameters, head and units.
 
     >>> from jfed.models import from_pair
-    >>> model = mixed_precision(from_pair(lambda key: jnp.ones(1), lambda w, x: x @ w), "float16")
-    >>> print(model.apply(jnp.ones(1), jnp.array([[1_000_001.0]])))
+    >>> model = mixed_precision(from_pair(lambda key: jnp.ones(2), lambda w, x: x @ w), "float16")
+    >>> print(model.apply(jnp.ones(2), jnp.array([[1_000_001.0, 0.0]])))
     [999936.]
     """
     dtype = precision_name("mixed_precision", precision)

@@ -14,7 +14,7 @@ import pytest
 import tiny
 
 from jfed import _influence, _jaxpr, _validate, clients, mesh, models, parallel, tree
-from jfed.models import _autocast
+from jfed.models import _autocast, dense
 
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
 X, W, G, IMAGES = (np.float32(RNG.normal(size=shape)) for shape in ((6, 4), (4, 3), (6, 3), (6, 8, 8, 3)))
@@ -89,6 +89,37 @@ def test_a_cpu_rounds_as_real_float16_does(model, w, x):
 def test_a_product_that_states_its_precision_keeps_it():
     exact = models.from_pair(None, lambda w, x: jnp.matmul(x, w, precision="highest"))
     assert error(float16(exact).apply(W, X), X @ W) < 1e-6
+
+
+OUTER_PRODUCTS = {
+    "no contracted axis": lambda f, t: jnp.einsum("t,f->tf", t, f),
+    "a contracted axis of size 1": lambda f, t: (f[None, :, None] @ t[None, None, :])[0].T,
+    "two such axes": lambda f, t: jnp.tensordot(t[:, None, None], f[None, None, :], 2),
+    "a dense layer": lambda f, t: dense.linear(t[:, None], f[None, :]),
+    "in a loop": lambda f, t: jax.lax.map(lambda one: jnp.dot(one[None], f[None, :]), t),
+}
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+@pytest.mark.parametrize("form", OUTER_PRODUCTS)
+def test_a_product_that_sums_nothing_stays_float32_in_both_passes(form, dtype):
+    model = models.mixed_precision(models.from_pair(None, OUTER_PRODUCTS[form]), dtype)
+    frequencies, positions = W[0], np.arange(4001, 4007, dtype=np.float32)
+    found = jax.jit(both_passes, static_argnums=0)(model, frequencies, positions, G)
+    wanted = np.outer(positions, frequencies), positions @ G, G @ frequencies
+    assert max(map(error, found, wanted)) < 1e-6
+
+
+def test_accelerators_do_not_round_a_product_that_sums_nothing_or_its_gradients():
+    model = float16(models.from_pair(None, OUTER_PRODUCTS["no contracted axis"]))
+    traced = jax.jit(both_passes, static_argnums=0).trace(model, W[0], X[:, 0], G)
+    lines = [x for x in traced.lower(lowering_platforms=("tpu",)).as_text().splitlines() if "dot_general" in x]
+    assert len(lines) == 3 and all("HIGHEST" in line and "f16" not in line for line in lines)
+
+
+def test_a_product_that_sums_over_one_of_its_contracted_axes_is_rounded():
+    model = models.mixed_precision(models.from_pair(None, lambda w, x: jnp.tensordot(x[:, None], w[None], 2)))
+    assert 1e-4 < error(model.apply(W, X), X @ W) < 1e-2
 
 
 def test_a_derivative_of_ones_own_is_kept_and_gets_16_bit_products():
