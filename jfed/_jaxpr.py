@@ -13,7 +13,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-CALLS = {"pjit", "jit", "closed_call", "core_call", "custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"}
+MARKED_CALL = "jfed_call"
+"""The primitive by which `jfed._cpu` marks a program for its kernels."""
+
+PLAIN_CALLS = ("pjit", "jit", MARKED_CALL)
+"""Primitives that run their parameter "jaxpr" once, and have no derivative of their own."""
+
+CALLS = {*PLAIN_CALLS, "closed_call", "core_call", "custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"}
 """Primitives that run another jaxpr once."""
 
 ELEMENTWISE = frozenset(
@@ -73,6 +79,23 @@ def inlined(closed: ClosedJaxpr, *values: jax.Array) -> list:
 def flat(f: Callable, *args: Any) -> ClosedJaxpr:
     """Traces `f(*args)` to a jaxpr without calls."""
     return jax.make_jaxpr(functools.partial(inlined, jax.make_jaxpr(f)(*args)))(*jax.tree.leaves(args))
+
+
+def is_compiling() -> bool:
+    """Whether the operations that are called now become part of a program, as under `jax.jit`."""
+    return isinstance(jnp.zeros(()), jax.core.Tracer)
+
+
+def computed_by(run: Callable[[ClosedJaxpr], list], function: Callable[[], Any]) -> Any:
+    """Traces `function()`, and returns its result with the arrays that `run` computes from the traced program."""
+    returned = []
+
+    def arrays() -> list[jax.Array]:
+        returned.append(function())
+        return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.core.Tracer)]
+
+    computed = iter(run(jax.make_jaxpr(arrays)()))
+    return jax.tree.map(lambda leaf: next(computed) if isinstance(leaf, jax.core.Tracer) else leaf, returned[0])
 
 
 def inner(eqn: JaxprEqn) -> list[Jaxpr]:

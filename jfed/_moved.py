@@ -29,6 +29,7 @@ MOVED = (
     ("jfed.local", "accumulated", "jfed.local.links"),
     ("jfed.models", "chain", "jfed.models.model"),
     ("jfed.models", "pool", "jfed.models.layers"),
+    ("jfed.models", "winograd", "jfed._cpu.*"),
     ("jfed.parallel", "arrivals asynchronous parameter_server", "jfed.parallel.server.*"),
     ("jfed.parallel", "attention conjugate experts layered networks tensor transformer", "jfed.parallel.layers.*"),
     ("jfed.parallel", "cohort pipedream", "jfed.parallel.mesh.*"),

@@ -14,7 +14,20 @@ HOUSE = Path(__file__).parents[1] / "jfed"
 GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
-        *("axis", "clock", "cores", "influence", "jaxpr", "keys", "labels", "machine", "moved", "noise", "optimizer"),
+        *(
+            "axis",
+            "clock",
+            "cores",
+            "cpu",
+            "influence",
+            "jaxpr",
+            "keys",
+            "labels",
+            "machine",
+            "moved",
+            "noise",
+            "optimizer",
+        ),
         *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
     )
 }

@@ -8,7 +8,7 @@ Traced, vmapped or on other devices the map is a plain `lax.map`, and the progra
 to the order of additions.
 """
 
-from jfed._cores.call import Traced, content, jit
+from jfed._cores.call import Traced, content, jit, jit_round
 from jfed._cores.operations import on_host, side_by_side
 
-__all__ = ["Traced", "content", "jit", "on_host", "side_by_side"]
+__all__ = ["Traced", "content", "jit", "jit_round", "on_host", "side_by_side"]

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed import _jaxpr, _validate, tree
+from jfed import _cpu, _jaxpr, _validate, tree
 from jfed._cores.operations import check_version, holds_map, read
 from jfed._cores.plan import Plan, compiled
 from jfed.core import Tree
@@ -32,6 +32,11 @@ def jit(function: Callable, *, static: int = 0, donate: int | None = None, inlin
     The first `static` arguments are hashable and not arrays. Results may reuse the memory of argument `donate`.
     """
     return Jitted(function, static, donate, inline)
+
+
+def jit_round(round_fn: Callable) -> "Jitted":
+    """Compiles the round of an algorithm, which a CPU computes by kernels if its model gains from them."""
+    return jit(_cpu.with_kernels(round_fn), inline=True)
 
 
 class Jitted:

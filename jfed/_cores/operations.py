@@ -10,13 +10,12 @@ import jax.extend.core as jex
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._jaxpr import bound, inner, scanned
+from jfed import _cpu
+from jfed._jaxpr import PLAIN_CALLS, bound, inner, scanned
 from jfed.core import Tree
 
 Place = int
 """The number of a value in a program."""
-
-_CALLS = ("jit", "pjit")
 
 
 def side_by_side(function: Callable[[Tree, Tree], Tree], shared: Tree, parts: Tree) -> Tree:
@@ -75,6 +74,7 @@ class Operation(NamedTuple):
     inputs: Sequence[Any]  # places and literals
     outputs: Sequence[Place]
     effects: bool = False
+    is_marked: bool = False  # whether it stands in a call of `_cpu.with_kernels`
 
 
 class Body(NamedTuple):
@@ -120,6 +120,7 @@ class _Reader:
         self.numbers = itertools.count() if numbers is None else numbers
         self.constants: dict[Place, Any] = {} if constants is None else constants
         self.operations: list[Operation] = []
+        self.is_marked = False
 
     def places(self, values: Iterable[Any]) -> list[Place]:
         return [next(self.numbers) for _ in values]
@@ -129,7 +130,7 @@ class _Reader:
     ) -> list[Place]:
         """Appends an operation, and returns the places of its results."""
         outputs = self.places(range(count))
-        self.operations.append(Operation(run, inputs, outputs))
+        self.operations.append(Operation(run, inputs, outputs, is_marked=self.is_marked))
         return outputs
 
     def read(self, closed: jex.ClosedJaxpr, given: Sequence[Any]) -> list[Any]:
@@ -147,15 +148,23 @@ class _Reader:
                 self.operations.append(
                     Operation(OnHost(call.params["callback"].callback_func, shapes), inputs, outputs)
                 )
-            elif eqn.primitive.name in _CALLS and holds_map(eqn.params["jaxpr"].jaxpr):
-                outputs = self.read(eqn.params["jaxpr"], inputs)
+            elif eqn.primitive.name in PLAIN_CALLS and holds_map(eqn.params["jaxpr"].jaxpr):
+                outputs = self.call(eqn, inputs)
             elif eqn.primitive.name == "scan" and any(map(holds_map, _opened(eqn))):
                 outputs = self.loop(eqn, inputs)
             else:
                 outputs = self.places(eqn.outvars)
-                self.operations.append(Operation(_run(eqn), inputs, outputs, bool(eqn.effects)))
+                self.operations.append(Operation(_run(eqn), inputs, outputs, bool(eqn.effects), self.is_marked))
             places |= dict(zip(eqn.outvars, outputs, strict=True))
         return _at(places, closed.jaxpr.outvars)
+
+    def call(self, eqn: jex.JaxprEqn, inputs: list[Any]) -> list[Any]:
+        """Appends the operations of a call, each with its mark."""
+        before = self.is_marked
+        self.is_marked |= _cpu.is_marked(eqn)
+        outputs = self.read(eqn.params["jaxpr"], inputs)
+        self.is_marked = before
+        return outputs
 
     def opened(self, closed: jex.ClosedJaxpr, given: Sequence[Any]) -> dict[Any, Any]:
         """The places of a jaxpr's constants and inputs."""
@@ -200,6 +209,7 @@ class _Reader:
             return results[:carried] + [self.add(lambda x: [x[None]], [x])[0] for x in results[carried:]]
 
         inside = _Reader(self.numbers, self.constants)
+        inside.is_marked = self.is_marked
         (number,), held = self.places([0]), self.places(inputs)
         rows = [inside.add(lambda i, x: [x[i]], [number, x])[0] for x in held[each:]]
         results = inside.read(closed, [*held[:each], *rows])
@@ -246,7 +256,7 @@ def _is_on_host(eqn: jex.JaxprEqn) -> bool:
 
 def _opened(eqn: jex.JaxprEqn) -> list[jex.Jaxpr]:
     """Jaxprs within calls and loops that the host can run."""
-    runs = eqn.primitive.name in _CALLS or (
+    runs = eqn.primitive.name in PLAIN_CALLS or (
         eqn.primitive.name == "scan" and eqn.params["length"] and not eqn.params["reverse"]
     )
     return inner(eqn) if runs else []

@@ -1,6 +1,7 @@
 """Cuts a program into smaller ones, between which the host starts parts on threads and loops over rounds."""
 
 import functools
+import itertools
 import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -12,6 +13,7 @@ import jax.extend.core as jex
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import _cpu
 from jfed._cores.operations import Body, Loop, OnHost, Operation, Parts, Place
 
 _AHEAD = 2
@@ -154,16 +156,32 @@ def _shape(x: Any) -> jax.ShapeDtypeStruct:
 def _evaluated(group: list[Operation], places: list[Place], outputs: list[Place], *values: Any) -> list:
     """The results of a group of operations."""
     held = dict(zip(places, values, strict=True))
-    for operation in group:
-        assert callable(operation.run)
-        held |= zip(operation.outputs, operation.run(*_filled(operation.inputs, held)), strict=True)
+    runs = [list(run) for _, run in itertools.groupby(group, lambda operation: operation.is_marked)]
+    for i, run in enumerate(runs):
+        needed = {*outputs, *(place for later in runs[i + 1 :] for place in _given(later))}
+        held |= _as_marked(run[0], _computed)(run, held, needed)
     return [held[place] for place in outputs]
+
+
+def _computed(operations: list[Operation], held: dict[Place, Any], needed: set[Place]) -> dict[Place, Any]:
+    """Those results of operations that are needed."""
+    known = dict(held)
+    for operation in operations:
+        assert callable(operation.run)
+        known |= zip(operation.outputs, operation.run(*_filled(operation.inputs, known)), strict=True)
+    return {place: known[place] for place in needed & known.keys() - held.keys()}
+
+
+def _as_marked(operation: Operation, function: Callable) -> Callable:
+    """The function with the mark of the call in which an operation stood."""
+    return _cpu.with_kernels(function, always=True) if operation.is_marked else function
 
 
 def _part(operation: Operation, places: list[Place], number: Any, *values: Any) -> list:
     """The results of one part of a map."""
     assert isinstance(operation.run, Parts)
-    return operation.run.function(number, *_filled(operation.inputs, dict(zip(places, values, strict=True))))
+    given = _filled(operation.inputs, dict(zip(places, values, strict=True)))
+    return _as_marked(operation, operation.run.function)(number, *given)
 
 
 def _called(operation: Operation, places: list[Place], *values: Any) -> list:

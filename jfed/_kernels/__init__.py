@@ -32,7 +32,6 @@ class _Outcome(NamedTuple):
 
 
 _C_TYPES = {"float32": "float", "float64": "double"}
-_compiler = library.compiler  # for tests that add flags to it
 _outcomes: dict[str, _Outcome] = {}  # by dtype
 _said: set[bool] = set()  # `is_available` of the notices so far, so that a second dtype does not repeat one
 _lock = threading.Lock()  # so that a thread waits for a library that another builds
@@ -53,7 +52,7 @@ def call(name: str, shapes: Any, settings: Sequence[int], *arrays: jax.Array) ->
       An array, or a list of arrays.
     """
     dtype = _computed_in(arrays[0].dtype.name)
-    kernel = jax.ffi.ffi_call(_target(name, dtype), jax.tree.map(lambda shape: shape.update(dtype=dtype), shapes))
+    kernel = jax.ffi.ffi_call(target(name, dtype), jax.tree.map(lambda shape: shape.update(dtype=dtype), shapes))
     found = kernel(np.array([*settings, 0], np.int32), *(x.astype(dtype) for x in arrays))  # no operand may be empty
     return jax.tree.map(lambda y: y.astype(arrays[0].dtype), found)
 
@@ -71,7 +70,8 @@ def lowering(native: Callable, plain: Callable, *, multiple_results: bool = Fals
     """
 
     def rule(context: Any, *operands: Any, **parameters: Any) -> Any:
-        usable = _can_call(context) and is_available(_computed_in(context.avals_in[0].dtype.name))
+        is_empty = any(aval.size == 0 for aval in (*context.avals_in, *context.avals_out))
+        usable = can_call(context) and not is_empty and is_available(_computed_in(context.avals_in[0].dtype.name))
         return mlir.lower_fun(native if usable else plain, multiple_results)(context, *operands, **parameters)
 
     return rule
@@ -100,21 +100,20 @@ def prepare() -> None:
             threading.Thread(target=build, name="jfed builds kernels").start()
 
 
-def _can_call(context: Any) -> bool:
+def can_call(context: Any) -> bool:
     """Whether a program may hold a kernel: XLA cannot partition one, and an exported program runs without jfed."""
     module = context.module_context
     if module.lowering_parameters.for_export:
         return False
-    on_one_device = getattr(module.axis_context, "num_devices", 1) == 1  # inside `shard_map` it has no such attribute
-    empty = any(aval.size == 0 for aval in (*context.avals_in, *context.avals_out))
-    return on_one_device and not empty
+    return getattr(module.axis_context, "num_devices", 1) == 1  # inside `shard_map` it has no such attribute
 
 
 def _computed_in(dtype: str) -> str:
     return "float32" if dtype in ("float16", "bfloat16") else dtype
 
 
-def _target(name: str, dtype: str) -> str:
+def target(name: str, dtype: str) -> str:
+    """The name under which XLA knows a kernel."""
     return f"jfed_{name}_{dtype}"
 
 
@@ -130,7 +129,7 @@ def _register(dtype: str, is_wanted: Callable[[], bool]) -> _Outcome:
     try:
         kernels, why_not_kept = library.load(_C_TYPES[dtype], is_wanted)
         for name, kernel in kernels.items():
-            jax.ffi.register_ffi_target(_target(name, dtype), jax.ffi.pycapsule(kernel), platform="cpu")
+            jax.ffi.register_ffi_target(target(name, dtype), jax.ffi.pycapsule(kernel), platform="cpu")
     except Exception as error:  # whatever it is, XLA's operations still work
         reason = str(error) or type(error).__name__
         notice = (

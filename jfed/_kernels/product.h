@@ -20,8 +20,8 @@ INLINE void product_block(int rows, int vectors, Int depth, Matrix a, const real
     Vector row[4];
     UNROLLED for (int j = 0; j < vectors; j++) row[j] = VECTOR_AT(b + j * LANES);
     UNROLLED for (int i = 0; i < rows; i++) {
-      real factor = a.at[i * a.row];
-      UNROLLED for (int j = 0; j < vectors; j++) sum[i][j] += factor * row[j];
+      Vector factor = all(a.at[i * a.row]);
+      UNROLLED for (int j = 0; j < vectors; j++) ADD_PRODUCT(sum[i][j], factor, row[j]);
     }
   }
   UNROLLED for (int i = 0; i < rows; i++) {

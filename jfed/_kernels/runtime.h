@@ -35,16 +35,43 @@ enum { VECTOR_BYTES = 16, REGISTERS = 32 };
 #else
 enum { VECTOR_BYTES = 16, REGISTERS = 16 };
 #endif
-enum { LANES = VECTOR_BYTES / sizeof(real) };
+enum { LANES = VECTOR_BYTES / sizeof(real), LINE = 64 / sizeof(real) };  // numbers in a vector, and in a cache line
+
+// Starts to fetch the line that is `bytes` after a pointer, which may be any address.
+#define FETCH(pointer, bytes) __builtin_prefetch((const void *)((uintptr_t)(pointer) + (bytes)), 0, 2)
 
 typedef real Vector __attribute__((vector_size(VECTOR_BYTES), aligned(sizeof(real)), may_alias));
 #define VECTOR_AT(pointer) (*(Vector *)(pointer))
+
+// A name that depends on the type of `real`, such as SUFFIX_float.
+#define JOINED(a, b) a##b
+#define FOR_TYPE(prefix, type) JOINED(prefix, type)
+#define WORD_float int32_t
+#define WORD_double int64_t
+
+// sum += x y. Left to itself, GCC loads all operands of a tile first, and then copies or spills the sums.
+#if defined(__FMA__) && defined(__x86_64__)
+#define SUFFIX_float "ps"
+#define SUFFIX_double "pd"
+#define ADD_PRODUCT(sum, x, y) __asm__ volatile("vfmadd231" FOR_TYPE(SUFFIX_, REAL) " %2, %1, %0" : "+v"(sum) : "v"(x), "v"(y))
+#else
+#define ADD_PRODUCT(sum, x, y) sum += (x) * (y)
+#endif
+
+INLINE Vector all(real x) { return x - (Vector){0}; }
+
+// Copies fewer than LANES numbers, by the binary digits of their count.
+INLINE void copy_few(real *to, const real *from, Int n) {
+  UNROLLED for (int piece = LANES / 2; piece; piece /= 2) {
+    if (n & piece) memcpy(to, from, piece * sizeof(real)), to += piece, from += piece;
+  }
+}
 
 // Loads min(n, LANES) numbers; the other lanes are zero.
 INLINE Vector load(const real *from, Int n) {
   if (__builtin_expect(n >= LANES, 1)) return VECTOR_AT(from);
   Vector v = {0};
-  memcpy(&v, from, n * sizeof(real));
+  copy_few((real *)&v, from, n);
   return v;
 }
 
@@ -54,7 +81,7 @@ INLINE void store(real *to, Int n, Vector v) {
     VECTOR_AT(to) = v;
   } else {
     Vector held = v;
-    memcpy(to, &held, n * sizeof(real));
+    copy_few(to, (real *)&held, n);
   }
 }
 

@@ -5,22 +5,17 @@
 
 #pragma once
 
-#include <math.h>
-
+#include "functions.h"
 #include "panels.h"
 
 enum { ABREAST = 4, STRIP = ABREAST * LANES };  // vectors and columns that are sorted together, in the nearest cache
 
-typedef __typeof__((Vector){0} < (Vector){0}) Mask;
-
-INLINE Vector where(Mask mask, Vector yes, Vector no) { return (Vector)((mask & (Mask)yes) | (~mask & (Mask)no)); }
-
 INLINE void put_in_order(real *low, real *high) {
   UNROLLED for (int k = 0; k < STRIP; k += LANES) {
     Vector a = VECTOR_AT(low + k), b = VECTOR_AT(high + k);
-    Mask is_ordered = a < b;
-    VECTOR_AT(low + k) = where(is_ordered, a, b);
-    VECTOR_AT(high + k) = where(is_ordered, b, a);
+    Bits is_ordered = a < b;
+    VECTOR_AT(low + k) = choose(is_ordered, a, b);
+    VECTOR_AT(high + k) = choose(is_ordered, b, a);
   }
 }
 
@@ -52,7 +47,7 @@ INLINE Vector sum_around_median(const real *sorted, Int m, Int count) {
     Vector held = VECTOR_AT(sorted + first * STRIP);
     for (Int row = first + count; row < m; row += count) {
       Vector later = VECTOR_AT(sorted + row * STRIP);
-      held = where(median - held > later - median, later, held);
+      held = choose(median - held > later - median, later, held);
     }
     sum += held;
   }
@@ -67,7 +62,7 @@ INLINE void copy_to_strips(const Stack *s, Int first, Int width, Int pitch, real
     const real *x = s->x + row * s->columns + first;
     for (Int k = 0; k < rounded_up(width, STRIP); k += LANES) {
       Vector v = k < width ? load(x + k, width - k) : last;
-      VECTOR_AT(strips + k / STRIP * pitch + k % STRIP) = where(v < last, v, last);
+      VECTOR_AT(strips + k / STRIP * pitch + k % STRIP) = choose(v < last, v, last);
     }
     strips += STRIP;
   }

@@ -8,6 +8,7 @@
 #pragma once
 
 #include "blocks.h"
+#include "product.h"
 
 enum {
   SIDE = 6,  // of a tile of inputs
@@ -113,40 +114,47 @@ OUT_OF_LINE void transform_all_back(Int n, Int size, const real *from, Int plane
   }
 }
 
-// Images [B, height, width, channels].
-typedef struct {
-  real *at;
-  Int height, width, channels;
-} Images;
-
 // The square of pixels whose corner is at a place; those outside the image are at `outside`.
 INLINE void find_pixels(Images images, Place corner, Int side, real *outside, Square *square) {
   for (Int i = 0, row = corner.row; i < side; i++, row++) {
-    Int first = ((corner.image * images.height + row) * images.width + corner.column) * images.channels;
+    Int first = corner.image * images.image + row * images.row + corner.column * images.pixel;
     Int columns = row >= 0 && row < images.height ? images.width : 0;
     UNROLLED for (Int j = 0; j < SIDE; j++) {
       bool within = (uint64_t)(corner.column + j) < (uint64_t)columns;
-      square->at[i][j] = within ? images.at + (first + j * images.channels) : outside;
+      square->at[i][j] = within ? images.at + (first + j * images.pixel) : outside;
     }
   }
 }
 
 // The taps of a panel of the kernel, from input channel `first` on.
 static void find_taps(const Convolution *c, real *panel, Int width, Int first, Square *square) {
-  for (Int i = 0; i < c->taps_down; i++) {
-    for (Int j = 0; j < c->taps_across; j++)
-      square->at[i][j] = panel + ((i * c->taps_across + j) * c->inputs + first) * width;
+  for (Int i = 0; i < c->taps; i++) {
+    for (Int j = 0; j < c->taps; j++)
+      square->at[i][j] = panel + ((i * c->taps + j) * c->x.channels + first) * width;
   }
 }
 
 static real ZEROS[PANEL];
 
+// Starts to fetch `size` channels of the pixels that a tile adds to the one on its left.
+INLINE void fetch_pixels(Images images, Place corner, Int side, Int fresh, Int size) {
+  Int first = corner.image * images.image + corner.row * images.row + corner.column * images.pixel;
+  for (Int i = 0; i < side; i++) {
+    for (Int j = corner.column > 0 ? side - fresh : 0; j < side; j++) {
+      for (Int k = 0; k < size; k += LINE) FETCH(images.at, (first + i * images.row + j * images.pixel + k) * sizeof(real));
+    }
+  }
+}
+
 // Transforms `size` channels, from `first` on, of the input tiles of a block to rows of that size.
 OUT_OF_LINE void read_inputs(const Convolution *c, const Place *places, Int count, Int first, Int size, real *to) {
-  Images images = {c->x + first, c->height, c->width, c->inputs};
+  Images images = c->x;
+  images.at += first;
   Square square;
   for (Int n = 0; n < count; n++) {
     Place corner = {places[n].image, places[n].row - c->top, places[n].column - c->left};
+    Place later = places[least(n + 1, count - 1)];
+    fetch_pixels(images, (Place){later.image, later.row - c->top, later.column - c->left}, SIDE, c->tile, size);
     find_pixels(images, corner, SIDE, ZEROS, &square);
     transform_all(SIDE, size, &square, to + n * size, plane_of(count, size));
   }
@@ -155,26 +163,60 @@ OUT_OF_LINE void read_inputs(const Convolution *c, const Place *places, Int coun
 // The same for the output tiles, or the other way.
 OUT_OF_LINE void move_outputs(const Convolution *c, const Place *places, Int count, Int first, Int size, real *rows,
                               bool back) {
-  Images images = {c->y + first, c->high, c->wide, c->outputs};
+  Images images = c->y;
+  images.at += first;
   Square square;
   real unused[PANEL];
   for (Int n = 0; n < count; n++) {
+    fetch_pixels(images, places[least(n + 1, count - 1)], c->tile, c->tile, size);
     find_pixels(images, places[n], c->tile, back ? unused : ZEROS, &square);
     if (back) transform_all_back(c->tile, size, rows + n * size, plane_of(count, size), &square, false);
     if (!back) transform_all(c->tile, size, &square, rows + n * size, plane_of(count, size));
   }
 }
 
+INLINE bool is_black(const real *pixel, Int channels) {
+  for (Int k = 0; pixel != ZEROS && k < channels; k++)
+    if (pixel[k] != 0) return false;
+  return true;
+}
+
+// Sets the outputs of a tile to 0 whose inputs are all 0. The transforms leave rounding noise there, which would open
+// the ReLU that follows.
+OUT_OF_LINE void keep_zeros(const Convolution *c, Place place, Int first, Int size) {
+  Square inputs, outputs;
+  find_pixels(c->x, (Place){place.image, place.row - c->top, place.column - c->left}, SIDE, ZEROS, &inputs);
+  find_pixels(c->y, place, c->tile, NULL, &outputs);
+  uint64_t black = 0, window = 0;
+  for (int i = 2; i < 4; i++) {  // every window holds one of these four pixels
+    for (int j = 2; j < 4; j++) black |= is_black(inputs.at[i][j], c->x.channels);
+  }
+  if (!black) return;
+  black = 0;
+  for (int i = 0; i < SIDE; i++) {
+    for (int j = 0; j < SIDE; j++) {
+      black |= (uint64_t)is_black(inputs.at[i][j], c->x.channels) << (i * SIDE + j);
+      window |= (uint64_t)(i < c->taps && j < c->taps) << (i * SIDE + j);
+    }
+  }
+  for (int i = 0; i < c->tile; i++) {
+    for (int j = 0; j < c->tile; j++) {
+      bool sees_nothing = !(window << (i * SIDE + j) & ~black);
+      if (sees_nothing && outputs.at[i][j]) memset(outputs.at[i][j] + first, 0, size * sizeof(real));
+    }
+  }
+}
+
 static void forward_by_tiles(const Convolution *c, const Place *places, Int count, Int panel, real *outputs) {
-  Int width = panel_width(c->outputs, panel);
-  for (Int first = 0; first < c->inputs; first += CHANNELS) {
-    Int channels = least(CHANNELS, c->inputs - first);
+  Int width = panel_width(c, panel);
+  for (Int first = 0; first < c->x.channels; first += CHANNELS) {
+    Int channels = least(CHANNELS, c->x.channels - first);
     Int of_outputs = plane_of(count, width), of_inputs = plane_of(count, channels),
         of_kernel = plane_of(channels, width);
     real *inputs = outputs + POINTS * of_outputs, *kernel = inputs + POINTS * of_inputs;
     Square taps;
-    find_taps(c, c->panels + depth_of(c) * panel * PANEL, width, first, &taps);
-    transform_all(c->taps_down, channels * width, &taps, kernel, of_kernel);
+    find_taps(c, panel_at(c, 0, panel), width, first, &taps);
+    transform_all(c->taps, channels * width, &taps, kernel, of_kernel);
     read_inputs(c, places, count, first, channels, inputs);
     for (Int point = 0; point < POINTS; point++) {
       Matrix rows = {inputs + point * of_inputs, channels, 1};
@@ -182,14 +224,15 @@ static void forward_by_tiles(const Convolution *c, const Place *places, Int coun
     }
   }
   move_outputs(c, places, count, panel * PANEL, width, outputs, true);
+  for (Int n = 0; n < count; n++) keep_zeros(c, places[n], panel * PANEL, width);
 }
 
 static void weights_by_tiles(const Convolution *c, const Place *places, Int count, Int panel, real *sums, bool add,
                              real *outputs) {
-  Int width = panel_width(c->outputs, panel);
+  Int width = panel_width(c, panel);
   move_outputs(c, places, count, panel * PANEL, width, outputs, false);
-  for (Int first = 0; first < c->inputs; first += CHANNELS) {
-    Int channels = least(CHANNELS, c->inputs - first);
+  for (Int first = 0; first < c->x.channels; first += CHANNELS) {
+    Int channels = least(CHANNELS, c->x.channels - first);
     Int of_outputs = plane_of(count, width), of_inputs = plane_of(count, channels),
         of_kernel = plane_of(channels, width);
     real *inputs = outputs + POINTS * of_outputs, *kernel = inputs + POINTS * of_inputs;
@@ -200,6 +243,6 @@ static void weights_by_tiles(const Convolution *c, const Place *places, Int coun
     }
     Square taps;
     find_taps(c, sums, width, first, &taps);
-    transform_all_back(c->taps_down, channels * width, kernel, of_kernel, &taps, add);
+    transform_all_back(c->taps, channels * width, kernel, of_kernel, &taps, add);
   }
 }

@@ -149,7 +149,7 @@ def build(
     params_fn = inner.params if update is None else lambda state: state.params
     method = Algorithm(
         init=inner.init,
-        round=_cores.jit(round_fn, inline=True),
+        round=_cores.jit_round(round_fn),
         params=params_fn if global_model else mean_of_personal,
         personal=None if personal is None else personal_fn,
     )

@@ -139,7 +139,7 @@ def _keeping(
         known = tree.put({name: after.memory[name] for name in more}, row, found)
         return after._replace(memory=after.memory | known), metrics
 
-    return method._replace(round=_cores.jit(round_fn, inline=True))
+    return method._replace(round=_cores.jit_round(round_fn))
 
 
 def _has_target(params: Tree) -> bool:

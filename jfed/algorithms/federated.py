@@ -183,6 +183,6 @@ def federated(
     # Compiled also where a loop of one's own calls it; inside another program it is inlined.
     return Algorithm(
         init=lambda params: _stages.first_state(options, params),
-        round=_cores.jit(round_fn, inline=True),
+        round=_cores.jit_round(round_fn),
         params=lambda state: _optimizer.evaluated(state.params, state.server),
     )

@@ -186,6 +186,6 @@ def fedmatch(
 
     return method._replace(
         init=init_fn,
-        round=_cores.jit(round_fn, inline=True),
+        round=_cores.jit_round(round_fn),
         params=lambda state: add(state.params["sigma"], state.params["psi"]),
     )

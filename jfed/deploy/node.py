@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jfed import _cores, _jaxpr, _keys, _machine, _validate, clients
+from jfed import _cores, _cpu, _jaxpr, _keys, _machine, _validate, clients
 from jfed._axis import as_bits, from_bits
 from jfed._keys import portable
 from jfed.algorithms._down import delivered
@@ -140,7 +140,7 @@ class Node:
         self._examples = jax.tree.map(jnp.asarray, examples)
         self._works, self._remembered, self._first = _built(make, params, self._examples, client, self.rows)
         self._memories = [(0, self._first)]  # each with the number of the request after which it was so
-        self._run = jax.jit(self._traced, static_argnums=0)
+        self._run = jax.jit(_cpu.with_kernels(self._traced), static_argnums=0)
         self._programs, self._lock = dict[tuple, Any](), threading.Lock()
         self.compiling: Callable[[], Any] = contextlib.nullcontext
 

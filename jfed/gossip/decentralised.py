@@ -168,7 +168,7 @@ def decentralised(
 
     return Algorithm(
         init=init_fn,
-        round=_cores.jit(round_fn, inline=True),  # compiled also where a user's own loop calls it
+        round=_cores.jit_round(round_fn),  # compiled also where a user's own loop calls it
         params=lambda state: mixer.average(model(evaluated(state.params, state.optimizer), state.memory)),
         personal=lambda state, i: model(
             _optimizer.evaluated(*tree.take((state.params, state.optimizer), i)), tree.take(state.memory, i)

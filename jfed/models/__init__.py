@@ -20,6 +20,7 @@ from jfed.models.published.loading import Pretrained, pretrained
 from jfed.models.published.peft import load_adapter
 from jfed.models.published.saving import save_adapter, save_pretrained
 from jfed.models.resnets import resnet, resnet10, resnet18, resnet20, resnet32, resnet34, resnet50, resnet56
+from jfed.models.speed import with_cpu_kernels
 from jfed.models.submodels import with_units
 from jfed.models.substitute import fast_convolutions
 from jfed.models.text import char_gru, char_lstm, transformer
@@ -84,6 +85,7 @@ __all__ = [
     "two_nn",
     "vgg11",
     "vgg16",
+    "with_cpu_kernels",
     "with_dense_head",
     "with_units",
 ]

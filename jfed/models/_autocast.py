@@ -27,7 +27,7 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _influence, _jaxpr
+from jfed import _cpu, _influence, _jaxpr
 from jfed.core import Tree
 from jfed.models import _rewrite, conv, dense
 
@@ -52,7 +52,7 @@ def autocast(function: Callable[..., Tree], dtype: str) -> Callable[..., Tree]:
 
     def autocast_fn(*args: Any, **kwargs: Any) -> Tree:
         with jax.default_matmul_precision(None):  # else a global default would look like a layer's own choice
-            return _rewrite.computed_by(run, functools.partial(function, *args, **kwargs))
+            return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs))
 
     return autocast_fn
 
@@ -211,4 +211,5 @@ _half.def_abstract_eval(_abstract)
 batching.primitive_batchers[_half] = _batch
 ad.defbilinear(_half, functools.partial(_transpose, 0), functools.partial(_transpose, 1))
 mlir.register_lowering(_half, mlir.lower_fun(_mapped(_in_16_bits, emulated=False), multiple_results=False))
+_cpu.PLAIN[_half] = _half.impl
 mlir.register_lowering(_half, mlir.lower_fun(_half.impl, multiple_results=False), platform="cpu")

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jfed.core import Tree
 from jfed.models import _units, layers
 from jfed.models._units import Mode, Norm
-from jfed.models.conv import conv2d
+from jfed.models.conv import in_a_model
 from jfed.models.submodels import Layers
 
 
@@ -158,4 +158,4 @@ def _unit(mode: Mode, params: Tree, x: jax.Array, stride: int) -> jax.Array:
     """A convolution and its norm."""
     kernel = params["conv"]["kernel"]
     edge = (len(kernel) // 2,) * 2
-    return _units.normalised(mode, params["norm"], conv2d(x, kernel, strides=stride, padding=(edge, edge)))
+    return _units.normalised(mode, params["norm"], in_a_model(x, kernel, strides=stride, padding=(edge, edge)))

@@ -16,7 +16,6 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, jaxpr_as_fun
 
 from jfed import _jaxpr
 from jfed.core import Tree
-from jfed.models import _rewrite
 
 _MOST = 64  # segments
 _STORED = 0.5  # the assumed share of a segment's results that take memory; the compiler fuses the others
@@ -26,7 +25,7 @@ def recomputed(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns the same function, whose gradient keeps few activations."""
 
     def recomputed_fn(*args: Any, **kwargs: Any) -> Tree:
-        return _rewrite.computed_by(_in_segments, functools.partial(function, *args, **kwargs))
+        return _jaxpr.computed_by(_in_segments, functools.partial(function, *args, **kwargs))
 
     return recomputed_fn
 
@@ -49,7 +48,7 @@ def _opened(program: ClosedJaxpr, *values: jax.Array) -> list[jax.Array]:
     """Evaluates a program without its calls of `jit`, so that it can be cut inside them; loops recompute their body."""
 
     def rule(eqn: JaxprEqn, operands: list) -> list:
-        if eqn.primitive.name in ("jit", "pjit"):
+        if eqn.primitive.name in _jaxpr.PLAIN_CALLS:
             return _opened(eqn.params["jaxpr"], *operands)
         if eqn.primitive.name == "scan":
             body = eqn.params["jaxpr"]

@@ -8,7 +8,7 @@ A convolution and its two gradients are three bilinear maps, and the gradients o
 
 So three primitives give derivatives of every order and mode. Each is lowered by one of `jfed.models._conv_ways`:
 
-  * CPU: jfed's own kernels, or without a C compiler XLA's operations. One kernel per client is a loop over clients.
+  * CPU: XLA's convolutions, as `jfed._cpu` rewrites them. One kernel per client is a loop over clients.
   * TPU, by the compiler's estimates (benchmarks/accelerator.py): XLA's convolutions, grouped ones under `vmap`.
   * GPU, not measured: XLA's convolutions. With one kernel per client, `conv2d` takes patches and one batched matrix
     product, because cuDNN is reported to run grouped convolutions slowly. It holds h w copies of its input.
@@ -28,7 +28,7 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _kernels, _validate, _xla_cpu
+from jfed import _axis, _cpu, _validate, _xla_cpu
 from jfed.models import _conv_ways as ways
 from jfed.models._conv_ways import Window
 
@@ -55,6 +55,18 @@ def conv2d(
     >>> conv2d(jnp.ones((2, 28, 28, 1)), jnp.ones((5, 5, 1, 32)), strides=2).shape
     (2, 14, 14, 32)
     """
+    return convolve(x, kernel, _window(x, kernel, strides, padding)._replace(kernels=True))
+
+
+def in_a_model(
+    x: jax.Array, kernel: jax.Array, *, strides: int | tuple[int, int] = 1, padding: Padding = "SAME"
+) -> jax.Array:
+    """Computes `conv2d` for a layer of a model: outside a round by XLA's operations, which XLA can count."""
+    return convolve(x, kernel, _window(x, kernel, strides, padding))
+
+
+def _window(x: jax.Array, kernel: jax.Array, strides: int | tuple[int, int], padding: Padding) -> Window:
+    """Checks the arguments of `conv2d`."""
     if x.ndim != 4 or kernel.ndim != 4 or x.shape[3] != kernel.shape[2]:
         raise ValueError(
             f"conv2d(x of shape {x.shape}, kernel of shape {kernel.shape}): must be [B, H, W, I] and [h, w, I, O]; "
@@ -69,7 +81,7 @@ def conv2d(
         _validate.at_least_one("conv2d", "strides", step, "write 2, or (2, 1) for down and across")
     image, size, steps = x.shape[1:3], kernel.shape[:2], tuple(int(step) for step in steps)
     precision = jax.config.jax_default_matmul_precision
-    return convolve(x, kernel, Window(image, size, steps, _pairs(padding, image, size, steps), precision))
+    return Window(image, size, steps, _pairs(padding, image, size, steps), precision)
 
 
 def convolve(x: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
@@ -105,9 +117,7 @@ def _pairs(padding: Padding, image: tuple, kernel: tuple, strides: tuple) -> tup
         ) from None
 
 
-def _bilinear(
-    name: str, shape: Callable, *, native: Callable, cpu: Callable, xla: Callable, matmul: Callable, by_image: bool
-) -> Primitive:
+def _bilinear(name: str, shape: Callable, *, xla: Callable, matmul: Callable, by_image: bool) -> Primitive:
     """Makes a bilinear primitive of its ways `(a, b, window)`.
 
     With `by_image`, each image of `a` gives one of the result, so that clients that share `b` count as more images.
@@ -132,14 +142,18 @@ def _bilinear(
         way = matmul if window.patches_on_gpu and max(by_client, default=1) > 1 else xla
         return _over(jax.vmap, way)(a, b, window=window, mapped=mapped)
 
+    def on_cpu(a: jax.Array, b: jax.Array, *, window: Window, mapped: _Mapped) -> jax.Array:
+        program = jax.make_jaxpr(functools.partial(_cpu.PLAIN[primitive], window=window, mapped=mapped))(a, b)
+        return _cpu.marked(program, a, b, kernels=window.kernels)[0]
+
     primitive.def_impl(_over(jax.vmap, xla))
     primitive.def_abstract_eval(abstract)
     batching.primitive_batchers[primitive] = batch
     mlir.register_lowering(primitive, mlir.lower_fun(on_gpu, multiple_results=False))
     mlir.register_lowering(primitive, mlir.lower_fun(_over(jax.vmap, xla), multiple_results=False), platform="tpu")
+    _cpu.PLAIN[primitive] = _over(_one_by_one, xla)
     if _xla_cpu.APPLIED:
-        on_cpu = _kernels.lowering(_over(_one_by_one, native), _over(_one_by_one, cpu))
-        mlir.register_lowering(primitive, on_cpu, platform="cpu")
+        mlir.register_lowering(primitive, mlir.lower_fun(on_cpu, multiple_results=False), platform="cpu")
     return primitive
 
 
@@ -170,8 +184,6 @@ def _one_by_one(function: Callable, in_axes: tuple) -> Callable:
 _forward = _bilinear(
     "forward",
     lambda x, kernel, window: (x[0], *window.out, kernel[3]),
-    native=ways.native_forward,
-    cpu=ways.cpu_forward,
     xla=ways.xla_forward,
     matmul=ways.matmul_forward,
     by_image=True,
@@ -179,8 +191,6 @@ _forward = _bilinear(
 _input = _bilinear(
     "input",
     lambda dy, kernel, window: (dy[0], *window.image, kernel[2]),
-    native=ways.native_input,
-    cpu=ways.cpu_input,
     xla=ways.xla_input,
     matmul=ways.matmul_input,
     by_image=True,
@@ -188,8 +198,6 @@ _input = _bilinear(
 _weights = _bilinear(
     "weights",
     lambda x, dy, window: (*window.kernel, x[3], dy[3]),
-    native=ways.native_weights,
-    cpu=ways.cpu_weights,
     xla=ways.xla_weights,
     matmul=ways.matmul_weights,
     by_image=False,

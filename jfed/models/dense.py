@@ -20,6 +20,7 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
+from jfed import _cpu
 from jfed._xla_cpu import DIVISIONS_STAY, computed_once, placed_alike
 
 FEW = 16  # rows; with more, registers cannot hold one number per row and the product is faster
@@ -63,6 +64,7 @@ def _outer_sum(x: jax.Array, dy: jax.Array) -> jax.Array:
 def _bilinear(name: str, shape: Callable, plain: Callable, on_cpu: Callable) -> Primitive:
     primitive = Primitive(name)
     primitive.def_impl(plain)
+    _cpu.PLAIN[primitive] = plain
     primitive.def_abstract_eval(
         lambda a, b: a.update(shape=(*a.shape[:-2], *shape(a.shape, b.shape)), weak_type=a.weak_type and b.weak_type)
     )

@@ -24,6 +24,7 @@ import jax
 
 from jfed._validate import takes
 from jfed.core import Tree
+from jfed.models._initial import without_compiling
 
 
 class Model(NamedTuple):
@@ -145,7 +146,7 @@ def from_pair(init: Callable, apply: Callable) -> Model:
         del key
         return apply(params, x)
 
-    return Model(init, apply_fn)
+    return Model(without_compiling(init), apply_fn)
 
 
 def chain(*models: Model) -> Model:

@@ -18,7 +18,7 @@ from jfed import _validate
 from jfed._xla_cpu import computed_once, on_cpu
 from jfed.core import Tree
 from jfed.models import _norms
-from jfed.models.conv import conv2d
+from jfed.models.conv import in_a_model
 from jfed.models.dense import linear
 from jfed.tree import wide
 
@@ -133,7 +133,7 @@ def conv(layer: Tree, x: jax.Array, **window: Any) -> jax.Array:
     """
     dtype = jnp.result_type(x, layer["kernel"])
     x, weights = (jnp.asarray(a, dtype) for a in (x, layer["kernel"]))
-    return conv2d(x, weights, **window) + layer["bias"].reshape(1, 1, 1, -1)
+    return in_a_model(x, weights, **window) + layer["bias"].reshape(1, 1, 1, -1)
 
 
 def new_norm(keys: Keys, channels: int) -> Tree:

@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _kernels
+from jfed import _cpu, _kernels
 from jfed.core import Tree
-from jfed.models import _flax, _flax_head, _flax_norms, _rewrite
+from jfed.models import _flax, _flax_head
 from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
+from jfed.models._initial import without_compiling
 from jfed.models.interface import Model, chain, from_pair, with_head
 from jfed.models.substitute import use_linear
 from jfed.statistics import Running, is_running, measure
@@ -28,9 +29,8 @@ def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
     streams from its key. With a key the module runs in `train()` mode, without one in `eval()` mode; an argument
     `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too.
 
-    2-D convolutions, max pools, GroupNorm and BatchNorm on images with channels last train as fast as in jfed's own
-    models, with the same results up to rounding. Other convolutions, such as those with groups or dilation, stay XLA's,
-    which trains them slowly on a CPU. Subclasses of norms, and norms with unusual settings, run flax's own code.
+    In a round a CPU computes every layer by jfed's kernels, with the same results up to rounding; `with_cpu_kernels`
+    does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
 
     Args:
       make: `(rngs: nnx.Rngs) -> nnx.Module`, a function and not a module, so that `init` is pure and
@@ -58,7 +58,6 @@ def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
         )
     module = nnx.eval_shape(lambda: make(nnx.Rngs(0)))  # allocates nothing and starts no backend
     use_linear(module)
-    _flax_norms.use_in_nnx(module)
     tell_nnx_layers(module)
     graphdef, state = nnx.split(module)
     leaves = tuple(nnx.to_flat_state(state))
@@ -104,9 +103,8 @@ def from_linen(module: Any, sample: Tree, *, head: str | None = None) -> Model:
     a key it evaluates. An argument of the module's `__call__`, or a boolean field, named `train`, `training`,
     `is_training`, `deterministic` or `use_running_average` is set accordingly.
 
-    2-D convolutions, max pools, GroupNorm and BatchNorm on images with channels last train as fast as in jfed's own
-    models, with the same results up to rounding. Other convolutions, such as those with groups or dilation, stay XLA's,
-    which trains them slowly on a CPU. Subclasses of norms, and norms with unusual settings, run flax's own code.
+    In a round a CPU computes every layer by jfed's kernels, with the same results up to rounding; `with_cpu_kernels`
+    does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
 
     Args:
       module: a `flax.linen.Module`.
@@ -170,7 +168,7 @@ def from_linen(module: Any, sample: Tree, *, head: str | None = None) -> Model:
             named["mutable"].append("batch_stats")
         measures = has_statistics and key is not None
         with linen_layers_told() if measures else contextlib.nullcontext():
-            with _flax_head.watched_in_linen(head), _flax_norms.used_in_linen():
+            with _flax_head.watched_in_linen(head):
                 out, changed = called.apply(variables, *args, **named)
         features = _flax_head.kept_in_linen(changed, head) if head else None
         return _Pass(features, out, {"batch_stats": Running(changed["batch_stats"])} if measures else None)
@@ -193,9 +191,10 @@ class _Pass(NamedTuple):
 
 def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) -> tuple[Model, Callable]:
     """Makes the model of a flax module whose parameters have these shapes; also returns `run` as the model calls it."""
-    if _rewrite.has_convolutions(shapes):
-        _kernels.prepare()
-        init, run = _rewrite.quickly_compiled(init, shapes), _rewrite.rewritten(run)
+    _kernels.prepare()
+    init = without_compiling(init)
+    if any(len(x.shape) > 2 for x in jax.tree.leaves(shapes)):  # it may have convolutions
+        run = _cpu.without_slow_ways(run)
 
     def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> Tree:
         return run(params, x, key, None).predictions

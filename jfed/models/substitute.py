@@ -1,8 +1,7 @@
 """Replaces the convolutions and dense products of NNX layers by those of jfed.
 
 `nnx.Conv` and `nnx.Linear` accept another function for their product. A layer keeps its class, its parameters and their
-names, and computes with `conv2d` or `linear`. `from_nnx` changes the dense layers in this way, and the convolutions in
-the traced program (`jfed.models._rewrite`).
+names, and computes with `conv2d` or `linear`. `from_nnx` changes the dense layers in this way.
 """
 
 import warnings

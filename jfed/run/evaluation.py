@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _offload, _validate, tree
+from jfed import _cpu, _machine, _offload, _validate, tree
 from jfed._cores import Traced
 from jfed._influence import influence_each_other
 from jfed.clients import lanes
@@ -386,7 +386,7 @@ def _add(
         mask = real.reshape(real.shape + (1,) * (x.ndim - 1)) if x.ndim else real
         return jnp.sum(jnp.where(mask, x, 0.0))
 
-    values = metrics(params, tree.take(examples, row), real)
+    values = _cpu.with_kernels(metrics)(params, tree.take(examples, row), real)
     return {name: sums[name] + jnp.stack([over_rows(x) for x in pair]) for name, pair in values.items()}
 
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _cores, _offload, _validate, mesh
+from jfed import _cores, _cpu, _offload, _validate, mesh
 from jfed._keys import of_round as keys_of_round
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run.evaluation import Metrics, as_now, evaluate
@@ -122,7 +122,7 @@ def sampled_round(
 ) -> tuple[Tree, dict]:
     """Draws the cohort of round t of a run, and trains it."""
     sample_key, round_key = keys_of_round(key, t)
-    return algorithm.round(state, sampler(population, sample_key, t), round_key)
+    return _cpu.with_kernels(algorithm.round)(state, sampler(population, sample_key, t), round_key)
 
 
 def _reported(log: dict, evaluation: dict) -> dict:

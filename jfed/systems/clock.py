@@ -180,7 +180,7 @@ def clocked(
     personal = algorithm.personal
     return Algorithm(
         init_fn,
-        _cores.jit(round_fn, inline=True),
+        _cores.jit_round(round_fn),
         lambda state: algorithm.params(state.method),
         None if personal is None else lambda state, i: personal(state.method, i),
     )

@@ -16,6 +16,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jfed import _kernels, aggregate
+from jfed._kernels import library
 from jfed.aggregate import _columns, _pairs, _rows, coordinates
 
 slow = pytest.mark.slow
@@ -255,7 +256,7 @@ def test_a_program_for_an_accelerator_has_no_kernel_and_no_blocks(accelerator):
 @pytest.mark.parametrize("flags", ["-mno-avx512f", "-mno-avx"])
 def test_narrower_vectors_give_the_same_results(flags, kernels):
     tests = f"{__file__}::test_the_primitives_equal_numpy_whatever_absent_rows_hold[kernels]"
-    environment = os.environ | {"CC": " ".join([*_kernels._compiler(), flags])}
+    environment = os.environ | {"CC": " ".join([*library.compiler(), flags])}
     ran = subprocess.run([sys.executable, "-m", "pytest", "-q", tests], env=environment, capture_output=True, text=True)
     assert ran.returncode == 0 and "1 passed" in ran.stdout, ran.stdout
 

@@ -61,9 +61,9 @@ def test_every_lowering_and_the_first_and_second_derivatives_equal_the_sum(kerne
         dx, dk = gradients(x, k, dy)
         return (
             [conv2d(x, k, strides=strides, padding=padding)]
-            + [f(x, k, window) for f in (ways.xla_forward, ways.cpu_forward, ways.matmul_forward)],
-            [dx] + [f(dy, k, window) for f in (ways.xla_input, ways.cpu_input, ways.matmul_input)],
-            [dk] + [f(x, dy, window) for f in (ways.xla_weights, ways.cpu_weights, ways.matmul_weights)],
+            + [f(x, k, window) for f in (ways.xla_forward, ways.matmul_forward)],
+            [dx] + [f(dy, k, window) for f in (ways.xla_input, ways.matmul_input)],
+            [dk] + [f(x, dy, window) for f in (ways.xla_weights, ways.matmul_weights)],
             jax.grad(slope, (0, 1, 2))(x, k, dy),
         )
 
@@ -71,7 +71,7 @@ def test_every_lowering_and_the_first_and_second_derivatives_equal_the_sum(kerne
     for found, expected in zip(
         lowerings, (exact.forward(x, k), exact.input(dy, k, x), exact.weights(x, dy)), strict=True
     ):
-        close(found, [expected] * 4)
+        close(found, [expected] * 3)
     close(second, (exact.input(dy, w, x), exact.weights(v, dy), exact.forward(x, w) + exact.forward(v, k)))
 
 

@@ -1,7 +1,6 @@
-"""Flax modules for images compute with jfed's convolutions, pools and norms, and give what flax gives."""
+"""Flax modules for images give what flax gives, by the operations that are fast on each device."""
 
 import functools
-import re
 
 import jax
 import jax.export
@@ -90,16 +89,14 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_cpu_runs_jfeds_operations_and_accelerators_keep_those_of_xla(kind):
+def test_a_cpu_avoids_xlas_slow_operations_and_accelerators_keep_them(kind):
     model, _ = KINDS[kind]
     clients = jax.eval_shape(jax.vmap(model.init), jax.random.split(KEY, 7))
     traced = jax.jit(jax.vmap(jax.grad(lambda params: model.apply(params, X, KEY).sum()))).trace(clients)
-    program = str(traced.jaxpr)
-    assert "conv_general_dilated" not in program and len(set(re.findall(r"name=(group|batch)_norm", program))) == 2
     assert "select_and_scatter" not in traced.lower(lowering_platforms=("cpu",)).as_text()
     for platform in ("cuda", "tpu"):
         text = traced.lower(lowering_platforms=(platform,)).as_text()
-        assert "group_count = 7" in text and "select_and_scatter" in text and "jfed_" not in text
+        assert "group_count = 7" in text and "select_and_scatter" in text and "@jfed_" not in text
 
 
 def test_forward_mode_still_works():

@@ -1,11 +1,13 @@
 """Group and batch normalisation against their formulas in plain JAX."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed.models import _norms
+from jfed.models import _norms, with_cpu_kernels
 
 REAL = np.array([True, False, True])
 
@@ -37,11 +39,8 @@ def close(found, expected):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=2e-5 * np.abs(b).max()), found, expected)
 
 
-@pytest.mark.parametrize("kernels", ["1", pytest.param("0", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", NORMS)
-def test_values_and_first_and_second_derivatives_in_both_modes_equal_those_of_the_formula(name, kernels, monkeypatch):
-    monkeypatch.setenv("JFED_KERNELS", kernels)
-
+def test_values_and_first_and_second_derivatives_in_both_modes_equal_those_of_the_formula(name):
     def derivatives(norm, arrays, direction):
         gradient = jax.grad(lambda *arrays: jnp.sum(jnp.sin(norm(*arrays))), (0, 1, 2))
         first, pull = jax.vjp(gradient, *arrays)
@@ -63,7 +62,8 @@ def test_clients_under_vmap_have_their_own_results(axes):
 
 def test_many_large_images_keep_the_precision_of_their_sums():
     x = np.random.default_rng(0).uniform(size=(3, 300, 300, 2)).astype(np.float32)
-    _, mean, variance = _norms.batch_norm(x, np.ones(2, np.float32), np.zeros(2, np.float32), None, epsilon=0.0)
+    norm = jax.jit(with_cpu_kernels(functools.partial(_norms.batch_norm, epsilon=0.0)))
+    _, mean, variance = norm(x, np.ones(2, np.float32), np.zeros(2, np.float32), None)
     np.testing.assert_allclose(mean, x.mean((0, 1, 2), dtype=float), rtol=2e-6)
     np.testing.assert_allclose(variance, x.var((0, 1, 2), dtype=float), rtol=2e-5)
 

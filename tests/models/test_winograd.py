@@ -63,7 +63,7 @@ def test_without_kernels_a_convolution_between_many_channels_takes_it_in_single_
     monkeypatch.setenv("JFED_KERNELS", "0")
     x, kernel = jnp.ones((1, 6, 6, 32), dtype), jnp.ones((3, 3, 32, 32), dtype)
     text = jax.jit(lambda x, k: conv2d(x, k, padding="VALID")).lower(x, kernel).as_text()
-    assert ("convolution" not in text) == taken and text.count("dot_general") == taken
+    assert ("convolution" not in text) == taken and ("dot_general" in text) == taken
 
 
 @slow

@@ -1,0 +1,18 @@
+"""Makes the programs of any model fast on a CPU, when they are compiled: after differentiation and after `vmap`.
+
+`with_kernels` marks a function. Its traced program stays plain JAX, and accelerators compile it as it is. For a CPU it
+is flattened (`flat`), and its operations are rewritten (`rewrite`) as jobs for the C kernels of `jfed._kernels`:
+
+    views           transposes, slices, reshapes and broadcasts only change strides
+    elementwise     elementwise operations and reductions are fused into passes (`lazy`, `schedule`, `maps`)
+    products        matrix products are contractions of strided arrays
+    convolutions    so are all convolutions, phase by phase (`geometry`), unless Winograd's algorithm is faster
+    pools           windows are views
+
+No rule knows a layer, so norms, activations, attention and recurrent cells are fast however a model writes them.
+Kernels take no time to compile. Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
+"""
+
+from jfed._cpu.call import PLAIN, is_marked, marked, with_kernels, without_slow_ways
+
+__all__ = ["PLAIN", "is_marked", "marked", "with_kernels", "without_slow_ways"]

@@ -1,0 +1,152 @@
+"""Compiles elementwise expressions and their reductions to a job of `jfed/_kernels/map.h`."""
+
+import math
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from jfed._cpu.jobs import OPERATIONS, Job
+from jfed._cpu.lazy import Constant, Expression, Operation, parts_of
+from jfed._cpu.views import Buffer, Shape, View, merged
+
+ROLES = ("read", "write", "sum", "max", "min")
+MOST_PARTS = 120  # of all expressions of a map together; each may need two of the kernel's 256 registers
+
+_BLOCK = 1024  # numbers of a register; shorter ones would fit the nearest cache, but each block takes time to set up
+_WIDEST_VECTOR = 16  # numbers
+_FEW = 64  # terms of a reduction, which are accumulated in whole blocks of outputs
+
+
+class Output(NamedTuple):
+    """What a map computes, and where it goes. The view of a reduction is dense, and broadcast along reduced axes."""
+
+    expression: Expression
+    view: View
+    role: str = "write"
+
+
+def job(outputs: Sequence[Output], order: Shape, reduced: Collection[int] = (), stored: Collection[View] = ()) -> Job:
+    """The job that computes outputs of one shape in one pass.
+
+    Args:
+      outputs: an expression may read the view of an earlier one that is written.
+      order: of the axes in the pass, the last of them fastest.
+      reduced: the axes that the reductions among the outputs reduce.
+      stored: the views of those outputs that are needed outside the pass; by default all.
+
+    Returns:
+      The job.
+    """
+    reads, constants, steps = _steps(outputs)
+    writes = [output for output in outputs if not stored or output.view in stored]
+    streams = [*(Output(view, view, "read") for view in reads), *writes]
+    settings: list[int | View] = []
+    axes, tiles, spanned = _blocks([stream.view for stream in streams], order, reduced)
+    kept = sum(not axis.is_reduced for axis in axes)
+    instructions, registers = _instructions(steps, [*reads, *(output.view for output in writes), *constants])
+    settings += [len(axes), kept, *(axis.size for axis in axes), *tiles, *spanned]
+    settings += [len(streams), len(constants), len(instructions), registers]
+    for i, (_, view, role) in enumerate(streams):
+        strides, is_bool = [axis.strides[i] for axis in axes], view.buffer.dtype == bool
+        block = merged((tiles[axis], strides[axis]) for axis in spanned)
+        is_dense = role in ("read", "write") and not is_bool and [stride for _, stride in block] == [1]
+        settings += [view, ROLES.index(role), is_bool, is_dense, *strides]
+    settings += [constant.bits for constant in constants]
+    settings += [number for instruction in instructions for number in instruction]
+    written = [output.view for output in writes if output.role == "write" and stored]
+    return Job("map", settings, _in_place(steps, reads, written))
+
+
+class _Step(NamedTuple):
+    """An instruction, whose result and operands are named by their expressions or their outputs' views."""
+
+    name: str
+    result: Expression
+    operands: tuple[Expression, ...]
+
+
+def _steps(outputs: Sequence[Output]) -> tuple[list[View], list[Constant], list[_Step]]:
+    """The views that outputs read, their constants, and the steps that compute each distinct operation once."""
+    names: dict[Expression, Expression] = {}
+    reads, constants, steps = [], [], []
+    for expression, view, _ in outputs:
+        is_new = isinstance(expression, Operation) and expression not in names
+        for part in parts_of(expression):
+            if part in names:
+                continue
+            names[part] = view if is_new and part is expression else part
+            if isinstance(part, Operation):
+                steps.append(_Step(part.name, names[part], tuple(names[operand] for operand in part.operands)))
+            elif isinstance(part, View):
+                reads.append(part)
+            else:
+                constants.append(part)
+        if not is_new:
+            steps.append(_Step("copy", view, (names[expression],)))
+        names[view] = view
+    return reads, constants, steps
+
+
+def _in_place(steps: Sequence[_Step], reads: Sequence[View], written: Sequence[View]) -> list[tuple[Buffer, Buffer]]:
+    """The pairs of an operand and a result that lie alike in memory, if no step reads the one after writing the other."""
+    last_use = {operand: place for place, step in enumerate(steps) for operand in step.operands}
+    made = {step.result: place for place, step in enumerate(steps)}
+    once = [x for x in reads if sum(other.buffer is x.buffer for other in reads) == 1]
+    alike = [(x, y) for y in written for x in once if x[1:] == y[1:] and last_use[x] <= made[y]]
+    return [(x.buffer, y.buffer) for x, y in alike if x.buffer.has_type_of(y.buffer)]
+
+
+def _instructions(steps: Sequence[_Step], fixed: Sequence[Expression]) -> tuple[list[Shape], int]:
+    """Gives the values of steps registers after the `fixed` ones; returns the instructions, and how many they use."""
+    registers = {value: number for number, value in enumerate(fixed)}
+    last_use = {operand: place for place, step in enumerate(steps) for operand in step.operands}
+    count, free, instructions = len(fixed), [], []
+    for place, (name, result, operands) in enumerate(steps):
+        given = [registers[operand] for operand in operands]
+        free += {registers[x] for x in operands if last_use[x] == place and registers[x] >= len(fixed)}
+        if result not in registers:
+            registers[result] = free.pop() if free else count
+            count = max(count, registers[result] + 1)
+        instructions.append((OPERATIONS.index(name), registers[result], *(given * 3)[:3]))
+    return instructions, count
+
+
+class _Axis(NamedTuple):
+    size: int
+    is_reduced: bool
+    strides: Shape  # in each stream
+
+
+def _blocks(views: Sequence[View], order: Shape, reduced: Collection[int]) -> tuple[list[_Axis], list[int], list[int]]:
+    """The axes of a pass with the reduced ones last, the length of a block along each, and the three that it spans."""
+    shape = views[0].shape
+    runs = merged((shape[axis], *(view.strides[axis] for view in views)) for axis in order)
+    # A reduced axis never joins one that is kept, since only it has the stride 0 in a reduction's view.
+    output = next((i for i, view in enumerate(views) if reduced and _reduces(view, reduced)), None)
+    axes = [_Axis(size, output is not None and strides[output] == 0, tuple(strides)) for size, *strides in runs]
+    axes = [_Axis(1, False, (0,) * len(views))] * 3 + axes
+    candidates = list(range(len(axes)))
+    if not axes[-1].is_reduced and math.prod(axis.size for axis in axes if axis.is_reduced) < _FEW:
+        candidates = [i for i in candidates if not axes[i].is_reduced]
+    spanned, tiles, length = candidates[-3:], [1] * len(axes), 1
+    for i in reversed(spanned):
+        tiles[i] = _tile(axes[i].size, length)
+        length = length * tiles[i] if tiles[i] == axes[i].size else _BLOCK
+    used = [i for i, axis in enumerate(axes) if i in spanned or axis.size > 1]
+    used.sort(key=lambda i: axes[i].is_reduced)
+    return [axes[i] for i in used], [tiles[i] for i in used], [used.index(i) for i in spanned]
+
+
+def _reduces(view: View, reduced: Collection[int]) -> bool:
+    """Whether a view has the stride 0 along the reduced axes alone."""
+    return all((view.strides[axis] == 0) == (axis in reduced) for axis, size in enumerate(view.shape) if size > 1)
+
+
+def _tile(size: int, inner: int) -> int:
+    """The length of a block along an axis, if it has `inner` numbers at each place; blocks hold whole vectors."""
+    most = max(_BLOCK // inner, 1)
+    if size <= most:
+        return size
+    unit = _WIDEST_VECTOR // math.gcd(inner, _WIDEST_VECTOR)
+    unit = unit if unit <= most else 1
+    blocks = -(-size // (most // unit * unit))
+    return -(-size // (blocks * unit)) * unit

@@ -1,0 +1,287 @@
+// A contraction of two strided arrays, of which matrix products and all convolutions are cases:
+//
+//     c[batch, row, column] = sum over depth of a[batch, row, depth] b[batch, depth, column]
+//
+// Each of the four indices runs over several axes. Kernels find an entry by adding offsets from tables, so the patches
+// of a convolution are never copied (Matthews 2016, arXiv:1607.00291; Dukhan 2019, arXiv:1907.02129). The columns of c
+// are contiguous. A contraction `by_channel` reads a[batch, row, depth, column] instead, as a depthwise convolution
+// does; then the columns of all three are contiguous, and fill whole vectors.
+
+#pragma once
+
+#include "job.h"
+
+enum {
+  ROWS = 6,                  // of a tile of c, which stays in registers
+  VECTORS = REGISTERS / 8,   // along its columns
+  WIDTH = VECTORS * LANES,
+  DEPTH = 256,               // that a tile adds up at once
+  COLUMNS = 192,             // of a task; its DEPTH x COLUMNS of b stay in a core's cache
+  BAND = 8 * ROWS,          // rows whose offsets are found at once
+  TASK_ROWS = 16 * BAND,    // share the copy of b
+  TASK_PRODUCTS = 1 << 20,   // small contractions of a batch make one task, up to so many multiplications
+  DEPTH_PARTS = 16,          // into which the depth is cut at most, if there are few other tasks
+  PARTS_NUMBERS = 1 << 18,   // of their sums together, at most
+};
+
+typedef struct {
+  const real *a, *b;
+  real *c;
+  bool by_channel;
+  Axes batch, rows, columns, depth;
+  Int batch_of_task, row_tasks, column_tasks, parts;
+  real *sums;  // [parts, batch, rows, columns], if there are several parts
+} Contraction;
+
+// Some rows of a contraction over a range of its depth. Entry k of row i of a is `a_at[k]` bytes after `a[i]`. The
+// last row stands in `a` and `c` again until its tile is full; the rows of one more tile follow, to be fetched early.
+typedef struct {
+  const real *a[BAND + ROWS], *b;  // unless by channel, b is panels [depth, WIDTH]
+  real *c[BAND + ROWS];
+  Int a_at[DEPTH], b_at[DEPTH];
+  Int a_ahead, b_ahead;  // bytes to the next range of the depth
+  Int rows, depth, columns;
+  bool add;  // whether c holds a part of the sums already
+} Band;
+
+// Computes the tile whose corner is at a row and a column. `vectors` and `by_channel` are constants, so that the sums
+// stay in registers.
+INLINE void multiply_tile(int vectors, bool by_channel, const Band *band, Int top, Int left) {
+  Vector sum[ROWS][VECTORS];
+  const real *a[ROWS], *b = band->b + (by_channel ? left : left * band->depth);
+  real *const *c = band->c + top;
+  UNROLLED for (int i = 0; i < ROWS; i++) {
+    a[i] = band->a[top + i] + (by_channel ? left : 0);
+    UNROLLED for (int j = 0; j < vectors * LANES; j += LINE) {
+      FETCH(c[ROWS + i], (left + j) * sizeof(real));
+      if (by_channel) FETCH(band->a[top + ROWS + i], band->a_at[band->depth - 1] + (left + j) * sizeof(real));
+    }
+    UNROLLED for (int j = 0; j < vectors; j++) sum[i][j] = (Vector){0};
+  }
+  _Pragma("GCC unroll 4") for (Int k = 0, depth = band->depth; k < depth; k++) {
+    Vector row[VECTORS];
+    Int at = band->a_at[k];
+    for (int j = 0; by_channel && j < vectors * LANES; j += LINE) {
+      FETCH(a[ROWS - 1] + j, at + band->a_ahead);
+      FETCH(b + band->b_at[k] + j, band->b_ahead);
+    }
+    UNROLLED for (int j = 0; j < vectors; j++) row[j] = VECTOR_AT(b + (by_channel ? band->b_at[k] : k * WIDTH) + j * LANES);
+    UNROLLED for (int i = 0; i < ROWS; i++) {
+      const real *entry = (const real *)((const char *)a[i] + at);
+      Vector factor = all(*entry);
+      UNROLLED for (int j = 0; j < vectors; j++) {
+        if (by_channel) factor = VECTOR_AT(entry + j * LANES);
+        ADD_PRODUCT(sum[i][j], factor, row[j]);
+      }
+    }
+  }
+  Int last = band->columns - left - (vectors - 1) * LANES;
+  bool add = band->add;
+  real *to[ROWS];
+  UNROLLED for (int i = 0; i < ROWS; i++) to[i] = c[i] + left;
+  UNROLLED for (int j = 0; j < vectors; j++) {  // a row may be there twice, so all are read before any is written
+    Int n = by_channel || j + 1 < vectors ? LANES : last;
+    if (add) UNROLLED for (int i = 0; i < ROWS; i++) sum[i][j] += load(to[i] + j * LANES, n);
+    UNROLLED for (int i = 0; i < ROWS; i++) store(to[i] + j * LANES, n, sum[i][j]);
+  }
+}
+
+INLINE void multiply_at(bool by_channel, const Band *band, Int top, Int left) {
+  Int columns = band->columns - left;
+  if (columns > WIDTH - LANES) {
+    multiply_tile(VECTORS, by_channel, band, top, left);
+  } else if (VECTORS > 2 && columns > 2 * LANES) {
+    multiply_tile(VECTORS - 1, by_channel, band, top, left);
+  } else if (VECTORS > 2 && columns > LANES) {
+    multiply_tile(2, by_channel, band, top, left);
+  } else {
+    multiply_tile(1, by_channel, band, top, left);
+  }
+}
+
+OUT_OF_LINE void multiply(const Band *band) {
+  Int share = divided_up(band->depth, divided_up(band->columns, WIDTH));  // of the next rows, that each tile fetches
+  for (Int top = 0; top < band->rows; top += ROWS) {
+    for (Int left = 0, k = 0, end = share; left < band->columns; left += WIDTH, end += share) {
+      for (; k < least(end, band->depth); k += LINE) {
+        UNROLLED for (int i = 0; i < ROWS; i++) FETCH(band->a[top + ROWS + i], band->a_at[k]);
+      }
+      multiply_at(false, band, top, left);
+    }
+  }
+}
+
+OUT_OF_LINE void multiply_by_channel(const Band *band) {
+  for (Int top = 0; top < band->rows; top += ROWS) {
+    for (Int left = 0; left < band->columns; left += WIDTH) multiply_at(true, band, top, left);
+  }
+}
+
+// Packing.
+
+INLINE bool are_contiguous(const Int *offsets, Int count) {
+  for (Int i = 1; i < count; i++)
+    if (offsets[i] != offsets[0] + i) return false;
+  return true;
+}
+
+// Copies four runs of four entries, which start at `from[across[j]]`, to the columns of a square.
+INLINE void transpose_square(const real *from, const Int *across, real *to, Int pitch) {
+  typedef real Four __attribute__((vector_size(4 * sizeof(real)), aligned(sizeof(real)), may_alias));
+#ifdef __clang__
+#define MIXED(x, y, ...) __builtin_shufflevector(x, y, __VA_ARGS__)
+#else
+  typedef FOR_TYPE(WORD_, REAL) Places __attribute__((vector_size(sizeof(Four))));
+#define MIXED(x, y, ...) __builtin_shuffle(x, y, (Places){__VA_ARGS__})
+#endif
+  Four run[4], pairs[4];
+  UNROLLED for (int j = 0; j < 4; j++) run[j] = *(const Four *)(from + across[j]);
+  UNROLLED for (int j = 0; j < 2; j++) {
+    pairs[2 * j] = MIXED(run[j], run[j + 2], 0, 4, 1, 5), pairs[2 * j + 1] = MIXED(run[j], run[j + 2], 2, 6, 3, 7);
+  }
+  UNROLLED for (int j = 0; j < 2; j++) {
+    *(Four *)(to + 2 * j * pitch) = MIXED(pairs[j], pairs[j + 2], 0, 4, 1, 5);
+    *(Four *)(to + (2 * j + 1) * pitch) = MIXED(pairs[j], pairs[j + 2], 2, 6, 3, 7);
+  }
+}
+
+// Copies the entries `from[down[k] + across[j]]` to panels [depth, width], and fills the last one up with zeros.
+// `run` entries of a row are copied at once where they are contiguous.
+INLINE void pack_as(int width, int run, const real *from, const Int *down, Int depth, const Int *across, Int count,
+                    real *panels) {
+  Int runs = 0, source[COLUMNS], target[COLUMNS];
+  for (Int first = 0; first < count; first += run) {
+    real *to = panels + first / width * width * depth + first % width;
+    if (first + run <= count && are_contiguous(across + first, run)) {
+      source[runs] = across[first], target[runs++] = to - panels;
+      continue;
+    }
+    Int n = least(run, count - first);
+    for (Int k = 0; k < depth; k++, to += width) {
+      const real *row = from + down[k];
+      if (n == run && run % 4 == 0 && k + 4 <= depth && are_contiguous(down + k, 4)) {
+        UNROLLED for (int j = 0; j < run; j += 4) transpose_square(row, across + first + j, to + j, width);
+        k += 3, to += 3 * width;
+        continue;
+      }
+      if (n < run) memset(to, 0, run * sizeof(real));
+      for (int j = 0; j < n; j++) to[j] = row[across[first + j]];
+    }
+  }
+  for (Int k = 0; runs && k < depth; k++) {
+    for (Int i = 0; i < runs; i++) {
+      FETCH(from + down[least(k + 8, depth - 1)] + source[i], 0);
+      memcpy(panels + target[i] + k * width, from + down[k] + source[i], run * sizeof(real));
+    }
+  }
+}
+
+OUT_OF_LINE void pack_columns(const real *b, const Int *down, Int depth, const Int *across, Int count, real *panels) {
+  pack_as(WIDTH, LANES, b, down, depth, across, count, panels);
+}
+
+OUT_OF_LINE void pack_rows(const real *a, const Int *down, Int depth, const Int *across, Int count, real *panels) {
+  pack_as(ROWS, ROWS, a, down, depth, across, count, panels);
+}
+
+// Tasks.
+
+typedef struct {
+  Int first, count;
+} Range;
+
+// The `number`-th of `parts` of a length, in multiples of `unit`.
+INLINE Range part_of(Int length, Int unit, Int number, Int parts) {
+  Int units = divided_up(length, unit), first = units * number / parts * unit;
+  return (Range){first, least(length, units * (number + 1) / parts * unit) - first};
+}
+
+// Contracts one range of the depth, at most DEPTH long, for some rows and columns of one entry of the batch.
+static void contract_block(const Contraction *j, Int entry, Int part, Range rows, Range columns, Range depth, bool add,
+                           real *scratch) {
+  Band band;
+  Int a_at[DEPTH], column_at[COLUMNS], row_at[BAND + ROWS], c_at[BAND + ROWS];
+  const real *a = j->a + offset_of(j->batch, A, entry), *b = j->b + offset_of(j->batch, B, entry);
+  real *c = j->c + offset_of(j->batch, C, entry), *packed_a = scratch, *packed_b = scratch + BAND * DEPTH;
+  if (j->sums) c = j->sums + (part * j->batch.size + entry) * j->rows.size * j->columns.size;
+  find_offsets(j->depth, A, depth.first, depth.count, a_at);
+  find_offsets(j->depth, B, depth.first, depth.count, band.b_at);
+  band.depth = depth.count, band.columns = columns.count, band.add = add;
+  if (j->by_channel) {
+    Int later = least(depth.first + depth.count, j->depth.size - depth.count);
+    band.a_ahead = (offset_of(j->depth, A, later) - a_at[0]) * (Int)sizeof(real);
+    band.b_ahead = (offset_of(j->depth, B, later) - band.b_at[0]) * (Int)sizeof(real);
+    a += columns.first, band.b = b + columns.first;
+  } else {
+    find_offsets(j->columns, B, columns.first, columns.count, column_at);
+    pack_columns(b, band.b_at, depth.count, column_at, columns.count, packed_b);
+    band.b = packed_b;
+  }
+  // A tile whose every step reads another line of the cache would evict what the next tile needs.
+  bool packs_a = !j->by_channel && columns.count > 2 * WIDTH && labs(j->depth.axis[j->depth.rank - 1].stride[A]) > LINE;
+  for (Int k = 0; k < depth.count; k++) band.a_at[k] = (packs_a ? k * ROWS : a_at[k]) * (Int)sizeof(real);
+  for (Int first = rows.first, end = rows.first + rows.count; first < end; first += BAND) {
+    Int count = least(BAND + ROWS, end - first);
+    band.rows = least(BAND, count);
+    find_offsets(j->rows, A, first, count, row_at);
+    if (!j->sums) find_offsets(j->rows, C, first, count, c_at);
+    if (packs_a) pack_rows(a, a_at, depth.count, row_at, band.rows, packed_a);
+    for (Int i = 0; i < rounded_up(band.rows, ROWS) + ROWS; i++) {
+      Int row = least(i, count - 1);
+      Int tile = least(row, BAND - 1) / ROWS;
+      band.a[i] = packs_a ? packed_a + tile * ROWS * depth.count + row % ROWS : a + row_at[row];
+      band.c[i] = c + columns.first + (j->sums ? (first + row) * j->columns.size : c_at[row]);
+    }
+    (j->by_channel ? multiply_by_channel : multiply)(&band);
+  }
+}
+
+static void contract_task(const void *job, Int task, real *scratch) {
+  const Contraction *j = job;
+  Range columns = part_of(j->columns.size, WIDTH, task % j->column_tasks, j->column_tasks);
+  task /= j->column_tasks;
+  Range rows = part_of(j->rows.size, ROWS, task % j->row_tasks, j->row_tasks);
+  task /= j->row_tasks;
+  Int part = task % j->parts, first = task / j->parts * j->batch_of_task;
+  Range depth = part_of(j->depth.size, 1, part, j->parts);
+  Int blocks = divided_up(depth.count, j->by_channel ? DEPTH / 8 : DEPTH);  // by channel, a step reads whole rows
+  for (Int entry = first; entry < least(j->batch.size, first + j->batch_of_task); entry++) {
+    for (Int block = 0; block < blocks; block++) {
+      Range some = part_of(depth.count, 1, block, blocks);
+      some.first += depth.first;
+      contract_block(j, entry, part, rows, columns, some, block > 0, scratch);
+    }
+  }
+}
+
+// Adds up the sums of all parts, in their order.
+static void add_up_parts(const Contraction *j) {
+  Int rows = j->batch.size * j->rows.size, columns = j->columns.size;
+  for (Int row = 0; row < rows; row++) {
+    real *c = j->c + offset_of(j->batch, C, row / j->rows.size) + offset_of(j->rows, C, row % j->rows.size);
+    for (Int k = 0; k < columns; k += LANES) {
+      Vector sum = {0};
+      for (Int part = 0; part < j->parts; part++) sum += load(j->sums + (part * rows + row) * columns + k, columns - k);
+      store(c + k, columns - k, sum);
+    }
+  }
+}
+
+static bool contract(Reader *r) {
+  Contraction j = {0};
+  j.a = next_array(r), j.b = next_array(r), j.c = next_array(r);
+  j.by_channel = next(r);
+  j.batch = next_axes(r), j.rows = next_axes(r), j.columns = next_axes(r), j.depth = next_axes(r);
+  Int outputs = j.rows.size * j.columns.size;
+  j.batch_of_task = divided_up(TASK_PRODUCTS, outputs * j.depth.size);
+  j.row_tasks = divided_up(j.rows.size, TASK_ROWS);
+  j.column_tasks = divided_up(j.columns.size, COLUMNS);
+  Int tasks = divided_up(j.batch.size, j.batch_of_task) * j.row_tasks * j.column_tasks;
+  j.parts = least(least(DEPTH_PARTS / tasks, j.depth.size / (4 * DEPTH)), PARTS_NUMBERS / (j.batch.size * outputs));
+  j.parts = most(1, j.parts);
+  if (j.parts > 1 && !(j.sums = allocate(j.parts * j.batch.size * outputs))) return false;
+  bool done = run(r->call, contract_task, &j, tasks * j.parts, (BAND + COLUMNS) * DEPTH);
+  if (done && j.sums) add_up_parts(&j);
+  free(j.sums);
+  return done;
+}

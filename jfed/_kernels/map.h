@@ -1,0 +1,281 @@
+// A map: elementwise operations and reductions of strided arrays, fused into one pass over memory.
+//
+// The job's axes are cut into blocks that span three of them. For each block the inputs are gathered into registers,
+// which are short arrays in the cache, the instructions run, and the outputs are written or accumulated. Reduced axes
+// come last, so that all blocks of a `unit` add to the same outputs.
+
+#pragma once
+
+#include "instructions.h"
+#include "job.h"
+
+enum {
+  MOST_AXES = 32,
+  MOST_REGISTERS = 256,
+  TASK_BLOCKS = 128,
+  RUN_BLOCKS = 32,  // are accumulated in `real`; their sums are added in double, so that rounding stays small
+  MAP_PARTS = 16,   // of a long reduction, at most
+};
+
+enum { READ, WRITE, SUM, LARGEST, SMALLEST };
+
+// An input or output. Its number is that of its register.
+typedef struct {
+  char *at;
+  Int role, is_bool, is_dense;  // dense: a block lies in memory as it does in a register
+  const Int *stride;
+} Stream;
+
+typedef struct {
+  Int rank, kept;            // the number of axes, and of those that are not reduced
+  const Int *size, *tile;    // of each axis, and of a block along it
+  const Int *spanned;        // the three axes of a block
+  Int length, pitch;         // of a full block, and from one register to the next
+  Int streams, constants, instructions, registers;
+  Stream stream[MOST_REGISTERS];
+  const Int *constant;  // the bits of each; their registers follow those of the streams
+  const Instruction *instruction;
+  Int units, blocks, parts, units_of_task;  // a unit has `blocks`, and is cut into `parts`
+  Int outputs;                              // of a reduction
+  double *totals[MOST_REGISTERS];           // [parts, outputs] for each reduction
+} Map;
+
+// A block of one stream in memory.
+typedef struct {
+  Int size[3], stride[3];
+} Block;
+
+#define FOR_ROWS(block, offset)         \
+  for (Int i = 0; i < block.size[0]; i++) \
+    for (Int j = 0, offset = i * block.stride[0]; j < block.size[1]; j++, offset += block.stride[1])
+
+// Copies a block to a register, and may write up to a vector past its end.
+OUT_OF_LINE void gather(const char *from, bool is_bool, Block block, real *to) {
+  Int n = block.size[2], step = block.stride[2];
+  FOR_ROWS(block, offset) {
+    const real *row = (const real *)from + (is_bool ? 0 : offset);
+    Int k = 0;
+    if (step == 0) {
+      Vector same = all(is_bool ? from[offset] : *row);
+      for (; k < n; k += LANES) VECTOR_AT(to + k) = same;
+    } else if (step == 1 && is_bool) {
+      for (; k + LANES <= n; k += LANES) BY_LANE((to + k), from[offset + k + i]);
+    } else if (step == 1) {
+      for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = VECTOR_AT(row + k);
+    }
+    for (; k < n; k++) to[k] = is_bool ? from[offset + k * step] : row[k * step];
+    to += n;
+  }
+}
+
+OUT_OF_LINE void scatter(const real *from, bool is_bool, Block block, char *to) {
+  Int n = block.size[2], step = block.stride[2];
+  FOR_ROWS(block, offset) {
+    real *row = (real *)to + (is_bool ? 0 : offset);
+    Int k = 0;
+    for (; !is_bool && step == 1 && k + LANES <= n; k += LANES) VECTOR_AT(row + k) = VECTOR_AT(from + k);
+    for (; !is_bool && k < n; k++) row[k * step] = from[k];
+    for (; k < n; k++) to[offset + k * step] = from[k] != 0;
+    from += n;
+  }
+}
+
+// Reductions.
+
+INLINE real identity_of(Int role) { return role == SUM ? 0 : role == LARGEST ? -INFINITY : INFINITY; }
+
+INLINE Vector combined(Int role, Vector x, Vector y) {
+  if (role == SUM) return x + y;
+  return role == LARGEST ? larger(x, y) : smaller(x, y);
+}
+
+INLINE double combined_number(Int role, double x, double y) {
+  return role == SUM ? x + y : x != x || (role == LARGEST ? x > y : x < y) ? x : y;
+}
+
+// Combines the first n numbers of a register with those of an accumulator.
+INLINE void accumulate_as(Int role, const real *from, Int n, real *to) {
+  Int k = 0;
+  for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = combined(role, VECTOR_AT(to + k), VECTOR_AT(from + k));
+  for (; k < n; k++) to[k] = combined_number(role, to[k], from[k]);
+}
+
+// Combines the numbers of a register with the totals at their places; a reduced axis has the stride 0.
+INLINE void fold_as(Int role, const real *from, Block block, double *totals) {
+  Int n = block.size[2], step = block.stride[2];
+  FOR_ROWS(block, offset) {
+    Int k = 0;
+    if (step == 0) {
+      double total = totals[offset];
+      if (n >= 2 * LANES) {
+        Vector lanes = VECTOR_AT(from);
+        for (k = LANES; k + LANES <= n; k += LANES) lanes = combined(role, lanes, VECTOR_AT(from + k));
+        for (int lane = 0; lane < LANES; lane++) total = combined_number(role, total, lanes[lane]);
+      }
+      for (; k < n; k++) total = combined_number(role, total, from[k]);
+      totals[offset] = total;
+    }
+    for (; k < n; k++) totals[offset + k * step] = combined_number(role, totals[offset + k * step], from[k]);
+    from += n;
+  }
+}
+
+// Calls a function with its role as a constant.
+#define BY_ROLE(function, role, ...)                  \
+  (role == SUM       ? function(SUM, __VA_ARGS__)     \
+   : role == LARGEST ? function(LARGEST, __VA_ARGS__) \
+                     : function(SMALLEST, __VA_ARGS__))
+
+OUT_OF_LINE void accumulate(Int role, const real *from, Int n, real *to) { BY_ROLE(accumulate_as, role, from, n, to); }
+OUT_OF_LINE void fold(Int role, const real *from, Block block, double *to) { BY_ROLE(fold_as, role, from, block, to); }
+
+OUT_OF_LINE void fill(real value, Int n, real *to) {
+  for (Int k = 0; k < n; k += LANES) VECTOR_AT(to + k) = all(value);
+}
+
+// The pass.
+
+// What a task holds: its place along each axis, and its registers.
+typedef struct {
+  Int at[MOST_AXES];
+  real *scratch, *registers[MOST_REGISTERS];
+  const char *held[MOST_REGISTERS];  // the block that a register has gathered last, which a broadcast reads again
+} Cursor;
+
+static void move_to(const Map *m, Int block, Cursor *c) {
+  for (Int axis = m->rank - 1; axis >= 0; axis--) {
+    Int count = divided_up(m->size[axis], m->tile[axis]);
+    c->at[axis] = block % count * m->tile[axis];
+    block /= count;
+  }
+}
+
+INLINE void move_on(const Map *m, Cursor *c) {
+  for (Int axis = m->rank - 1; axis >= 0 && (c->at[axis] += m->tile[axis]) >= m->size[axis]; axis--) c->at[axis] = 0;
+}
+
+INLINE Int offset_in(const Map *m, const Cursor *c, const Stream *s) {
+  Int offset = 0;
+  for (Int axis = 0; axis < m->rank; axis++) offset += c->at[axis] * s->stride[axis];
+  return offset;
+}
+
+INLINE char *address_in(const Map *m, const Cursor *c, const Stream *s) {
+  return s->at + offset_in(m, c, s) * (s->is_bool ? 1 : (Int)sizeof(real));
+}
+
+// The current block of a stream; with `whole`, reduced axes have the length of a full block.
+INLINE Block block_in(const Map *m, const Cursor *c, const Stream *s, bool whole) {
+  Block block;
+  UNROLLED for (int i = 0; i < 3; i++) {
+    Int axis = m->spanned[i];
+    block.size[i] = whole && axis >= m->kept ? m->tile[axis] : least(m->tile[axis], m->size[axis] - c->at[axis]);
+    block.stride[i] = s->stride[axis];
+  }
+  return block;
+}
+
+// Computes the current block, which is the `number`-th of a run that is accumulated together.
+static void map_block(const Map *m, Cursor *c, Int part, Int number, bool ends_run) {
+  Block first = block_in(m, c, m->stream, false);
+  Int n = first.size[0] * first.size[1] * first.size[2];
+  bool is_full = n == m->length;
+  const real *ahead[MOST_REGISTERS];
+  Int upcoming = 0;
+  for (Int i = 0; i < m->streams; i++) {
+    const Stream *s = m->stream + i;
+    char *at = address_in(m, c, s);
+    bool in_place = s->is_dense && n % LINE == 0;
+    c->registers[i] = in_place ? (real *)at : c->scratch + i * m->pitch;
+    if (in_place) ahead[upcoming++] = (const real *)((uintptr_t)at + 2 * n * sizeof(real));
+    if (s->role != READ || in_place || c->held[i] == at) continue;
+    gather(at, s->is_bool, block_in(m, c, s, false), c->registers[i]);
+    c->held[i] = is_full ? at : NULL;
+  }
+  execute(m->instruction, m->instructions, c->registers, n, ahead, upcoming);
+  for (Int i = 0; i < m->streams; i++) {
+    const Stream *s = m->stream + i;
+    real *values = c->registers[i], *sums = c->scratch + (m->registers + i) * m->pitch;
+    if (s->role == WRITE && !(s->is_dense && n % LINE == 0)) {
+      scatter(values, s->is_bool, block_in(m, c, s, false), address_in(m, c, s));
+    }
+    if (s->role < SUM) continue;
+    bool is_alone = number == 0 && ends_run;
+    if (!is_alone && number == 0) fill(identity_of(s->role), m->pitch, sums);
+    if (!is_alone) accumulate(s->role, values, n, sums);
+    if (!ends_run) continue;
+    double *totals = m->totals[i] + part * m->outputs + offset_in(m, c, s);
+    fold(s->role, is_alone ? values : sums, block_in(m, c, s, !is_alone), totals);
+  }
+}
+
+static void map_task(const void *job, Int task, real *scratch) {
+  const Map *m = job;
+  Cursor c;
+  c.scratch = scratch;
+  for (Int i = 0; i < m->registers; i++) {
+    c.registers[i] = scratch + i * m->pitch, c.held[i] = NULL;
+    real constant = 0;  // also in the lanes past a short block, which instructions compute and nothing reads
+    if (i >= m->streams && i < m->streams + m->constants) memcpy(&constant, m->constant + i - m->streams, sizeof(real));
+    fill(constant, m->pitch, c.registers[i]);
+  }
+  Int part = task % m->parts, unit = task / m->parts * m->units_of_task;
+  Int first = m->blocks * part / m->parts, count = m->blocks * (part + 1) / m->parts - first;
+  move_to(m, unit * m->blocks + first, &c);
+  for (Int end = least(m->units, unit + m->units_of_task); unit < end; unit++) {
+    for (Int block = 0; block < count; block++, move_on(m, &c)) {
+      map_block(m, &c, part, block % RUN_BLOCKS, block + 1 == count || (block + 1) % RUN_BLOCKS == 0);
+    }
+  }
+}
+
+static void read_map(Reader *r, Map *m) {
+  m->rank = next(r), m->kept = next(r);
+  m->size = several(r, m->rank), m->tile = several(r, m->rank), m->spanned = several(r, 3);
+  m->streams = next(r), m->constants = next(r), m->instructions = next(r), m->registers = next(r);
+  for (Stream *s = m->stream; s < m->stream + m->streams; s++) {
+    s->at = next_array(r);
+    s->role = next(r), s->is_bool = next(r), s->is_dense = next(r);
+    s->stride = several(r, m->rank);
+  }
+  m->constant = several(r, m->constants);
+  m->instruction = (const Instruction *)several(r, 5 * m->instructions);
+  m->length = m->units = m->blocks = m->outputs = 1;
+  for (Int axis = 0; axis < m->rank; axis++) {
+    *(axis < m->kept ? &m->units : &m->blocks) *= divided_up(m->size[axis], m->tile[axis]);
+    m->outputs *= axis < m->kept ? m->size[axis] : 1;
+    m->length *= m->tile[axis];
+  }
+  m->pitch = rounded_up(m->length, LINE) + LINE;
+  m->parts = most(1, least(MAP_PARTS / m->units, m->blocks / TASK_BLOCKS));
+  m->units_of_task = most(1, TASK_BLOCKS / m->blocks);
+}
+
+// Combines the totals of all parts, in their order, to the outputs of a reduction.
+static void write_totals(const Map *m, const Stream *s, const double *totals) {
+  for (Int k = 0; k < m->outputs; k++) {
+    double total = totals[k];
+    for (Int part = 1; part < m->parts; part++) total = combined_number(s->role, total, totals[part * m->outputs + k]);
+    if (s->is_bool) s->at[k] = total != 0;
+    if (!s->is_bool) ((real *)s->at)[k] = total;
+  }
+}
+
+static bool map(Reader *r) {
+  Map m;
+  read_map(r, &m);
+  bool done = true;
+  for (Int i = 0; i < m.streams; i++) {
+    if (m.stream[i].role < SUM) continue;
+    done &= (m.totals[i] = malloc(m.parts * m.outputs * sizeof(double))) != NULL;
+    for (Int k = 0; done && k < m.parts * m.outputs; k++) m.totals[i][k] = identity_of(m.stream[i].role);
+  }
+  Int tasks = m.parts * divided_up(m.units, m.units_of_task);
+  done = done && run(r->call, map_task, &m, tasks, (m.registers + m.streams) * m.pitch);
+  for (Int i = 0; i < m.streams; i++) {
+    if (m.stream[i].role < SUM) continue;
+    if (done) write_totals(&m, m.stream + i, m.totals[i]);
+    free(m.totals[i]);
+  }
+  return done;
+}

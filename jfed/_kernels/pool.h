@@ -1,0 +1,69 @@
+// The gradient of a max pool: each output's gradient is added at the first largest input of its window.
+//
+// The arrays are x, dy and dx, whose channels are contiguous. Windows of different entries of the batch do not overlap.
+
+#pragma once
+
+#include "functions.h"
+#include "job.h"
+
+enum { POOL_NUMBERS = 1 << 16 };  // a task takes as many entries of the batch as read so many numbers
+
+typedef struct {
+  const real *x, *dy;
+  real *dx;
+  Int channels, batch_of_task;
+  Axes batch, windows, taps;
+  Int *tap_at[3];  // the offsets of all taps, in x and in dx
+} Pool;
+
+// Routes the gradients of n channels of one window, at most LANES. It compares as XLA's select-and-scatter does.
+INLINE void route(const Pool *p, Int n, const real *x, const real *dy, real *dx) {
+  Vector best = load(x, n), gradient = load(dy, n);
+  Bits place = {0}, tap = {0};
+  for (Int k = 1; k < p->taps.size; k++) {
+    Vector entry = load(x + p->tap_at[A][k], n);
+    Bits stays = best >= entry;
+    tap += 1;
+    best = choose(stays, best, entry);
+    place = (stays & place) | (~stays & tap);
+  }
+  for (Int k = 0; k < p->taps.size; k++, place -= 1) {
+    real *to = dx + p->tap_at[C][k];
+    store(to, n, load(to, n) + only(place == 0, gradient));
+  }
+}
+
+static void pool_task(const void *job, Int task, real *scratch) {
+  enum { AT_ONCE = 64 };
+  const Pool *p = job;
+  Int at[3][AT_ONCE];
+  for (Int entry = task * p->batch_of_task; entry < least(p->batch.size, (task + 1) * p->batch_of_task); entry++) {
+    const real *x = p->x + offset_of(p->batch, A, entry), *dy = p->dy + offset_of(p->batch, B, entry);
+    real *dx = p->dx + offset_of(p->batch, C, entry);
+    for (Int first = 0; first < p->windows.size; first += AT_ONCE) {
+      Int count = least(AT_ONCE, p->windows.size - first);
+      for (int array = A; array <= C; array++) find_offsets(p->windows, array, first, count, at[array]);
+      for (Int i = 0; i < count; i++) {
+        for (Int k = 0; k < p->channels; k += LANES) {
+          route(p, p->channels - k, x + at[A][i] + k, dy + at[B][i] + k, dx + at[C][i] + k);
+        }
+      }
+    }
+  }
+}
+
+static bool pool_gradient(Reader *r) {
+  Pool p;
+  p.x = next_array(r), p.dy = next_array(r), p.dx = next_array(r);
+  p.channels = next(r);
+  p.batch = next_axes(r), p.windows = next_axes(r), p.taps = next_axes(r);
+  p.batch_of_task = divided_up(POOL_NUMBERS, p.windows.size * p.taps.size * p.channels);
+  if (!(p.tap_at[A] = malloc(2 * p.taps.size * sizeof(Int)))) return false;
+  p.tap_at[C] = p.tap_at[A] + p.taps.size;
+  find_offsets(p.taps, A, 0, p.taps.size, p.tap_at[A]);
+  find_offsets(p.taps, C, 0, p.taps.size, p.tap_at[C]);
+  bool done = run(r->call, pool_task, &p, divided_up(p.batch.size, p.batch_of_task), 0);
+  free(p.tap_at[A]);
+  return done;
+}

@@ -1,0 +1,190 @@
+"""The kernels against plain sums and against `lax`, in value and gradient."""
+
+import functools
+import os
+import platform
+import subprocess
+import sys
+
+import drawn_programs
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import scipy.special
+from convolution import Sum
+from double import enable_x64
+from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
+from jax import lax
+
+from jfed._kernels import library
+from jfed.models import conv2d, with_cpu_kernels
+
+slow = pytest.mark.slow
+pytestmark = needs_a_compiler
+
+
+def seeds(quick, every):
+    return [seed if seed < quick else pytest.param(seed, marks=slow) for seed in range(every)]
+
+
+@pytest.mark.parametrize("seed", seeds(12, 150))
+@pytest.mark.parametrize("kind", drawn_programs.KINDS)
+def test_random_programs_equal_lax(kind, seed):
+    function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
+    text = assert_equals_lax(with_gradients(function), operands)
+    assert not any(
+        name in text for name in ("hlo.convolution", "hlo.dot_general", "reduce_window", "select_and_scatter")
+    )
+
+
+@slow
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("kind", ["convolution", "elementwise"])
+def test_float64_has_kernels_of_its_own(kind, seed):
+    function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
+    with enable_x64():
+        assert "jfed_jobs_float64" in assert_equals_lax(
+            with_gradients(function), list(map(np.float64, operands)), 1e-11
+        )
+
+
+def all_three(x, kernel, dy, **window):
+    y, pull = jax.vjp(lambda x, kernel: conv2d(x, kernel, **window), x, kernel)
+    return y, *pull(dy)
+
+
+TILES = [  # images, kernel, outputs, strides, padding
+    ((5, 18, 21, 48), (3, 3), 80, (1, 1), "SAME"),  # several blocks, panels and runs of channels, none of them full
+    ((9, 9, 8, 16), (5, 5), 16, (1, 1), ((0, 5), (6, 1))),  # the gradient pads by less than nothing
+    ((50, 32, 32, 16), (3, 3), 16, (1, 1), "SAME"),  # more blocks than parts of the kernel's gradient
+]
+PATCHES = [
+    ((3, 17, 14, 50), (3, 2), 201, (2, 1), ((2, 0), (1, 3))),  # several ranges of depth and columns, no whole vectors
+    ((41, 19, 19, 3), (7, 7), 20, (2, 2), ((3, 3), (3, 3))),  # several tasks of rows, and parts of the depth
+    ((2, 7, 8, 16), (1, 1), 32, (3, 2), "VALID"),  # pixels that nothing sees
+    ((2, 1, 2, 1), (3, 5), 1, (1, 2), ((1, 1), (1, 2))),  # taps that see only padding
+]
+
+
+@pytest.mark.parametrize(
+    ("case", "dtype", "tolerance"),
+    [*((case, "float32", 1e-5) for case in TILES + PATCHES), (PATCHES[0], "float16", 2**-11)],
+)
+def test_a_convolution_and_its_gradients_equal_the_sums(case, dtype, tolerance):
+    images, kernel_size, outputs, strides, padding = case
+    exact = Sum(images[1:3], kernel_size, padding, strides)
+    shapes = images, (*kernel_size, images[3], outputs), (images[0], *exact.out, outputs)
+    x, kernel, dy = draw(np.random.default_rng(0), *shapes, dtype=dtype)
+    compiled = jax.jit(functools.partial(all_three, strides=strides, padding=padding)).lower(x, kernel, dy).compile()
+    assert ("jfed_winograd_weights" in compiled.as_text()) == (case in TILES)
+    expected = exact.forward(x, kernel), exact.input(dy, kernel, x), exact.weights(x, dy)
+    for found, wanted in zip(compiled(x, kernel, dy), expected, strict=True):
+        np.testing.assert_allclose(found, wanted, rtol=0, atol=tolerance * np.abs(wanted).max())
+
+
+FUNCTIONS = {
+    lax.exp: np.exp,
+    lax.tanh: np.tanh,
+    lax.logistic: scipy.special.expit,
+    lax.erf: scipy.special.erf,
+    lax.erfc: scipy.special.erfc,
+}
+
+
+@pytest.mark.parametrize("function", FUNCTIONS, ids=lambda function: function.__name__)
+def test_elementwise_functions_are_accurate_up_to_their_limits(function):
+    sizes = np.concatenate([np.geomspace(1e-30, 200, 3000), [0, np.inf, np.nan]])
+    x = np.concatenate([sizes, -sizes]).astype(np.float32)
+    with np.errstate(over="ignore"):
+        exact = FUNCTIONS[function](np.float64(x)).astype(np.float32)
+    tolerance = 1e-5 if function is lax.erfc else 1e-6  # the square of its argument is rounded
+    np.testing.assert_allclose(jax.jit(with_cpu_kernels(function))(x), exact, rtol=tolerance, atol=2e-38)
+
+
+def test_numbers_that_are_not_finite_pass_through_as_in_lax():
+    special = np.array([np.nan, np.inf, -np.inf, 0, 1, -2], np.float32)
+    x, y = np.repeat(special, 6).reshape(6, 6), np.tile(special, (6, 1))
+
+    def function(x, y):
+        bounded = jnp.maximum(x, y), jnp.minimum(x, y), jax.nn.relu6(x), jnp.where(x > 0, y, 0), jnp.isfinite(x)
+        return bounded, x.max(1), y.max(1), y[:, 1:].min(1), jnp.tile(y, 9).max(1), x.sum(1), jnp.all(x <= y, 1)
+
+    assert_equals_lax(function, [x, y])
+
+
+def test_a_value_that_is_not_finite_stays_in_its_image():
+    x = np.ones((12, 8, 8, 16), np.float32)
+    x[5, 0, 0, 0] = np.nan
+    found = np.isnan(jax.jit(conv2d)(x, np.ones((3, 3, 16, 16), np.float32))).any((1, 2, 3))
+    np.testing.assert_array_equal(found, np.arange(12) == 5)
+
+
+@pytest.mark.parametrize("kernels", "10")
+@pytest.mark.parametrize("side", [3, 5])
+def test_tiles_give_exact_zeros_where_a_window_sees_only_zeros(side, kernels, monkeypatch):
+    monkeypatch.setenv("JFED_KERNELS", kernels)
+    x, kernel = draw(np.random.default_rng(0), (8, 15, 14, 32), (side, side, 32, 32))
+    x *= np.random.default_rng(1).random(x.shape) < 0.002
+    found = jax.jit(lambda x, kernel: conv2d(x, kernel))(x, kernel)
+    exact = Sum((15, 14), (side, side), "SAME").forward(x, kernel)
+    np.testing.assert_array_equal((found == 0).all(3), (exact == 0).all(3))
+    np.testing.assert_allclose(found, exact, atol=1e-4)
+
+
+def test_the_highest_precision_takes_patches_which_are_exact_for_whole_numbers():
+    rng = np.random.default_rng(0)
+    x, kernel = (rng.integers(-9, 9, shape).astype(np.float32) for shape in ((12, 8, 8, 16), (3, 3, 16, 16)))
+    with jax.default_matmul_precision("highest"):
+        np.testing.assert_array_equal(jax.jit(conv2d)(x, kernel), Sum((8, 8), (3, 3), "SAME").forward(x, kernel))
+
+
+def test_the_gradient_of_a_maximum_finds_the_entry_that_is_computed_twice():
+    x, y = draw(np.random.default_rng(0), (40, 30), (40, 30))
+    found = jax.jit(with_cpu_kernels(jax.grad(lambda x, y: (x * y + y).max(1).sum())))(x, y)
+    np.testing.assert_array_equal(found, y * (np.arange(30) == (x * y + y).argmax(1)[:, None]))
+
+
+def test_a_layer_with_a_small_batch_has_its_gradients():
+    assert_equals_lax(with_gradients(jnp.matmul), draw(np.random.default_rng(0), (10, 300), (300, 40)))
+
+
+def rerun(tests, **variables):
+    command = [sys.executable, "-m", "pytest", "-q", *tests]
+    ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+    assert ran.returncode == 0 and "skipped" not in ran.stdout, ran.stdout[-3000:] + ran.stderr[-3000:]
+
+
+@slow
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the flags are those of x86")
+@pytest.mark.parametrize("flags", ["-mno-avx512f", "-mno-avx"])
+def test_narrower_vectors_give_the_same_results(flags):
+    rerun([__file__], CC=" ".join([*library.compiler(), flags]))
+
+
+@slow
+@pytest.mark.skipif(sys.platform != "linux", reason="preloads a library")
+def test_the_kernels_run_clean_under_the_sanitizers():
+    runtime = subprocess.check_output([*library.compiler(), "-print-file-name=libasan.so"], text=True).strip()
+    if not os.path.isabs(runtime):
+        pytest.skip("needs the sanitizers of gcc")
+    compiler = " ".join([*library.compiler(), "-fsanitize=address,undefined", "-fno-sanitize-recover=all"])
+    rerun([__file__], CC=compiler, LD_PRELOAD=runtime, ASAN_OPTIONS="detect_leaks=0")
+
+
+@slow
+@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs a choice of cores")
+def test_the_bits_do_not_depend_on_the_number_of_cores():
+    code = """
+import os, sys, zlib
+os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: int(sys.argv[1])])
+import jax, numpy as np
+from jfed.models import conv2d, with_cpu_kernels
+x, k = (np.random.default_rng(0).normal(size=shape).astype("f4") for shape in ((50, 32, 32, 16), (3, 3, 16, 16)))
+net = lambda x, k: conv2d(jax.nn.standardize(conv2d(x, k), (0, 1, 2)), k, strides=2)
+both = jax.jit(with_cpu_kernels(lambda x, k: jax.vjp(net, x, k)[1](net(x, k))))
+print({zlib.crc32(b"".join(np.asarray(a).tobytes() for a in both(x, k))) for _ in range(5)})
+"""
+    environment = os.environ | {"XLA_FLAGS": ""}
+    one, all_ = (subprocess.check_output([sys.executable, "-c", code, n], env=environment) for n in ("1", "64"))
+    assert one == all_ and b"," not in one

@@ -1,0 +1,156 @@
+"""Which programs get kernels, and that a marked call transforms as the function itself does."""
+
+import re
+
+import drawn_programs
+import jax
+import jax.export
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
+from flax import linen, nnx
+from jax import lax
+
+from jfed import _cpu, algorithms, data, local, models, run, sampling
+from jfed.models import with_cpu_kernels
+
+KEY = jax.random.key(0)
+slow = pytest.mark.slow
+X, KERNEL = draw(np.random.default_rng(0), (8, 4, 20), (4, 2, 3))
+
+
+def net(kernel, x):
+    """A grouped 1-D convolution with channels first, a norm and a pool."""
+    y = lax.conv_general_dilated(x, kernel, (2,), "SAME", feature_group_count=2)
+    y = lax.reduce_window(jnp.tanh(jax.nn.standardize(y, 2)), -np.inf, lax.max, (1, 1, 2), (1, 1, 2), "VALID")
+    return y.mean(2)
+
+
+def loss(kernel, x):
+    return jnp.sum(jnp.sin(net(kernel, x)))
+
+
+def close(found, expected):
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-4), found, expected)
+
+
+def descent(f):
+    def step(kernel, x):
+        return kernel - 0.1 * jax.grad(f)(kernel, x[None]), kernel.sum()
+
+    return lambda kernel, x: lax.scan(step, kernel, x)
+
+
+TRANSFORMS = {
+    "gradient": lambda f: jax.value_and_grad(f, (0, 1)),
+    "forward mode": lambda f: lambda kernel, x: jax.jvp(lambda kernel: f(kernel, x), (kernel,), (kernel**2,)),
+    "vmap": lambda f: lambda kernel, x: jax.vmap(jax.grad(f), (0, None))(jnp.stack([kernel, -kernel]), x),
+    "per example": lambda f: lambda kernel, x: jax.vmap(jax.grad(f), (None, 0))(kernel, x[:, None]),
+    "checkpoint": lambda f: jax.grad(jax.checkpoint(f)),
+    "loop": descent,
+}
+
+
+@needs_a_compiler
+@pytest.mark.parametrize("name", TRANSFORMS)
+@pytest.mark.parametrize("is_outside", [True, False], ids=["around", "within"])
+def test_transformations_keep_the_kernels_and_the_results(name, is_outside):
+    transform = TRANSFORMS[name]
+    function = with_cpu_kernels(transform(loss)) if is_outside else transform(with_cpu_kernels(loss))
+    lowered = jax.jit(function).lower(KERNEL, X)
+    assert "@jfed_jobs" in lowered.as_text() and "hlo.convolution" not in lowered.as_text()
+    close(lowered.compile()(KERNEL, X), jax.jit(transform(loss))(KERNEL, X))
+
+
+@needs_a_compiler
+def test_a_named_axis_of_vmap_reaches_into_a_marked_call():
+    def centred(x):
+        return lax.axis_index("i") + x - lax.pmean(x, "i")
+
+    close(*(jax.jit(jax.vmap(f, axis_name="i"))(X) for f in (with_cpu_kernels(centred), centred)))
+
+
+@needs_a_compiler
+def test_each_device_of_a_shard_map_runs_kernels_and_a_program_that_xla_splits_has_none():
+    mesh = jax.make_mesh((8,), ("x",), axis_types=(jax.sharding.AxisType.Auto,))
+    split = jax.device_put(X, jax.NamedSharding(mesh, jax.P("x")))
+    by_hand = jax.shard_map(jax.grad(loss), mesh=mesh, in_specs=(jax.P(), jax.P("x")), out_specs=jax.P())
+    for function in (by_hand, jax.grad(loss)):
+        lowered = jax.jit(with_cpu_kernels(function)).lower(KERNEL, split)
+        assert ("@jfed_jobs" in lowered.as_text()) == (function is by_hand)
+        close(lowered.compile()(KERNEL, split), jax.grad(loss)(KERNEL, X))
+
+
+def test_accelerators_and_exported_programs_keep_xlas_operations():
+    function = jax.jit(with_cpu_kernels(jax.grad(loss)))
+    for platform in ("cuda", "tpu"):
+        text = function.trace(KERNEL, X).lower(lowering_platforms=(platform,)).as_text()
+        assert "@jfed_jobs" not in text and "hlo.convolution" in text and "select_and_scatter" in text
+    exported = jax.export.export(function)(KERNEL, jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 4, 20"), "f4"))
+    close(exported.call(KERNEL, X), function(KERNEL, X))
+
+
+@pytest.mark.parametrize("seed", [seed if seed < 6 else pytest.param(seed, marks=slow) for seed in range(80)])
+@pytest.mark.parametrize("kind", ["convolution", "pool"])
+def test_without_kernels_random_programs_equal_lax_and_avoid_xlas_slow_ways(kind, seed, monkeypatch):
+    monkeypatch.setenv("JFED_KERNELS", "0")
+    function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
+    text = assert_equals_lax(with_gradients(function), operands, kernels=False)
+    for line in re.findall(r"stablehlo\.convolution.*", text):
+        assert re.search(r"\[b, 0(, 1)?, f\]x\[0(, 1)?, i, o\]->\[b, 0(, 1)?, f\]", line)
+        assert not re.search(r"lhs_dilate = \[[^\]]*[2-9]|batch_group_count = [2-9]", line)
+
+
+def test_a_program_that_cannot_be_rewritten_costs_a_warning(monkeypatch):
+    monkeypatch.setattr(_cpu.flat, "Flat", None)
+    with pytest.warns(UserWarning, match="cannot examine this program.*more slowly"):
+        close(jax.jit(with_cpu_kernels(loss))(KERNEL, X), loss(KERNEL, X))
+
+
+def round_of(model):
+    examples = {"x": np.concatenate([X, -X]), "y": np.arange(16) % 4}
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.5), batch_size=4)
+    method, population = algorithms.fedavg(work), data.by_owner(examples, np.arange(16) // 8)
+    return method, method.init(model.init(KEY)), sampling.uniform(2, steps=work.steps)(population, KEY, 0)
+
+
+@needs_a_compiler
+def test_a_round_of_plain_functions_runs_kernels_and_equals_a_loop():
+    method, state, cohort = round_of(models.from_pair(lambda key: KERNEL, net))
+    assert "hlo.convolution" not in method.round.lower(state, cohort, KEY).as_text()
+    with jax.disable_jit():
+        expected = method.round(state, cohort, KEY)[0].params
+    close(run.step(method, state, cohort, KEY)[0].params, expected)
+
+
+def test_a_round_of_a_tiny_model_has_no_kernels():
+    method, state, cohort = round_of(models.logistic_regression(80, 4))
+    assert "@jfed_jobs" not in method.round.lower(state, cohort, KEY).as_text()
+
+
+@pytest.mark.parametrize("kind", ["jfed", "flax"])
+def test_outside_a_round_xla_counts_the_operations_of_a_model_and_of_its_gradient(kind):
+    x = np.ones((4, 16, 16, 32), np.float32)
+    model = models.lenet_gn(x.shape[1:]) if kind == "jfed" else models.from_linen(linen.Conv(16, (5, 5)), x)
+    params, first_layer = jax.eval_shape(model.init, KEY), 2 * x.size * 25 * 16
+    for passes, function in enumerate((model.apply, jax.grad(lambda *given: jnp.sin(model.apply(*given)).sum())), 1):
+        assert jax.jit(function).lower(params, x).compile().cost_analysis()["flops"] > 0.8 * passes * first_layer
+
+
+def test_initial_parameters_are_those_of_flax_and_a_further_shape_compiles_nothing(caplog):
+    def make(width):
+        return lambda rngs: nnx.Sequential(nnx.Linear(300, width, rngs=rngs), nnx.Embed(7, width, rngs=rngs))
+
+    found, expected = models.from_nnx(make(130)).init(KEY)["layers"], make(130)(nnx.Rngs(KEY)).layers
+    np.testing.assert_allclose(found["0"]["kernel"], expected[0].kernel[...], rtol=0, atol=1e-6)
+    np.testing.assert_allclose(found["1"]["embedding"], expected[1].embedding[...], rtol=0, atol=1e-6)
+    with jax.log_compiles():
+        models.from_nnx(make(9)).init(KEY)
+    assert "Compiling" not in caplog.text
+
+
+def test_an_init_may_read_the_values_that_it_draws():
+    model = models.from_pair(lambda key: np.asarray(jax.random.normal(key, (3,))), net)
+    close(model.init(KEY), jax.random.normal(KEY, (3,)))
