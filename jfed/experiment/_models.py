@@ -28,7 +28,7 @@ _CHUNK = 2**22  # numbers that become floats at once
 _FOR_ALL_LABELS = (  # with a logit for the test labels too; other models keep the shapes that their folders have
     *(models.resnet10, models.resnet18, models.resnet20, models.resnet32, models.resnet34, models.resnet50),
     *(models.resnet56, models.vgg11, models.vgg16, models.pfllib_cnn, models.tff_cnn, models.lenet5),
-    *(models.fedproto_cnn, models.heterofl_cnn),
+    *(models.fedproto_cnn, models.heterofl_cnn, models.mobilenet_v2, models.vit),
 )
 
 USUAL: dict[Callable, Values] = {models.transformer: {"width": 64, "layers": 2, "heads": 4}}
@@ -234,7 +234,7 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         params: Tree, x: jax.Array, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> jax.Array:
         told = {"real": real} if _validate.takes(model.apply, "real") else {}
-        return mean + deviation * model.apply(params, x, key, **told).reshape(len(x), *shape)
+        return mean + deviation * model.apply(params, x, key, **told).reshape(x.shape[0], *shape)
 
     def apply_fn(params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
         return apply_to_real_fn(params, x, key)
@@ -243,7 +243,7 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         params: Tree, x: jax.Array, key: jax.Array | None, real: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
         features, outputs = model.features_and_logits(params, x, key, real)
-        return features, mean + deviation * outputs.reshape(len(x), *shape)
+        return features, mean + deviation * outputs.reshape(x.shape[0], *shape)
 
     _influence.declare_independent(apply_fn, like=model.apply)
     scaled = models.Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)

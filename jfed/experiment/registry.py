@@ -43,7 +43,8 @@ KINDS = {
     "model": Kind(
         (models,),
         "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 fedproto_cnn heterofl_cnn "
-        "resnet10 resnet18 resnet20 resnet32 resnet34 resnet50 resnet56 vgg11 vgg16 char_lstm char_gru transformer",
+        "resnet10 resnet18 resnet20 resnet32 resnet34 resnet50 resnet56 vgg11 vgg16 mobilenet_v2 vit "
+        "char_lstm char_gru transformer",
         "num_features num_classes image_shape vocabulary_size context",
     ),
     "data": Kind(

@@ -10,6 +10,7 @@ from jfed.models.inputs import standardised
 from jfed.models.interface import Model, chain, classifier, from_pair
 from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, cross_entropy_of, metrics, squared_error
+from jfed.models.mobilenet import mobilenet_v2
 from jfed.models.model import from_linen, from_nnx
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
 from jfed.models.precision import mixed_precision, rematerialised
@@ -24,6 +25,7 @@ from jfed.models.speed import with_cpu_kernels
 from jfed.models.submodels import with_units
 from jfed.models.substitute import fast_convolutions
 from jfed.models.text import char_gru, char_lstm, transformer
+from jfed.models.vit import vit
 
 __all__ = [
     "Classified",
@@ -61,6 +63,7 @@ __all__ = [
     "metrics",
     "mixed_precision",
     "mlp",
+    "mobilenet_v2",
     "only",
     "pfllib_cnn",
     "pretrained",
@@ -85,6 +88,7 @@ __all__ = [
     "two_nn",
     "vgg11",
     "vgg16",
+    "vit",
     "with_cpu_kernels",
     "with_dense_head",
     "with_units",

@@ -7,6 +7,7 @@ as between residual blocks. The body of a `scan` is a segment of its own.
 
 import functools
 import itertools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from jfed import _jaxpr
 from jfed.core import Tree
 
 _MOST = 64  # segments
+_SYMBOLIC = 32  # the assumed length of a symbolic axis, such as the batch of an exported model
 _STORED = 0.5  # the assumed share of a segment's results that take memory; the compiler fuses the others
 
 
@@ -98,4 +100,7 @@ def _cuts(jaxpr: Jaxpr) -> list[int]:
 
 
 def _bytes(aval: Any) -> int:
-    return aval.size * aval.dtype.itemsize if hasattr(aval, "dtype") else 0
+    if not hasattr(aval, "dtype"):
+        return 0
+    sizes = [_SYMBOLIC if jax.export.is_symbolic_dim(size) else size for size in aval.shape]
+    return math.prod(sizes) * aval.dtype.itemsize

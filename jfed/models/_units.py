@@ -158,8 +158,9 @@ def normalised(mode: Mode, layer: Tree, x: jax.Array) -> jax.Array:
 @jax.jit  # so that layers of one shape are traced and differentiated once
 def _measured(x: jax.Array, scale: jax.Array, bias: jax.Array, old: tuple, real: jax.Array | None) -> jax.Array:
     y, mean, variance = _norms.batch_norm(x, scale, bias, real, epsilon=_EPSILON)
-    count = (len(x) if real is None else jnp.sum(real, dtype=mean.dtype)) * x.shape[1] * x.shape[2]
-    unbiased = jnp.where(count > 1, variance * count / jnp.maximum(count - 1, 1), old[1])  # one pixel tells nothing
+    count = (x.shape[0] if real is None else jnp.sum(real, dtype=mean.dtype)) * x.shape[1] * x.shape[2]
+    has_spread = jnp.greater(count, 1)  # one pixel tells nothing; a symbolic count cannot be compared in Python
+    unbiased = jnp.where(has_spread, variance * count / jnp.maximum(count - 1, 1), old[1])
     pairs = zip(old, (mean, unbiased), strict=True)
     new = tuple((held + _MOMENTUM * (found - held)).astype(held.dtype) for held, found in pairs)
     return measure(y, old, new)

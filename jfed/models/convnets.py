@@ -200,7 +200,7 @@ def fedproto_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -
         for name in ("conv_0", "conv_1"):
             x = jax.nn.relu(layers.max_pool(layers.conv(params[name], x, padding="VALID")))
         x = x * layers.dropout(of_channels, 0.5, jnp.ones_like(x[:, :1, :1]))  # it commutes with pool and ReLU
-        features = jax.nn.relu(layers.dense(params["dense_0"], x.reshape(len(x), inputs)))
+        features = jax.nn.relu(layers.dense(params["dense_0"], x.reshape(x.shape[0], inputs)))
         return features, layers.dense(params["head"], layers.dropout(of_units, 0.5, features))
 
     return _units.model(layout, forward)
@@ -242,7 +242,7 @@ def _small_cnn(
         for i, conv in enumerate(convolutions):
             x = layers.conv(params[f"conv_{i}"], x, padding="VALID")
             x = jax.nn.relu(layers.max_pool(x) if conv.pool else x)  # max and relu commute
-        x = layers.dropout(before, dropout[0], x.reshape(len(x), sizes[0]))
+        x = layers.dropout(before, dropout[0], x.reshape(x.shape[0], sizes[0]))
         for i in range(len(hidden)):
             x = jax.nn.relu(layers.dense(params[f"dense_{i}"], x))
         features = layers.dropout(after, dropout[1], x)

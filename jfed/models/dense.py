@@ -44,7 +44,8 @@ def linear(x: jax.Array, kernel: jax.Array) -> jax.Array:
         jnp.float32,
         jnp.float64,
     )
-    fits = x.ndim == kernel.ndim == 2 and x.shape[1] == kernel.shape[0] and 0 < x.shape[0] <= FEW
+    fits = x.ndim == kernel.ndim == 2 and x.shape[1] == kernel.shape[0]
+    fits = fits and not jax.export.is_symbolic_dim(x.shape[0]) and 0 < x.shape[0] <= FEW
     if single_or_double and fits and placed_alike(x, kernel) and jax.config.jax_default_matmul_precision is None:
         return _product.bind(x, kernel)
     return x @ kernel

@@ -44,6 +44,8 @@ MORE = {
     "lenet_gn": (models.lenet_gn((16, 16, 1)), IMAGES, "mlp/dense_1"),
     "resnet20": (models.resnet20((16, 16, 1), norm="batch"), IMAGES, "head"),
     "vgg11": (models.vgg11((16, 16, 1)), IMAGES, "head"),
+    "mobilenet_v2": (models.mobilenet_v2((16, 16, 1), width=0.25), IMAGES, "head"),
+    "vit": (models.vit((16, 16, 1), width=6, depth=1, dropout=0.5), IMAGES, "head"),
     "lenet5": (models.lenet5((16, 16, 1)), IMAGES, "head"),
     "char_gru": (models.char_gru(11, embedding=3, hidden=4), TOKENS, "out"),
     "transformer": (models.transformer(11, width=8, layers=1, heads=2, context=9, dropout=0.5), TOKENS, "out"),

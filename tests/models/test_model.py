@@ -33,6 +33,8 @@ ZOO = {
     "lenet_gn": Row(models.lenet_gn(), (3, 28, 28, 1), (3, 10), 114_410),
     "resnet20": Row(models.resnet20(), (3, 32, 32, 3), (3, 10), 269_722),
     "vgg11": Row(models.vgg11(), (3, 32, 32, 3), (3, 10), 9_231_114),
+    "mobilenet_v2": Row(models.mobilenet_v2(), (3, 32, 32, 3), (3, 10), 3_504_872 - 990 * 1281),
+    "vit": Row(models.vit(width=6, depth=1), (3, 32, 32, 3), (3, 10), (12 * 6 + 13 + 49 + 1 + 65 + 2) * 6 + 70),
     "pfllib_cnn": Row(models.pfllib_cnn(), (3, 28, 28, 1), (3, 10), 582_026),
     "tff_cnn": Row(models.tff_cnn(), (3, 28, 28, 1), (3, 10), 1_199_882),
     "lenet5": Row(models.lenet5(), (3, 28, 28, 1), (3, 10), 44_426),

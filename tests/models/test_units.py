@@ -26,6 +26,7 @@ HALVED = {
     "small_cnn": tuple(models.standardised(small_cnn(2 * n, 4 * n, 6 * n), 0.1, 0.5) for n in (2, 1)),
     "heterofl_cnn": (models.heterofl_cnn(SHAPE, CLASSES, width=1 / 8),) * 2,
     "vgg11": (models.vgg11(SHAPE, CLASSES, norm="batch"),) * 2,
+    "mobilenet_v2": (models.mobilenet_v2(SHAPE, CLASSES, norm="batch", width=0.25),) * 2,
     "resnet10": (models.resnet10(SHAPE, CLASSES, norm="batch"),) * 2,
     "resnet20": (models.resnet20(SHAPE, CLASSES, norm="batch", shortcut="conv"),) * 2,
     "resnet50": (models.resnet50(SHAPE, CLASSES, norm="batch"),) * 2,
@@ -74,6 +75,8 @@ def test_the_cnn_of_heterofl_has_the_published_numbers_of_parameters():
     [
         (models.lenet_gn(), "GroupNorm mixes channels.*heterofl_cnn"),
         (models.standardised(models.vgg11(), 0.0, 1.0), "GroupNorm mixes channels.*vgg11 with norm='batch'"),
+        (models.mobilenet_v2(), "mobilenet_v2 with norm='batch'"),
+        (models.vit(), "LayerNorm mixes units"),
         (models.resnet20(), "resnet20 with norm='batch' and shortcut='conv'"),
         (models.resnet20(norm="batch"), "padded shortcuts.*shortcut='conv'"),
         (models.logistic_regression(4, 3), "no hidden units"),

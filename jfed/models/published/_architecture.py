@@ -81,4 +81,4 @@ class Tokens(NamedTuple):
     def last(self) -> jax.Array:
         """The state of each text's last token before its padding, [B, H]."""
         places = jnp.argmax(self.present * jnp.arange(self.h.shape[1])[None], 1)
-        return self.h[jnp.arange(len(self.h)), places]
+        return self.h[jnp.arange(self.h.shape[0]), places]

@@ -38,7 +38,7 @@ def normalised_images(images: jax.Array, side: int, mean: tuple, deviation: tupl
             f"x of shape {images.shape}: images are [B, height, width, 1 or 3]; move or add the last axis."
         )
     x = images / 255 if jnp.issubdtype(images.dtype, jnp.integer) else wide(images)
-    x = jax.image.resize(x, (len(x), side, side, x.shape[-1]), "linear")
+    x = jax.image.resize(x, (x.shape[0], side, side, x.shape[-1]), "linear")
     return (x - np.reshape(mean, (1, 1, 1, 3))) / np.reshape(deviation, (1, 1, 1, 3))
 
 

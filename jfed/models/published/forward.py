@@ -240,7 +240,8 @@ def blocks(architecture: Architecture, params: Tree, x: Tree, key: jax.Array | N
     """
     state = embed(architecture, params["embed"], x)
     state = state._replace(h=layers.dropout(_key(key, "embed"), architecture.dropout, state.h))
-    if recompute is None and _bytes_of_outputs(architecture, params["block_0"], state.h) <= _KEPT_BYTES:
+    outputs = _bytes_of_outputs(architecture, params["block_0"], state.h)
+    if recompute is None and not jax.export.is_symbolic_dim(outputs) and outputs <= _KEPT_BYTES:
         apply = _with_outputs_kept
     else:
         apply = _recomputed if recompute or recompute is None else _kept
@@ -368,7 +369,7 @@ def token_logits(h: jax.Array, out: Tree) -> jax.Array:
 def _patches(architecture: Architecture, params: Tree, images: jax.Array) -> jax.Array:
     """Embeds images [B, height, width, 1 or 3] as the class token and one vector for each patch."""
     x = _images.normalised_images(images, architecture.side, architecture.mean, architecture.deviation)
-    b, side, s = len(x), architecture.side, architecture.patch
+    b, side, s = x.shape[0], architecture.side, architecture.patch
     x = x.reshape(b, side // s, s, side // s, s, 3).swapaxes(2, 3).reshape(b, -1, s * s * 3)
     h = dense(params["patches"], x.astype(params["positions"].dtype))
     h = jnp.concatenate([jnp.broadcast_to(params["class_token"], (b, 1, h.shape[-1])).astype(h.dtype), h], 1)
@@ -379,7 +380,7 @@ def _prompted(params: Tree, h: jax.Array) -> jax.Array:
     if "prompt" not in params:
         return h
     return jnp.concatenate(
-        [jnp.broadcast_to(params["prompt"], (len(h), *params["prompt"].shape)).astype(h.dtype), h], 1
+        [jnp.broadcast_to(params["prompt"], (h.shape[0], *params["prompt"].shape)).astype(h.dtype), h], 1
     )
 
 
