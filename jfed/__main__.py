@@ -10,12 +10,18 @@ from pathlib import Path
 import jfed
 from jfed import experiments
 
-_COMMANDS = {"compare": "compare", "list": "list_names", "report": "write_report"}  # their functions
+_COMMANDS = {
+    "compare": "compare",
+    "list": "list_names",
+    "profile": "profile",
+    "report": "write_report",
+}  # their functions
 _USAGE = """usage: jfed COMMAND [--help] [options], or python -m jfed COMMAND ...
 
 commands:
   compare --methods NAME ...   compares methods over seeds, with a figure and tables
   list [methods ...]           lists methods, models, data sets, partitions and topologies, with their usual values
+  profile --model NAME ...     shows where a round spends its time, by layer
   report [NAME=]RUN ...        writes a page of one or more runs, by their folders
   --version                    prints the version"""
 

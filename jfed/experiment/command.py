@@ -1,4 +1,4 @@
-"""The commands `jfed compare`, `jfed list` and `jfed report`."""
+"""The commands `jfed compare`, `jfed list`, `jfed profile` and `jfed report`."""
 
 import dataclasses
 import os
@@ -12,6 +12,7 @@ from jfed import _files
 from jfed.experiment import _by_name, _config, _folder, _listing, _parser, _repeat, _results, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
+from jfed.experiment.profiling import profile as run_profile
 from jfed.report import page
 
 _OF_TRAINING = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
@@ -102,6 +103,19 @@ class List:
 
 
 @dataclasses.dataclass(frozen=True)
+class Profile:
+    """Shows where a round spends its time: in each layer, forward and backward, and outside the model.
+
+    It takes the options of `jfed compare` that decide a round, with one value each and the same defaults: --model,
+    --data, --methods (by default fedavg), --batch-size, --cohort, --precision and so on.
+
+    Examples:
+      jfed profile --model resnet20 --data cifar10 --batch-size 50
+      jfed profile --model mine.py:Net --data images/ --methods fedprox --mu 0.1
+    """
+
+
+@dataclasses.dataclass(frozen=True)
 class Report:
     """Writes an HTML page of one or more runs, side by side."""
 
@@ -136,6 +150,16 @@ def list_names(arguments: Sequence[str]) -> None:
     asked: Sequence[str] = _parser.parsed(List, arguments, "jfed list").kinds
     kinds = asked or [*_listing.KINDS, "protocols"]
     script.as_script(lambda: print("\n\n".join(map(_listing.table, kinds))))
+
+
+def profile(arguments: Sequence[str]) -> None:
+    """Prints the time that the round of a command line spends in each layer."""
+    flags = _parser.flags(arguments)
+    _parser.parsed(Profile, _parser.words(flag for flag in flags if flag.name == "help"), "jfed profile")
+    given: Values = {}
+    for flag in flags:
+        given[flag.name] = given.get(flag.name, []) + (flag.values or ["True"])
+    script.as_script(lambda: _profile(given))
 
 
 def write_report(arguments: Sequence[str]) -> int:
@@ -177,6 +201,18 @@ def _compare(given: Values) -> None:
         return
     with _folder.locked(result.folder, "+files"):
         _results.write(result, columns)
+
+
+def _profile(given: Values) -> None:
+    if "method" in given:
+        raise ValueError("profile(--method): the option is --methods, as in `jfed compare`; give it one name.")
+    values = _repeat.arguments({"methods": ["fedavg"]} | given)
+    methods, settings = values.pop("methods"), values.pop("settings")
+    if several := [*settings, *["methods"] * (len(methods) > 1)]:
+        raise ValueError(f"profile(--{several[0].replace('_', '-')}): it measures one round; give one value.")
+    if "rounds" not in given:
+        del values["rounds"]
+    print(run_profile(method=methods[0], **values))
 
 
 def _documents(given: Values) -> list[Values]:

@@ -11,6 +11,7 @@ from jfed.run.stream import stream, stream_clients
 
 __all__ = [
     "Moment",
+    "Profile",
     "Quickest",
     "Scores",
     "Sweep",
@@ -25,6 +26,7 @@ __all__ = [
     "init",
     "iterate",
     "linear_probe",
+    "profile",
     "quickest_setting",
     "scan_rounds",
     "step",
@@ -36,7 +38,11 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Loads comparisons and sweeps on first use, since they need all methods, models and data sets."""
+    """Loads comparisons, profiles and sweeps on first use, since they need all methods, models and data sets."""
+    if name in ("Profile", "profile"):
+        from jfed.experiment import profiling
+
+        return getattr(profiling, name)
     return _moved.name_above(__name__, name)
 
 
