@@ -25,7 +25,18 @@ from sphinx.cmd.build import build_main  # noqa: E402
 
 START = ("compare", "write_a_method", "coming_from", "glossary", "faq")
 GUIDES = (
-    *("data", "images", "texts", "pretrained", "compression", "privacy", "attacks", "decentralised", "accelerators"),
+    *(
+        "data",
+        "images",
+        "cpu",
+        "texts",
+        "pretrained",
+        "compression",
+        "privacy",
+        "attacks",
+        "decentralised",
+        "accelerators",
+    ),
     *("scale_out", "mesh", "slow_links", "clusters", "deployment"),
 )
 REFERENCE = ("methods", "reference/index", "limits", "support", "architecture", "contributing", "changelog")

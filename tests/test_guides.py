@@ -1,4 +1,4 @@
-"""The guides to data, compression, decentralised training and meshes run, and do what their text says."""
+"""The guides to CPUs, data, compression, decentralised training and meshes run, and do what their text says."""
 
 import contextlib
 import re
@@ -37,6 +37,15 @@ class Guide:
 @pytest.fixture(scope="class")
 def page(request, tmp_path_factory):
     return Guide(request.cls.PAGE, tmp_path_factory)
+
+
+class TestCpu:
+    PAGE = "cpu"
+
+    def test_a_step_of_ones_own_runs_kernels_and_descends(self, page):
+        assert "@jfed_jobs" in page.step.lower(page.params, page.x).as_text()
+        before, after = (np.mean(page.net.apply(p, page.x) ** 2) for p in (page.params, page.step(page.params, page.x)))
+        assert after < before
 
 
 class TestData:

@@ -13,6 +13,7 @@ No rule knows a layer, so norms, activations, attention and recurrent cells are 
 Kernels take no time to compile. Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
 """
 
-from jfed._cpu.call import PLAIN, is_marked, marked, with_kernels, without_slow_ways
+from jfed._cpu.call import marked, with_kernels, without_slow_ways
+from jfed._cpu.lowering import PLAIN, is_marked
 
 __all__ = ["PLAIN", "is_marked", "marked", "with_kernels", "without_slow_ways"]

@@ -136,7 +136,7 @@ def _depthwise(x: jax.Array, kernel: jax.Array, phases: Sequence[Phase]) -> jax.
     *taps, groups, inputs, outputs = kernel.shape
     looped, unrolled = _rows(tuple(taps))
 
-    def add_row(y: jax.Array, row: Sequence[Any]) -> tuple[jax.Array, None]:
+    def add_row(y: jax.Array, row: Any) -> tuple[jax.Array, None]:
         for tap, i in itertools.product([(*row, *rest) for rest in unrolled], range(inputs)):
             y += _seen_by(x, tap, phases)[..., i, None] * lax.broadcast_to_rank(kernel[tap][:, i], x.ndim)
         return y, None

@@ -57,7 +57,7 @@ class _Operand:
 
     def padded(self, schedule: Schedule, padding: Sequence[Shape], groups: int, width: int | None) -> View:
         """The array by group, with zeros along its spatial axes; with a `width`, so many groups are contiguous."""
-        edges = [(0, 0, 0)] * len(self.axes)
+        edges: list[Shape] = [(0, 0, 0)] * len(self.axes)
         for axis, edge in zip(self.axes[2:], padding, strict=False):
             edges[axis] = (*edge, 0)
         zero = schedule.filled(0, ())

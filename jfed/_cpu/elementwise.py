@@ -84,7 +84,7 @@ def applied(schedule: Schedule, name: str, operands: Sequence[Lazy], result: Any
 
 
 def _convert(schedule: Schedule, x: Lazy, *, new_dtype: Any, **_: Any) -> Lazy:
-    if new_dtype == bool and x.dtype != bool:
+    if np.dtype(new_dtype) == np.bool_ and x.dtype != np.bool_:
         return Lazy(operation("ne", x.expression, schedule.constant(0)), x.shape, np.dtype(bool))
     return x._replace(dtype=np.dtype(new_dtype))
 
@@ -184,8 +184,6 @@ def reduced(schedule: Schedule, x: Lazy, *, role: str, axes: Sequence[int], most
 
 
 def _unrolled(schedule: Schedule, x: Lazy, name: str, axes: Shape) -> Lazy:
-    if axes and isinstance(x.expression, Operation) and len(views_in(x.expression)) > 2:
-        x = of_view(schedule.stored(x))
     terms = []
     for index in np.ndindex(*(x.shape[axis] for axis in axes)):
         at = {axis: range(i, i + 1) for axis, i in zip(axes, index, strict=True)}

@@ -1,11 +1,11 @@
 """A traced program as one list of operations: calls are opened, repeated operations merged and unused ones dropped."""
 
-import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
 from jfed import _jaxpr
@@ -27,7 +27,7 @@ class Flat:
         self.eqns = _needed(self._eqns, self.results)
 
     def _open(self, program: ClosedJaxpr, operands: Sequence[Any], caller: JaxprEqn | None, by: Any = None) -> list:
-        """Adds the operations of a program, and returns its results. If it is an expansion `by` a function, that is final."""
+        """Adds the operations of a program, and returns its results; what `by` expands, it does not expand again."""
         constants = [Var(v.aval) for v in program.jaxpr.constvars]
         self.constants |= zip(constants, program.consts, strict=True)
 
@@ -52,11 +52,17 @@ class Flat:
         return results
 
 
+def are_arrays(inputs: Sequence[Any]) -> bool:
+    """Whether no input is a `Ref`, whose effects name its place among the inputs, so that these must not move."""
+    return all(isinstance(v.aval, jax.core.ShapedArray) for v in inputs)
+
+
 def program_of(
     inputs: Sequence[Var], eqns: Sequence[JaxprEqn], results: Sequence[Any], like: Jaxpr, constants: dict[Var, Any]
 ) -> ClosedJaxpr:
     """A program that has the name and the effects of another."""
-    jaxpr = Jaxpr(list(constants), inputs, results, eqns, like.effects, like.debug_info.with_unknown_names())
+    names = like.debug_info.with_unknown_names()
+    jaxpr = Jaxpr(list(constants), inputs, results, eqns, like.effects, names, like.is_high)
     return ClosedJaxpr(jaxpr, list(constants.values()))
 
 
@@ -76,7 +82,7 @@ def _called(eqn: JaxprEqn) -> ClosedJaxpr | None:
     if platforms := eqn.params.get("branches_platforms"):  # of `lax.platform_dependent`
         branch = next((i for i, names in enumerate(platforms) if names is None or "cpu" in names), None)
         return None if branch is None else eqn.params["branches"][branch]
-    if not all(isinstance(v.aval, jax.core.ShapedArray) for v in eqn.invars):  # the effects of a `Ref` name its place
+    if not are_arrays(eqn.invars):
         return None
     shardings = (*eqn.params.get("in_shardings", ()), *eqn.params.get("out_shardings", ()))
     return None if any(isinstance(x, jax.sharding.Sharding) for x in shardings) else _jaxpr.callee(eqn)
@@ -90,14 +96,22 @@ def _within(caller: JaxprEqn, eqn: JaxprEqn) -> JaxprEqn:
 
 def _question(eqn: JaxprEqn, operands: Sequence[Any]) -> tuple | None:
     """What is equal for two operations that compute the same; None if that cannot be told."""
-    with contextlib.suppress(TypeError):
-        given = [
-            (v.aval, repr(v.val) if v.aval.shape == () else id(v)) if isinstance(v, Literal) else v for v in operands
-        ]
-        question = eqn.primitive, *eqn.params.items(), *given
+    if eqn.effects or eqn.params.get("has_side_effect") or eqn.primitive.name == "rng_uniform":
+        return None
+    question = eqn.primitive, *eqn.params.items(), *map(_identity, operands)
+    try:
         hash(question)
-        return None if eqn.effects or eqn.params.get("has_side_effect") else question
-    return None
+    except TypeError:
+        return None
+    return question
+
+
+def _identity(operand: Any) -> Any:
+    if isinstance(operand, Var):
+        return operand
+    return operand.aval, id(operand) if np.ndim(operand.val) or not isinstance(
+        operand.aval.dtype, np.dtype
+    ) else np.asarray(operand.val, operand.aval.dtype).tobytes()
 
 
 @functools.lru_cache(1024)  # so that layers of one shape are traced once

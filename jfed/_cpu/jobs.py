@@ -49,8 +49,10 @@ def as_operation(jobs: Sequence[Job], results: Sequence[Buffer], dtype: np.dtype
     for job in jobs:
         settings.append(KINDS.index(job.kind))
         for item in job.settings:
-            is_view = isinstance(item, View)
-            settings += [numbers[item.buffer], item.offset * item.buffer.dtype.itemsize] if is_view else [item]  # type: ignore[union-attr]
+            if isinstance(item, View):
+                settings += [numbers[item.buffer], item.offset * item.buffer.dtype.itemsize]
+            else:
+                settings.append(item)
     inputs, outputs = ([buffer.atom for buffer in buffers] for buffers in (operands, results))
     parameters = {
         "settings": np.array(settings, np.int64).tobytes(),

@@ -87,7 +87,7 @@ def _steps(outputs: Sequence[Output]) -> tuple[list[View], list[Constant], list[
 
 
 def _in_place(steps: Sequence[_Step], reads: Sequence[View], written: Sequence[View]) -> list[tuple[Buffer, Buffer]]:
-    """The pairs of an operand and a result that lie alike in memory, if no step reads the one after writing the other."""
+    """Pairs each result with the operands that lie alike in memory, and are not read after it is written."""
     last_use = {operand: place for place, step in enumerate(steps) for operand in step.operands}
     made = {step.result: place for place, step in enumerate(steps)}
     once = [x for x in reads if sum(other.buffer is x.buffer for other in reads) == 1]
@@ -99,7 +99,7 @@ def _instructions(steps: Sequence[_Step], fixed: Sequence[Expression]) -> tuple[
     """Gives the values of steps registers after the `fixed` ones; returns the instructions, and how many they use."""
     registers = {value: number for number, value in enumerate(fixed)}
     last_use = {operand: place for place, step in enumerate(steps) for operand in step.operands}
-    count, free, instructions = len(fixed), [], []
+    count, free, instructions = len(fixed), list[int](), []
     for place, (name, result, operands) in enumerate(steps):
         given = [registers[operand] for operand in operands]
         free += {registers[x] for x in operands if last_use[x] == place and registers[x] >= len(fixed)}

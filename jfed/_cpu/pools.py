@@ -36,17 +36,15 @@ def _pool(role: str) -> Callable[..., Lazy]:
 
 
 def _max_pool_gradient(schedule: Schedule, dy: Lazy, x: Lazy, **of: Any) -> Lazy | None:
-    if of["select_prim"] is not jax.lax.ge_p:
-        return None
     window, strides, padding = of["window_dimensions"], of["window_strides"], of["padding"]
+    if of["select_prim"] is not jax.lax.ge_p or any(min(edge) < 0 for edge in padding):
+        return None
     order = order_of(x)
     unpooled = [axis for axis in order if (window[axis], strides[axis], *padding[axis]) == (1, 1, 0, 0)]
     channel = next((axis for axis in reversed(unpooled) if x.shape[axis] > 1), None)
     edges = [(*edge, 0) for edge in padding]
     whole = elementwise.padded(schedule, x, schedule.filled(-math.inf, ()), edges, last=channel)
     gradients = schedule.stored(dy, last=channel)
-    if any(low < 0 or high < 0 for low, high in padding):
-        return None
     rank, order = len(x.shape), order_of(x, channel)
 
     def jobs_for(dx: View) -> list[Job]:

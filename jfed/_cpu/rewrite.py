@@ -21,9 +21,11 @@ from jfed._cpu.views import Buffer, laid_out
 
 _RECOMPUTED = 11  # the highest `lazy.cost` of an array that each of its readers computes again
 _MOST_PARTS = 36  # of an expression that stays lazy; three of them and an operation must fit one map
+_HUGE = 2**24  # numbers of an array that should not be stored only to pass between XLA and a kernel
 _MOST_AXES = 12  # a pool has twice as many, and the kernel for maps takes 32
 _CONVOLUTION, _PRODUCT = "conv_general_dilated", "dot_general"
 _FUSED = {*elementwise.FORMULAS, *elementwise.PASSES, *pools.RULES, _CONVOLUTION}
+_RULED = {*_FUSED, *elementwise.VIEWS, _PRODUCT}
 _THROUGH_INTEGERS = {
     "convert_element_type": ["convert_element_type"],  # bools become floats so in a masked mean
     "bitcast_convert_type": ["and", "bitcast_convert_type"],  # the gradient of GELU masks the bits of floats
@@ -65,23 +67,31 @@ class _Rewriter:
 
     # Which operations rules take.
 
-    def has_rule(self, eqn: JaxprEqn) -> bool:
+    def has_rule(self, eqn: Any) -> bool:
         """Whether a rule takes an operation; this is known for all that read its results."""
         name = eqn.primitive.name
-        if name not in (*_FUSED, *elementwise.VIEWS, _PRODUCT) or name == "bitcast_convert_type":
+        if name not in _RULED or name == "bitcast_convert_type":
             return False
         if not all(self.suits(v.aval) for v in (*eqn.invars, *eqn.outvars)):
             return False
         if name in (_CONVOLUTION, _PRODUCT, *pools.RULES):
             is_preset = isinstance(eqn.params.get("precision"), jax.lax.DotAlgorithm | jax.lax.DotAlgorithmPreset)
             return not is_preset and all(v.aval.dtype != bool for v in eqn.invars)
-        if name in elementwise.VIEWS:  # XLA fuses it into its own operations for nothing
+        is_huge = any(v.aval.size >= _HUGE for v in (*eqn.invars, *eqn.outvars))
+        if is_huge and name.startswith("reduce_") and self.is_computed_by_xla(eqn.invars[0]):
+            return False
+        if name in elementwise.VIEWS or (is_huge and name in elementwise.FORMULAS):  # XLA fuses it for nothing
             return not all(self.is_fused_by_xla(reader) for v in eqn.outvars for reader in self.readers[v])
         return any(v.aval.size > 1 for v in (*eqn.invars, *eqn.outvars))
 
     def suits(self, aval: Any) -> bool:
         is_array = isinstance(aval, jax.core.ShapedArray)
         return is_array and aval.dtype in (self.schedule.dtype, bool) and aval.size > 0 and aval.ndim <= _MOST_AXES
+
+    def is_computed_by_xla(self, v: Any) -> bool:
+        """Whether XLA could fuse the operation that defines a variable, for which there is no rule."""
+        writer = None if isinstance(v, Literal) else self.writers.get(v)
+        return writer is not None and writer.primitive.name not in _RULED and not _jaxpr.inner(writer)
 
     def is_fused_by_xla(self, reader: JaxprEqn | None) -> bool:
         return reader is not None and id(reader) not in self.taken and not _jaxpr.inner(reader)
@@ -100,12 +110,12 @@ class _Rewriter:
         first, last = steps[0].invars[0].aval, steps[-1].outvars[0].aval
         if len(steps) == 2:
             return steps if first.dtype == bool and self.suits(last) else []
-        is_mask = isinstance(steps[1].invars[1], Literal) and steps[1].invars[1].aval.shape == ()
+        is_mask = isinstance(steps[1].invars[1], Literal) and np.ndim(steps[1].invars[1].val) == 0
         return steps if is_mask and first == last and steps[1].outvars[0].aval.shape == last.shape else []
 
     # Rewriting.
 
-    def by_rule(self, eqn: JaxprEqn) -> Lazy | list[Lazy] | None:
+    def by_rule(self, eqn: Any) -> Lazy | list[Lazy] | None:
         name, result = eqn.primitive.name, eqn.outvars[0]
         operands = [self.array(v) for v in eqn.invars]
         if name in elementwise.FORMULAS:
@@ -123,14 +133,17 @@ class _Rewriter:
 
     def array(self, v: Any) -> Lazy:
         """The value of a variable, for a rule."""
-        if isinstance(v, Literal) and v.aval.shape == ():
-            is_mask = v.aval.dtype.kind == "i"
-            return Lazy(lazy.Constant(int(v.val)) if is_mask else self.schedule.constant(v.val), (), v.aval.dtype)
         if isinstance(v, Literal):
-            return of_view(laid_out(Buffer(v), v.aval.shape))
+            return self.literal(v)
         if v not in self.arrays:
             self.arrays[v] = of_view(laid_out(self.buffers.get(v) or Buffer(v), v.aval.shape))
         return self.schedule.latest(self.arrays[v])
+
+    def literal(self, v: Any) -> Lazy:
+        if v.aval.shape:
+            return of_view(laid_out(Buffer(v), v.aval.shape))
+        is_mask = v.aval.dtype.kind == "i"
+        return Lazy(lazy.Constant(int(v.val)) if is_mask else self.schedule.constant(v.val), (), v.aval.dtype)
 
     def atom(self, v: Any) -> Any:
         """The value of a variable, for XLA."""

@@ -191,10 +191,11 @@ class Schedule:
 
 
 def order_of(x: Lazy, last: int | None = None) -> Shape:
-    """The order of axes in which an array is best computed, which is that of most of its data, perhaps but for `last`."""
+    """The order in which most of an array's data have their axes in memory, with `last` moved to its end."""
     views = [view for view in views_in(x.expression) if not view.is_broadcast]
     orders = [view.order for view in views] or [tuple(range(len(x.shape)))]
-    return tuple(sorted(max(orders, key=orders.count), key=lambda axis: axis == last))
+    most_common = max(orders, key=orders.count)
+    return tuple(sorted(most_common, key=lambda axis: axis == last))
 
 
 def broadcast(x: Lazy, shape: Shape, places: Sequence[int]) -> Lazy:

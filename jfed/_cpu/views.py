@@ -1,4 +1,4 @@
-"""Arrays as strided views of buffers, as in numpy: transposes, slices and broadcasts cost nothing until they are read."""
+"""Arrays as strided views of buffers, as in numpy: transposes, slices and broadcasts copy nothing."""
 
 import dataclasses
 import math

@@ -34,7 +34,7 @@ def without_compiling(init: Callable[[jax.Array], Tree]) -> Callable[[jax.Array]
             return init(*args, **kwargs)
         try:
             return _jaxpr.computed_by(_evaluated, lambda: init(*args))
-        except jax.errors.JAXTypeError:  # it needs the values that it draws
+        except Exception:  # it needs the values that it draws, or raises its own error again
             return init(*args)
 
     init_fn.computes_as = getattr(init, "computes_as", init)  # type: ignore[attr-defined]  # for `compare`
@@ -51,7 +51,8 @@ def _runs_on_the_host(key: Any) -> bool:
 def _evaluated(program: ClosedJaxpr) -> list[jax.Array]:
     everything = [True] * len(program.jaxpr.outvars)  # Linen also traces a forward pass, which no parameter needs
     jaxpr = dce_jaxpr(program.jaxpr.replace(constvars=[], invars=program.jaxpr.constvars), everything, True)[0]
-    return [jnp.array(x) for x in _jaxpr.evaluate(jaxpr, program.consts, _results)]
+    found = _jaxpr.evaluate(jaxpr, program.consts, _results)
+    return [jax.device_put(x.copy()) if type(x) is np.ndarray else jnp.asarray(x) for x in found]
 
 
 def _results(eqn: JaxprEqn, operands: list) -> list:
@@ -69,11 +70,12 @@ def _results(eqn: JaxprEqn, operands: list) -> list:
         return _jaxpr.bound(eqn, operands)
     operands = [np.asarray(x, v.aval.dtype) for x, v in zip(operands, eqn.invars, strict=True)]  # type: ignore[attr-defined]
     if name == "broadcast_in_dim":
-        added = [axis for axis in range(result.ndim) if axis not in eqn.params["broadcast_dimensions"]]
+        added = tuple(axis for axis in range(result.ndim) if axis not in eqn.params["broadcast_dimensions"])
         return [np.broadcast_to(np.expand_dims(operands[0], added), result.shape)]
     if name == "reshape" and eqn.params["dimensions"] is None:
         return [operands[0].reshape(result.shape)]
-    if name in _BY_PIECES and all(x.ndim in (0, result.ndim) for x in operands):
+    changes_width = name == "bitcast_convert_type" and operands[0].itemsize != result.dtype.itemsize
+    if name in _BY_PIECES and not changes_width:
         return [_by_pieces(lambda *pieces: _jaxpr.bound(eqn, list(pieces))[0], operands, result)]
     return _jaxpr.bound(eqn, operands)
 

@@ -16,6 +16,7 @@ Notation: B rows, kernels of K x N; an axis before them is clients.
 from collections.abc import Callable
 
 import jax
+import jax.export
 import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir

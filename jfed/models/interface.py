@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import jax
 
+from jfed import _kernels
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.models._initial import without_compiling
@@ -146,6 +147,7 @@ def from_pair(init: Callable, apply: Callable) -> Model:
         del key
         return apply(params, x)
 
+    _kernels.prepare()
     return Model(without_compiling(init), apply_fn)
 
 

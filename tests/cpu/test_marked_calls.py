@@ -154,3 +154,37 @@ def test_initial_parameters_are_those_of_flax_and_a_further_shape_compiles_nothi
 def test_an_init_may_read_the_values_that_it_draws():
     model = models.from_pair(lambda key: np.asarray(jax.random.normal(key, (3,))), net)
     close(model.init(KEY), jax.random.normal(KEY, (3,)))
+
+
+ODD = {
+    "an unused result has no derivative": lambda mark: jax.grad(
+        mark(lambda x: (x.sum(), jnp.linalg.norm(0 * x))), has_aux=True
+    ),
+    "a constant result": lambda mark: jax.jacfwd(lambda x: jnp.sqrt(mark(lambda x: (2 * x, jnp.zeros(3)))(x)[1])),
+    "constants that print alike": lambda mark: mark(lambda x: 1e6 * (x * np.float32(1e-5) - x * np.float32(1e-6))),
+    "two draws without a key": lambda mark: mark(
+        lambda x: jnp.any(lax.rng_uniform(0.0, 1.0, (64,)) != lax.rng_uniform(0.0, 1.0, (64,)))
+    ),
+    "a high primitive": lambda mark: mark(lambda x: x[jnp.nonzero(x > 0, size=3)]),
+    "a reference": lambda mark: mark(lambda x: 2 * jax.new_ref(x)[...]),
+}
+
+
+@needs_a_compiler
+@pytest.mark.parametrize("name", ODD)
+def test_odd_functions_give_what_they_give_without_a_mark(name):
+    with np.printoptions(precision=3, suppress=True):
+        close(*(jax.jit(ODD[name](mark))(X[0, 0]) for mark in (with_cpu_kernels, lambda function: function)))
+
+
+@needs_a_compiler
+@pytest.mark.parametrize(
+    "reduce", [lambda d: jnp.sin(d).sum(1), lambda d: jnp.abs(d).argmin(1), lambda d: (d**2).sum(1)]
+)
+def test_the_differences_of_all_pairs_are_not_stored(reduce):
+    x = jax.ShapeDtypeStruct((5000,), np.float32)
+    plain, marked = (
+        jax.jit(mark(lambda a, b: reduce(a[:, None] - b[None]))).lower(x, x).compile().memory_analysis()
+        for mark in (lambda function: function, with_cpu_kernels)
+    )
+    assert marked.temp_size_in_bytes < plain.temp_size_in_bytes + 10**6

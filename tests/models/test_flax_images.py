@@ -96,7 +96,7 @@ def test_a_cpu_avoids_xlas_slow_operations_and_accelerators_keep_them(kind):
     assert "select_and_scatter" not in traced.lower(lowering_platforms=("cpu",)).as_text()
     for platform in ("cuda", "tpu"):
         text = traced.lower(lowering_platforms=(platform,)).as_text()
-        assert "group_count = 7" in text and "select_and_scatter" in text and "@jfed_" not in text
+        assert "group_count = 7" in text and "select_and_scatter" in text and "@jfed_jobs" not in text
 
 
 def test_forward_mode_still_works():

@@ -92,7 +92,7 @@ def test_a_loss_on_the_features_alone_updates_running_statistics_once_without_pa
     found, wanted = (tree.by_path(jax.jit(gradient)(params)) for gradient in (by_features, by_logits))
     for path in (path for path in wanted if "mean" in path or "var" in path):
         assert np.all(wanted[path])
-        np.testing.assert_allclose(found[path], wanted[path], rtol=1e-5)
+        np.testing.assert_allclose(found[path], wanted[path], rtol=1e-5, atol=1e-6)  # a difference of numbers near 1
 
 
 def test_a_model_without_a_head_and_a_head_that_is_none_are_refused_with_the_fix():
