@@ -109,8 +109,15 @@ def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: 
     """Two calls, of which the second is linear in the tangents, so that it can be transposed."""
     varies = [not isinstance(x, ad.Zero) for x in tangents]
     some, directions = ([x for x, yes in zip(xs, varies, strict=True) if yes] for xs in (primals, tangents))
-    results, linear = _again(lambda: jax.linearize(_of_some(jaxpr, primals, varies), *some), kernels)
-    changes = _again(lambda: linear(*directions), kernels)
+    linear = []
+
+    def results_and_residuals() -> tuple[list, list]:
+        results, push = jax.linearize(_of_some(jaxpr, primals, varies), *some)
+        linear.append(jax.make_jaxpr(push)(*directions))  # `push` itself may hold values of this trace
+        return results, list(linear[0].consts)
+
+    results, residuals = _again(results_and_residuals, kernels)
+    changes = _again(lambda: _jaxpr.evaluate(linear[0].jaxpr, [*residuals, *directions], _jaxpr.bound), kernels)
     depends = _jaxpr.dependent(jaxpr.jaxpr, varies, {})
     return results, [
         dy if yes and dy.dtype != jax.dtypes.float0 else ad.Zero(jax.typeof(y).to_tangent_aval())
