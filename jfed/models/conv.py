@@ -61,7 +61,17 @@ def conv2d(
 def in_a_model(
     x: jax.Array, kernel: jax.Array, *, strides: int | tuple[int, int] = 1, padding: Padding = "SAME"
 ) -> jax.Array:
-    """Computes `conv2d` for a layer of a model: outside a round by XLA's operations, which XLA can count."""
+    """Computes `conv2d` for a layer of a model: outside a round by XLA's operations, which XLA can count.
+
+    Args:
+      x: images [B, H, W, I].
+      kernel: [h, w, I, O], of the same dtype.
+      strides: down and across; one number sets both.
+      padding: "SAME", "VALID", or `((top, bottom), (left, right))`.
+
+    Returns:
+      Images [B, H', W', O].
+    """
     return convolve(x, kernel, _window(x, kernel, strides, padding))
 
 
