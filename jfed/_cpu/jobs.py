@@ -13,9 +13,10 @@ from jfed._cpu.views import Buffer, View, merged
 
 KINDS = ("map", "contract", "winograd", "winograd_weights", "pool_gradient")
 OPERATIONS = (
-    *("copy", "neg", "abs", "sqrt", "exp", "tanh", "logistic", "erf", "erfc"),
+    *("load", "neg", "abs", "sqrt", "exp", "tanh", "logistic", "erf", "erfc"),
     *("add", "sub", "mul", "div", "max", "min", "and", "or", "eq", "ne", "lt", "le", "where"),
     *("muladd", "mulmul", "addmul", "submul", "addadd", "only", "only_lt", "at_least", "at_most"),
+    *("store", "sum_to", "max_to", "min_to", "end"),
 )
 
 

@@ -11,8 +11,8 @@ from jfed._cpu.views import Buffer, Shape, View, merged
 ROLES = ("read", "write", "sum", "max", "min")
 MOST_PARTS = 120  # of all expressions of a map together; each may need two of the kernel's 256 registers
 
-_BLOCK = 1024  # numbers of a register; shorter ones would fit the nearest cache, but each block takes time to set up
-_WIDEST_VECTOR = 16  # numbers
+_BLOCK = 2048  # numbers of a register; shorter ones would fit the nearest cache, but each block takes time to set up
+_CHUNK = 128  # numbers that an instruction computes at once, at most
 _FEW = 64  # terms of a reduction, which are accumulated in whole blocks of outputs
 
 
@@ -36,22 +36,27 @@ def job(outputs: Sequence[Output], order: Shape, reduced: Collection[int] = (), 
     Returns:
       The job.
     """
-    reads, constants, steps = _steps(outputs)
     writes = [output for output in outputs if not stored or output.view in stored]
+    reads, constants, steps = _steps([output for output in outputs if output.role == "write" or output in writes])
     streams = [*(Output(view, view, "read") for view in reads), *writes]
-    settings: list[int | View] = []
     axes, tiles, spanned = _blocks([stream.view for stream in streams], order, reduced)
+    strides = {stream: [axis.strides[i] for axis in axes] for i, stream in enumerate(streams)}
+
+    def is_dense(stream: Output) -> bool:
+        block = merged((tiles[axis], strides[stream][axis]) for axis in spanned)
+        is_plain = stream.role in ("read", "write") and stream.view.buffer.dtype != bool
+        return is_plain and [stride for _, stride in block] == [1]
+
+    dense = list(filter(is_dense, streams))
+    streams = [*dense, *(stream for stream in streams if stream not in dense)]
+    instructions, registers = _instructions(steps, [*(stream.view for stream in streams), *constants])
     kept = sum(not axis.is_reduced for axis in axes)
-    instructions, registers = _instructions(steps, [*reads, *(output.view for output in writes), *constants])
-    settings += [len(axes), kept, *(axis.size for axis in axes), *tiles, *spanned]
-    settings += [len(streams), len(constants), len(instructions), registers]
-    for i, (_, view, role) in enumerate(streams):
-        strides, is_bool = [axis.strides[i] for axis in axes], view.buffer.dtype == bool
-        block = merged((tiles[axis], strides[axis]) for axis in spanned)
-        is_dense = role in ("read", "write") and not is_bool and [stride for _, stride in block] == [1]
-        settings += [view, ROLES.index(role), is_bool, is_dense, *strides]
+    settings: list[int | View] = [len(axes), kept, *(axis.size for axis in axes), *tiles, *spanned]
+    settings += [len(streams), len(dense), len(constants), registers]
+    for stream in streams:
+        settings += [stream.view, ROLES.index(stream.role), stream.view.buffer.dtype == bool, *strides[stream]]
     settings += [constant.bits for constant in constants]
-    settings += [number for instruction in instructions for number in instruction]
+    settings += [len(instructions), *(number for instruction in instructions for number in instruction)]
     written = [output.view for output in writes if output.role == "write" and stored]
     return Job("map", settings, _in_place(steps, reads, written))
 
@@ -68,8 +73,8 @@ def _steps(outputs: Sequence[Output]) -> tuple[list[View], list[Constant], list[
     """The views that outputs read, their constants, and the steps that compute each distinct operation once."""
     names: dict[Expression, Expression] = {}
     reads, constants, steps = [], [], []
-    for expression, view, _ in outputs:
-        is_new = isinstance(expression, Operation) and expression not in names
+    for expression, view, role in outputs:
+        is_new = isinstance(expression, Operation) and expression not in names and role == "write"
         for part in parts_of(expression):
             if part in names:
                 continue
@@ -80,7 +85,9 @@ def _steps(outputs: Sequence[Output]) -> tuple[list[View], list[Constant], list[
                 reads.append(part)
             else:
                 constants.append(part)
-        if not is_new:
+        if role != "write":
+            steps.append(_Step(f"{role}_to", names[expression], (names[expression], view)))
+        elif not is_new:
             steps.append(_Step("copy", view, (names[expression],)))
         names[view] = view
     return reads, constants, steps
@@ -89,24 +96,38 @@ def _steps(outputs: Sequence[Output]) -> tuple[list[View], list[Constant], list[
 def _in_place(steps: Sequence[_Step], reads: Sequence[View], written: Sequence[View]) -> list[tuple[Buffer, Buffer]]:
     """Pairs each result with the operands that lie alike in memory, and are not read after it is written."""
     last_use = {operand: place for place, step in enumerate(steps) for operand in step.operands}
-    made = {step.result: place for place, step in enumerate(steps)}
+    made = {step.result: place for place, step in reversed(list(enumerate(steps)))}
     once = [x for x in reads if sum(other.buffer is x.buffer for other in reads) == 1]
     alike = [(x, y) for y in written for x in once if x[1:] == y[1:] and last_use[x] <= made[y]]
     return [(x.buffer, y.buffer) for x, y in alike if x.buffer.has_type_of(y.buffer)]
 
 
 def _instructions(steps: Sequence[_Step], fixed: Sequence[Expression]) -> tuple[list[Shape], int]:
-    """Gives the values of steps registers after the `fixed` ones; returns the instructions, and how many they use."""
+    """Gives the values of steps registers after the `fixed` ones; returns the instructions, and how many they use.
+
+    The kernel holds the result of each step for the next. A value gets a register only if some step needs it from one.
+    """
+    code: list[tuple[str, int, Sequence[Expression]]] = []  # operations, the place of their held operand, the others
+    held = None
+    for name, result, operands in steps:
+        place = operands.index(held) if held in operands else 0
+        code += [] if held in operands else [("load", 0, operands[:1])]
+        code += [] if name == "copy" else [(name, place, [*operands[:place], *operands[place + 1 :]])]
+        code += [] if result in operands else [("store", 0, [result])]  # a reduction's result is what it has read
+        held = result
+    last_use = {x: number for number, (name, _, others) in enumerate(code) if name != "store" for x in others}
+
     registers = {value: number for number, value in enumerate(fixed)}
-    last_use = {operand: place for place, step in enumerate(steps) for operand in step.operands}
     count, free, instructions = len(fixed), list[int](), []
-    for place, (name, result, operands) in enumerate(steps):
-        given = [registers[operand] for operand in operands]
-        free += {registers[x] for x in operands if last_use[x] == place and registers[x] >= len(fixed)}
-        if result not in registers:
-            registers[result] = free.pop() if free else count
-            count = max(count, registers[result] + 1)
-        instructions.append((OPERATIONS.index(name), registers[result], *(given * 3)[:3]))
+    for number, (name, place, others) in enumerate([*code, ("end", 0, [])]):
+        if name == "store" and others[0] not in registers:
+            if others[0] not in last_use:
+                continue
+            registers[others[0]] = free.pop() if free else count
+            count = max(count, registers[others[0]] + 1)
+        free += {registers[x] for x in others if last_use.get(x) == number and registers[x] >= len(fixed)}
+        p, q, *_ = *(registers[x] for x in others), 0, 0
+        instructions.append((3 * OPERATIONS.index(name) + place, p, q))
     return instructions, count
 
 
@@ -142,11 +163,12 @@ def _reduces(view: View, reduced: Collection[int]) -> bool:
 
 
 def _tile(size: int, inner: int) -> int:
-    """The length of a block along an axis, if it has `inner` numbers at each place; blocks hold whole vectors."""
+    """The length of a block along an axis, if it has `inner` numbers at each place; blocks hold whole chunks."""
     most = max(_BLOCK // inner, 1)
     if size <= most:
         return size
-    unit = _WIDEST_VECTOR // math.gcd(inner, _WIDEST_VECTOR)
-    unit = unit if unit <= most else 1
+    unit = _CHUNK // math.gcd(inner, _CHUNK)
+    while unit > most:
+        unit //= 2
     blocks = -(-size // (most // unit * unit))
     return -(-size // (blocks * unit)) * unit

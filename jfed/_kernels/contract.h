@@ -17,11 +17,13 @@ enum {
   WIDTH = VECTORS * LANES,
   DEPTH = 256,               // that a tile adds up at once
   COLUMNS = 192,             // of a task; its DEPTH x COLUMNS of b stay in a core's cache
-  BAND = 8 * ROWS,          // rows whose offsets are found at once
+  BAND = 8 * ROWS,           // rows whose offsets are found at once
   TASK_ROWS = 16 * BAND,    // share the copy of b
   TASK_PRODUCTS = 1 << 20,   // small contractions of a batch make one task, up to so many multiplications
   DEPTH_PARTS = 16,          // into which the depth is cut at most, if there are few other tasks
   PARTS_NUMBERS = 1 << 18,   // of their sums together, at most
+  ROWS_AHEAD = 8,            // of the row that is packed, another is fetched
+  BYTES_AHEAD = 8192,        // likewise, of a pixel that is multiplied by channel
 };
 
 typedef struct {
@@ -44,24 +46,28 @@ typedef struct {
   bool add;  // whether c holds a part of the sums already
 } Band;
 
-// Computes the tile whose corner is at a row and a column. `vectors` and `by_channel` are constants, so that the sums
-// stay in registers.
-INLINE void multiply_tile(int vectors, bool by_channel, const Band *band, Int top, Int left) {
+// By channel, a layer moves through memory along the rows, and its kernel's gradient along the depth.
+enum { PRODUCT, BY_CHANNEL, BY_CHANNEL_DEEP };
+
+// Computes the tile whose corner is at a row and a column. `vectors` and `way` are constants, so that the sums stay in
+// registers.
+INLINE void multiply_tile(int vectors, int way, const Band *band, Int top, Int left) {
+  bool by_channel = way != PRODUCT;
   Vector sum[ROWS][VECTORS];
   const real *a[ROWS], *b = band->b + (by_channel ? left : left * band->depth);
   real *const *c = band->c + top;
   UNROLLED for (int i = 0; i < ROWS; i++) {
     a[i] = band->a[top + i] + (by_channel ? left : 0);
     UNROLLED for (int j = 0; j < vectors * LANES; j += LINE) {
-      FETCH(c[ROWS + i], (left + j) * sizeof(real));
-      if (by_channel) FETCH(band->a[top + ROWS + i], band->a_at[band->depth - 1] + (left + j) * sizeof(real));
+      if (way == PRODUCT) FETCH(c[ROWS + i], (left + j) * sizeof(real));
+      if (way == BY_CHANNEL) FETCH(c[i] + left + j, BYTES_AHEAD), FETCH(a[i] + j, band->a_at[band->depth - 1] + BYTES_AHEAD);
     }
     UNROLLED for (int j = 0; j < vectors; j++) sum[i][j] = (Vector){0};
   }
   _Pragma("GCC unroll 4") for (Int k = 0, depth = band->depth; k < depth; k++) {
     Vector row[VECTORS];
     Int at = band->a_at[k];
-    for (int j = 0; by_channel && j < vectors * LANES; j += LINE) {
+    for (int j = 0; way == BY_CHANNEL_DEEP && j < vectors * LANES; j += LINE) {
       FETCH(a[ROWS - 1] + j, at + band->a_ahead);
       FETCH(b + band->b_at[k] + j, band->b_ahead);
     }
@@ -70,8 +76,8 @@ INLINE void multiply_tile(int vectors, bool by_channel, const Band *band, Int to
       const real *entry = (const real *)((const char *)a[i] + at);
       Vector factor = all(*entry);
       UNROLLED for (int j = 0; j < vectors; j++) {
-        if (by_channel) factor = VECTOR_AT(entry + j * LANES);
-        ADD_PRODUCT(sum[i][j], factor, row[j]);
+        if (by_channel) ADD_PRODUCT_AT(sum[i][j], row[j], entry + j * LANES);
+        if (!by_channel) ADD_PRODUCT(sum[i][j], factor, row[j]);
       }
     }
   }
@@ -86,16 +92,16 @@ INLINE void multiply_tile(int vectors, bool by_channel, const Band *band, Int to
   }
 }
 
-INLINE void multiply_at(bool by_channel, const Band *band, Int top, Int left) {
+INLINE void multiply_at(int way, const Band *band, Int top, Int left) {
   Int columns = band->columns - left;
   if (columns > WIDTH - LANES) {
-    multiply_tile(VECTORS, by_channel, band, top, left);
+    multiply_tile(VECTORS, way, band, top, left);
   } else if (VECTORS > 2 && columns > 2 * LANES) {
-    multiply_tile(VECTORS - 1, by_channel, band, top, left);
+    multiply_tile(VECTORS - 1, way, band, top, left);
   } else if (VECTORS > 2 && columns > LANES) {
-    multiply_tile(2, by_channel, band, top, left);
+    multiply_tile(2, way, band, top, left);
   } else {
-    multiply_tile(1, by_channel, band, top, left);
+    multiply_tile(1, way, band, top, left);
   }
 }
 
@@ -106,23 +112,26 @@ OUT_OF_LINE void multiply(const Band *band) {
       for (; k < least(end, band->depth); k += LINE) {
         UNROLLED for (int i = 0; i < ROWS; i++) FETCH(band->a[top + ROWS + i], band->a_at[k]);
       }
-      multiply_at(false, band, top, left);
+      multiply_at(PRODUCT, band, top, left);
     }
   }
 }
 
 OUT_OF_LINE void multiply_by_channel(const Band *band) {
   for (Int top = 0; top < band->rows; top += ROWS) {
-    for (Int left = 0; left < band->columns; left += WIDTH) multiply_at(true, band, top, left);
+    for (Int left = 0; left < band->columns; left += WIDTH) {
+      band->a_ahead ? multiply_at(BY_CHANNEL_DEEP, band, top, left) : multiply_at(BY_CHANNEL, band, top, left);
+    }
   }
 }
 
 // Packing.
 
-INLINE bool are_contiguous(const Int *offsets, Int count) {
-  for (Int i = 1; i < count; i++)
-    if (offsets[i] != offsets[0] + i) return false;
-  return true;
+// How many of the first `count` offsets follow each other.
+INLINE Int contiguous(const Int *offsets, Int count) {
+  Int n = 1;
+  while (n < count && offsets[n] == offsets[0] + n) n++;
+  return n;
 }
 
 // Copies four runs of four entries, which start at `from[across[j]]`, to the columns of a square.
@@ -145,43 +154,50 @@ INLINE void transpose_square(const real *from, const Int *across, real *to, Int 
   }
 }
 
-// Copies the entries `from[down[k] + across[j]]` to panels [depth, width], and fills the last one up with zeros.
-// `run` entries of a row are copied at once where they are contiguous.
-INLINE void pack_as(int width, int run, const real *from, const Int *down, Int depth, const Int *across, Int count,
-                    real *panels) {
-  Int runs = 0, source[COLUMNS], target[COLUMNS];
-  for (Int first = 0; first < count; first += run) {
-    real *to = panels + first / width * width * depth + first % width;
-    if (first + run <= count && are_contiguous(across + first, run)) {
-      source[runs] = across[first], target[runs++] = to - panels;
-      continue;
-    }
-    Int n = least(run, count - first);
-    for (Int k = 0; k < depth; k++, to += width) {
-      const real *row = from + down[k];
-      if (n == run && run % 4 == 0 && k + 4 <= depth && are_contiguous(down + k, 4)) {
-        UNROLLED for (int j = 0; j < run; j += 4) transpose_square(row, across + first + j, to + j, width);
-        k += 3, to += 3 * width;
-        continue;
-      }
-      if (n < run) memset(to, 0, run * sizeof(real));
-      for (int j = 0; j < n; j++) to[j] = row[across[first + j]];
+// Copies the entries `from[down[k] + across[j]]` to one panel [depth, width], and fills it up with zeros.
+OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
+                            real *to) {
+  if (count < width) memset(to, 0, depth * width * sizeof(real));
+  bool is_run = contiguous(across, count) == count;
+  for (Int k = 0; k < depth; k++, to += width) {
+    const real *row = from + down[k];
+    if (is_run) {
+      FETCH(from + down[least(k + ROWS_AHEAD, depth - 1)] + across[0], 0);
+      for (Int j = 0; j < count; j += LANES) store(to + j, count - j, load(row + across[0] + j, count - j));
+    } else if (count % 4 == 0 && k + 4 <= depth && contiguous(down + k, 4) == 4) {
+      for (Int j = 0; j < count; j += 4) transpose_square(row, across + j, to + j, width);
+      k += 3, to += 3 * width;
+    } else {
+      for (Int j = 0; j < count; j++) to[j] = row[across[j]];
     }
   }
-  for (Int k = 0; runs && k < depth; k++) {
-    for (Int i = 0; i < runs; i++) {
-      FETCH(from + down[least(k + 8, depth - 1)] + source[i], 0);
-      memcpy(panels + target[i] + k * width, from + down[k] + source[i], run * sizeof(real));
+}
+
+// The same for any count, to several panels. Those whose entries follow each other are filled together, row by row.
+INLINE void pack_as(int width, const real *from, const Int *down, Int depth, const Int *across, Int count, real *panels) {
+  for (Int first = 0, done; first < count; first += done, panels += done * depth) {
+    done = contiguous(across + first, count - first) / width * width;
+    for (Int k = 0; done && k < depth; k++) {
+      const real *row = from + down[k] + across[first], *later = from + down[least(k + ROWS_AHEAD, depth - 1)] + across[first];
+      real *to = panels + k * width;
+      _Pragma("GCC unroll 2") for (Int j = 0; j < done; j += width, to += width * depth) {
+        UNROLLED for (int i = 0; i < width; i += LINE) FETCH(later + j + i, 0);
+        if (width % LANES) memcpy(to, row + j, width * sizeof(real));
+        if (width % LANES == 0) UNROLLED for (int i = 0; i < width; i += LANES) VECTOR_AT(to + i) = VECTOR_AT(row + j + i);
+      }
     }
+    if (done) continue;
+    done = least(width, count - first);
+    pack_panel(width, from, down, depth, across + first, done, panels);
   }
 }
 
 OUT_OF_LINE void pack_columns(const real *b, const Int *down, Int depth, const Int *across, Int count, real *panels) {
-  pack_as(WIDTH, LANES, b, down, depth, across, count, panels);
+  pack_as(WIDTH, b, down, depth, across, count, panels);
 }
 
 OUT_OF_LINE void pack_rows(const real *a, const Int *down, Int depth, const Int *across, Int count, real *panels) {
-  pack_as(ROWS, ROWS, a, down, depth, across, count, panels);
+  pack_as(ROWS, a, down, depth, across, count, panels);
 }
 
 // Tasks.

@@ -16,6 +16,25 @@ INLINE Vector choose(Bits where, Vector x, Vector y) { return (Vector)((where & 
 INLINE Vector larger(Vector x, Vector y) { return choose((x > y) | (x != x), x, y); }
 INLINE Vector smaller(Vector x, Vector y) { return choose((x < y) | (x != x), x, y); }
 
+// x, but at least or at most a bound that is not NaN.
+INLINE Vector above(Vector bound, Vector x) {
+#ifdef ON_X86
+  __asm__(ON_X86("vmax") : "=v"(x) : "v"(bound), "v"(x));  // gives its second operand if one is NaN
+  return x;
+#else
+  return choose(x < bound, bound, x);
+#endif
+}
+
+INLINE Vector below(Vector bound, Vector x) {
+#ifdef ON_X86
+  __asm__(ON_X86("vmin") : "=v"(x) : "v"(bound), "v"(x));
+  return x;
+#else
+  return choose(bound < x, bound, x);
+#endif
+}
+
 INLINE Vector absolute(Vector x) { return only(~(Bits)all(-0.0), x); }
 INLINE Vector with_sign_of(Vector sign, Vector x) { return choose((Bits)all(-0.0), sign, x); }
 
@@ -44,6 +63,8 @@ FROM_LIBRARY(error_complement, erfc)
 
 #else
 
+typedef uint32_t Unsigned __attribute__((vector_size(VECTOR_BYTES)));
+
 // The polynomial with n coefficients, of which the constant comes first.
 INLINE Vector polynomial(Vector x, int n, const real *coefficients) {
   Vector y = all(coefficients[n - 1]);
@@ -51,32 +72,24 @@ INLINE Vector polynomial(Vector x, int n, const real *coefficients) {
   return y;
 }
 
-// Splits x into n log(2) + r with a whole number n, and returns exp(r) - 1 by its Taylor series.
-INLINE Vector reduced_exponential(Vector x, Bits *n) {
-  const real rounder = 0x1.8p23f, series[] = {1. / 2, 1. / 6, 1. / 24, 1. / 120, 1. / 720, 1. / 5040};
-  Vector shifted = x * 1.44269504f + rounder, whole = shifted - rounder;
-  Vector r = x - whole * 0.693359375f + whole * 2.12194440e-4f;  // the first product is exact
-  *n = (Bits)shifted - (Bits)all(rounder);
-  return r + r * r * polynomial(r, 6, series);
-}
+// The coefficients below minimise the relative error. The functions are short, so that the processor overlaps several.
 
-INLINE Vector power_of_two(Bits n) { return (Vector)(((n + 127) & 255) << 23); }
-
+// Splits x into n log(2) + r with a whole number n, and multiplies 2 exp(r) by 2^(n - 1), which is never infinite.
+// Results below 2e-38 may be 0.
 INLINE Vector exponential(Vector x) {
-  Bits n;
-  x = choose(x < -104.f, all(-104), choose(x > 89.f, all(89), x));
-  Vector near_one = reduced_exponential(x, &n) + 1;
-  return near_one * power_of_two(n >> 1) * power_of_two(n - (n >> 1));  // 2^n itself may be out of range
+  const real rounder = 0x1.8p23f + 126, fit[] = {2, 2, 0.999999869, 0.333330413, 0.0833367758, 0.0167374307, 0.00276292039};
+  x = above(all(-87.5), below(all(89), x));
+  Vector shifted = x * 1.44269504f + rounder, n = shifted - rounder;
+  Vector r = x - n * 0.693359375f + n * 2.12194440e-4f;  // the first product is exact
+  return polynomial(r, 7, fit) * (Vector)((Unsigned)shifted << 23);
 }
 
 INLINE Vector hyperbolic_tangent(Vector x) {
-  Bits n;
-  Vector size = absolute(x), near_zero = reduced_exponential(2 * choose(size > 10.f, all(10), size), &n);
-  Vector less_one = power_of_two(n) * near_zero + (power_of_two(n) - 1);  // exp(2 |x|) - 1
-  return with_sign_of(x, less_one / (less_one + 2));
+  const real odd[] = {1, 0.13377501, 0.00349129202, 2.05341212e-05, 1.3242905e-08};
+  const real even[] = {1, 0.467108213, 0.0258609202, 0.000327842371, 7.73248141e-07};
+  x = above(all(-12), below(all(12), x));  // beyond 9.1, where tanh rounds to 1, the fraction exceeds 1
+  return above(all(-1), below(all(1), x * polynomial(x * x, 5, odd) / polynomial(x * x, 5, even)));
 }
-
-// The coefficients below minimise the squared relative error at Chebyshev points.
 
 // erfc(x) for x >= 0, as exp(-x^2) times a polynomial in 1 / (1 + 0.4 x).
 INLINE Vector upper_tail(Vector x) {
@@ -99,3 +112,5 @@ INLINE Vector error_function(Vector x) {
 }
 
 #endif
+
+INLINE Vector logistic(Vector x) { return 1 / (1 + exponential(-x)); }

@@ -22,7 +22,7 @@ enum { READ, WRITE, SUM, LARGEST, SMALLEST };
 // An input or output. Its number is that of its register.
 typedef struct {
   char *at;
-  Int role, is_bool, is_dense;  // dense: a block lies in memory as it does in a register
+  Int role, is_bool;
   const Int *stride;
 } Stream;
 
@@ -31,10 +31,10 @@ typedef struct {
   const Int *size, *tile;    // of each axis, and of a block along it
   const Int *spanned;        // the three axes of a block
   Int length, pitch;         // of a full block, and from one register to the next
-  Int streams, constants, instructions, registers;
+  Int streams, dense, constants, registers;  // the dense streams come first, and lie in memory as in a register
   Stream stream[MOST_REGISTERS];
   const Int *constant;  // the bits of each; their registers follow those of the streams
-  const Instruction *instruction;
+  const Instruction *program;
   Int units, blocks, parts, units_of_task;  // a unit has `blocks`, and is cut into `parts`
   Int outputs;                              // of a reduction
   double *totals[MOST_REGISTERS];           // [parts, outputs] for each reduction
@@ -82,6 +82,8 @@ OUT_OF_LINE void scatter(const real *from, bool is_bool, Block block, char *to) 
 
 // Reductions.
 
+typedef double Doubles __attribute__((vector_size(LANES * sizeof(double)), aligned(sizeof(double)), may_alias));
+
 INLINE real identity_of(Int role) { return role == SUM ? 0 : role == LARGEST ? -INFINITY : INFINITY; }
 
 INLINE Vector combined(Int role, Vector x, Vector y) {
@@ -91,13 +93,6 @@ INLINE Vector combined(Int role, Vector x, Vector y) {
 
 INLINE double combined_number(Int role, double x, double y) {
   return role == SUM ? x + y : x != x || (role == LARGEST ? x > y : x < y) ? x : y;
-}
-
-// Combines the first n numbers of a register with those of an accumulator.
-INLINE void accumulate_as(Int role, const real *from, Int n, real *to) {
-  Int k = 0;
-  for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = combined(role, VECTOR_AT(to + k), VECTOR_AT(from + k));
-  for (; k < n; k++) to[k] = combined_number(role, to[k], from[k]);
 }
 
 // Combines the numbers of a register with the totals at their places; a reduced axis has the stride 0.
@@ -115,19 +110,19 @@ INLINE void fold_as(Int role, const real *from, Block block, double *totals) {
       for (; k < n; k++) total = combined_number(role, total, from[k]);
       totals[offset] = total;
     }
+    for (; role == SUM && step == 1 && k + LANES <= n; k += LANES) {
+      *(Doubles *)(totals + offset + k) += __builtin_convertvector(VECTOR_AT(from + k), Doubles);
+    }
     for (; k < n; k++) totals[offset + k * step] = combined_number(role, totals[offset + k * step], from[k]);
     from += n;
   }
 }
 
-// Calls a function with its role as a constant.
-#define BY_ROLE(function, role, ...)                  \
-  (role == SUM       ? function(SUM, __VA_ARGS__)     \
-   : role == LARGEST ? function(LARGEST, __VA_ARGS__) \
-                     : function(SMALLEST, __VA_ARGS__))
-
-OUT_OF_LINE void accumulate(Int role, const real *from, Int n, real *to) { BY_ROLE(accumulate_as, role, from, n, to); }
-OUT_OF_LINE void fold(Int role, const real *from, Block block, double *to) { BY_ROLE(fold_as, role, from, block, to); }
+OUT_OF_LINE void fold(Int role, const real *from, Block block, double *totals) {
+  if (role == SUM) fold_as(SUM, from, block, totals);
+  if (role == LARGEST) fold_as(LARGEST, from, block, totals);
+  if (role == SMALLEST) fold_as(SMALLEST, from, block, totals);
+}
 
 OUT_OF_LINE void fill(real value, Int n, real *to) {
   for (Int k = 0; k < n; k += LANES) VECTOR_AT(to + k) = all(value);
@@ -138,7 +133,8 @@ OUT_OF_LINE void fill(real value, Int n, real *to) {
 // What a task holds: its place along each axis, and its registers.
 typedef struct {
   Int at[MOST_AXES];
-  real *scratch, *registers[MOST_REGISTERS];
+  real *registers[MOST_REGISTERS];   // at the current chunk
+  real *chunks, *blocks;             // memory: a chunk for each register, and a block for each stream
   const char *held[MOST_REGISTERS];  // the block that a register has gathered last, which a broadcast reads again
 } Cursor;
 
@@ -175,56 +171,62 @@ INLINE Block block_in(const Map *m, const Cursor *c, const Stream *s, bool whole
   return block;
 }
 
-// Computes the current block, which is the `number`-th of a run that is accumulated together.
-static void map_block(const Map *m, Cursor *c, Int part, Int number, bool ends_run) {
+// Runs the program on the last n numbers of a block, which are fewer than a chunk.
+static void map_rest(const Map *m, Cursor *c, Int n) {
+  real *rest[MOST_REGISTERS];
+  for (Int i = 0; i < m->streams; i++) {
+    rest[i] = c->registers[i];
+    c->registers[i] = memcpy(c->chunks + i * CHUNK, rest[i], n * sizeof(real));
+  }
+  execute(m->program, c->registers, 0, 0, 1);
+  for (Int i = 0; i < m->streams; i++) {
+    if (m->stream[i].role != READ) memcpy(rest[i], c->registers[i], n * sizeof(real));
+  }
+}
+
+// Computes the current block. The register of a reduction accumulates a run of blocks.
+static void map_block(const Map *m, Cursor *c, Int part, bool starts_run, bool ends_run) {
   Block first = block_in(m, c, m->stream, false);
   Int n = first.size[0] * first.size[1] * first.size[2];
-  bool is_full = n == m->length;
-  const real *ahead[MOST_REGISTERS];
-  Int upcoming = 0;
-  for (Int i = 0; i < m->streams; i++) {
+  for (Int i = 0; i < m->dense; i++) c->registers[i] = (real *)address_in(m, c, m->stream + i);
+  for (Int i = m->dense; i < m->streams; i++) {
     const Stream *s = m->stream + i;
-    char *at = address_in(m, c, s);
-    bool in_place = s->is_dense && n % LINE == 0;
-    c->registers[i] = in_place ? (real *)at : c->scratch + i * m->pitch;
-    if (in_place) ahead[upcoming++] = (const real *)((uintptr_t)at + 2 * n * sizeof(real));
-    if (s->role != READ || in_place || c->held[i] == at) continue;
+    c->registers[i] = c->blocks + i * m->pitch;
+    if (s->role >= SUM && starts_run) fill(identity_of(s->role), m->length, c->registers[i]);
+    if (s->role != READ) continue;
+    const char *at = address_in(m, c, s);
+    if (c->held[i] == at) continue;
     gather(at, s->is_bool, block_in(m, c, s, false), c->registers[i]);
-    c->held[i] = is_full ? at : NULL;
+    c->held[i] = n == m->length ? at : NULL;
   }
-  execute(m->instruction, m->instructions, c->registers, n, ahead, upcoming);
-  for (Int i = 0; i < m->streams; i++) {
+  execute(m->program, c->registers, m->streams, m->dense, n / CHUNK);
+  if (n % CHUNK) map_rest(m, c, n % CHUNK);
+  for (Int i = m->dense; i < m->streams; i++) {
     const Stream *s = m->stream + i;
-    real *values = c->registers[i], *sums = c->scratch + (m->registers + i) * m->pitch;
-    if (s->role == WRITE && !(s->is_dense && n % LINE == 0)) {
-      scatter(values, s->is_bool, block_in(m, c, s, false), address_in(m, c, s));
+    const real *values = c->blocks + i * m->pitch;
+    if (s->role == WRITE) scatter(values, s->is_bool, block_in(m, c, s, false), address_in(m, c, s));
+    if (s->role >= SUM && ends_run) {
+      fold(s->role, values, block_in(m, c, s, true), m->totals[i] + part * m->outputs + offset_in(m, c, s));
     }
-    if (s->role < SUM) continue;
-    bool is_alone = number == 0 && ends_run;
-    if (!is_alone && number == 0) fill(identity_of(s->role), m->pitch, sums);
-    if (!is_alone) accumulate(s->role, values, n, sums);
-    if (!ends_run) continue;
-    double *totals = m->totals[i] + part * m->outputs + offset_in(m, c, s);
-    fold(s->role, is_alone ? values : sums, block_in(m, c, s, !is_alone), totals);
   }
 }
 
 static void map_task(const void *job, Int task, real *scratch) {
   const Map *m = job;
   Cursor c;
-  c.scratch = scratch;
+  c.chunks = scratch, c.blocks = scratch + m->registers * CHUNK;
   for (Int i = 0; i < m->registers; i++) {
-    c.registers[i] = scratch + i * m->pitch, c.held[i] = NULL;
+    c.registers[i] = c.chunks + i * CHUNK, c.held[i] = NULL;
     real constant = 0;  // also in the lanes past a short block, which instructions compute and nothing reads
     if (i >= m->streams && i < m->streams + m->constants) memcpy(&constant, m->constant + i - m->streams, sizeof(real));
-    fill(constant, m->pitch, c.registers[i]);
+    fill(constant, CHUNK, c.registers[i]);
   }
   Int part = task % m->parts, unit = task / m->parts * m->units_of_task;
   Int first = m->blocks * part / m->parts, count = m->blocks * (part + 1) / m->parts - first;
   move_to(m, unit * m->blocks + first, &c);
   for (Int end = least(m->units, unit + m->units_of_task); unit < end; unit++) {
     for (Int block = 0; block < count; block++, move_on(m, &c)) {
-      map_block(m, &c, part, block % RUN_BLOCKS, block + 1 == count || (block + 1) % RUN_BLOCKS == 0);
+      map_block(m, &c, part, block % RUN_BLOCKS == 0, block + 1 == count || (block + 1) % RUN_BLOCKS == 0);
     }
   }
 }
@@ -232,14 +234,15 @@ static void map_task(const void *job, Int task, real *scratch) {
 static void read_map(Reader *r, Map *m) {
   m->rank = next(r), m->kept = next(r);
   m->size = several(r, m->rank), m->tile = several(r, m->rank), m->spanned = several(r, 3);
-  m->streams = next(r), m->constants = next(r), m->instructions = next(r), m->registers = next(r);
+  m->streams = next(r), m->dense = next(r), m->constants = next(r), m->registers = next(r);
   for (Stream *s = m->stream; s < m->stream + m->streams; s++) {
     s->at = next_array(r);
-    s->role = next(r), s->is_bool = next(r), s->is_dense = next(r);
+    s->role = next(r), s->is_bool = next(r);
     s->stride = several(r, m->rank);
   }
   m->constant = several(r, m->constants);
-  m->instruction = (const Instruction *)several(r, 5 * m->instructions);
+  Int instructions = next(r);
+  m->program = (const Instruction *)several(r, 3 * instructions);
   m->length = m->units = m->blocks = m->outputs = 1;
   for (Int axis = 0; axis < m->rank; axis++) {
     *(axis < m->kept ? &m->units : &m->blocks) *= divided_up(m->size[axis], m->tile[axis]);
@@ -271,7 +274,7 @@ static bool map(Reader *r) {
     for (Int k = 0; done && k < m.parts * m.outputs; k++) m.totals[i][k] = identity_of(m.stream[i].role);
   }
   Int tasks = m.parts * divided_up(m.units, m.units_of_task);
-  done = done && run(r->call, map_task, &m, tasks, (m.registers + m.streams) * m.pitch);
+  done = done && run(r->call, map_task, &m, tasks, m.registers * CHUNK + m.streams * m.pitch);
   for (Int i = 0; i < m.streams; i++) {
     if (m.stream[i].role < SUM) continue;
     if (done) write_totals(&m, m.stream + i, m.totals[i]);

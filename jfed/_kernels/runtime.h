@@ -49,13 +49,20 @@ typedef real Vector __attribute__((vector_size(VECTOR_BYTES), aligned(sizeof(rea
 #define WORD_float int32_t
 #define WORD_double int64_t
 
-// sum += x y. Left to itself, GCC loads all operands of a tile first, and then copies or spills the sums.
+// The text of an instruction with a result and two operands.
 #if defined(__FMA__) && defined(__x86_64__)
 #define SUFFIX_float "ps"
 #define SUFFIX_double "pd"
-#define ADD_PRODUCT(sum, x, y) __asm__ volatile("vfmadd231" FOR_TYPE(SUFFIX_, REAL) " %2, %1, %0" : "+v"(sum) : "v"(x), "v"(y))
+#define ON_X86(name) name FOR_TYPE(SUFFIX_, REAL) " %2, %1, %0"
+#endif
+
+// sum += x y. Left to itself, GCC loads all operands of a tile first, and then copies or spills the sums.
+#ifdef ON_X86
+#define ADD_PRODUCT(sum, x, y) __asm__ volatile(ON_X86("vfmadd231") : "+v"(sum) : "v"(x), "v"(y))
+#define ADD_PRODUCT_AT(sum, x, pointer) __asm__ volatile(ON_X86("vfmadd231") : "+v"(sum) : "v"(x), "m"(VECTOR_AT(pointer)))
 #else
 #define ADD_PRODUCT(sum, x, y) sum += (x) * (y)
+#define ADD_PRODUCT_AT(sum, x, pointer) sum += (x) * VECTOR_AT(pointer)
 #endif
 
 INLINE Vector all(real x) { return x - (Vector){0}; }

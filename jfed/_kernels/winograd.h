@@ -37,7 +37,7 @@ static void pack_task(const void *job, Int panel, real *scratch) {
   for (Int first = 0; first < c->depth.size; first += DEPTH) {
     Int depth = least(DEPTH, c->depth.size - first);
     find_offsets(c->depth, B, first, depth, down);
-    pack_as(width, LANES, c->kernel, down, depth, across, width, panel_at(c, 0, panel) + first * width);
+    pack_as(width, c->kernel, down, depth, across, width, panel_at(c, 0, panel) + first * width);
   }
 }
 
