@@ -4,12 +4,14 @@ Functions import JAX themselves, because `jfed.launch` starts sooner without it.
 """
 
 import contextlib
+import gc
 import importlib
 import math
 import os
 import stat
 import sys
 import tempfile
+from collections.abc import Iterator
 from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,6 +22,18 @@ if TYPE_CHECKING:
     import jax
 
 FEWEST_THREADS = 2  # of XLA on a CPU, which leaks memory with one
+
+
+@contextlib.contextmanager
+def garbage_kept() -> Iterator[None]:
+    """Pauses Python's garbage collector, which would go through the objects of a growing trace again and again."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def cache_folder() -> Path:

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed import _cpu, _jaxpr, _validate, tree
+from jfed import _cpu, _jaxpr, _machine, _validate, tree
 from jfed._cores.operations import check_version, holds_map, read
 from jfed._cores.plan import Plan, compiled
 from jfed.core import Tree
@@ -76,6 +76,7 @@ class Jitted:
         self._uncut.clear()
         self._jitted.clear_cache()  # type: ignore[attr-defined]
 
+    @_machine.garbage_kept()
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args

@@ -34,6 +34,12 @@ def _polynomial(schedule: Schedule, x: Expression, *coefficients: Expression, **
     return functools.reduce(lambda value, coefficient: operation("muladd", value, x, coefficient), coefficients[::-1])
 
 
+def _one_minus_square(schedule: Schedule, x: Expression) -> Expression:
+    """The derivative of tanh from its value, as a product, which is exact near 1."""
+    one = schedule.constant(1)
+    return operation("mul", operation("sub", one, x), operation("add", one, x))
+
+
 def _select(schedule: Schedule, which: Expression, *cases: Expression) -> Expression | None:
     return operation("where", which, cases[1], cases[0]) if len(cases) == 2 else None
 
@@ -66,6 +72,7 @@ FORMULAS: dict[str, Callable[..., Expression | None]] = {
     "ge": lambda schedule, x, y: operation("le", y, x),
     "not": lambda schedule, x: operation("eq", x, schedule.constant(0)),
     "square": lambda schedule, x: operation("mul", x, x),
+    "one_minus_square": _one_minus_square,
     "rsqrt": lambda schedule, x, **_: operation("div", schedule.constant(1), operation("sqrt", x)),
     "is_finite": lambda schedule, x: operation("lt", operation("abs", x), schedule.constant(np.inf)),
     "clamp": lambda schedule, low, x, high: operation("min", operation("max", x, low), high),

@@ -1,5 +1,7 @@
 // The library of jfed's CPU kernels. Python registers each name in an EXPORT with XLA.
 
+#include <sys/mman.h>
+
 #include "contract.h"
 #include "gram.h"
 #include "map.h"
@@ -8,11 +10,25 @@
 #include "sorted.h"
 #include "winograd.h"
 
+// XLA maps new memory for each run of a program, and the first write to each page is a fault. So large results ask for
+// huge pages, as numpy's arrays do; this changes no content, and Linux may decline.
+static void ask_for_huge_pages(const Call *call) {
+#ifdef MADV_HUGEPAGE
+  const uintptr_t page = 1 << 21;
+  for (Int i = 0; i < call->rets.size; i++) {
+    uintptr_t start = (uintptr_t)result(call, i)->data, bytes = result(call, i)->dtype == XLA_FFI_DataType_PRED ? 1 : sizeof(real);
+    for (Int axis = 0; axis < result(call, i)->rank; axis++) bytes *= result(call, i)->dims[axis];
+    if (bytes >= page / 4) madvise((void *)(start / page * page), rounded_up(start % page + bytes, page), MADV_HUGEPAGE);
+  }
+#endif
+}
+
 // Runs the jobs in the call's only attribute, one after another.
 static bool jobs(const Call *call) {
   // In the order of `KINDS` in jfed/_cpu/jobs.py.
   static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient};
   const XLA_FFI_Array *numbers = call->attrs.attrs[0];
+  ask_for_huge_pages(call);
   Reader reader = {call, numbers->data};
   while (reader.at < (const Int *)numbers->data + numbers->size) {
     if (!kinds[next(&reader)](&reader)) return false;

@@ -17,7 +17,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.extend.random import threefry2x32_p
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from jfed import _jaxpr, _validate
+from jfed import _jaxpr, _machine, _validate
 from jfed.core import Tree
 
 _PIECE = 2**15  # numbers
@@ -33,7 +33,8 @@ def without_compiling(init: Callable[[jax.Array], Tree]) -> Callable[[jax.Array]
         if kwargs or len(args) != 1 or not _runs_on_the_host(*args):
             return init(*args, **kwargs)
         try:
-            return _jaxpr.computed_by(_evaluated, lambda: init(*args))
+            with _machine.garbage_kept():
+                return _jaxpr.computed_by(_evaluated, lambda: init(*args))
         except Exception:  # it needs the values that it draws, or raises its own error again
             return init(*args)
 
