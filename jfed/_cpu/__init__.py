@@ -8,9 +8,11 @@ is flattened (`flat`), and its operations are rewritten (`rewrite`) as jobs for 
     products        matrix products are contractions of strided arrays
     convolutions    so are all convolutions, phase by phase (`geometry`), unless Winograd's algorithm is faster
     pools           windows are views
+    repeats         so is a resize by the nearest neighbour
 
 No rule knows a layer, so norms, activations, attention and recurrent cells are fast however a model writes them.
-Kernels take no time to compile. Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
+`recurrent` moves the gradients of a cell's kernels out of its loop. Kernels take no time to compile.
+Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
 """
 
 from jfed._cpu.call import marked, with_kernels, without_slow_ways

@@ -25,6 +25,7 @@ from jfed._cpu.views import Shape, View
 
 _VECTOR = 16  # numbers in the widest one, of which depthwise convolutions and tiles need a whole number of channels
 _FEWEST_GROUPS = 4  # that are worth a vector
+_FEW_JOBS, _MOST_JOBS = 25, 1024  # of one convolution
 _SIDE = 6  # of Winograd's tiles
 
 
@@ -78,6 +79,8 @@ def _by_contractions(
 ) -> Lazy:
     by_channel = sizes.channels[1] == 1 and sizes.groups >= _FEWEST_GROUPS
     width = -(-sizes.groups // _VECTOR) * _VECTOR if by_channel else None
+    if _is_faster_unpadded(sizes, copies=by_channel and x.array.view is not None):
+        sizes = sizes.unpadded()
     inputs = x.padded(schedule, sizes.padding, sizes.groups, width)
     weights = kernel.padded(schedule, (), sizes.groups, width)
     shape = y.array.shape
@@ -92,6 +95,14 @@ def _by_contractions(
         return found
 
     return of_view(schedule.by_jobs(held, order, jobs_for).taken([range(size) for size in shape]))
+
+
+def _is_faster_unpadded(sizes: Geometry, *, copies: bool) -> bool:
+    """Whether jobs for the edges pay: where most taps see padding, or padding `copies` what is read only a few times."""
+    unpadded = sizes.unpadded()
+    if not 0 < unpadded.choices <= _MOST_JOBS:
+        return False
+    return 2 * unpadded.pairs <= sizes.pairs or (copies and not sizes.is_gradient and unpadded.choices <= _FEW_JOBS)
 
 
 def _patches(x: View, kernel: View, y: View, phases: Sequence[Phase], before: Sequence[int]) -> list[View]:
@@ -123,8 +134,9 @@ def _are_tiles_faster(sizes: Geometry, of: dict[str, Any]) -> bool:
         return False
     outputs = _SIDE + 1 - layer.side  # along the side of a tile
     tiles = layer.images * math.prod(-(-size // outputs) for size in layer.image)
-    products = layer.images * math.prod(len(phase.outputs) * len(phase.taps) for (phase,) in sizes.phases)
-    return 1.5 * _SIDE**2 * (tiles + 4) < products  # transforming the kernel costs as much as four tiles
+    return (
+        1.5 * _SIDE**2 * (tiles + 4) < layer.images * sizes.pairs
+    )  # transforming the kernel costs as much as four tiles
 
 
 def _by_tiles(

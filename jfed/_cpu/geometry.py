@@ -6,6 +6,7 @@ the batch takes the place of the channels. So one treatment serves values and de
 Notation: G groups, N entries of the batch, and I input and O output channels in a group.
 """
 
+import itertools
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -64,6 +65,21 @@ class Geometry(NamedTuple):
             for phases, size in zip(self.phases, self.inputs, strict=True)
         ]
 
+    def unpadded(self) -> "Geometry":
+        """The same convolution in more phases, of which none reads outside the input."""
+        pairs = zip(self.phases, self.inputs, strict=True)
+        return self._replace(phases=[[part for x in phases for part in _split(x, size)] for phases, size in pairs])
+
+    @property
+    def choices(self) -> int:
+        """The number of ways to choose a phase along each axis."""
+        return math.prod(map(len, self.phases))
+
+    @property
+    def pairs(self) -> int:
+        """The number of pairs of an output position and a tap that are multiplied."""
+        return math.prod(sum(len(phase.outputs) * len(phase.taps) for phase in phases) for phases in self.phases)
+
 
 def of_convolution(x: Shape, kernel: Shape, y: Shape, parameters: dict[str, Any]) -> Geometry:
     """The geometry of a `conv_general_dilated` with these shapes of operands and result, and these parameters."""
@@ -72,7 +88,7 @@ def of_convolution(x: Shape, kernel: Shape, y: Shape, parameters: dict[str, Any]
     channels_out, channels_in, *taps = (kernel[axis] for axis in of_kernel)
     batch, _, *outputs = (y[axis] for axis in of_y)
     steps = (parameters[name] for name in ("window_strides", "padding", "lhs_dilation", "rhs_dilation"))
-    phases = list(map(_phases, inputs, taps, outputs, *steps))
+    phases = list(map(phases_along, inputs, taps, outputs, *steps))
     groups = parameters["feature_group_count"] * parameters["batch_group_count"]
     channels = channels_in, channels_out // groups
     return Geometry(phases, tuple(inputs), tuple(taps), tuple(outputs), groups, batch, channels)
@@ -100,12 +116,12 @@ def tiled(sizes: Geometry, parameters: dict[str, Any]) -> Tiled | None:
     return Tiled(square[0], sizes.batch, sizes.outputs, *sizes.channels)
 
 
-def _phases(
+def phases_along(
     inputs: int, taps: int, outputs: int, stride: int, padding: Sequence[int], spread: int, dilation: int
 ) -> list[Phase]:
     """The phases along an axis whose inputs are `spread` apart.
 
-    >>> for phase in _phases(4, 3, 8, 1, (2, 1), 2, 1):  # a transposed convolution with a stride of 2
+    >>> for phase in phases_along(4, 3, 8, 1, (2, 1), 2, 1):  # a transposed convolution with a stride of 2
     ...     print(list(phase.outputs), list(phase.taps), phase.first)
     [0, 2, 4, 6] [0, 2] -1
     [1, 3, 5, 7] [1] 0
@@ -132,3 +148,23 @@ def _trimmed(phase: Phase, inputs: int) -> Phase:
 
     (outputs, by_outputs), (taps, by_taps) = kept(phase.outputs, phase.stride), kept(phase.taps, phase.dilation)
     return phase._replace(outputs=outputs, taps=taps, first=phase.first + by_outputs + by_taps)
+
+
+def _split(phase: Phase, inputs: int) -> list[Phase]:
+    """Cuts a phase into runs of outputs that see the input with the same taps.
+
+    >>> [(list(part.outputs), list(part.taps)) for part in _split(Phase(range(4), range(3), -1, 1, 1), 4)]
+    [([0], [1, 2]), ([1, 2], [0, 1, 2]), ([3], [0, 1])]
+    """
+
+    def taps_inside(i: int) -> tuple[int, int]:
+        first = phase.first + i * phase.stride
+        return max(0, -(first // phase.dilation)), min(len(phase.taps), (inputs - 1 - first) // phase.dilation + 1)
+
+    parts = []
+    for (start, stop), run in itertools.groupby(range(len(phase.outputs)), taps_inside):
+        i, *others = run
+        first = phase.first + i * phase.stride + start * phase.dilation
+        outputs = phase.outputs[i : i + 1 + len(others)]
+        parts += [phase._replace(outputs=outputs, taps=phase.taps[start:stop], first=first)] if start < stop else []
+    return parts

@@ -13,7 +13,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive, Var, jaxpr_
 from jax.interpreters import mlir
 
 from jfed import _jaxpr, _kernels
-from jfed._cpu import by_xla, flat, in_place, rewrite
+from jfed._cpu import by_xla, flat, in_place, recurrent, rewrite
 
 PLAIN: dict[Primitive, Callable] = {}
 """For jfed's own primitives, the function `(*operands, **parameters)` that computes one by other operations."""
@@ -79,7 +79,7 @@ def _rewritten(program: ClosedJaxpr, kernels: bool, can_call: bool, carried: ran
     found = flat.Flat(program, functools.partial(_expansion, dtype if has_kernels else None, not kernels))
     eqns, results = [_with_marked_bodies(eqn, kernels) for eqn in found.eqns], found.results
     if has_kernels:
-        eqns, results = rewrite.rewritten(eqns, results, dtype)
+        eqns, results = rewrite.rewritten(eqns, results, dtype, program.jaxpr)
         eqns = in_place.overwriting(eqns, results, [found.inputs[i] for i in carried])
     return flat.program_of(found.inputs, eqns, results, program.jaxpr, found.constants)
 
@@ -95,6 +95,8 @@ def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Calla
     """The function that takes the place of an operation, in a program with kernels for `dtype` or without any."""
     if eqn.primitive in PLAIN and (dtype is not None or eqn.primitive.name in WINDOWS):  # others lower well to XLA
         return PLAIN[eqn.primitive]
+    if eqn.primitive.name == "scan" and not is_counted:
+        return recurrent.replacement(eqn)
     if eqn.primitive.name not in WINDOWS:
         return None
     avals = _avals(eqn)

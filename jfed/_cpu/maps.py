@@ -13,6 +13,8 @@ MOST_PARTS = 120  # of all expressions of a map together; each may need two of t
 
 _BLOCK = 2048  # numbers of a register; shorter ones would fit the nearest cache, but each block takes time to set up
 _CHUNK = 128  # numbers that an instruction computes at once, at most
+_LINE = 16  # numbers of a line of the cache
+_ROW = 128  # numbers that are worth a block of their own
 _FEW = 64  # terms of a reduction, which are accumulated in whole blocks of outputs
 
 
@@ -148,13 +150,27 @@ def _blocks(views: Sequence[View], order: Shape, reduced: Collection[int]) -> tu
     candidates = list(range(len(axes)))
     if not axes[-1].is_reduced and math.prod(axis.size for axis in axes if axis.is_reduced) < _FEW:
         candidates = [i for i in candidates if not axes[i].is_reduced]
-    spanned, tiles, length = candidates[-3:], [1] * len(axes), 1
-    for i in reversed(spanned):
-        tiles[i] = _tile(axes[i].size, length)
-        length = length * tiles[i] if tiles[i] == axes[i].size else _BLOCK
+    spanned, tiles = candidates[-3:], [1] * len(axes)
+    for i, tile in zip(spanned, _tiles([axes[i] for i in spanned], may_transpose=output is None), strict=True):
+        tiles[i] = tile
     used = [i for i, axis in enumerate(axes) if i in spanned or axis.size > 1]
     used.sort(key=lambda i: axes[i].is_reduced)
     return [axes[i] for i in used], [tiles[i] for i in used], [used.index(i) for i in spanned]
+
+
+def _tiles(spanned: Sequence[_Axis], *, may_transpose: bool) -> list[int]:
+    """The lengths of a block along its three axes. Unless it transposes, it is cut short only along the outermost."""
+    _, middle, inner = spanned
+    pairs = list(zip(middle.strides, inner.strides, strict=True))
+    if inner.size >= _ROW and any(along == 1 and across not in (0, inner.size) for across, along in pairs):
+        return [1, 1, _tile(inner.size, 1)]  # one row, which needs no copy
+    if may_transpose and inner.size * _LINE > _BLOCK and any(across == 1 and along > 1 for across, along in pairs):
+        return [1, min(middle.size, _LINE), _tile(inner.size, _LINE)]  # so that it reads whole lines
+    tiles, length = list[int](), 1
+    for axis in reversed(spanned):
+        tiles.insert(0, _tile(axis.size, length))
+        length = length * tiles[0] if tiles[0] == axis.size else _BLOCK
+    return tiles
 
 
 def _reduces(view: View, reduced: Collection[int]) -> bool:

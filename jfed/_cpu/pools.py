@@ -1,18 +1,20 @@
 """Rules for pools of any rank: a reduction over a view whose further axes run within each window, and its gradient."""
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 
-from jfed._cpu import elementwise, jobs, maps
+from jfed._cpu import elementwise, geometry, jobs, maps
 from jfed._cpu.jobs import Job
 from jfed._cpu.lazy import Lazy, of_view
 from jfed._cpu.schedule import Schedule, order_of
 from jfed._cpu.views import Shape, View
 
 _UNROLLED = 9  # entries of a window that are written out as elementwise operations
+_MOST_PHASES = 64
 _IDENTITIES = {"sum": 0.0, "max": -math.inf, "min": math.inf}
 
 
@@ -24,15 +26,38 @@ def _windows(x: View, window: Shape, strides: Shape, dilation: Sequence[int]) ->
     return x.with_axes(zip((*counts, *window), steps, strict=True))
 
 
+def _reduced(schedule: Schedule, x: View, role: str, window: Shape, strides: Shape, dilation: Shape) -> Lazy:
+    windows, within = of_view(_windows(x, window, strides, dilation)), range(len(x.shape), 2 * len(x.shape))
+    return elementwise.reduced(schedule, windows, role=role, axes=within, most_unrolled=_UNROLLED)
+
+
 def _pool(role: str) -> Callable[..., Lazy]:
     def rule(schedule: Schedule, x: Lazy, **of: Any) -> Lazy:
         edges = [(*edge, gap - 1) for edge, gap in zip(of["padding"], of["base_dilation"], strict=True)]
         whole = elementwise.padded(schedule, x, schedule.filled(_IDENTITIES[role], ()), edges)
-        windows = _windows(whole, of["window_dimensions"], of["window_strides"], of["window_dilation"])
-        within = range(len(x.shape), 2 * len(x.shape))
-        return elementwise.reduced(schedule, of_view(windows), role=role, axes=within, most_unrolled=_UNROLLED)
+        return _reduced(schedule, whole, role, of["window_dimensions"], of["window_strides"], of["window_dilation"])
 
     return rule
+
+
+def sum_of_spread(schedule: Schedule, x: Lazy, edges: Sequence[Shape], *, shape: Shape, **of: Any) -> Lazy | None:
+    """Sums the windows of `lax.pad(x, 0, edges)` phase by phase, as for the gradient of an average pool with strides."""
+    steps = of["window_strides"], [edge[:2] for edge in edges], [edge[2] + 1 for edge in edges], of["window_dilation"]
+    phases = list(map(geometry.phases_along, x.shape, of["window_dimensions"], shape, *steps))
+    sizes = geometry.Geometry(phases, x.shape, of["window_dimensions"], shape, 1, 1, (1, 1))
+    is_plain = not any(map(any, of["padding"])) and set(of["base_dilation"]) == {1}
+    if not is_plain or not 0 < sizes.choices <= _MOST_PHASES:
+        return None
+    whole = elementwise.padded(schedule, x, schedule.filled(0, ()), [(*edge, 0) for edge in sizes.padding])
+    pieces = [] if sizes.is_complete else [([range(size) for size in shape], schedule.filled(0, shape))]
+    for chosen in itertools.product(*phases):
+        pairs = zip(chosen, sizes.padding, strict=True)
+        read = whole.taken([range(phase.first + before, phase.last + before + 1) for phase, (before, _) in pairs])
+        taps, strides, dilation = zip(
+            *((len(phase.taps), phase.stride, phase.dilation) for phase in chosen), strict=True
+        )
+        pieces.append(([phase.outputs for phase in chosen], _reduced(schedule, read, "sum", taps, strides, dilation)))
+    return of_view(schedule.assembled(pieces, shape, order_of(x)))
 
 
 def _max_pool_gradient(schedule: Schedule, dy: Lazy, x: Lazy, **of: Any) -> Lazy | None:

@@ -10,7 +10,7 @@ from jfed._cpu.lazy import Lazy, of_view, operation
 from jfed._cpu.schedule import Schedule
 from jfed._cpu.views import Shape, View
 
-_FEW_ROWS = 16
+_FEW_ROWS = 32
 
 
 def contraction(a: View, b: View, c: View, *, columns: Sequence[int], by_channel: bool = False) -> Job:
@@ -38,7 +38,7 @@ def contraction(a: View, b: View, c: View, *, columns: Sequence[int], by_channel
 def _is_cheaper_transposed(a: View, b: View, of_a: range, of_b: range) -> bool:
     """Whether transposing the result copies less than transposing b, as for a large layer's input in a small batch."""
     rows, columns = (math.prod(a.shape[axis] for axis in axes) for axes in (of_a, of_b))
-    return _FEW_ROWS // 2 < rows <= _FEW_ROWS < columns // rows and all(b.strides[axis] != 1 for axis in of_b)
+    return 4 <= rows <= _FEW_ROWS and 16 * rows <= columns and all(b.strides[axis] != 1 for axis in of_b)
 
 
 def dot_general(schedule: Schedule, x: Lazy, y: Lazy, *, order: Shape, dimension_numbers: Any, **_: Any) -> Lazy:

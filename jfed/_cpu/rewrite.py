@@ -11,10 +11,10 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jfed import _jaxpr
-from jfed._cpu import convolutions, elementwise, lazy, pools, products
+from jfed._cpu import convolutions, elementwise, lazy, pools, products, repeats
 from jfed._cpu.lazy import Lazy, Operation, of_view
 from jfed._cpu.schedule import Schedule
 from jfed._cpu.views import Buffer, laid_out
@@ -33,18 +33,20 @@ _THROUGH_INTEGERS = {
 """The operations that follow the first, in the only sequences in which kernels see integers."""
 
 
-def rewritten(eqns: Sequence[JaxprEqn], results: Sequence[Any], dtype: np.dtype) -> tuple[list[JaxprEqn], list]:
-    """The operations and results of a flat program, with kernels for its arrays of one floating dtype."""
-    return _Rewriter(eqns, results, dtype).program()
+def rewritten(eqns: Sequence[JaxprEqn], results: Sequence[Any], dtype: np.dtype, like: Jaxpr) -> tuple[list, list]:
+    """The operations and results of a flat program that stems from `like`, with kernels for one floating dtype."""
+    return _Rewriter(eqns, results, dtype, like).program()
 
 
 class _Rewriter:
-    def __init__(self, eqns: Sequence[JaxprEqn], results: Sequence[Any], dtype: np.dtype):
+    def __init__(self, eqns: Sequence[JaxprEqn], results: Sequence[Any], dtype: np.dtype, like: Jaxpr):
         self.eqns, self.results, self.schedule = eqns, results, Schedule(dtype)
         self.arrays: dict[Any, Lazy] = {}
         self.buffers: dict[Any, Buffer] = {}  # of the variables that XLA computes
         self.readers: dict[Any, list[JaxprEqn | None]] = defaultdict(list)  # None reads the program's results
         self.writers = {v: eqn for eqn in eqns for v in eqn.outvars}
+        self.like = like
+        self.repeats: dict[int, Callable | None] = {}  # the rules for gathers and scatters, by their ids
         self.taken: set[int] = set()  # the ids of the operations that rules take
         for v in _variables(results):
             self.readers[v].append(None)
@@ -70,6 +72,10 @@ class _Rewriter:
     def has_rule(self, eqn: Any) -> bool:
         """Whether a rule takes an operation; this is known for all that read its results."""
         name = eqn.primitive.name
+        if name in repeats.PRIMITIVES and all(self.suits(v.aval) for v in (eqn.invars[0], *eqn.outvars)):
+            is_float = eqn.outvars[0].aval.dtype != bool
+            self.repeats[id(eqn)] = repeats.rule_for(eqn, self.writers, self.like) if is_float else None
+            return self.repeats[id(eqn)] is not None
         if name not in _RULED or name == "bitcast_convert_type":
             return False
         if not all(self.suits(v.aval) for v in (*eqn.invars, *eqn.outvars)):
@@ -80,6 +86,8 @@ class _Rewriter:
         is_huge = any(v.aval.size >= _HUGE for v in (*eqn.invars, *eqn.outvars))
         if is_huge and name.startswith("reduce_") and self.is_computed_by_xla(eqn.invars[0]):
             return False
+        if name == "transpose" and self.writer_of(eqn.invars[0]) == _PRODUCT:  # which writes its result in that order
+            return True
         if name in elementwise.VIEWS or (is_huge and name in elementwise.FORMULAS):  # XLA fuses it for nothing
             return not all(self.is_fused_by_xla(reader) for v in eqn.outvars for reader in self.readers[v])
         return any(v.aval.size > 1 for v in (*eqn.invars, *eqn.outvars))
@@ -87,6 +95,10 @@ class _Rewriter:
     def suits(self, aval: Any) -> bool:
         is_array = isinstance(aval, jax.core.ShapedArray)
         return is_array and aval.dtype in (self.schedule.dtype, bool) and aval.size > 0 and aval.ndim <= _MOST_AXES
+
+    def writer_of(self, v: Any) -> str | None:
+        """The name of the primitive that defines a variable; None for an input."""
+        return None if isinstance(v, Literal) or v not in self.writers else self.writers[v].primitive.name
 
     def is_computed_by_xla(self, v: Any) -> bool:
         """Whether XLA could fuse the operation that defines a variable, for which there is no rule."""
@@ -124,8 +136,20 @@ class _Rewriter:
             return convolutions.convolution(self.schedule, *operands, shape=result.aval.shape, **eqn.params)
         if name == _PRODUCT:
             return products.dot_general(self.schedule, *operands, order=self.order_of(result), **eqn.params)
+        if repeat := self.repeats.get(id(eqn)):
+            return repeat(self.schedule, *operands)
+        if name == "reduce_window_sum" and (spread := self.spread_by(eqn.invars[0])) is not None:
+            if found := pools.sum_of_spread(self.schedule, *spread, shape=result.aval.shape, **eqn.params):
+                return found
         rule: Callable = elementwise.VIEWS.get(name) or elementwise.PASSES.get(name) or pools.RULES[name]
         return rule(self.schedule, *operands, **eqn.params)
+
+    def spread_by(self, v: Any) -> tuple[Lazy, Sequence] | None:
+        """The operand and the edges of the `pad` that defines a variable, if it puts zeros between the entries."""
+        if self.writer_of(v) != "pad" or id(self.writers[v]) not in self.taken:
+            return None
+        (x, value), edges = map(self.array, self.writers[v].invars), self.writers[v].params["padding_config"]
+        return (x, edges) if value.expression == lazy.ZERO and any(between for *_, between in edges) else None
 
     def by_xla(self, eqn: JaxprEqn) -> None:
         buffers = self.schedule.by_xla(eqn.replace(invars=[self.atom(v) for v in eqn.invars]))
@@ -176,7 +200,7 @@ class _Rewriter:
     def order_of(self, v: Any) -> tuple[int, ...]:
         """The layout in which the readers of a product want it, since differentiation and einsum transpose them."""
         (first, *others) = self.readers[v]
-        if first is not None and first.primitive.name == "transpose" and not others:
+        if first is not None and first.primitive.name == "transpose" and id(first) in self.taken and not others:
             return tuple(first.params["permutation"][axis] for axis in self.order_of(first.outvars[0]))
         return tuple(range(v.aval.ndim))
 

@@ -16,6 +16,8 @@ enum {
   VECTORS = REGISTERS / 8,   // along its columns
   WIDTH = VECTORS * LANES,
   DEPTH = 256,               // that a tile adds up at once
+  SHALLOW = DEPTH / 8,       // instead, where b is read so few times that it should stay in the nearest cache
+  FEW_ROWS = 4 * ROWS,
   COLUMNS = 192,             // of a task; its DEPTH x COLUMNS of b stay in a core's cache
   BAND = 8 * ROWS,           // rows whose offsets are found at once
   TASK_ROWS = 16 * BAND,    // share the copy of b
@@ -134,26 +136,6 @@ INLINE Int contiguous(const Int *offsets, Int count) {
   return n;
 }
 
-// Copies four runs of four entries, which start at `from[across[j]]`, to the columns of a square.
-INLINE void transpose_square(const real *from, const Int *across, real *to, Int pitch) {
-  typedef real Four __attribute__((vector_size(4 * sizeof(real)), aligned(sizeof(real)), may_alias));
-#ifdef __clang__
-#define MIXED(x, y, ...) __builtin_shufflevector(x, y, __VA_ARGS__)
-#else
-  typedef FOR_TYPE(WORD_, REAL) Places __attribute__((vector_size(sizeof(Four))));
-#define MIXED(x, y, ...) __builtin_shuffle(x, y, (Places){__VA_ARGS__})
-#endif
-  Four run[4], pairs[4];
-  UNROLLED for (int j = 0; j < 4; j++) run[j] = *(const Four *)(from + across[j]);
-  UNROLLED for (int j = 0; j < 2; j++) {
-    pairs[2 * j] = MIXED(run[j], run[j + 2], 0, 4, 1, 5), pairs[2 * j + 1] = MIXED(run[j], run[j + 2], 2, 6, 3, 7);
-  }
-  UNROLLED for (int j = 0; j < 2; j++) {
-    *(Four *)(to + 2 * j * pitch) = MIXED(pairs[j], pairs[j + 2], 0, 4, 1, 5);
-    *(Four *)(to + (2 * j + 1) * pitch) = MIXED(pairs[j], pairs[j + 2], 2, 6, 3, 7);
-  }
-}
-
 // Copies the entries `from[down[k] + across[j]]` to one panel [depth, width], and fills it up with zeros.
 OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
                             real *to) {
@@ -260,7 +242,7 @@ static void contract_task(const void *job, Int task, real *scratch) {
   task /= j->row_tasks;
   Int part = task % j->parts, first = task / j->parts * j->batch_of_task;
   Range depth = part_of(j->depth.size, 1, part, j->parts);
-  Int blocks = divided_up(depth.count, j->by_channel ? DEPTH / 8 : DEPTH);  // by channel, a step reads whole rows
+  Int blocks = divided_up(depth.count, j->by_channel || j->rows.size <= FEW_ROWS ? SHALLOW : DEPTH);
   for (Int entry = first; entry < least(j->batch.size, first + j->batch_of_task); entry++) {
     for (Int block = 0; block < blocks; block++) {
       Range some = part_of(depth.count, 1, block, blocks);
@@ -291,12 +273,13 @@ static bool contract(Reader *r) {
   Int outputs = j.rows.size * j.columns.size;
   j.batch_of_task = divided_up(TASK_PRODUCTS, outputs * j.depth.size);
   j.row_tasks = divided_up(j.rows.size, TASK_ROWS);
-  j.column_tasks = divided_up(j.columns.size, COLUMNS);
+  j.column_tasks = j.by_channel ? 1 : divided_up(j.columns.size, COLUMNS);
   Int tasks = divided_up(j.batch.size, j.batch_of_task) * j.row_tasks * j.column_tasks;
   j.parts = least(least(DEPTH_PARTS / tasks, j.depth.size / (4 * DEPTH)), PARTS_NUMBERS / (j.batch.size * outputs));
   j.parts = most(1, j.parts);
   if (j.parts > 1 && !(j.sums = allocate(j.parts * j.batch.size * outputs))) return false;
-  bool done = run(r->call, contract_task, &j, tasks * j.parts, (BAND + COLUMNS) * DEPTH);
+  bool is_small = j.batch.size * outputs * j.depth.size < 4 * TASK_PRODUCTS;  // ends before a helper wakes up
+  bool done = run(is_small ? NULL : r->call, contract_task, &j, tasks * j.parts, (BAND + COLUMNS) * DEPTH);
   if (done && j.sums) add_up_parts(&j);
   free(j.sums);
   return done;

@@ -57,6 +57,26 @@ OUT_OF_LINE Int offset_of(Axes axes, int array, Int position) {
   return offset + position * axes.axis[0].stride[array];
 }
 
+// Copies four runs of four entries, which start at `from[across[j]]`, to the columns of a square.
+INLINE void transpose_square(const real *from, const Int *across, real *to, Int pitch) {
+  typedef real Four __attribute__((vector_size(4 * sizeof(real)), aligned(sizeof(real)), may_alias));
+#ifdef __clang__
+#define MIXED(x, y, ...) __builtin_shufflevector(x, y, __VA_ARGS__)
+#else
+  typedef FOR_TYPE(WORD_, REAL) Places __attribute__((vector_size(sizeof(Four))));
+#define MIXED(x, y, ...) __builtin_shuffle(x, y, (Places){__VA_ARGS__})
+#endif
+  Four run[4], pairs[4];
+  UNROLLED for (int j = 0; j < 4; j++) run[j] = *(const Four *)(from + across[j]);
+  UNROLLED for (int j = 0; j < 2; j++) {
+    pairs[2 * j] = MIXED(run[j], run[j + 2], 0, 4, 1, 5), pairs[2 * j + 1] = MIXED(run[j], run[j + 2], 2, 6, 3, 7);
+  }
+  UNROLLED for (int j = 0; j < 2; j++) {
+    *(Four *)(to + 2 * j * pitch) = MIXED(pairs[j], pairs[j + 2], 0, 4, 1, 5);
+    *(Four *)(to + (2 * j + 1) * pitch) = MIXED(pairs[j], pairs[j + 2], 2, 6, 3, 7);
+  }
+}
+
 // The offsets of `count` positions from `first` on.
 OUT_OF_LINE void find_offsets(Axes axes, int array, Int first, Int count, Int *offsets) {
   Int size = axes.axis[axes.rank - 1].size, stride = axes.axis[axes.rank - 1].stride[array];

@@ -49,9 +49,26 @@ typedef struct {
   for (Int i = 0; i < block.size[0]; i++) \
     for (Int j = 0, offset = i * block.stride[0]; j < block.size[1]; j++, offset += block.stride[1])
 
+// Copies a block whose middle axis is contiguous to a register, by squares as far as they fit.
+OUT_OF_LINE void gather_transposed(const real *from, Block block, real *to) {
+  Int rows = block.size[1], n = block.size[2], step = block.stride[2], across[] = {0, step, 2 * step, 3 * step};
+  for (Int i = 0; i < block.size[0]; i++, from += block.stride[0], to += rows * n) {
+    for (Int k = 0; k < n; k += 4) {
+      for (Int at = k; at < k + 4; at++) FETCH(from, ((at + 2 * LINE) * step) * sizeof(real)), FETCH(from, (at * step + rows) * sizeof(real));
+      Int j = 0;
+      for (; k + 4 <= n && j + 4 <= rows; j += 4) transpose_square(from + k * step + j, across, to + j * n + k, n);
+      for (; j < rows; j++) {
+        for (Int at = k; at < least(k + 4, n); at++) to[j * n + at] = from[at * step + j];
+      }
+    }
+  }
+}
+
 // Copies a block to a register, and may write up to a vector past its end.
 OUT_OF_LINE void gather(const char *from, bool is_bool, Block block, real *to) {
   Int n = block.size[2], step = block.stride[2];
+  Int ahead = block.size[1] * block.stride[1];  // where the next block probably is
+  if (step > 1 && block.stride[1] == 1 && !is_bool) return gather_transposed((const real *)from, block, to);
   FOR_ROWS(block, offset) {
     const real *row = (const real *)from + (is_bool ? 0 : offset);
     Int k = 0;
@@ -61,6 +78,7 @@ OUT_OF_LINE void gather(const char *from, bool is_bool, Block block, real *to) {
     } else if (step == 1 && is_bool) {
       for (; k + LANES <= n; k += LANES) BY_LANE((to + k), from[offset + k + i]);
     } else if (step == 1) {
+      for (Int line = 0; line < n; line += LINE) FETCH(row + line, ahead * sizeof(real));
       for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = VECTOR_AT(row + k);
     }
     for (; k < n; k++) to[k] = is_bool ? from[offset + k * step] : row[k * step];

@@ -179,6 +179,7 @@ static bool succeeded(const Call *call, XLA_FFI_Error *error) {
 
 // Runs `task(job, i, scratch)` for all i below `tasks`, each with `scratch` numbers of memory; false without memory.
 // The calling thread takes tasks itself and waits only for those that have started, so busy threads cannot block it.
+// Without a `call` it runs all of them.
 static bool run(const Call *call, Task *task, const void *job, Int tasks, Int scratch) {
   Queue *queue = malloc(sizeof(Queue));
   real *own = allocate(scratch);
@@ -189,9 +190,9 @@ static bool run(const Call *call, Task *task, const void *job, Int tasks, Int sc
   *queue = (Queue){.task = task, .job = job, .tasks = tasks, .scratch = scratch, .threads = 1, .owners = 1};
   pthread_mutex_init(&queue->lock, NULL);
   pthread_cond_init(&queue->all_finished, NULL);
-  XLA_FFI_ThreadPool_NumThreads_Args count = {XLA_FFI_ThreadPool_NumThreads_Args_STRUCT_SIZE, NULL, call->ctx,
+  XLA_FFI_ThreadPool_NumThreads_Args count = {XLA_FFI_ThreadPool_NumThreads_Args_STRUCT_SIZE, NULL, call ? call->ctx : NULL,
                                               &queue->threads};
-  if (tasks > 1) succeeded(call, call->api->XLA_FFI_ThreadPool_NumThreads(&count));
+  if (call && tasks > 1) succeeded(call, call->api->XLA_FFI_ThreadPool_NumThreads(&count));
   for (Int helpers = least(tasks, queue->threads - working) - 1; helpers > 0; helpers--) {
     XLA_FFI_ThreadPool_Schedule_Args helper = {XLA_FFI_ThreadPool_Schedule_Args_STRUCT_SIZE, NULL, call->ctx, help,
                                                queue};

@@ -161,10 +161,11 @@ def looped(name: str, batch_size: int | None = None) -> tuple[Callable[[Operands
 
     def one_pass(_: jax.Array, operands: Operands) -> Operands:
         y, backward = jax.vjp(lambda params, x: call.apply(params, x, operands.integers), operands.params, operands.x)
-        # Without the barrier, XLA would compute only the entries that are read.
-        results = lax.optimization_barrier((y, backward(operands.cotangent)))
+        # Without the barrier, XLA would compute only the entries that are read, and copy an operand to change it.
+        results = y, backward(operands.cotangent)
+        results, firsts = lax.optimization_barrier((results, jax.tree.map(_first_entry, operands)))
         change = 1e-12 * _sum_of_first_entries(results)
-        return jax.tree.map(lambda operand: _add_to_first_entry(operand, change), operands)
+        return jax.tree.map(lambda x, first: _with_first_entry(x, first + change.astype(x.dtype)), operands, firsts)
 
     def function(operands: Operands, passes: int) -> jax.Array:
         return _sum_of_first_entries(lax.fori_loop(0, passes, one_pass, operands))
@@ -180,5 +181,5 @@ def _sum_of_first_entries(arrays: Any) -> jax.Array:
     return functools.reduce(jnp.add, [_first_entry(array).reshape(()) for array in jax.tree.leaves(arrays)])
 
 
-def _add_to_first_entry(array: jax.Array, change: jax.Array) -> jax.Array:
-    return lax.dynamic_update_slice(array, _first_entry(array) + change.astype(array.dtype), (0,) * array.ndim)
+def _with_first_entry(array: jax.Array, entry: jax.Array) -> jax.Array:
+    return lax.dynamic_update_slice(array, entry, (0,) * array.ndim)

@@ -1,0 +1,129 @@
+"""Moves sums of matrix products out of a `scan`, as in the gradient of a recurrent layer's kernel.
+
+The backward pass of a scan adds x_t' dy_t to each kernel's gradient in every step. With a small batch that writes and
+reads the whole gradient for few multiplications. Instead the scan stacks x_t and dy_t, and one product follows it.
+"""
+
+import functools
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+
+from jfed import _jaxpr
+from jfed._cpu import flat
+
+_REARRANGE = {"transpose", "split", "slice", "reshape", "squeeze"}
+_STACKED = 2  # times the size of what a scan reads, at most: one that accumulates gradients is meant to save memory
+
+
+class _Sum(NamedTuple):
+    """A product, the operations that add its parts to carried arrays, and the places of these in the carry."""
+
+    product: JaxprEqn
+    others: list[JaxprEqn]
+    places: list[int]
+
+
+def replacement(eqn: JaxprEqn) -> Callable | None:
+    """The function that takes the place of a scan; None if it has no sums that gain from it."""
+    avals: list[Any] = [v.aval for v in eqn.invars]
+    if eqn.effects or not flat.are_arrays(eqn.invars) or any(x.sharding.mesh.axis_names for x in avals):
+        return None
+    if "dot_general" not in _jaxpr.primitives(eqn.params["jaxpr"].jaxpr):
+        return None
+    constants, carried = _jaxpr.scanned(eqn)
+    body = flat.Flat(eqn.params["jaxpr"], lambda eqn: None)
+    room = _STACKED * sum(v.aval.size for v in body.inputs[constants + carried :])  # type: ignore[attr-defined]
+    sums = _worthwhile(_sums(body, body.inputs[constants : constants + carried]), room)
+    return functools.partial(_scan, body, sums, constants, carried) if sums else None
+
+
+def _sums(body: flat.Flat, carry: Sequence[Var]) -> list[_Sum]:
+    """The products that are only added to carried arrays, which nothing else reads."""
+    readers: dict[Any, list] = defaultdict(list)  # operations, and places among the results
+    for reader, read in [*((eqn, eqn.invars) for eqn in body.eqns), *((i, [v]) for i, v in enumerate(body.results))]:
+        for v in (v for v in read if not isinstance(v, Literal)):
+            readers[v].append(reader)
+
+    def place_of(eqn: JaxprEqn) -> int | None:
+        """The place of the carried array to which an operation adds."""
+        (place, *others) = readers[eqn.outvars[0]]
+        if eqn.primitive.name not in ("add", "add_any") or others or place not in range(len(carry)):
+            return None
+        is_alike = all(v.aval.shape == eqn.outvars[0].aval.shape for v in eqn.invars)  # type: ignore[attr-defined]
+        return place if is_alike and [reader is eqn for reader in readers[carry[place]]] == [True] else None
+
+    def follow(eqn: JaxprEqn, found: _Sum) -> bool:
+        for reader in (reader for v in eqn.outvars for reader in readers[v]):
+            if not isinstance(reader, JaxprEqn):
+                return False
+            found.others.append(reader)
+            if reader.primitive.name in _REARRANGE:
+                if not follow(reader, found):
+                    return False
+            elif (place := place_of(reader)) is not None:
+                found.places.append(place)
+            else:
+                return False
+        return True
+
+    products = [_Sum(eqn, [], []) for eqn in body.eqns if eqn.primitive is jax.lax.dot_general_p]
+    return [found for found in products if follow(found.product, found)]
+
+
+def _worthwhile(sums: Sequence[_Sum], room: int) -> list[_Sum]:
+    """Those whose operands are smaller than their result, as long as the operands of a step fit the `room`."""
+
+    def size(atoms: Any) -> int:
+        return sum(v.aval.size for v in atoms)
+
+    chosen, stacked = [], set[Any]()
+    for found in sorted(sums, key=lambda found: -size(found.product.outvars)):
+        if any(isinstance(v, Literal) for v in found.product.invars):
+            continue
+        further = set(found.product.invars) - stacked
+        if size(further) <= size(found.product.outvars) and size(stacked | further) <= room:
+            chosen.append(found)
+            stacked |= further
+    return chosen
+
+
+def _scan(body: flat.Flat, sums: Sequence[_Sum], constants: int, carried: int, *operands: Any, **of: Any) -> list:
+    """Computes a scan with the parameters `of`, and the sums after it."""
+    given, start, xs = operands[:constants], operands[constants : constants + carried], operands[constants + carried :]
+    places = [place for found in sums for place in found.places]
+    kept = [place for place in range(carried) if place not in places]
+    moved = {id(eqn) for found in sums for eqn in (found.product, *found.others)}
+    factors = list(dict.fromkeys(v for found in sums for v in found.product.invars))
+    like = of["jaxpr"].jaxpr
+    carry = body.inputs[constants : constants + carried]
+    inputs = [*body.inputs[:constants], *(carry[place] for place in kept), *body.inputs[constants + carried :]]
+    results = [*(body.results[place] for place in kept), *body.results[carried:], *factors]
+    step = flat.program_of(inputs, [eqn for eqn in body.eqns if id(eqn) not in moved], results, like, body.constants)
+
+    def step_fn(state: list, x: Sequence) -> tuple[list, list]:
+        found = jaxpr_as_fun(step)(*given, *state, *x)
+        return found[: len(kept)], found[len(kept) :]
+
+    options = {name: of[name] for name in ("length", "reverse", "unroll")}
+    state, ys = jax.lax.scan(step_fn, [start[place] for place in kept], xs, **options)
+    ys, stacks = ys[: -len(factors)], ys[-len(factors) :]
+    stacked = {v: Var(jax.typeof(stack)) for v, stack in zip(factors, stacks, strict=True)}
+    eqns = [eqn for found in sums for eqn in (_over_steps(found.product, stacked), *found.others)]
+    inputs = [*(carry[place] for place in places), *stacked.values()]
+    after: ClosedJaxpr = flat.program_of(inputs, eqns, [body.results[place] for place in places], like, {})
+    totals = jaxpr_as_fun(after)(*(start[place] for place in places), *stacks)
+    final = dict(zip((*kept, *places), (*state, *totals), strict=True))
+    return [*(final[place] for place in range(carried)), *ys]
+
+
+def _over_steps(product: JaxprEqn, stacked: dict[Any, Var]) -> JaxprEqn:
+    """The sum of a product over the first axis of its stacked operands."""
+    summed, batch = product.params["dimension_numbers"]
+    summed = tuple((0, *(axis + 1 for axis in axes)) for axes in summed)
+    batch = tuple(tuple(axis + 1 for axis in axes) for axes in batch)
+    parameters = product.params | {"dimension_numbers": (summed, batch)}
+    return product.replace(invars=[stacked[v] for v in product.invars], params=parameters)
