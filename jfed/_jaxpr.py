@@ -200,9 +200,14 @@ def times_computed(jaxpr: Jaxpr, name: str) -> float:
 
 def scanned(eqn: JaxprEqn) -> tuple[int, int]:
     """Returns how many inputs of a scan are constants, and how many after those are carried."""
-    if "num_carry" in eqn.params:
-        return eqn.params["num_consts"], eqn.params["num_carry"]
-    parts = eqn.params["ft_in"].update(list(range(len(eqn.invars)))).unpack()  # from jax 0.12
+    return scanned_with(eqn.params, len(eqn.invars))
+
+
+def scanned_with(parameters: Mapping[str, Any], inputs: int) -> tuple[int, int]:
+    """`scanned` for a scan with these parameters and so many inputs."""
+    if "num_carry" in parameters:
+        return parameters["num_consts"], parameters["num_carry"]
+    parts = parameters["ft_in"].update(list(range(inputs))).unpack()  # from jax 0.12
     consts, carry, _ = (len(list(part)) for part in parts)
     return consts, carry
 

@@ -27,13 +27,14 @@ FEWEST_THREADS = 2  # of XLA on a CPU, which leaks memory with one
 @contextlib.contextmanager
 def garbage_kept() -> Iterator[None]:
     """Pauses Python's garbage collector, which would go through the objects of a growing trace again and again."""
-    was_enabled = gc.isenabled()
+    if not gc.isenabled():  # whoever has paused it will resume it
+        yield
+        return
     gc.disable()
     try:
         yield
     finally:
-        if was_enabled:
-            gc.enable()
+        gc.enable()
 
 
 def cache_folder() -> Path:

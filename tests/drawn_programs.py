@@ -141,6 +141,7 @@ def _step(rng, x, other):
         lambda: (x - x.mean(axes, keepdims=True)) * lax.rsqrt(jnp.mean(x * x, axes, keepdims=True) + 0.1),
         lambda: jax.nn.softmax(x, axis) + lax.stop_gradient(other).min(axes, keepdims=True),
         lambda: x.transpose(shuffled(rng, x.ndim)),
+        lambda: x.swapaxes(axis, -1) + other.mean(axis, keepdims=True).swapaxes(axis, -1),
         lambda: x.reshape(placed(x.shape, shuffled(rng, x.ndim))),
         lambda: jnp.flip(x, axes) - other,
         lambda: lax.slice_in_dim(x, x.shape[axis] // 3, None, whole(rng, 1, 2), axis),

@@ -76,7 +76,6 @@ class Jitted:
         self._uncut.clear()
         self._jitted.clear_cache()  # type: ignore[attr-defined]
 
-    @_machine.garbage_kept()
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
@@ -87,11 +86,12 @@ class Jitted:
         signature = (*args[: self._static], structure, *kinds)
         if signature in self._uncut or (device := _cpu_of(leaves)) is None:
             return self._jitted(*args)
-        traced, donated = self._jitted.trace(*args), self._donated(args)
+        with _machine.garbage_kept():
+            traced, donated = self._jitted.trace(*args), self._donated(args)
         # An array that shares the memory of one of numpy's must not be given up.
         arrays = [x if isinstance(x, jax.Array) else jnp.array(x, copy=i in donated) for i, x in enumerate(leaves)]
         with jax.default_device(device):
-            with self._lock:
+            with self._lock, _machine.garbage_kept():
                 plan = self._plans.pop((traced.jaxpr, device), None) or self._cut(traced.jaxpr, arrays, donated)
                 if plan is not None:
                     self._plans[traced.jaxpr, device] = plan

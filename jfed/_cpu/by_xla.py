@@ -23,6 +23,7 @@ from jax.extend.core import JaxprEqn, Primitive
 from jfed._cpu import geometry, winograd
 from jfed._cpu.geometry import Geometry, Phase
 from jfed._cpu.views import Shape
+from jfed._xla_cpu import computed_once
 
 _UNROLLED = 32  # shifted copies in a program; further ones take a loop
 _DEPTHWISE = 4  # weights of a tap and a group, up to which elementwise products are faster than matrix products
@@ -35,7 +36,7 @@ def replacement(eqn: JaxprEqn, *, is_counted: bool) -> Callable | None:
     A program that `is_counted` keeps the number of its multiplications, for XLA's cost analysis.
     """
     if eqn.primitive is lax.conv_general_dilated_p:
-        return convolution if is_counted else _convolution_by_fewer_products
+        return convolution if is_counted else _fastest_convolution
     if eqn.primitive.name != "select_and_scatter_add" or eqn.params["select_prim"] is not lax.ge_p:
         return None
     return max_pool_gradient if math.prod(eqn.params["window_dimensions"]) <= _UNROLLED else None
@@ -52,20 +53,29 @@ def in_float32(primitive: Primitive, dtype: np.dtype) -> Callable:
     return widened
 
 
-def convolution(x: jax.Array, kernel: jax.Array, *, may_tile: bool = False, **of: Any) -> jax.Array:
-    """Computes a `conv_general_dilated` with these parameters; if it `may_tile`, perhaps by Winograd's algorithm."""
+def convolution(x: jax.Array, kernel: jax.Array, *, is_counted: bool = True, **of: Any) -> jax.Array:
+    """Computes a `conv_general_dilated` with these parameters; unless it `is_counted`, by the fastest operations."""
     result = jax.eval_shape(functools.partial(lax.conv_general_dilated_p.bind, **of), x, kernel)
     sizes = geometry.of_convolution(x.shape, kernel.shape, result.shape, of)
     if not all(sizes.phases):  # no output sees an input
         return jnp.zeros(result.shape, result.dtype)
     of_x, of_kernel, of_y = of["dimension_numbers"]
     dtype = jnp.promote_types(result.dtype, jnp.float32) if jnp.issubdtype(x.dtype, jnp.floating) else result.dtype
-    x = _by_group(x.astype(dtype), of_x, 0 if of["batch_group_count"] > 1 else 1, sizes.groups)  # [N, *S, G, I]
-    kernel = _by_group(kernel.astype(dtype), of_kernel, 0, sizes.groups)  # [O, *T, G, I]
-    way = _with_few_outputs if sizes.is_gradient and sizes.groups > 1 else _with_few_taps
-    if may_tile and result.dtype in (jnp.float32, jnp.float64) and _are_tiles_faster(sizes, of):
+    x, kernel = x.astype(dtype), kernel.astype(dtype)
+    # XLA would compute a norm anew for each tap of a depthwise layer, and the layer for each reader of its result.
+    is_stored = not is_counted and sizes.groups > 1 and jnp.issubdtype(dtype, jnp.floating)
+    if is_stored:
+        x, kernel = computed_once(x), computed_once(kernel)
+    if any(map(any, sizes.padding)):
+        edges = dict(zip(of_x[2:], sizes.padding, strict=True))
+        x = jnp.pad(x, [edges.get(axis, (0, 0)) for axis in range(x.ndim)])
+        x = computed_once(x) if is_stored else x
+    x = _by_group(x, of_x, 0 if of["batch_group_count"] > 1 else 1, sizes.groups)  # [N, *S, G, I]
+    kernel = _by_group(kernel, of_kernel, 0, sizes.groups)  # [O, *T, G, I]
+    is_pointwise = math.prod(sizes.outputs) == 1
+    way = _with_few_outputs if sizes.is_gradient and (sizes.groups > 1 or is_pointwise) else _with_few_taps
+    if not is_counted and result.dtype in (jnp.float32, jnp.float64) and _are_tiles_faster(sizes, of):
         way = _by_tiles
-    x = jnp.pad(x, [(0, 0), *sizes.padding, (0, 0), (0, 0)])
     parts = []
     for phases in itertools.product(*sizes.phases):
         pairs = zip(phases, sizes.padding, strict=True)
@@ -73,10 +83,11 @@ def convolution(x: jax.Array, kernel: jax.Array, *, may_tile: bool = False, **of
         y = way(seen, _spatial(kernel, [phase.taps for phase in phases]), phases, of["precision"])
         parts.append(_placed(y, [range(len(y)), *(phase.outputs for phase in phases)], (len(y), *sizes.outputs)))
     y = lax.collapse(functools.reduce(jnp.add, parts), -2)  # [N, *P, G O]
+    y = computed_once(y) if is_stored else y
     return jnp.moveaxis(y, range(y.ndim), (of_y[0], *of_y[2:], of_y[1])).astype(result.dtype)
 
 
-_convolution_by_fewer_products = functools.partial(convolution, may_tile=True)
+_fastest_convolution = functools.partial(convolution, is_counted=False)
 
 
 def _by_group(x: jax.Array, axes: Sequence[int], grouped: int, groups: int) -> jax.Array:

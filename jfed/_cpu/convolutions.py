@@ -98,7 +98,7 @@ def _by_contractions(
 
 
 def _is_faster_unpadded(sizes: Geometry, *, copies: bool) -> bool:
-    """Whether jobs for the edges pay: where most taps see padding, or padding `copies` what is read only a few times."""
+    """Whether jobs for the edges pay: where most taps see padding, or padding `copies` what few taps read."""
     unpadded = sizes.unpadded()
     if not 0 < unpadded.choices <= _MOST_JOBS:
         return False

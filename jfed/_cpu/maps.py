@@ -113,9 +113,12 @@ def _instructions(steps: Sequence[_Step], fixed: Sequence[Expression]) -> tuple[
     held = None
     for name, result, operands in steps:
         place = operands.index(held) if held in operands else 0
-        code += [] if held in operands else [("load", 0, operands[:1])]
-        code += [] if name == "copy" else [(name, place, [*operands[:place], *operands[place + 1 :]])]
-        code += [] if result in operands else [("store", 0, [result])]  # a reduction's result is what it has read
+        if held not in operands:
+            code.append(("load", 0, operands[:1]))
+        if name != "copy":
+            code.append((name, place, [*operands[:place], *operands[place + 1 :]]))
+        if result not in operands:  # a reduction's result is what it has read
+            code.append(("store", 0, [result]))
         held = result
     last_use = {x: number for number, (name, _, others) in enumerate(code) if name != "store" for x in others}
 
@@ -128,8 +131,8 @@ def _instructions(steps: Sequence[_Step], fixed: Sequence[Expression]) -> tuple[
             registers[others[0]] = free.pop() if free else count
             count = max(count, registers[others[0]] + 1)
         free += {registers[x] for x in others if last_use.get(x) == number and registers[x] >= len(fixed)}
-        p, q, *_ = *(registers[x] for x in others), 0, 0
-        instructions.append((3 * OPERATIONS.index(name) + place, p, q))
+        given = [registers[x] for x in others] + [0] * (2 - len(others))
+        instructions.append((3 * OPERATIONS.index(name) + place, *given))
     return instructions, count
 
 

@@ -41,10 +41,11 @@ def _pool(role: str) -> Callable[..., Lazy]:
 
 
 def sum_of_spread(schedule: Schedule, x: Lazy, edges: Sequence[Shape], *, shape: Shape, **of: Any) -> Lazy | None:
-    """Sums the windows of `lax.pad(x, 0, edges)` phase by phase, as for the gradient of an average pool with strides."""
+    """Sums the windows of `lax.pad(x, 0, edges)` phase by phase, as in the gradient of a strided average pool."""
     steps = of["window_strides"], [edge[:2] for edge in edges], [edge[2] + 1 for edge in edges], of["window_dilation"]
     phases = list(map(geometry.phases_along, x.shape, of["window_dimensions"], shape, *steps))
-    sizes = geometry.Geometry(phases, x.shape, of["window_dimensions"], shape, 1, 1, (1, 1))
+    # As a convolution, all of whose axes are spatial.
+    sizes = geometry.Geometry(phases, x.shape, of["window_dimensions"], shape, groups=1, batch=1, channels=(1, 1))
     is_plain = not any(map(any, of["padding"])) and set(of["base_dilation"]) == {1}
     if not is_plain or not 0 < sizes.choices <= _MOST_PHASES:
         return None

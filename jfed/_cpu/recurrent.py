@@ -4,9 +4,8 @@ The backward pass of a scan adds x_t' dy_t to each kernel's gradient in every st
 reads the whole gradient for few multiplications. Instead the scan stacks x_t and dy_t, and one product follows it.
 """
 
-import functools
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -34,27 +33,42 @@ def replacement(eqn: JaxprEqn) -> Callable | None:
         return None
     if "dot_general" not in _jaxpr.primitives(eqn.params["jaxpr"].jaxpr):
         return None
-    constants, carried = _jaxpr.scanned(eqn)
-    body = flat.Flat(eqn.params["jaxpr"], lambda eqn: None)
-    room = _STACKED * sum(v.aval.size for v in body.inputs[constants + carried :])  # type: ignore[attr-defined]
-    sums = _worthwhile(_sums(body, body.inputs[constants : constants + carried]), room)
-    return functools.partial(_scan, body, sums, constants, carried) if sums else None
+    _, sums = _plan(eqn.params, len(eqn.invars))
+    return _scan if sums else None
+
+
+def _plan(parameters: dict[str, Any], operands: int) -> tuple[flat.Flat, list[_Sum]]:
+    """The flat body of a scan, and the sums that leave it."""
+    constants, carried = _jaxpr.scanned_with(parameters, operands)
+    body = flat.Flat(parameters["jaxpr"], lambda eqn: None)
+    room = _STACKED * _size(body.inputs[constants + carried :])
+    return body, _worthwhile(_sums(body, body.inputs[constants : constants + carried]), room)
+
+
+def _size(atoms: Iterable[Any]) -> int:
+    return sum(v.aval.size for v in atoms)
 
 
 def _sums(body: flat.Flat, carry: Sequence[Var]) -> list[_Sum]:
     """The products that are only added to carried arrays, which nothing else reads."""
     readers: dict[Any, list] = defaultdict(list)  # operations, and places among the results
-    for reader, read in [*((eqn, eqn.invars) for eqn in body.eqns), *((i, [v]) for i, v in enumerate(body.results))]:
-        for v in (v for v in read if not isinstance(v, Literal)):
-            readers[v].append(reader)
+    for eqn in body.eqns:
+        for v in eqn.invars:
+            if not isinstance(v, Literal):
+                readers[v].append(eqn)
+    for place, v in enumerate(body.results):
+        if not isinstance(v, Literal):
+            readers[v].append(place)
 
-    def place_of(eqn: JaxprEqn) -> int | None:
+    def place_of(eqn: Any) -> int | None:
         """The place of the carried array to which an operation adds."""
-        (place, *others) = readers[eqn.outvars[0]]
-        if eqn.primitive.name not in ("add", "add_any") or others or place not in range(len(carry)):
+        if eqn.primitive.name not in ("add", "add_any"):
             return None
-        is_alike = all(v.aval.shape == eqn.outvars[0].aval.shape for v in eqn.invars)  # type: ignore[attr-defined]
-        return place if is_alike and [reader is eqn for reader in readers[carry[place]]] == [True] else None
+        (place, *others) = readers[eqn.outvars[0]]
+        if others or place not in range(len(carry)) or len(readers[carry[place]]) != 1:
+            return None
+        is_alike = all(v.aval.shape == eqn.outvars[0].aval.shape for v in eqn.invars)
+        return place if is_alike and readers[carry[place]][0] is eqn else None
 
     def follow(eqn: JaxprEqn, found: _Sum) -> bool:
         for reader in (reader for v in eqn.outvars for reader in readers[v]):
@@ -76,23 +90,21 @@ def _sums(body: flat.Flat, carry: Sequence[Var]) -> list[_Sum]:
 
 def _worthwhile(sums: Sequence[_Sum], room: int) -> list[_Sum]:
     """Those whose operands are smaller than their result, as long as the operands of a step fit the `room`."""
-
-    def size(atoms: Any) -> int:
-        return sum(v.aval.size for v in atoms)
-
     chosen, stacked = [], set[Any]()
-    for found in sorted(sums, key=lambda found: -size(found.product.outvars)):
+    for found in sorted(sums, key=lambda found: -_size(found.product.outvars)):
         if any(isinstance(v, Literal) for v in found.product.invars):
             continue
         further = set(found.product.invars) - stacked
-        if size(further) <= size(found.product.outvars) and size(stacked | further) <= room:
+        if _size(further) <= _size(found.product.outvars) and _size(stacked | further) <= room:
             chosen.append(found)
             stacked |= further
     return chosen
 
 
-def _scan(body: flat.Flat, sums: Sequence[_Sum], constants: int, carried: int, *operands: Any, **of: Any) -> list:
+def _scan(*operands: Any, **of: Any) -> list:
     """Computes a scan with the parameters `of`, and the sums after it."""
+    body, sums = _plan(of, len(operands))
+    constants, carried = _jaxpr.scanned_with(of, len(operands))
     given, start, xs = operands[:constants], operands[constants : constants + carried], operands[constants + carried :]
     places = [place for found in sums for place in found.places]
     kept = [place for place in range(carried) if place not in places]

@@ -62,7 +62,8 @@ INLINE void multiply_tile(int vectors, int way, const Band *band, Int top, Int l
     a[i] = band->a[top + i] + (by_channel ? left : 0);
     UNROLLED for (int j = 0; j < vectors * LANES; j += LINE) {
       if (way == PRODUCT) FETCH(c[ROWS + i], (left + j) * sizeof(real));
-      if (way == BY_CHANNEL) FETCH(c[i] + left + j, BYTES_AHEAD), FETCH(a[i] + j, band->a_at[band->depth - 1] + BYTES_AHEAD);
+      if (way == BY_CHANNEL) FETCH(c[i] + left + j, BYTES_AHEAD);
+      if (way == BY_CHANNEL) FETCH(a[i] + j, band->a_at[band->depth - 1] + BYTES_AHEAD);
     }
     UNROLLED for (int j = 0; j < vectors; j++) sum[i][j] = (Vector){0};
   }
@@ -73,7 +74,8 @@ INLINE void multiply_tile(int vectors, int way, const Band *band, Int top, Int l
       FETCH(a[ROWS - 1] + j, at + band->a_ahead);
       FETCH(b + band->b_at[k] + j, band->b_ahead);
     }
-    UNROLLED for (int j = 0; j < vectors; j++) row[j] = VECTOR_AT(b + (by_channel ? band->b_at[k] : k * WIDTH) + j * LANES);
+    const real *of_b = b + (by_channel ? band->b_at[k] : k * WIDTH);
+    UNROLLED for (int j = 0; j < vectors; j++) row[j] = VECTOR_AT(of_b + j * LANES);
     UNROLLED for (int i = 0; i < ROWS; i++) {
       const real *entry = (const real *)((const char *)a[i] + at);
       Vector factor = all(*entry);
@@ -156,16 +158,21 @@ OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int de
 }
 
 // The same for any count, to several panels. Those whose entries follow each other are filled together, row by row.
-INLINE void pack_as(int width, const real *from, const Int *down, Int depth, const Int *across, Int count, real *panels) {
+INLINE void pack_as(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
+                    real *panels) {
   for (Int first = 0, done; first < count; first += done, panels += done * depth) {
     done = contiguous(across + first, count - first) / width * width;
     for (Int k = 0; done && k < depth; k++) {
-      const real *row = from + down[k] + across[first], *later = from + down[least(k + ROWS_AHEAD, depth - 1)] + across[first];
+      const real *row = from + down[k] + across[first];
+      const real *later = from + down[least(k + ROWS_AHEAD, depth - 1)] + across[first];
       real *to = panels + k * width;
       _Pragma("GCC unroll 2") for (Int j = 0; j < done; j += width, to += width * depth) {
         UNROLLED for (int i = 0; i < width; i += LINE) FETCH(later + j + i, 0);
-        if (width % LANES) memcpy(to, row + j, width * sizeof(real));
-        if (width % LANES == 0) UNROLLED for (int i = 0; i < width; i += LANES) VECTOR_AT(to + i) = VECTOR_AT(row + j + i);
+        if (width % LANES) {
+          memcpy(to, row + j, width * sizeof(real));
+        } else {
+          UNROLLED for (int i = 0; i < width; i += LANES) VECTOR_AT(to + i) = VECTOR_AT(row + j + i);
+        }
       }
     }
     if (done) continue;

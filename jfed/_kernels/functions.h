@@ -77,7 +77,8 @@ INLINE Vector polynomial(Vector x, int n, const real *coefficients) {
 // Splits x into n log(2) + r with a whole number n, and multiplies 2 exp(r) by 2^(n - 1), which is never infinite.
 // Results below 2e-38 may be 0.
 INLINE Vector exponential(Vector x) {
-  const real rounder = 0x1.8p23f + 126, fit[] = {2, 2, 0.999999869, 0.333330413, 0.0833367758, 0.0167374307, 0.00276292039};
+  const real rounder = 0x1.8p23f + 126;  // leaves the biased exponent of 2^(n - 1) in the last bits
+  const real fit[] = {2, 2, 0.999999869, 0.333330413, 0.0833367758, 0.0167374307, 0.00276292039};
   x = above(all(-87.5), below(all(89), x));
   Vector shifted = x * 1.44269504f + rounder, n = shifted - rounder;
   Vector r = x - n * 0.693359375f + n * 2.12194440e-4f;  // the first product is exact

@@ -46,8 +46,8 @@ enum { STREAM_AHEAD = 2048 };              // bytes between a chunk and what is 
   X(AT_LEAST, BINARY, above(y, x))                         \
   X(AT_MOST, BINARY, below(y, x))                          \
   X(STORE, OUTPUT, x)                                      \
-  X(SUM_TO, OUTPUT, x + y)                              \
-  X(MAX_TO, OUTPUT, larger(x, y))                       \
+  X(SUM_TO, OUTPUT, x + y)                                 \
+  X(MAX_TO, OUTPUT, larger(x, y))                          \
   X(MIN_TO, OUTPUT, smaller(x, y))
 
 // The operands p and q are the registers of those that are not held, in their order.
@@ -91,9 +91,9 @@ typedef struct {
 #define AS_CODE(name, form, expression) form(name, expression)
 #define AS_LABELS(name, form, expression) &&name##_X, &&name##_Y, &&name##_Z,
 
-// Runs a program, which ends with the code after all operations, on some chunks. After each of them the first `streams`
-// registers move on, and the first `far` of these, which lie in arrays, are fetched ahead.
-OUT_OF_LINE void execute(const Instruction *program, real **registers, Int streams, Int far, Int chunks) {
+// Runs a program, which ends with the code after all operations, on some chunks. After each of them the first
+// `streams` registers move on, and the first `dense` of these, which lie in arrays, are fetched ahead.
+OUT_OF_LINE void execute(const Instruction *program, real **registers, Int streams, Int dense, Int chunks) {
   static const void *const labels[] = {OPERATIONS(AS_LABELS) &&end};
   Vector held[HELD] = {0};
   real *p, *q;
@@ -102,10 +102,10 @@ OUT_OF_LINE void execute(const Instruction *program, real **registers, Int strea
     goto *labels[step->code];
     OPERATIONS(AS_CODE)
   end:
-    for (Int i = 0; i < far; i++) {
+    for (Int i = 0; i < dense; i++) {
       UNROLLED for (int line = 0; line < CHUNK; line += LINE) FETCH(registers[i] + line, STREAM_AHEAD);
       registers[i] += CHUNK;
     }
-    for (Int i = far; i < streams; i++) registers[i] += CHUNK;
+    for (Int i = dense; i < streams; i++) registers[i] += CHUNK;
   }
 }

@@ -11,15 +11,14 @@
 #include "winograd.h"
 
 // XLA maps new memory for each run of a program, and the first write to each page is a fault. So large results ask for
-// huge pages, as numpy's arrays do; this changes no content, and Linux may decline.
-static void ask_for_huge_pages(const Call *call) {
+// huge pages, which changes no content. The request covers the neighbours that share a huge page with a result, since
+// XLA lays its arrays side by side and most are smaller than two such pages.
+static void ask_for_huge_pages(const XLA_FFI_Buffer *array) {
 #ifdef MADV_HUGEPAGE
-  const uintptr_t page = 1 << 21;
-  for (Int i = 0; i < call->rets.size; i++) {
-    uintptr_t start = (uintptr_t)result(call, i)->data, bytes = result(call, i)->dtype == XLA_FFI_DataType_PRED ? 1 : sizeof(real);
-    for (Int axis = 0; axis < result(call, i)->rank; axis++) bytes *= result(call, i)->dims[axis];
-    if (bytes >= page / 4) madvise((void *)(start / page * page), rounded_up(start % page + bytes, page), MADV_HUGEPAGE);
-  }
+  const uintptr_t page = 1 << 21, start = (uintptr_t)array->data;
+  uintptr_t bytes = array->dtype == XLA_FFI_DataType_PRED ? 1 : sizeof(real);
+  for (Int axis = 0; axis < array->rank; axis++) bytes *= array->dims[axis];
+  if (bytes >= page / 4) madvise((void *)(start / page * page), rounded_up(start % page + bytes, page), MADV_HUGEPAGE);
 #endif
 }
 
@@ -28,7 +27,7 @@ static bool jobs(const Call *call) {
   // In the order of `KINDS` in jfed/_cpu/jobs.py.
   static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient};
   const XLA_FFI_Array *numbers = call->attrs.attrs[0];
-  ask_for_huge_pages(call);
+  for (int i = 0; i < call->rets.size; i++) ask_for_huge_pages(result(call, i));
   Reader reader = {call, numbers->data};
   while (reader.at < (const Int *)numbers->data + numbers->size) {
     if (!kinds[next(&reader)](&reader)) return false;

@@ -54,7 +54,10 @@ OUT_OF_LINE void gather_transposed(const real *from, Block block, real *to) {
   Int rows = block.size[1], n = block.size[2], step = block.stride[2], across[] = {0, step, 2 * step, 3 * step};
   for (Int i = 0; i < block.size[0]; i++, from += block.stride[0], to += rows * n) {
     for (Int k = 0; k < n; k += 4) {
-      for (Int at = k; at < k + 4; at++) FETCH(from, ((at + 2 * LINE) * step) * sizeof(real)), FETCH(from, (at * step + rows) * sizeof(real));
+      for (Int at = k; at < k + 4; at++) {  // the next block follows along one axis or the other
+        FETCH(from, (at + 2 * LINE) * step * sizeof(real));
+        FETCH(from, (at * step + rows) * sizeof(real));
+      }
       Int j = 0;
       for (; k + 4 <= n && j + 4 <= rows; j += 4) transpose_square(from + k * step + j, across, to + j * n + k, n);
       for (; j < rows; j++) {
@@ -151,9 +154,9 @@ OUT_OF_LINE void fill(real value, Int n, real *to) {
 // What a task holds: its place along each axis, and its registers.
 typedef struct {
   Int at[MOST_AXES];
-  real *registers[MOST_REGISTERS];   // at the current chunk
-  real *chunks, *blocks;             // memory: a chunk for each register, and a block for each stream
-  const char *held[MOST_REGISTERS];  // the block that a register has gathered last, which a broadcast reads again
+  real *registers[MOST_REGISTERS];       // at the current chunk
+  real *chunks, *blocks;                 // memory: a chunk for each register, and a block for each stream
+  const char *gathered[MOST_REGISTERS];  // the full block in each register, which a broadcast reads again
 } Cursor;
 
 static void move_to(const Map *m, Int block, Cursor *c) {
@@ -213,9 +216,9 @@ static void map_block(const Map *m, Cursor *c, Int part, bool starts_run, bool e
     if (s->role >= SUM && starts_run) fill(identity_of(s->role), m->length, c->registers[i]);
     if (s->role != READ) continue;
     const char *at = address_in(m, c, s);
-    if (c->held[i] == at) continue;
+    if (c->gathered[i] == at && n == m->length) continue;  // a short block may have shorter rows
     gather(at, s->is_bool, block_in(m, c, s, false), c->registers[i]);
-    c->held[i] = n == m->length ? at : NULL;
+    c->gathered[i] = n == m->length ? at : NULL;
   }
   execute(m->program, c->registers, m->streams, m->dense, n / CHUNK);
   if (n % CHUNK) map_rest(m, c, n % CHUNK);
@@ -234,7 +237,7 @@ static void map_task(const void *job, Int task, real *scratch) {
   Cursor c;
   c.chunks = scratch, c.blocks = scratch + m->registers * CHUNK;
   for (Int i = 0; i < m->registers; i++) {
-    c.registers[i] = c.chunks + i * CHUNK, c.held[i] = NULL;
+    c.registers[i] = c.chunks + i * CHUNK, c.gathered[i] = NULL;
     real constant = 0;  // also in the lanes past a short block, which instructions compute and nothing reads
     if (i >= m->streams && i < m->streams + m->constants) memcpy(&constant, m->constant + i - m->streams, sizeof(real));
     fill(constant, CHUNK, c.registers[i]);

@@ -59,7 +59,8 @@ typedef real Vector __attribute__((vector_size(VECTOR_BYTES), aligned(sizeof(rea
 // sum += x y. Left to itself, GCC loads all operands of a tile first, and then copies or spills the sums.
 #ifdef ON_X86
 #define ADD_PRODUCT(sum, x, y) __asm__ volatile(ON_X86("vfmadd231") : "+v"(sum) : "v"(x), "v"(y))
-#define ADD_PRODUCT_AT(sum, x, pointer) __asm__ volatile(ON_X86("vfmadd231") : "+v"(sum) : "v"(x), "m"(VECTOR_AT(pointer)))
+#define ADD_PRODUCT_AT(sum, x, pointer) \
+  __asm__ volatile(ON_X86("vfmadd231") : "+v"(sum) : "v"(x), "m"(VECTOR_AT(pointer)))
 #else
 #define ADD_PRODUCT(sum, x, y) sum += (x) * (y)
 #define ADD_PRODUCT_AT(sum, x, pointer) sum += (x) * VECTOR_AT(pointer)
@@ -190,8 +191,8 @@ static bool run(const Call *call, Task *task, const void *job, Int tasks, Int sc
   *queue = (Queue){.task = task, .job = job, .tasks = tasks, .scratch = scratch, .threads = 1, .owners = 1};
   pthread_mutex_init(&queue->lock, NULL);
   pthread_cond_init(&queue->all_finished, NULL);
-  XLA_FFI_ThreadPool_NumThreads_Args count = {XLA_FFI_ThreadPool_NumThreads_Args_STRUCT_SIZE, NULL, call ? call->ctx : NULL,
-                                              &queue->threads};
+  XLA_FFI_ThreadPool_NumThreads_Args count = {XLA_FFI_ThreadPool_NumThreads_Args_STRUCT_SIZE, NULL,
+                                              call ? call->ctx : NULL, &queue->threads};
   if (call && tasks > 1) succeeded(call, call->api->XLA_FFI_ThreadPool_NumThreads(&count));
   for (Int helpers = least(tasks, queue->threads - working) - 1; helpers > 0; helpers--) {
     XLA_FFI_ThreadPool_Schedule_Args helper = {XLA_FFI_ThreadPool_Schedule_Args_STRUCT_SIZE, NULL, call->ctx, help,

@@ -141,7 +141,8 @@ INLINE void fetch_pixels(Images images, Place corner, Int side, Int fresh, Int s
   Int first = corner.image * images.image + corner.row * images.row + corner.column * images.pixel;
   for (Int i = 0; i < side; i++) {
     for (Int j = corner.column > 0 ? side - fresh : 0; j < side; j++) {
-      for (Int k = 0; k < size; k += LINE) FETCH(images.at, (first + i * images.row + j * images.pixel + k) * sizeof(real));
+      Int pixel = first + i * images.row + j * images.pixel;
+      for (Int k = 0; k < size; k += LINE) FETCH(images.at, (pixel + k) * sizeof(real));
     }
   }
 }

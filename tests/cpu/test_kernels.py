@@ -149,6 +149,35 @@ def test_a_layer_with_a_small_batch_has_its_gradients():
     assert_equals_lax(with_gradients(jnp.matmul), draw(np.random.default_rng(0), (10, 300), (300, 40)))
 
 
+@pytest.mark.parametrize(
+    ("x", "kernel", "groups"),
+    [((3, 12, 9, 4), (12, 1, 1, 8), 4), ((2, 5, 6, 3), (5, 5, 3, 7), 1), ((2, 9, 10, 16), (3, 3, 1, 16), 16)],
+    ids=["along a whole axis", "nearly as large as the image", "depthwise"],
+)
+def test_convolutions_that_are_cut_at_their_edges_equal_lax(x, kernel, groups):
+    options = {"dimension_numbers": ("NHWC", "HWIO", "NHWC"), "feature_group_count": groups}
+    function = functools.partial(lax.conv_general_dilated, window_strides=(1, 1), padding="VALID", **options)
+    assert_equals_lax(with_gradients(function), draw(np.random.default_rng(0), x, kernel))
+
+
+@pytest.mark.parametrize("shape", [(2, 150, 37), (3, 21, 300), (1, 300, 32)])
+def test_long_axes_change_places(shape):
+    operands = draw(np.random.default_rng(0), shape, (1, shape[2], 1), (1, 1, shape[1]))
+    assert_equals_lax(lambda x, of_rows, of_columns: x.swapaxes(1, 2) * of_columns + of_rows, operands)
+
+
+@pytest.mark.parametrize(("size", "repeats"), [((6, 20), True), ((7, 8), False), ((2, 2), False)])
+def test_a_resize_by_the_nearest_neighbour_gathers_only_if_it_does_not_repeat(size, repeats):
+    function = with_gradients(lambda x: jax.image.resize(x, (2, *size, 8), "nearest"))
+    text = assert_equals_lax(lambda x: function(jnp.tanh(x) * x.mean()), draw(np.random.default_rng(0), (2, 3, 5, 8)))
+    assert ("hlo.gather" in text, "hlo.scatter" in text) == (not repeats, not repeats)
+
+
+def test_constant_indices_that_do_not_repeat_in_order_are_gathered():
+    function = with_gradients(lambda x: jnp.tanh(x)[:, jnp.arange(6) % 3] * x.mean())
+    assert_equals_lax(function, draw(np.random.default_rng(0), (4, 3, 8)))
+
+
 def rerun(tests, **variables):
     command = [sys.executable, "-m", "pytest", "-q", *tests]
     ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
