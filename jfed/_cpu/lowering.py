@@ -22,7 +22,7 @@ WINDOWS = {"conv_general_dilated", "conv_forward", "conv_input", "conv_weights",
 """The primitives that XLA may compute many times too slowly, whatever their size."""
 
 _LARGE_PRODUCT = 2**21  # multiplications; XLA is as fast in a program whose products are all smaller
-_SMALL_ARRAY = 256  # numbers; XLA compiles a loop that has no larger array to one function, which is faster
+_SMALL_ARRAY = 2**14  # numbers; XLA is faster in a loop that computes no larger array, and no large product
 _HOLD_PROGRAMS = {"scan", "while", "cond", "shard_map", "checkpoint", "remat2", "jit", "pjit"}
 
 

@@ -160,14 +160,14 @@ OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int de
 // The same for any count, to several panels. Those whose entries follow each other are filled together, row by row.
 INLINE void pack_as(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
                     real *panels) {
+  Int ahead = depth > 1 ? ROWS_AHEAD * (down[1] - down[0]) * (Int)sizeof(real) : 0;  // also into the next range
   for (Int first = 0, done; first < count; first += done, panels += done * depth) {
     done = contiguous(across + first, count - first) / width * width;
     for (Int k = 0; done && k < depth; k++) {
       const real *row = from + down[k] + across[first];
-      const real *later = from + down[least(k + ROWS_AHEAD, depth - 1)] + across[first];
       real *to = panels + k * width;
       _Pragma("GCC unroll 2") for (Int j = 0; j < done; j += width, to += width * depth) {
-        UNROLLED for (int i = 0; i < width; i += LINE) FETCH(later + j + i, 0);
+        UNROLLED for (int i = 0; i < width; i += LINE) FETCH(row + j + i, ahead);
         if (width % LANES) {
           memcpy(to, row + j, width * sizeof(real));
         } else {
