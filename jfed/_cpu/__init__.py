@@ -8,7 +8,7 @@ is flattened (`flat`), and its operations are rewritten (`rewrite`) as jobs for 
     products        matrix products are contractions of strided arrays
     convolutions    so are all convolutions, phase by phase (`geometry`), unless Winograd's algorithm is faster
     pools           windows are views
-    repeats         so is a resize by the nearest neighbour
+    repeats         a nearest-neighbour resize is a broadcast
 
 No rule knows a layer, so norms, activations, attention and recurrent cells are fast however a model writes them.
 `recurrent` moves the gradients of a cell's kernels out of its loop. Kernels take no time to compile.

@@ -72,8 +72,8 @@ def convolution(x: jax.Array, kernel: jax.Array, *, is_counted: bool = True, **o
         x = computed_once(x) if is_stored else x
     x = _by_group(x, of_x, 0 if of["batch_group_count"] > 1 else 1, sizes.groups)  # [N, *S, G, I]
     kernel = _by_group(kernel, of_kernel, 0, sizes.groups)  # [O, *T, G, I]
-    is_pointwise = math.prod(sizes.outputs) == 1
-    way = _with_few_outputs if sizes.is_gradient and (sizes.groups > 1 or is_pointwise) else _with_few_taps
+    has_one_output = math.prod(sizes.outputs) == 1  # as the gradient of a 1 x 1 kernel has
+    way = _with_few_outputs if sizes.is_gradient and (sizes.groups > 1 or has_one_output) else _with_few_taps
     if not is_counted and result.dtype in (jnp.float32, jnp.float64) and _are_tiles_faster(sizes, of):
         way = _by_tiles
     parts = []

@@ -98,7 +98,11 @@ def _by_contractions(
 
 
 def _is_faster_unpadded(sizes: Geometry, *, copies: bool) -> bool:
-    """Whether jobs for the edges pay: where most taps see padding, or padding `copies` what few taps read."""
+    """Whether the edges should be jobs of their own.
+
+    They should if at least half of the multiplications are by padding, or if padding `copies` the input of a depthwise
+    layer, which costs about as much as the layer.
+    """
     unpadded = sizes.unpadded()
     if not 0 < unpadded.choices <= _MOST_JOBS:
         return False
@@ -134,9 +138,8 @@ def _are_tiles_faster(sizes: Geometry, of: dict[str, Any]) -> bool:
         return False
     outputs = _SIDE + 1 - layer.side  # along the side of a tile
     tiles = layer.images * math.prod(-(-size // outputs) for size in layer.image)
-    return (
-        1.5 * _SIDE**2 * (tiles + 4) < layer.images * sizes.pairs
-    )  # transforming the kernel costs as much as four tiles
+    by_tiles = _SIDE**2 * (tiles + 4)  # transforming the kernel costs as much as four tiles
+    return 1.5 * by_tiles < layer.images * sizes.pairs
 
 
 def _by_tiles(

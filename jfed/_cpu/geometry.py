@@ -66,7 +66,7 @@ class Geometry(NamedTuple):
         ]
 
     def unpadded(self) -> "Geometry":
-        """The same convolution in more phases, of which none reads outside the input."""
+        """The same convolution in more phases, which read no padding."""
         pairs = zip(self.phases, self.inputs, strict=True)
         return self._replace(phases=[[part for x in phases for part in _split(x, size)] for phases, size in pairs])
 

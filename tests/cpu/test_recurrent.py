@@ -95,6 +95,6 @@ def test_only_a_sum_that_nothing_reads_leaves_its_scan(name):
     def function(total, a, b):
         return lax.scan(lambda total, pair: step(total, *pair), total, (a, b))
 
-    operands = draw(np.random.default_rng(0), (30, 20), (5, 2, 30), (5, 2, 20))
+    operands = draw(np.random.default_rng(0), (150, 120), (5, 2, 150), (5, 2, 120))  # a smaller step is left to XLA
     assert moved(function, *operands) == [leaves]
     assert_equals_lax(function, operands)
