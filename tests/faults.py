@@ -1248,10 +1248,10 @@ FAULTS = [
         "tests/cpu/test_kernels.py -k the_sums",
     ),
     Fault(
-        "cpu: a reduction leaves out the numbers past the last whole vector",
+        "cpu: a reduction leaves out the last lane of its vectors",
         "jfed/_kernels/map.h",
-        "for (; k < n; k++) total = combined_number(role, total, from[k]);",
-        "",
+        "int lane = 0; lane < LANES; lane++",
+        "int lane = 0; lane < LANES - 1; lane++",
         "tests/cpu/test_kernels.py",
     ),
     Fault(

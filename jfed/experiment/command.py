@@ -111,7 +111,7 @@ class Profile:
 
     Examples:
       jfed profile --model resnet20 --data cifar10 --batch-size 50
-      jfed profile --model mine.py:Net --data images/ --methods fedprox --mu 0.1
+      jfed profile --model mine.py:net --data images/ --methods fedprox --mu 0.1
     """
 
 

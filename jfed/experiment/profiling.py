@@ -80,7 +80,7 @@ def profile(model: Any, train: Tree, *, method: Any = "fedavg", **values: Any) -
     and server", also the optimizer of a method that takes no `client_map`.
 
     Args:
-      model: a `models.Model`, or the name of one, such as `"resnet20"`, or `"file.py:Net"`. None takes a small one.
+      model: a `models.Model`, its name such as `"resnet20"`, or `"file.py:function"`. None takes a small one.
       train: examples, a `Population`, the name of a data set, or the path of a table or of images.
       method: a name such as `"fedprox:mu=0.1"`, `"file.py:function"`, or a function that returns an `Algorithm`.
       **values: those of `compare` that decide a round, such as `batch_size`, `num_clients`, `cohort` or `precision`,

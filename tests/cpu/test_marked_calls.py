@@ -88,6 +88,7 @@ def test_accelerators_and_exported_programs_keep_xlas_operations():
     for platform in ("cuda", "tpu"):
         text = function.trace(KERNEL, X).lower(lowering_platforms=(platform,)).as_text()
         assert "@jfed_jobs" not in text and "hlo.convolution" in text and "select_and_scatter" in text
+    assert "select_and_scatter" in jax.export.export(function)(KERNEL, X).mlir_module()
     exported = jax.export.export(function)(KERNEL, jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 4, 20"), "f4"))
     close(exported.call(KERNEL, X), function(KERNEL, X))
 
