@@ -3,9 +3,9 @@
 Claim: on two CPU cores, a model made of the plain layers of flax NNX, Linen, Equinox or `jax.lax` trains at least as
 fast in jfed, with its defaults, as the same architecture does in PyTorch with a client on each core.
 
-Command: python benchmarks/architectures.py --without-compiler  # the TCN needs `pip install equinox`
+Command: python benchmarks/architectures.py  # the TCN needs `pip install equinox`
 
-Expected: PyTorch's round over jfed's is at least 1 for every architecture.
+Expected: PyTorch's round over jfed's is 1.1 to 1.9, with a geometric mean of 1.4.
 """
 
 import argparse

@@ -99,6 +99,8 @@ def pool(rng):
     rank = whole(rng, 1, 3)
     axes, is_sum = shuffled(rng, rank + 2), rng.random() < 0.4
     window, strides = (placed((1, 1, *whole(rng, 1, 4, rank)), axes) for _ in range(2))
+    if max(window) == 1:  # which would compute nothing
+        window = placed((1, 1, *[2] * rank), axes)
     padding = placed(((0, 0), (0, 0), *(whole(rng, 0, 2, 2) for _ in range(rank))), axes)
     padding = [(min(low, size - 1), min(high, size - 1)) for (low, high), size in zip(padding, window, strict=True)]
     dilation = placed((1, 1, *rarely_above_one(rng, 2 if is_sum else 1, rank)), axes)
