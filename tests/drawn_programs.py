@@ -46,15 +46,17 @@ def placed(sizes, axes):
     return tuple(sizes[axes.index(axis)] for axis in range(len(axes)))
 
 
-def convolution(rng):
+def convolution(rng, kind=None):
     """Any rank, layout, groups, strides, dilations and padding; a third is depthwise, a sixth fits Winograd's tiles."""
-    rank, kind = whole(rng, 1, 3), rng.choice(["any", "any", "any", "depthwise", "depthwise", "tiles"])
+    rank, kind = whole(rng, 1, 3), kind or rng.choice(["any", "any", "any", "depthwise", "depthwise", "tiles"])
     groups, batch = whole(rng, 1, 3), whole(rng, 1, 5)
     inputs, outputs = (whole(rng, 1, int(rng.choice([3, 20, 70]))) for _ in range(2))
     taps, sides = whole(rng, 1, 7 - rank, rank), whole(rng, 1, (40, 12, 6)[rank - 1], rank)
     strides, spread, dilation = (rarely_above_one(rng, 3, rank) for _ in range(3))
     if kind == "depthwise":
         groups, inputs, outputs = whole(rng, 4, 40), int(rng.choice([1, 1, 2])), int(rng.choice([1, 1, 2]))
+    if kind == "narrow":
+        groups, inputs, outputs = whole(rng, 2, 12), whole(rng, 2, 9), whole(rng, 2, 8)
     if kind == "tiles":
         rank, taps, sides = 2, (int(rng.choice([3, 5])),) * 2, whole(rng, 8, 20, 2)
         (inputs, outputs), batch = (16 * n for n in whole(rng, 1, 5, 2)), whole(rng, 2, 9)
@@ -63,7 +65,7 @@ def convolution(rng):
     for side, gap, tap, step in zip(sides, spread, taps, dilation, strict=True):
         length, (low, high) = (side - 1) * gap + 1, whole(rng, -1 if side > 2 else 0, 4, 2)
         padding.append((low, max(high, (tap - 1) * step + 1 - length - low)))
-    by_batch = kind == "any" and rng.random() < 0.2
+    by_batch = kind in ("any", "narrow") and rng.random() < 0.2
     layout = lax.ConvDimensionNumbers(*(shuffled(rng, rank + 2) for _ in range(3)))
     x = (groups * batch, inputs, *sides) if by_batch else (batch, groups * inputs, *sides)
     function = functools.partial(
@@ -154,7 +156,37 @@ def _step(rng, x, other):
     return steps[whole(rng, 0, len(steps) - 1)]()
 
 
-KINDS = {"convolution": convolution, "product": product, "pool": pool, "elementwise": elementwise}
+def norm(rng):
+    """A norm over any axes with a mask, a scale and a bias, in rows that are short, long, or whole chunks."""
+    shape = (whole(rng, 1, 5), whole(rng, 2, 90), int(rng.choice([7, 10, 48, 128, 192, 600, 2100])))
+    axes = [(2,), (0, 1), (1, 2), (0, 1, 2)][whole(rng, 0, 3)]
+    mask = rng.random([size if rng.random() < 0.6 else 1 for size in shape]) < 0.8
+
+    def function(x, scale, bias):
+        x = jnp.where(mask, x, 0.5 * x)
+        factor = lax.rsqrt(jnp.mean(x * x, axes, keepdims=True)) * scale
+        y = (x - x.mean(axes, keepdims=True)) * factor + bias
+        return jnp.stack([jnp.tanh(y), x - x.max(axes, keepdims=True)], len(axes))
+
+    return function, draw(rng, shape, *[(1, 1, shape[2])] * 2)
+
+
+def resize(rng):
+    """An interpolation to a larger or smaller image, whose matrices are banded."""
+    batch, channels = whole(rng, 1, 3), int(rng.choice([3, 16, 40, 64]))
+    before, after = ((batch, whole(rng, 2, int(rng.choice([30, 300]))), whole(rng, 2, 20), channels) for _ in range(2))
+    method = str(rng.choice(["linear", "cubic", "lanczos3"]))
+    return lambda x: jax.image.resize(x, after, method), draw(rng, before)
+
+
+KINDS = {
+    "convolution": convolution,
+    "groups": functools.partial(convolution, kind="narrow"),
+    "product": product,
+    "pool": pool,
+    "elementwise": elementwise,
+    "norm": norm,
+}
 
 
 def with_gradients(function):

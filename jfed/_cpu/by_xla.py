@@ -27,6 +27,7 @@ from jfed._xla_cpu import computed_once
 
 _UNROLLED = 32  # shifted copies in a program; further ones take a loop
 _DEPTHWISE = 4  # weights of a tap and a group, up to which elementwise products are faster than matrix products
+_SLAB = 2**17  # numbers of a part of a batch whose products and transposes stay in the cache
 _NARROW = 32  # inputs of an output, up to which a product of patches is faster than XLA's convolution
 
 
@@ -74,6 +75,10 @@ def convolution(x: jax.Array, kernel: jax.Array, *, is_counted: bool = True, **o
     kernel = _by_group(kernel, of_kernel, 0, sizes.groups)  # [O, *T, G, I]
     has_one_output = math.prod(sizes.outputs) == 1  # as the gradient of a 1 x 1 kernel has
     way = _with_few_outputs if sizes.is_gradient and (sizes.groups > 1 or has_one_output) else _with_few_taps
+    if not is_counted and way is _with_few_outputs:
+        way = _in_slabs
+    elif not is_counted and sizes.groups > 1 and math.prod(sizes.channels) > _DEPTHWISE:
+        way = _group_by_group
     if not is_counted and result.dtype in (jnp.float32, jnp.float64) and _are_tiles_faster(sizes, of):
         way = _by_tiles
     parts = []
@@ -133,8 +138,22 @@ def _with_few_taps(x: jax.Array, kernel: jax.Array, phases: Sequence[Phase], pre
     if math.prod(taps) == 1 or (groups == 1 and math.prod(taps) * inputs <= _NARROW):
         patches = jnp.concatenate([_seen_by(x, tap, phases) for tap in np.ndindex(*taps)], -1)
         matrices = jnp.moveaxis(kernel, -3, 0).reshape(groups, -1, outputs)
-        return jnp.einsum("...gk,gko->...go", patches, matrices, precision=precision)
+        return _by_matrices(patches, matrices, precision)
     return _channels_last(x, kernel, phases, precision)
+
+
+def _group_by_group(x: jax.Array, kernel: jax.Array, phases: Sequence[Phase], precision: Any) -> jax.Array:
+    """`_with_few_taps` in a loop over the groups, which is several times as fast as XLA's grouped convolution."""
+    groups = [jnp.moveaxis(array, -2, 0)[..., None, :] for array in (x, kernel)]
+    y = lax.map(lambda group: _with_few_taps(group[0], group[1], phases, precision), groups)
+    return jnp.moveaxis(y[..., 0, :], 0, -2)
+
+
+def _by_matrices(x: jax.Array, matrices: jax.Array, precision: Any) -> jax.Array:
+    """Multiplies x [..., G, K] by matrices [G, K, O]. `einsum` would put O first, and each reader transpose it."""
+    rows = lax.collapse(x, 0, -2).swapaxes(0, 1)
+    y = lax.batch_matmul(rows, matrices, precision)
+    return y.swapaxes(0, 1).reshape(*x.shape[:-1], -1)
 
 
 def _seen_by(x: jax.Array, tap: Sequence[Any], phases: Sequence[Phase]) -> jax.Array:
@@ -197,6 +216,25 @@ def _with_few_outputs(x: jax.Array, kernel: jax.Array, phases: Sequence[Phase], 
 
     y = of_row(()) if looped is None else jnp.moveaxis(lax.map(of_row, looped), 0, 1)
     return jnp.moveaxis(y.reshape(groups, *counts, batch, outputs), (0, -2), (-2, 0))
+
+
+def _in_slabs(x: jax.Array, kernel: jax.Array, phases: Sequence[Phase], precision: Any) -> jax.Array:
+    """`_with_few_outputs` as a sum over parts of the layer's batch."""
+    way = functools.partial(_with_few_outputs, phases=phases, precision=precision)
+    result, batch = jax.eval_shape(way, x, kernel), x.shape[-1]
+    wanted = max(x.size, kernel.size) // max(_SLAB, 4 * result.size)
+    count = max(count for count in range(1, batch + 1) if batch % count == 0 and count <= max(wanted, 1))
+    if count == 1:
+        return way(x, kernel)
+
+    def as_slabs(array: jax.Array) -> jax.Array:
+        images = array.swapaxes(0, -1)  # as the layer has them
+        return images.reshape(count, -1, *images.shape[1:])
+
+    def add_slab(total: jax.Array, slabs: Sequence[jax.Array]) -> tuple[jax.Array, None]:
+        return total + way(*(slab.swapaxes(0, -1) for slab in slabs)), None
+
+    return lax.scan(add_slab, jnp.zeros(result.shape, result.dtype), (as_slabs(x), as_slabs(kernel)))[0]
 
 
 def _are_tiles_faster(sizes: Geometry, of: dict[str, Any]) -> bool:

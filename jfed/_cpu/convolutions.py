@@ -79,7 +79,8 @@ def _by_contractions(
 ) -> Lazy:
     by_channel = sizes.channels[1] == 1 and sizes.groups >= _FEWEST_GROUPS
     width = -(-sizes.groups // _VECTOR) * _VECTOR if by_channel else None
-    if _is_faster_unpadded(sizes, copies=by_channel and x.array.view is not None):
+    is_copy_dear = by_channel or x.array.size > _FEW_JOBS * kernel.array.size  # each job packs the kernel
+    if _is_faster_unpadded(sizes, copies=is_copy_dear and x.array.view is not None):
         sizes = sizes.unpadded()
     inputs = x.padded(schedule, sizes.padding, sizes.groups, width)
     weights = kernel.padded(schedule, (), sizes.groups, width)
@@ -100,8 +101,8 @@ def _by_contractions(
 def _is_faster_unpadded(sizes: Geometry, *, copies: bool) -> bool:
     """Whether the edges should be jobs of their own.
 
-    They should if at least half of the multiplications are by padding, or if padding `copies` the input of a depthwise
-    layer, which costs about as much as the layer.
+    They should if at least half of the multiplications are by padding, or if padding `copies` a large input, which
+    costs about as much as a depthwise layer.
     """
     unpadded = sizes.unpadded()
     if not 0 < unpadded.choices <= _MOST_JOBS:

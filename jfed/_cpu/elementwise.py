@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed._cpu.lazy import Constant, Expression, Lazy, Operation, of_view, operation, views_in
+from jfed._cpu.lazy import Constant, Expression, Lazy, Operation, factors_of, of_view, operation, views_in
 from jfed._cpu.schedule import Schedule, broadcast, order_of
 from jfed._cpu.views import Shape, View
 
@@ -24,7 +24,7 @@ UNROLLED = 4  # terms of a reduction that are written out as elementwise operati
 def _power(schedule: Schedule, x: Expression, *, y: int) -> Expression | None:
     if not 0 < abs(y) <= 8:
         return None
-    power = functools.reduce(lambda a, b: operation("mul", a, b), [x] * abs(y))
+    power = _product([x] * abs(y))
     return power if y > 0 else operation("div", schedule.constant(1), power)
 
 
@@ -182,12 +182,35 @@ def reduced(schedule: Schedule, x: Lazy, *, role: str, axes: Sequence[int], most
     x = taken(schedule, x, [range(1 if axis in repeated else size) for axis, size in enumerate(x.shape)])
     axes = tuple(sorted(int(axis) for axis in axes if x.shape[axis] > 1))
     if math.prod(x.shape[axis] for axis in axes) > most_unrolled:
-        total = of_view(schedule.reduced(x, axes, role))
+        total = _summed(schedule, x, axes) if role == "sum" else of_view(schedule.reduced(x, axes, role))
     else:
         total = _unrolled(schedule, x, "add" if role == "sum" else role, axes)
     if role == "sum" and times > 1:
         total = total._replace(expression=operation("mul", total.expression, schedule.constant(times)))
     return transposed(schedule, total, kept)
+
+
+def _summed(schedule: Schedule, x: Lazy, axes: Shape) -> Lazy:
+    """Sums an array, as a multiple of a known sum if its terms differ from that one's by a shared factor or sign.
+
+    So in a norm's backward pass the gradient of the mean follows from that of the bias. No other factor leaves its sum,
+    since it may be there to prevent an overflow.
+    """
+    if isinstance(x.expression, Operation) and x.expression.name == "neg":
+        total = _summed(schedule, x._replace(expression=x.expression.operands[0]), axes)
+        return total._replace(expression=operation("neg", total.expression))
+    factors = factors_of(x.expression)
+    shared = [y for y in factors if isinstance(y, View) and not any(y.strides[axis] for axis in axes)]
+    terms = x._replace(expression=_product([y for y in factors if y not in shared]))
+    if not shared or not schedule.has_sum(terms, axes):
+        return of_view(schedule.reduced(x, axes, "sum"))
+    total = schedule.reduced(terms, axes, "sum")
+    once = [y.taken([range(size) for size in total.shape]) for y in shared]
+    return Lazy(_product([total, *once]), total.shape, x.dtype)
+
+
+def _product(factors: Sequence[Expression]) -> Expression:
+    return functools.reduce(lambda a, b: operation("mul", a, b), factors)
 
 
 def _unrolled(schedule: Schedule, x: Lazy, name: str, axes: Shape) -> Lazy:
@@ -217,6 +240,11 @@ def _concatenate(schedule: Schedule, *operands: Lazy, dimension: int) -> Lazy:
     return of_view(schedule.assembled(pieces, shape, order))
 
 
+def _stack(schedule: Schedule, *operands: Lazy, axis: int) -> Lazy:
+    shape = (*operands[0].shape[:axis], 1, *operands[0].shape[axis:])
+    return _concatenate(schedule, *(reshaped(schedule, x, shape) for x in operands), dimension=axis)
+
+
 def _reduction(role: str) -> Callable[..., Lazy]:
     return lambda schedule, x, *, axes, **_: reduced(schedule, x, role=role, axes=axes)
 
@@ -229,5 +257,6 @@ PASSES: dict[str, Callable[..., Lazy]] = {
     "reduce_min": _reduction("min"),
     "reduce_or": _reduction("max"),
     "reduce_sum": _reduction("sum"),
+    "stack": _stack,
 }
 """The rules of operations that compute lazy operands as they read them."""

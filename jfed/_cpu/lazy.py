@@ -86,6 +86,13 @@ def _interned(name: str, operands: tuple) -> Operation:
     return _operations.get((name, operands)) or _operations.setdefault((name, operands), Operation(name, operands))
 
 
+def factors_of(expression: Expression) -> list[Expression]:
+    """The factors of a product; any other expression is its only factor."""
+    if isinstance(expression, Operation) and expression.name in ("mul", "mulmul"):
+        return list(expression.operands)
+    return [expression]
+
+
 def parts_of(expression: Expression) -> tuple[Expression, ...]:
     """The distinct parts of an expression, operands first and itself last."""
     return (*expression.within, expression) if isinstance(expression, Operation) else (expression,)

@@ -13,7 +13,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive, Var, jaxpr_
 from jax.interpreters import mlir
 
 from jfed import _jaxpr, _kernels
-from jfed._cpu import by_xla, flat, in_place, recurrent, rewrite
+from jfed._cpu import by_xla, flat, groups, in_place, recurrent, rewrite
 
 PLAIN: dict[Primitive, Callable] = {}
 """For jfed's own primitives, the function `(*operands, **parameters)` that computes one by other operations."""
@@ -96,12 +96,14 @@ def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Calla
     if eqn.primitive in PLAIN and (dtype is not None or eqn.primitive.name in WINDOWS):  # others lower well to XLA
         return PLAIN[eqn.primitive]
     if eqn.primitive.name == "scan" and not is_counted:
-        return recurrent.replacement(eqn)
+        return recurrent.replacement(eqn, None if _is_small(eqn.params["jaxpr"].jaxpr) else dtype)
     if eqn.primitive.name not in WINDOWS:
         return None
     avals = _avals(eqn)
     if any(any(x.sharding.spec) or not x.size for x in avals):
         return None
+    if eqn.primitive is jax.lax.conv_general_dilated_p and not is_counted and (joined := groups.replacement(eqn)):
+        return joined
     if dtype is not None and all(x.dtype == dtype for x in avals):
         return None
     if dtype is not None and dtype == np.float32 and all(x.dtype in (dtype, jnp.bfloat16, jnp.float16) for x in avals):

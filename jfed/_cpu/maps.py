@@ -7,15 +7,18 @@ from typing import NamedTuple
 from jfed._cpu.jobs import OPERATIONS, Job
 from jfed._cpu.lazy import Constant, Expression, Operation, parts_of
 from jfed._cpu.views import Buffer, Shape, View, merged
+from jfed._kernels import library
 
 ROLES = ("read", "write", "sum", "max", "min")
 MOST_PARTS = 120  # of all expressions of a map together; each may need two of the kernel's 256 registers
 
-_BLOCK = 2048  # numbers of a register; shorter ones would fit the nearest cache, but each block takes time to set up
-_CHUNK = 128  # numbers that an instruction computes at once, at most
+_BLOCK = 2048  # numbers of a register, at most
+_SHORT_BLOCK = 512  # below that, a block takes longer to set up than the nearest cache saves
+_CACHED = 3072  # numbers of all registers together that stay in the nearest cache, beside the dense streams
+_CHUNK = 128 if library.has_wide_vectors() else 64  # numbers that an instruction computes at once, at most
 _LINE = 16  # numbers of a line of the cache
 _ROW = 128  # numbers that are worth a block of their own
-_FEW = 64  # terms of a reduction, which are accumulated in whole blocks of outputs
+_FEW = 64  # terms of a reduction, which are accumulated in whole blocks of outputs; `_LINE` if they are adjacent
 
 
 class Output(NamedTuple):
@@ -49,12 +52,15 @@ def job(outputs: Sequence[Output], order: Shape, reduced: Collection[int] = (), 
         is_plain = stream.role in ("read", "write") and stream.view.buffer.dtype != bool
         return is_plain and [stride for _, stride in block] == [1]
 
-    dense = list(filter(is_dense, streams))
-    streams = [*dense, *(stream for stream in streams if stream not in dense)]
+    def is_uniform(stream: Output) -> bool:
+        return stream.role != "write" and all(tiles[axis] == 1 or strides[stream][axis] == 0 for axis in spanned)
+
+    dense, uniform = list(filter(is_dense, streams)), list(filter(is_uniform, streams))
+    streams = [*dense, *(stream for stream in streams if stream not in dense + uniform), *uniform]
     instructions, registers = _instructions(steps, [*(stream.view for stream in streams), *constants])
     kept = sum(not axis.is_reduced for axis in axes)
     settings: list[int | View] = [len(axes), kept, *(axis.size for axis in axes), *tiles, *spanned]
-    settings += [len(streams), len(dense), len(constants), registers]
+    settings += [len(streams), len(dense), len(streams) - len(uniform), len(constants), registers]
     for stream in streams:
         settings += [stream.view, ROLES.index(stream.role), stream.view.buffer.dtype == bool, *strides[stream]]
     settings += [constant.bits for constant in constants]
@@ -151,7 +157,8 @@ def _blocks(views: Sequence[View], order: Shape, reduced: Collection[int]) -> tu
     axes = [_Axis(size, output is not None and strides[output] == 0, tuple(strides)) for size, *strides in runs]
     axes = [_Axis(1, False, (0,) * len(views))] * 3 + axes
     candidates = list(range(len(axes)))
-    if not axes[-1].is_reduced and math.prod(axis.size for axis in axes if axis.is_reduced) < _FEW:
+    terms = math.prod(axis.size for axis in axes if axis.is_reduced)
+    if terms < (_LINE if axes[-1].is_reduced else _FEW):
         candidates = [i for i in candidates if not axes[i].is_reduced]
     spanned, tiles = candidates[-3:], [1] * len(axes)
     for i, tile in zip(spanned, _tiles([axes[i] for i in spanned], may_transpose=output is None), strict=True):
@@ -163,15 +170,22 @@ def _blocks(views: Sequence[View], order: Shape, reduced: Collection[int]) -> tu
 
 def _tiles(spanned: Sequence[_Axis], *, may_transpose: bool) -> list[int]:
     """The lengths of a block along its three axes. Unless it transposes, it is cut short only along the outermost."""
-    _, middle, inner = spanned
+    outer, middle, inner = spanned
     pairs = list(zip(middle.strides, inner.strides, strict=True))
-    if inner.size >= _ROW and any(along == 1 and across not in (0, inner.size) for across, along in pairs):
+    has_gaps = any(along == 1 and across not in (0, inner.size) for across, along in pairs)
+    has_row_values = any(along == 0 and across != 0 for across, along in pairs)
+    moves = [pair == (0, 1) and down != 0 for pair, down in zip(pairs, outer.strides, strict=True)]
+    repeats_rows = any(moves) and middle.size * inner.size <= _BLOCK
+    fills_chunks = inner.size % _CHUNK == 0 or inner.size >= _SHORT_BLOCK
+    if inner.size >= _ROW and (has_gaps or (fills_chunks and (has_row_values or repeats_rows))):
         return [1, 1, _tile(inner.size, 1)]  # one row, which needs no copy
     if may_transpose and inner.size * _LINE > _BLOCK and any(across == 1 and along > 1 for across, along in pairs):
         return [1, min(middle.size, _LINE), _tile(inner.size, _LINE)]  # so that it reads whole lines
+    copied = sum(pair not in ((inner.size, 1), (0, 0)) for pair in pairs)
+    block = min(_BLOCK, max(_CACHED // max(copied, 1), _SHORT_BLOCK, math.lcm(inner.size, _CHUNK)))
     tiles, length = list[int](), 1
     for axis in reversed(spanned):
-        tiles.insert(0, _tile(axis.size, length))
+        tiles.insert(0, _tile(axis.size, length, block if middle.size > 1 else _BLOCK))
         length = length * tiles[0] if tiles[0] == axis.size else _BLOCK
     return tiles
 
@@ -181,9 +195,9 @@ def _reduces(view: View, reduced: Collection[int]) -> bool:
     return all((view.strides[axis] == 0) == (axis in reduced) for axis, size in enumerate(view.shape) if size > 1)
 
 
-def _tile(size: int, inner: int) -> int:
+def _tile(size: int, inner: int, block: int = _BLOCK) -> int:
     """The length of a block along an axis, if it has `inner` numbers at each place; blocks hold whole chunks."""
-    most = max(_BLOCK // inner, 1)
+    most = max(block // inner, 1)
     if size <= most:
         return size
     unit = _CHUNK // math.gcd(inner, _CHUNK)

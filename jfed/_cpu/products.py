@@ -13,7 +13,9 @@ from jfed._cpu.views import Shape, View
 _FEW_ROWS = 32
 
 
-def contraction(a: View, b: View, c: View, *, columns: Sequence[int], by_channel: bool = False) -> Job:
+def contraction(
+    a: View, b: View, c: View, *, columns: Sequence[int], by_channel: bool = False, may_be_banded: bool = False
+) -> Job:
     """The job that sums a b over the axes along which c is broadcast.
 
     Args:
@@ -22,6 +24,7 @@ def contraction(a: View, b: View, c: View, *, columns: Sequence[int], by_channel
       c: the result.
       columns: axes along which c is contiguous, and a broadcast.
       by_channel: whether instead all three are contiguous along the one axis in `columns`.
+      may_be_banded: whether to look for zeros at the ends of a's rows, and skip them.
 
     Returns:
       The job.
@@ -32,7 +35,9 @@ def contraction(a: View, b: View, c: View, *, columns: Sequence[int], by_channel
     rows = [axes[axis] for axis in others if c.strides[axis] != 0 and b.strides[axis] == 0]
     batch = [axes[axis] for axis in others if c.strides[axis] != 0 and b.strides[axis] != 0]
     groups = batch, rows, [axes[axis] for axis in columns], depth
-    return Job("contract", [a, b, c, by_channel, *(number for group in groups for number in jobs.axes(group))])
+    return Job(
+        "contract", [a, b, c, by_channel, may_be_banded, *(number for group in groups for number in jobs.axes(group))]
+    )
 
 
 def _is_cheaper_transposed(a: View, b: View, of_a: range, of_b: range) -> bool:
@@ -41,8 +46,13 @@ def _is_cheaper_transposed(a: View, b: View, of_a: range, of_b: range) -> bool:
     return 4 <= rows <= _FEW_ROWS and 16 * rows <= columns and all(b.strides[axis] != 1 for axis in of_b)
 
 
-def dot_general(schedule: Schedule, x: Lazy, y: Lazy, *, order: Shape, dimension_numbers: Any, **_: Any) -> Lazy:
-    """Computes a product whose result is best laid out in `order`."""
+def dot_general(
+    schedule: Schedule, x: Lazy, y: Lazy, *, order: Shape, are_fixed: Sequence[bool], dimension_numbers: Any, **_: Any
+) -> Lazy:
+    """Computes a product whose result is best laid out in `order`.
+
+    Operands that `are_fixed` depend on no input of the program, as the weights of `jax.image.resize`.
+    """
     (x_summed, y_summed), (x_batch, y_batch) = dimension_numbers
     x_free = [axis for axis in range(len(x.shape)) if axis not in (*x_summed, *x_batch)]
     y_free = [axis for axis in range(len(y.shape)) if axis not in (*y_summed, *y_batch)]
@@ -62,10 +72,11 @@ def dot_general(schedule: Schedule, x: Lazy, y: Lazy, *, order: Shape, dimension
         order = (*batch, *of_y, *of_x)
     long = [axis for axis in order if shape[axis] > 1]
     if long[-1] in of_x:
-        a, b, of_y = b, a, of_x
+        a, b, of_y, are_fixed = b, a, of_x, are_fixed[::-1]
     before = max(place for place, axis in enumerate(long) if axis not in of_y)
 
     def jobs_for(c: View) -> list[Job]:
-        return [contraction(a, b, c.broadcast(whole, range(len(shape))), columns=long[before + 1 :])]
+        c = c.broadcast(whole, range(len(shape)))
+        return [contraction(a, b, c, columns=long[before + 1 :], may_be_banded=are_fixed[0])]
 
     return of_view(schedule.by_jobs(shape, order, jobs_for))

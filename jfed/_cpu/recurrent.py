@@ -4,15 +4,17 @@ The backward pass of a scan adds x_t' dy_t to each kernel's gradient in every st
 reads the whole gradient for few multiplications. Instead the scan stacks x_t and dy_t, and one product follows it.
 """
 
+import functools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
 from jfed import _jaxpr
-from jfed._cpu import flat
+from jfed._cpu import flat, loops
 
 _REARRANGE = {"transpose", "split", "slice", "reshape", "squeeze"}
 _STACKED = 2  # times the size of what a scan reads, at most: one that accumulates gradients is meant to save memory
@@ -26,15 +28,22 @@ class _Sum(NamedTuple):
     places: list[int]
 
 
-def replacement(eqn: JaxprEqn) -> Callable | None:
-    """The function that takes the place of a scan; None if it has no sums that gain from it."""
+def replacement(eqn: JaxprEqn, dtype: np.dtype | None = None) -> Callable | None:
+    """The function that takes the place of a scan whose body gets kernels for `dtype`, or none; None without a gain."""
     avals: list[Any] = [v.aval for v in eqn.invars]
     if eqn.effects or not flat.are_arrays(eqn.invars) or any(x.sharding.mesh.axis_names for x in avals):
         return None
     if "dot_general" not in _jaxpr.primitives(eqn.params["jaxpr"].jaxpr):
         return None
-    _, sums = _plan(eqn.params, len(eqn.invars))
-    return _scan if sums else None
+    body, sums = _plan(eqn.params, len(eqn.invars))
+    constants, carried = _jaxpr.scanned(eqn)
+    ends = body.inputs[:constants], body.results[carried:]
+    return _scan_for(dtype) if sums or loops.gains(body.eqns, *ends, eqn.params["length"], dtype) else None
+
+
+@functools.cache  # one function for each dtype, by which `flat` knows that it has replaced a scan
+def _scan_for(dtype: np.dtype | None) -> Callable:
+    return functools.partial(_scan, dtype)
 
 
 def _plan(parameters: dict[str, Any], operands: int) -> tuple[flat.Flat, list[_Sum]]:
@@ -101,7 +110,7 @@ def _worthwhile(sums: Sequence[_Sum], room: int) -> list[_Sum]:
     return chosen
 
 
-def _scan(*operands: Any, **of: Any) -> list:
+def _scan(dtype: np.dtype | None, *operands: Any, **of: Any) -> list:
     """Computes a scan with the parameters `of`, and the sums after it."""
     body, sums = _plan(of, len(operands))
     constants, carried = _jaxpr.scanned_with(of, len(operands))
@@ -115,14 +124,10 @@ def _scan(*operands: Any, **of: Any) -> list:
     inputs = [*body.inputs[:constants], *(carry[place] for place in kept), *body.inputs[constants + carried :]]
     results = [*(body.results[place] for place in kept), *body.results[carried:], *factors]
     step = flat.program_of(inputs, [eqn for eqn in body.eqns if id(eqn) not in moved], results, like, body.constants)
-
-    def step_fn(state: list, x: Sequence) -> tuple[list, list]:
-        found = jaxpr_as_fun(step)(*given, *state, *x)
-        return found[: len(kept)], found[len(kept) :]
-
     options = {name: of[name] for name in ("length", "reverse", "unroll")}
-    state, ys = jax.lax.scan(step_fn, [start[place] for place in kept], xs, **options)
-    ys, stacks = ys[: -len(factors)], ys[-len(factors) :]
+    state, ys = loops.scan(step, given, [start[place] for place in kept], xs, dtype, **options)
+    own = len(ys) - len(factors)
+    ys, stacks = ys[:own], ys[own:]
     stacked = {v: Var(jax.typeof(stack)) for v, stack in zip(factors, stacks, strict=True)}
     eqns = [eqn for found in sums for eqn in (_over_steps(found.product, stacked), *found.others)]
     inputs = [*(carry[place] for place in places), *stacked.values()]

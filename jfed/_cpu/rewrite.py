@@ -48,6 +48,10 @@ class _Rewriter:
         self.like = like
         self.repeats: dict[int, Callable | None] = {}  # the rules for gathers and scatters, by their ids
         self.taken: set[int] = set()  # the ids of the operations that rules take
+        self.fixed: set[Any] = set()  # the variables that depend on no input
+        for eqn in eqns:
+            if self.fixed.issuperset(_variables(eqn.invars)):
+                self.fixed.update(eqn.outvars)
         for v in _variables(results):
             self.readers[v].append(None)
         for eqn in reversed(eqns):
@@ -135,7 +139,8 @@ class _Rewriter:
         if name == _CONVOLUTION:
             return convolutions.convolution(self.schedule, *operands, shape=result.aval.shape, **eqn.params)
         if name == _PRODUCT:
-            return products.dot_general(self.schedule, *operands, order=self.order_of(result), **eqn.params)
+            order, are_fixed = self.order_of(result), [self.fixed.issuperset(_variables([v])) for v in eqn.invars]
+            return products.dot_general(self.schedule, *operands, order=order, are_fixed=are_fixed, **eqn.params)
         if repeat := self.repeats.get(id(eqn)):
             return repeat(self.schedule, *operands)
         if name == "reduce_window_sum" and (spread := self.spread_by(eqn.invars[0])) is not None:
@@ -182,10 +187,16 @@ class _Rewriter:
         if any(id(reader) not in self.taken for reader in self.readers[v]):
             return of_view(self.schedule.dense(x))
         readers = self.final_readers(v)
-        is_needed = any(reader is None or reader.primitive.name not in _FUSED for reader in readers)
+        is_needed = not all(map(self.takes_expressions, readers))
         is_dear = len(readers) > 1 and lazy.cost(x.expression) > _RECOMPUTED
         is_long = len(lazy.parts_of(x.expression)) > _MOST_PARTS
         return of_view(self.schedule.stored(x)) if is_needed or is_dear or is_long else x
+
+    def takes_expressions(self, reader: JaxprEqn | None) -> bool:
+        """Whether an operation computes lazy operands as it reads them."""
+        if reader is None:
+            return False
+        return reader.primitive.name in _FUSED or (reader.primitive.name == "scatter-add" and id(reader) in self.taken)
 
     def final_readers(self, v: Any) -> list[JaxprEqn | None]:
         """The operations that read a variable, or views of it."""

@@ -99,11 +99,17 @@ class Schedule:
 
     def reduced(self, x: Lazy, axes: Shape, role: str) -> View:
         """The sum, maximum or minimum over some axes, which keep the length 1."""
-        place, into = self._pass_for(x, order_of(x), axes, is_order_fixed=False)
-        shape = tuple(1 if axis in axes else size for axis, size in enumerate(x.shape))
-        result = self._allocated(shape, into.order, x.dtype, place)
-        into.outputs.append(maps.Output(x.expression, result.broadcast(x.shape, range(len(shape))), role))
-        return result
+        question = x, axes, role
+        if question not in self._known:
+            place, into = self._pass_for(x, order_of(x), axes, is_order_fixed=False)
+            shape = tuple(1 if axis in axes else size for axis, size in enumerate(x.shape))
+            result = self._known[question] = self._allocated(shape, into.order, x.dtype, place)
+            into.outputs.append(maps.Output(x.expression, result.broadcast(x.shape, range(len(shape))), role))
+        return self._known[question]
+
+    def has_sum(self, x: Lazy, axes: Shape) -> bool:
+        """Whether a step computes this sum already."""
+        return (x, axes, "sum") in self._known
 
     def padded(self, x: Lazy, edges: Sequence[Shape], value: Lazy, *, last: int | None = None) -> View:
         """The array with `(before, after, between)` entries of a scalar along each axis, none fewer than 0."""
@@ -116,10 +122,13 @@ class Schedule:
         inside = [range(before, before + (size - 1) * (gap + 1) + 1, gap + 1) for size, (before, _, gap) in pairs]
         shape = tuple(positions[-1] + 1 + after for positions, (_, after, _) in zip(inside, edges, strict=True))
         order = order_of(self.latest(x), last)
+        copy = self._known.get((x, _significant(order, x.shape)))  # which need not be transposed again
+        source = self.latest(x) if copy is None else of_view(copy)
         pieces = [(part, broadcast(value, tuple(map(len, part)), ())) for part in _around(inside, shape, order)]
-        result = self._known[question] = self.assembled([*pieces, (inside, self.latest(x))], shape, order)
+        result = self._known[question] = self.assembled([*pieces, (inside, source)], shape, order)
         if self.latest(x).view is None and not any(gap for *_, gap in edges):
             self._known[x] = result.taken(inside)
+            self._known[self.latest(x), *question[1:]] = result  # which the kernel's gradient asks for
         return result
 
     def assembled(self, pieces: Sequence[tuple[Sequence[range], Lazy]], shape: Shape, order: Shape) -> View:

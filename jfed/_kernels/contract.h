@@ -5,7 +5,8 @@
 // Each of the four indices runs over several axes. Kernels find an entry by adding offsets from tables, so the patches
 // of a convolution are never copied (Matthews 2016, arXiv:1607.00291; Dukhan 2019, arXiv:1907.02129). The columns of c
 // are contiguous. A contraction `by_channel` reads a[batch, row, depth, column] instead, as a depthwise convolution
-// does; then the columns of all three are contiguous, and fill whole vectors.
+// does; then the columns of all three are contiguous, and fill whole vectors. Where a `may_be_banded`, as the
+// matrix of a linear interpolation is, each tile skips the zeros at both ends of its rows.
 
 #pragma once
 
@@ -13,12 +14,15 @@
 
 enum {
   ROWS = 6,                  // of a tile of c, which stays in registers
+  SHORT = 4,                 // rows of the last tiles, if that wastes fewer
   VECTORS = REGISTERS / 8,   // along its columns
   WIDTH = VECTORS * LANES,
   DEPTH = 256,               // that a tile adds up at once
   SHALLOW = DEPTH / 8,       // instead, where b is read so few times that it should stay in the nearest cache
   FEW_ROWS = 4 * ROWS,
+  NARROW = 64,               // from row to row of a b that is read where it lies, at most
   COLUMNS = 192,             // of a task; its DEPTH x COLUMNS of b stay in a core's cache
+  LONG_ROW = 512,            // instead, in a banded product, which only streams through memory
   BAND = 8 * ROWS,           // rows whose offsets are found at once
   TASK_ROWS = 16 * BAND,    // share the copy of b
   TASK_PRODUCTS = 1 << 20,   // small contractions of a batch make one task, up to so many multiplications
@@ -31,7 +35,7 @@ enum {
 typedef struct {
   const real *a, *b;
   real *c;
-  bool by_channel;
+  bool by_channel, may_be_banded, packs_b;
   Axes batch, rows, columns, depth;
   Int batch_of_task, row_tasks, column_tasks, parts;
   real *sums;  // [parts, batch, rows, columns], if there are several parts
@@ -40,25 +44,27 @@ typedef struct {
 // Some rows of a contraction over a range of its depth. Entry k of row i of a is `a_at[k]` bytes after `a[i]`. The
 // last row stands in `a` and `c` again until its tile is full; the rows of one more tile follow, to be fetched early.
 typedef struct {
-  const real *a[BAND + ROWS], *b;  // unless by channel, b is panels [depth, WIDTH]
+  const real *a[BAND + ROWS], *b;
   real *c[BAND + ROWS];
   Int a_at[DEPTH], b_at[DEPTH];
+  Int panel_at[LONG_ROW / WIDTH], pitch;  // unless by channel, b is panels [depth, WIDTH] whose rows are `pitch` apart
   Int a_ahead, b_ahead;  // bytes to the next range of the depth
   Int rows, depth, columns;
+  Int first, end;  // of the depth, for the current tiles
   bool add;  // whether c holds a part of the sums already
 } Band;
 
 // By channel, a layer moves through memory along the rows, and its kernel's gradient along the depth.
 enum { PRODUCT, BY_CHANNEL, BY_CHANNEL_DEEP };
 
-// Computes the tile whose corner is at a row and a column. `vectors` and `way` are constants, so that the sums stay in
-// registers.
-INLINE void multiply_tile(int vectors, int way, const Band *band, Int top, Int left) {
+// Computes the tile whose corner is at a row and a column. `rows`, `vectors` and `way` are constants, so that the sums
+// stay in registers.
+INLINE void multiply_tile(int rows, int vectors, int way, const Band *band, Int top, Int left) {
   bool by_channel = way != PRODUCT;
   Vector sum[ROWS][VECTORS];
-  const real *a[ROWS], *b = band->b + (by_channel ? left : left * band->depth);
+  const real *a[ROWS], *b = band->b + (by_channel ? left : band->panel_at[left / WIDTH]);
   real *const *c = band->c + top;
-  UNROLLED for (int i = 0; i < ROWS; i++) {
+  UNROLLED for (int i = 0; i < rows; i++) {
     a[i] = band->a[top + i] + (by_channel ? left : 0);
     UNROLLED for (int j = 0; j < vectors * LANES; j += LINE) {
       if (way == PRODUCT) FETCH(c[ROWS + i], (left + j) * sizeof(real));
@@ -67,16 +73,16 @@ INLINE void multiply_tile(int vectors, int way, const Band *band, Int top, Int l
     }
     UNROLLED for (int j = 0; j < vectors; j++) sum[i][j] = (Vector){0};
   }
-  _Pragma("GCC unroll 4") for (Int k = 0, depth = band->depth; k < depth; k++) {
+  _Pragma("GCC unroll 4") for (Int k = band->first, end = band->end, pitch = band->pitch; k < end; k++) {
     Vector row[VECTORS];
     Int at = band->a_at[k];
     for (int j = 0; way == BY_CHANNEL_DEEP && j < vectors * LANES; j += LINE) {
       FETCH(a[ROWS - 1] + j, at + band->a_ahead);
       FETCH(b + band->b_at[k] + j, band->b_ahead);
     }
-    const real *of_b = b + (by_channel ? band->b_at[k] : k * WIDTH);
+    const real *of_b = b + (by_channel ? band->b_at[k] : k * pitch);
     UNROLLED for (int j = 0; j < vectors; j++) row[j] = VECTOR_AT(of_b + j * LANES);
-    UNROLLED for (int i = 0; i < ROWS; i++) {
+    UNROLLED for (int i = 0; i < rows; i++) {
       const real *entry = (const real *)((const char *)a[i] + at);
       Vector factor = all(*entry);
       UNROLLED for (int j = 0; j < vectors; j++) {
@@ -88,35 +94,64 @@ INLINE void multiply_tile(int vectors, int way, const Band *band, Int top, Int l
   Int last = band->columns - left - (vectors - 1) * LANES;
   bool add = band->add;
   real *to[ROWS];
-  UNROLLED for (int i = 0; i < ROWS; i++) to[i] = c[i] + left;
+  UNROLLED for (int i = 0; i < rows; i++) to[i] = c[i] + left;
   UNROLLED for (int j = 0; j < vectors; j++) {  // a row may be there twice, so all are read before any is written
     Int n = by_channel || j + 1 < vectors ? LANES : last;
-    if (add) UNROLLED for (int i = 0; i < ROWS; i++) sum[i][j] += load(to[i] + j * LANES, n);
-    UNROLLED for (int i = 0; i < ROWS; i++) store(to[i] + j * LANES, n, sum[i][j]);
+    if (add) UNROLLED for (int i = 0; i < rows; i++) sum[i][j] += load(to[i] + j * LANES, n);
+    UNROLLED for (int i = 0; i < rows; i++) store(to[i] + j * LANES, n, sum[i][j]);
   }
 }
 
 INLINE void multiply_at(int way, const Band *band, Int top, Int left) {
   Int columns = band->columns - left;
   if (columns > WIDTH - LANES) {
-    multiply_tile(VECTORS, way, band, top, left);
+    multiply_tile(ROWS, VECTORS, way, band, top, left);
   } else if (VECTORS > 2 && columns > 2 * LANES) {
-    multiply_tile(VECTORS - 1, way, band, top, left);
+    multiply_tile(ROWS, VECTORS - 1, way, band, top, left);
   } else if (VECTORS > 2 && columns > LANES) {
-    multiply_tile(2, way, band, top, left);
+    multiply_tile(ROWS, 2, way, band, top, left);
   } else {
-    multiply_tile(1, way, band, top, left);
+    multiply_tile(ROWS, 1, way, band, top, left);
   }
 }
 
-OUT_OF_LINE void multiply(const Band *band) {
+INLINE bool are_zeros(const Band *band, Int top, Int k) {
+  FOR_TYPE(WORD_, REAL) bits, any = 0;
+  UNROLLED for (int i = 0; i < ROWS; i++) {
+    memcpy(&bits, (const char *)band->a[top + i] + band->a_at[k], sizeof bits);
+    any |= bits;
+  }
+  return !any;
+}
+
+OUT_OF_LINE void skip_zeros(Band *band, Int top) {
+  Int first = 0, end = band->depth;
+  while (first < end && are_zeros(band, top, first)) first++;
+  while (first < end && are_zeros(band, top, end - 1)) end--;
+  band->first = first, band->end = end;
+}
+
+// Starts to fetch a tile's share of the rows of b that follow those of a banded one, in their order in memory.
+OUT_OF_LINE void fetch_next_rows(const Band *band, Int left) {
+  Int count = band->end - band->first, columns = band->columns;
+  for (Int k = count * left / columns, end = count * least(left + WIDTH, columns) / columns; k < end; k++) {
+    Int row = band->panel_at[0] + (band->end + k) * band->pitch;
+    for (Int j = 0; j < columns; j += LINE) FETCH(band->b, (row + j) * sizeof(real));
+  }
+}
+
+OUT_OF_LINE void multiply(Band *band, bool may_be_banded) {
   Int share = divided_up(band->depth, divided_up(band->columns, WIDTH));  // of the next rows, that each tile fetches
-  for (Int top = 0; top < band->rows; top += ROWS) {
+  for (Int top = 0, rows; top < band->rows; top += rows) {
+    Int rest = band->rows - top;
+    rows = band->columns % WIDTH == 0 && (rest <= SHORT || (rest > ROWS && rest <= 2 * SHORT)) ? SHORT : ROWS;
+    if (may_be_banded) skip_zeros(band, top);
     for (Int left = 0, k = 0, end = share; left < band->columns; left += WIDTH, end += share) {
       for (; k < least(end, band->depth); k += LINE) {
         UNROLLED for (int i = 0; i < ROWS; i++) FETCH(band->a[top + ROWS + i], band->a_at[k]);
       }
-      multiply_at(PRODUCT, band, top, left);
+      if (may_be_banded) fetch_next_rows(band, left);
+      rows == SHORT ? multiply_tile(SHORT, VECTORS, PRODUCT, band, top, left) : multiply_at(PRODUCT, band, top, left);
     }
   }
 }
@@ -211,19 +246,26 @@ static void contract_block(const Contraction *j, Int entry, Int part, Range rows
   if (j->sums) c = j->sums + (part * j->batch.size + entry) * j->rows.size * j->columns.size;
   find_offsets(j->depth, A, depth.first, depth.count, a_at);
   find_offsets(j->depth, B, depth.first, depth.count, band.b_at);
-  band.depth = depth.count, band.columns = columns.count, band.add = add;
+  band.first = 0, band.end = band.depth = depth.count, band.columns = columns.count, band.add = add;
   if (j->by_channel) {
     Int later = least(depth.first + depth.count, j->depth.size - depth.count);
     band.a_ahead = (offset_of(j->depth, A, later) - a_at[0]) * (Int)sizeof(real);
     band.b_ahead = (offset_of(j->depth, B, later) - band.b_at[0]) * (Int)sizeof(real);
-    a += columns.first, band.b = b + columns.first;
-  } else {
+    a += columns.first, band.b = b + columns.first, band.pitch = 0;
+  } else if (j->packs_b) {
     find_offsets(j->columns, B, columns.first, columns.count, column_at);
     pack_columns(b, band.b_at, depth.count, column_at, columns.count, packed_b);
-    band.b = packed_b;
+    band.b = packed_b, band.pitch = WIDTH;
+    for (Int left = 0; left < columns.count; left += WIDTH) band.panel_at[left / WIDTH] = left * depth.count;
+  } else {
+    band.b = b + band.b_at[0], band.pitch = j->depth.axis[j->depth.rank - 1].stride[B];
+    for (Int left = 0; left < columns.count; left += WIDTH) {
+      band.panel_at[left / WIDTH] = offset_of(j->columns, B, columns.first + left);
+    }
   }
   // A tile whose every step reads another line of the cache would evict what the next tile needs.
-  bool packs_a = !j->by_channel && columns.count > 2 * WIDTH && labs(j->depth.axis[j->depth.rank - 1].stride[A]) > LINE;
+  bool is_scattered = labs(j->depth.axis[j->depth.rank - 1].stride[A]) > LINE;
+  bool packs_a = is_scattered && !j->by_channel && !j->may_be_banded && columns.count > 2 * WIDTH;
   for (Int k = 0; k < depth.count; k++) band.a_at[k] = (packs_a ? k * ROWS : a_at[k]) * (Int)sizeof(real);
   for (Int first = rows.first, end = rows.first + rows.count; first < end; first += BAND) {
     Int count = least(BAND + ROWS, end - first);
@@ -237,7 +279,7 @@ static void contract_block(const Contraction *j, Int entry, Int part, Range rows
       band.a[i] = packs_a ? packed_a + tile * ROWS * depth.count + row % ROWS : a + row_at[row];
       band.c[i] = c + columns.first + (j->sums ? (first + row) * j->columns.size : c_at[row]);
     }
-    (j->by_channel ? multiply_by_channel : multiply)(&band);
+    j->by_channel ? multiply_by_channel(&band) : multiply(&band, j->may_be_banded);
   }
 }
 
@@ -249,7 +291,7 @@ static void contract_task(const void *job, Int task, real *scratch) {
   task /= j->row_tasks;
   Int part = task % j->parts, first = task / j->parts * j->batch_of_task;
   Range depth = part_of(j->depth.size, 1, part, j->parts);
-  Int blocks = divided_up(depth.count, j->by_channel || j->rows.size <= FEW_ROWS ? SHALLOW : DEPTH);
+  Int blocks = divided_up(depth.count, j->by_channel || (j->packs_b && j->rows.size <= FEW_ROWS) ? SHALLOW : DEPTH);
   for (Int entry = first; entry < least(j->batch.size, first + j->batch_of_task); entry++) {
     for (Int block = 0; block < blocks; block++) {
       Range some = part_of(depth.count, 1, block, blocks);
@@ -272,15 +314,28 @@ static void add_up_parts(const Contraction *j) {
   }
 }
 
+// Whether b lies in panels already: of whole vectors, in rows that are evenly spaced, and near each other unless a
+// tile reads only few of them.
+static bool has_panels(const Contraction *j) {
+  Axis across = j->columns.axis[j->columns.rank - 1];
+  const Axis *down = j->depth.axis;
+  for (; down + 1 < j->depth.axis + j->depth.rank; down++) {
+    if (down[0].stride[B] != down[1].size * down[1].stride[B]) return false;
+  }
+  bool is_whole = across.size % (j->columns.rank == 1 ? LANES : WIDTH) == 0;
+  return across.stride[B] == 1 && is_whole && (j->may_be_banded || labs(down->stride[B]) <= NARROW);
+}
+
 static bool contract(Reader *r) {
   Contraction j = {0};
   j.a = next_array(r), j.b = next_array(r), j.c = next_array(r);
-  j.by_channel = next(r);
+  j.by_channel = next(r), j.may_be_banded = next(r);
   j.batch = next_axes(r), j.rows = next_axes(r), j.columns = next_axes(r), j.depth = next_axes(r);
+  j.packs_b = !has_panels(&j);
   Int outputs = j.rows.size * j.columns.size;
   j.batch_of_task = divided_up(TASK_PRODUCTS, outputs * j.depth.size);
   j.row_tasks = divided_up(j.rows.size, TASK_ROWS);
-  j.column_tasks = j.by_channel ? 1 : divided_up(j.columns.size, COLUMNS);
+  j.column_tasks = j.by_channel ? 1 : divided_up(j.columns.size, j.may_be_banded && !j.packs_b ? LONG_ROW : COLUMNS);
   Int tasks = divided_up(j.batch.size, j.batch_of_task) * j.row_tasks * j.column_tasks;
   j.parts = least(least(DEPTH_PARTS / tasks, j.depth.size / (4 * DEPTH)), PARTS_NUMBERS / (j.batch.size * outputs));
   j.parts = most(1, j.parts);

@@ -22,12 +22,18 @@ static void ask_for_huge_pages(const XLA_FFI_Buffer *array) {
 #endif
 }
 
+// Leaves the results as they are, for a loop that fills them.
+static bool reserve(const Call *call) {
+  for (int i = 0; i < call->rets.size; i++) ask_for_huge_pages(result(call, i));
+  return true;
+}
+
 // Runs the jobs in the call's only attribute, one after another.
 static bool jobs(const Call *call) {
   // In the order of `KINDS` in jfed/_cpu/jobs.py.
   static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient};
   const XLA_FFI_Array *numbers = call->attrs.attrs[0];
-  for (int i = 0; i < call->rets.size; i++) ask_for_huge_pages(result(call, i));
+  reserve(call);
   Reader reader = {call, numbers->data};
   while (reader.at < (const Int *)numbers->data + numbers->size) {
     if (!kinds[next(&reader)](&reader)) return false;
@@ -36,6 +42,7 @@ static bool jobs(const Call *call) {
 }
 
 EXPORT(jobs)
+EXPORT(reserve)
 EXPORT(gram)
 EXPORT(squared_distances)
 EXPORT(products_and_squares)

@@ -88,6 +88,11 @@ def compiler() -> list[str]:
     raise FileNotFoundError("there is no C compiler")
 
 
+def has_wide_vectors() -> bool:
+    """Whether the processor has vectors of 64 bytes. Blocks are cut to suit them; a wrong answer costs only speed."""
+    return any("avx512f" in line.split() for line in _processor())
+
+
 def _load_from(folder: Path, c_type: str, is_wanted: Callable[[], bool]) -> dict[str, Any]:
     """The kernels of a good library in a folder, which is built if there is none."""
     folder = _machine.private_folder(folder)

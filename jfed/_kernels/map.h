@@ -3,6 +3,9 @@
 // The job's axes are cut into blocks that span three of them. For each block the inputs are gathered into registers,
 // which are short arrays in the cache, the instructions run, and the outputs are written or accumulated. Reduced axes
 // come last, so that all blocks of a `unit` add to the same outputs.
+//
+// Two kinds of streams need no such array. A dense one lies in memory as in a register. A uniform one has one number
+// for a whole block, as the mean of a LayerNorm has for a row, so its register is one chunk that does not move on.
 
 #pragma once
 
@@ -12,7 +15,7 @@
 enum {
   MOST_AXES = 32,
   MOST_REGISTERS = 256,
-  TASK_BLOCKS = 128,
+  TASK_NUMBERS = 1 << 18,
   RUN_BLOCKS = 32,  // are accumulated in `real`; their sums are added in double, so that rounding stays small
   MAP_PARTS = 16,   // of a long reduction, at most
 };
@@ -24,6 +27,7 @@ typedef struct {
   char *at;
   Int role, is_bool;
   const Int *stride;
+  Int step;  // from a block to the next along the fastest axis
 } Stream;
 
 typedef struct {
@@ -31,7 +35,9 @@ typedef struct {
   const Int *size, *tile;    // of each axis, and of a block along it
   const Int *spanned;        // the three axes of a block
   Int length, pitch;         // of a full block, and from one register to the next
-  Int streams, dense, constants, registers;  // the dense streams come first, and lie in memory as in a register
+  Int fastest;               // the last axis that has several blocks
+  Int dense, moving, streams;  // the dense streams come first, and the uniform ones after all that move
+  Int constants, registers;
   Stream stream[MOST_REGISTERS];
   const Int *constant;  // the bits of each; their registers follow those of the streams
   const Instruction *program;
@@ -67,6 +73,16 @@ OUT_OF_LINE void gather_transposed(const real *from, Block block, real *to) {
   }
 }
 
+INLINE Vector from_bools(const char *from) {
+  Bits words;
+#if defined(__AVX2__) && !FOR_TYPE(IS_, REAL)  // compilers would widen them one by one
+  __asm__("vpmovzxbd %1, %0" : "=v"(words) : "m"(*(const char(*)[LANES])from));
+#else
+  BY_LANE(words, from[i]);
+#endif
+  return only(words != 0, all(1));
+}
+
 // Copies a block to a register, and may write up to a vector past its end.
 OUT_OF_LINE void gather(const char *from, bool is_bool, Block block, real *to) {
   Int n = block.size[2], step = block.stride[2];
@@ -79,12 +95,13 @@ OUT_OF_LINE void gather(const char *from, bool is_bool, Block block, real *to) {
       Vector same = all(is_bool ? from[offset] : *row);
       for (; k < n; k += LANES) VECTOR_AT(to + k) = same;
     } else if (step == 1 && is_bool) {
-      for (; k + LANES <= n; k += LANES) BY_LANE((to + k), from[offset + k + i]);
+      for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = from_bools(from + offset + k);
     } else if (step == 1) {
       for (Int line = 0; line < n; line += LINE) FETCH(row + line, ahead * sizeof(real));
       for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = VECTOR_AT(row + k);
     }
-    for (; k < n; k++) to[k] = is_bool ? from[offset + k * step] : row[k * step];
+    for (; !is_bool && k < n; k++) to[k] = row[k * step];
+    for (; k < n; k++) to[k] = from[offset + k * step];
     to += n;
   }
 }
@@ -94,6 +111,7 @@ OUT_OF_LINE void scatter(const real *from, bool is_bool, Block block, char *to) 
   FOR_ROWS(block, offset) {
     real *row = (real *)to + (is_bool ? 0 : offset);
     Int k = 0;
+    for (Int line = 0; !is_bool && step == 1 && line < n; line += LINE) FETCH(row + line, n * sizeof(real));
     for (; !is_bool && step == 1 && k + LANES <= n; k += LANES) VECTOR_AT(row + k) = VECTOR_AT(from + k);
     for (; !is_bool && k < n; k++) row[k * step] = from[k];
     for (; k < n; k++) to[offset + k * step] = from[k] != 0;
@@ -145,19 +163,51 @@ OUT_OF_LINE void fold(Int role, const real *from, Block block, double *totals) {
   if (role == SMALLEST) fold_as(SMALLEST, from, block, totals);
 }
 
+// Combines the chunk of a uniform stream with its total.
+INLINE double folded_chunk(Int role, const real *chunk, double total) {
+  Vector half[2] = {VECTOR_AT(chunk), VECTOR_AT(chunk + LANES)};
+  UNROLLED for (int i = 2; i < HELD; i++) half[i % 2] = combined(role, half[i % 2], VECTOR_AT(chunk + i * LANES));
+  Vector lanes = combined(role, half[0], half[1]);
+  UNROLLED for (int i = 0; i < LANES; i += 2) {
+    total = combined_number(role, total, combined_number(role, lanes[i], lanes[i + 1]));
+  }
+  return total;
+}
+
+INLINE void fill_chunk(real value, real *to) {
+  UNROLLED for (int k = 0; k < CHUNK; k += LANES) VECTOR_AT(to + k) = all(value);
+}
+
 OUT_OF_LINE void fill(real value, Int n, real *to) {
   for (Int k = 0; k < n; k += LANES) VECTOR_AT(to + k) = all(value);
 }
 
 // The pass.
 
-// What a task holds: its place along each axis, and its registers.
+// What a task holds: its current block, and its registers.
 typedef struct {
-  Int at[MOST_AXES];
-  real *registers[MOST_REGISTERS];       // at the current chunk
-  real *chunks, *blocks;                 // memory: a chunk for each register, and a block for each stream
-  const char *gathered[MOST_REGISTERS];  // the full block in each register, which a broadcast reads again
+  Int at[MOST_AXES], size[3], length;  // the block's place along each axis, and its sizes
+  Int offset[MOST_REGISTERS];          // of the block in each stream
+  Int gathered[MOST_REGISTERS];        // the offset of the full block in each register, which a broadcast reads again
+  real *registers[MOST_REGISTERS];     // at the current chunk
+  real *chunks, *blocks;               // memory: a chunk for each register, and a block for each stream
 } Cursor;
+
+static const Int NOWHERE = INT64_MIN;
+
+// Finds the sizes and offsets of the block at the cursor's place.
+OUT_OF_LINE void locate(const Map *m, Cursor *c) {
+  for (int i = 0; i < 3; i++) {
+    Int axis = m->spanned[i];
+    c->size[i] = least(m->tile[axis], m->size[axis] - c->at[axis]);
+  }
+  c->length = c->size[0] * c->size[1] * c->size[2];
+  for (Int i = 0; i < m->streams; i++) {
+    Int offset = 0;
+    for (Int axis = 0; axis < m->rank; axis++) offset += c->at[axis] * m->stream[i].stride[axis];
+    c->offset[i] = offset;
+  }
+}
 
 static void move_to(const Map *m, Int block, Cursor *c) {
   for (Int axis = m->rank - 1; axis >= 0; axis--) {
@@ -165,28 +215,28 @@ static void move_to(const Map *m, Int block, Cursor *c) {
     c->at[axis] = block % count * m->tile[axis];
     block /= count;
   }
+  locate(m, c);
 }
 
 INLINE void move_on(const Map *m, Cursor *c) {
-  for (Int axis = m->rank - 1; axis >= 0 && (c->at[axis] += m->tile[axis]) >= m->size[axis]; axis--) c->at[axis] = 0;
+  Int axis = m->fastest;
+  if (c->at[axis] + 2 * m->tile[axis] <= m->size[axis]) {  // the next block has the same sizes
+    c->at[axis] += m->tile[axis];
+    for (Int i = 0, n = m->streams; i < n; i++) c->offset[i] += m->stream[i].step;
+    return;
+  }
+  for (; axis >= 0 && (c->at[axis] += m->tile[axis]) >= m->size[axis]; axis--) c->at[axis] = 0;
+  locate(m, c);
 }
 
-INLINE Int offset_in(const Map *m, const Cursor *c, const Stream *s) {
-  Int offset = 0;
-  for (Int axis = 0; axis < m->rank; axis++) offset += c->at[axis] * s->stride[axis];
-  return offset;
-}
-
-INLINE char *address_in(const Map *m, const Cursor *c, const Stream *s) {
-  return s->at + offset_in(m, c, s) * (s->is_bool ? 1 : (Int)sizeof(real));
-}
+INLINE char *address_in(const Stream *s, Int offset) { return s->at + offset * (s->is_bool ? 1 : (Int)sizeof(real)); }
 
 // The current block of a stream; with `whole`, reduced axes have the length of a full block.
 INLINE Block block_in(const Map *m, const Cursor *c, const Stream *s, bool whole) {
   Block block;
   UNROLLED for (int i = 0; i < 3; i++) {
     Int axis = m->spanned[i];
-    block.size[i] = whole && axis >= m->kept ? m->tile[axis] : least(m->tile[axis], m->size[axis] - c->at[axis]);
+    block.size[i] = whole && axis >= m->kept ? m->tile[axis] : c->size[i];
     block.stride[i] = s->stride[axis];
   }
   return block;
@@ -205,29 +255,39 @@ static void map_rest(const Map *m, Cursor *c, Int n) {
   }
 }
 
-// Computes the current block. The register of a reduction accumulates a run of blocks.
-static void map_block(const Map *m, Cursor *c, Int part, bool starts_run, bool ends_run) {
-  Block first = block_in(m, c, m->stream, false);
-  Int n = first.size[0] * first.size[1] * first.size[2];
-  for (Int i = 0; i < m->dense; i++) c->registers[i] = (real *)address_in(m, c, m->stream + i);
-  for (Int i = m->dense; i < m->streams; i++) {
+// Brings the current block into the registers. That of a reduction accumulates a run of blocks.
+INLINE void open_block(const Map *m, Cursor *c, bool starts_run) {
+  bool is_full = c->length == m->length;  // a short block may have shorter rows
+  Int i = 0, dense = m->dense, moving = m->moving, streams = m->streams;
+  for (; i < dense; i++) c->registers[i] = (real *)m->stream[i].at + c->offset[i];
+  for (; i < moving; i++) {
     const Stream *s = m->stream + i;
     c->registers[i] = c->blocks + i * m->pitch;
     if (s->role >= SUM && starts_run) fill(identity_of(s->role), m->length, c->registers[i]);
-    if (s->role != READ) continue;
-    const char *at = address_in(m, c, s);
-    if (c->gathered[i] == at && n == m->length) continue;  // a short block may have shorter rows
-    gather(at, s->is_bool, block_in(m, c, s, false), c->registers[i]);
-    c->gathered[i] = n == m->length ? at : NULL;
+    if (s->role != READ || (is_full && c->gathered[i] == c->offset[i])) continue;
+    gather(address_in(s, c->offset[i]), s->is_bool, block_in(m, c, s, false), c->registers[i]);
+    c->gathered[i] = is_full ? c->offset[i] : NOWHERE;
   }
-  execute(m->program, c->registers, m->streams, m->dense, n / CHUNK);
-  if (n % CHUNK) map_rest(m, c, n % CHUNK);
-  for (Int i = m->dense; i < m->streams; i++) {
+  for (; i < streams; i++) {
+    const Stream *s = m->stream + i;
+    real *chunk = c->registers[i] = c->blocks + i * m->pitch;
+    if (s->role == READ) fill_chunk(s->is_bool ? s->at[c->offset[i]] : ((real *)s->at)[c->offset[i]], chunk);
+    if (s->role != READ && starts_run) fill_chunk(identity_of(s->role), chunk);
+  }
+}
+
+// Writes the outputs of the current block that are not dense.
+INLINE void close_block(const Map *m, Cursor *c, Int part, bool ends_run) {
+  for (Int i = m->dense, streams = m->streams; i < streams; i++) {
     const Stream *s = m->stream + i;
     const real *values = c->blocks + i * m->pitch;
-    if (s->role == WRITE) scatter(values, s->is_bool, block_in(m, c, s, false), address_in(m, c, s));
-    if (s->role >= SUM && ends_run) {
-      fold(s->role, values, block_in(m, c, s, true), m->totals[i] + part * m->outputs + offset_in(m, c, s));
+    if (s->role == WRITE) scatter(values, s->is_bool, block_in(m, c, s, false), address_in(s, c->offset[i]));
+    if (s->role < SUM || !ends_run) continue;
+    double *total = m->totals[i] + part * m->outputs + c->offset[i];
+    if (i < m->moving) {
+      fold(s->role, values, block_in(m, c, s, true), total);
+    } else {
+      *total = s->role == SUM ? folded_chunk(SUM, values, *total) : folded_chunk(s->role, values, *total);
     }
   }
 }
@@ -237,17 +297,20 @@ static void map_task(const void *job, Int task, real *scratch) {
   Cursor c;
   c.chunks = scratch, c.blocks = scratch + m->registers * CHUNK;
   for (Int i = 0; i < m->registers; i++) {
-    c.registers[i] = c.chunks + i * CHUNK, c.gathered[i] = NULL;
+    c.registers[i] = c.chunks + i * CHUNK, c.gathered[i] = NOWHERE;
     real constant = 0;  // also in the lanes past a short block, which instructions compute and nothing reads
     if (i >= m->streams && i < m->streams + m->constants) memcpy(&constant, m->constant + i - m->streams, sizeof(real));
-    fill(constant, CHUNK, c.registers[i]);
+    fill_chunk(constant, c.registers[i]);
   }
   Int part = task % m->parts, unit = task / m->parts * m->units_of_task;
   Int first = m->blocks * part / m->parts, count = m->blocks * (part + 1) / m->parts - first;
   move_to(m, unit * m->blocks + first, &c);
   for (Int end = least(m->units, unit + m->units_of_task); unit < end; unit++) {
     for (Int block = 0; block < count; block++, move_on(m, &c)) {
-      map_block(m, &c, part, block % RUN_BLOCKS == 0, block + 1 == count || (block + 1) % RUN_BLOCKS == 0);
+      open_block(m, &c, block % RUN_BLOCKS == 0);
+      execute(m->program, c.registers, m->moving, m->dense, c.length / CHUNK);
+      if (c.length % CHUNK) map_rest(m, &c, c.length % CHUNK);
+      close_block(m, &c, part, block + 1 == count || (block + 1) % RUN_BLOCKS == 0);
     }
   }
 }
@@ -255,11 +318,13 @@ static void map_task(const void *job, Int task, real *scratch) {
 static void read_map(Reader *r, Map *m) {
   m->rank = next(r), m->kept = next(r);
   m->size = several(r, m->rank), m->tile = several(r, m->rank), m->spanned = several(r, 3);
-  m->streams = next(r), m->dense = next(r), m->constants = next(r), m->registers = next(r);
+  m->streams = next(r), m->dense = next(r), m->moving = next(r), m->constants = next(r), m->registers = next(r);
+  for (m->fastest = m->rank - 1; m->fastest && m->tile[m->fastest] >= m->size[m->fastest];) m->fastest--;
   for (Stream *s = m->stream; s < m->stream + m->streams; s++) {
     s->at = next_array(r);
     s->role = next(r), s->is_bool = next(r);
     s->stride = several(r, m->rank);
+    s->step = s->stride[m->fastest] * m->tile[m->fastest];
   }
   m->constant = several(r, m->constants);
   Int instructions = next(r);
@@ -270,9 +335,10 @@ static void read_map(Reader *r, Map *m) {
     m->outputs *= axis < m->kept ? m->size[axis] : 1;
     m->length *= m->tile[axis];
   }
-  m->pitch = rounded_up(m->length, LINE) + LINE;
-  m->parts = most(1, least(MAP_PARTS / m->units, m->blocks / TASK_BLOCKS));
-  m->units_of_task = most(1, TASK_BLOCKS / m->blocks);
+  m->pitch = rounded_up(most(m->length, CHUNK), LINE) + LINE;
+  Int task_blocks = TASK_NUMBERS / m->pitch;
+  m->parts = most(1, least(MAP_PARTS / m->units, m->blocks / task_blocks));
+  m->units_of_task = most(1, task_blocks / m->blocks);
 }
 
 // Combines the totals of all parts, in their order, to the outputs of a reduction.

@@ -176,9 +176,15 @@ OUT_OF_LINE void move_outputs(const Convolution *c, const Place *places, Int cou
   }
 }
 
+// Looks at a vector at a time, since after a ReLU no processor can predict which channel is the first above 0.
 INLINE bool is_black(const real *pixel, Int channels) {
-  for (Int k = 0; pixel != ZEROS && k < channels; k++)
-    if (pixel[k] != 0) return false;
+  typedef uint64_t Words __attribute__((vector_size(VECTOR_BYTES)));
+  for (Int k = 0; pixel != ZEROS && k < channels; k += LANES) {
+    Words is_lit = (Words)(VECTOR_AT(pixel + k) != 0);
+    uint64_t any = 0;
+    UNROLLED for (int i = 0; i < VECTOR_BYTES / 8; i++) any |= is_lit[i];
+    if (any) return false;
+  }
   return true;
 }
 
@@ -186,14 +192,14 @@ INLINE bool is_black(const real *pixel, Int channels) {
 // the ReLU that follows.
 OUT_OF_LINE void keep_zeros(const Convolution *c, Place place, Int first, Int size) {
   Square inputs, outputs;
-  find_pixels(c->x, (Place){place.image, place.row - c->top, place.column - c->left}, SIDE, ZEROS, &inputs);
+  Place corner = {place.image, place.row - c->top, place.column - c->left};
+  find_pixels(c->x, (Place){corner.image, corner.row + 2, corner.column + 2}, 2, ZEROS, &inputs);
+  bool may_be_black = false;  // every window holds one of the four pixels in the middle
+  UNROLLED for (int i = 0; i < 4; i++) may_be_black |= is_black(inputs.at[i / 2][i % 2], c->x.channels);
+  if (!may_be_black) return;
+  find_pixels(c->x, corner, SIDE, ZEROS, &inputs);
   find_pixels(c->y, place, c->tile, NULL, &outputs);
   uint64_t black = 0, window = 0;
-  for (int i = 2; i < 4; i++) {  // every window holds one of these four pixels
-    for (int j = 2; j < 4; j++) black |= is_black(inputs.at[i][j], c->x.channels);
-  }
-  if (!black) return;
-  black = 0;
   for (int i = 0; i < SIDE; i++) {
     for (int j = 0; j < SIDE; j++) {
       black |= (uint64_t)is_black(inputs.at[i][j], c->x.channels) << (i * SIDE + j);

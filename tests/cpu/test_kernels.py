@@ -178,6 +178,47 @@ def test_constant_indices_that_do_not_repeat_in_order_are_gathered():
     assert_equals_lax(function, draw(np.random.default_rng(0), (4, 3, 8)))
 
 
+@pytest.mark.parametrize("seed", seeds(5, 60))
+def test_random_interpolations_equal_lax(seed):
+    function, operands = drawn_programs.resize(np.random.default_rng(seed))
+    assert_equals_lax(with_gradients(function), operands, 1e-4)  # float32 rounds the places of the samples
+
+
+def test_only_a_matrix_that_depends_on_no_input_has_its_zeros_skipped():
+    x = np.ones((40, 64), np.float32)
+    x[-1] = np.inf
+    given, fixed = jax.jit(with_cpu_kernels(lambda a, x: (a @ x, jnp.eye(40) @ x)))(np.eye(40, dtype="f4"), x)
+    assert np.isnan(given[0]).all() and (fixed[0] == 1).all()
+
+
+@pytest.mark.parametrize("shape", [(9, 1), (1, 256), (9, 256)])
+def test_masks_apply_along_any_axes(shape):
+    x, noise = draw(np.random.default_rng(0), (9, 256), shape)
+    assert_equals_lax(lambda x, mask: (jnp.where(mask, x, 2), jnp.where(mask, x, 0).sum(1)), [x, noise > 0])
+
+
+def test_a_factor_that_prevents_an_overflow_stays_in_its_sum():
+    x = np.full((3, 200), 1e37, np.float32)
+    assert_equals_lax(lambda x, factor: jnp.square(x * factor).sum(1), [x, 1 / x[:, :1]])
+
+
+def test_a_sum_is_a_multiple_of_another_only_by_factors_that_its_terms_share():
+    def sums(x, of_rows, of_columns):
+        return x.sum(0), (-(x * of_columns)).sum(0), (x * of_rows).sum(0), x.max(0)
+
+    assert_equals_lax(sums, draw(np.random.default_rng(0), (70, 30), (70, 1), (1, 30)))
+
+
+@pytest.mark.parametrize("rows", [3, 7, 8, 10, 56])
+@pytest.mark.parametrize("columns", [32, 64])
+def test_a_narrow_matrix_is_read_where_it_lies(rows, columns):
+    def products(x, matrix):
+        with_gaps = jnp.einsum("mij,ijn->mn", x.reshape(rows, 3, 100)[..., :90], matrix.reshape(3, 100, -1)[:, :90])
+        return x @ matrix, x @ matrix[::-1], with_gaps
+
+    assert_equals_lax(products, draw(np.random.default_rng(0), (rows, 300), (300, columns)))
+
+
 def rerun(tests, **variables):
     command = [sys.executable, "-m", "pytest", "-q", *tests]
     ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
@@ -188,7 +229,7 @@ def rerun(tests, **variables):
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the flags are those of x86")
 @pytest.mark.parametrize("flags", ["-mno-avx512f", "-mno-avx"])
 def test_narrower_vectors_give_the_same_results(flags):
-    rerun([__file__], CC=" ".join([*library.compiler(), flags]))
+    rerun([__file__, __file__.replace("test_kernels", "test_recurrent")], CC=" ".join([*library.compiler(), flags]))
 
 
 @slow
@@ -198,7 +239,7 @@ def test_the_kernels_run_clean_under_the_sanitizers():
     if not os.path.isabs(runtime):
         pytest.skip("needs the sanitizers of gcc")
     compiler = " ".join([*library.compiler(), "-fsanitize=address,undefined", "-fno-sanitize-recover=all"])
-    rerun([__file__], CC=compiler, LD_PRELOAD=runtime, ASAN_OPTIONS="detect_leaks=0")
+    rerun([os.path.dirname(__file__)], CC=compiler, LD_PRELOAD=runtime, ASAN_OPTIONS="detect_leaks=0")
 
 
 @slow

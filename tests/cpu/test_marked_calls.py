@@ -189,3 +189,15 @@ def test_the_differences_of_all_pairs_are_not_stored(reduce):
         for mark in (lambda function: function, with_cpu_kernels)
     )
     assert marked.temp_size_in_bytes < plain.temp_size_in_bytes + 10**6
+
+
+@pytest.mark.parametrize(("kernel", "groups"), [((1, 32, 24), 1), ((3, 1, 32), 32), ((3, 4, 32), 8)])
+def test_without_kernels_a_large_batch_is_summed_in_slabs(kernel, groups, monkeypatch):
+    monkeypatch.setenv("JFED_KERNELS", "0")
+
+    def layer(x, kernel):
+        options = {"dimension_numbers": ("NWC", "WIO", "NWC"), "feature_group_count": groups}
+        return lax.conv_general_dilated(x, kernel, (1,), "SAME", **options)
+
+    operands = draw(np.random.default_rng(0), (6, 2100, 32), kernel)
+    assert "hlo.while" in assert_equals_lax(with_gradients(layer), operands, kernels=False)

@@ -71,6 +71,22 @@ def test_a_scan_that_accumulates_gradients_does_not_stack_the_activations_of_all
     assert compiled.memory_analysis().temp_size_in_bytes < 5 * 4 * xs.size
 
 
+@needs_a_compiler
+@pytest.mark.parametrize(("reverse", "unroll", "width"), [(False, 1, 128), (True, 2, 128), (True, 1, 136)])
+def test_a_large_cell_whose_matrices_are_laid_out_once_has_the_gradients_of_lax(reverse, unroll, width):
+    def rnn(of_state, of_input, xs):
+        def step(h, x):
+            h = jnp.tanh(h @ of_state / 12 + x @ of_input)
+            return h, (h.mean(), h, h > 0)
+
+        start = jnp.ones((130, width), xs.dtype)
+        means, states, signs = lax.scan(step, start, xs, reverse=reverse, unroll=unroll)[1]
+        return jnp.where(signs, states**3, 0) + means[:, None, None]
+
+    operands = draw(np.random.default_rng(0), (width, width), (8, width), (5, 130, 8))
+    assert "jfed_reserve" in assert_equals_lax(with_gradients(rnn), operands)
+
+
 STEPS = {  # from a sum, and the two factors of a step
     "only added": (lambda total, a, b: (total + a.T @ b, a), True),
     "the sum is read": (lambda total, a, b: (total + a.T @ b, total[0]), False),
