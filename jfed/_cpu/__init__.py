@@ -12,7 +12,7 @@ is flattened (`flat`), and its operations are rewritten (`rewrite`) as jobs for 
 
 No rule knows a layer, so norms, activations, attention and recurrent cells are fast however a model writes them.
 Before the rules apply, `recurrent` moves the gradients of a cell's kernels out of its loop, `loops` lays its matrices
-out once, and `groups` joins the narrow groups of a convolution. Kernels take no time to compile.
+out once, and `groups` joins the narrow groups of a kernel's gradient. Kernels take no time to compile.
 Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
 """
 

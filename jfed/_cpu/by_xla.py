@@ -28,7 +28,7 @@ from jfed._xla_cpu import computed_once
 _UNROLLED = 32  # shifted copies in a program; further ones take a loop
 _DEPTHWISE = 4  # weights of a tap and a group, up to which elementwise products are faster than matrix products
 _SLAB = 2**17  # numbers of a part of a batch whose products and transposes stay in the cache
-_NARROW = 32  # inputs of an output, up to which a product of patches is faster than XLA's convolution
+_NARROW = 36  # inputs of an output, up to which a product of patches is faster than XLA's convolution
 
 
 def replacement(eqn: JaxprEqn, *, is_counted: bool) -> Callable | None:
@@ -73,12 +73,7 @@ def convolution(x: jax.Array, kernel: jax.Array, *, is_counted: bool = True, **o
         x = computed_once(x) if is_stored else x
     x = _by_group(x, of_x, 0 if of["batch_group_count"] > 1 else 1, sizes.groups)  # [N, *S, G, I]
     kernel = _by_group(kernel, of_kernel, 0, sizes.groups)  # [O, *T, G, I]
-    has_one_output = math.prod(sizes.outputs) == 1  # as the gradient of a 1 x 1 kernel has
-    way = _with_few_outputs if sizes.is_gradient and (sizes.groups > 1 or has_one_output) else _with_few_taps
-    if not is_counted and way is _with_few_outputs:
-        way = _in_slabs
-    elif not is_counted and sizes.groups > 1 and math.prod(sizes.channels) > _DEPTHWISE:
-        way = _group_by_group
+    way = _way(sizes, is_counted)
     if not is_counted and result.dtype in (jnp.float32, jnp.float64) and _are_tiles_faster(sizes, of):
         way = _by_tiles
     parts = []
@@ -93,6 +88,18 @@ def convolution(x: jax.Array, kernel: jax.Array, *, is_counted: bool = True, **o
 
 
 _fastest_convolution = functools.partial(convolution, is_counted=False)
+
+
+def _way(sizes: Geometry, is_counted: bool) -> Callable[..., jax.Array]:
+    """The function for each phase. XLA counts the body of a loop once, so a counted program gets few loops."""
+    inputs, outputs = sizes.channels
+    weights = outputs * (sizes.batch if sizes.is_gradient else inputs)  # of the layer, for a tap and a group
+    taps = math.prod(sizes.outputs if sizes.is_gradient else sizes.taps)  # likewise
+    if not is_counted and sizes.groups > 1 and taps > 1 and weights > _DEPTHWISE:
+        return _group_by_group
+    if sizes.is_gradient and (sizes.groups > 1 or taps == 1):
+        return _with_few_outputs if is_counted else _in_slabs
+    return _with_few_taps
 
 
 def _by_group(x: jax.Array, axes: Sequence[int], grouped: int, groups: int) -> jax.Array:
@@ -222,8 +229,9 @@ def _in_slabs(x: jax.Array, kernel: jax.Array, phases: Sequence[Phase], precisio
     """`_with_few_outputs` as a sum over parts of the layer's batch."""
     way = functools.partial(_with_few_outputs, phases=phases, precision=precision)
     result, batch = jax.eval_shape(way, x, kernel), x.shape[-1]
-    wanted = max(x.size, kernel.size) // max(_SLAB, 4 * result.size)
-    count = max(count for count in range(1, batch + 1) if batch % count == 0 and count <= max(wanted, 1))
+    wanted = max(x.size, kernel.size) / max(_SLAB, 4 * result.size)
+    divisors = [count for count in range(1, batch + 1) if batch % count == 0]
+    count = min(divisors, key=lambda count: abs(math.log(count / wanted)))
     if count == 1:
         return way(x, kernel)
 

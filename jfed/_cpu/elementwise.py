@@ -16,6 +16,7 @@ from jfed._cpu.schedule import Schedule, broadcast, order_of
 from jfed._cpu.views import Shape, View
 
 UNROLLED = 4  # terms of a reduction that are written out as elementwise operations
+_LARGE, _REPEATS = 2**18, 16  # numbers of an array, and copies of each, that are worth a pass for the distinct ones
 
 
 # Elementwise operations.
@@ -87,7 +88,16 @@ def applied(schedule: Schedule, name: str, operands: Sequence[Lazy], result: Any
     """Applies one of `FORMULAS` to operands that are scalars, or have the result's shape except for axes of 1."""
     alike = [_broadcast(schedule, x, shape=result.shape, broadcast_dimensions=range(len(x.shape))) for x in operands]
     expression = FORMULAS[name](schedule, *(x.expression for x in alike), **parameters)
-    return None if expression is None else Lazy(expression, result.shape, result.dtype)
+    return None if expression is None else _once(schedule, Lazy(expression, result.shape, result.dtype))
+
+
+def _once(schedule: Schedule, x: Lazy) -> Lazy:
+    """Computes a large array whose operands are all broadcast along some axes only once for these."""
+    views = views_in(x.expression) if x.size >= _LARGE else []
+    distinct = [range(size if any(view.strides[axis] for view in views) else 1) for axis, size in enumerate(x.shape)]
+    if not views or _REPEATS * math.prod(map(len, distinct)) > x.size:
+        return x
+    return _broadcast(schedule, taken(schedule, x, distinct), shape=x.shape, broadcast_dimensions=range(len(x.shape)))
 
 
 def _convert(schedule: Schedule, x: Lazy, *, new_dtype: Any, **_: Any) -> Lazy:
@@ -197,8 +207,8 @@ def _summed(schedule: Schedule, x: Lazy, axes: Shape) -> Lazy:
     since it may be there to prevent an overflow.
     """
     if isinstance(x.expression, Operation) and x.expression.name == "neg":
-        total = _summed(schedule, x._replace(expression=x.expression.operands[0]), axes)
-        return total._replace(expression=operation("neg", total.expression))
+        opposite = _summed(schedule, x._replace(expression=x.expression.operands[0]), axes)
+        return opposite._replace(expression=operation("neg", opposite.expression))
     factors = factors_of(x.expression)
     shared = [y for y in factors if isinstance(y, View) and not any(y.strides[axis] for axis in axes)]
     terms = x._replace(expression=_product([y for y in factors if y not in shared]))

@@ -104,16 +104,12 @@ class Tiled(NamedTuple):
     outputs: int
 
 
-def has_default_precision(parameters: dict[str, Any]) -> bool:
-    """Whether a convolution may take ways that round a few times more, or spread a value that is not finite further."""
-    return parameters["precision"] in (None, (lax.Precision.DEFAULT,) * 2)
-
-
 def tiled(sizes: Geometry, parameters: dict[str, Any]) -> Tiled | None:
     """The layer of a convolution if Winograd's algorithm applies: 3 x 3 or 5 x 5, without strides and dilation."""
     steps = {*parameters["window_strides"], *parameters["lhs_dilation"], *parameters["rhs_dilation"]}
+    is_default = parameters["precision"] in (None, (lax.Precision.DEFAULT,) * 2)  # tiles round a few times more
     square = sizes.outputs if sizes.is_gradient else sizes.taps
-    if steps != {1} or not has_default_precision(parameters) or square not in ((3, 3), (5, 5)):
+    if steps != {1} or not is_default or square not in ((3, 3), (5, 5)):
         return None
     if sizes.is_gradient:
         return Tiled(square[0], sizes.channels[0], sizes.taps, sizes.batch, sizes.channels[1])

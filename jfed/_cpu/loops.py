@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
 from jfed import _jaxpr, _kernels
@@ -50,7 +51,11 @@ def scan(step: ClosedJaxpr, given: Sequence, start: Sequence, xs: Sequence, dtyp
     shapes = _stacks(body.outvars[carried:], of["length"], dtype)
 
     def rule(eqn: JaxprEqn, operands: list) -> list:
-        return [_by_panels(eqn, operands[0], panels[id(eqn)])] if id(eqn) in panels else _jaxpr.bound(eqn, operands)
+        names = source_info_util.current_name_stack() + eqn.source_info.name_stack  # by which a profile finds its layer
+        with source_info_util.set_name_stack(names), eqn.ctx.manager:
+            if id(eqn) in panels:
+                return [_by_panels(eqn, operands[0], panels[id(eqn)])]
+            return _jaxpr.bound(eqn, operands)
 
     def step_fn(carry: tuple[list, dict], entry: tuple[jax.Array, Sequence]) -> tuple[tuple[list, dict], dict]:
         (state, stacks), (number, x) = carry, entry
@@ -74,7 +79,8 @@ def _products(eqns: Sequence[Any], constants: Sequence[Var], length: int, dtype:
         if batch or len(summed) != 1 or matrix.aval.ndim != 2 or not any(matrix is v for v in constants):
             return False
         columns = matrix.aval.shape[1 - summed[0]]
-        return matrix.aval.dtype == dtype and matrix.aval.size > 0 and (columns < _PANEL or columns % _PANEL == 0)
+        has_rows = matrix.aval.size > 0 and eqn.outvars[0].aval.size > columns  # a single row copies no matrix
+        return matrix.aval.dtype == dtype and has_rows and (columns < _PANEL or columns % _PANEL == 0)
 
     if dtype is None or length < _FEWEST_STEPS:
         return []
@@ -107,6 +113,5 @@ def _stacks(ys: Sequence[Any], length: int, dtype: np.dtype | None) -> dict[int,
 
 def _reserved(shapes: dict[int, jax.ShapeDtypeStruct], operands: Sequence, dtype: Any) -> dict[int, jax.Array]:
     """Arrays of any content. They depend on the operands, or XLA would make them before an outer loop and copy them."""
-    floats = [x for x in operands if x.dtype == dtype and x.size]
-    found = _kernels.call("reserve", list(shapes.values()), [], jnp.zeros(1, dtype), *floats)
-    return dict(zip(shapes, found, strict=True))
+    floats = [jnp.zeros(1, dtype), *(x for x in operands if x.dtype == dtype and x.size)]
+    return {i: _kernels.call("reserve", shape, [i], *floats) for i, shape in shapes.items()}  # XLA merges equal calls

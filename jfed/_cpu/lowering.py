@@ -96,7 +96,7 @@ def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Calla
     if eqn.primitive in PLAIN and (dtype is not None or eqn.primitive.name in WINDOWS):  # others lower well to XLA
         return PLAIN[eqn.primitive]
     if eqn.primitive.name == "scan" and not is_counted:
-        return recurrent.replacement(eqn, None if _is_small(eqn.params["jaxpr"].jaxpr) else dtype)
+        return recurrent.replacement(eqn, lambda body: None if _is_small(body) else dtype)
     if eqn.primitive.name not in WINDOWS:
         return None
     avals = _avals(eqn)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
 from jfed import _jaxpr
 from jfed._cpu import flat, loops
@@ -28,8 +28,8 @@ class _Sum(NamedTuple):
     places: list[int]
 
 
-def replacement(eqn: JaxprEqn, dtype: np.dtype | None = None) -> Callable | None:
-    """The function that takes the place of a scan whose body gets kernels for `dtype`, or none; None without a gain."""
+def replacement(eqn: JaxprEqn, kernels_in: Callable[[Jaxpr], np.dtype | None] = lambda body: None) -> Callable | None:
+    """The function that takes the place of a scan, or None; `kernels_in` gives the dtype of a body's kernels."""
     avals: list[Any] = [v.aval for v in eqn.invars]
     if eqn.effects or not flat.are_arrays(eqn.invars) or any(x.sharding.mesh.axis_names for x in avals):
         return None
@@ -37,8 +37,10 @@ def replacement(eqn: JaxprEqn, dtype: np.dtype | None = None) -> Callable | None
         return None
     body, sums = _plan(eqn.params, len(eqn.invars))
     constants, carried = _jaxpr.scanned(eqn)
+    staying = _staying(body, sums)
+    dtype = kernels_in(flat.program_of(body.inputs, staying, [], eqn.params["jaxpr"].jaxpr, body.constants).jaxpr)
     ends = body.inputs[:constants], body.results[carried:]
-    return _scan_for(dtype) if sums or loops.gains(body.eqns, *ends, eqn.params["length"], dtype) else None
+    return _scan_for(dtype) if sums or loops.gains(staying, *ends, eqn.params["length"], dtype) else None
 
 
 @functools.cache  # one function for each dtype, by which `flat` knows that it has replaced a scan
@@ -52,6 +54,11 @@ def _plan(parameters: dict[str, Any], operands: int) -> tuple[flat.Flat, list[_S
     body = flat.Flat(parameters["jaxpr"], lambda eqn: None)
     room = _STACKED * _size(body.inputs[constants + carried :])
     return body, _worthwhile(_sums(body, body.inputs[constants : constants + carried]), room)
+
+
+def _staying(body: flat.Flat, sums: Sequence[_Sum]) -> list[JaxprEqn]:
+    moved = {id(eqn) for found in sums for eqn in (found.product, *found.others)}
+    return [eqn for eqn in body.eqns if id(eqn) not in moved]
 
 
 def _size(atoms: Iterable[Any]) -> int:
@@ -117,13 +124,12 @@ def _scan(dtype: np.dtype | None, *operands: Any, **of: Any) -> list:
     given, start, xs = operands[:constants], operands[constants : constants + carried], operands[constants + carried :]
     places = [place for found in sums for place in found.places]
     kept = [place for place in range(carried) if place not in places]
-    moved = {id(eqn) for found in sums for eqn in (found.product, *found.others)}
     factors = list(dict.fromkeys(v for found in sums for v in found.product.invars))
     like = of["jaxpr"].jaxpr
     carry = body.inputs[constants : constants + carried]
     inputs = [*body.inputs[:constants], *(carry[place] for place in kept), *body.inputs[constants + carried :]]
     results = [*(body.results[place] for place in kept), *body.results[carried:], *factors]
-    step = flat.program_of(inputs, [eqn for eqn in body.eqns if id(eqn) not in moved], results, like, body.constants)
+    step = flat.program_of(inputs, _staying(body, sums), results, like, body.constants)
     options = {name: of[name] for name in ("length", "reverse", "unroll")}
     state, ys = loops.scan(step, given, [start[place] for place in kept], xs, dtype, **options)
     own = len(ys) - len(factors)

@@ -331,6 +331,8 @@ static bool contract(Reader *r) {
   j.a = next_array(r), j.b = next_array(r), j.c = next_array(r);
   j.by_channel = next(r), j.may_be_banded = next(r);
   j.batch = next_axes(r), j.rows = next_axes(r), j.columns = next_axes(r), j.depth = next_axes(r);
+  Int last_row = offset_of(j.rows, A, j.rows.size - 1), last_depth = offset_of(j.depth, A, j.depth.size - 1);
+  j.may_be_banded = j.may_be_banded && j.a[last_row] == 0 && j.a[last_depth] == 0;  // unlike that of a DCT
   j.packs_b = !has_panels(&j);
   Int outputs = j.rows.size * j.columns.size;
   j.batch_of_task = divided_up(TASK_PRODUCTS, outputs * j.depth.size);

@@ -16,7 +16,7 @@ enum {
   MOST_AXES = 32,
   MOST_REGISTERS = 256,
   TASK_NUMBERS = 1 << 18,
-  RUN_BLOCKS = 32,  // are accumulated in `real`; their sums are added in double, so that rounding stays small
+  RUN_TERMS = 32,   // are accumulated in `real`; their sums are added in double, so that rounding stays small
   MAP_PARTS = 16,   // of a long reduction, at most
 };
 
@@ -42,6 +42,7 @@ typedef struct {
   const Int *constant;  // the bits of each; their registers follow those of the streams
   const Instruction *program;
   Int units, blocks, parts, units_of_task;  // a unit has `blocks`, and is cut into `parts`
+  Int run;                                  // blocks whose terms a register accumulates
   Int outputs;                              // of a reduction
   double *totals[MOST_REGISTERS];           // [parts, outputs] for each reduction
 } Map;
@@ -306,11 +307,12 @@ static void map_task(const void *job, Int task, real *scratch) {
   Int first = m->blocks * part / m->parts, count = m->blocks * (part + 1) / m->parts - first;
   move_to(m, unit * m->blocks + first, &c);
   for (Int end = least(m->units, unit + m->units_of_task); unit < end; unit++) {
-    for (Int block = 0; block < count; block++, move_on(m, &c)) {
-      open_block(m, &c, block % RUN_BLOCKS == 0);
+    for (Int block = 0, of_run = 0; block < count; block++, move_on(m, &c)) {
+      open_block(m, &c, of_run == 0);
       execute(m->program, c.registers, m->moving, m->dense, c.length / CHUNK);
       if (c.length % CHUNK) map_rest(m, &c, c.length % CHUNK);
-      close_block(m, &c, part, block + 1 == count || (block + 1) % RUN_BLOCKS == 0);
+      if (++of_run == m->run || block + 1 == count) of_run = 0;
+      close_block(m, &c, part, of_run == 0);
     }
   }
 }
@@ -336,6 +338,8 @@ static void read_map(Reader *r, Map *m) {
     m->length *= m->tile[axis];
   }
   m->pitch = rounded_up(most(m->length, CHUNK), LINE) + LINE;
+  bool sums_in_a_chunk = m->moving < m->streams && m->stream[m->streams - 1].role >= SUM;  // outputs follow inputs
+  m->run = sums_in_a_chunk ? divided_up(RUN_TERMS, divided_up(m->length, CHUNK)) : RUN_TERMS;
   Int task_blocks = TASK_NUMBERS / m->pitch;
   m->parts = most(1, least(MAP_PARTS / m->units, m->blocks / task_blocks));
   m->units_of_task = most(1, task_blocks / m->blocks);

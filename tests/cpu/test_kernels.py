@@ -197,6 +197,18 @@ def test_masks_apply_along_any_axes(shape):
     assert_equals_lax(lambda x, mask: (jnp.where(mask, x, 2), jnp.where(mask, x, 0).sum(1)), [x, noise > 0])
 
 
+def test_a_long_sum_of_equal_numbers_does_not_drift():
+    x = np.full(2**20, 0.1, np.float32)
+    np.testing.assert_allclose(jax.jit(with_cpu_kernels(jnp.mean))(x), x[0], rtol=1e-6)
+
+
+def test_a_large_array_of_broadcasts_alone_has_all_its_entries():
+    def function(x, of_rows, of_columns):
+        return x * jnp.tanh(jnp.broadcast_to(of_rows, x.shape) + of_columns)
+
+    assert_equals_lax(function, draw(np.random.default_rng(0), (6, 1000, 48), (6, 1, 1), (1, 1, 48)))
+
+
 def test_a_factor_that_prevents_an_overflow_stays_in_its_sum():
     x = np.full((3, 200), 1e37, np.float32)
     assert_equals_lax(lambda x, factor: jnp.square(x * factor).sum(1), [x, 1 / x[:, :1]])
