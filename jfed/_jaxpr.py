@@ -87,15 +87,25 @@ def is_compiling() -> bool:
 
 
 def computed_by(run: Callable[[ClosedJaxpr], list], function: Callable[[], Any]) -> Any:
-    """Traces `function()`, and returns its result with the arrays that `run` computes from the traced program."""
+    """Traces `function()`, and returns its result with the arrays that `run` computes from the traced program.
+
+    If the result has an object that is no pytree, which may hold values of that trace, the function is called plainly.
+    """
     returned = []
 
     def arrays() -> list[jax.Array]:
         returned.append(function())
         return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.core.Tracer)]
 
-    computed = iter(run(jax.make_jaxpr(arrays)()))
+    program = jax.make_jaxpr(arrays)()
+    if not all(map(_is_plain, jax.tree.leaves(returned))):
+        return function()
+    computed = iter(run(program))
     return jax.tree.map(lambda leaf: next(computed) if isinstance(leaf, jax.core.Tracer) else leaf, returned[0])
+
+
+def _is_plain(leaf: Any) -> bool:
+    return hasattr(leaf, "__array__") or isinstance(leaf, int | float | complex | str)
 
 
 def inner(eqn: JaxprEqn) -> list[Jaxpr]:

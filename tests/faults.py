@@ -1360,10 +1360,10 @@ FAULTS = [
         "tests/cpu/test_kernels.py -k overflow",
     ),
     Fault(
-        "cpu: joined groups see each other's channels",
+        "cpu: a joined group gets the gradient of another",
         "jfed/_cpu/groups.py",
-        "group % count == member",
-        "group % count >= member",
+        "select_n(group % count,",
+        "select_n(group // count,",
         "tests/cpu/test_kernels.py -k groups",
     ),
     Fault(
@@ -1386,6 +1386,34 @@ FAULTS = [
         "return total + way(",
         "return way(",
         "tests/cpu/test_marked_calls.py -k slabs",
+    ),
+    Fault(
+        "cpu: a row's sum stays in float32 for many chunks",
+        "jfed/_kernels/map.h",
+        "m->run = sums_in_a_chunk ?",
+        "m->run = false ?",
+        "tests/cpu/test_kernels.py -k drift",
+    ),
+    Fault(
+        "cpu: clients adapt without kernels",
+        "jfed/run/evaluation.py",
+        "_cpu.with_kernels(client_map or",
+        "(client_map or",
+        "tests/cpu/test_marked_calls.py -k adapt",
+    ),
+    Fault(
+        "cpu: an object keeps the values of another trace",
+        "jfed/_jaxpr.py",
+        "if not all(map(_is_plain, jax.tree.leaves(returned))):",
+        "if False:",
+        "tests/models/test_flax_images.py -k no_pytree",
+    ),
+    Fault(
+        "cpu: a released node takes other layers for other settings",
+        "jfed/deploy/node.py",
+        "jax.default_backend(), _LAYERS",
+        "jax.default_backend()",
+        "tests/deploy/test_methods.py -k other_operations",
     ),
     Fault(
         "cpu: a maximum loses NaN",

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed import _cpu, _machine, _validate
 from jfed.clients.lanes import WIDTHS, lanes, over_lanes, suitable
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
@@ -92,7 +92,7 @@ def explain(
     steps = np.asarray(clients.steps)
     rows, auto = [], choose(work, shared, clients)
     for width in sorted({auto, *(w for w in widths if w <= len(steps))}):
-        program = jax.jit(lambda shared, clients, w=width: lanes(w)(work, shared, clients))
+        program = jax.jit(lambda shared, clients, w=width: _cpu.with_kernels(lanes(w))(work, shared, clients))
         compiled = program.lower(shared, clients).compile()
         before, seconds = _machine.peak_memory(), []
         for _ in range(repeats + 1):

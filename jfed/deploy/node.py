@@ -37,7 +37,10 @@ PER_ROUND = 64
 """Numbers of requests that each round has."""
 
 _SHAPES, _VERSIONS, _SETTINGS = 6, 4, 6
-"""Characters of a work's name that tell shapes, versions of JAX and settings apart."""
+"""Characters of a work's name that tell shapes, versions and settings apart."""
+
+_LAYERS = 2
+"""The version of the operations by which jfed's layers compute; a release that changes them must raise it."""
 
 _SLOTS = 64, 10, 1024
 """Sizes of a cohort that a node tries: it does not know the server's, and methods may need few clients or many."""
@@ -233,7 +236,7 @@ class Node:
         self._accepted.add((work, frozen))
 
     def _own_name(self, work: str) -> str:
-        """This node's name of a server's work, which differs if they have other versions of JAX or kinds of device."""
+        """This node's name of a server's work, which differs if they have other versions or kinds of device."""
         if work in self._works:
             return work
         for name in self._works:
@@ -331,11 +334,9 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     reply = jax.eval_shape(lambda s, c: finished(work, s, c, work.start(s, c)), shared, client)
     sent = jax.eval_shape(lambda s, c: (travelling(s), own(work, c)), shared, client)
     kinds = [described(x) for x in (*sent, reply)]
-    versions: tuple = jax.__version__, jax.default_backend()  # others may compute the same by other operations
+    versions: tuple = jax.__version__, jax.default_backend(), _LAYERS  # others may compute the same by other operations
     program, is_example = _first_step(work, shared, client)
     frozen = _frozen.of(program, is_example)
-    if any(path is not None for path, _ in frozen.arrays):  # so do versions of jfed that do not compare frozen models
-        versions += ("frozen",)
     parts = zip((kinds, versions, _content(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
     name = "".join(hashlib.sha256(repr(part).encode()).hexdigest()[:length] for part, length in parts)
     return Asked(work, sent[0], sent[1], reply, name, frozen)

@@ -15,7 +15,7 @@ import numpy as np
 
 from jfed import _influence, clients, models
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
-from jfed.experiment import _by_name, _data, _design, _following, _repeat
+from jfed.experiment import _by_name, _data, _design, _following, _repeat, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment.cell import Cell, initial
 from jfed.models._scopes import Layers
@@ -127,12 +127,20 @@ def profile(model: Any, train: Tree, *, method: Any = "fedavg", **values: Any) -
 def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     """The cell that `compare` would train; values that do not change its round are refused."""
     of_reader = _data.reader_options(train)
+    values = dict(values)
+    protocol = values.pop("protocol", None)
+    followed = None if protocol is None else protocols.named(protocol)
     shared = {"model": model, "test": None, "rounds": _repeat.DEFAULTS["rounds"], "tune": {}, "grid": {}}
     design, options = _design.with_options(_design.design([method], None, shared | values), {}, of_reader)
-    examples = _following.read(None, train, values.get("test"), options)
+    examples = _following.read(followed, train, values.get("test"), options)
     if examples.test is None:  # a round tests nothing
         examples = examples._replace(test=examples.train)
-    *_, cell = _design.cells(design, examples)  # an `epsilon` adds the method that takes it
+    cell, *added = _design.cells(design, examples, followed)
+    if added:
+        raise ValueError(
+            f"profile(epsilon=...): {cell.label} has no differential privacy; leave it out, or profile the method "
+            f"{added[0].label}."
+        )
     of_round = cell.tunable | cell.recipe | {*of_reader, "partition", "num_clients", "test", "work", "sampler"}
     of_round |= _by_name.takes(cell.method) | (set() if cell.threat is None else cell.threat.names)
     if unused := sorted(values.keys() - of_round):

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _labels, _validate, tree
+from jfed import _cpu, _labels, _validate, tree
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 
 
@@ -99,7 +99,8 @@ def own_uncertainty(
     cohort = make_cohort(population, jnp.arange(population.size.shape[0]), steps=work.steps)
     shared = Shared(params, population.examples, key, jnp.int32(0))
     asked = ClientWork(work.steps, work.start, work.step, finish)
-    found, _ = jax.jit(lambda shared, cohort: client_map(asked, shared, cohort))(shared, cohort._replace(examples=()))
+    train = jax.jit(_cpu.with_kernels(lambda shared, cohort: client_map(asked, shared, cohort)))
+    found, _ = train(shared, cohort._replace(examples=()))
     result = np.zeros(np.shape(jax.tree.leaves(population.examples)[0])[0], np.float32)
     for one, start, size in zip(np.asarray(found), *map(np.asarray, population[1:]), strict=True):
         result[start : start + size] = one[:size]

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _cpu, _validate
 from jfed.availability.stragglers import only
 from jfed.core import Cohort, Population, Sampler, Tree
 
@@ -118,7 +118,7 @@ def value_by_training(
 
         return value(train(members))
 
-    program = jax.jit(jax.vmap(one))
+    program = jax.jit(_cpu.with_kernels(jax.vmap(one)))
 
     def values(masks: np.ndarray) -> np.ndarray:
         masks = np.asarray(masks, bool)

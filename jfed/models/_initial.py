@@ -1,4 +1,4 @@
-"""Draws the initial parameters of a user's model on a CPU without compiling a program for each shape.
+"""Draws the initial parameters of a flax module on a CPU without compiling a program for each shape.
 
 XLA takes up to two seconds to compile the random numbers of one shape, so a deep model would wait longer for its
 parameters than for its first round. Here the traced `init` runs operation by operation. Random bits and elementwise

@@ -25,7 +25,6 @@ import jax
 from jfed import _kernels
 from jfed._validate import takes
 from jfed.core import Tree
-from jfed.models._initial import without_compiling
 
 
 class Model(NamedTuple):
@@ -148,7 +147,7 @@ def from_pair(init: Callable, apply: Callable) -> Model:
         return apply(params, x)
 
     _kernels.prepare()
-    return Model(without_compiling(init), apply_fn)
+    return Model(init, apply_fn)
 
 
 def chain(*models: Model) -> Model:

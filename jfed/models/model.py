@@ -29,7 +29,7 @@ def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
     streams from its key. With a key the module runs in `train()` mode, without one in `eval()` mode; an argument
     `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too.
 
-    In a round a CPU computes every layer by jfed's kernels, with the same results up to rounding; `with_cpu_kernels`
+    In a round a CPU computes all but small models by jfed's kernels, equal up to rounding; `with_cpu_kernels`
     does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
 
     Args:
@@ -103,7 +103,7 @@ def from_linen(module: Any, sample: Tree, *, head: str | None = None) -> Model:
     a key it evaluates. An argument of the module's `__call__`, or a boolean field, named `train`, `training`,
     `is_training`, `deterministic` or `use_running_average` is set accordingly.
 
-    In a round a CPU computes every layer by jfed's kernels, with the same results up to rounding; `with_cpu_kernels`
+    In a round a CPU computes all but small models by jfed's kernels, equal up to rounding; `with_cpu_kernels`
     does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
 
     Args:

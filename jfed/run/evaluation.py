@@ -295,7 +295,7 @@ def _evaluate_adapted(
     )
     examples = {"train": train.examples, "test": test.examples}
     shared = Shared(params, examples, key, jnp.zeros((), jnp.int32))
-    sums, _ = (client_map or _default_map())(adapting, shared, clients)
+    sums, _ = _cpu.with_kernels(client_map or _default_map())(adapting, shared, clients)
     return sums
 
 

@@ -94,7 +94,7 @@ def test_accelerators_and_exported_programs_keep_xlas_operations():
 
 
 @pytest.mark.parametrize("seed", [seed if seed < 6 else pytest.param(seed, marks=slow) for seed in range(80)])
-@pytest.mark.parametrize("kind", ["convolution", "pool"])
+@pytest.mark.parametrize("kind", ["convolution", "groups", "pool"])
 def test_without_kernels_random_programs_equal_lax_and_avoid_xlas_slow_ways(kind, seed, monkeypatch):
     monkeypatch.setenv("JFED_KERNELS", "0")
     function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
@@ -152,9 +152,31 @@ def test_initial_parameters_are_those_of_flax_and_a_further_shape_compiles_nothi
     assert "Compiling" not in caplog.text
 
 
-def test_an_init_may_read_the_values_that_it_draws():
-    model = models.from_pair(lambda key: np.asarray(jax.random.normal(key, (3,))), net)
-    close(model.init(KEY), jax.random.normal(KEY, (3,)))
+def test_the_init_of_a_pair_runs_once_and_may_keep_what_it_draws():
+    kept = []
+    models.from_pair(lambda key: kept.append(jax.random.normal(key, (3,))), net).init(KEY)
+    close(kept, [jax.random.normal(KEY, (3,))])
+
+
+@pytest.mark.parametrize("kernels", "10")
+def test_a_client_that_is_not_finite_leaves_the_others_under_vmap_alone(kernels, monkeypatch):
+    monkeypatch.setenv("JFED_KERNELS", kernels)
+    x = np.stack([X, np.nan * X, X, X])
+    gradients = jax.jit(with_cpu_kernels(jax.vmap(jax.grad(loss, (0, 1)))))(np.stack([KERNEL] * 4), x)
+    for gradient in gradients:
+        assert np.isfinite(gradient).all((1, 2, 3)).tolist() == [True, False, True, True]
+
+
+@needs_a_compiler
+def test_clients_adapt_to_their_examples_with_kernels():
+    model = models.from_pair(lambda key: KERNEL, net)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
+    clients = data.by_owner({"x": X, "y": np.arange(8) % 4}, np.arange(8) // 4)
+
+    def adapted(params):
+        return run.evaluate_adapted(models.metrics(model), work, params, clients, clients, KEY)
+
+    assert "hlo.convolution" not in jax.jit(adapted).lower(KERNEL).as_text()
 
 
 ODD = {

@@ -128,6 +128,22 @@ def test_a_node_says_so_if_the_server_resumes_before_its_oldest_memory(capfd):
     assert "node 0: its memory does not reach back to round 1," in capfd.readouterr().err
 
 
+def test_a_node_whose_layers_have_other_operations_trains(monkeypatch):
+    def loss_of_a_release(*args):
+        return jax.tree.map(lambda x: x * 2 / 2, problem.loss(*args))
+
+    def fedavg(loss, client_map):
+        return algorithms.fedavg(local.sgd(loss, optax.sgd(0.1), batch_size=4), client_map=client_map)
+
+    with monkeypatch.context() as release:
+        release.setattr("jfed.deploy.node._LAYERS", 1)
+        nodes = deploy.here(functools.partial(fedavg, loss_of_a_release), problem.PARAMS, problem.POPULATION)
+    cohort, losses = problem.cohort_of([3], methods.WORK), []
+    for method in (fedavg(problem.loss, deploy.over(nodes)), fedavg(problem.loss, None)):
+        losses.append(float(method.round(method.init(problem.PARAMS), cohort, methods.KEY)[1]["loss"]))
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+
+
 def test_a_node_of_another_method_or_learning_rate_is_told_so():
     nodes = deploy.here(functools.partial(methods.make, "fedavg"), problem.PARAMS, problem.POPULATION)
     method = methods.make("scaffold", deploy.over(nodes))

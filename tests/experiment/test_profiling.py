@@ -74,6 +74,18 @@ def test_a_value_that_does_not_change_the_round_is_refused(value):
         run.profile("logistic_regression", EXAMPLES, num_clients=2, **value)
 
 
+def test_an_epsilon_does_not_replace_the_method():
+    values = {"epsilon": 4, "num_clients": 2}
+    with pytest.raises(ValueError, match="scaffold has no differential privacy.*dp_fedavg"):
+        profiling._cell("logistic_regression", EXAMPLES, "scaffold", values)
+    assert profiling._cell("logistic_regression", EXAMPLES, "dp_fedavg", values).label == "dp_fedavg"
+
+
+@pytest.mark.slow
+def test_a_protocol_chooses_the_model():
+    assert "conv_1" in run.profile(None, "fashion_small", protocol="pfllib", cohort=1).layers
+
+
 @pytest.mark.slow
 def test_a_trace_without_instructions_is_an_error_that_names_a_fix(monkeypatch):
     monkeypatch.setattr(profiling, "_events", lambda function: collections.defaultdict(float))

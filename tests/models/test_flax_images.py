@@ -1,6 +1,7 @@
 """Flax modules for images give what flax gives, by the operations that are fast on each device."""
 
 import functools
+import types
 
 import jax
 import jax.export
@@ -92,8 +93,10 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
 def test_a_cpu_avoids_xlas_slow_operations_and_accelerators_keep_them(kind):
     model, _ = KINDS[kind]
     clients = jax.eval_shape(jax.vmap(model.init), jax.random.split(KEY, 7))
-    traced = jax.jit(jax.vmap(jax.grad(lambda params: model.apply(params, X, KEY).sum()))).trace(clients)
+    gradients = jax.vmap(jax.grad(lambda params: model.apply(params, X, KEY).sum()))
+    traced = jax.jit(gradients).trace(clients)
     assert "select_and_scatter" not in traced.lower(lowering_platforms=("cpu",)).as_text()
+    traced = jax.jit(models.with_cpu_kernels(gradients)).trace(clients)
     for platform in ("cuda", "tpu"):
         text = traced.lower(lowering_platforms=(platform,)).as_text()
         assert "group_count = 7" in text and "select_and_scatter" in text and "@jfed_jobs" not in text
@@ -126,6 +129,16 @@ def test_init_takes_a_seed_and_runs_the_users_code_in_every_call():
     count = iter(range(9))
     model = models.from_nnx(make)
     assert [model.init(key)["kernel"].max() for key in (KEY, KEY, 0)] == [1, 2, 3]
+
+
+def test_a_module_may_return_an_object_that_is_no_pytree():
+    class Boxed(linen.Conv):
+        def __call__(self, x):
+            return types.SimpleNamespace(logits=super().__call__(x))
+
+    model = models.from_linen(linen.Sequential([Boxed(2, (1, 1))]), X)
+    params = drawn(model)
+    close(jax.jit(lambda params: model.apply(params, X).logits)(params), model.apply(params, X).logits)
 
 
 def test_a_module_may_return_what_is_no_array_and_compute_under_a_preset_of_precision():

@@ -25,7 +25,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _optimizer, _transport, _validate, mesh
+from jfed import _cpu, _optimizer, _transport, _validate, mesh
 from jfed.core import Tree
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Trace
@@ -161,7 +161,7 @@ def run_worker(
         raise ValueError(f"{where}: worker must be a whole number of at least 0, below the server's n.")
     _check("run_worker", address, authkey, timeout)
     params, examples = mesh.onto(params, None), jax.tree.map(jnp.asarray, examples)
-    gradient_fn = jax.jit(_server.gradient_of("run_worker", loss, batch))
+    gradient_fn = jax.jit(_cpu.with_kernels(_server.gradient_of("run_worker", loss, batch)))
     gradient_of = gradient_fn.lower(params, examples, np.uint32(0), np.int32(0), np.int32(0)).compile()
     count = 0
 
