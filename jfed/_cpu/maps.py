@@ -177,7 +177,8 @@ def _tiles(spanned: Sequence[_Axis], *, may_transpose: bool) -> list[int]:
     moves = [pair == (0, 1) and down != 0 for pair, down in zip(pairs, outer.strides, strict=True)]
     repeats_rows = any(moves) and middle.size * inner.size <= _BLOCK
     fills_chunks = inner.size % _CHUNK == 0 or inner.size >= _SHORT_BLOCK
-    if inner.size >= _ROW and (has_gaps or (fills_chunks and (has_row_values or repeats_rows))):
+    is_long = inner.size >= _ROW
+    if (has_gaps and (is_long or fills_chunks)) or (is_long and fills_chunks and (has_row_values or repeats_rows)):
         return [1, 1, _tile(inner.size, 1)]  # one row, which needs no copy
     if may_transpose and inner.size * _LINE > _BLOCK and any(across == 1 and along > 1 for across, along in pairs):
         return [1, min(middle.size, _LINE), _tile(inner.size, _LINE)]  # so that it reads whole lines

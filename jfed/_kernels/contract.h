@@ -20,6 +20,7 @@ enum {
   DEPTH = 256,               // that a tile adds up at once
   SHALLOW = DEPTH / 8,       // instead, where b is read so few times that it should stay in the nearest cache
   FEW_ROWS = 4 * ROWS,
+  FEW_TAPS = 9,
   NARROW = 64,               // from row to row of a b that is read where it lies, at most
   COLUMNS = 192,             // of a task; its DEPTH x COLUMNS of b stay in a core's cache
   LONG_ROW = 512,            // instead, in a banded product, which only streams through memory
@@ -159,6 +160,10 @@ OUT_OF_LINE void multiply(Band *band, bool may_be_banded) {
 OUT_OF_LINE void multiply_by_channel(const Band *band) {
   for (Int top = 0; top < band->rows; top += ROWS) {
     for (Int left = 0; left < band->columns; left += WIDTH) {
+      // With strides, the last tap is not the only one that reaches new pixels; few taps cannot hide their wait.
+      for (Int k = band->depth / 2; !band->a_ahead && band->depth <= FEW_TAPS && k < band->depth - 1; k++) {
+        UNROLLED for (int i = 0; i < ROWS; i++) FETCH(band->a[top + i] + left, band->a_at[k] + BYTES_AHEAD);
+      }
       band->a_ahead ? multiply_at(BY_CHANNEL_DEEP, band, top, left) : multiply_at(BY_CHANNEL, band, top, left);
     }
   }
