@@ -1,9 +1,10 @@
 """Makes device meshes and places arrays on them, alike on every supported version of JAX.
 
-Since JAX 0.9, `jax.make_mesh` makes explicit axes by default, for which `shard_map` rejects plain arrays.
-All meshes of jfed have automatic axes and come from this module.
+Meshes from this module have automatic axes. Functions of jfed also take those of `jax.make_mesh`, whose axes are
+explicit by default since JAX 0.9.
 """
 
+import functools
 import os
 from collections.abc import Callable, Sequence
 
@@ -12,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _machine, _validate
+from jfed import _axis, _machine, _validate
 from jfed.core import Tree
 from jfed.tree import OffDevice
 
@@ -95,8 +96,33 @@ def shard_map(
     Returns a decorator. The function handles the axes in `axis_names`, by default all, and the compiler the others.
     """
     names = set(mesh.axis_names if axis_names is None else axis_names)
-    options = {"mesh": mesh, "in_specs": in_specs, "out_specs": out_specs, "axis_names": names, "check_vma": False}
-    return lambda f: jax.shard_map(f, **options)
+
+    def decorated(f: Callable) -> Callable:
+        on = functools.partial(jax.shard_map, f, in_specs=in_specs, out_specs=out_specs, check_vma=False)
+        outermost = on(mesh=mesh, axis_names=names)
+
+        @functools.wraps(f)
+        def mapped(*args: Tree) -> Tree:
+            around = jax.sharding.get_abstract_mesh()
+            if around.manual_axes and around.shape == mesh.shape:
+                return on(mesh=around, axis_names=names - set(around.manual_axes))(*_split(args, in_specs, around))
+            return outermost(*_split(args, in_specs, mesh))
+
+        mapped.computes_as = outermost  # for folders of `compare`
+        return mapped
+
+    return decorated
+
+
+def _split(args: tuple, specs: Tree, mesh: Mesh) -> tuple:
+    """Splits whole arguments over explicit axes, which `jax.shard_map` does only over automatic ones."""
+
+    def one(spec: PartitionSpec | None, tree: Tree) -> Tree:
+        if spec is None or _axis.is_sharded_explicitly(*jax.tree.leaves(tree)):
+            return tree
+        return jax.sharding.reshard(tree, NamedSharding(mesh, spec))
+
+    return jax.tree.map(one, specs, args, is_leaf=lambda spec: spec is None) if mesh.explicit_axes else args
 
 
 def lost_process(error: BaseException) -> bool:

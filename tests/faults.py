@@ -1467,8 +1467,8 @@ FAULTS = [
     Fault(
         "cpu: a round has no mark",
         "jfed/_cores/call.py",
-        "jit(_cpu.with_kernels(round_fn), inline=True)",
-        "jit(round_fn, inline=True)",
+        "on_given_mesh(_cpu.with_kernels(round_fn))",
+        "on_given_mesh(round_fn)",
         "tests/cpu/test_marked_calls.py -k plain_functions",
     ),
     Fault(

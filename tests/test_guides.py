@@ -92,6 +92,9 @@ class TestCompression:
             with pytest.raises(ValueError, match="no contraction"):
                 trace(compressor)
 
+    def test_the_compressed_ring_fits_its_line(self, page):
+        assert np.asarray(page.w).sum() == pytest.approx(1, abs=1e-3)
+
     def test_ef21_learns(self, page):
         state, _ = page.trained(page.ef21, page.sampler, page.population)
         assert page.accuracy_of(page.ef21, state) > 0.5

@@ -19,6 +19,7 @@ GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
             "clock",
             "cores",
             "cpu",
+            "explicit",
             "influence",
             "jaxpr",
             "keys",

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed import _cpu, _jaxpr, _machine, _validate, tree
+from jfed import _cpu, _explicit, _jaxpr, _machine, _validate, tree
 from jfed._cores.operations import check_version, holds_map, read
 from jfed._cores.plan import Plan, compiled
 from jfed.core import Tree
@@ -36,7 +36,7 @@ def jit(function: Callable, *, static: int = 0, donate: int | None = None, inlin
 
 def jit_round(round_fn: Callable) -> "Jitted":
     """Compiles the round of an algorithm, which a CPU computes by kernels if its model gains from them."""
-    return jit(_cpu.with_kernels(round_fn), inline=True)
+    return jit(_explicit.on_given_mesh(_cpu.with_kernels(round_fn)), inline=True)
 
 
 class Jitted:
@@ -50,9 +50,10 @@ class Jitted:
         self._uncut: set[tuple] = set()
         self._lock = threading.RLock()  # so that threads do not compile the same program at once
         functools.update_wrapper(self, function)
+        vars(self).pop("computes_as", None)  # folders of `compare` describe this wrapper too
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or name == "_jitted":
+        if name.startswith("__") or name in ("_jitted", "computes_as"):
             raise AttributeError(name)
         return getattr(self._jitted, name)
 

@@ -34,6 +34,7 @@ def with_kernels(function: Callable[..., Tree], *, always: bool = False) -> Call
     def run(program: ClosedJaxpr) -> list[jax.Array]:
         return marked(program) if always or lowering.gains(program.jaxpr) else jaxpr_as_fun(program)()
 
+    with_kernels_fn.computes_as = getattr(function, "computes_as", function)  # type: ignore[attr-defined]  # `compare`
     return with_kernels_fn
 
 

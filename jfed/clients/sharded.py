@@ -20,8 +20,8 @@ from jax import lax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
+from jfed import _explicit, tree
 from jfed import mesh as meshes
-from jfed import tree
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
 
@@ -38,14 +38,14 @@ def sharded(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap
 
     `mesh`, from `jfed.mesh.make`, may span processes. Each device runs the client map `inner`, such as `lanes(16)`.
     """
-    n = meshes.devices_along("sharded", mesh, axis)
+    n, mesh = meshes.devices_along("sharded", mesh, axis), _explicit.automatic(mesh)
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         assigned, slot = assign(clients, n)
         kept, added = _in_blocks(inner, mesh, axis, handles=(axis,))(work, shared, assigned)
         return tree.take(kept, slot), added
 
-    return map_fn
+    return _explicit.on_given_mesh(map_fn)
 
 
 def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tree]]:
@@ -72,7 +72,7 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
 
     Arguments are those of `sharded`.
     """
-    n = meshes.devices_along("preassigned", mesh, axis)
+    n, mesh = meshes.devices_along("preassigned", mesh, axis), _explicit.automatic(mesh)
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         slots = clients.ids.shape[0]
@@ -95,7 +95,7 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
         specs = jax.tree.map(lambda _: P(), shared)._replace(examples=P(axis))
         return _in_blocks(of_this_device, mesh, axis, specs=specs)(work, shared, clients)
 
-    return map_fn
+    return _explicit.on_given_mesh(map_fn)
 
 
 dealt = preassigned
@@ -109,7 +109,7 @@ def stationary(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Client
 
     Arguments are those of `sharded`.
     """
-    n = meshes.devices_along("stationary", mesh, axis)
+    n, mesh = meshes.devices_along("stationary", mesh, axis), _explicit.automatic(mesh)
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         slots = clients.ids.shape[0]
@@ -120,7 +120,7 @@ def stationary(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Client
             )
         return _in_blocks(inner, mesh, axis)(work, shared, clients)
 
-    return map_fn
+    return _explicit.on_given_mesh(map_fn)
 
 
 def _in_blocks(

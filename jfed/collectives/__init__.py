@@ -6,8 +6,9 @@ devices of one or more processes, and under `vmap(axis_name=)` on one device. Le
 vector and summed in that dtype: in bfloat16 the sum of more than 256 ones may be 256.
 
 All except the compressed ones are differentiable: the gradient of a sum over devices is a sum over devices. Under
-`shard_map` with `check_vma=True` results have a varying type, so `out_specs=P()` rejects them, and JAX sums gradients
-with respect to replicated values itself: differentiate with respect to `lax.pcast(w, axis_name, to="varying")`.
+`shard_map` with `check_vma=True` results have a varying type; for `out_specs=P()`, wrap the all-reduce in `replicated`.
+There JAX sums gradients with respect to replicated values itself, so differentiate with respect to
+`lax.pcast(w, axis_name, to="varying")`.
 
     ring  direct  butterfly          algorithms
     compressed                       all-reduces that send messages of `jfed.compress`
@@ -36,6 +37,7 @@ from jfed.collectives.direct import (
     sharded_servers_all_reduce,
     two_shot_all_reduce,
 )
+from jfed.collectives.invariant import replicated
 from jfed.collectives.ring import (
     bidirectional_ring_all_reduce,
     hierarchical_all_reduce,
@@ -62,6 +64,7 @@ __all__ = [
     "network",
     "one_shot_all_reduce",
     "parameter_server_all_reduce",
+    "replicated",
     "ring_all_gather",
     "ring_all_reduce",
     "ring_reduce_scatter",

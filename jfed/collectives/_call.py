@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _validate
+from jfed import _explicit, _validate
 from jfed._axis import joined, vary
 from jfed.core import Tree
 
@@ -30,7 +30,7 @@ def collective(f: Collective) -> Collective:
     @functools.cache
     def program(axis_name: Axis, options: tuple[tuple[str, int | None], ...]) -> Callable[[Tree], Tree]:
         def named(x: Tree) -> Tree:
-            return f(x, axis_name, **dict(options))
+            return on_any_axes(f)(x, axis_name, **dict(options))
 
         named.__name__ = f.__name__
         return jax.jit(named)
@@ -38,7 +38,7 @@ def collective(f: Collective) -> Collective:
     @functools.wraps(f)
     def call(x: Tree, axis_name: Axis, **options: Any) -> Tree:
         if "send" in options:
-            return f(x, axis_name, **options)
+            return on_any_axes(f)(x, axis_name, **options)
         for name, value in options.items():
             if value is not None:
                 _validate.at_least_one(f.__name__, name, value, "it is a number of devices")
@@ -46,6 +46,18 @@ def collective(f: Collective) -> Collective:
             raise ValueError(f"{f.__name__}(axis_name={axis_name!r}): give the name of an axis, or a tuple of names.")
         return program(axis_name, tuple(options.items()))(x)
 
+    return cast(Collective, call)
+
+
+def on_any_axes(f: Collective) -> Collective:
+    """Lets `f(x, axis_name, **options)` take arrays that are split over further, explicit axes of the mesh."""
+
+    @functools.wraps(f)
+    def call(tree: Tree, axis_name: Axis, **options: Any) -> Tree:
+        specs = functools.partial(_explicit.specs_like, given=tree)
+        return _explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs)
+
+    call.computes_as = f  # type: ignore[attr-defined]  # for folders of `compare`
     return cast(Collective, call)
 
 

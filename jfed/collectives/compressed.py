@@ -12,7 +12,7 @@ result has a varying type with `check_vma=True`, and under `vmap(axis_name=)` on
 
 Pass the same `key` on all devices; each folds in its index. Each hop draws new random numbers from `key` and `round`.
 Compressors that draw by key need a new key in each call; those that share random numbers between devices, such as
-`random_k`, need a new `round`.
+`random_k`, need a new `round`. Without them, the numbers that are summed are the seed.
 
 Compression has no useful derivative, so do not differentiate through these all-reduces.
 
@@ -29,8 +29,9 @@ import optax
 from jax import lax
 
 from jfed._axis import cut, joined, permute, uncut
-from jfed.collectives._call import countable
+from jfed.collectives._call import countable, on_any_axes
 from jfed.collectives.ring import ring_all_gather, ring_reduce_scatter
+from jfed.compress import _sharded, seeds
 from jfed.compress._wire import added, gather, hop_key, hop_round, moved, own_key, two_shots
 from jfed.compress.message import decode, is_encoded, nodes
 from jfed.core import Tree
@@ -69,7 +70,7 @@ def gathered(compressor: optax.GradientTransformation) -> AllReduce:
         message = encode(tree, own_key(key, axis_name), round)
         return optax.tree.cast_like(added(gather(message, axis_name), axis_name), tree)
 
-    return all_reduce
+    return on_any_axes(all_reduce)
 
 
 def two_shot(compressor: optax.GradientTransformation) -> AllReduce:
@@ -156,6 +157,8 @@ def summed(compressor: optax.GradientTransformation) -> AllReduce:
 
     def all_reduce(tree, axis_name, *, key=None, round=None):
         message = encode(tree, own_key(key, axis_name), round)
+        if round is None and not all(node.decoder.linear for node in nodes(message)):  # each has drawn for itself
+            message = encode(tree, own_key(key, axis_name), lax.psum(seeds.checksum(tree)[0], axis_name))
         for node in nodes(message):
             if not node.decoder.linear:
                 raise ValueError(
@@ -169,7 +172,7 @@ def summed(compressor: optax.GradientTransformation) -> AllReduce:
 
         return decode(jax.tree.map(one, message, is_leaf=is_encoded))
 
-    return all_reduce
+    return on_any_axes(all_reduce)
 
 
 def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
@@ -191,7 +194,7 @@ def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
         mean = jax.tree.map(lambda s: s / n, added(gather(message, axis_name), axis_name, present))
         return optax.tree.cast_like(mean, jax.eval_shape(lambda: countable(decode(message)))), state
 
-    return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
 
 
 def _encoder(where: str, compressor: optax.GradientTransformation) -> Callable:
@@ -225,4 +228,4 @@ def _over_vector(sum_vector: Callable) -> AllReduce:
             totals |= joined(lambda x: sum_vector(x, axis_name, own, round), optax.tree.cast(floats, wide))
         return jax.tree.unflatten(structure, optax.tree.cast_like(list(totals.values()), leaves))
 
-    return all_reduce
+    return on_any_axes(all_reduce)

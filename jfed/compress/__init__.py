@@ -9,6 +9,7 @@
     prune  cubic  frozen_zeros  nonzeros          pruning: weights that stay zero and are not sent
     error_feedback  ef21  ef21_server  momentum_correction  post_compression_momentum  one_bit_adam
     over_tree                                     compresses the model as one vector
+    seeded                                        keys for random compressors, in a loop that passes none
     decode  decoded  undecoded  nbytes            a message's tree and its bytes
     lossless                                      entropy coding of messages on the host, for files and sockets
 
@@ -44,6 +45,7 @@ from jfed.compress.power_sgd import post_compression_momentum, power_sgd
 from jfed.compress.prune import PruneState, cubic, frozen_zeros, kernels, nonzeros, prune
 from jfed.compress.quantize import bin_means, lloyd_max, qsgd, quantize, terngrad
 from jfed.compress.rotate import drive, eden, rotate
+from jfed.compress.seeds import SeededState, seeded
 from jfed.compress.sign import majority_vote, scaled_sign, sign
 from jfed.compress.sparse import random_k, ternary, threshold, top_k
 
@@ -56,6 +58,7 @@ __all__ = [
     "MomentumState",
     "OneBitAdamState",
     "PruneState",
+    "SeededState",
     "Source",
     "bin_means",
     "count_sketch",
@@ -91,6 +94,7 @@ __all__ = [
     "random_k",
     "rotate",
     "scaled_sign",
+    "seeded",
     "sign",
     "ternary",
     "terngrad",

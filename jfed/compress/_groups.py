@@ -42,6 +42,18 @@ class Places(NamedTuple):
     k: int  # slots in a block; the last ones may be empty
 
 
+class Unpacked(NamedTuple):
+    """Codes in the shape of their array, and so with its sharding."""
+
+    codes: jax.Array
+
+    def packed(self, layout: Codes | None) -> jax.Array:
+        """The bytes that `encode` makes of them, as a vector; without a layout, codes are sent as they are."""
+        if layout is None:
+            return self.codes
+        return _joined([pack(part, layout.width) for part in jnp.split(self.codes.ravel(), [layout.main]) if part.size])
+
+
 def group(width: int) -> int:
     """Returns the number of codes of `width` bits that fill whole bytes."""
     return 8 // math.gcd(8, width)
@@ -121,27 +133,59 @@ def size(x: Any, per: Per) -> int:
     return min(d, x.shape[-1] if per == "row" and x.ndim else 1 if per == "row" else per)
 
 
+def in_groups(x: jax.Array, per: Per) -> tuple[jax.Array, tuple[int, ...]] | None:
+    """Reshapes an array so that its last axes are a group, and returns these too; None if groups differ in size.
+
+    It cuts one axis in two if that is enough, since merged axes lose their sharding.
+
+    >>> y, axes = in_groups(jnp.zeros((6, 4)), 8)
+    >>> y.shape, axes
+    ((3, 2, 4), (1, 2))
+    """
+    b = size(x, per)
+    if b == x.size:
+        return x, tuple(range(x.ndim))
+    for axis in reversed(range(x.ndim)):
+        length, rest = divmod(b, math.prod(x.shape[axis + 1 :]))
+        if not rest and x.shape[axis] % length == 0:
+            return x.reshape(*x.shape[:axis], -1, length, *x.shape[axis + 1 :]), tuple(range(axis + 1, x.ndim + 1))
+    return None if x.size % b else (x.reshape(-1, b), (1,))
+
+
+def in_blocks(x: jax.Array, b: int) -> jax.Array:
+    """Cuts an array into two or more whole blocks [..., B], and keeps as many of its axes as it can."""
+    y, axes = in_groups(x, b)
+    return y.reshape(*y.shape[: axes[0]], b)
+
+
 def encode(
     x: jax.Array,
     per: Per,
     width: int,
-    statistics: Callable[[jax.Array], Statistics],
+    statistics: Callable[[jax.Array, Any], Statistics],
     code: Callable[[jax.Array, Statistics, Any], jax.Array],
     noise: Callable[..., jax.Array] | None = None,
+    *,
+    keeps_axes: bool = False,
 ) -> dict[str, jax.Array]:
     """Codes an array: returns packed codes under `"codes"`, uint8, and its statistics, each [groups] float32.
 
     `x` has any shape. A group shares statistics: `per` is None for the array, "row", or the length of a block.
-    `statistics` maps a group [..., B] to numbers [..., 1], and `code(numbers [..., B], statistics, noise [..., B])`
-    returns uint8 codes of `width` bits. `noise(shape, first)` returns uniform numbers in [0, 1), from number `first`
-    on; it is None if `code` uses none.
+    `statistics(numbers, axis)` reduces over the axis or axes of a group, and keeps them with length 1.
+    `code(numbers, statistics, noise)` returns uint8 codes of `width` bits. `noise(shape, first)` returns uniform
+    numbers in [0, 1), from number `first` on; it is None if `code` uses none. With `keeps_axes` the codes are
+    `Unpacked`, if all groups have one size.
     """
+    if keeps_axes and (grouped := in_groups(x.astype(jnp.float32), per)):
+        y, axes = grouped
+        s = statistics(y, axes)
+        return {"codes": Unpacked(code(y, s, None if noise is None else noise(y.shape)).reshape(x.shape))} | s
     flat, g = x.reshape(-1).astype(jnp.float32), group(width)
-    whole = statistics(flat[None]) if per is None else None
+    whole = statistics(flat[None], -1) if per is None else None
     codes, found = [], []
     for first, shape in _pieces(x.shape, per, g):
         y = flat[first : first + math.prod(shape)].reshape(shape)
-        s = statistics(y) if whole is None else {name: v.reshape((1,) * y.ndim) for name, v in whole.items()}
+        s = statistics(y, -1) if whole is None else {name: v.reshape((1,) * y.ndim) for name, v in whole.items()}
         found.append(s)
         codes.append(code(y, s, None if noise is None else noise(shape, first=first)))
     packed = []
@@ -164,8 +208,10 @@ def decode(
     width: int,
 ) -> jax.Array:
     """Restores an array; `value` maps codes [..., B] and statistics [..., 1] to float32."""
-    g, codes = group(width), coded["codes"].reshape(-1)
     stats = {name: s for name, s in coded.items() if name != "codes"}
+    if isinstance(coded["codes"], Unpacked):
+        return value(in_groups(coded["codes"].codes, per)[0], stats).reshape(shape).astype(dtype)
+    g, codes = group(width), coded["codes"].reshape(-1)
     parts, begun = [], 0  # decoded numbers, and groups decoded so far
     pieces = _pieces(shape, per, g)
 

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _noise, _validate
+from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded, Source, decode, operator, over_tree
 from jfed.compress.sparse import top_k
 from jfed.core import Tree
@@ -96,7 +97,7 @@ def fetch_sgd(
         u, e = (jax.tree.map(lambda s, t: jnp.where(t == 0, s, 0), sums, taken) for sums in (u, e))
         return jax.tree.map(jnp.negative, delta), FetchState(u, e)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
 
 
 def _row(x: jax.Array, columns: int, row: int, seed: int) -> jax.Array:

@@ -166,7 +166,7 @@ def _zeros(params: Tree) -> Tree:
 
     def one(p):
         floating = jnp.issubdtype(jnp.result_type(p), jnp.floating)
-        return jnp.zeros(jnp.shape(p), tree.wide_dtype(p) if floating else jnp.result_type(p))
+        return jnp.zeros_like(p, tree.wide_dtype(p) if floating else jnp.result_type(p))
 
     return jax.tree.map(one, params)
 

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed.compress import _groups
+from jfed.compress import _groups, _sharded
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
 
@@ -42,16 +42,20 @@ def low_precision(
     top, unsigned = largest[dtype], jnp.uint8 if dtype in _EIGHT else jnp.uint16
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        del source
-        flat, rest = x.reshape(-1).astype(jnp.float32), {}
-        if top is not None:
-            rest["scale"] = _scale(flat, x, per, top)
-            flat = flat / _spread(rest["scale"], x, per)
-        rest["codes"] = lax.bitcast_convert_type(flat.astype(dtype), unsigned)
+        grouped = source.keeps_axes and _groups.in_groups(x.astype(jnp.float32), per)
+        y, rest = grouped[0] if grouped else x.reshape(-1).astype(jnp.float32), {}
+        if top is not None and grouped:
+            rest["scale"] = _filling(jnp.max(jnp.abs(y), grouped[1], keepdims=True), top)
+            y = y / rest["scale"]
+        elif top is not None:
+            rest["scale"] = _scale(y, x, per, top)
+            y = y / _spread(rest["scale"], x, per)
+        codes = lax.bitcast_convert_type(y.astype(dtype), unsigned)
+        rest["codes"] = _groups.Unpacked(codes.reshape(x.shape)) if grouped else codes
         settings = (x.shape, jnp.dtype(x.dtype).name, per, dtype)
         return Encoded({}, rest, Decoder("low_precision", _float, settings, contraction=True, linear=False))
 
-    return operator("low_precision", encode)
+    return _sharded.by_shards(operator("low_precision", encode))
 
 
 def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
@@ -79,11 +83,18 @@ def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
         return exponent + 8 * (y < 0).astype(jnp.uint8)
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        coded = _groups.encode(x, per, 4, lambda y: {"scale": jnp.max(jnp.abs(y), -1, keepdims=True)}, code)
+        coded = _groups.encode(
+            x,
+            per,
+            4,
+            lambda y, axis: {"scale": jnp.max(jnp.abs(y), axis, keepdims=True)},
+            code,
+            keeps_axes=source.keeps_axes,
+        )
         settings = (x.shape, jnp.dtype(x.dtype).name, per)
         return Encoded({}, coded, Decoder("e3m0", _four_bits, settings, True, False, _groups.packed(x, per, 4)))
 
-    return operator("e3m0", encode)
+    return _sharded.by_shards(operator("e3m0", encode))
 
 
 def natural() -> optax.GradientTransformationExtraArgs:
@@ -99,24 +110,35 @@ def natural() -> optax.GradientTransformationExtraArgs:
     """
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        flat = x.reshape(-1).astype(jnp.float32)
+        flat = (x if source.keeps_axes else x.reshape(-1)).astype(jnp.float32)
         bits = lax.bitcast_convert_type(flat, jnp.uint32)
         # Adding a random mantissa carries into the exponent with the probability of rounding up.
         draw = (source.noise(flat.shape) * 2**23).astype(jnp.uint32)
         exponent = jnp.minimum(((bits & 0x7FFFFFFF) + draw) >> 23, 255)
-        signs = _groups.encode(flat, None, 1, lambda y: {}, lambda y, s, noise: (y < 0).astype(jnp.uint8))
+        signs = _groups.encode(
+            flat,
+            None,
+            1,
+            lambda y, axis: {},
+            lambda y, s, noise: (y < 0).astype(jnp.uint8),
+            keeps_axes=source.keeps_axes,
+        )
         rest = {"signs": signs["codes"], "exponents": exponent.astype(jnp.uint8)}
         settings = (x.shape, jnp.dtype(x.dtype).name)
         packed = (("signs", _groups.packed(flat, None, 1)[0][1]),)
         return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed))
 
-    return operator("natural", encode, draws=True)
+    return _sharded.by_shards(operator("natural", encode, draws=True))
 
 
 def _scale(flat: jax.Array, x: jax.Array, per: Per, top: float) -> jax.Array:
     b = _groups.size(x, per)
     padded = jnp.pad(jnp.abs(flat), (0, -flat.size % b))
-    largest = jnp.max(padded.reshape(-1, b), axis=1)
+    return _filling(jnp.max(padded.reshape(-1, b), axis=1), top)
+
+
+def _filling(largest: jax.Array, top: float) -> jax.Array:
+    """Returns the scale with which the largest magnitude becomes `top`."""
     # A subnormal scale may be flushed to 0, and nothing would be finite after a division by it.
     return jnp.where(largest == 0, 1, jnp.maximum(largest / top, jnp.finfo(jnp.float32).tiny))
 
@@ -128,7 +150,12 @@ def _spread(scale: jax.Array, x, per: Per) -> jax.Array:
 
 
 def _float(payload, rest, shape, dtype, per, kind):
-    flat = lax.bitcast_convert_type(rest["codes"], jnp.dtype(kind)).astype(jnp.float32)
+    def floats(codes):
+        return lax.bitcast_convert_type(codes, jnp.dtype(kind)).astype(jnp.float32)
+
+    if isinstance(rest["codes"], _groups.Unpacked):
+        return _groups.decode(rest, lambda c, s: floats(c) * s.get("scale", 1), shape, dtype, per, jnp.finfo(kind).bits)
+    flat = floats(rest["codes"])
     if "scale" in rest:
         flat = flat * _spread(rest["scale"], jax.ShapeDtypeStruct(shape, jnp.float32), per)
     return flat.reshape(shape).astype(dtype)

@@ -21,44 +21,10 @@ import optax
 
 from jfed import _noise
 from jfed import tree as _tree
+from jfed.compress import _sharded, seeds
+from jfed.compress._encoded import Decoder, Encoded, is_encoded, nodes
 from jfed.core import Tree
 from jfed.statistics import is_running
-
-
-class Decoder(NamedTuple):
-    """Restores an array from its message; part of the message's tree structure, and not sent.
-
-    Attributes:
-      name: of the compressor.
-      function: `(payload, rest, *settings) -> array`.
-      settings: further arguments of `function`, hashable.
-      contraction: whether |C(x) - x|^2 <= (1 - delta) |x|^2 for all x, with a delta above 0.
-      linear: whether the sum of payloads is the payload of the sum.
-      packed: arrays of `rest` with packed codes or positions, and their layout.
-    """
-
-    name: str
-    function: Callable
-    settings: tuple
-    contraction: bool
-    linear: bool
-    packed: tuple[tuple[str, Any], ...] = ()
-
-
-@functools.partial(jax.tree_util.register_dataclass, data_fields=["payload", "rest"], meta_fields=["decoder"])
-@dataclasses.dataclass(frozen=True)
-class Encoded:
-    """The message of one array.
-
-    Attributes:
-      payload: floating arrays, or their messages from a later link.
-      rest: packed codes, positions, scales.
-      decoder: restores the array.
-    """
-
-    payload: dict[str, Tree]
-    rest: dict[str, jax.Array]
-    decoder: Decoder
 
 
 class Source(NamedTuple):
@@ -74,10 +40,11 @@ class Source(NamedTuple):
     own: jax.Array | None
     shared: jax.Array | None
 
+    keeps_axes = False  # whether the unpacked form of the message is asked for, on a mesh
 
-def is_encoded(node: Any) -> bool:
-    """Returns whether a node of a message is an `Encoded` array."""
-    return isinstance(node, Encoded)
+
+class _KeepingAxes(Source):
+    keeps_axes = True
 
 
 def _as_one(node: Any) -> bool:
@@ -94,7 +61,7 @@ def decode(message: Tree) -> Tree:
     >>> print(decode(message)["w"])
     [ 0. -3.  2.  0.]
     """
-    return jax.tree.map(lambda node: _restored(node) if is_encoded(node) else node, message, is_leaf=is_encoded)
+    return jax.tree.map(lambda x: _sharded.decoded(_restored, x) if is_encoded(x) else x, message, is_leaf=is_encoded)
 
 
 # Outside of programs one compilation is quicker than that of each operation; inside, the function is inlined.
@@ -157,12 +124,13 @@ def operator(
     The compressor's `update` takes two extra arguments: `key`, the sender's own, for random numbers that differ between
     senders, and `round`, equal for all senders, for random numbers that they share.
 
-    `encode` maps an array and its `Source` to `Encoded`. If it `draws` random numbers of the sender, `update` requires
-    `key`; if it `shares` random numbers with all senders, `round`.
+    `encode` maps an array and its `Source` to `Encoded`. If it `draws` random numbers of the sender, `update` reads
+    `key`; if it `shares` random numbers with all senders, `round`. A hash of the update and the parameters replaces
+    the one that is missing; see also `seeded`.
     """
 
-    @_compiled
-    def compressed(updates: Tree, key: jax.Array | None, round: jax.Array | None) -> Tree:
+    @functools.partial(_compiled, static_argnums=3)
+    def compressed(updates: Tree, key: jax.Array | None, round: jax.Array | None, source: type[Source]) -> Tree:
         words = None if key is None else _noise.words(key)
         common = None
         if round is not None:
@@ -184,7 +152,7 @@ def operator(
                 )
             count += 1
             own, shared = (w if w is None else _noise.scramble(w + jnp.uint32(count)) for w in (words, common))
-            return encode(x, Source(functools.partial(_noise.uniform, words, stream=count), own, shared))
+            return encode(x, source(functools.partial(_noise.uniform, words, stream=count), own, shared))
 
         message = jax.tree.map(one, updates, is_leaf=_as_one)
         if not count and (before := [node.decoder.name for node in nodes(message) if not node.payload]):
@@ -192,16 +160,26 @@ def operator(
         return message
 
     def update_fn(updates, state, params=None, *, key=None, round=None, **extra_args):
-        del params, extra_args
         if draws and key is None:
-            raise ValueError(f"{name}(...).update(key=None): it draws random numbers; pass key=, a new one each time.")
+            key = seeds.of_inputs(name, (updates, params))
+        source = _KeepingAxes if extra_args.get("keeps_axes") else Source
         if shares and round is None:
-            raise ValueError(f"{name}(...).update(round=None): all senders share random numbers; pass round=.")
-        message = compressed(updates, key, round)
+            message = _not_linear(compressed(updates, key, seeds.of_inputs(name, (updates, params))[0], source))
+        else:
+            message = compressed(updates, key, round, source)
         # Arrays that are sent unchanged are not converted: JAX would cut numpy's int64 to 32 bits.
         return jax.tree.map(lambda x, sent: sent if is_encoded(sent) else x, updates, message, is_leaf=_as_one), state
 
-    return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
+
+
+def _not_linear(message: Tree) -> Tree:
+    """Marks a message that cannot be added to those of other senders, since they have drawn other numbers."""
+
+    def one(x):
+        return dataclasses.replace(x, decoder=x.decoder._replace(linear=False)) if is_encoded(x) else x
+
+    return jax.tree.map(one, message, is_leaf=is_encoded)
 
 
 def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
@@ -238,7 +216,9 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
         running = [x for x in leaves if is_running(x)]
         return Encoded({"vector": flat} | ({"running": running} if running else {}), {}, decoder), state
 
-    return optax.GradientTransformationExtraArgs(lambda params: chain.init(vector(params)), update_fn)
+    return _sharded.on_any_axes(
+        optax.GradientTransformationExtraArgs(lambda params: chain.init(vector(params)), update_fn)
+    )
 
 
 def _unravel(payload, rest, structure, like):
@@ -253,12 +233,3 @@ def _unravel(payload, rest, structure, like):
         leaves.append(payload["vector"][first : first + size].reshape(shape).astype(dtype))
         first += size
     return jax.tree.unflatten(structure, leaves)
-
-
-def nodes(message: Tree) -> list[Encoded]:
-    """Returns all `Encoded` nodes of a message, outer ones first."""
-    found = []
-    for node in jax.tree.leaves(message, is_leaf=is_encoded):
-        if is_encoded(node):
-            found += [node, *nodes(node.payload)]
-    return found

@@ -21,6 +21,7 @@ from jax.flatten_util import ravel_pytree
 
 from jfed import _validate, tree
 from jfed._axis import cut, differing
+from jfed.compress import _sharded
 from jfed.compress._wire import own_key, two_shots
 from jfed.compress.feedback import FeedbackState, error_feedback
 from jfed.compress.sign import scaled_sign
@@ -70,7 +71,7 @@ def one_bit_adam(
       b2: decay of the variance, in [0, 1).
       eps: added to sqrt(v).
       axis_name: axis of the workers; None is a single worker, which compresses all the same.
-      compressor: a contraction, by default `scaled_sign()`. One that draws random numbers needs `key=` at `update`,
+      compressor: a contraction, by default `scaled_sign()`. One that draws random numbers reads `key=` at `update`,
         equal on all workers and new in each step. The scale of `scaled_sign` is |m|_1 / d; the paper's,
         |m|_2 / sqrt(d), is no contraction.
 
@@ -94,7 +95,7 @@ def one_bit_adam(
                 "one_bit_adam: this model keeps running statistics, which one bit cannot hold; take a model that "
                 "normalises by groups or layers."
             )
-        zeros = tree.zeros(jax.eval_shape(tree.wide, params))
+        zeros = jax.tree.map(lambda x: jnp.zeros_like(x, tree.wide_dtype(x)), params)
         chunks = cut(ravel_pytree(zeros)[0], _workers(axis_name))
         return OneBitAdamState(
             jnp.zeros((), jnp.int32), zeros, zeros, jax.vmap(feedback.init)(chunks), feedback.init(chunks[0])
@@ -129,7 +130,8 @@ def one_bit_adam(
         return step, OneBitAdamState(count, mu, nu, worker, server)
 
     return optax.chain(
-        optax.GradientTransformationExtraArgs(init_fn, update_fn), optax.scale_by_learning_rate(learning_rate)
+        _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn)),
+        optax.scale_by_learning_rate(learning_rate),
     )
 
 

@@ -12,6 +12,7 @@ import optax
 from jax import lax
 
 from jfed import _validate, tree
+from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded
 from jfed.core import Tree
 from jfed.statistics import is_running
@@ -59,7 +60,7 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
         done = [_one(x, q, rank, axis_name) for x, q in zip(leaves, starts, strict=True)]
         return jax.tree.unflatten(structure, [d[0] for d in done]), jax.tree.unflatten(structure, [d[1] for d in done])
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
 
 
 def post_compression_momentum(momentum: float = 0.9) -> optax.GradientTransformation:

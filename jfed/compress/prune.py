@@ -16,7 +16,7 @@ import optax
 from jax.flatten_util import ravel_pytree
 
 from jfed import _validate, tree
-from jfed.compress import _select
+from jfed.compress import _select, _sharded
 from jfed.compress.sparse import threshold
 from jfed.core import Tree
 
@@ -78,7 +78,7 @@ def prune(
     def init_fn(params: Tree) -> PruneState:
         if not any(jax.tree.leaves(which(params))):
             raise ValueError("prune(which=...): it names no leaf of these params; select one of two or more axes.")
-        return PruneState(jnp.zeros((), jnp.int32), jax.tree.map(lambda x: jnp.ones(jnp.shape(x), bool), params))
+        return PruneState(jnp.zeros((), jnp.int32), jax.tree.map(lambda x: jnp.ones_like(x, bool), params))
 
     def update_fn(updates, state, params=None):
         _with_params("prune", params)
@@ -98,7 +98,7 @@ def prune(
         updates = jax.tree.map(lambda w, u, k: jnp.where(k, u, -w).astype(u.dtype), params, updates, kept)
         return updates, PruneState(state.count + 1, kept)
 
-    return optax.GradientTransformation(init_fn, update_fn)
+    return _sharded.on_any_axes(optax.GradientTransformation(init_fn, update_fn))
 
 
 def frozen_zeros(*, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTransformation:

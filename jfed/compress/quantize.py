@@ -20,7 +20,7 @@ import numpy as np
 import optax
 
 from jfed import _validate
-from jfed.compress import _groups
+from jfed.compress import _groups, _sharded
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
 
@@ -45,7 +45,7 @@ def quantize(
 
     On the wire: b d bits, and 64 bits a group.
 
-    `bits` is b. Stochastic rounding needs `key` at `update`. `per` sets the groups: None is the whole array, `"row"`
+    `bits` is b. Stochastic rounding reads `key` at `update`. `per` sets the groups: None is the whole array, `"row"`
     each row along the last axis, a number the length of blocks. Statistics of short groups take more bits than they
     save.
 
@@ -61,8 +61,8 @@ def quantize(
         raise ValueError(f"quantize(rounding={rounding!r}): it must be 'stochastic' or 'nearest'.")
     top = 2**bits - 1
 
-    def statistics(y):
-        low, high = jnp.min(y, -1, keepdims=True), jnp.max(y, -1, keepdims=True)
+    def statistics(y, axis):
+        low, high = jnp.min(y, axis, keepdims=True), jnp.max(y, axis, keepdims=True)
         if rounding == "stochastic":
             return {"low": low, "step": (high - low) / top}
         low, high = jnp.minimum(low, 0), jnp.maximum(high, 0)
@@ -81,13 +81,13 @@ def quantize(
     def encode(x: jax.Array, source: Source) -> Encoded:
         noise = source.noise if rounding == "stochastic" else None
         contraction = bits > 1 if noise is None else _groups.size(x, per) < 2 * top**2
-        coded = _groups.encode(x, per, bits, statistics, code, noise)
+        coded = _groups.encode(x, per, bits, statistics, code, noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits)
         return Encoded(
             {}, coded, Decoder("quantize", _affine, settings, contraction, False, _groups.packed(x, per, bits))
         )
 
-    return operator("quantize", encode, draws=rounding == "stochastic")
+    return _sharded.by_shards(operator("quantize", encode, draws=rounding == "stochastic"))
 
 
 def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> optax.GradientTransformationExtraArgs:
@@ -116,10 +116,10 @@ def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> 
         raise ValueError(f"qsgd(norm={norm!r}): it must be 'l2' or 'max'.")
     _groups.check("qsgd", per)
 
-    def statistics(y):
+    def statistics(y, axis):
         if norm == "max":
-            return {"norm": jnp.max(jnp.abs(y), -1, keepdims=True)}
-        return {"norm": jnp.sqrt(jnp.sum(y * y, -1, keepdims=True))}
+            return {"norm": jnp.max(jnp.abs(y), axis, keepdims=True)}
+        return {"norm": jnp.sqrt(jnp.sum(y * y, axis, keepdims=True))}
 
     def omega(d):
         return min(d / levels**2, math.sqrt(d) / levels) if norm == "l2" else d / (4 * levels**2)
@@ -144,11 +144,11 @@ def terngrad(*, clip: float | None = None, per: Per = None) -> optax.GradientTra
         _validate.positive("terngrad", "clip", clip, "2.5 is the paper's, None does not clip")
     _groups.check("terngrad", per)
 
-    def statistics(y):
-        largest = jnp.max(jnp.abs(y), -1, keepdims=True)
+    def statistics(y, axis):
+        largest = jnp.max(jnp.abs(y), axis, keepdims=True)
         if clip is None:
             return {"norm": largest}
-        bound = clip * jnp.std(y, -1, keepdims=True)
+        bound = clip * jnp.std(y, axis, keepdims=True)
         return {"norm": jnp.where(bound > 0, jnp.minimum(largest, bound), largest)}
 
     # E|Q(x) - x|^2 = max|x| |x|_1 - |x|^2, at most (sqrt(d) - 1) / 2 of |x|^2.
@@ -180,19 +180,21 @@ def lloyd_max(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
             return jnp.searchsorted(np.asarray(bounds, np.float32), z, method="scan_unrolled").astype(jnp.uint8)
         return sum((z > bound).astype(jnp.uint8) for bound in bounds)
 
-    def statistics(y):
-        norm = jnp.sqrt(jnp.mean(y * y, -1, keepdims=True))
+    def statistics(y, axis):
+        norm = jnp.sqrt(jnp.mean(y * y, axis, keepdims=True))
         c = _at(centroids, nearest(y, norm))
-        product = jnp.sum(y * c, -1, keepdims=True)
-        return {"norm": norm, "scale": jnp.sum(y * y, -1, keepdims=True) / jnp.where(product == 0, 1, product)}
+        product = jnp.sum(y * c, axis, keepdims=True)
+        return {"norm": norm, "scale": jnp.sum(y * y, axis, keepdims=True) / jnp.where(product == 0, 1, product)}
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        coded = _groups.encode(x, per, bits, statistics, lambda y, s, noise: nearest(y, s["norm"]))
+        coded = _groups.encode(
+            x, per, bits, statistics, lambda y, s, noise: nearest(y, s["norm"]), keeps_axes=source.keeps_axes
+        )
         del coded["norm"]
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits, centroids)
         return Encoded({}, coded, Decoder("lloyd_max", _centroid, settings, False, False, _groups.packed(x, per, bits)))
 
-    return operator("lloyd_max", encode)
+    return _sharded.by_shards(operator("lloyd_max", encode))
 
 
 def bin_means(bits: int, *, per: Per = None) -> optax.GradientTransformationExtraArgs:
@@ -218,21 +220,21 @@ def bin_means(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
     def code(y, s, noise=None):
         return sum((y > edge * s["norm"]).astype(jnp.uint8) for edge in edges)
 
-    def statistics(y):
-        largest = jnp.max(jnp.abs(y), -1, keepdims=True)  # squares of the numbers themselves might not fit float32
-        s = {"norm": largest * jnp.sqrt(jnp.mean(jnp.square(y / jnp.maximum(largest, _TINY)), -1, keepdims=True))}
+    def statistics(y, axis):
+        largest = jnp.max(jnp.abs(y), axis, keepdims=True)  # squares of the numbers themselves might not fit float32
+        s = {"norm": largest * jnp.sqrt(jnp.mean(jnp.square(y / jnp.maximum(largest, _TINY)), axis, keepdims=True))}
         for i in range(2**bits):
             inside = code(y, s) == i
-            s[f"mean {i}"] = jnp.sum(y * inside, -1, keepdims=True) / jnp.maximum(inside.sum(-1, keepdims=True), 1)
+            s[f"mean {i}"] = jnp.sum(y * inside, axis, keepdims=True) / jnp.maximum(inside.sum(axis, keepdims=True), 1)
         return s
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        coded = _groups.encode(x, per, bits, statistics, code)
+        coded = _groups.encode(x, per, bits, statistics, code, keeps_axes=source.keeps_axes)
         del coded["norm"]
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits)
         return Encoded({}, coded, Decoder("bin_means", _bin_mean, settings, True, False, _groups.packed(x, per, bits)))
 
-    return operator("bin_means", encode)
+    return _sharded.by_shards(operator("bin_means", encode))
 
 
 def _bin_mean(payload, rest, shape, dtype, per, bits):
@@ -251,14 +253,14 @@ def _signed_levels(name, levels, statistics, per, omega):
         return jnp.clip(level + levels, 0, 2 * levels).astype(jnp.uint8)
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        coded = _groups.encode(x, per, width, statistics, code, source.noise)
+        coded = _groups.encode(x, per, width, statistics, code, source.noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, width, levels)
         contraction = omega(_groups.size(x, per)) < 1
         return Encoded(
             {}, coded, Decoder(name, _signed, settings, contraction, False, _groups.packed(x, per, width, levels))
         )
 
-    return operator(name, encode, draws=True)
+    return _sharded.by_shards(operator(name, encode, draws=True))
 
 
 def _affine(payload, rest, shape, dtype, per, bits):

@@ -18,6 +18,7 @@ import numpy as np
 import optax
 
 from jfed import _noise, _validate
+from jfed.compress import _groups, _sharded
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.quantize import lloyd_max
 from jfed.compress.sign import scaled_sign
@@ -60,14 +61,17 @@ def rotate(
 
     def encode(x: jax.Array, source: Source) -> Encoded:
         words = _noise.scramble((source.shared if shared else source.own) ^ salt)
-        flat = x.reshape(-1).astype(jnp.float32) * _noise.signs(words, x.size)
-        payload = {}
-        for first, n, b in _blocks(x.size, block):
-            payload[str(b)] = _hadamard(flat[first : first + n * b].reshape(n, b))
+        (_, count, length), *shorter = blocks = _blocks(x.size, block)
+        if source.keeps_axes and count > 1 and not shorter:
+            flipped = x.astype(jnp.float32) * _noise.signs(words, x.size).reshape(x.shape)
+            payload = {str(length): _hadamard(_groups.in_blocks(flipped, length))}
+        else:
+            flat = x.reshape(-1).astype(jnp.float32) * _noise.signs(words, x.size)
+            payload = {str(b): _hadamard(flat[first : first + n * b].reshape(n, b)) for first, n, b in blocks}
         decoder = Decoder("rotate", _back, (x.shape, jnp.dtype(x.dtype).name, block), contraction=True, linear=shared)
         return Encoded(payload, {"seed": words}, decoder)
 
-    return operator("rotate", encode, draws=not shared, shares=shared)
+    return _sharded.by_shards(operator("rotate", encode, draws=not shared, shares=shared))
 
 
 def drive(*, block: int | None = 4096) -> optax.GradientTransformationExtraArgs:
@@ -102,9 +106,9 @@ def eden(bits: int, *, block: int | None = 4096) -> optax.GradientTransformation
 
 def _back(payload, rest, shape, dtype, block):
     d = math.prod(shape)
-    parts = [_hadamard(payload[str(b)]).reshape(-1) for _, _, b in _blocks(d, block)]
-    flat = jnp.concatenate(parts)
-    return (flat * _noise.signs(rest["seed"], d)).reshape(shape).astype(dtype)
+    parts = [_hadamard(payload[str(b)]) for _, _, b in _blocks(d, block)]
+    y = parts[0] if len(parts) == 1 else jnp.concatenate([part.reshape(-1) for part in parts])
+    return (y * _noise.signs(rest["seed"], d).reshape(y.shape)).reshape(shape).astype(dtype)
 
 
 def _blocks(d: int, block: int | None) -> list[tuple[int, int, int]]:
@@ -116,16 +120,16 @@ def _blocks(d: int, block: int | None) -> list[tuple[int, int, int]]:
 
 
 def _hadamard(y: jax.Array) -> jax.Array:
-    """Returns the Walsh-Hadamard transform of each row [n, B], divided by sqrt(B), so that it is its own inverse."""
-    n, b = y.shape
+    """Returns the Walsh-Hadamard transform of each row [..., B], divided by sqrt(B) to be its own inverse."""
+    *rows, b = y.shape
     factors = []
     while b > _FACTOR:
         factors.append(_FACTOR)
         b //= _FACTOR
     factors.append(b)
     shape = y.shape
-    y = y.reshape(n, *factors)
-    for axis, f in enumerate(factors, 1):
+    y = y.reshape(*rows, *factors)
+    for axis, f in enumerate(factors, len(rows)):
         # The Hadamard matrix of length a b is the Kronecker product of those of lengths a and b.
         y = jnp.moveaxis(jnp.tensordot(y, _matrix(f), [[axis], [0]], precision=jax.lax.Precision.HIGHEST), -1, axis)
     return y.reshape(shape)

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed.compress import _groups
+from jfed.compress import _groups, _sharded
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, operator
 
@@ -22,7 +22,7 @@ def sign() -> optax.GradientTransformationExtraArgs:
 
     On the wire: d bits, and 32 of a scale, which is 1, or NaN if the sum of the array's magnitudes is not finite.
     """
-    return _signs("sign", lambda y: 1 + 0 * jnp.sum(jnp.abs(y), -1, keepdims=True), None, contraction=False)
+    return _signs("sign", lambda y, axis: 1 + 0 * jnp.sum(jnp.abs(y), axis, keepdims=True), None, contraction=False)
 
 
 def scaled_sign(
@@ -51,11 +51,11 @@ def scaled_sign(
     if scale not in ("mean", "unbiased"):
         raise ValueError(f"scaled_sign(scale={scale!r}): it must be 'mean' or 'unbiased'.")
 
-    def size(y):
-        total = jnp.sum(jnp.abs(y), -1, keepdims=True)
+    def size(y, axis):
+        total = jnp.sum(jnp.abs(y), axis, keepdims=True)
         if scale == "mean":
-            return total / y.shape[-1]
-        return jnp.sum(y * y, -1, keepdims=True) / jnp.where(total == 0, 1, total)
+            return total / (y.size // total.size)
+        return jnp.sum(y * y, axis, keepdims=True) / jnp.where(total == 0, 1, total)
 
     return _signs("scaled_sign", size, per, contraction=scale == "mean")
 
@@ -72,12 +72,18 @@ def majority_vote() -> optax.GradientTransformation:
 
 def _signs(name, scale, per, *, contraction):
     def encode(x, source):
-        del source
-        coded = _groups.encode(x, per, 1, lambda y: {"scale": scale(y)}, lambda y, s, noise: (y < 0).astype(jnp.uint8))
+        coded = _groups.encode(
+            x,
+            per,
+            1,
+            lambda y, axis: {"scale": scale(y, axis)},
+            lambda y, s, noise: (y < 0).astype(jnp.uint8),
+            keeps_axes=source.keeps_axes,
+        )
         settings = (x.shape, jnp.dtype(x.dtype).name, per)
         return Encoded({}, coded, Decoder(name, _decode, settings, contraction, False, _groups.packed(x, per, 1)))
 
-    return operator(name, encode)
+    return _sharded.by_shards(operator(name, encode))
 
 
 def _decode(payload, rest, shape, dtype, per):

@@ -16,7 +16,7 @@ import optax
 from jax import lax
 
 from jfed import _noise, _validate, shuffle
-from jfed.compress import _groups, _select
+from jfed.compress import _groups, _select, _sharded
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.sign import scaled_sign
 
@@ -56,15 +56,14 @@ def top_k(
         raise ValueError(f"top_k(method={method!r}): it must be 'exact' or 'sampled'.")
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        del source
         if len(sides) == x.ndim == 2:
             tile = min(sides[0], x.shape[0]), min(sides[1], x.shape[1])
-            found = in_blocks(_tiles(x, *tile), math.prod(tile))
+            found = in_blocks(_tiles(x, *tile), math.prod(tile), source)
             decoder = found.decoder._replace(function=_scatter_tiles, settings=(x.shape, *found.decoder.settings))
             return Encoded(found.payload, found.rest, decoder)
-        return in_blocks(x, min(int(math.prod(sides)), x.size) if sides else x.size)
+        return in_blocks(x, min(int(math.prod(sides)), x.size) if sides else x.size, source)
 
-    def in_blocks(x: jax.Array, b: int) -> Encoded:
+    def in_blocks(x: jax.Array, b: int, source: Source) -> Encoded:
         d = x.size
         k = max(1, math.ceil(fraction * b - 1e-9))
 
@@ -73,11 +72,15 @@ def top_k(
             words = _select.over_sample(row, k, stride) if stride > 1 else _select.largest(row, k)
             return _sparse(row, words, k)
 
-        rows = jnp.pad(x.reshape(-1), (0, -d % b)).reshape(-1, b)
-        values, positions = of_block(rows[0]) if len(rows) == 1 else jax.vmap(of_block)(rows)
+        if source.keeps_axes and d > b and d % b == 0:
+            values, positions = _by_row(of_block, _groups.in_blocks(x, b))
+        else:
+            rows = jnp.pad(x.reshape(-1), (0, -d % b)).reshape(-1, b)
+            values, positions = _by_row(of_block, rows[0] if len(rows) == 1 else rows)
         return _message("top_k", x, values, positions, b, contraction=method == "exact" or b < 2 * _SAMPLE)
 
-    return operator("top_k", encode)
+    compressor = operator("top_k", encode)
+    return _sharded.by_shards(compressor, after_others=len(sides) == 1) if sides else compressor
 
 
 def threshold(least: float, *, capacity: float) -> optax.GradientTransformationExtraArgs:
@@ -184,9 +187,15 @@ def _scatter(payload, rest, shape, dtype, b, k):
             positions = _groups.unpack(packed, width(b))[:k].astype(jnp.int32)
         return jnp.zeros(b, values.dtype).at[positions].set(values, mode="drop")
 
-    one = values.ndim == 1
-    flat = of_block(values, rest["positions"]) if one else jax.vmap(of_block)(values, rest["positions"])
-    return flat.reshape(-1)[:d].reshape(shape).astype(dtype)
+    blocks = _by_row(of_block, values, rest["positions"])
+    return (blocks if blocks.size == d else blocks.reshape(-1)[:d]).reshape(shape).astype(dtype)
+
+
+def _by_row(f, *arrays):
+    """Applies a function of vectors along the last axis."""
+    for _ in range(arrays[0].ndim - 1):
+        f = jax.vmap(f)
+    return f(*arrays)
 
 
 def _tiles(x: jax.Array, height: int, width: int) -> jax.Array:

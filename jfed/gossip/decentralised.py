@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cores, _keys, _optimizer, _validate, declare, statistics, tree
+from jfed import _cores, _explicit, _keys, _optimizer, _validate, declare, statistics, tree
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix
@@ -170,8 +170,10 @@ def decentralised(
         init=init_fn,
         round=_cores.jit_round(round_fn),  # compiled also where a user's own loop calls it
         params=lambda state: mixer.average(model(evaluated(state.params, state.optimizer), state.memory)),
-        personal=lambda state, i: model(
-            _optimizer.evaluated(*tree.take((state.params, state.optimizer), i)), tree.take(state.memory, i)
+        personal=_explicit.on_given_mesh(
+            lambda state, i: model(
+                _optimizer.evaluated(*tree.take((state.params, state.optimizer), i)), tree.take(state.memory, i)
+            )
         ),
     )
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _offload, _validate, tree
+from jfed import _cpu, _explicit, _machine, _offload, _validate, tree
 from jfed._cores import Traced
 from jfed._influence import influence_each_other
 from jfed.clients import lanes
@@ -33,6 +33,7 @@ from jfed.run._tables import check_clients
 Metrics = Callable[..., dict[str, tuple[jax.Array, jax.Array]]]
 
 
+@_explicit.on_given_mesh
 def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int = 256) -> dict[str, jax.Array]:
     """Evaluates a model on a set of examples: the mean of each metric, exact for a short last batch too.
 
@@ -65,6 +66,7 @@ def _evaluate(metrics: Traced, batch_size: int, params: Tree, examples: Tree) ->
     return _means(jax.lax.fori_loop(0, -(-size // batch_size), step, sums))
 
 
+@_explicit.on_given_mesh
 def evaluate_clients(
     metrics: Metrics,
     params: Tree,
@@ -162,6 +164,7 @@ class Scores(NamedTuple):
     averaged: jax.Array  # [] of the average of all models
 
 
+@_explicit.on_given_mesh
 def evaluate_peers(
     metrics: Metrics,
     algorithm: Algorithm,
@@ -198,6 +201,7 @@ def evaluate_peers(
     }
 
 
+@_explicit.on_given_mesh
 def evaluate_adapted(
     metrics: Metrics,
     work: ClientWork,

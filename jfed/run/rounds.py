@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _cores, _cpu, _offload, _validate, mesh
+from jfed import _cores, _cpu, _explicit, _offload, _validate, mesh
 from jfed._keys import of_round as keys_of_round
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run.evaluation import Metrics, as_now, evaluate
@@ -122,7 +122,8 @@ def sampled_round(
 ) -> tuple[Tree, dict]:
     """Draws the cohort of round t of a run, and trains it."""
     sample_key, round_key = keys_of_round(key, t)
-    return _cpu.with_kernels(algorithm.round)(state, sampler(population, sample_key, t), round_key)
+    one_round = _explicit.on_given_mesh(_cpu.with_kernels(algorithm.round))
+    return one_round(state, sampler(population, sample_key, t), round_key)
 
 
 def _reported(log: dict, evaluation: dict) -> dict:

@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _cores, _cpu, _keys, _machine, _offload, _validate
+from jfed import _cores, _cpu, _explicit, _keys, _machine, _offload, _validate
 from jfed.clients.sharded import deal_on_host
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays
@@ -257,8 +257,8 @@ def _round(
 ) -> tuple[Tree, dict]:
     """Runs a round as `scan_rounds` does; with a mesh, `shardings` are those of the leaves before and after."""
     _, round_key = keys_of_round(key, t)
-    state, metrics = _cpu.with_kernels(algorithm.round)(state, cohort, round_key)
-    if shardings is not None:
+    state, metrics = _explicit.on_given_mesh(_cpu.with_kernels(algorithm.round))(state, cohort, round_key)
+    if shardings is not None and _explicit.mesh_of(state) is None:
         # The compiler might return a leaf with another sharding, and the next round would need another program.
         leaves, structure = jax.tree.flatten(state)
         state = jax.tree.unflatten(structure, map(jax.lax.with_sharding_constraint, leaves, shardings))

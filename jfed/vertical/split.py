@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _keys, _labels, _validate, compress, tree
+from jfed import _explicit, _keys, _labels, _validate, compress, tree
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.mesh import devices_along, shard_map
@@ -335,6 +335,7 @@ class SameShapeParties(NamedTuple):
     sent: Callable  # (params, batch, key) -> {party: {"up": message, "down": message}}
 
 
+@_explicit.takes_mesh
 def same_shape_parties(
     network: Network,
     head: Network,

@@ -2,17 +2,19 @@
 
 import functools
 
+import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 import reduces
 import together
+from cases import cases
 from jax import lax
 from jax.sharding import PartitionSpec
 from reduces import ALL, in_one, on_devices, options_for, trees
 
-from jfed import collectives, mesh
+from jfed import collectives, compress, mesh
 from jfed.collectives import cost
 
 every = pytest.mark.parametrize("name", ALL)
@@ -60,9 +62,9 @@ def test_every_all_reduce_is_the_sum_also_over_two_axes_in_the_order_of_the_mesh
     devices, x = mesh.make((2, 3), ("hosts", "chips")), numbers(6)
     spec = PartitionSpec(("hosts", "chips"))
 
-    def over(axes, names):
+    def over(axis_names, names):
         local = mesh.shard_map(mesh=devices, in_specs=spec, out_specs=spec)
-        return jax.jit(local(lambda x: {name: ALL[name](x[0], axes)[None] for name in names}))
+        return jax.jit(local(lambda x: {name: ALL[name](x[0], axis_names)[None] for name in names}))
 
     for name, found in over(("hosts", "chips"), ALL)(x).items():
         np.testing.assert_array_equal(found, np.broadcast_to(x.sum(0), x.shape), err_msg=name)
@@ -210,3 +212,27 @@ def test_two_processes_give_the_bits_of_one(tmp_path):
                 found[f"{name} {leaf}"][0], np.asarray(x.astype(jnp.float32) if leaf == "half" else x)[0]
             )
     assert len(found) == len(ALL) * len(reduces.few())
+
+
+COMPRESSED = ("gathered", "two_shot", "ring", "summed")
+WITH_COMPRESSED = ALL | {f"compressed, {x}": getattr(collectives.compressed, x)(compress.rotate()) for x in COMPRESSED}
+
+
+@pytest.mark.parametrize("kind", cases("explicit", further=["automatic"]))
+@pytest.mark.parametrize("name", cases("ring", further=sorted(WITH_COMPRESSED.keys() - {"ring"})))
+def test_a_replicated_sum_of_a_split_model_passes_the_checks_of_shard_map(name, kind):
+    devices, x = axes.mesh_of(kind, data=4, model=2), numbers(8)[:, :4]
+    total = functools.partial(collectives.replicated(WITH_COMPRESSED[name]), axis_name="data")
+    with jax.set_mesh(devices):
+        mapped = jax.shard_map(total, in_specs=PartitionSpec("data"), out_specs=PartitionSpec(), axis_names={"data"})
+        axes.assert_close(jax.jit(mapped)(axes.put(x, devices, "data", "model")), x.reshape(4, 2, 4).sum(0), 1e-4)
+
+
+def test_a_replicated_sum_has_the_gradient_of_psum():
+    def gradient(all_reduce):
+        def loss(x):
+            return jnp.sum(jax.vmap(lambda one: all_reduce(one, "devices"))(x) ** 2)
+
+        return on_devices(jax.grad(loss), 2, check_vma=True)(numbers(2))
+
+    np.testing.assert_array_equal(gradient(collectives.replicated(collectives.ring_all_reduce)), gradient(lax.psum))

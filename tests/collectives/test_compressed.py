@@ -321,8 +321,6 @@ def test_what_it_cannot_do_is_said(kind):
         make(compress.scaled_sign)
     with pytest.raises(ValueError, match="its compressor has state"):
         simulated(reducer(make(compress.error_feedback(compress.scaled_sign()))))(trees(2))
-    with pytest.raises(ValueError, match="pass key="):
-        simulated(lambda x: make(compress.quantize(8))(x, "devices"))(jnp.ones((2, 9)))
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -304,11 +305,14 @@ COMPRESSORS = {
     ),
 }
 
+OF_WHOLE_ARRAYS = ["top_k, bitmap", "top_k, indices", "top_k, quantized", "threshold", "ternary", "over_tree"]
+OF_WHOLE_ARRAYS += ["random_k", "random_k, unscaled", "count_sketch", "power_sgd"]
+OF_WHOLE_ARRAYS += ["drive", "eden, 2 bits"]  # whose blocks are as large as the arrays here
 
 # What is no compressor of an array by itself, or has its laws in a file of its own.
 ELSEWHERE = {"majority_vote", "prune", "frozen_zeros", "nonzeros", "fetch_sgd", "one_bit_adam"}
 ELSEWHERE |= {"error_feedback", "ef21", "ef21_server", "momentum_correction", "post_compression_momentum"}
-ELSEWHERE |= {"decoded", "undecoded"}
+ELSEWHERE |= {"decoded", "undecoded", "seeded"}
 
 
 def test_every_compressor_has_a_row():
@@ -526,11 +530,59 @@ def test_the_payload_of_a_sum_is_the_sum_of_payloads_and_decodes_to_the_sum(name
 
 
 @those(lambda row: row.needs)
-def test_what_draws_says_what_it_draws_from(name):
-    for missing in COMPRESSORS[name].needs:
-        given = {"key": KEY, "round": 0} | {missing: None}
-        with pytest.raises(ValueError, match=f"pass {missing}="):
-            made(name).update(STACK[0], made(name).init(STACK[0]), **given)
+@pytest.mark.slow
+def test_without_key_and_round_it_draws_anew_as_the_parameters_change(name):
+    row, link, x = COMPRESSORS[name], made(name), INPUTS["normal"].astype(np.float64)
+    draw = jax.jit(jax.vmap(lambda t: compress.decode(link.update(STACK[0], link.init(STACK[0]), t * STACK[1])[0])))
+    decoded = np.asarray(draw(np.arange(DRAWS, dtype=np.float32)), np.float64).reshape(-1, D)
+    assert len(np.unique(decoded, axis=0)) > 0.9 * DRAWS or name == "rotate"
+    assert not row.omega or is_unbiased(decoded, x)
+    assert not row.delta or loss_of(decoded, x) <= 1 - row.delta(x)
+
+
+MATRIX = np.random.default_rng(5).normal(size=(16, 64)).astype(np.float32)
+OFTEN_ON_A_MESH = [("quantize, 3 bits a block", "explicit"), ("scaled_sign", "automatic"), ("random_k", "explicit")]
+ON_A_MESH = [(name, kind) for name in COMPRESSORS for kind in axes.KINDS if (name, kind) not in OFTEN_ON_A_MESH]
+
+
+def with_feedback(name):
+    """A step of error feedback, `(x, state) -> (decoded, state, message)`, and its `init`."""
+    link = compress.error_feedback(made(name), refuse=False)
+
+    def step(x, state):
+        message, state = link.update(x, state, x, key=jax.random.key(1), round=2)
+        return compress.decode(message), state, message
+
+    return step, link.init
+
+
+@functools.cache
+def on_one_device(name):
+    step, init = with_feedback(name)
+    return jax.device_get(jax.jit(step)(MATRIX, init(MATRIX)))
+
+
+@pytest.mark.parametrize(("name", "kind"), cases(*OFTEN_ON_A_MESH, further=ON_A_MESH))
+def test_a_sharded_array_has_the_message_of_one_device_and_stays_in_its_shards(name, kind):
+    (step, init), expected, devices = with_feedback(name), on_one_device(name), axes.mesh_of(kind, rows=2, columns=2)
+    with jax.set_mesh(devices):
+        x = axes.put(MATRIX, devices, "rows", "columns")
+        state = init(x)
+        assert state.residual.sharding == x.sharding
+        found = jax.jit(step)(x, state)
+        axes.assert_close(found, expected)
+        assert jax.typeof(found[0]) == jax.typeof(found[1].residual) == jax.typeof(x)
+        if name not in OF_WHOLE_ARRAYS:
+            assert not axes.moves(jax.jit(lambda *given: step(*given)[:2]).lower(x, state).compile())
+
+
+@pytest.mark.parametrize("name", cases("scaled_sign", further=[name for name in COMPRESSORS if name != "scaled_sign"]))
+def test_on_a_manual_axis_each_device_compresses_as_one_alone(name):
+    (step, init), devices = with_feedback(name), axes.mesh_of("explicit", data=2, model=2)
+    with jax.set_mesh(devices):
+        each = jax.shard_map(lambda x: step(x, init(x))[0], out_specs=jax.P("data"), axis_names={"data"})
+        found = jax.jit(each)(axes.put(np.concatenate([MATRIX[::-1], MATRIX]), devices, "data", "model"))
+    axes.assert_close(np.asarray(found)[len(MATRIX) :], on_one_device(name)[0])
 
 
 @pytest.mark.parametrize("name", ["top_k, bitmap", pytest.param("float8_e4m3fn", marks=pytest.mark.slow)])

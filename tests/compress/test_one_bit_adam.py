@@ -129,8 +129,6 @@ def test_compressors_that_draw_take_a_key():
     updates, _ = updates_of(draws, g, zeros(g), key=jax.random.key(0))
     expected = frozen(flat(jax.tree.map(lambda g: g.mean(1), g)), 0.1, 3)
     np.testing.assert_allclose(flat(jax.tree.map(lambda u: u[:, 0], updates)), expected, atol=0.01)
-    with pytest.raises(ValueError, match="pass key="):
-        updates_of(draws, g, zeros(g))
 
 
 def regression(workers=8, examples=100, d=40):

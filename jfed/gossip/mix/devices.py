@@ -16,7 +16,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis
+from jfed import _axis, _explicit
 from jfed import mesh as meshes
 from jfed.core import Tree
 from jfed.gossip.mix.weights import Mixer, Mixing, Weights, column, decoded, senders
@@ -99,6 +99,8 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
     contains the permutes of all its rounds, and one branch of them runs. The mesh may span processes.
     """
     m = meshes.devices_along("on_mesh", mesh, axis)
+    if mesh.explicit_axes:
+        return functools.partial(_mixer_on_any_axes, mesh, axis)
 
     def mixing(topology: Topology) -> Mixer:
         n = peers(topology)
@@ -152,6 +154,11 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
         return Mixer(topology, combine, hear, place, everywhere, apart, average=average)
 
     return mixing
+
+
+@_explicit.takes_mesh
+def _mixer_on_any_axes(mesh: Mesh, axis: str, topology: Topology) -> Mixer:
+    return on_mesh(mesh, axis=axis)(topology)
 
 
 def _branch(t: jax.Array, rounds: list["Blocks"], f: Callable, x: Tree) -> Tree:

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
-from jfed import _optimizer, _validate, mesh, statistics
+from jfed import _explicit, _optimizer, _validate, mesh, statistics
 from jfed._keys import portable
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import check_elementwise
@@ -33,6 +33,7 @@ class HybridState(NamedTuple):
     step: jax.Array  # [] int32, steps completed
 
 
+@_explicit.takes_mesh
 def hybrid(
     model: HybridModel,
     loss: Callable,
@@ -79,6 +80,7 @@ def hybrid(
     return _hybrid("hybrid", model, loss, optimizer, dense_optimizer, workers, scheme, all_reduce, None)
 
 
+@_explicit.takes_mesh
 def hybrid_variable_batch(
     model: HybridModel,
     loss: Callable,

@@ -38,6 +38,11 @@ class Placing(NamedTuple):
 
 def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bool) -> Placing:
     """Assigns the parts of a model to the devices of a mesh."""
+    if not hasattr(model, "functions"):
+        raise ValueError(
+            f"{where}(model={type(model).__name__}): it needs a parallel.Layered model, whose blocks it can split. "
+            "Train any other model by data_parallel(workers=islands(mesh, params, specs))."
+        )
     if not isinstance(mesh, Mesh) or not set(mesh.axis_names) <= set(AXES):
         raise ValueError(f"{where}(mesh={mesh!r}): give a jfed.mesh.make(...) whose axes are among {', '.join(AXES)}.")
     sizes = dict(mesh.shape)

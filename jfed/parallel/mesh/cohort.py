@@ -16,11 +16,13 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jfed import _explicit
 from jfed import mesh as meshes
 from jfed.core import Algorithm, Cohort, Tree
 from jfed.parallel.mesh._placement import axes_of, shardings_of, shortest, specs_like, started
 
 
+@_explicit.takes_mesh
 def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
     """Shards the state of a federated method over the devices of a mesh.
 
@@ -91,6 +93,7 @@ def put(params: Tree, *, mesh: Mesh, specs: Tree) -> Tree:
     return jax.tree.map(one, specs, params)
 
 
+@_explicit.takes_mesh
 def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
     """Makes a loss of whole params from one that each device runs on its part of them.
 
@@ -115,10 +118,8 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
     each = P(tuple(axes))  # residuals differ between devices, and are stacked
 
     def mapped(f, in_specs, out_specs):
-        within = jax.sharding.get_abstract_mesh()
-        here = within if within.manual_axes else mesh
         return _not_differentiated(
-            meshes.shard_map(mesh=here, in_specs=in_specs, out_specs=out_specs, axis_names=axes)(f)
+            meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=out_specs, axis_names=axes)(f)
         )
 
     @jax.custom_vjp

@@ -28,7 +28,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _optimizer, _validate, statistics
+from jfed import _explicit, _optimizer, _validate, statistics
 from jfed import mesh as meshes
 from jfed.core import Algorithm, Tree
 from jfed.parallel import pipeline
@@ -51,6 +51,7 @@ class MeshState(NamedTuple):
     step: jax.Array  # [] int32, steps completed
 
 
+@_explicit.takes_mesh
 def on_mesh(
     model: Layered,
     optimizer: optax.GradientTransformation,

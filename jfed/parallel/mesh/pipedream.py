@@ -17,7 +17,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _optimizer, _validate
+from jfed import _explicit, _optimizer, _validate
 from jfed import mesh as meshes
 from jfed.core import Algorithm, Tree
 from jfed.parallel import pipeline
@@ -30,6 +30,7 @@ from jfed.parallel.mesh.on_mesh import MeshState
 from jfed.parallel.schedules import fused, one_f_one_b
 
 
+@_explicit.takes_mesh
 def pipedream(
     model: Layered,
     optimizer: optax.GradientTransformation,

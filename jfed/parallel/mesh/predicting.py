@@ -10,13 +10,14 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _axis
+from jfed import _axis, _explicit
 from jfed import mesh as meshes
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Layered, Parts
 from jfed.parallel.mesh import _placement
 
 
+@_explicit.takes_mesh
 def predict_on_mesh(model: Layered, *, mesh: Mesh) -> Callable[[Tree, Tree], jax.Array]:
     """Makes `predict(params, x) -> logits [B, ...]` of a model that is split as by `on_mesh`.
 

@@ -18,7 +18,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _optimizer, _validate, shuffle, statistics, tree
+from jfed import _explicit, _optimizer, _validate, shuffle, statistics, tree
 from jfed.core import Algorithm, Population, Tree
 from jfed.parallel.replicated import _workers
 
@@ -32,6 +32,7 @@ class DataParallelState(NamedTuple):
     step: jax.Array  # [] int32, steps completed
 
 
+@_explicit.takes_mesh
 def data_parallel(
     loss: Callable,
     optimizer: optax.GradientTransformation,

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _optimizer, compress, tree
+from jfed import _explicit, _optimizer, compress, tree
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 
@@ -34,6 +34,7 @@ class DiLoCoState(NamedTuple):
     round: jax.Array  # [] int32, rounds completed
 
 
+@_explicit.takes_mesh
 def diloco(
     loss: Callable,
     *,
@@ -79,6 +80,7 @@ def diloco(
     return _seldom(_local.checked("diloco", loss, inner, outer, workers, steps, completed), all_reduce, uplink)
 
 
+@_explicit.takes_mesh
 def local_sgd(
     loss: Callable,
     optimizer: optax.GradientTransformation,

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _optimizer, _validate, tree
+from jfed import _explicit, _optimizer, _validate, tree
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 
@@ -35,6 +35,7 @@ class StreamingState(NamedTuple):
     round: jax.Array  # [] int32, rounds completed
 
 
+@_explicit.takes_mesh
 def streaming_diloco(
     loss: Callable,
     *,
@@ -151,6 +152,7 @@ class EagerState(NamedTuple):
     round: jax.Array  # [] int32, rounds completed
 
 
+@_explicit.takes_mesh
 def eager_diloco(
     loss: Callable,
     *,

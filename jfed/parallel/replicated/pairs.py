@@ -16,7 +16,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _axis, _optimizer, _validate, tree
+from jfed import _axis, _explicit, _optimizer, _validate, tree
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 
@@ -31,6 +31,7 @@ class GossipState(NamedTuple):
     round: jax.Array  # [] int32, rounds completed
 
 
+@_explicit.takes_mesh
 def gossip_diloco(
     loss: Callable,
     *,

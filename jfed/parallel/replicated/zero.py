@@ -23,7 +23,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _optimizer, _validate, statistics
+from jfed import _explicit, _optimizer, _validate, statistics
 from jfed._axis import cut, joined, uncut
 from jfed._jaxpr import inlined
 from jfed.core import Algorithm, Tree
@@ -41,6 +41,7 @@ class ZeroState(NamedTuple):
     step: jax.Array  # [] int32, steps completed
 
 
+@_explicit.takes_mesh
 def zero1(
     loss: Callable,
     optimizer: optax.GradientTransformation,
@@ -85,6 +86,7 @@ def zero1(
     return _zero("zero1", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate)
 
 
+@_explicit.takes_mesh
 def zero2(
     loss: Callable,
     optimizer: optax.GradientTransformation,

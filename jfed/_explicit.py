@@ -1,0 +1,152 @@
+"""Runs code that is written for automatic mesh axes on explicit ones, which `jax.make_mesh` makes by default.
+
+On explicit axes an array's sharding is part of its type, and JAX refuses most reshapes and gathers of sharded arrays.
+So jfed computes on the same devices with automatic axes, and gives the results explicit types again. No data move.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+import jax
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
+
+from jfed import _jaxpr, _validate
+from jfed.core import Tree
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+_GIVEN: dict[AbstractMesh, Mesh] = {}
+"""The explicit meshes that were given to functions of jfed. On others, a round keeps the types of the user's code."""
+
+
+def automatic(mesh: Any) -> Any:
+    """The mesh on which jfed computes if it is given this one: the same devices with automatic axes."""
+    if not isinstance(mesh, Mesh) or len(mesh.auto_axes) == len(mesh.axis_names):
+        return mesh
+    _GIVEN[mesh.abstract_mesh] = mesh
+    return mesh.update(axis_types=(AxisType.Auto,) * len(mesh.axis_names))
+
+
+def meshes_of(tree: Tree) -> list[AbstractMesh]:
+    """The mesh of the context if there is one, and else those in the types of a tree's arrays."""
+    context = jax.sharding.get_abstract_mesh()
+    if not context.empty:
+        return [context]
+    return [jax.typeof(x).sharding.mesh for x in jax.tree.leaves(tree) if isinstance(x, jax.Array)]
+
+
+def mesh_of(tree: Tree) -> AbstractMesh | None:
+    """The mesh on which operations on a tree would run, if it has explicit axes."""
+    return next((mesh for mesh in meshes_of(tree) if mesh.explicit_axes), None)
+
+
+def spec_of(x: Any) -> PartitionSpec:
+    """How the type of a leaf says that it is split."""
+    return jax.typeof(x).sharding.spec if isinstance(x, jax.Array) else PartitionSpec()
+
+
+def specs_like(found: Tree, given: Tree) -> Tree:
+    """For each leaf of `found`, the spec of the leaf of `given` with its shape and the end of its path, or `P()`."""
+    known = {(path, getattr(x, "shape", ())): spec_of(x) for path, x in jax.tree.leaves_with_path(given)}
+
+    def one(path: tuple, x: Any) -> PartitionSpec:
+        ends = ((path[start:], getattr(x, "shape", ())) for start in range(len(path) + 1))
+        return next((known[end] for end in ends if end in known), PartitionSpec())
+
+    return jax.tree.map_with_path(one, found)
+
+
+def called(function: Callable, *args: Tree, specs: Callable[[Tree], Tree] | None = None) -> Tree:
+    """Calls a function of arrays with automatic axes in place of explicit ones.
+
+    `specs(results)` returns their `PartitionSpec`s; by default each device has all of the results.
+    """
+    mesh = mesh_of(args)
+    return function(*args) if mesh is None else _with_types(mesh, function, args, specs)
+
+
+def on_given_mesh(function: _Function, mesh: Mesh | None = None) -> _Function:
+    """Makes a function compute with automatic axes if it is called on an explicit mesh that jfed was given.
+
+    With a `mesh` it always does. In a traced program, results that mirror the first argument, such as a round's
+    state, are split like it, and others are whole; outside one, results stay as the compiler has split them.
+    """
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        given = mesh or (_GIVEN and _GIVEN.get(mesh_of((args, kwargs))))  # type: ignore[arg-type]
+        context = jax.sharding.get_abstract_mesh()
+        if not given or not (context.empty or context.explicit_axes):
+            return function(*args, **kwargs)
+
+        def applied(args: tuple, kwargs: dict) -> Any:
+            return function(*args, **kwargs)
+
+        if not _validate.is_concrete((args, kwargs)) or _jaxpr.is_compiling():
+            here = given.abstract_mesh if context.empty else context
+            return _with_types(here, applied, (args, kwargs), lambda found: specs_like(found, next(iter(args), ())))
+        with jax.set_mesh(automatic(given)):
+            found = applied(*relabelled((args, kwargs), automatic(given)))
+        return relabelled(found, given)
+
+    call.computes_as = getattr(function, "computes_as", function)  # type: ignore[attr-defined]  # for `compare`
+    return cast(_Function, call)
+
+
+def takes_mesh(factory: _Function) -> _Function:
+    """Lets a factory take a mesh with any axes, or workers on one; it returns a function, or a record of functions."""
+
+    def inner(argument: Any) -> Any:
+        is_record = "mesh" in getattr(argument, "_fields", ())
+        return argument._replace(mesh=automatic(argument.mesh)) if is_record else automatic(argument)
+
+    @functools.wraps(factory)
+    def make(*args: Any, **kwargs: Any) -> Any:
+        made = factory(*map(inner, args), **{name: inner(x) for name, x in kwargs.items()})
+        meshes = (getattr(x, "mesh", x) for x in (*args, *kwargs.values()))
+        mesh = next((x for x in meshes if isinstance(x, Mesh) and x.explicit_axes), None)
+        if mesh is None:
+            return made
+        if callable(made):
+            return on_given_mesh(made, mesh)
+        return made._make(on_given_mesh(field, mesh) if callable(field) else field for field in made)
+
+    make.computes_as = factory  # type: ignore[attr-defined]  # for folders of `compare`
+    return cast(_Function, make)
+
+
+def relabelled(tree: Tree, mesh: Mesh) -> Tree:
+    """Gives the axis types of a mesh to those arrays that lie on its devices and are not traced."""
+
+    def one(x: Any) -> Any:
+        own = x.sharding if isinstance(x, jax.Array) and _validate.is_concrete(x) else None
+        if not isinstance(own, NamedSharding) or own.mesh == mesh or own.mesh.shape != mesh.shape:
+            return x
+        with jax.ensure_compile_time_eval():
+            return jax.device_put(x, NamedSharding(mesh, own.spec))
+
+    return jax.tree.map(one, tree)
+
+
+def in_context(tree: Tree) -> Tree:
+    """Gives arrays that a function closes over, such as frozen weights, the axis types with which it runs now."""
+    context = jax.sharding.get_abstract_mesh()
+    if context.empty or context.explicit_axes:
+        return tree
+    return functools.reduce(relabelled, map(automatic, list(_GIVEN.values())), tree)
+
+
+def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Callable | None) -> Tree:
+    """Like `jax.sharding.auto_axes`, but the results' specs may depend on their shapes, and leaves may be no arrays."""
+
+    def typed(x: Any, spec: PartitionSpec, mesh: AbstractMesh) -> Any:
+        has_mesh = isinstance(x, jax.Array) and not jax.typeof(x).sharding.mesh.empty
+        return reshard(x, NamedSharding(mesh, spec)) if has_mesh else x
+
+    inner = mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))
+    with jax.sharding.use_abstract_mesh(inner):
+        found = function(*jax.tree.map(lambda x: typed(x, PartitionSpec(), inner), args))
+    wanted = specs_like(found, ()) if specs is None else specs(found)
+    with jax.sharding.use_abstract_mesh(mesh):
+        return jax.tree.map(lambda x, spec: typed(x, spec, mesh), found, wanted)

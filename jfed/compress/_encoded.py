@@ -1,0 +1,60 @@
+"""The nodes of a message."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+
+from jfed.core import Tree
+
+
+class Decoder(NamedTuple):
+    """Restores an array from its message; part of the message's tree structure, and not sent.
+
+    Attributes:
+      name: of the compressor.
+      function: `(payload, rest, *settings) -> array`.
+      settings: further arguments of `function`, hashable.
+      contraction: whether |C(x) - x|^2 <= (1 - delta) |x|^2 for all x, with a delta above 0.
+      linear: whether the sum of payloads is the payload of the sum.
+      packed: arrays of `rest` with packed codes or positions, and their layout.
+    """
+
+    name: str
+    function: Callable
+    settings: tuple
+    contraction: bool
+    linear: bool
+    packed: tuple[tuple[str, Any], ...] = ()
+
+
+@functools.partial(jax.tree_util.register_dataclass, data_fields=["payload", "rest"], meta_fields=["decoder"])
+@dataclasses.dataclass(frozen=True)
+class Encoded:
+    """The message of one array.
+
+    Attributes:
+      payload: floating arrays, or their messages from a later link.
+      rest: packed codes, positions, scales.
+      decoder: restores the array.
+    """
+
+    payload: dict[str, Tree]
+    rest: dict[str, jax.Array]
+    decoder: Decoder
+
+
+def is_encoded(node: Any) -> bool:
+    """Returns whether a node of a message is an `Encoded` array."""
+    return isinstance(node, Encoded)
+
+
+def nodes(message: Tree) -> list[Encoded]:
+    """Returns all `Encoded` nodes of a message, outer ones first."""
+    found = []
+    for node in jax.tree.leaves(message, is_leaf=is_encoded):
+        if is_encoded(node):
+            found += [node, *nodes(node.payload)]
+    return found
