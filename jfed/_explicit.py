@@ -129,14 +129,6 @@ def relabelled(tree: Tree, mesh: Mesh) -> Tree:
     return jax.tree.map(one, tree)
 
 
-def in_context(tree: Tree) -> Tree:
-    """Gives arrays that a function closes over, such as frozen weights, the axis types with which it runs now."""
-    context = jax.sharding.get_abstract_mesh()
-    if context.empty or context.explicit_axes:
-        return tree
-    return functools.reduce(relabelled, map(automatic, list(_GIVEN.values())), tree)
-
-
 def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Callable | None) -> Tree:
     """Like `jax.sharding.auto_axes`, but the results' specs may depend on their shapes, and leaves may be no arrays."""
 

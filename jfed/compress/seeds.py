@@ -30,7 +30,7 @@ def seeded(
     Args:
       transform: a compressor, or a chain with some.
       seed: of the keys.
-      axis_name: inside `shard_map` or `vmap`, the axis of the senders, each of which then gets a key of its own.
+      axis_name: inside `shard_map` or `vmap`, the axis of the senders. Each sender then gets its own key.
 
     Returns:
       A transform whose state is a `SeededState`.
