@@ -86,10 +86,11 @@ def is_compiling() -> bool:
     return isinstance(jnp.zeros(()), jax.core.Tracer)
 
 
-def computed_by(run: Callable[[ClosedJaxpr], list], function: Callable[[], Any]) -> Any:
+def computed_by(run: Callable[[ClosedJaxpr], list], function: Callable[[], Any], *, always: bool = False) -> Any:
     """Traces `function()`, and returns its result with the arrays that `run` computes from the traced program.
 
     If the result has an object that is no pytree, which may hold values of that trace, the function is called plainly.
+    `always` forbids that, for a `run` that changes more than the speed.
     """
     returned = []
 
@@ -98,7 +99,7 @@ def computed_by(run: Callable[[ClosedJaxpr], list], function: Callable[[], Any])
         return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.core.Tracer)]
 
     program = jax.make_jaxpr(arrays)()
-    if not all(map(_is_plain, jax.tree.leaves(returned))):
+    if not always and not all(map(_is_plain, jax.tree.leaves(returned))):
         return function()
     computed = iter(run(program))
     return jax.tree.map(lambda leaf: next(computed) if isinstance(leaf, jax.core.Tracer) else leaf, returned[0])

@@ -470,6 +470,19 @@ def test_programs_are_kept_where_jax_is_told_and_else_in_the_cache_folder(told, 
     assert kept == [told or (str(tmp_path / "compiled") if readable else None)]
 
 
+def test_programs_are_not_read_from_a_cache_that_others_can_write(tmp_path, monkeypatch):
+    tmp_path.chmod(0o777)
+    monkeypatch.setenv("JFED_CACHE", str(tmp_path))
+    monkeypatch.setattr(_machine, "cache_reads_back", lambda: True)
+    before = jax.config.jax_compilation_cache_dir
+    jax.config.update("jax_compilation_cache_dir", None)
+    try:
+        experiment.script.as_script(lambda: None)
+        assert jax.config.jax_compilation_cache_dir is None
+    finally:
+        jax.config.update("jax_compilation_cache_dir", before)
+
+
 def test_a_script_runs_without_the_cache_where_its_processes_would_hang_with_it(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])  # put back what `cli` adds
     monkeypatch.setattr(sys, "argv", ["script.py"])

@@ -180,7 +180,8 @@ def test_another_library_in_its_place_is_not_loaded(with_its_checksum, cache, op
     name = single.name.partition("-")[0] + "-" + double.name.partition("-")[2]
     double.rename(single.with_name(name) if with_its_checksum else single)
     content = next(cache.glob("kernels/*")).read_bytes()
-    assert kept(cache).read_bytes() != content and size() == 4
+    assert kept(cache).read_bytes() != content
+    assert library._open(shutil.copy(kept(cache), cache / "never loaded"))["size"]() == 4
 
 
 @pytest.mark.parametrize("checksum", ["", "-0123"])
@@ -287,6 +288,14 @@ def test_folders_that_jfed_creates_are_trusted_whatever_the_umask(cache, monkeyp
         assert _machine.is_private(kept(cache / "below"))
     finally:
         os.umask(umask)
+
+
+def test_a_library_for_instructions_that_the_processor_lacks_is_not_loaded(monkeypatch, capsys):
+    features = " ".join(library._processor()).split()
+    if "sse2" not in features or "xop" in features:
+        pytest.skip("needs an x86 processor without XOP")
+    monkeypatch.setenv("CC", "cc -mxop")
+    assert "which this processor lacks" in notice(capsys, available=False)
 
 
 # Folders that do not work.

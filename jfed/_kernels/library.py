@@ -41,7 +41,23 @@ _GUARD = """
 #if __FAST_MATH__ || __FINITE_MATH_ONLY__ || __ASSOCIATIVE_MATH__
 #error the compiler insists on fast math, which loses NaNs and reorders sums
 #endif
-"""  # for a script in $CC that puts its own flags last
+#if __x86_64__
+#include <stdio.h>
+#include <stdlib.h>
+#define TEXT(macro) #macro
+#define NEEDS(macro, name) if (TEXT(macro)[0] == '1' && !__builtin_cpu_supports(name)) lacks(name);
+static void lacks(const char *name) {
+  fprintf(stderr, "the compiler uses %s, which this processor lacks", name);
+  _Exit(1);
+}
+__attribute__((constructor)) static void check_processor(void) {
+  __builtin_cpu_init();
+  NEEDS(__AVX__, "avx") NEEDS(__AVX2__, "avx2") NEEDS(__FMA__, "fma") NEEDS(__BMI2__, "bmi2")
+  NEEDS(__FMA4__, "fma4") NEEDS(__XOP__, "xop") NEEDS(__AVX512F__, "avx512f") NEEDS(__AVX512VL__, "avx512vl")
+  NEEDS(__AVX512BW__, "avx512bw") NEEDS(__AVX512DQ__, "avx512dq") NEEDS(__AVX512VBMI__, "avx512vbmi")
+}
+#endif
+"""  # for flags in $CC that later ones do not undo; a library that fails here ends only the child that tries it
 _TRIAL = "import ctypes, os, sys; found = ctypes.CDLL(sys.argv[1]); [found[x] for x in sys.argv[2:]]; os._exit(0)"
 
 

@@ -242,6 +242,7 @@ class Node:
         for name in self._works:
             if name[:_SHAPES] == work[:_SHAPES]:
                 if name[:-_SETTINGS] != work[:-_SETTINGS]:
+                    _say_unchecked(self.client, work)
                     return name
                 raise ValueError(
                     f"node {self.client}: the server has other settings, such as another learning rate or batch size; "
@@ -340,6 +341,13 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     parts = zip((kinds, versions, _content(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
     name = "".join(hashlib.sha256(repr(part).encode()).hexdigest()[:length] for part, length in parts)
     return Asked(work, sent[0], sent[1], reply, name, frozen)
+
+
+@functools.cache
+def _say_unchecked(client: int, work: str) -> None:
+    """Says once for each work that only its shapes were compared."""
+    reason = "the server has another version of jfed or JAX, or another kind of device"
+    print(f"node {client}: {reason}, so settings such as the learning rate are not compared", file=sys.stderr)
 
 
 def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[ClosedJaxpr, list[bool]]:

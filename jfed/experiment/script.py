@@ -123,7 +123,10 @@ def as_script(main: Callable[[], None]) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):  # a name that a terminal cannot show must not end the run
         sys.stdout.reconfigure(errors="backslashreplace")
     if jax.config.values["jax_compilation_cache_dir"] is None and _machine.cache_reads_back():
-        jax.config.update("jax_compilation_cache_dir", str(_machine.cache_folder() / "compiled"))
+        folder = _machine.cache_folder() / "compiled"
+        with contextlib.suppress(OSError):  # JAX would run what other users have put there
+            folder = _machine.private_folder(folder) if os.name == "posix" else folder
+            jax.config.update("jax_compilation_cache_dir", str(folder))
     _machine.avoid_hanging_cache()
     try:
         main()

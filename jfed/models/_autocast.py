@@ -52,7 +52,7 @@ def autocast(function: Callable[..., Tree], dtype: str) -> Callable[..., Tree]:
 
     def autocast_fn(*args: Any, **kwargs: Any) -> Tree:
         with jax.default_matmul_precision(None):  # else a global default would look like a layer's own choice
-            return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs))
+            return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs), always=True)
 
     return autocast_fn
 

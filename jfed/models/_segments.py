@@ -28,7 +28,7 @@ def recomputed(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns the same function, whose gradient keeps few activations."""
 
     def recomputed_fn(*args: Any, **kwargs: Any) -> Tree:
-        return _jaxpr.computed_by(_in_segments, functools.partial(function, *args, **kwargs))
+        return _jaxpr.computed_by(_in_segments, functools.partial(function, *args, **kwargs), always=True)
 
     return recomputed_fn
 

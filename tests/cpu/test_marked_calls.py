@@ -176,7 +176,26 @@ def test_clients_adapt_to_their_examples_with_kernels():
     def adapted(params):
         return run.evaluate_adapted(models.metrics(model), work, params, clients, clients, KEY)
 
-    assert "hlo.convolution" not in jax.jit(adapted).lower(KERNEL).as_text()
+    assert "@jfed_jobs" in jax.jit(adapted).lower(KERNEL).as_text()
+
+
+@needs_a_compiler
+@pytest.mark.parametrize(
+    ("start", "operation", "padding", "spread"),
+    [(np.inf, lax.min, 1, 1), (-np.inf, lax.max, 0, 1), (0.0, lax.add, -1, 1), (0.0, lax.add, 1, 2)],
+)
+def test_pools_of_wide_rows_equal_those_of_lax(start, operation, padding, spread):
+    def pool(x):
+        edges = (0, 0), (padding, padding), (padding, padding), (0, 0)
+        return lax.reduce_window(x, start, operation, (1, 2, 2, 1), (1, 2, 2, 1), edges, (1, spread, spread, 1))
+
+    operands = draw(np.random.default_rng(0), (2, 8, 8, 64))
+    close(*(jax.jit(mark(with_gradients(pool)))(*operands) for mark in (with_cpu_kernels, lambda function: function)))
+
+
+def test_mixed_precision_holds_for_a_model_that_also_returns_a_plain_object():
+    model = models.mixed_precision(models.from_pair(lambda key: np.eye(8), lambda w, x: (x @ w, object())))
+    assert "bf16" in jax.jit(lambda w: model.apply(w, w)[0]).lower(jnp.eye(8)).as_text()
 
 
 ODD = {
@@ -214,7 +233,7 @@ def test_the_differences_of_all_pairs_are_not_stored(reduce):
 
 
 @pytest.mark.parametrize(("kernel", "groups"), [((1, 32, 24), 1), ((3, 1, 32), 32), ((3, 4, 32), 8)])
-def test_without_kernels_a_large_batch_is_summed_in_slabs(kernel, groups, monkeypatch):
+def test_without_kernels_a_large_batch_is_summed_in_slabs_or_group_by_group(kernel, groups, monkeypatch):
     monkeypatch.setenv("JFED_KERNELS", "0")
 
     def layer(x, kernel):
