@@ -107,7 +107,7 @@ def main(config: Config) -> None:
         return found
 
     whole, results = experiment.over_cells(
-        "contributions", config, {name: functools.partial(case, name) for name in CASES}
+        "contributions", config, {name: functools.partial(case, name) for name in CASES}, deal=True
     )
     summary: dict[str, Any] = {"seeds": config.seeds}
     for name, found in results.items():

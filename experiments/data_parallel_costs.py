@@ -79,7 +79,7 @@ def main(config: Config) -> None:
     if config.workers % 2:
         raise ValueError(f"data_parallel_costs(workers={config.workers}): two hosts share them; take an even number.")
     cells = {way: functools.partial(found, config, way) for way in config.ways}
-    whole, results = experiment.over_cells("data_parallel_costs", config, cells)
+    whole, results = experiment.over_cells("data_parallel_costs", config, cells, deal=True)
     k = results[config.ways[0]]["k"]
     rows = [
         {

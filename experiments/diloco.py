@@ -9,6 +9,9 @@ from a pretrained one. The workers' AdamW rate falls along a cosine; each method
 the loss that is reported. Differences: far fewer steps and a small model. With H = 50 there are only 20 outer steps,
 few for a momentum of 0.9; `--outer-momentum 0.6` does better.
 
+With `--model`, DiLoCo alone trains a pretrained language model, at one learning rate. `--mesh workers=2,model=4` then
+splits the model of each of two workers over four devices.
+
 Command: python -m jfed diloco  # five minutes on two CPU cores
 
 Expected: a perplexity of 6.75 by DiLoCo with H = 50.
@@ -18,6 +21,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -28,6 +32,7 @@ from jax.sharding import PartitionSpec
 
 from jfed import compress, core, data, experiment, mesh, models, parallel, plot, report, run, tree
 from jfed.collectives import cost, ring_all_reduce
+from jfed.experiments import fine_tune_lm
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,6 +55,12 @@ class Config(experiment.Options):
     layers: int = 1
     heads: int = 2
     judged: int = 512  # held-out windows to evaluate on
+    model: str | None = None  # a pretrained model, by its name on huggingface.co or its folder; the rest is for it
+    mesh: str | None = None  # devices of all processes, such as workers=2,model=4; by default one for all workers
+    texts: Path | None = None  # a file or folder with a column "text"; by default Shakespeare's longest roles
+    corpus: Path | None = None  # or tokens of data.save_memory_mapped, which stay on disk; its last client is held out
+    length: int = 32  # tokens of an example
+    rate: float = 1e-4  # of the workers' AdamW
 
 
 SMOKE = {
@@ -87,6 +98,9 @@ class Task(NamedTuple):
 def main(config: Config) -> None:
     """Trains by every method from the same initial models, then shows a table and two plots."""
     check(config)
+    if config.model:
+        from_pretrained(config, config.model)
+        return
     train, test, vocabulary = data.shakespeare()
     symbols = len(vocabulary) + 1
     model = models.transformer(symbols, width=config.width, layers=config.layers, heads=config.heads, context=80)
@@ -101,7 +115,7 @@ def main(config: Config) -> None:
 
     methods = methods_of(config, model)
     cells = {name: lambda method=method: cell(method) for name, method in methods.items()}
-    whole, results = experiment.over_cells("diloco", config, cells)
+    whole, results = experiment.over_cells("diloco", config, cells, deal=True)
 
     most = methods["data_parallel"].sent * config.steps
     at = np.arange(0, config.steps + 1, config.every)
@@ -150,6 +164,45 @@ def main(config: Config) -> None:
     report.finish(whole, summary)
 
 
+def from_pretrained(config: Config, name: str) -> None:
+    """Trains a pretrained model by DiLoCo with each period, on all devices."""
+    devices = mesh.from_text(config.mesh, ("workers", "model")) if config.mesh else None
+    reading = fine_tune_lm.Config(model=name, held_out=config.judged, **config.named("texts", "corpus", "length"))
+    train, test = fine_tune_lm.clients_of(reading)
+    model, params = models.pretrained(name, mesh=devices)
+    workers = None
+    if devices is not None:
+        workers = parallel.islands(devices, params, jax.tree.map(lambda x: x.sharding.spec, params))
+        config = dataclasses.replace(config, workers=workers.count)
+    methods = {name: one for name, one in methods_of(config, model, workers).items() if name.startswith("diloco")}
+    metrics = models.metrics(model)
+
+    def evaluate(params: core.Tree) -> dict[str, jax.Array]:
+        found = run.evaluate(metrics, params, test, batch_size=config.batch_size)
+        return found | {"perplexity": jnp.exp(found["loss"])}
+
+    def recorded(name: str, own: report.Run, key: jax.Array) -> dict[str, Any]:
+        method = methods[name]
+        batch = method.workers * config.batch_size * method.period
+        for row, _ in experiment.record(
+            own,
+            method.make(config.rate),
+            parallel.batches(batch, key=key),
+            train if config.corpus else mesh.onto(train, devices),
+            params,
+            mesh.onto(key, devices),
+            rounds=config.steps // method.period,
+            every=config.every // method.period,
+            evaluate=evaluate,
+            description=name,
+            throughput=experiment.throughput_of(model, examples=batch, length=config.length, mesh=devices),
+        ):
+            pass
+        return row
+
+    fine_tune_lm.compare_in_turn("diloco", config, list(methods), recorded, float(evaluate(params)["perplexity"]))
+
+
 def best_rate(found: dict[str, Any]) -> int:
     """Index of the learning rate with the lowest final loss, mean over seeds; diverged runs count as infinite."""
     final = np.array(found["loss"], float)[:, :, -1]
@@ -157,19 +210,24 @@ def best_rate(found: dict[str, Any]) -> int:
 
 
 def check(config: Config) -> None:
-    """Checks that periods divide `every`, and `every` the steps.
+    """Checks that periods divide `every` and `every` the steps, and that all options have a use.
 
     Raises:
       ValueError: if they do not.
     """
+    own = ("mesh", "texts", "corpus", "length", "rate")
+    unused = ("before", "first_rate", "learning_rates", "width", "layers", "heads") if config.model else own
+    for name in unused:
+        if getattr(config, name) not in (getattr(Config, name), SMOKE.get(name)):
+            raise ValueError(f"diloco({name}): it has no use {'with' if config.model else 'without'} --model; omit it.")
     periods = {*config.periods, *config.compressed}
     for name, whole, parts in (("every", config.every, periods), ("steps", config.steps, {config.every})):
         if odd := sorted(part for part in parts if part < 1 or whole % part):
             raise ValueError(f"diloco({name}={whole}): it must be a multiple of each of {odd}; choose others.")
 
 
-def methods_of(config: Config, model: models.Model) -> dict[str, Method]:
-    """The methods to compare.
+def methods_of(config: Config, model: models.Model, islands: Any = None) -> dict[str, Method]:
+    """The methods to compare; the workers of DiLoCo are `islands` of devices, if these are given.
 
     Their bytes are predicted: those of a ring all-reduce, or with 4 bits those of a message to each other worker.
     """
@@ -189,7 +247,7 @@ def methods_of(config: Config, model: models.Model) -> dict[str, Method]:
 
     def diloco(rate, h, uplink=None):
         outer = optax.sgd(config.outer_rate, momentum=config.outer_momentum, nesterov=True)
-        return parallel.diloco(loss, inner=inner(rate), outer=outer, workers=n, steps=h, uplink=uplink)
+        return parallel.diloco(loss, inner=inner(rate), outer=outer, workers=islands or n, steps=h, uplink=uplink)
 
     methods = {"data_parallel": Method(lambda rate: every_step(rate, n), n, 1, reduced)}
     for h in config.periods:
@@ -236,7 +294,7 @@ def trained(
     batch = method.workers * config.batch_size * method.period
     begin = -(-seen // batch)
     rate, seed = (x.reshape(-1) for x in np.meshgrid(np.float32(rates), np.arange(config.seeds), indexing="ij"))
-    devices = mesh.make((min(jax.device_count(), len(rate)),), ("runs",))
+    devices = mesh.make((min(jax.local_device_count(), len(rate)),), ("runs",))
     filled = np.arange(-(-len(rate) // devices.size) * devices.size) % len(rate)
 
     def one(rate, seed, start, population, held_out):

@@ -67,7 +67,7 @@ def main(config: Config) -> None:
     if odd := sorted(set(config.operators) - set(OPERATORS)):
         raise ValueError(f"distributed_mean(operators={odd}): choose from {', '.join(OPERATORS)}.")
     cells = {name: lambda name=name: measured(config, OPERATORS[name]()) for name in config.operators}
-    whole, results = experiment.over_cells("distributed_mean", config, cells)
+    whole, results = experiment.over_cells("distributed_mean", config, cells, deal=True)
     rows, summary = [], {"seeds": config.seeds}
     for name, found in results.items():
         row = {"": name}

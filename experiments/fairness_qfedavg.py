@@ -93,7 +93,7 @@ def main(config: Config) -> None:
         )
     task = task_of(config)
     cells = {f"seed_{seed}": functools.partial(trained, config, task, seed) for seed in range(config.seeds)}
-    whole, results = experiment.over_cells("fairness_qfedavg", config, cells)
+    whole, results = experiment.over_cells("fairness_qfedavg", config, cells, deal=True)
     spreads = spreads_of(results)
     show_spreads(spreads, results)
     found, summary = changes(config, spreads)

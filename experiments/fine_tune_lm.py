@@ -4,7 +4,7 @@ Claim: LoRA matrices of 0.2 % of the model's bytes lower its perplexity on held-
 
 Source: FedIT (Zhang et al. 2023, arXiv:2305.05644); the other methods are those of `jfed.algorithms.ranks`. Their
 clients have the whole, half and a quarter of the rank, in turn. `docs/pretrained.md` has the command with FlowerTune's
-values.
+values. With `--mesh clients=2,model=4` two clients train at once, each on a model that is split over four devices.
 
 Command: python -m jfed fine_tune_lm  # two minutes on two CPU cores, and a download of 353 MB
 
@@ -13,16 +13,17 @@ Expected: a perplexity of 191 after three rounds, from 285.
 
 import dataclasses
 import functools
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, core, data, experiment, local, models, report, run, sampling
+from jfed import algorithms, clients, core, data, experiment, local, mesh, models, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,15 +50,31 @@ class Config(experiment.Options):
     last_rate: float | None = None  # the rate falls to it along a cosine over the rounds
     bits: Literal[4, 8] | None = None  # of the frozen matrices
     context: str | None = None  # the column of texts that follows each question, such as Alpaca's "input"
+    mesh: str | None = None  # devices of all processes, such as clients=2,model=4; the run then saves its adapter
+    corpus: Path | None = None  # with a mesh, tokens of data.save_memory_mapped; its last client is held out
 
 
 SMOKE = {"length": 8, "held_out": 8, "num_clients": 2, "cohort": 2, "rounds": 2, "batch_size": 2}
 
 
+class Task(NamedTuple):
+    """What a run on a mesh trains."""
+
+    devices: jax.sharding.Mesh
+    model: models.Part
+    methods: dict[str, core.Algorithm]
+    sampler: core.Sampler
+    train: core.Population | data.Source
+    evaluate: Callable
+
+
 def main(config: Config) -> None:
     """Fine-tunes by each method, then shows perplexities and bytes, and writes a plot."""
+    if config.corpus and not config.mesh:
+        raise ValueError("fine_tune_lm(corpus): it is streamed to a mesh; give --mesh, for one device model=1.")
+    devices = mesh.from_text(config.mesh, ("clients", "model")) if config.mesh else None
     train, test = clients_of(config)
-    model, frozen = models.pretrained(config.model, **config.named("dtype", "bits"))
+    model, frozen = models.pretrained(config.model, mesh=devices, **config.named("dtype", "bits"))
     small = models.lora(model, frozen, rank=config.rank, alpha=config.alpha)
     metrics = models.metrics(small)
 
@@ -80,6 +97,12 @@ def main(config: Config) -> None:
     given["sampler"] = lambda: sampling.uniform(config.cohort, steps=lambda size: jnp.full_like(size, config.steps))
     given["evaluate"] = lambda algorithm, state: perplexity(algorithm.params(state))
     methods = {name: method(name) for name in config.methods}
+    if devices is not None:
+        client_map = clients.sharded(devices, clients.waves(1))
+        makers: dict[str, Any] = {name: algorithms.fedavg if name == "fedavg" else method(name) for name in methods}
+        made = {name: make(work, client_map=client_map) for name, make in makers.items()}
+        on_mesh(config, Task(devices, small, made, given["sampler"](), train, perplexity), before)
+        return
     result = experiment.compare("fine_tune_lm", config, methods, small, train, test, **given)
     result.figure(result.folder / "perplexity.png")
     curves = {(name, ""): ", ".join(f"{x:.1f}" for x in result[name]["perplexity"].mean(0)[-5:]) for name in methods}
@@ -89,8 +112,85 @@ def main(config: Config) -> None:
     report.finish(result.run, summary | {"perplexity_before": before, "seconds": result.seconds})
 
 
-def clients_of(config: Config) -> tuple[core.Population, core.Tree]:
-    """The clients, and examples that none of them has."""
+def on_mesh(config: Config, task: Task, before: float) -> None:
+    """Trains one method after another, each on all devices; `compare` would give each process a run of its own."""
+    examples = config.cohort * config.steps * config.batch_size
+    options: dict[str, Any] = {"rounds": config.rounds, "every": max(config.rounds // 20, 1), "evaluate": task.evaluate}
+    options["throughput"] = experiment.throughput_of(
+        task.model, examples=examples, length=config.length, mesh=task.devices
+    )
+    train = task.train if config.corpus else mesh.replicate(task.train, task.devices)
+
+    def trained(name: str, own: report.Run, key: jax.Array) -> dict[str, Any]:
+        init_key, run_key = jax.random.split(key)
+        initial, run_key = mesh.onto((task.model.init(init_key), run_key), task.devices)
+        given = task.methods[name], task.sampler, train, initial, run_key
+        for row, params in experiment.record(own, *given, description=name, **options):
+            pass
+        if name not in ("flora", "fedex_lora"):  # whose changes to the frozen matrices are no adapter
+            save_adapter(own, task.model, params)
+        return row
+
+    compare_in_turn("fine_tune_lm", config, list(task.methods), trained, before)
+
+
+def compare_in_turn(
+    title: str, options: experiment.Options, names: list[str], trained: Callable, before: float
+) -> None:
+    """Records each method and seed in a folder of its own, then shows a table and a plot of their perplexities.
+
+    Args:
+      title: the name of the experiment.
+      options: its options.
+      names: of the methods.
+      trained: `(name, run, key) -> last row`, which records one run with its throughput.
+      before: the perplexity of the pretrained model.
+    """
+    columns = "perplexity", "tokens_per_second", "mfu", "seconds"
+
+    def one_seed(seed: report.Run, key: jax.Array) -> dict[str, Any]:
+        found, curves = {}, {}
+        for name in names:
+            own = report.open_run(seed.folder / name, seed.config | {"method": name}, resume=True, track=seed.track)
+            last = report.finish(own, trained(name, own, key), show=False)
+            found |= {f"{name}_{column}": last[column] for column in columns}
+            rows = report.rows(own.folder) if own.writer else []
+            curves[name] = [0, *(row["round"] for row in rows)], [before, *(row["perplexity"] for row in rows)]
+        plot.plot_curves(seed.folder / "perplexity.png", curves, xlabel="round", ylabel="perplexity", title=title)
+        return found
+
+    whole, summary = experiment.over_seeds(title, options, one_seed)
+    table = [{"": name} | {column: summary[f"{name}_{column}"] for column in columns} for name in names]
+    print(report.table(f"Perplexity of the published model: {before:.1f}", list(table)), "\n")
+    report.finish(whole, summary | {"perplexity_before": before})
+
+
+def save_adapter(own: report.Run, model: models.Part, params: core.Tree) -> None:
+    """Writes the folder `adapter` of a run, which may be in a bucket."""
+    with tempfile.TemporaryDirectory() as local_folder:
+        saved = models.save_adapter(local_folder, model, params)
+        for file in saved.iterdir() if own.writer else ():
+            (own.folder / "adapter").mkdir(exist_ok=True)
+            (own.folder / "adapter" / file.name).write_bytes(file.read_bytes())
+
+
+def corpus_of(folder: Path, config: Config) -> tuple[data.Source, core.Tree]:
+    """The clients of a corpus that stays on disk, and examples of its last client, which does not train."""
+    corpus = data.memory_mapped(folder)
+    shapes = jax.tree.map(lambda x: x.shape, corpus.row)
+    if config.texts or len(corpus.size) < 2 or shapes != dict.fromkeys("xy", (config.length,)):
+        raise ValueError(
+            f"--corpus {folder}: it has {len(corpus.size)} clients with examples {shapes}; it needs two or more, with "
+            f"tokens x and labels y of --length {config.length}, and no --texts beside it."
+        )
+    held = jax.tree.map(lambda x: np.array(x[: config.held_out]), corpus.load(len(corpus.size) - 1))
+    return corpus._replace(size=corpus.size[:-1]), held
+
+
+def clients_of(config: Config) -> tuple[Any, core.Tree]:
+    """The clients, as a `Population` or a `Source`, and examples that none of them has."""
+    if config.corpus:
+        return corpus_of(config.corpus, config)
     source = config.texts or data.speeches(roles=config.num_clients)
     columns = config.named("length", "text", "answer") | {"client": config.client if config.texts else "role"}
     if config.context:

@@ -161,7 +161,7 @@ def main(config: Config) -> None:
     ways = {"offloading": offloading, "distributed": distributed, "federated": federated}
     ways |= {name: collaborative(name, graph(config.devices)) for name, graph in GRAPHS.items()}
     cells = {name: functools.partial(each_seed, config, task, ways[name]) for name in config.ways}
-    whole, results = experiment.over_cells("four_types", config, cells)
+    whole, results = experiment.over_cells("four_types", config, cells, deal=True)
     found = {name: seeds for result in results.values() for name, seeds in result.items()}
     at_target = {name: at(seeds, config.target) for name, seeds in found.items()}
 

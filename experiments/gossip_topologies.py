@@ -118,7 +118,7 @@ def main(config: Config) -> None:
     graphs = {name: MAKE[name](config.peers) for name in config.topologies if exists(name, config.peers)}
     task = the_task(config)
     cells = {name: lambda g=graph: consensus(config, g) | training(config, task, g) for name, graph in graphs.items()}
-    whole, results = experiment.over_cells("gossip_topologies", config, cells)
+    whole, results = experiment.over_cells("gossip_topologies", config, cells, deal=True)
 
     agreed, learned, summary = [], [], {"seeds": config.seeds}
     points: dict[str, list[tuple[float, float, float]]] = {}  # gap, pulled apart, accuracy

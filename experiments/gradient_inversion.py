@@ -162,7 +162,7 @@ def main(config: Config) -> None:
         }
 
     cells: dict[str, Callable[[], dict]] = {name: functools.partial(cell, name) for name in config.defences}
-    whole, results = experiment.over_cells("gradient_inversion", config, cells)
+    whole, results = experiment.over_cells("gradient_inversion", config, cells, deal=True)
     rows: list[Mapping[str, Any]] = [
         {
             "the server sees": name,

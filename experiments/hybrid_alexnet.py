@@ -100,7 +100,7 @@ def main(config: Config) -> None:
         for what, values in (("units", config.dense_units), ("batch", config.batch_sizes))
         for value in values
     }
-    recorded, results = experiment.over_cells("hybrid_alexnet", config, cells)
+    recorded, results = experiment.over_cells("hybrid_alexnet", config, cells, deal=True)
     for what, values, xlabel in (
         ("units", config.dense_units, f"units of a dense layer, batches of {config.workers * config.images}"),
         ("batch", config.batch_sizes, "images in a batch, 4096 units"),

@@ -78,7 +78,7 @@ def main(config: Config) -> None:
         return {score: np.mean(values) for score, values in found.items()}
 
     cells: dict[str, Callable] = {name: functools.partial(cell, name) for name in config.defences}
-    whole, results = experiment.over_cells("label_leakage", config, cells)
+    whole, results = experiment.over_cells("label_leakage", config, cells, deal=True)
     rows: list[Mapping[str, Any]] = [
         {
             "defence": name,

@@ -112,7 +112,7 @@ def main(config: Config) -> None:
         return best
 
     cells: dict[str, Callable] = {name: functools.partial(way, name) for name in config.ways}
-    whole, results = experiment.over_cells("lora", config, cells)
+    whole, results = experiment.over_cells("lora", config, cells, deal=True)
     start = float(run.evaluate(metrics, initial, test)["accuracy"])
     rows: list[Mapping[str, Any]] = [
         {

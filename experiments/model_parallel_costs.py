@@ -155,7 +155,7 @@ def main(config: Config) -> None:
         raise ValueError(
             "model_parallel_costs(parts=...): there is nothing to do; take the part ways, and at least one way."
         )
-    whole, results = experiment.over_cells("model_parallel_costs", config, cells)
+    whole, results = experiment.over_cells("model_parallel_costs", config, cells, deal=True)
     if "ways" in config.parts and config.ways:
         show_ways(config, whole, {way: results[way] for way in config.ways})
     if built:
@@ -186,10 +186,10 @@ def cost(config: Config, way: str) -> dict[str, Any]:
         tokens = jax.random.randint(drawn, shape, 0, config.vocabulary)
         batch, state = {"x": tokens[:, :-1], "y": tokens[:, 1:]}, method.init(model.init(start))
         if not seed:
-            held = np.zeros(len(jax.devices()), np.int64)
+            held = np.zeros(jax.local_device_count(), np.int64)
             for x in jax.tree.leaves((state.params, state.optimizer)):
                 for shard in x.addressable_shards:
-                    held[shard.device.id] += shard.data.nbytes
+                    held[jax.local_devices().index(shard.device)] += shard.data.nbytes
             step = jax.jit(method.round).lower(state, batch, key).compile()
             if table is None or len(sizes) == 1:
                 sent = int(count.traced(method.round, state, batch, key).sent.max())

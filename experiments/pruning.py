@@ -68,7 +68,7 @@ def main(config: Config) -> None:
         f"sparsity_{sparsity}": lambda s=sparsity: trained(config, population, test, s)
         for sparsity in config.sparsities
     }
-    whole, results = experiment.over_cells("pruning", config, cells)
+    whole, results = experiment.over_cells("pruning", config, cells, deal=True)
     rows, summary, curves = [], {"seeds": config.seeds}, {}
     for sparsity in config.sparsities:
         found = results[f"sparsity_{sparsity}"]

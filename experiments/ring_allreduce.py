@@ -43,7 +43,7 @@ def main(config: Config) -> None:
     if odd := [n for n in config.devices if not 2 <= n <= 8]:
         raise ValueError(f"ring_allreduce(devices={odd}): a plot has room for 2 to 8; choose among them.")
     cells = {f"{n}_devices": lambda n=n: all_reduced(n, config.seeds) for n in config.devices}
-    whole, results = experiment.over_cells("ring_allreduce", config, cells)
+    whole, results = experiment.over_cells("ring_allreduce", config, cells, deal=True)
     rows, summary = [], {"seeds": config.seeds}
     for n in config.devices:
         found = results[f"{n}_devices"]

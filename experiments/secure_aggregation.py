@@ -58,7 +58,7 @@ def main(config: Config) -> None:
         return found._asdict() | {"total": None, "peak": peak, "neighbours": sizes.neighbours}
 
     cells: dict[str, Callable] = {f"{clients} clients": functools.partial(cell, clients) for clients in config.clients}
-    whole, results = experiment.over_cells("secure_aggregation", config, cells)
+    whole, results = experiment.over_cells("secure_aggregation", config, cells, deal=True)
     for clients, found in zip(config.clients, results.values(), strict=True):
         rows: list[Mapping[str, Any]] = [
             {

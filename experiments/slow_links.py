@@ -87,7 +87,7 @@ def main(config: Config) -> None:
         raise ValueError(f"slow_links(steps={config.steps}): take a multiple of period times every.")
     task = functools.cache(lambda: task_of(config))
     cells = {name: functools.partial(lambda name: trained(name, config, *task()), name) for name in config.methods}
-    whole, results = experiment.over_cells("slow_links", config, cells)
+    whole, results = experiment.over_cells("slow_links", config, cells, deal=True)
 
     curves: dict[str, dict[str, tuple]] = {}
     rows: list[Any] = []

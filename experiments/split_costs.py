@@ -164,7 +164,7 @@ def main(config: Config) -> None:
 
     cells: dict[str, Callable] = {"FedAvg": whole, "all data sent": sent_data}
     cells |= {f"split after {after}": functools.partial(split, after) for after in config.cuts}
-    folder, results = experiment.over_cells("split_costs", config, cells)
+    folder, results = experiment.over_cells("split_costs", config, cells, deal=True)
     rows: list[Mapping[str, Any]] = [
         {
             "way": name,

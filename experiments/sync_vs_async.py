@@ -211,7 +211,7 @@ def real(config: Config, bound: int | None, buffer: int) -> dict[str, Any]:
         address = probe.getsockname()
     spawn = multiprocessing.get_context("spawn")
     workers = [spawn.Process(target=worker_process, args=(address, authkey, w, config.batch_size)) for w in range(2)]
-    with jax.default_device(jax.devices("cpu")[0]):
+    with jax.default_device(jax.local_devices(backend="cpu")[0]):
         params = model.init(jax.random.key(1))
         for worker in workers:
             worker.start()

@@ -17,7 +17,6 @@ Expected: a loss of 1.83, as with --mesh data=1.
 import dataclasses
 import functools
 import math
-import os
 import time
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -260,22 +259,9 @@ def axes_of(config: Config) -> dict[str, int]:
     Raises:
       ValueError: if `mesh` is no list of axes and sizes.
     """
-    where = f"train_lm(mesh={config.mesh!r})"
     if config.mesh is None:
         return {"data": math.gcd(max(config.batch_size // (config.microbatches or 1), 1), jax.device_count())}
-    sizes: dict[str, int] = {}
-    for part in config.mesh.split(","):
-        axis, _, size = (word.strip() for word in part.partition("="))
-        if axis not in AXES or axis in sizes:
-            raise ValueError(f"{where}: {axis!r} must be one of {', '.join(AXES)}, each once; write data=2,tensor=2.")
-        if not size.isdecimal() or int(size) < 1:
-            raise ValueError(f"{where}: {axis}={size} must be a whole number of at least 1; write data=2,tensor=2.")
-        sizes[axis] = int(size)
-    needed = math.prod(sizes.values())
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    if needed > cores and "xla_force_host_platform_device_count" not in os.environ.get("XLA_FLAGS", ""):
-        meshes.use_cores(needed)
-    return sizes
+    return meshes.sizes_of(config.mesh, AXES)
 
 
 def model_of(config: Config, sizes: dict[str, int], symbols: int) -> Layered:

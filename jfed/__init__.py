@@ -24,6 +24,7 @@
     run           many rounds as one program, evaluation, streaming
     experiment    recorded runs, sweeps, comparisons, and the command lines of experiments
     report, ledger, checkpoint, plot            run folders, bytes by client, resuming, plots
+    cluster       joins the processes of Slurm, MPI, Kubernetes or a TPU pod
     launch        runs a script as several processes
     mesh, tree, shuffle, statistics             device meshes, pytrees, orders of examples, running statistics
 
@@ -36,8 +37,8 @@ from typing import Any
 __version__ = "0.1.0"
 
 _MODULES = (
-    "aggregate algorithms analysis availability checkpoint clients collectives compress core data declare deploy "
-    "experiment gossip incentives launch ledger local mesh models parallel plot poisoning privacy report run "
+    "aggregate algorithms analysis availability checkpoint clients cluster collectives compress core data declare "
+    "deploy experiment gossip incentives launch ledger local mesh models parallel plot poisoning privacy report run "
     "sampling shuffle statistics systems tree vertical "
 ).split()
 

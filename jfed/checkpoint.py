@@ -1,12 +1,12 @@
 """Saves and restores any pytree bit for bit, and detects damaged checkpoints.
 
-`save` lets Orbax write the arrays under a temporary name, adds a manifest (path, shape and dtype of
-every leaf, SHA-256 of every file), and renames the folder at the end, so that a killed process never
+`save` writes the arrays into a draft, adds a manifest (path, shape and dtype of every leaf,
+SHA-256 of every file), and makes the draft a step at the end, so that a killed process never
 leaves an incomplete checkpoint under a final name. `restore` checks every file before it reads any. It
 writes and deletes nothing, so that a damaged or foreign folder stays unchanged.
 
     folder/step_00000020/jfed.json      the manifest
-    folder/step_00000020/arrays/        an Orbax checkpoint
+    folder/step_00000020/arrays/        an Orbax checkpoint; in a bucket or from several processes, files of shards
     folder/step_00000020/clients/       the states of clients, if they are offloaded or those of a large recorded run
     folder/step_00000010/               the step before, in case the newest is damaged
 
@@ -15,15 +15,8 @@ The manifest's entry for a leaf also describes the array that is stored for it, 
 
 import contextlib
 import errno
-import hashlib
-import json
-import logging
 import os
 import re
-import shutil
-import threading
-import warnings
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -32,76 +25,61 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jfed import _files, _offload, _validate
+from jfed import _files, _offload, _processes, _validate
+from jfed._checkpoints import by_orbax, shards, steps
 from jfed._offload import saving
 from jfed.core import Tree
 
 _FORMAT = 1
 _WITH_CLIENTS = 2  # the format of steps that have a folder `clients`
+_IN_SHARDS = 3  # the format of steps whose arrays Orbax has not written
 _NUMBERS = bool | int | float | complex
-_STEP = re.compile(r"step_(\d{8,})")
 _SUMS = re.compile(r"\.(server|memory)\b")  # of servers and peers, which older runs kept in the dtype of the model
 _LORA_ON_LORA = re.compile(r"\.params\.a\[.*\['a'\]$")  # which older runs trained without being asked
-# A killed `save` may leave such folders behind: steps that were being written or deleted.
-_LEFTOVER = re.compile(r"step_\d{8,}\.(saving|deleting)")
-
-
-class _Damaged(ValueError):
-    """A step whose files differ from its manifest; the message completes 'step 7 ...'."""
 
 
 def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> None:
     """Writes `tree` as a step of `folder`, and returns when it is on disk.
 
     Guarantees:
-      * The step appears by one rename: it is complete or absent.
+      * The step appears at once: it is complete or absent.
       * Steps are never overwritten. Steps before the latest `keep` are removed, except folders without
         a manifest of jfed.
 
     `folder` is created if it does not exist. `step`, usually the rounds completed, must be above every step in it, and
     `keep` at least 1. Leaves are JAX arrays (typed keys included), numpy arrays or Python numbers.
 
+    `folder` may be in a bucket, as `gs://bucket/path` or `s3://bucket/path`. With several processes, all must call
+    `save` with a folder that they share, and each writes its own shards.
+
     Raises:
       ValueError: if `folder` cannot be written, or holds other files or a step that is not earlier.
     """
-    from orbax.checkpoint import v1 as ocp
-
-    folder = _files.located(folder).absolute()
+    folder = _files.stored(folder).absolute()
     _validate.at_least_one("save", "keep", keep, "2 leaves one in reserve")
-    newest = latest(folder)
-    cure = f"nothing in {folder} is overwritten, so restore the newest step first, or choose another folder"
-    _validate.whole_number("save", "step", step, cure, low=0 if newest is None else newest + 1)
     leaves, arrays = _pack(tree)
-    path = _path(folder, step)
-    partial = path.with_name(path.name + ".saving")
-    writer = jax.process_index() == 0
+
+    def begin() -> None:
+        newest = latest(folder)
+        cure = f"nothing in {folder} is overwritten, so restore the newest step first, or choose another folder"
+        _validate.whole_number("save", "step", step, cure, low=0 if newest is None else newest + 1)
+        steps.begin(folder, step)
+
+    def commit(body: dict[str, Any]) -> None:
+        steps.commit(folder, step, _with_clients(body, steps.draft_of(folder, step), tree))
+        for old in steps.listed(folder)[0][:-keep]:
+            if (steps.path_of(folder, old) / steps.MANIFEST).is_file():
+                steps.remove(folder, old)
+
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        if writer:
-            for name in filter(_LEFTOVER.fullmatch, os.listdir(folder)):
-                shutil.rmtree(folder / name, ignore_errors=True)  # a network file system may still hold a file
-            partial.mkdir()
-        # The step itself is an array too, because Orbax refuses an empty tree.
-        context = ocp.Context()
-        # Orbax finds the parts of its usual format by a pattern, in which brackets of the path would not match.
-        context.array.saving.use_ocdbt = "[" not in str(folder)
-        with _quiet(), context, _named_full_disk(folder, arrays):
-            ocp.save(partial / "arrays", arrays | {"step": np.asarray(step, np.int64)})
-        if writer:
-            body = {"format": _FORMAT, "step": int(step), "leaves": leaves} | _finished(partial, tree)
-            _files.write(partial / "jfed.json", json.dumps({"manifest": body, "sha256": _digest(body)}))
-            partial.rename(path)
-            for old in _steps(os.listdir(folder))[:-keep]:
-                _remove(folder, old)
+        _processes.by_first("save", begin)
+        body = {"step": int(step), "leaves": leaves} | _written(steps.draft_of(folder, step), step, arrays)
+        _processes.by_first("save", lambda: commit(body))
     except OSError as error:
-        if writer:
-            shutil.rmtree(partial, ignore_errors=True)  # which would keep a full disk full
+        if not _files.in_bucket(folder):
+            _files.remove_folder(steps.draft_of(folder, step))  # which would keep a full disk full
         cure = "choose another folder" + (", or make room" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "")
         raise ValueError(f"save({folder}): cannot be written ({error.strerror}); {cure}.") from error
-    if jax.process_count() > 1:
-        from jax.experimental import multihost_utils
-
-        multihost_utils.sync_global_devices(f"jfed.checkpoint.save {path.name}")
 
 
 def latest(folder: str | os.PathLike) -> int | None:
@@ -110,14 +88,13 @@ def latest(folder: str | os.PathLike) -> int | None:
     Raises:
       ValueError: if `folder` is a file, or holds other files and no checkpoint.
     """
-    folder = _files.located(folder).absolute()
-    if folder.exists() and not folder.is_dir():
+    folder = _files.stored(folder).absolute()
+    if folder.is_file():
         raise ValueError(f"{folder}: is a file, not a folder of checkpoints; choose another folder.")
-    names = sorted(path.name for path in folder.iterdir()) if folder.exists() else []
-    if steps := _steps(names):
-        return steps[-1]
-    # Hidden files are those of the system, such as .DS_Store and .nfs0001.
-    if others := [name for name in names if not _LEFTOVER.fullmatch(name) and not name.startswith(".")]:
+    found, others = steps.listed(folder)
+    if found:
+        return found[-1]
+    if others:
         raise ValueError(
             f"{folder}: holds no jfed checkpoint but other files ({', '.join(others[:3])}); "
             "choose a new or empty folder."
@@ -128,8 +105,8 @@ def latest(folder: str | os.PathLike) -> int | None:
 def is_intact(folder: str | os.PathLike, step: int) -> bool:
     """Whether the files of a step are those that its manifest lists."""
     try:
-        _verified(_files.located(folder).absolute(), step)
-    except _Damaged:
+        _verified(_files.stored(folder).absolute(), step)
+    except steps.Damaged:
         return False
     return True
 
@@ -160,22 +137,22 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     >>> print(step, tree["w"], jax.random.key_data(tree["key"]))
     3 [0. 1. 2.] [0 0]
     """
-    folder = _files.located(folder).absolute()
+    folder = _files.stored(folder).absolute()
     newest = latest(folder)
     if newest is None:
         raise ValueError(f"restore({folder}): holds no checkpoint; check the path, or start afresh.")
     step = newest if step is None else step
-    steps = _steps(os.listdir(folder))
-    if step not in steps:
-        raise ValueError(f"restore(step={step!r}): {folder} holds steps {steps}; choose one of them.")
+    held = steps.listed(folder)[0]
+    if step not in held:
+        raise ValueError(f"restore(step={step!r}): {folder} holds steps {held}; choose one of them.")
     try:
-        body = _verified(folder, step)
-    except _Damaged as error:
+        body = _verified(folder, step, together=True)
+    except steps.Damaged as error:
         cure = "no other step is intact; choose a new folder to start afresh."
-        for spare in sorted(set(steps) - {step}, reverse=True):
+        for spare in sorted(set(held) - {step}, reverse=True):
             with contextlib.suppress(ValueError):
                 _verified(folder, spare)
-                cure = f"step {spare} is intact: use step={spare}, or move {_path(folder, step).name} away."
+                cure = f"step {spare} is intact: use step={spare}, or move {steps.path_of(folder, step).name} away."
                 break
         raise ValueError(f"restore({folder}): step {step} {error}; {cure}") from error
     leaves = body["leaves"]
@@ -188,17 +165,41 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
         if any(_LORA_ON_LORA.search(entry["path"]) for entry in leaves):
             cure = "its method made new LoRA matrices for those of the model, so give that method whole_model=True."
         raise ValueError(f"restore({folder}): step {step} {difference}; {cure}")
-    return int(step), _load(_path(folder, step), leaves, body.get("clients", []), like)
+    return int(step), _load(steps.path_of(folder, step), body, like)
 
 
-def _finished(path: Path, tree: Tree) -> dict[str, Any]:
-    """Writes the offloaded client states of a tree, and returns what the manifest says of them and of all files."""
-    entries, known = [], {}
+def _written(draft: Path, step: int, arrays: dict[str, Any]) -> dict[str, Any]:
+    """Writes the arrays of all processes, and returns what the manifest says of them."""
+    if _processes.joined() == 1 and not _files.in_bucket(draft):
+        return {"format": _FORMAT, "files": by_orbax.save(draft, step, arrays)}
+
+    def own() -> tuple:
+        if not _files.appears(draft):
+            cure = "give a folder on a shared file system, or in a bucket"
+            raise ValueError(f"save({draft.parent}): process {_processes.index()} does not see this folder; {cure}.")
+        return shards.save(draft, arrays)
+
+    parts = _processes.by_each("save", own)
+    return {
+        "format": _IN_SHARDS,
+        "pieces": [piece for pieces, _ in parts for piece in pieces],
+        "files": {name: digest for _, digests in parts for name, digest in digests.items()},
+        "bytes": sum(x.size * x.dtype.itemsize for x in arrays.values()),
+    }
+
+
+def _with_clients(body: dict[str, Any], draft: Path, tree: Tree) -> dict[str, Any]:
+    """Writes the offloaded client states of a tree, and adds them to a manifest."""
+    entries, files, size = [], dict(body["files"]), 0
     for number, store in enumerate(_offload.stores(tree)):
-        entry, digests = saving.save(store, path / "clients" / str(number))
+        entry, digests = saving.save(store, draft / "clients" / str(number))
         entries.append(entry)
-        known |= digests
-    return {"files": _digests(path, known)} | ({"format": _WITH_CLIENTS, "clients": entries} if entries else {})
+        files |= {path.relative_to(draft).as_posix(): digest for path, digest in digests.items()}
+        size += store.first.size * len(entry["together"])
+    if not entries:
+        return body
+    own = {"bytes": body["bytes"] + size} if body["format"] == _IN_SHARDS else {"format": _WITH_CLIENTS}
+    return body | own | {"clients": entries, "files": files}
 
 
 def _pack(tree: Tree) -> tuple[list[dict[str, Any]], dict[str, Any]]:
@@ -211,13 +212,13 @@ def _pack(tree: Tree) -> tuple[list[dict[str, Any]], dict[str, Any]]:
         if isinstance(leaf, _offload.Offloaded):
             entries.append({"path": name, "clients": stores.index(leaf.store), "column": leaf.column} | _kind(leaf))
             continue
-        if not isinstance(leaf, jax.Array | np.ndarray | np.generic | _NUMBERS):
+        if not isinstance(leaf, jax.Array | np.ndarray | np.generic | shards.Share | _NUMBERS):
             raise ValueError(f"save: leaf {name or 'tree'} is a {type(leaf).__name__}; save arrays and numbers only.")
         entry = {"path": name} | _kind(leaf)
         if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
             entry["impl"] = str(jax.random.key_impl(leaf))
             leaf = jax.random.key_data(leaf)
-        if not isinstance(leaf, jax.Array) or leaf.is_fully_replicated:
+        if not isinstance(leaf, shards.Share) and getattr(leaf, "is_fully_replicated", True):
             leaf = np.asarray(leaf)
         entries.append(entry | {"stored": _kind(leaf)})
         if leaf.size:
@@ -245,13 +246,12 @@ def _difference(entries: list[dict[str, Any]], like: Tree) -> str:
     return ""
 
 
-def _load(path: Path, entries: list[dict[str, Any]], clients: list[dict[str, Any]], like: Tree) -> Tree:
+def _load(path: Path, body: dict[str, Any], like: Tree) -> Tree:
     """Reads a tree like `like`, of the same kinds of leaves on the same devices; matched by path, not order.
 
     Arrays are read as numpy unless `like` has them in parts; then each process reads only its devices' parts.
     """
-    from orbax.checkpoint import v1 as ocp
-
+    entries, clients = body["leaves"], body.get("clients", [])
     leaves, wanted = dict(_named(like)), {}
     stores = [saving.opened(entry, path / "clients" / str(number)) for number, entry in enumerate(clients)]
     offloaded = {}
@@ -263,9 +263,9 @@ def _load(path: Path, entries: list[dict[str, Any]], clients: list[dict[str, Any
         sharding = _asked(leaves[entry["path"]])  # a key's is also that of its words
         parts = isinstance(sharding, NamedSharding) and not sharding.is_fully_replicated and all(shape)
         wanted[str(index)] = jax.ShapeDtypeStruct(shape, dtype, sharding=sharding) if parts else np.empty(shape, dtype)
-    stored = {index: array for index, array in wanted.items() if array.size} | {"step": np.empty((), np.int64)}
-    with _quiet():
-        arrays = wanted | offloaded | ocp.load(path / "arrays", stored)
+    stored = {index: array for index, array in wanted.items() if array.size}
+    read = shards.load(path, body["pieces"], stored) if body["format"] == _IN_SHARDS else by_orbax.load(path, stored)
+    arrays = wanted | offloaded | read
     held = {entry["path"]: (arrays[str(index)], entry.get("impl")) for index, entry in enumerate(entries)}
     found = [_place(*held[name], leaf) for name, leaf in _named(like)]
     return jax.tree.structure(like).unflatten(saving.placed(found, like))
@@ -321,88 +321,20 @@ def _kind(leaf: Any) -> dict[str, Any]:
     return {"shape": list(np.shape(leaf)), "dtype": str(dtype)}
 
 
-def _verified(folder: Path, step: int) -> dict[str, Any]:
-    """Returns a step's manifest, once all files listed there are intact.
+def _verified(folder: Path, step: int, *, together: bool = False) -> dict[str, Any]:
+    """Returns a step's manifest, once all files listed there are intact; `together`, each process checks some.
 
     This runs before Orbax reads anything: on damaged files Orbax raises many kinds of errors, some in its own threads.
     """
-    path = _path(folder, step)
-    if not (path / "jfed.json").is_file():
-        raise _Damaged("has lost its manifest jfed.json, or is not a jfed checkpoint")
-    try:
-        manifest = _files.read_json(path / "jfed.json")
-        body = manifest["manifest"]
-        sound = manifest["sha256"] == _digest(body) and body["step"] == step
-    except _files.MISFIT:
-        sound = False
-    if not sound:
-        raise _Damaged("has a damaged manifest jfed.json")
-    if body["format"] not in (_FORMAT, _WITH_CLIENTS):
-        cure = f"this jfed reads {_FORMAT} and {_WITH_CLIENTS}; use the jfed that wrote it."
+    body, path = steps.manifest(folder, step), steps.path_of(folder, step)
+    if body["format"] not in (_FORMAT, _WITH_CLIENTS, _IN_SHARDS):
+        cure = f"this jfed reads {_FORMAT} to {_IN_SHARDS}; use the jfed that wrote it."
         raise ValueError(f"restore({folder}): step {step} has format {body['format']}, {cure}")
-    found = _digests(path)
-    for name, digest in body["files"].items():
-        if found.get(name) != digest:
-            raise _Damaged(f"has {'damaged' if name in found else 'lost'} its file {name}")
+    if together:
+        own = dict(list(body["files"].items())[_processes.index() :: _processes.count()])
+        damage = max(_processes.by_each("restore", lambda: steps.damage(path, own)))
+    else:
+        damage = steps.damage(path, body["files"])
+    if damage:
+        raise steps.Damaged(damage)
     return body
-
-
-def _digests(path: Path, known: dict[Path, str] | None = None) -> dict[str, str]:
-    """Computes the SHA-256 of every file below `path`, except the manifest and those that are `known`."""
-    found = {}
-    for file in sorted([*(path / "arrays").rglob("*"), *(path / "clients").rglob("*")]):
-        if known and file in known:
-            found[file.relative_to(path).as_posix()] = known[file]
-        elif file.is_file():
-            with open(file, "rb") as stream:
-                found[file.relative_to(path).as_posix()] = hashlib.file_digest(stream, "sha256").hexdigest()
-    return found
-
-
-def _digest(body: dict[str, Any]) -> str:
-    """Computes the SHA-256 of a manifest, independent of the order of its keys."""
-    return hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
-
-
-def _remove(folder: Path, step: int) -> None:
-    """Deletes a step written by `save`; it is renamed first, so that no partial step keeps its name."""
-    path = _path(folder, step)
-    if (path / "jfed.json").is_file():
-        shutil.rmtree(path.rename(path.with_name(path.name + ".deleting")), ignore_errors=True)
-
-
-def _path(folder: Path, step: int) -> Path:
-    return folder / f"step_{step:08d}"
-
-
-def _steps(names: list[str]) -> list[int]:
-    return sorted(int(match[1]) for name in names if (match := _STEP.fullmatch(name)))
-
-
-@contextlib.contextmanager
-def _named_full_disk(folder: Path, arrays: dict[str, Any]) -> Iterator[None]:
-    """Raises an `OSError` in place of the `ValueError` by which Orbax reports that the arrays have no room."""
-    try:
-        yield
-    except ValueError as error:
-        if shutil.disk_usage(folder).free > sum(x.nbytes for x in arrays.values()):
-            raise
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
-
-
-@contextlib.contextmanager
-def _quiet() -> Iterator[None]:
-    """Hides Orbax's log lines and warnings, which are meant for its developers."""
-
-    def drop(record: logging.LogRecord) -> bool:  # a filter for each call: a thread may save while another reads
-        return False
-
-    logger = logging.getLogger("absl")
-    logger.addFilter(drop)
-    # Warning filters hold for all threads, so only the main thread may change them for a while.
-    main = threading.current_thread() is threading.main_thread()
-    try:
-        with warnings.catch_warnings(action="ignore") if main else contextlib.nullcontext():
-            yield
-    finally:
-        logger.removeFilter(drop)

@@ -30,6 +30,7 @@ from pathlib import Path
 from jfed import _files, _machine, _validate
 
 _GRACE = 3.0  # seconds between the request to end and the kill
+_SAVING = 600.0  # the same after SIGTERM, at which runs save their next row
 _SHOWN = 40  # lines of output to show per process after a failure
 
 
@@ -39,7 +40,7 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
     The first process has the standard input and output of the caller. The output of the others is kept. If a process
     fails, the end of that output is shown on standard error, each line with the process's number, and the other
     processes are ended. They are also ended if the caller is interrupted or terminated, provided that it runs this
-    function in its main thread.
+    function in its main thread. After SIGTERM they have ten minutes to save their runs.
 
     Returns 0, or the exit code of the process that failed first; 128 + n if signal n ended it or the caller.
     """
@@ -59,6 +60,7 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
     # to a busy core would delay all others.
     env = {"NPROC": str(threads)} | os.environ | {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": flags}
     children: list[subprocess.Popen] = []
+    grace = _GRACE
     handles_signals = threading.current_thread() is threading.main_thread()  # no other thread may set handlers
     before = {signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM) if handles_signals}
     if handles_signals:
@@ -75,11 +77,12 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
             failed = next((waits.index(wait) for wait in as_completed(waits) if wait.result()), None)
         except KeyboardInterrupt as interrupt:
             print(f"launch: interrupted; ending {processes} processes.", file=sys.stderr)
+            grace = _SAVING if signal.SIGTERM in interrupt.args else _GRACE
             return 128 + (signal.SIGTERM if signal.SIGTERM in interrupt.args else signal.SIGINT)
         finally:
-            for signum in before:  # a second signal must not leave children behind; _end takes only seconds
+            for signum in before:  # a second signal must not leave children behind
                 signal.signal(signum, signal.SIG_IGN)
-            _end(children)
+            _end(children, grace)
             for signum, handler in before.items():
                 signal.signal(signum, handler)
         if failed is None:
@@ -116,22 +119,26 @@ def _interrupted(signum, frame):
     raise KeyboardInterrupt(signum)
 
 
-def _end(children: list[subprocess.Popen]) -> None:
+def _end(children: list[subprocess.Popen], grace: float) -> None:
     for child in children:
         child.terminate()
-    deadline = time.monotonic() + _GRACE
+    deadline = time.monotonic() + grace
+    while time.monotonic() < deadline and any(child.poll() is None for child in children):
+        if any(child.poll() for child in children):  # the others cannot save without it
+            deadline = min(deadline, time.monotonic() + _GRACE)
+        time.sleep(0.02)
     for child in children:
-        try:
-            child.wait(max(deadline - time.monotonic(), 0))
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.wait()
+        child.kill()
+        child.wait()
 
 
 def _child(address: str, processes: int, index: int, script: str, arguments: list[str]) -> None:
     """Joins the other processes, runs the script like `python script.py`, and leaves together with them."""
     import jax
 
+    from jfed import _processes
+
+    _processes.set_cores(_machine.usable_cores() // processes)
     jax.distributed.initialize(
         address,
         num_processes=processes,
@@ -140,12 +147,14 @@ def _child(address: str, processes: int, index: int, script: str, arguments: lis
         coordinator_bind_address=address,  # by default it listens to the whole network, without a password
     )
     _machine.avoid_hanging_cache()
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # JAX would catch it, to save before a preemption
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # JAX would catch it and go on
     sys.argv = [script, *arguments]
     sys.path[0] = str(Path(script).resolve().parent)
     code = 0
     try:
         runpy.run_path(script, run_name="__main__")
+    except _processes.Stopped:
+        raise  # at a normal exit, JAX waits until all have saved
     except SystemExit as error:
         if not isinstance(error.code, int | None):
             print(error.code, file=sys.stderr)

@@ -85,7 +85,7 @@ def by_edge(topology: Any, traffic: Traffic, *, start: int = 0) -> dict[tuple[in
 
 def write(ledger: Ledger, folder: str | os.PathLike) -> Path:
     """Writes `bytes_by_client.csv`, with a line for each client that sent or received bytes, and returns its path."""
-    path = _files.located(folder) / "bytes_by_client.csv"
+    path = _files.stored(folder) / "bytes_by_client.csv"
     rows = [f"{i},{ledger.up[i]},{ledger.down[i]}\r\n" for i in np.flatnonzero(ledger.up + ledger.down)]
     _files.write(path, "client,up,down\r\n" + "".join(rows))
     return path

@@ -4,39 +4,100 @@ Meshes from this module have automatic axes. Functions of jfed also take those o
 explicit by default since JAX 0.9.
 """
 
+import collections
 import functools
+import math
 import os
 from collections.abc import Callable, Sequence
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax._src import xla_bridge
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _machine, _validate
+from jfed import _axis, _machine, _processes, _validate
 from jfed.core import Tree
 from jfed.tree import OffDevice
+
+_MOST_VIRTUAL = 1024  # devices into which a CPU is split; each has threads of its own
 
 
 def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)) -> Mesh:
     """Makes a mesh over the devices of all processes.
 
     `shape` counts the devices along each axis, and `names` has one name per axis. By default all devices lie along one.
+    The slow links between GPU nodes or TPU slices lie along the first axes, so name last those that send most.
 
     >>> make((1,)).axis_names
     ('clients',)
     """
-    shape = (jax.device_count(),) if shape is None else tuple(np.atleast_1d(shape).tolist())
+    shape = (_processes.device_count(),) if shape is None else tuple(np.atleast_1d(shape).tolist())
     if not shape or len(shape) != len(names):
         raise ValueError(f"make(shape={shape}, names={tuple(names)}): there must be an axis, and one name for each.")
     needed = int(np.prod(shape))
-    if needed > jax.device_count() or min(shape) < 1:
+    if needed > _processes.device_count() or min(shape) < 1:
         raise ValueError(
-            f"make(shape={shape}): needs {needed} devices and there are {jax.device_count()}; use a smaller shape, "
-            "or on CPU set XLA_FLAGS=--xla_force_host_platform_device_count before JAX starts."
+            f"make(shape={shape}): needs {needed} devices and there are {_processes.device_count()}; use a smaller "
+            "shape, or on CPU set XLA_FLAGS=--xla_force_host_platform_device_count before JAX starts."
         )
     _machine.avoid_hanging_cache()
-    return jax.make_mesh(shape, tuple(names), axis_types=(AxisType.Auto,) * len(shape), devices=jax.devices()[:needed])
+    devices, types = _processes.devices()[:needed], (AxisType.Auto,) * len(shape)
+    if len(set(map(_slice_of, devices))) == 1:
+        return jax.make_mesh(shape, tuple(names), axis_types=types, devices=devices)
+    return Mesh(_over_slices(shape, sorted(_processes.devices(), key=_slice_of)[:needed]), tuple(names), types)
+
+
+def from_text(text: str, axes: Sequence[str]) -> Mesh:
+    """Makes the mesh of an option such as `--mesh clients=2,model=4`, which may name some of `axes`.
+
+    The mesh has all these axes, in their order. If JAX has not started, a CPU is split into as many devices as needed.
+
+    >>> dict(from_text("model=1", ("clients", "model")).shape)
+    {'clients': 1, 'model': 1}
+    """
+    sizes = dict.fromkeys(axes, 1) | sizes_of(text, axes)
+    return make(tuple(sizes.values()), axes)
+
+
+def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
+    """Like `from_text`, but returns the sizes of the named axes, in the order of the text."""
+    where, cure = f"mesh={text!r}", f"write {axes[0]}=2,{axes[-1]}=2"
+    sizes: dict[str, int] = {}
+    for part in text.split(","):
+        axis, _, size = (word.strip() for word in part.partition("="))
+        if axis not in axes or axis in sizes:
+            raise ValueError(f"{where}: {axis!r} must be one of {', '.join(axes)}, each once; {cure}.")
+        if not size.isdecimal() or int(size) < 1:
+            raise ValueError(f"{where}: {axis}={size} must be a whole number of at least 1; {cure}.")
+        sizes[axis] = int(size)
+    each, left = divmod(math.prod(sizes.values()), _processes.joined())
+    if left:
+        raise ValueError(f"{where}: each process needs as many devices; take a multiple of {_processes.joined()}.")
+    is_open = _processes.joined() > 1 or each > _processes.cores()
+    if is_open and each <= _MOST_VIRTUAL and not xla_bridge.backends_are_initialized():
+        use_cores(each)
+    return sizes
+
+
+def _slice_of(device: jax.Device) -> int:
+    """The GPU node or TPU slice of a device."""
+    return getattr(device, "slice_index", 0)
+
+
+def _over_slices(shape: tuple[int, ...], devices: list[jax.Device]) -> np.ndarray:
+    """Arranges devices, which are sorted by slice, so that a slice fills the last axes."""
+    from jax.experimental import mesh_utils
+
+    sizes = collections.Counter(map(_slice_of, devices))
+    across, left = [], len(sizes)
+    for size in shape:
+        across.append(min(size, left))
+        if max(size, left) % across[-1] or len(set(sizes.values())) > 1:  # the slices are no equal blocks of this mesh
+            return np.array(devices, object).reshape(shape)
+        left //= across[-1]
+    within = [size // slices for size, slices in zip(shape, across, strict=True)]
+    return mesh_utils.create_hybrid_device_mesh(within, across, devices, allow_split_physical_axes=True)
 
 
 def use_cores(count: int | None = None) -> None:
@@ -57,7 +118,7 @@ def use_cores(count: int | None = None) -> None:
     elif "xla_force_host_platform_device_count" in os.environ.get("XLA_FLAGS", ""):
         return  # the user has chosen a number
     try:
-        jax.config.update("jax_num_cpu_devices", _machine.usable_cores() if count is None else count)
+        jax.config.update("jax_num_cpu_devices", _processes.cores() if count is None else count)
     except RuntimeError:  # JAX has started
         have = len(jax.local_devices(backend="cpu"))
         if count not in (None, have):

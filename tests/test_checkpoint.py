@@ -215,10 +215,10 @@ def test_a_folder_that_only_has_the_name_of_a_step_is_refused(tmp_path):
 
 
 def test_a_checkpoint_of_a_later_format_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint, "_FORMAT", 3)
+    monkeypatch.setattr(checkpoint, "_FORMAT", 4)
     checkpoint.save(tmp_path, 1, ())
     monkeypatch.undo()
-    match = "step 1 has format 3, this jfed reads 1 and 2; use the jfed that wrote it"
+    match = "step 1 has format 4, this jfed reads 1 to 3; use the jfed that wrote it"
     refuses(tmp_path, match, lambda: checkpoint.restore(tmp_path, ()))
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 HOUSE = Path(__file__).parents[1] / "jfed"
-GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
+GROUND = {"cluster", "core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
         *(
@@ -29,6 +29,7 @@ GROUND = {"core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
             "noise",
             "optimizer",
         ),
+        *("buckets", "checkpoints", "processes"),
         *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
     )
 }
@@ -98,8 +99,8 @@ def test_a_room_imports_only_rooms_below_it():
 
 def test_the_lower_floors_need_only_jax_optax_and_numpy():
     known = {"jfed", "jax", "optax", "numpy", "scipy", *sys.stdlib_module_names}  # JAX itself needs scipy
-    # `_offload` imports filelock when it makes a folder.
-    lower = GROUND - {"_offload"} | FIRST | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
+    # `_offload` imports filelock when it makes a folder, and the other two import their libraries when they store.
+    lower = GROUND - {"_offload", "_buckets", "_checkpoints"} | FIRST | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
     outside = {
         path: {name.split(".")[0] for name in imported(path)} - known for path in FILES if room_of(path) in lower
     }

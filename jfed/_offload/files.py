@@ -6,10 +6,10 @@ refers to it any more.
 
 import contextlib
 import functools
-import hashlib
 import itertools
 import os
 import shutil
+import socket
 import tempfile
 import weakref
 from pathlib import Path
@@ -17,13 +17,15 @@ from typing import Any
 
 import numpy as np
 
+from jfed import _files
+
 _PREFIX = "jfed-client-state-"
 
 
 class Folder:
     """A new working folder below `parent`, which lasts as long as a state uses it.
 
-    Making one removes those that killed processes have left in `parent`.
+    Making one removes those that killed processes of this machine have left in `parent`.
     """
 
     def __init__(self, parent: Path):
@@ -36,8 +38,11 @@ class Folder:
         self._names = itertools.count()
         lock = _locked(self.path)
         if lock is not None:
-            (self.path / "locked").touch()  # from now on, a free lock shows that this process has ended
+            (self.path / _mark()).touch()  # from now on, a free lock shows that this process has ended
         weakref.finalize(self, _remove, self.path, lock, os.getpid())
+
+    def __reduce__(self) -> Any:
+        return Folder, (self.path.parent,)  # a new one, whose names and lifetime are its own
 
     def write(self, row: np.ndarray) -> "File":
         """Writes the bytes of one client to a new file."""
@@ -71,6 +76,9 @@ class File:
 
     def read_into(self, row: np.ndarray, start: int = 0) -> None:
         """Fills `row` with the client's bytes from `start` on."""
+        if _files.in_bucket(self.path):
+            row[:] = np.frombuffer(fetched(self.path), np.uint8, row.size, (self.offset or 0) + start)
+            return
         count = 0
         with contextlib.suppress(FileNotFoundError), open(self.path, "rb") as stream:
             stream.seek((self.offset or 0) + start)
@@ -81,8 +89,13 @@ class File:
     @functools.cached_property
     def sha256(self) -> str:
         """Of the whole file."""
-        with open(self.path, "rb") as stream:
-            return hashlib.file_digest(stream, "sha256").hexdigest()
+        return _files.sha256(self.path)
+
+
+@functools.lru_cache(1)
+def fetched(path: Path) -> bytes:
+    """The content of a file in a bucket; the last one is kept, since its rows are read in order."""
+    return path.read_bytes()
 
 
 def link(source: Path, target: Path) -> None:
@@ -113,10 +126,17 @@ def _locked(folder: Path) -> Any:
 
 
 def remove_abandoned(parent: Path) -> None:
-    """Removes the working folders that killed processes have left in `parent`."""
-    for mark in list(parent.glob(f"{_PREFIX}*/locked")):
+    """Removes the working folders that killed processes of this machine have left in `parent`.
+
+    On some shared file systems a lock holds only within one machine, so a free one says nothing about the others.
+    """
+    for mark in list(parent.glob(f"{_PREFIX}*/{_mark()}")):
         if (lock := _locked(mark.parent)) is not None:
             _remove(mark.parent, lock, os.getpid())
+
+
+def _mark() -> str:
+    return f"locked-on-{socket.gethostname()}"
 
 
 def _remove(folder: Path, lock: Any, owner: int) -> None:

@@ -1,10 +1,14 @@
 """Client states in a checkpoint, which are written and read a few clients at a time.
 
 rows    the row that all clients start with, and then those that were on the host or on a device
+rows.N  in a bucket, which takes whole files, further rows; `rows_a_file` of the manifest says how many each has
 ID      the row of a client on disk: a hard link, which costs neither time nor space until the client trains again
 """
 
 import dataclasses
+import hashlib
+import itertools
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,9 +17,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import tree
-from jfed._offload.files import File, link
-from jfed._offload.store import Offloaded, Store, as_bytes, offloaded, stores
+from jfed import _files, tree
+from jfed._offload.files import File, fetched, link
+from jfed._offload.store import CHUNK, Offloaded, Store, as_bytes, offloaded, stores
 from jfed.core import Tree
 
 
@@ -52,30 +56,55 @@ def on_device(leaf: Offloaded, sharding: Any) -> jax.Array:
 
 
 def save(store: Store, folder: Path) -> tuple[dict[str, Any], dict[Path, str]]:
-    """Writes a store to a new folder; returns its entry for the manifest, and the SHA-256 of the linked files."""
+    """Writes a store to a new folder; returns its entry for the manifest, and the SHA-256 of its files."""
     folder.mkdir(parents=True)
-    together, alone, digests = [], [], {}
-    with open(folder / "rows", "wb") as stream:
-        stream.write(store.first.data)
-        for i, row in store.own_rows():
-            if isinstance(row, File):
+    together: list[int] = []
+    alone: list[int] = []
+    digests = {}
+    columns = [{"shape": list(one.shape), "dtype": str(one.dtype)} for one in store.columns]
+    entry: dict[str, Any] = {"clients": store.count, "columns": columns, "together": together, "alone": alone}
+    own = store.own_rows()
+    if _files.in_bucket(folder):
+        entry["rows_a_file"] = max(CHUNK // store.first.size, 1)
+        own = iter(sorted(own, key=lambda pair: pair[0]))  # so that a pass over the clients fetches each file once
+
+    def unlinked() -> Iterator[np.ndarray]:
+        yield store.first
+        for i, row in own:
+            if isinstance(row, File) and not _files.in_bucket(folder):
                 link(row.path, folder / str(i))
                 digests[folder / str(i)] = row.sha256
                 alone.append(i)
             else:
-                stream.write(row.data)
                 together.append(i)
-    columns = [{"shape": list(one.shape), "dtype": str(one.dtype)} for one in store.columns]
-    return {"clients": store.count, "columns": columns, "together": together, "alone": alone}, digests
+                yield store.content(row)
+
+    for name, rows in itertools.groupby(enumerate(unlinked()), lambda pair: _place(entry, pair[0])[0]):
+        digest = hashlib.sha256()
+        with (folder / name).open("wb") as stream:
+            for _, row in rows:
+                stream.write(row.data)
+                digest.update(row.data)
+        digests[folder / name] = digest.hexdigest()
+    return entry, digests
 
 
 def opened(entry: dict[str, Any], folder: Path) -> Store:
     """The store that `save` wrote; it reads the checkpoint's own files."""
+    fetched.cache_clear()  # another checkpoint may have had this path
     columns = [jax.ShapeDtypeStruct(one["shape"], jnp.dtype(one["dtype"])) for one in entry["columns"]]
     size = tree.nbytes(columns)
     rows: dict[int, np.ndarray | File] = {i: File(folder / str(i)) for i in entry["alone"]}
-    rows |= {i: File(folder / "rows", place * size) for place, i in enumerate(entry["together"], 1)}
-    return Store(columns, np.fromfile(folder / "rows", np.uint8, size), None, entry["clients"], rows)
+    for number, i in enumerate(entry["together"], 1):
+        name, place = _place(entry, number)
+        rows[i] = File(folder / name, place * size)
+    return Store(columns, np.frombuffer(_files.part(folder / "rows", 0, size), np.uint8), None, entry["clients"], rows)
+
+
+def _place(entry: dict[str, Any], number: int) -> tuple[str, int]:
+    """The file that has the row of a number, and the rows before it there."""
+    file, place = divmod(number, entry.get("rows_a_file", sys.maxsize))
+    return f"rows.{file}" if file else "rows", place
 
 
 def placed(saved: list[Any], like: Tree) -> list[Any]:
@@ -95,10 +124,8 @@ def _moved(leaves: list[Any], like: Store) -> list[Offloaded]:
     store = Store(saved.columns, saved.first, like.folder, saved.count, {})
     for i, file in saved.rows.items():
         assert isinstance(file, File)
-        if like.folder is not None and file.offset is None:
+        if like.folder is not None and file.offset is None and not _files.in_bucket(file.path):
             store.rows[i] = like.folder.link(file.path)
         else:
-            row = np.empty_like(saved.first)
-            file.read_into(row)
-            store.rows[i] = store.kept(row)
+            store.rows[i] = store.kept(saved.content(file))
     return [Offloaded(store, x.column) for x in leaves]

@@ -39,6 +39,25 @@ class Store:
             raise ValueError("client_state: this state was donated to a later round; give donate=False to keep it.")
         return self._rows
 
+    def __deepcopy__(self, memo: dict) -> "Store":
+        return dataclasses.replace(self, _rows=dict(self.rows))  # rows never change, so copies share them
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A pickle holds the rows themselves, since their files end with this store."""
+        return vars(self) | {"_rows": {i: self.content(row) for i, row in self.own_rows()}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._rows = {i: self.kept(self.content(row)) for i, row in self.own_rows()}
+
+    def content(self, row: np.ndarray | File) -> np.ndarray:
+        """The bytes [B] of a row."""
+        if not isinstance(row, File):
+            return row
+        found = np.empty_like(self.first)
+        row.read_into(found)
+        return found
+
     def own_rows(self) -> Iterator[tuple[int, np.ndarray | File]]:
         """The ids and rows of the clients that have taken part."""
         return iter(self.rows.items())

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _cores, _machine, _validate, tree
+from jfed import _cores, _processes, _validate, tree
 from jfed.clients.lanes import lanes, suitable, waves
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
@@ -81,12 +81,12 @@ def by_default() -> ClientMap:
     """
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
-        usable = _machine.usable_cores() if jax.process_count() == 1 else 1
+        usable = _processes.cores() if _processes.count() == 1 else 1
         cores, width = suitable(work, shared, clients, usable)
         if cores == 0:
             _say(f"clients.waves({width})")
             if jax.local_device_count() > 1 and clients.ids.shape[0] > 1 and not _is_on_a_mesh((shared, clients)):
-                _say_how_to_use(jax.device_count())
+                _say_how_to_use(_processes.device_count())
             return waves(width)(work, shared, clients)
         if jax.local_device_count() > 1:
             cores, width = 1, 16

@@ -20,7 +20,7 @@ from jax import lax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _explicit, tree
+from jfed import _explicit, _processes, tree
 from jfed import mesh as meshes
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
@@ -54,7 +54,7 @@ def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tre
     Returns `(client_map, place)`: the client map over all devices, and a function that copies a tree to each device.
     Apply `place` to state, key and population before the first round. With a single device, both change nothing.
     """
-    if jax.device_count() == 1:
+    if _processes.device_count() == 1:
         return client_map, lambda tree: tree
     devices = meshes.make()
     return sharded(devices, client_map), lambda tree: meshes.replicate(tree, devices)

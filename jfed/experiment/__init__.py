@@ -4,9 +4,11 @@ from jfed.clients.sharded import over_devices
 from jfed.experiment.kept import load_model
 from jfed.experiment.recording import fairness, record
 from jfed.experiment.script import Options, as_script, cli, client_map, compare, conclude, over_cells, over_seeds
+from jfed.experiment.throughput import Throughput, throughput_of
 
 __all__ = [
     "Options",
+    "Throughput",
     "as_script",
     "cli",
     "client_map",
@@ -18,4 +20,5 @@ __all__ = [
     "over_devices",
     "over_seeds",
     "record",
+    "throughput_of",
 ]

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import checkpoint, ledger, report, tree
+from jfed import _files, checkpoint, ledger, report, tree
 from jfed._offload.files import remove_abandoned
 from jfed.core import Algorithm, Tree
 from jfed.run.client_state import init, of_clients
@@ -50,6 +50,10 @@ def in_folder(client_state: str, folder: Path) -> str:
 
     It clears the folder of those of a killed run, which may have had another `client_state`.
     """
+    if client_state == "disk":
+        _files.require_disk(folder, "client_state='disk'", "name a local folder, as in disk:/tmp, or take 'host'")
+    if _files.in_bucket(folder):
+        return client_state
     remove_abandoned(folder)
     return f"{client_state}:{folder}" if client_state in ("disk", "auto") else client_state
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _machine, declare
+from jfed import _machine, _processes, declare
 from jfed.experiment import _by_name, _described
 from jfed.experiment._described import described
 from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
@@ -134,4 +134,4 @@ def _versions() -> str:
     for path in sorted(Path(__file__).parents[1].rglob("*.py")):
         source = zlib.crc32(path.read_bytes(), source)
     versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("jax", "optax", "flax"))
-    return f"jfed {source:08x}, {versions}, {jax.device_count()} {jax.default_backend()}"
+    return f"jfed {source:08x}, {versions}, {_processes.device_count()} {jax.default_backend()}"

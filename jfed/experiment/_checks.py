@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from jax.extend.core import ClosedJaxpr
 
-from jfed import _jaxpr, _validate, clients
+from jfed import _jaxpr, _processes, _validate, clients
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, _futile, registry
 from jfed.experiment._changes import CALLS_HOST
@@ -55,6 +56,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             return state, log, made.evaluation.means(state, test, population)
 
         program, (_, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+        _check_devices(program)
         if metric not in means:
             raise ValueError(
                 f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, [*means])}"
@@ -66,6 +68,19 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     has_personal = made.algorithm.personal is not None
     examples = int(population.size.sum()), tested
     return Traced(_described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples)
+
+
+def _check_devices(program: ClosedJaxpr) -> None:
+    """Refuses a program that would wait for processes which train other runs."""
+    if not _processes.is_apart():
+        return
+    meshes = [eqn.params["mesh"] for eqn in _jaxpr.operations(program.jaxpr) if "mesh" in eqn.params]
+    is_local = all(getattr(x, "is_fully_addressable", True) for x in program.consts)
+    if not is_local or any(mesh.size > _processes.device_count() for mesh in meshes):
+        raise ValueError(
+            "compare: each process trains runs of its own, but a mesh here spans processes; leave out the mesh, or "
+            "train on it by experiment.record."
+        )
 
 
 def _check_values(cell: Cell, metric: str, last: float) -> None:

@@ -25,7 +25,7 @@ def read(path: str | os.PathLike) -> list[Values]:
     """The options in each document of a file, with underscores in their names."""
     import yaml
 
-    path = _files.located(path)
+    path = _files.stored(path)
     if not path.is_file():
         raise ValueError(f"--config {path}: there is no such file; give its path from the current folder.")
     if path.stat().st_size > _MOST_BYTES:

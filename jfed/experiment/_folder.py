@@ -5,7 +5,8 @@
     out/fedavg/seed_0/ ...      a run folder for each seed (`jfed.report`); that of a single seed is the cell's
     out/.locks/                 files that a process locks while it changes the index, tunes a cell or trains a seed
 
-The system releases the locks of a process that is killed.
+The system releases the locks of a process that is killed. The processes of one cluster also lock among themselves, so
+they need no locks of the file system, which a bucket lacks.
 """
 
 import contextlib
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple
 
 import filelock
 
-from jfed import _files, report
+from jfed import _files, _processes, report
 from jfed.experiment._changes import Fingerprint
 from jfed.experiment._models import Blueprint
 from jfed.experiment.cell import Cell
@@ -42,6 +43,16 @@ class Held(NamedTuple):
 @contextlib.contextmanager
 def locked(out: Path, name: str = "", *, wait: bool = True) -> Iterator[bool]:
     """Locks the index, or the part of a comparison that has a name; yields False if another process has it."""
+    with _processes.locked(name, wait=wait) as is_mine:
+        if not is_mine or _files.in_bucket(out):
+            yield is_mine
+        else:
+            with _locked_file(out, name, wait) as is_mine:
+                yield is_mine
+
+
+@contextlib.contextmanager
+def _locked_file(out: Path, name: str, wait: bool) -> Iterator[bool]:
     path = out / ".locks" / f"{name}.lock"
     lock = filelock.FileLock(path, fallback_to_soft=False)  # a soft lock would outlast a job that is killed
     try:

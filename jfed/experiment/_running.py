@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import report
+from jfed import _files, _processes, report
 from jfed.experiment import _caption, _changes, _checks, _folder, _format1, _grids, _training
 from jfed.experiment._beginning import in_folder
 from jfed.experiment._data import Data
@@ -94,13 +94,33 @@ def new_folder() -> Path:
     return folder
 
 
-def opened(out: Path, config: dict[str, Any], *, resume: bool, track: str | None) -> report.Run:
-    """Opens the folder of a comparison; each cell compares its own values, so a resumed one may have another config."""
+def opened(out: Path | None, config: dict[str, Any], *, resume: bool, track: str | None) -> report.Run:
+    """Opens the folder of a comparison, or a new one, in the first process, and tells the others."""
+
+    def open_it() -> tuple[str, dict[str, Any]]:
+        run = _opened(out or new_folder(), config, resume, track)
+        return str(run.folder), run.config
+
+    folder, held = _processes.by_first("folders", open_it)
+    return report.Run(_files.stored(folder), held, _processes.index() == 0, track)
+
+
+def _opened(out: Path, config: dict[str, Any], resume: bool, track: str | None) -> report.Run:
+    """Each cell compares its own values, so a resumed comparison may have another config."""
     if not resume:
         return report.open_run(out, config, track=track)
     with _folder.locked(out):
         held = _folder.read_cell(out)
         return report.open_run(out, config if held is None else held.config, resume=True, track=track)
+
+
+def shared(whole: report.Run) -> report.Run:
+    """A folder that the first process has opened, as one in which every process writes its own runs."""
+    if not all(_processes.by_each("folders", lambda: _files.appears(whole.folder))):
+        raise ValueError(
+            f"{whole.folder}: not all processes see it; give --out on a shared file system or in a bucket."
+        )
+    return dataclasses.replace(whole, writer=True) if _processes.count() > 1 else whole
 
 
 def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, report.Run], set[str]]:
@@ -140,13 +160,13 @@ def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, rep
 
 def gathered(whole: report.Run, call: Call) -> report.Comparison:
     """The results of all cells in the folder, with a summary if they have all finished."""
-    with _folder.locked(whole.folder):
+    with _processes.apart(), _folder.locked(whole.folder):
         if not call.is_job:
             _leave_out_unfinished(whole, call)
         result = report.read_comparison(whole.folder, partial=True)
         if result.finished:
             report.finish(whole, result.summary, show=False)
-    return result
+    return dataclasses.replace(result, run=dataclasses.replace(result.run, writer=_processes.index() == 0))
 
 
 def _continued(cell: Cell, held: Held) -> Cell:

@@ -1,32 +1,37 @@
 """Decides when a run writes a checkpoint, and writes it beside the next rounds where it can."""
 
 import contextlib
+import copy
 import signal
 import sys
-import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
+from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
-from jfed import _offload, checkpoint
+from jfed import _files, _machine, _offload, _processes, checkpoint
+from jfed._checkpoints import shards
 from jfed.core import Tree
-from jfed.run.client_state import to_save
+from jfed.experiment._beginning import is_large
+from jfed.run.client_state import of_clients, to_save
 
 _PAUSE = 10.0  # seconds between two checkpoints, at least
+_ROOM = 0.125  # of the host's memory may be taken by the copy of a state
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
 
 
 class Saver:
     """Saves checkpoints during a run: the first state, required ones, and others by time or `every` rounds.
 
-    The state is copied to the host, and a thread writes it while the next rounds train. A state that is `donated` or
-    sharded over several devices, or that several processes write together, is written before the run continues. Leaving
-    its `with` block waits for the checkpoint in flight. A run that is interrupted, or left by its caller, first saves
-    its last state. If running rounds have deleted that, the first Ctrl-C waits for them, and saves their state.
+    Each process copies its shards of the state to the host, and a thread writes them while the next rounds train. A
+    state for whose copy the host has no room is written before the run continues. Leaving its `with` block waits for
+    the checkpoint in flight. A run that is interrupted, or left by its caller, first saves its last state. If running
+    rounds have deleted that, the first Ctrl-C waits for them, and saves their state.
+
+    After SIGTERM to any process, all save the next state that they are shown, and stop.
     """
 
     def __init__(self, folder: Path, every: int | None, *, donated: bool = False):
@@ -36,21 +41,27 @@ class Saver:
         self._saved: int | None = None
         self._next = 0.0
         self._unsaved: tuple[int, Tree] | None = None
-        self._is_interrupted = False
+        self._is_interrupted = self._is_terminated = self._is_paused = False
+        self._sigterm = _processes.at_sigterm(self._terminate)
 
     def __enter__(self) -> "Saver":
+        self._sigterm.__enter__()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *error: Any) -> None:
         self._stop_deferring()
+        self._is_paused = False
         try:
             # With several processes the others may not have been interrupted, and would not take part in saving.
-            left = kind in (GeneratorExit, KeyboardInterrupt) and jax.process_count() == 1
+            left = kind is not None and not issubclass(kind, Exception) and _processes.count() == 1
             if left and self._unsaved is not None and not sys.is_finalizing():
                 self._save(*self._unsaved)
             self._wait()
         finally:
             self._thread.shutdown()
+            self._sigterm.__exit__(kind, *error)
+        if self._is_terminated and kind in (None, GeneratorExit):  # it came after the last row
+            signal.raise_signal(signal.SIGTERM)
 
     def show(self, step: int, tree: Tree, *, must: bool = False) -> None:
         """Saves `tree` as `step` if a checkpoint is due; with `must`, always, and returns once it is on disk."""
@@ -58,28 +69,55 @@ class Saver:
         if self._is_interrupted:
             self._unsaved = step, tree
             raise KeyboardInterrupt
+        stops, is_early = _processes.any_of(self._is_terminated or _processes.another_stopped(), not self._is_due(step))
+        if stops:
+            self._unsaved = step, tree
+            self._stop()
         if must or self._saved is None:  # the first at once, so that a state that cannot be saved is an early error
             self._save(step, tree)
-        elif self._is_due(step):
-            is_here = jax.process_count() == 1 and all(map(_is_whole, jax.tree.leaves(tree)))
-            self._save(step, tree, behind=is_here and not self._donated)
+        elif not is_early:
+            self._save(step, tree, behind=self._has_room(tree))
         else:
             self._unsaved = step, tree
 
+    def pauses(self) -> None:
+        """Notes that the caller of the run goes on, who may never ask for another row."""
+        if _processes.count() == 1:
+            self._is_paused = True
+            if self._is_terminated:
+                self._stop()
+
     def goes_on(self) -> None:
         """Notes that the next rounds begin, which delete a donated state."""
+        self._is_paused = False
         if not self._donated or self._unsaved is None:
             return
-        may_defer = threading.current_thread() is threading.main_thread() and jax.process_count() == 1
+        may_defer = _processes.may_handle_signals() and _processes.count() == 1
         if may_defer and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._defer)
         self._unsaved = None
 
+    def _terminate(self, *_: object) -> None:
+        if self._is_paused:
+            self._stop()
+        if not self._is_terminated and _processes.index() == 0:
+            _say("SIGTERM; stopping after the next evaluation, to save the run")
+        self._is_terminated = True
+
+    def _stop(self) -> None:
+        self._is_paused, self._is_terminated = False, True
+        if self._unsaved is not None:
+            self._save(*self._unsaved)
+        self._wait()
+        if _processes.index() == 0:
+            _say(f"{self._folder.parent} is saved at round {self._saved}; --resume continues it")
+        self._is_terminated = False
+        raise _processes.Stopped
+
     def _defer(self, *_: object) -> None:
         self._stop_deferring()
         self._is_interrupted = True
-        with contextlib.suppress(RuntimeError):  # the signal came within another write to stderr
-            print("jfed: stopping after the next evaluation, to save the run; Ctrl-C again stops now", file=sys.stderr)
+        _say("stopping after the next evaluation, to save the run; Ctrl-C again stops now")
 
     def _stop_deferring(self) -> None:
         if signal.getsignal(signal.SIGINT) == self._defer:
@@ -91,20 +129,22 @@ class Saver:
         if self._writing is not None and not self._writing.done():
             return False
         self._wait()
-        due = time.monotonic() >= self._next
-        if jax.process_count() == 1:
-            return due
-        from jax.experimental import multihost_utils
+        return time.monotonic() >= self._next
 
-        return bool(multihost_utils.broadcast_one_to_all(np.int32(due)))  # all processes must agree
+    def _has_room(self, tree: Tree) -> bool:
+        """Whether a copy fits on the host. On a CPU, client states that are held once are not copied."""
+        arrays = [x for x in of_clients(tree) if isinstance(x, jax.Array)]
+        if self._donated and jax.default_backend() == "cpu" and is_large(arrays):
+            return False
+        return sum(map(shards.own_bytes, jax.tree.leaves(tree))) <= _ROOM * _machine.host_memory()
 
     def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
         self._wait()
         self._saved, self._unsaved = step, None
         if behind:
-            self._writing = self._thread.submit(self._write, step, jax.tree.map(_on_host, tree))
+            self._writing = self._thread.submit(self._write, step, _on_host(tree))
         else:
-            self._write(step, to_save(tree) if self._donated else tree)
+            self._write(step, to_save(tree) if self._donated and not _files.in_bucket(self._folder) else tree)
 
     def _write(self, step: int, tree: Tree) -> None:
         began = time.monotonic()
@@ -119,14 +159,20 @@ class Saver:
             writing.result()
 
 
-def _is_whole(leaf: jax.Array | np.ndarray) -> bool:
-    return not isinstance(leaf, jax.Array) or leaf.is_fully_replicated
+def _say(text: str) -> None:
+    with contextlib.suppress(RuntimeError, OSError):  # a signal came within another write, or ended the pipe's reader
+        print(f"jfed: {text}", file=sys.stderr)
 
 
-def _on_host(leaf: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
-    """Copies a leaf, because the run may donate the original."""
-    if isinstance(leaf, _offload.Offloaded):
-        return leaf
-    if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
-        return jnp.copy(leaf)
-    return np.array(leaf)
+def _on_host(tree: Tree) -> Tree:
+    """Copies a state, because the run may donate the original."""
+    stores: dict[int, Any] = {}
+
+    def copied(leaf: Any) -> Any:
+        if isinstance(leaf, _offload.Offloaded):
+            return copy.deepcopy(leaf, stores)
+        if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
+            return jnp.copy(leaf)
+        return shards.on_host(leaf)
+
+    return jax.tree.map(copied, tree)

@@ -2,6 +2,7 @@
 
 The seed itself runs in the experiment's own folder. The copy says so in its `config.json`, so that readers skip it.
 Files are copied, because the experiment may write over them later; checkpoints never change, and are hard links.
+A bucket has no links, so there the copy has no checkpoints.
 """
 
 import contextlib
@@ -29,7 +30,7 @@ def copied(run: report.Run, whole: report.Run) -> Iterator[dict[str, Any] | None
     if run.finished and copy.finished:
         yield copy.summary  # the experiment's summary has replaced that of the seed
         return
-    if not run.writer or not os.access(run.folder, os.W_OK):
+    if not run.writer or not _files.is_writable(run.folder):
         yield run.summary
         return
     _remove_outdated(run, copy.folder)
@@ -37,7 +38,7 @@ def copied(run: report.Run, whole: report.Run) -> Iterator[dict[str, Any] | None
         yield run.summary
     finally:
         try:
-            _copy(run, copy.folder)
+            (_copy_in_bucket if _files.in_bucket(run.folder) else _copy)(run, copy.folder)
         except OSError as error:  # the run is whole without its copy
             warnings.warn(f"over_seeds({copy.folder}): the copy of the seed is incomplete ({error}).", stacklevel=2)
 
@@ -48,7 +49,7 @@ def _remove_outdated(run: report.Run, copy: Path) -> None:
     for path in files_of_seed(run.folder):
         target = copy / path.name
         if target.is_dir() and not target.is_symlink():
-            shutil.rmtree(target)
+            _files.remove_folder(target)
         else:
             target.unlink(missing_ok=True)
 
@@ -59,15 +60,12 @@ def _copy(run: report.Run, copy: Path) -> None:
     shutil.rmtree(stage, ignore_errors=True)
     if not copy.exists():
         stage.mkdir()
-        held = _files.read_json(run.folder / "config.json") | {"config": run.config, "copy_of": ".."}
-        _files.write(stage / "config.json", json.dumps(held, indent=2))
+        _write_config(run, stage)
         stage.rename(copy)
     if not is_copy(copy):  # the script has made a folder of this name
         return
     stage.mkdir()
-    for path in sorted(files_of_seed(run.folder), key=lambda path: path.name == "summary.json"):
-        if run.track and path.name in _OF_TRACKERS:
-            continue
+    for path in _in_order(run):
         if path.is_dir() and not path.is_symlink():
             copy_file = _link if path.name == "checkpoints" else shutil.copy2
             shutil.copytree(path, stage / path.name, symlinks=True, copy_function=copy_file)
@@ -75,6 +73,24 @@ def _copy(run: report.Run, copy: Path) -> None:
             shutil.copy2(path, stage / path.name, follow_symlinks=False)
         os.replace(stage / path.name, copy / path.name)
     stage.rmdir()
+
+
+def _copy_in_bucket(run: report.Run, copy: Path) -> None:
+    if not copy.exists():
+        _write_config(run, copy)
+    for path in _in_order(run) if is_copy(copy) else ():
+        if path.name != "checkpoints":
+            _files.copy_files(path, copy / path.name)
+
+
+def _write_config(run: report.Run, copy: Path) -> None:
+    held = _files.read_json(run.folder / "config.json") | {"config": run.config, "copy_of": ".."}
+    _files.write(copy / "config.json", json.dumps(held, indent=2))
+
+
+def _in_order(run: report.Run) -> list[Path]:
+    paths = [path for path in files_of_seed(run.folder) if not (run.track and path.name in _OF_TRACKERS)]
+    return sorted(paths, key=lambda path: path.name == "summary.json")
 
 
 def _link(source: str, target: str) -> None:

@@ -12,7 +12,7 @@ from jfed.report._folder import _plain
 def stored_settings(folder: Path | None) -> dict[str, Any]:
     """The settings of the run in a folder; none if it has no `config.json` that can be read."""
     try:
-        return {} if folder is None else dict(_files.read_json(_files.located(folder) / "config.json")["config"])
+        return {} if folder is None else dict(_files.read_json(_files.stored(folder) / "config.json")["config"])
     except (OSError, *_files.MISFIT):
         return {}
 

@@ -1,7 +1,6 @@
 """Trains the seeds of a cell, and keeps what is needed for more rounds and for its final models."""
 
 import contextlib
-import shutil
 import sys
 import warnings
 from collections.abc import Callable, Sequence
@@ -10,7 +9,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, checkpoint, clients, models, report, tree
+from jfed import _files, _machine, _processes, checkpoint, clients, models, report, tree
+from jfed._checkpoints import steps
 from jfed.clients.sharded import over_devices
 from jfed.core import Tree
 from jfed.experiment import _by_name, _folder, kept
@@ -49,7 +49,7 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
       Whether all these seeds have finished.
     """
     place: Callable[[Tree], Tree] = lambda arrays: arrays  # noqa: E731
-    if jax.device_count() > 1 and not {"client_map", "topology"} & cell.values.keys():
+    if _processes.device_count() > 1 and not {"client_map", "topology"} & cell.values.keys():
         if "client_map" in _by_name.takes(cell.method):
             client_map, place = over_devices(clients.lanes("auto"))
             cell = cell.with_values({"client_map": client_map})
@@ -132,7 +132,7 @@ def _reopen(run: report.Run, title: str) -> None:
             break
         fault = "a damaged checkpoint" if has_rows else "lost rows of its metrics.jsonl"
         print(f"jfed: {title} has {fault}, so it trains the rounds until {step} again", file=sys.stderr)
-        shutil.rmtree(next(run.checkpoints.glob(f"step_{step:08d}")))
+        steps.remove(run.checkpoints, step)
     if run.finished and step is None:
         print(f"jfed: {title} starts again, since it has no state; keep_models=True keeps that", file=sys.stderr)
     (run.folder / "summary.json").unlink(missing_ok=True)
@@ -148,7 +148,9 @@ def _stops(row: dict[str, Any], cell: Cell, goal: Goal) -> bool:
 
 def _prune(run: report.Run, most: int) -> None:
     """Removes all checkpoints but the last, and this too if it has more than `most` bytes."""
-    *earlier, last = sorted(run.checkpoints.glob("step_*"))
-    is_large = sum(path.stat().st_size for path in last.rglob("*") if path.is_file()) > most
-    for folder in [run.checkpoints] if is_large else earlier:
-        shutil.rmtree(folder)
+    steps.clear(run.checkpoints)
+    *earlier, last = steps.listed(run.checkpoints)[0]
+    for step in earlier:
+        steps.remove(run.checkpoints, step)
+    if steps.nbytes(run.checkpoints, last) > most:
+        _files.remove_folder(run.checkpoints)

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from jfed import _files
-from jfed.experiment import _by_name, _config, _folder, _listing, _parser, _repeat, _results, registry, script
+from jfed.experiment import _by_name, _config, _folder, _joining, _listing, _parser, _repeat, _results, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
 from jfed.experiment.profiling import profile as run_profile
@@ -88,6 +88,8 @@ class Compare:
     """Also send the rows of each run there."""
     download: bool = False
     """Fetch the data set if it is not found."""
+    join_cluster: bool = False
+    """Deal the runs to the processes of a TPU pod or a Kubernetes Job; under srun and mpirun it is the default."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -142,7 +144,13 @@ def compare(arguments: Sequence[str]) -> None:
         earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]
         given[flag.name] = earlier + [word for word in values if word not in earlier]
-    script.as_script(lambda: _compare(given))
+
+    def main() -> None:
+        is_job = bool(given.keys() & {"job", "seed"})
+        with _joining.joined(given.pop("join_cluster", False), "they have --job or --seed" if is_job else None):
+            _compare(given)
+
+    script.as_script(main)
 
 
 def list_names(arguments: Sequence[str]) -> None:
@@ -191,7 +199,9 @@ def _compare(given: Values) -> None:
             raise ValueError("compare: name the methods, as in --methods fedavg fedprox; `jfed list methods` has all.")
         columns = options.pop("columns") if _repeat.are_columns("columns", options.get("columns")) else None
         result = run_comparison(**_repeat.arguments(options | continued))
-        continued = {"out": os.fspath(result.folder), "resume": True}
+        continued = {"out": str(result.folder), "resume": True}
+    if not result.run.writer:
+        return
     if not result.finished:
         print(
             f"\n{result}\n\nThe job that ends last writes tables and figure; or run: jfed compare --resume --out",
@@ -236,7 +246,7 @@ def _documents(given: Values) -> list[Values]:
 
 def _saved(given: Values) -> list[Values]:
     """The options that `out` has saved, if the command names no methods, or resumes some and lacks their data."""
-    path = _files.located(given.get("out", "")) / _config.FILE
+    path = _files.stored(given.get("out", "")) / _config.FILE
     if "out" not in given or not path.exists():
         return []
     documents = _config.read(path)
@@ -287,8 +297,12 @@ def _job(words: list[str]) -> Any:
     return dict(word.split("=", 1) for word in words)
 
 
+def _is_folder(word: str) -> bool:
+    return _files.is_url(word) or os.path.isdir(os.path.expanduser(word))
+
+
 def _named(word: str) -> str | tuple[str, str]:
     """A folder, or `NAME=FOLDER` as a pair; names and folders may have a "=" of their own."""
     pairs = [(word[:i], word[i + 1 :]) for i, letter in enumerate(word) if letter == "="]
-    found = [(name, folder) for name, folder in [("", word), *pairs] if os.path.isdir(os.path.expanduser(folder))]
+    found = [(name, folder) for name, folder in [("", word), *pairs] if _is_folder(folder)]
     return found[0] if found else word

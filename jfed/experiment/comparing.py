@@ -7,11 +7,10 @@ A call goes through these modules in turn: `_data` reads, `_design` makes a `Cel
 import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-import jax
-
-from jfed import _files, _validate, declare, report
+from jfed import _files, _processes, _validate, declare, report
 from jfed.core import Tree
 from jfed.experiment import (
     _alone,
@@ -27,6 +26,7 @@ from jfed.experiment import (
     _stamped,
     protocols,
 )
+from jfed.experiment._beginning import in_folder
 from jfed.experiment._by_name import Values
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell
@@ -209,12 +209,13 @@ def compare(
     orders = _orders(cells, metric, options.get("order"))
     goal = Goal(metric, last, orders.get(metric, known_order(metric)), options.get("keep_models"), kind_of_result)
     goal = goal._replace(client_state=str(options.pop("client_state", "auto")))  # of the machine, so it is not saved
-    parsed("compare", goal.client_state)
     seeds = _jobs.number_of_seeds(job, seeds)
     chosen = _jobs.chosen(job, cells, seeds)
-    folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.located(out)
+    folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.stored(out)
     resumes = resume or job is not None or isinstance(out, report.Run)
-    tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples)
+    with _processes.apart():
+        _check_storage(folder, job, goal)
+        tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples)
     _warn_of_unknown_order(cells, goal)
 
     call = _running.Call(cells, tasks, seeds, goal, {name: x.__name__ for name, x in orders.items()}, job is not None)
@@ -223,20 +224,24 @@ def compare(
     else:
         plain = {name: x for name, x in design.shared.items() if isinstance(x, str | int | float) and name != "target"}
         plain |= {} if followed is None else {"protocol": followed.name}
-        whole = _running.opened(folder or _running.new_folder(), plain, resume=resumes, track=track)
-    plans, runs, relabelled = _running.registered(whole, call)
-    if whole is not out:
+        whole = _running.opened(folder, plain, resume=resumes, track=track)
+    whole, is_first = _running.shared(whole), _processes.index() == 0
+    with _processes.apart():
+        plans, runs, relabelled = _running.registered(whole, call)
+    if is_first and not isinstance(out, report.Run):
         arguments = design.shared | options | {"train": train, "settings": settings, "seeds": seeds, "metric": metric}
         arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
             _folder.set_config(whole.folder, whole.config | {"rounds": rounds})
             _repeat.save(whole.folder, arguments | {"last": last}, design.as_given, relabelled, is_job=call.is_job)
             report.save(whole, **({"rules": examples.rules} if examples.rules else {}))
-    if any(cell.threat for cell in cells):
+    if is_first and any(cell.threat for cell in cells):
         with _folder.locked(whole.folder, "+files"):
             _stamped.draw(cells, whole.folder)
-    _alone.hint(design, cells, [task.tested for task in tasks.values()], whole.folder)
-    _running.run(whole, call, plans, runs)
+    if is_first:
+        _alone.hint(design, cells, [task.tested for task in tasks.values()], whole.folder)
+    with _processes.apart():
+        _running.run(whole, call, plans, runs)
     return _running.gathered(whole, call)
 
 
@@ -249,8 +254,15 @@ def _check_arguments(seeds: int | None, last: float, resume: bool, out: Any) -> 
         _validate.flags("compare", resume=resume)
     if resume and out is None:
         raise ValueError("compare(resume=True, out=None): there is nothing to resume; give the folder as `out`.")
-    if jax.process_count() > 1:
-        raise ValueError("compare: it runs in one process; start each process by itself, with a `job` of its own.")
+
+
+def _check_storage(folder: Path | None, job: Any, goal: Goal) -> None:
+    parsed("compare", goal.client_state)
+    if folder is not None and _files.in_bucket(folder):
+        in_folder(goal.client_state, folder)
+        if job is not None:
+            cure = "jobs lock files, so give a folder that they share, or start the tasks of one job without `job`"
+            _files.require_disk(folder, f"compare(job={job})", cure)
 
 
 def _kind_of_result(given: Any, last: float, protocol: protocols.Protocol | None) -> str:

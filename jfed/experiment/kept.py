@@ -33,8 +33,8 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
       state: after the last round.
       population: the clients or peers.
     """
-    algorithm, partial = made.algorithm, folder / f"{FILE}.tmp"
-    with zipfile.ZipFile(partial, "w") as archive:
+    algorithm = made.algorithm
+    with _files.replacing(folder / FILE) as stream, zipfile.ZipFile(stream, "w") as archive:
 
         def add(owner: str, params: Tree) -> None:
             for path, x in tree.by_path(params).items():
@@ -48,7 +48,6 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
             personal = algorithm.personal if _offload.holds(state) else jax.jit(algorithm.personal)
             for client in range(len(population.size)):  # one at a time, since all may not fit into memory
                 add(str(client), personal(state, client))
-    partial.replace(folder / FILE)
 
 
 def load_model(
@@ -75,7 +74,7 @@ def load_model(
       precision. For a table, `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the
       logits stand for.
     """
-    out = _files.located(folder)
+    out = _files.stored(folder)
     plans = {key_of(plan): plan for plan in _folder.read_index(out)[0]}
     if (method, setting) not in plans:
         cure = f"choose among {list(plans)}" if plans else "give the folder `out` of run.compare"
@@ -89,7 +88,7 @@ def load_model(
         raise ValueError("load_model(model=None): the comparison was given no name of a model; pass that model.")
     built = _models.built(held.blueprint, model)
     prefix = f"{_GLOBAL if client is None else client}/"
-    with np.load(path) as arrays:
+    with path.open("rb") as stream, np.load(stream) as arrays:
         leaves = {name.removeprefix(prefix): arrays[name] for name in arrays.files if name.startswith(prefix)}
     if not leaves:
         cure = "it has no global model, so give client=0" if client is None else "it has no model of this client"

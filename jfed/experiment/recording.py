@@ -10,12 +10,13 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _validate, checkpoint, ledger, mesh, plot, privacy, report
+from jfed import _files, _processes, _validate, checkpoint, ledger, mesh, plot, privacy, report
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
 from jfed.experiment import _beginning
 from jfed.experiment._saver import Saver
+from jfed.experiment.throughput import Throughput
 from jfed.report._cells import SUMMED
 from jfed.run.rounds import Moment, iterate
 from jfed.run.stream import stream
@@ -42,6 +43,7 @@ def record(
     of_state: bool = False,
     client_state: str = "device",
     donate: bool | None = None,
+    throughput: Throughput | None = None,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -53,8 +55,10 @@ def record(
 
     Checkpoints are written while the next rounds train: one for the first row, one for the last row, and between them
     one about every ten seconds, or every `save_every` rounds. A run that is interrupted, or left before its end, saves
-    its last row. Several processes write together, and the rounds wait for them; they save nothing if one of them is
-    interrupted.
+    its last row. Several processes write together; they save nothing more if one of them is interrupted.
+
+    At SIGTERM, which a cluster sends before it ends a job, all processes save the same row and exit with code 143. A
+    program that has its own handler for this signal keeps it.
 
     A row of the metrics has these columns:
 
@@ -68,6 +72,7 @@ def record(
     | `epsilon` | so far, for delta = clients^-1.1, with noise from `jfed.privacy` and `sampling.poisson` or `full` |
     | `bytes_up`, `bytes_down` | bytes sent by and to all clients since the run began |
     | `seconds` | time spent, over all parts of a resumed run |
+    | `tokens_per_second`, `mfu` | with `throughput`: since the previous row, without the time of evaluation |
     | `simulated_seconds` | since the run began, of methods with a clock, such as `systems.clocked` and `fedbuff` |
     | `joules`, `joules_computing`, ... | simulated energy since the run began, in all and by cause, under `clocked` |
     | `paid` | to clients since the run began, of `incentives.paying` |
@@ -100,8 +105,9 @@ def record(
         Files go to the run folder, unless it names another. A run may resume with another value.
       donate: whether rounds reuse the memory of the state, so that the run holds it once. By default they do for a
         state of 64 MB or more, unless `of_state` shows it: a state that was shown is then deleted by the next round.
-        `params` and the models that were yielded stay valid. Rounds then wait for checkpoints, and Ctrl-C may
-        wait for the next row, so that no row is lost.
+        `params` and the models that were yielded stay valid. Ctrl-C may then wait for the next row, so that no row
+        is lost, and rounds wait for a checkpoint if the host has no room for a copy.
+      throughput: the work of a round, from `throughput_of`, for tokens a second and MFU in rows and progress line.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -145,7 +151,7 @@ def record(
     report.rewind(run, start)
     row = {"round": 0, "bytes_up": 0, "bytes_down": 0, "seconds": 0.0}
     if start:
-        row = report.rows(run.folder)[-1]
+        row = _processes.by_first("rows", lambda: report.rows(run.folder)[-1])
         yield row, shown_of(state)
     if start == rounds:
         return
@@ -159,7 +165,7 @@ def record(
     began = time.monotonic() - row["seconds"]
     bar = report.progress(rounds, description, start=start, writer=run.writer)
     with _named_lost_process(run), Saver(run.checkpoints, save_every, donated=donate) as saver, bar as advance:
-        for moment in moments:
+        for moment, rates in _timed(moments, start, throughput):
             done, before = moment.round - row["round"], row
             if "traffic" in moment.metrics:
                 traffic = moment.metrics["traffic"]
@@ -172,7 +178,7 @@ def record(
             for name in sorted(results.keys() & added_up.keys()):  # resuming reads these columns
                 warnings.warn(f"record(evaluate): its {name!r} is in the column 'evaluate_{name}'.", stacklevel=2)
                 results[f"evaluate_{name}"] = results.pop(name)
-            row = {"round": moment.round} | results | _totals(moment.metrics) | added_up
+            row = {"round": moment.round} | results | _totals(moment.metrics) | added_up | rates
             row |= _guarantee(moment, sampler, population.size.shape[0]) | results
             if row.get("dropped") and np.isnan(row.get("train_loss", 0.0)):
                 cure = "count labels from 0, fill gaps in the examples, or lower the learning rate"
@@ -185,7 +191,9 @@ def record(
             now = {"state": moment.state, "key": key, "ledger": sent}
             saver.show(moment.round, now, must=moment.round == rounds)
             shown = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
+            shown |= {"tokens/s": rates["tokens_per_second"], "MFU": f"{100 * rates['mfu']:.1f} %"} if rates else {}
             advance(done, **shown)
+            saver.pauses()
             yield row, model
             saver.goes_on()
 
@@ -219,7 +227,7 @@ def fairness(
 
 def _write_labels(folder: Path, population: Population | Source) -> None:
     """Writes `labels_by_client.csv`, with the columns `client`, `examples` and one for each class."""
-    if population.size.shape[0] > _MOST_CLIENTS or not _is_here(population.size):
+    if population.size.shape[0] > _MOST_CLIENTS or not _processes.is_here(population.size):
         return
     size = np.asarray(population.size, np.int64)
     counts = _label_counts(population, size)
@@ -234,7 +242,12 @@ def _label_counts(population: Population | Source, size: np.ndarray) -> np.ndarr
     if isinstance(population, Source) or not isinstance(population.examples, Mapping) or size.sum() > _MOST_LABELS:
         return none
     y = population.examples.get("y")
-    if not isinstance(y, jax.Array | np.ndarray) or y.ndim != 1 or y.dtype.kind not in "iu" or not _is_here(y):
+    if (
+        not isinstance(y, jax.Array | np.ndarray)
+        or y.ndim != 1
+        or y.dtype.kind not in "iu"
+        or not _processes.is_here(y)
+    ):
         return none
     y = np.asarray(y, np.int64)
     classes = int(y.max(initial=0)) + 1
@@ -245,9 +258,16 @@ def _label_counts(population: Population | Source, size: np.ndarray) -> np.ndarr
     return np.bincount(cells, minlength=size.size * classes).reshape(size.size, classes)
 
 
-def _is_here(x: jax.Array | np.ndarray) -> bool:
-    """Whether this process can read all of an array without the others."""
-    return not isinstance(x, jax.Array) or x.is_fully_addressable or x.is_fully_replicated
+def _timed(moments: Iterator[Moment], start: int, throughput: Throughput | None) -> Iterator[tuple[Moment, dict]]:
+    """Adds to each moment the rates of its rounds, if their work is known."""
+    began = time.perf_counter()
+    for moment in moments:
+        rates = {}
+        if throughput is not None:
+            jax.block_until_ready((moment.state, moment.metrics))
+            rates = throughput.rates(moment.round - start, time.perf_counter() - began)
+        yield moment, rates
+        start, began = moment.round, time.perf_counter()
 
 
 def _accounts(moment: Moment, before: dict[str, Any], sent: ledger.Ledger, began: float) -> dict[str, Any]:
@@ -296,11 +316,11 @@ def _named_lost_process(run: report.Run) -> Iterator[None]:
     try:
         yield
     except (RuntimeError, ValueError, OSError) as error:
-        if jax.process_count() == 1 or not mesh.lost_process(error):
+        if _processes.count() == 1 or not mesh.lost_process(error):
             raise
         done = checkpoint.latest(run.checkpoints)
         raise ConnectionError(
-            f"record({run.folder}): another process of this run is gone, says process {jax.process_index()} "
+            f"record({run.folder}): another process of this run is gone, says process {_processes.index()} "
             f"({str(error).splitlines()[0]}); start all of them again with --resume, from round {done or 0}."
         ) from error
 

@@ -4,11 +4,11 @@ out/config.json  out/summary.json            the experiment: means over seeds
 out/seed_0/ ...                              one run folder per seed (`jfed.report`); that of a single seed is `out`
 """
 
+import collections
 import contextlib
 import dataclasses
 import io
 import os
-import shutil
 import sys
 import time
 import traceback
@@ -19,10 +19,10 @@ from typing import Any, Literal
 
 import jax
 
-from jfed import _files, _machine, _validate, clients, mesh, report
+from jfed import _files, _machine, _processes, _validate, clients, mesh, report
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
-from jfed.experiment import _config, _over_cells_folders, _parser, _single_seed, _stored_options
+from jfed.experiment import _config, _joining, _over_cells_folders, _parser, _running, _single_seed, _stored_options
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _trackers
 from jfed.report._folder import _plain, of_seeds
@@ -51,7 +51,7 @@ class Options:
     """Options of every experiment; a subclass adds the experiment's own settings as fields."""
 
     out: Path | None = None
-    """Run folder; by default a new one under runs/."""
+    """Run folder, also gs://... or s3://...; by default a new one under runs/."""
     resume: bool = False
     """Resume the run in the folder `out`."""
     seeds: int = 1
@@ -85,6 +85,9 @@ def cli(
     `--config FILE` reads options from TOML or YAML, unless the experiment has an option of that name; the run saves its
     own as `config.yaml`.
 
+    The tasks of `srun` or `mpirun` join into one program, as by `jfed.cluster.join`, unless their options differ or the
+    script reads their ranks or calls `jax.distributed` itself. `--join-cluster` always joins, also on a TPU pod.
+
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
 
     Args:
@@ -94,13 +97,19 @@ def cli(
       former_defaults: the former value of each default, or setting in `smoke`, that you have changed. A run that was
         started with it then resumes with the same command line.
     """
-    chosen = _parser.of_script(options, sys.argv[1:], sys.modules[options.__module__].__doc__)
+    arguments = [
+        word for word in sys.argv[1:] if word != "--join-cluster" or "join_cluster" in options.__dataclass_fields__
+    ]
+    chosen = _parser.of_script(options, arguments, sys.modules[options.__module__].__doc__)
     if chosen.smoke:
         untouched = {name: value for name, value in smoke.items() if getattr(chosen, name) == getattr(options, name)}
         chosen = dataclasses.replace(chosen, **untouched)
-    mesh.use_cores()
 
+    @_joining.joined(arguments != sys.argv[1:], _joining.reason_against(main))
     def script() -> None:
+        mesh.use_cores()
+        if chosen.out is not None:
+            _files.stored(chosen.out)  # which refuses other URLs than those of buckets
         if track := _tracked(chosen).get("track"):
             _trackers.package(track)  # before data are loaded
         _FOLDERS.clear()
@@ -184,13 +193,14 @@ def over_seeds(
         for seed, run in enumerate(of_seeds(whole, options.seeds)):
             with _single_seed.copied(run, whole) as stored:
                 # With several processes, only the first one is sure to find the file.
+                stored = _processes.of_first(stored)
                 summary = stored or report.finish(run, one_seed(run, jax.random.key(seed)), show=False)
             summaries.append(summary)
     return whole, _mean(summaries)
 
 
 def over_cells(
-    name: str, options: Options, cells: Mapping[str, Callable[[], Mapping[str, Any]]]
+    name: str, options: Options, cells: Mapping[str, Callable[[], Mapping[str, Any]]], *, deal: bool = False
 ) -> tuple[report.Run, dict[str, dict[str, Any]]]:
     """Computes the cells of a comparison one after another, each in its own folder, and skips finished cells.
 
@@ -202,22 +212,35 @@ def over_cells(
       options: the experiment's options. A resumed run must agree in all of them except `out`, `resume` and `track`.
       cells: `{folder name: function}`. Each function computes one cell, and returns a dict of numbers, strings and
         lists of them.
+      deal: whether each of several processes computes some of the cells, alone on its own devices; meshes must then be
+        made inside the functions. By default all processes compute each cell together.
 
     Returns:
       `(run, results)`, the experiment's own folder and the result of each cell by its name.
     """
     if odd := [cell for cell in cells if Path(cell).name != cell or cell in (".", "..")]:
         raise ValueError(f"over_cells(cells={odd}): each names a folder; leave out slashes.")
-    results: dict[str, dict[str, Any]] = {}
     with (
         _opened(name, options, ("out", "resume")) as (whole, settings),
         report.progress(len(cells), name, unit="cells", writer=whole.writer) as advance,
     ):
-        for cell, compute in cells.items():
+
+        def computed(cell: str) -> dict[str, Any]:
             run = report.open_run(whole.folder / cell, settings | {"cell": cell}, resume=True, track=whole.track)
-            results[cell] = run.summary or report.finish(run, compute(), show=False)
+            stored = _processes.of_first(run.summary)
+            result = stored or report.finish(run, cells[cell](), show=False)
             advance(1)
-    return whole, results
+            return result
+
+        if not deal:
+            return whole, {cell: computed(cell) for cell in cells}
+        _running.shared(whole)
+        with _processes.apart():
+            own = {cell: computed(cell) for cell in cells if _processes.claims(cell)}
+        results = collections.ChainMap(*_processes.by_each("cells", lambda: own))
+        if len(own) < len(cells):
+            advance(len(cells) - len(own))
+    return whole, {cell: results[cell] for cell in cells}
 
 
 def compare(name: str, options: Options, *arguments: Any, **values: Any) -> report.Comparison:
@@ -267,12 +290,13 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     _validate.at_least_one(name, "seeds", options.seeds, "1 runs once")
     if options.resume and options.out is None:
         raise ValueError(f"{name}(resume=True, out=None): there is nothing to resume; give the run's folder as --out.")
-    out = _files.located(options.out or f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}")
+    out = _files.stored(options.out or _processes.of_first(f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
     settings = {k: v for k, v in dataclasses.asdict(options).items() if k not in (*left_out, *_tracked(options))}
     if options.resume:
         settings = _stored_options.with_stored_fields(settings, options)
     new = not out.exists()
-    whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))
+    with _processes.in_step("folders"):
+        whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))
     if whole.writer:
         _FOLDERS.append(whole.folder)
         _save_options(whole, options.out)
@@ -281,7 +305,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     except (ValueError, OSError):
         results = ("**/metrics.jsonl", "*/summary.json", "*/grid.json", "*/tuned.json")
         if new and whole.writer and not any(any(whole.folder.glob(pattern)) for pattern in results):
-            shutil.rmtree(whole.folder)
+            _files.remove_folder(whole.folder)
         raise
 
 

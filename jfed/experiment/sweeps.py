@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _machine, _validate, report
+from jfed import _machine, _processes, _validate, report
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.mesh import devices_along, shard_map
 from jfed.report._numbers import at_edge, best_index, order_of
@@ -196,7 +196,7 @@ def _run_chunks(
 ) -> tuple[Tree, Tree]:
     """Runs `count` settings in chunks of `size`, and returns their curves and params on the host, [S, K, ...]."""
     found = []
-    writer = progress and jax.process_index() == 0
+    writer = progress and _processes.index() == 0
     with report.progress(count, "sweep", unit="settings", writer=writer) as advance:
         for start in range(0, count, size):
             # The last setting pads the last chunk, so that one program runs all chunks.

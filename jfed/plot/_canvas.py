@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jfed import _files
+from jfed import _files, _processes
 from jfed._terminal import escape_controls
 
 if TYPE_CHECKING:
@@ -183,12 +183,11 @@ def draw_band(axes: "Axes", x: np.ndarray, y: np.ndarray, **look: Any) -> Any:
 
 def save(figure: "Figure", path: str | os.PathLike, description: str = "") -> None:
     """Writes the plot in the format that its ending names, or else as PNG, in the first process only."""
-    import jax
     import matplotlib
 
-    if jax.process_index():
+    if _processes.index():
         return
-    path = _files.located(path).absolute()
+    path = _files.stored(path).absolute()
     if path.is_dir():
         raise ValueError(f"{path}: is a folder; name a file in it, such as {path / 'figure.pdf'}.")
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -197,4 +196,5 @@ def save(figure: "Figure", path: str | os.PathLike, description: str = "") -> No
     field = {"pdf": "Subject", "svg": "Description", "png": "Description"}.get(kind)
     about: dict[str, Any] = {"metadata": {field: escape_controls(description)}} if field and description else {}
     with matplotlib.rc_context({"pdf.fonttype": 42}) if kind == "pdf" else contextlib.nullcontext():
-        figure.savefig(path, format=kind, **about)  # publishers refuse the fonts of type 3 that are the default
+        with path.open("wb") as file:
+            figure.savefig(file, format=kind, **about)  # publishers refuse the fonts of type 3 that are the default

@@ -73,8 +73,8 @@ def attack_table(
         _tables.written(style, keys, [column], caption)
         for (keys, column, _), caption in zip(parts, captions, strict=True)
     )
-    if path is not None:
-        file = _files.located(path).absolute()
+    if path is not None and result.run.writer:
+        file = _files.stored(path).absolute()
         file.parent.mkdir(parents=True, exist_ok=True)
         _files.write(file, text + "\n")
     return text
@@ -121,7 +121,7 @@ def plot_durability(result: "Comparison", path: str | os.PathLike, **look: Any) 
     labels: dict[str, Any] = {"xlabel": "rounds since the attack ended", "ylabel": label, "ylim": (-2, 102)}
     panels = {setting: plot.Panel(own) for setting, own in curves.items()}
     plot.plot_bands(path, panels, description=result.description, **labels | look)
-    return _files.located(path)
+    return _files.stored(path)
 
 
 def _part(plan: Plan, fact: str) -> str:

@@ -3,7 +3,6 @@
 import dataclasses
 import enum
 import errno
-import filecmp
 import json
 import math
 import os
@@ -18,7 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _machine
+from jfed import _files, _machine, _processes
 from jfed.report import _trackers
 
 _OF_ALL_SEEDS = r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*"  # files and folders
@@ -72,7 +71,7 @@ def open_run(
     | `"mlflow"` | the experiment `MLFLOW_EXPERIMENT_NAME`, by default "jfed", at `MLFLOW_TRACKING_URI` |
 
     Args:
-      folder: the run's folder, which is created if it does not exist.
+      folder: the run's folder, which is created if it does not exist; it may be in `gs://` or `s3://`.
       config: a dict or dataclass of numbers, strings, lists and dicts.
       resume: whether to resume the run in the folder; if it holds none, a new run starts.
       writer: whether this process writes the files; by default only process 0 of `jax.distributed` does.
@@ -85,10 +84,12 @@ def open_run(
       ValueError: if `folder` holds a run and `resume` is False, a run with another config, or other files;
         if it cannot be written; or if the tracker is not installed. Files in the folder are not changed.
     """
-    folder = _files.located(folder).absolute()
+    folder = _files.stored(folder).absolute()
     config = _plain(config, "config", nonfinite=str)
-    writer = jax.process_index() == 0 if writer is None else writer
+    writer = _processes.index() == 0 if writer is None else writer
     run = Run(folder, config, writer, track)
+    if track == "tensorboard":
+        _files.require_disk(folder, "track='tensorboard'", "choose a local folder, or wandb or mlflow")
     if track:
         _trackers.package(track)
     if not writer:
@@ -100,7 +101,7 @@ def open_run(
         else:
             start(folder, config)
         if not run.finished:  # the folder of a finished run may be read-only
-            if not os.access(folder, os.W_OK):
+            if not _files.is_writable(folder):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
             rewind(run, sys.maxsize)  # so that the next row starts on a line of its own
     except OSError as error:
@@ -112,7 +113,7 @@ def open_run(
 def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
     """Makes a new run folder by writing its `config.json` in one step, with `more` keys beside the config."""
     # A kill may have left a start that did not get as far as config.json.
-    found = os.listdir(folder) if folder.exists() else []
+    found = [path.name for path in folder.iterdir()] if folder.exists() else []
     others = {name for name in found if name != "config.json.tmp" and not name.startswith(".")}
     if others:
         raise ValueError(f"open_run({folder}): holds {min(others)} but no run; choose another --out.")
@@ -129,10 +130,7 @@ def of_seeds(whole: Run, seeds: int) -> Iterator[Run]:
     single = seeds == 1 and (not first.exists() or is_copy(first))
     if whole.writer and not single and (not (first / "config.json").exists() or is_copy(first)):
         _move_into(whole, first)
-    if jax.process_count() > 1:  # the others wait for the move, and may not see the folder
-        from jax.experimental import multihost_utils
-
-        single = bool(multihost_utils.broadcast_one_to_all(np.int32(single)))
+    single = _processes.of_first(single)  # the others wait for the move, and may not see the folder
     if single:
         yield dataclasses.replace(whole, config=whole.config | {"seed": 0})
         return
@@ -160,7 +158,7 @@ def _merge(path: Path, target: Path) -> None:
             _merge(inner, target / inner.name)
         if not any(path.iterdir()):
             path.rmdir()
-    elif filecmp.cmp(path, target, shallow=False):
+    elif target.is_file() and _files.sha256(path) == _files.sha256(target):
         path.unlink()
 
 
@@ -180,7 +178,7 @@ def is_copy(folder: Path) -> bool:
 
 def seed_folders(folder: str | os.PathLike) -> list[Path]:
     """The run folders of an experiment's seeds, in order: `seed_0`, `seed_1`, ..., or `folder` for a single seed."""
-    folder = _files.located(folder)
+    folder = _files.stored(folder)
     found = {path.parent for path in folder.glob("seed_*/config.json") if path.parent.name[5:].isdecimal()}
     return sorted((path for path in found if not is_copy(path)), key=lambda path: int(path.name[5:])) or [folder]
 
@@ -188,7 +186,8 @@ def seed_folders(folder: str | os.PathLike) -> list[Path]:
 def log(run: Run, row: Mapping[str, Any]) -> None:
     """Appends a row to the metrics, and returns when it is on disk.
 
-    The row needs the rounds completed under "round".
+    The row needs the rounds completed under "round". In a bucket, rows are sent every few seconds, and before any
+    checkpoint.
     """
     row = _plain(row, "row")
     if isinstance(row.get("round"), bool) or not isinstance(row.get("round"), int):
@@ -196,10 +195,7 @@ def log(run: Run, row: Mapping[str, Any]) -> None:
     if run.writer:
         if run.track:
             _tracker(run, run.track).log(row)
-        with open(run.folder / "metrics.jsonl", "a", encoding="utf-8", newline="") as file:
-            file.write(json.dumps(row, allow_nan=False) + "\n")
-            file.flush()
-            os.fsync(file.fileno())
+        _files.append(run.folder / "metrics.jsonl", json.dumps(row, allow_nan=False) + "\n")
 
 
 def rows(folder: str | os.PathLike) -> list[dict[str, Any]]:
@@ -208,7 +204,7 @@ def rows(folder: str | os.PathLike) -> list[dict[str, Any]]:
     Raises:
       ValueError: if the folder holds no run, or a line that is not the last is not JSON.
     """
-    return [row for _, row in _lines(_files.located(folder))]
+    return [row for _, row in _lines(_files.stored(folder))]
 
 
 def rewind(run: Run, round: int) -> None:
@@ -312,8 +308,8 @@ def _environment() -> dict[str, Any]:
         "python": platform.python_version(),
         "platform": jax.default_backend(),
         "device": jax.devices()[0].device_kind,
-        "devices": jax.device_count(),
-        "processes": jax.process_count(),
+        "devices": _processes.device_count(),
+        "processes": _processes.count(),
         "command": _command(),
     }
 
@@ -347,7 +343,7 @@ def _plain(value: Any, name: str, nonfinite: Callable[[float], Any] = lambda _: 
     if isinstance(value, float):
         return value if math.isfinite(value) else nonfinite(value)
     if isinstance(value, os.PathLike):
-        return os.fspath(value)
+        return str(value) if _files.is_url(value) else os.fspath(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, tuple) and hasattr(value, "_asdict"):

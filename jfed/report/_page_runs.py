@@ -100,7 +100,7 @@ def by_client(path: Path) -> dict[str, np.ndarray]:
     if not path.exists():
         return {}
     try:
-        with open(path, newline="", encoding="utf-8-sig") as lines:
+        with path.open(newline="", encoding="utf-8-sig") as lines:
             head, *body = (row for row in csv.reader(lines) if row)
         columns = dict(zip(head, np.array(body, float).reshape(len(body), len(head)).T, strict=True))
         return {"client": columns["client"]} | columns

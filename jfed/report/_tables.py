@@ -7,11 +7,11 @@ import math
 import os
 import re
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from jfed import _files
 from jfed._terminal import escape_controls, table
 from jfed.report._latex import latex
 
@@ -49,7 +49,7 @@ class _Layout(NamedTuple):
 
 def style_of(path: str | os.PathLike | None, style: str | None) -> str:
     """The style that is asked for, or that the ending of a file tells."""
-    style = style or ("text" if path is None else _STYLES.get(Path(path).suffix.lower()))
+    style = style or ("text" if path is None else _STYLES.get(_files.stored(path).suffix.lower()))
     if style is None or style not in _STYLES.values():
         known = ", ".join(f"{name} ({ending})" for ending, name in _STYLES.items())
         raise ValueError(f"table({path}, style={style!r}): choose a style or an ending among {known}.")

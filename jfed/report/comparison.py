@@ -243,7 +243,7 @@ class Comparison:
             "description": self.description,
         }
         plot.plot_bands(path, panels, **labels | look)
-        return _files.located(path)
+        return _files.stored(path)
 
     def table(
         self,
@@ -283,8 +283,8 @@ class Comparison:
         if style == "csv":
             found += _columns.notes(self)
         text = _tables.written(style, keys_of(self), found, self.description)
-        if path is not None:
-            file = _files.located(path).absolute()
+        if path is not None and self.run.writer:
+            file = _files.stored(path).absolute()
             file.parent.mkdir(parents=True, exist_ok=True)
             _files.write(file, text + "\n")
         return text
@@ -331,7 +331,7 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
     Raises:
       ValueError: if the folder holds no comparison, or without `partial` one that has not finished.
     """
-    folder = _files.located(folder).absolute()
+    folder = _files.stored(folder).absolute()
     if not (folder / "cells.json").is_file():
         raise ValueError(f"read_comparison({folder}): holds no comparison; give the folder `out` of run.compare.")
     try:

@@ -62,13 +62,13 @@ def _watch(folders: _Folders, path: _Path | None = None, *, seconds: float = 3.0
 def _named(folders: _Folders) -> list[tuple[str | None, Path]]:
     if not (given := _validate.listed(folders.items() if isinstance(folders, Mapping) else folders)):
         raise ValueError("write_page(folders=[]): give at least one run folder.")
-    return [(str(x[0]), _files.located(x[1])) if isinstance(x, tuple) else (None, _files.located(x)) for x in given]
+    return [(str(x[0]), _files.stored(x[1])) if isinstance(x, tuple) else (None, _files.stored(x)) for x in given]
 
 
 def _written(folders: Sequence[Folder], path: _Path | None, reload: float | None = None) -> Path:
     with np.errstate(over="ignore", invalid="ignore"):  # of runs that diverge
         page = _page(folders, reload)
-    path = folders[0].path / "report.html" if path is None else _files.located(path)
+    path = folders[0].path / "report.html" if path is None else _files.stored(path)
     try:
         _files.write(path, page)
     except OSError as error:
@@ -276,7 +276,7 @@ def _plots(folders: Sequence[Folder]) -> str:
     for folder in folders:
         places = [folder.path, *(place for entry in folder.entries for place in (entry.folder, entry.seeds[0]))]
         for path in (path for place in places for path in sorted(place.glob("*")) if path.suffix in _IMAGES):
-            captions[path] = f"{folder.name}: " * (len(folders) > 1) + os.path.relpath(path, folder.path)
+            captions[path] = f"{folder.name}: " * (len(folders) > 1) + os.path.relpath(str(path), str(folder.path))
     figures, left_out, room = [], [], _PLOTS
     for path, caption in captions.items():
         if path.stat().st_size > room:

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jfed import _files, _jaxpr, _machine, _offload, _optimizer, _validate, mesh, tree
+from jfed import _files, _jaxpr, _machine, _offload, _optimizer, _processes, _validate, mesh, tree
 from jfed._offload.saving import Fetched
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
@@ -64,7 +64,7 @@ def init(algorithm: Algorithm, params: Tree, *, client_state: str = "device") ->
     if place == "auto":
         shapes = jax.eval_shape(algorithm.init, params)
         place = fitting(shapes, mesh.of(params))
-        if place != "device" and jax.process_count() == 1:
+        if place != "device" and _processes.count() == 1:
             _say(place, tree.nbytes(of_clients(shapes)))
     if place == "device":
         return algorithm.init(params)
@@ -87,7 +87,7 @@ def parsed(where: str, client_state: Any) -> tuple[str, Path | None]:
     place, _, folder = str(client_state).partition(":")
     if place not in PLACES or (folder and place not in ("disk", "auto")):
         raise ValueError(f"{where}(client_state={client_state!r}): choose {', '.join(PLACES)}, or disk:FOLDER.")
-    if place in ("host", "disk") and jax.process_count() > 1:
+    if place in ("host", "disk") and _processes.count() > 1:
         raise ValueError(f"{where}(client_state={place!r}): it serves one process; with several take 'sharded'.")
     return place, _files.located(folder) if folder else None
 
@@ -98,7 +98,7 @@ def fitting(state: Tree, home: Mesh | None = None) -> str:
     They may take half of an accelerator's free memory, or a third of the host's memory, which all CPU devices share.
     `home` is the mesh of the model, if it has one; each of its devices would hold a copy.
     """
-    leaves, devices = of_clients(state), jax.device_count() if home is None else home.size
+    leaves, devices = of_clients(state), _processes.device_count() if home is None else home.size
     needed, of_host = tree.nbytes(leaves), _machine.host_memory() / 3
     if jax.default_backend() == "cpu":
         devices = 1 if home is None else devices  # further CPU devices bring no memory
@@ -106,7 +106,7 @@ def fitting(state: Tree, home: Mesh | None = None) -> str:
     else:
         of_device = _machine.free_memory() / 2
     share = sum(tree.nbytes(x) / (1 if _axis(x.shape, devices) is None else devices) for x in leaves)
-    if jax.process_count() > 1:  # they must agree, whatever memory each has free
+    if _processes.count() > 1:  # they must agree, whatever memory each has free
         return "sharded"
     if needed <= of_device:
         return "device"
@@ -145,7 +145,7 @@ def of_clients(state: Tree) -> list[Any]:
 def to_save(state: Tree) -> Tree:
     """A state of which `checkpoint.save` fetches a few clients at a time, instead of copying all to the host."""
     leaves, structure = jax.tree.flatten(state)
-    for group in _groups(state) if jax.process_count() == 1 else ():
+    for group in _groups(state) if _processes.count() == 1 else ():
         arrays = [leaves[i] for i in group]
         if all(isinstance(x, jax.Array) for x in arrays):
             for i, x in zip(group, Fetched.of(arrays).leaves(), strict=True):

@@ -26,7 +26,8 @@ from jfed.clients.sharded import deal_on_host
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays
 from jfed.data.source import Source, check_rows, fetch, row_of
-from jfed.mesh import devices_along, onto
+from jfed.mesh import devices_along, of, onto
+from jfed.run import _batches
 from jfed.run.rounds import Moment, check_key, check_run, keys_of_round, stacked, unshared
 
 _MOST_ROWS = 2**31 - 1  # `start` is int32
@@ -62,7 +63,8 @@ def stream(
     mesh keeps its sharding; other state is copied to all devices of the mesh.
 
     `source` is from `jfed.data.on_host`, `memory_mapped` or `from_loader`. The sampler can use its sizes, but not
-    `examples`; a cohort's `start` counts from a client's first row.
+    `examples`; a cohort's `start` counts from a client's first row. With `parallel.batches` as the sampler, each
+    process reads the rows of the whole batch, and of a memory-mapped source nothing else.
 
     `capacity` is the number of rows in the buffer on each device. By default it is enough for any cohort: the rows of
     the C (with a mesh, `2 ceil(C / n)`) largest clients. Lower it if a few clients are far larger than the others; a
@@ -87,11 +89,23 @@ def stream(
             f"stream(source={type(source).__name__}): must be a Source; make one with data.on_host, "
             "data.memory_mapped or data.from_loader, or use run.iterate for a Population on the device."
         )
+    state = unshared(state, key) if donate else state
+    if hasattr(sampler, "rows"):
+        if capacity is not None:
+            raise ValueError(f"stream(capacity={capacity}): batches have a fixed size; leave it out.")
+        batch_of = _batch_maker(sampler.rows, source, rounds)
+        return _moments(algorithm, batch_of, state, key, start, every, mesh or of(state), donate)
     devices = 1 if mesh is None else devices_along("stream", mesh, axis)
     # The host draws: on an accelerator, the draw would wait for the round in flight.
     known = jax.device_put((source.size, np.asarray(jax.random.key_data(key))), _machine.cpu())
     draw = functools.partial(_draw, sampler, jax.random.key_impl(key), *known)
-    cohort_size = jax.eval_shape(draw, np.int32(0)).ids.shape[0]
+    try:
+        cohort_size = jax.eval_shape(draw, np.int32(0)).ids.shape[0]
+    except (IndexError, AttributeError, TypeError) as error:
+        raise ValueError(
+            f"stream(sampler): it fails without the examples, which are on the host ({error}); take a sampler of "
+            "jfed.sampling, or parallel.batches."
+        ) from error
     slots = cohort_size if mesh is None else min(cohort_size, 2 * -(-cohort_size // devices))  # on each device
     enough = max(int(np.sort(source.size)[-slots:].sum(dtype=np.int64)), 1)
     capacity = enough if capacity is None else capacity
@@ -125,7 +139,6 @@ def stream(
 
         return _send(cohort, block_of, source.row, capacity, mesh, axis)
 
-    state = unshared(state, key) if donate else state
     return _moments(algorithm, make, state, key, start, every, mesh, donate)
 
 
@@ -205,6 +218,20 @@ def stream_clients(
         return _send(cohort, lambda _: _block("stream_clients", row, capacity, taken), row, capacity, None, "")
 
     return _moments(algorithm, make, state, key, int(start), every, None, False)
+
+
+def _batch_maker(rows: Callable, source: Source, rounds: int) -> Callable[[int], Tree]:
+    """`t -> batch` on the device, and None after the last round."""
+    read = _batches.reader(rows, source)
+
+    def make(t: int) -> Tree:
+        if t == rounds:
+            return None
+        leaves = read(t)
+        leaves = _block("stream", source.row, len(leaves[0]), [(f"batch {t}", leaves)])
+        return jax.device_put(jax.tree.unflatten(jax.tree.structure(source.row), leaves))
+
+    return make
 
 
 def _moments(
@@ -338,10 +365,10 @@ def _send(
     block = functools.cache(block)  # called once per leaf and device; devices along other axes share a block
 
     def leaf(k: int, one: jax.ShapeDtypeStruct) -> jax.Array:
-        def of(index):
+        def block_at(index):
             return block((index[0].start or 0) // capacity)[k]
 
-        return jax.make_array_from_callback((mesh.shape[axis] * capacity, *one.shape), sharding, of)
+        return jax.make_array_from_callback((mesh.shape[axis] * capacity, *one.shape), sharding, block_at)
 
     examples = [leaf(k, one) for k, one in enumerate(jax.tree.leaves(row))]
     cohort = jax.tree.map(lambda x: jax.make_array_from_callback(x.shape, sharding, x.__getitem__), cohort)

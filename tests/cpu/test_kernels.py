@@ -28,7 +28,7 @@ def seeds(quick, every):
     return [seed if seed < quick else pytest.param(seed, marks=slow) for seed in range(every)]
 
 
-@pytest.mark.parametrize("seed", seeds(12, 150))
+@pytest.mark.parametrize("seed", seeds(4, 150))
 @pytest.mark.parametrize("kind", drawn_programs.KINDS)
 def test_random_programs_equal_lax(kind, seed):
     function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))

@@ -93,7 +93,7 @@ def test_accelerators_and_exported_programs_keep_xlas_operations():
     close(exported.call(KERNEL, X), function(KERNEL, X))
 
 
-@pytest.mark.parametrize("seed", [seed if seed < 6 else pytest.param(seed, marks=slow) for seed in range(80)])
+@pytest.mark.parametrize("seed", [seed if seed < 4 else pytest.param(seed, marks=slow) for seed in range(80)])
 @pytest.mark.parametrize("kind", ["convolution", "groups", "pool"])
 def test_without_kernels_random_programs_equal_lax_and_avoid_xlas_slow_ways(kind, seed, monkeypatch):
     monkeypatch.setenv("JFED_KERNELS", "0")

@@ -3,12 +3,17 @@
 Notation: B examples of T tokens, D the size of a head, S keys, K heads of keys with G heads of queries each.
 """
 
+from collections.abc import Callable
+
 import jax
+import jax.export
 import jax.numpy as jnp
 
 from jfed.core import Tree
 from jfed.models.published._architecture import Architecture, Tokens
 from jfed.tree import wide_dtype
+
+_QUERIES = 512  # whose scores exist at once
 
 
 def attend(
@@ -31,14 +36,18 @@ def attend(
     if cache is not None:
         rows = jnp.arange(len(q))[:, None]
         k, v = cache = tuple(old.at[rows, given.positions].set(new) for old, new in zip(cache, (k, v), strict=True))
-    if architecture.causal:  # padding comes last, where no token sees it
-        back = given.positions[:, :, None] - jnp.arange(k.shape[1])[None, None]
-        mask = back >= 0
-        if architecture.window:
-            mask &= (back < architecture.window) | is_full
-    else:
-        mask = given.present[:, None]
-    return _weighted_values(architecture, q, k, v, mask), cache
+
+    def attended(q: jax.Array, positions: jax.Array) -> jax.Array:
+        if architecture.causal:  # padding comes last, where no token sees it
+            back = positions[:, :, None] - jnp.arange(k.shape[1])[None, None]
+            mask = back >= 0
+            if architecture.window:
+                mask &= (back < architecture.window) | is_full
+        else:
+            mask = given.present[:, None]
+        return _weighted_values(architecture, q, k, v, mask)
+
+    return _in_chunks(attended, q, given.positions), cache
 
 
 def capped(x: jax.Array, cap: float | None) -> jax.Array:
@@ -46,12 +55,31 @@ def capped(x: jax.Array, cap: float | None) -> jax.Array:
     return float(cap) * jnp.tanh(x / float(cap)) if cap else x
 
 
+def _in_chunks(attended: Callable, q: jax.Array, positions: jax.Array) -> jax.Array:
+    """Attends with a chunk of queries at a time, whose scores the gradient computes again, so memory is linear in T.
+
+    Source: Rabe and Staats 2021 (arXiv:2112.05682), without their chunks of keys.
+    """
+    b, t = positions.shape
+    if jax.export.is_symbolic_dim(t) or t <= _QUERIES:
+        return attended(q, positions)
+    chunks = -(-t // _QUERIES)
+
+    def cut(x: jax.Array) -> jax.Array:
+        filled = jnp.pad(x, [(0, 0), (0, -t % chunks)] + [(0, 0)] * (x.ndim - 2))
+        return filled.reshape(b, chunks, -1, *x.shape[2:]).swapaxes(0, 1)
+
+    found = jax.lax.map(jax.checkpoint(lambda chunk: attended(*chunk)), (cut(q), cut(positions)))
+    return found.swapaxes(0, 1).reshape(b, -1, found.shape[-1])[:, :t]
+
+
 def _weighted_values(
     architecture: Architecture, q: jax.Array, k: jax.Array, v: jax.Array, mask: jax.Array
 ) -> jax.Array:
     """Averages the values under the softmax of the scores that a mask [B, T or 1, S] allows.
 
-    `jax.nn.dot_product_attention` has no soft cap, and in bfloat16 it does not compile for a T4.
+    `jax.nn.dot_product_attention` has no soft cap, does not compile for a T4 in bfloat16, and holds all scores too
+    unless cuDNN computes it.
     """
     (b, t, _, d), (_, s, key_heads, _) = q.shape, k.shape
     q, k, v = (x.swapaxes(1, 2).reshape(b, key_heads, -1, d) for x in (q, k, v))  # the queries are [B, K, G T, D]

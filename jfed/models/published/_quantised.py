@@ -61,12 +61,17 @@ def check(bits: int | None) -> None:
         _qwix()
 
 
+def group_of(inputs: int) -> int:
+    """How many inputs of a matrix share a scale."""
+    return math.gcd(inputs, _GROUP)
+
+
 @functools.partial(jax.jit, static_argnums=(1, 2))
 def quantised(matrix: jax.Array, bits: int, dtype: Any) -> Quantised:
     """Quantises a matrix of a model that computes in `dtype`."""
     if bits == 4 and len(matrix) % 2:
         raise ValueError(f"pretrained(bits=4): a matrix has an odd number of inputs, {len(matrix)}; take bits=8.")
-    groups = {0: math.gcd(len(matrix), _GROUP)}
+    groups = {0: group_of(len(matrix))}
     found = _qwix().quantize(matrix.astype(jnp.float32), _TYPES[bits], channelwise_axes=[1], tiled_axes=groups)
     codes = found.qvalue
     if bits == 4:  # numpy and some devices give each uint4 a whole byte

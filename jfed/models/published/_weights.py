@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import Mesh
 
-from jfed import _hub, _machine, _terminal
-from jfed.models.published import _quantised, kinds
+from jfed import _hub, _machine, _processes, _terminal
+from jfed.models.published import _quantised, _sharding, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config
 
@@ -125,7 +126,9 @@ class Files(NamedTuple):
         found = self.stored[name].shape[0] // architecture.head_size
         return found if found and architecture.heads % found == 0 else architecture.key_heads
 
-    def read(self, architecture: Architecture, dtype: Any, bits: int | None, classes: int) -> Weights:
+    def read(
+        self, architecture: Architecture, dtype: Any, bits: int | None, classes: int, mesh: Mesh | None
+    ) -> Weights:
         """Reads the parameters, without the last layer of the head if there are new `classes`."""
         places = kinds.tensors(self.kind, architecture)
         sources = self._sources(places)
@@ -142,14 +145,14 @@ class Files(NamedTuple):
 
         published = {}
         is_slow = sum(np.prod(x.shape) for x in self.stored.values()) > _SLOW
-        with _terminal.progress(len(names), "loading", unit="tensors", writer=bool(is_slow)) as advance:
+        with _terminal.progress(
+            len(names), "loading", unit="tensors", writer=bool(is_slow) and _processes.index() == 0
+        ) as advance:
             for path, name in names.items():
                 x = as_parameter(places[path], self.stored[name].read())
-                if bits and path.startswith("block_") and path.endswith("/kernel"):
-                    published[path] = jax.block_until_ready(_quantised.quantised(x, bits, dtype))
-                else:
-                    is_classifier = architecture.head in CLASSIFIERS and path.startswith("head")
-                    published[path] = jnp.asarray(x.astype(np.float32 if is_classifier else dtype))
+                is_classifier = architecture.head in CLASSIFIERS and path.startswith("head")
+                published[path] = _on_devices(path, x, np.float32 if is_classifier else dtype, bits, mesh)
+                del x  # before the next is read
                 advance()
         return Weights(published, new, {} if classes else {name: self.stored[name].read() for name in others})
 
@@ -221,6 +224,17 @@ class Files(NamedTuple):
         if path != "embed/positions/embedding":
             return 1
         return architecture.context + (0 if architecture.position_pad is None else architecture.position_pad + 1)
+
+
+def _on_devices(path: str, x: np.ndarray, dtype: Any, bits: int | None, mesh: Mesh | None) -> Any:
+    """A parameter in its type, on the default device or in shards."""
+    if bits and path.startswith("block_") and path.endswith("/kernel"):
+        group, convert = _quantised.group_of(len(x)), lambda part: _quantised.quantised(part, bits, dtype)
+    else:
+        group, convert = 1, lambda part: jnp.asarray(part.astype(dtype))
+    if mesh is None:
+        return jax.block_until_ready(convert(x))
+    return _sharding.placed(x, mesh, _sharding.spec_of(path, x.shape, mesh.shape[_sharding.AXIS], group), convert)
 
 
 def _any_ends(names: list[str], ends: str | tuple[str, ...]) -> bool:

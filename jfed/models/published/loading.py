@@ -13,10 +13,22 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import Mesh
 
-from jfed import _hub, _validate, tree
+from jfed import _explicit, _hub, _validate, tree
+from jfed import mesh as meshes
 from jfed.core import Tree
-from jfed.models.published import _folders, _images, _quantised, _resnets, _sentences, _weights, forward, kinds
+from jfed.models.published import (
+    _folders,
+    _images,
+    _quantised,
+    _resnets,
+    _sentences,
+    _sharding,
+    _weights,
+    forward,
+    kinds,
+)
 from jfed.models.published._architecture import CLASSIFIERS
 
 
@@ -146,6 +158,7 @@ def pretrained(
     revision: str | None = None,
     bits: int | None = None,
     head: str = "classes",
+    mesh: Mesh | None = None,
 ) -> tuple[Any, Tree]:
     """Loads a pretrained transformer or ResNet, and returns `(model, params)`.
 
@@ -175,6 +188,8 @@ def pretrained(
         then frozen, so train a PEFT module such as `lora`. It needs `pip install "jfed[quantised]"`.
       head: what the new head of `classes` predicts: "classes" of examples, "token classes", or "answers", whose two
         outputs for each token are the logits of the start and the end.
+      mesh: with an axis "model", along which the matrices of a transformer are split while they load, so that no device
+        or process holds the whole model. `jax.tree.map(lambda x: x.sharding.spec, params)` says how.
 
     Returns:
       The model, a `Pretrained` for a transformer and a `Model` for a ResNet, and its parameters.
@@ -188,6 +203,7 @@ def pretrained(
     if dtype not in (jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
         raise ValueError(f"pretrained(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
     _quantised.check(bits)
+    _sharding.check(mesh)
     names = _class_names(classes, head)
     where, folder = f"pretrained({str(name)!r})", _hub.folder("pretrained", name, _hub.SMALL_FILES, revision)
     if not _hub.has_config(folder) and _hub.has_config(folder / _folders.PREVIOUS_MODEL):
@@ -198,6 +214,8 @@ def pretrained(
     if _resnets.is_resnet(config):
         if bits or head != "classes":
             raise ValueError(f"{where}: bits and head are for transformers, and this is a ResNet; leave them out.")
+        if mesh is not None:
+            raise ValueError(f"{where}: a mesh is for transformers; load the ResNet, and split it by parallel.put.")
         about = _resnets.described(where, config, preprocessor, side)
         stored = _weights.in_folder(where, _hub.folder("pretrained", name, _hub.WEIGHTS, revision))
         options = {"classes": len(names) or None, "dtype": dtype, "dropout": dropout, "recompute": bool(recompute)}
@@ -219,7 +237,7 @@ def pretrained(
     )
     if architecture.head not in CLASSIFIERS:
         architecture = architecture._replace(sentence=_sentences.steps_of(where, folder, name, revision))
-    published, new, unused = files.read(architecture, dtype, bits, len(names))
+    published, new, unused = files.read(architecture, dtype, bits, len(names), _explicit.automatic(mesh))
     if names:
         config.pop("problem_type", None)  # of the head that is replaced
     elif architecture.head in CLASSIFIERS:
@@ -230,7 +248,7 @@ def pretrained(
             path: 0.02 * path.endswith("kernel") * jax.random.normal(jax.random.fold_in(key, i), shape, jnp.float32)
             for i, (path, shape) in enumerate(new.items())
         }
-        return tree.nested(published | drawn)
+        return tree.nested(published | _beside(published, drawn))
 
     def init(key: jax.Array) -> Tree:
         if bits:
@@ -240,6 +258,12 @@ def pretrained(
     params = with_head(jax.random.key(0))
     model = Pretrained(init, params, architecture, str(name), folder, config, tuple(new), recompute)
     return dataclasses.replace(model, classes=names, revision=revision, unused=unused), params
+
+
+def _beside(published: Tree, drawn: Tree) -> Tree:
+    """Copies a new head to the devices of the model's mesh, if it has one."""
+    home = meshes.of(published)
+    return drawn if home is None or not _validate.is_concrete(drawn) else meshes.replicate(drawn, home)
 
 
 def _class_names(classes: Any, head: str) -> tuple[str, ...]:

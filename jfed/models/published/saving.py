@@ -4,6 +4,7 @@ Notation: r the rank of factors.
 """
 
 import contextlib
+import dataclasses
 import itertools
 import json
 import math
@@ -17,10 +18,10 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, _hub, _machine, _validate, tree
+from jfed import _files, _hub, _machine, _processes, _validate, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
-from jfed.models.published import _folders, _images, _quantised, _sentences, _weights, kinds, peft
+from jfed.models.published import _folders, _images, _quantised, _sentences, _sharding, _weights, kinds, peft
 from jfed.models.published._architecture import CLASSIFIERS
 from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
@@ -52,6 +53,9 @@ def save_pretrained(
     They replace a model that was there. An adapter that was there moves to a subfolder, with a warning, since
     transformers would apply it on top.
 
+    If the model is split over several processes, all must call this. The first then writes, and needs the memory of
+    its host for the whole model.
+
     Args:
       folder: where to write.
       model: a transformer of `pretrained`, or a PEFT module of one. Quantised matrices are written unpacked.
@@ -73,6 +77,12 @@ def save_pretrained(
         raise ValueError(f"{where}(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
     if target.resolve() == base.folder.resolve():
         raise ValueError(f"{where}({str(folder)!r}): the model was loaded from there; name another folder.")
+    frozen = model.frozen if isinstance(model, Part) else None
+    if _sharding.needs_others((params, frozen)):
+        params, frozen = _sharding.on_first_host((params, frozen))
+        model = dataclasses.replace(model, frozen=frozen) if isinstance(model, Part) else model
+        options = {"dtype": dtype, "end": end, "tokenizer": tokenizer}
+        return Path(_processes.by_first("export", lambda: str(save_pretrained(folder, model, params, **options))))
     arrays, factors = _arrays_and_factors(whole(params))
     places = _places(where, base, arrays)
     ends = _checked_ends(end, len(arrays.get(_weights.EMBEDDING, ())))
@@ -84,17 +94,18 @@ def save_pretrained(
         arrays["embed/positions"] = _images.resized_positions(arrays["embed/positions"], patches)
     arrays = _merged(arrays, factors, dtype)
     tensors, small = _tensors(base, places, arrays), _with_tokenizer(where, _small_files(base), tokenizer)
-    replaced = _folders.clear_for_model(target)
-    _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays))
-    for path in replaced:
-        path.unlink()
-    _write_files(target, small)
-    if base.architecture.side:
-        _write_json(target / "preprocessor_config.json", _images.preprocessor(base.architecture))
-    if base.architecture.causal and base.architecture.head == "classes":
-        _write_padding(target, base)
-    if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
-        _write_ends(target, ends)
+    with _processes.locked("export", wait=True):  # several processes may write the same files
+        replaced = _folders.clear_for_model(target)
+        _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays))
+        for path in replaced:
+            path.unlink()
+        _write_files(target, small)
+        if base.architecture.side:
+            _write_json(target / "preprocessor_config.json", _images.preprocessor(base.architecture))
+        if base.architecture.causal and base.architecture.head == "classes":
+            _write_padding(target, base)
+        if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
+            _write_ends(target, ends)
     return target
 
 
@@ -105,6 +116,7 @@ def save_adapter(
 
     GPT-2 and Phi-3 keep queries, keys and values in one matrix, so their factors are written as one pair of their joint
     rank; so are several factors of one matrix. Modules of ViT and DINOv2 have the names of transformers 5.27.
+    If several processes have trained the adapter, all call this.
 
     Args:
       folder: where to write. A whole model in it moves to a subfolder, with a warning, since transformers would apply
@@ -121,6 +133,11 @@ def save_adapter(
     """
     where, target = "save_adapter", _files.located(folder)
     base, whole = published(where, model)
+    if _sharding.needs_others(params):
+        params = _sharding.on_first_host(params)
+        return Path(
+            _processes.by_first("export", lambda: str(save_adapter(folder, model, params, tokenizer=tokenizer)))
+        )
     arrays, factors = _arrays_and_factors(whole(params))
     if not factors:
         raise ValueError(f"{where}(model): it has no factors; make it with models.lora, or use save_pretrained.")
@@ -161,18 +178,21 @@ def save_adapter(
     }
     tensors = {f"base_model.model.{name}": x for name, x in tensors.items()}
     small = _with_tokenizer(where, _small_files(base, without=base.folder), tokenizer)
-    if target.resolve() != base.folder.resolve():
-        _folders.clear_for_adapter(target, name)
-    elif tokenizer is not None:
-        raise ValueError(f"{where}(tokenizer=...): it would replace the model's own in {target}; name another folder.")
-    if tokenizer is not None:
-        for outdated in _folders.matching(target, _hub.TOKENIZER_FILES):
-            outdated.unlink()
-    owners = {module: joint.owners for module, joint in joined.items() if not joint.b.any(1).all()}
-    metadata = {peft.OWNERS: json.dumps(owners)} if owners else {}  # a row of zeros does not show whose it is
-    _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config, **metadata)
-    _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base, arrays))
-    _write_files(target, small)
+    with _processes.locked("export", wait=True):  # several processes may write the same files
+        if target.resolve() != base.folder.resolve():
+            _folders.clear_for_adapter(target, name)
+        elif tokenizer is not None:
+            raise ValueError(
+                f"{where}(tokenizer=...): it would replace the model's own in {target}; name another folder."
+            )
+        if tokenizer is not None:
+            for outdated in _folders.matching(target, _hub.TOKENIZER_FILES):
+                outdated.unlink()
+        owners = {module: joint.owners for module, joint in joined.items() if not joint.b.any(1).all()}
+        metadata = {peft.OWNERS: json.dumps(owners)} if owners else {}  # a row of zeros does not show whose it is
+        _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config, **metadata)
+        _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base, arrays))
+        _write_files(target, small)
     return target
 
 

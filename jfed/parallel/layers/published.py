@@ -18,12 +18,11 @@ from jfed.core import Tree
 from jfed.models.losses import cross_entropy_of
 from jfed.models.precision import MixedPretrained, mixed_precision
 from jfed.models.published import forward
+from jfed.models.published._sharding import BY_INPUTS, BY_OUTPUTS
 from jfed.models.published.loading import Pretrained
 from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers.layered import Axes, Functions, Layered, Parts, divides
 
-_BY_OUTPUTS = ("query", "key", "value", "mlp_in", "mlp_gate")
-_BY_INPUTS = ("attention_out", "mlp_out")
 _EVEN = 8  # a vocabulary whose size is a multiple is stored in parts
 
 
@@ -53,10 +52,10 @@ def published(model: Pretrained) -> Layered:
 
     def spec(path: tuple, x: Any) -> PartitionSpec:
         *_, layer, leaf = "", *tree.name_of(path).split("/")
-        if layer in _BY_OUTPUTS:
+        if layer in BY_OUTPUTS:
             return PartitionSpec(None, "tensor") if leaf == "kernel" else PartitionSpec("tensor")
         of_vocabulary = layer == "tokens" or (layer == "out" and architecture.head == "tokens")
-        split = (layer in _BY_INPUTS and leaf == "kernel") or (of_vocabulary and size % _EVEN == 0)
+        split = (layer in BY_INPUTS and leaf == "kernel") or (of_vocabulary and size % _EVEN == 0)
         return PartitionSpec("tensor") if split else PartitionSpec()
 
     def check_fn(sizes: dict[str, int]) -> None:

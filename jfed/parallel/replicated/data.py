@@ -9,6 +9,7 @@ sampler.
 Notation: n workers, B examples in a batch, m microbatches.
 """
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -132,7 +133,7 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
     If B does not divide the number of examples, some batches end one epoch and begin the next.
 
     `key` determines the order; the run's own key does not change it. The sampler is `(population, key, t) -> batch`,
-    with leaves [B, ...].
+    with leaves [B, ...]. `run.stream` and `experiment.record` read the same batches from a `data.Source`.
 
     >>> sampler = jax.jit(batches(3, key=jax.random.key(0)))
     >>> population = Population(jnp.arange(4), jnp.array([0]), jnp.array([4]))
@@ -148,12 +149,18 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Tree:
         del key
         size = jax.tree.leaves(population.examples)[0].shape[0]
-        if size < batch_size:
-            raise ValueError(f"batches(batch_size={batch_size}): there are {size} examples; take at most as many.")
-        first = jnp.asarray(t, jnp.uint32) * batch_size  # wraps after 2^32 examples
-        epoch = first // size
-        place = (first - epoch * size).astype(jnp.int32) + jnp.arange(batch_size)
-        now, later = (shuffle.position(words, place % size, size, epoch=epoch + i) for i in range(2))
-        return tree.take(population.examples, jnp.where(place < size, now, later))
+        return tree.take(population.examples, _rows(words, batch_size, size, t))
 
+    sample.rows = functools.partial(_rows, words, batch_size)  # for `run.stream`
     return sample
+
+
+def _rows(words: jax.Array, batch_size: int, size: int, t: jax.Array) -> jax.Array:
+    """The numbers of the examples in batch t, among `size` of them."""
+    if size < batch_size:
+        raise ValueError(f"batches(batch_size={batch_size}): there are {size} examples; take at most as many.")
+    first = jnp.asarray(t, jnp.uint32) * batch_size  # wraps after 2^32 examples
+    epoch = first // size
+    place = (first - epoch * size).astype(jnp.int32) + jnp.arange(batch_size)
+    now, later = (shuffle.position(words, place % size, size, epoch=epoch + i) for i in range(2))
+    return jnp.where(place < size, now, later)

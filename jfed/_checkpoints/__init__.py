@@ -1,0 +1,1 @@
+"""The files of `jfed.checkpoint`: `steps` makes them appear whole, and `by_orbax` and `shards` hold the arrays."""

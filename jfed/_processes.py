@@ -1,0 +1,260 @@
+"""The processes of one JAX program, which work together on one run or apart on a run each.
+
+Code that depends on the processes asks here, not JAX. Within `apart()` it then sees one process with its own devices.
+Small values and locks go through the key-value store of `jax.distributed`, which needs no device and no file system.
+"""
+
+import collections
+import contextlib
+import dataclasses
+import json
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import numpy as np
+from jax._src.distributed import global_state  # JAX has no public name for its store; Orbax reads this one too
+
+from jfed import _machine
+
+_LONGEST_PAUSE = 0.25  # seconds between two questions to the store
+_STOP = "jfed/stop"
+
+
+class Stopped(SystemExit):
+    """Ends a process in order, with the exit code of SIGTERM; all processes of the program do so."""
+
+    def __init__(self) -> None:
+        super().__init__(128 + signal.SIGTERM)
+
+
+@dataclasses.dataclass
+class _Own:
+    is_apart: bool = False
+    cores: int | None = None
+    exchanges: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)  # so far, by topic
+
+
+_own = _Own()
+
+
+def count() -> int:
+    """The number of processes that work on the current run."""
+    return 1 if _own.is_apart else jax.process_count()
+
+
+def index() -> int:
+    """The number of this process among them; process 0 writes the run's files."""
+    return 0 if _own.is_apart else jax.process_index()
+
+
+def devices() -> list[jax.Device]:
+    """The devices of these processes."""
+    return jax.local_devices() if _own.is_apart else jax.devices()
+
+
+def device_count() -> int:
+    """The number of their devices."""
+    return jax.local_device_count() if _own.is_apart else jax.device_count()
+
+
+def joined() -> int:
+    """The number of all processes of the program; this starts no backend."""
+    return global_state.num_processes if jax.distributed.is_initialized() else 1
+
+
+def rank() -> int:
+    """The number that the launcher has given to this process; this starts no backend."""
+    return global_state.process_id
+
+
+def is_apart() -> bool:
+    """Whether there are other processes, which work on other runs."""
+    return _own.is_apart
+
+
+def is_here(x: Any) -> bool:
+    """Whether this process can read all of an array without the others."""
+    return not isinstance(x, jax.Array) or x.is_fully_addressable or x.is_fully_replicated
+
+
+def cores() -> int:
+    """The share of this process in the CPU cores that it may use."""
+    return _own.cores or _machine.usable_cores()
+
+
+def set_cores(share: int) -> None:
+    """Declares that share, before JAX starts."""
+    _own.cores = max(share, 1)
+
+
+def any_of(*flags: bool) -> list[bool]:
+    """For each flag, whether any process of the run has set it; all must ask, between the same rounds."""
+    if count() == 1:
+        return list(flags)
+    from jax.experimental import multihost_utils
+
+    return multihost_utils.process_allgather(np.array(flags, np.int32)).any(0).tolist()
+
+
+def exchanged(topic: str, value: Any = None) -> list[Any]:
+    """Waits for all processes of the program, and returns the JSON value of each; a topic serves one thread."""
+    if joined() == 1:
+        return [value]
+    _own.exchanges[topic] += 1
+    number, me = _own.exchanges[topic], global_state.process_id
+    _store().key_value_set(f"jfed/{topic}/{number}/{me}", json.dumps([me, value]))
+    for _ in _patiently():
+        found = _store().key_value_dir_get(f"jfed/{topic}/{number}")
+        if len(found) == joined():
+            break
+    _store().key_value_delete(f"jfed/{topic}/{number - 1}/{me}")  # which all have read by now
+    by_process = dict(json.loads(text) for _, text in found)
+    return [by_process[process] for process in range(joined())]
+
+
+@contextlib.contextmanager
+def in_step(topic: str) -> Iterator[None]:
+    """Waits at its end for the processes of the run; an error in one becomes a `ValueError` in the others."""
+    if count() == 1:
+        yield
+        return
+    try:
+        yield
+    except Exception as error:
+        exchanged(topic, str(error) or repr(error))
+        raise
+    for message in filter(None, exchanged(topic)):
+        raise ValueError(message)
+
+
+def by_each(topic: str, function: Callable[[], Any]) -> list[Any]:
+    """The JSON results of a function in each process of the run, which call it `in_step`."""
+    with in_step(topic):
+        own = function()
+    if count() == 1:
+        return [own]
+    results = dict(exchanged(topic, [index(), own]))  # on a TPU pod the index differs from the rank
+    return [results[process] for process in sorted(results)]
+
+
+def of_first(value: Any) -> Any:
+    """The JSON value that process 0 gives, for the main thread."""
+    return by_first("values", lambda: value)
+
+
+def by_first(topic: str, function: Callable[[], Any]) -> Any:
+    """Like `by_each`, for a function that only process 0 calls."""
+    return by_each(topic, function if index() == 0 else lambda: None)[0]
+
+
+@contextlib.contextmanager
+def apart() -> Iterator[None]:
+    """Lets each process work alone on its own devices, and waits for all at the end.
+
+    If one fails or gets SIGTERM, the others stop at their next wait, or save their run at its next row and stop.
+    """
+    if count() == 1:
+        yield
+        return
+    _own.is_apart = True
+    _own.exchanges["apart"] += 1
+    try:
+        with at_sigterm(_leave):
+            yield
+            exchanged(_span())
+    except BaseException:
+        with contextlib.suppress(jax.errors.JaxRuntimeError):  # the store has ended with process 0
+            _store().key_value_set(f"{_STOP}/{_span()}/{global_state.process_id}", "")
+        raise
+    finally:
+        _own.is_apart = False
+
+
+def another_stopped() -> bool:
+    """Whether a process that works apart from this one has failed or got SIGTERM."""
+    return _own.is_apart and bool(_store().key_value_dir_get(f"{_STOP}/{_span()}"))
+
+
+def claims(name: str) -> bool:
+    """Whether this process is the first to ask for a name, since the processes last went apart."""
+    if joined() == 1:
+        return True
+    if another_stopped():
+        raise Stopped
+    try:
+        _store().key_value_set(_claim(name), str(global_state.process_id))
+    except jax.errors.JaxRuntimeError:  # the key exists; if the store is gone, the next question raises
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def locked(name: str, *, wait: bool) -> Iterator[bool]:
+    """Holds a claim for a while; without `wait` it yields False if another process has it."""
+    for _ in _patiently():
+        is_mine = claims(name)
+        if is_mine or not wait:
+            break
+    releases = not _own.is_apart  # after an error, so that no other process begins the work that has failed
+    try:
+        yield is_mine
+        releases = True
+    finally:
+        if is_mine and releases and joined() > 1:
+            _store().key_value_delete(_claim(name))
+
+
+@contextlib.contextmanager
+def at_sigterm(handler: Callable[..., None]) -> Iterator[None]:
+    """Handles SIGTERM for a while, unless the user's program does so itself or this is not the main thread."""
+    before = signal.getsignal(signal.SIGTERM)
+    if may_handle_signals() and before in (signal.SIG_DFL, _leave):
+        signal.signal(signal.SIGTERM, handler)
+    try:
+        yield
+    except Stopped:
+        before = _already_leaving
+        raise
+    finally:
+        if may_handle_signals() and signal.getsignal(signal.SIGTERM) == handler:
+            signal.signal(signal.SIGTERM, before)
+
+
+def may_handle_signals() -> bool:
+    """Whether this thread may set the handler of a signal."""
+    return threading.current_thread() is threading.main_thread()
+
+
+def _leave(*_: object) -> None:
+    raise Stopped  # unlike the default, which would take the store away from processes that still save
+
+
+def _already_leaving(*_: object) -> None:
+    """Ignores a second SIGTERM, which launchers send to the others when one process has ended."""
+
+
+def _span() -> str:
+    return f"apart {_own.exchanges['apart']}"
+
+
+def _claim(name: str) -> str:
+    return f"jfed/claims/{_span()}/{name.encode().hex()}"
+
+
+def _store() -> Any:
+    return global_state.client
+
+
+def _patiently() -> Iterator[None]:
+    """Yields for ever, with growing pauses, in which Python handles signals."""
+    pause = 0.001
+    while True:
+        yield
+        if another_stopped():
+            raise Stopped
+        time.sleep(pause)
+        pause = min(2 * pause, _LONGEST_PAUSE)

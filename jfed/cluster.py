@@ -1,0 +1,179 @@
+"""Joins the processes that Slurm, MPI, Kubernetes or a TPU pod has started into one JAX program.
+
+    import jfed
+    jfed.cluster.join()  # before anything makes an array
+
+`jfed.mesh.make()` then spans the devices of all processes, and `run.compare` deals its runs to them. The `jfed` command
+and `experiment.cli` join by themselves under `srun` and `mpirun`, and elsewhere with `--join-cluster`.
+"""
+
+import os
+import signal
+import socket
+import sys
+import zlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax._src import xla_bridge
+from jax._src.distributed import global_state
+
+from jfed import _machine, _processes
+
+_PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
+_BY_HAND = "set JAX_COORDINATOR_ADDRESS=HOST:PORT, JFED_PROCESSES and JFED_PROCESS in each process"
+
+
+class _Tasks(NamedTuple):
+    """What a launcher tells each of its processes."""
+
+    launcher: str
+    size: int
+    rank: int
+    detection: str  # JAX's way to find the address of the first process
+    job: str = ""  # differs between programs that run at the same time
+    on_one_node: bool = False
+
+
+class _Seat(NamedTuple):
+    """Where a process runs."""
+
+    host: str
+    cores: list[int]
+    gpus: str | None  # those that it sees, if the launcher restricts them
+    command: list[str]
+
+
+def join(*, required: bool = False) -> int:
+    """Joins the other processes of a cluster, if there are any, and returns the number of all.
+
+    It finds the tasks of `srun` and `mpirun`, and processes that have the variables `JAX_COORDINATOR_ADDRESS`,
+    `JFED_PROCESSES` and `JFED_PROCESS`. The tasks of a node share out its GPUs and cores. A process stays alone if
+    it is the only task, as in a job of a Slurm array, or if `JFED_CLUSTER=0`. A second call does nothing.
+
+    With `required=True` JAX also looks for a TPU pod and a Kubernetes Job, and finding no cluster is an error.
+
+    >>> join()
+    1
+    """
+    if jax.distributed.is_initialized():
+        return _processes.joined()
+    tasks = _tasks()
+    if os.environ.get("JFED_CLUSTER") == "0" or (not required if tasks is None else tasks.size == 1):
+        return 1
+    if xla_bridge.backends_are_initialized():
+        raise ValueError("cluster.join: JAX has started already; call it before anything makes an array.")
+    _settle(_connected(tasks))
+    return _processes.joined()
+
+
+def _join_unasked(reason_against: str | None) -> None:
+    """Joins the tasks of a launcher unless they seem meant to run separately, and says which it does."""
+    tasks = _tasks()
+    if tasks is None or tasks.size == 1 or jax.distributed.is_initialized() or os.environ.get("JFED_CLUSTER") == "0":
+        return
+
+    def say(text: str) -> None:
+        if tasks.rank == 0:
+            print(f"jfed: the {tasks.size} tasks of {tasks.launcher} {text}", file=sys.stderr, flush=True)
+
+    if xla_bridge.backends_are_initialized():
+        say("are not joined, since JAX has started; call jfed.cluster.join() before anything makes an array")
+    elif reason_against:
+        say(f"are not joined by default, since {reason_against}; --join-cluster joins them")
+    else:
+        say("wait for each other; JFED_CLUSTER=0 keeps them separate")
+        seats = _connected(tasks)
+        if all(seat.command == seats[0].command for seat in seats):
+            _settle(seats)
+            return
+        say("stay separate, since their options or working folders differ; --join-cluster joins them")
+        jax.distributed.shutdown()
+        global_state.num_processes, global_state.process_id = 1, 0
+
+
+def _tasks() -> _Tasks | None:
+    """Reads the launcher's variables. MPI comes before Slurm, since `mpirun` starts its daemons by `srun`."""
+    env = os.environ
+    if "JFED_PROCESSES" in env:
+        return _Tasks("JFED_PROCESSES", _number("JFED_PROCESSES"), _number("JFED_PROCESS"), "deactivate")
+    if "OMPI_COMM_WORLD_SIZE" in env:
+        size, rank = _number("OMPI_COMM_WORLD_SIZE"), _number("OMPI_COMM_WORLD_RANK")
+        daemon = env.get("OMPI_MCA_orte_hnp_uri")  # which Open MPI 5 no longer names
+        job, is_local = daemon or env.get("PMIX_NAMESPACE", ""), env.get("OMPI_COMM_WORLD_LOCAL_SIZE") == str(size)
+        return _Tasks("mpirun", size, rank, "ompi" if daemon else "mpi4py", job, is_local)
+    if "MPI_LOCALNRANKS" in env and "PMI_SIZE" in env:  # MPICH and Intel MPI, whose proxy is the parent of all
+        is_local = env["MPI_LOCALNRANKS"] == env["PMI_SIZE"]
+        return _Tasks("mpirun", _number("PMI_SIZE"), _number("PMI_RANK"), "mpi4py", str(os.getppid()), is_local)
+    # A batch script and a shell of `srun --pty` also have SLURM_NTASKS, but run alone.
+    if "SLURM_STEP_NODELIST" in env and "SLURM_PTY_PORT" not in env:
+        size = _number("SLURM_STEP_NUM_TASKS" if "SLURM_STEP_NUM_TASKS" in env else "SLURM_NTASKS")
+        job = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
+        is_local = not {",", "["} & set(env["SLURM_STEP_NODELIST"])
+        return _Tasks("srun", size, _number("SLURM_PROCID"), "slurm", job, is_local)
+    return None
+
+
+def _number(variable: str) -> int:
+    value = os.environ.get(variable, "")
+    if not value.isdecimal():
+        raise ValueError(f"cluster.join: {variable}={value!r} is no whole number; {_BY_HAND}.")
+    return int(value)
+
+
+def _arguments(tasks: _Tasks | None) -> dict[str, Any]:
+    """Those of `jax.distributed.initialize`; without `local_device_ids` it would leave each task a single GPU."""
+    found: dict[str, Any] = {} if "JAX_LOCAL_DEVICE_IDS" in os.environ else {"local_device_ids": []}
+    if tasks is None:
+        return found
+    found |= {"num_processes": tasks.size, "process_id": tasks.rank}
+    port = os.environ.setdefault("JAX_COORDINATOR_PORT", str(_PORTS[zlib.crc32(tasks.job.encode()) % len(_PORTS)]))
+    address = os.environ.get("JAX_COORDINATOR_ADDRESS") or (f"127.0.0.1:{port}" if tasks.on_one_node else None)
+    if address is None:
+        return found | {"cluster_detection_method": tasks.detection}
+    if address.startswith(("127.0.0.1:", "localhost:")):  # by default it listens to the whole network
+        found["coordinator_bind_address"] = address
+    return found | {"coordinator_address": address, "cluster_detection_method": "deactivate"}
+
+
+def _connected(tasks: _Tasks | None) -> list[_Seat]:
+    """Connects the processes, and returns the seat of each."""
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        jax.distributed.initialize(**_arguments(tasks))
+    except (ValueError, ImportError) as error:
+        packages = 'MPI may need `pip install mpi4py`, and Kubernetes `pip install "jax[k8s]"`'
+        raise ValueError(f"cluster.join: no cluster was found ({error}); {_BY_HAND}. {packages}.") from error
+    if handler is not None and _processes.may_handle_signals():
+        signal.signal(signal.SIGTERM, handler)  # JAX has put its own, with which the process would go on
+    os.environ["JFED_CLUSTER"] = "0"  # for child processes, which inherit the launcher's variables
+    cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(_machine.usable_cores())
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", os.environ.get("ROCR_VISIBLE_DEVICES"))
+    seat = _Seat(socket.gethostname(), sorted(cores), gpus, [os.getcwd(), *sys.argv])
+    return [_Seat(*one) for one in _processes.exchanged("seats", seat)]
+
+
+def _settle(seats: Sequence[_Seat]) -> None:
+    """Gives this process its share of the cores and GPUs of its node."""
+
+    def share(seat: _Seat) -> int:
+        return len(seat.cores) // sum((other.host, other.cores) == (seat.host, seat.cores) for other in seats)
+
+    _processes.set_cores(min(map(share, seats)))  # equal in all, since each core may become a device of a mesh
+    os.environ.setdefault("NPROC", str(max(_processes.cores(), _machine.FEWEST_THREADS)))  # the threads of XLA
+    _machine.avoid_hanging_cache()
+    if own := _own_gpus(seats, global_state.process_id):
+        for platform in ("cuda", "rocm"):
+            jax.config.update(f"jax_{platform}_visible_devices", ",".join(map(str, own)))
+
+
+def _own_gpus(seats: Sequence[_Seat], me: int) -> range | None:
+    """The GPUs of a process among those that it sees; None if it takes them all."""
+    seat = seats[me]
+    neighbours = [i for i, other in enumerate(seats) if (other.host, other.gpus) == (seat.host, seat.gpus)]
+    if len(neighbours) == 1 or {"JAX_LOCAL_DEVICE_IDS", "SLURM_GPUS_PER_TASK"} & os.environ.keys():
+        return None
+    each = 1 if seat.gpus is None else len(seat.gpus.split(",")) // len(neighbours)
+    place = neighbours.index(me)
+    return range(place * each, (place + 1) * each) or None  # with fewer GPUs than tasks, each is bound to its own

@@ -1,0 +1,96 @@
+"""Tokens a second and model FLOPs utilisation (MFU) of a recorded run.
+
+MFU is the share of the devices' peak that the matrix products of forward and backward passes take up. What is computed
+again for gradient checkpointing does not count.
+
+Source: Chowdhery et al. 2022 (PaLM, arXiv:2204.02311), appendix B.
+"""
+
+import functools
+import math
+import sys
+import timeit
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh
+
+from jfed import _processes, _validate, tree
+from jfed.models.parts import Part, published
+from jfed.models.published import _quantised
+from jfed.models.published.loading import Pretrained
+
+_PEAKS = {  # TFLOP/s of dense 16-bit products, as the makers state them, by JAX's `device_kind`
+    "Tesla T4": 65,
+    **dict.fromkeys(("NVIDIA A100-SXM4-40GB", "NVIDIA A100-SXM4-80GB", "NVIDIA A100-PCIE-40GB"), 312),
+    "NVIDIA A100 80GB PCIe": 312,
+    "NVIDIA H100 PCIe": 756,
+    "NVIDIA H100 80GB HBM3": 989,
+    "TPU v4": 275,
+    "TPU v5 lite": 197,
+}
+
+
+class Throughput(NamedTuple):
+    """The work of a round and the speed of its devices, for `record(throughput=)`.
+
+    Attributes:
+      tokens: that all clients or workers train on in a round.
+      flops_per_token: of a forward and a backward pass.
+      peak: FLOP/s of all devices together.
+    """
+
+    tokens: int
+    flops_per_token: float
+    peak: float
+
+    def rates(self, rounds: int, seconds: float) -> dict[str, float]:
+        """The columns `tokens_per_second` and `mfu` of some rounds."""
+        rate = self.tokens * rounds / seconds
+        return {"tokens_per_second": rate, "mfu": rate * self.flops_per_token / self.peak}
+
+
+def throughput_of(model: Pretrained | Part, *, examples: int, length: int, mesh: Mesh | None = None) -> Throughput:
+    """Counts the work of a round that trains a pretrained transformer.
+
+    A token takes 6 FLOPs for each entry of a trained matrix, 4 for each of a frozen one, and 12 x layers x heads x
+    head size x `length` for attention. The peak of a device that jfed does not know, such as a CPU, is measured by a
+    large matrix product, and printed.
+
+    Args:
+      model: a transformer of `models.pretrained`, or a PEFT module of one.
+      examples: that all clients or workers train on in a round.
+      length: the tokens of an example, with its padding.
+      mesh: the devices that train; by default one.
+
+    Returns:
+      The value for `record(throughput=)`.
+    """
+    for name, value in (("examples", examples), ("length", length)):
+        _validate.at_least_one("throughput_of", name, value, "count those of one round")
+    base, _ = published("throughput_of", model)
+    sizes, arrays = base.architecture, _quantised.by_path(base.params)
+    entries = sum(math.prod(x.shape) for path, x in arrays.items() if path.startswith("block_") and x.ndim == 2)
+    entries += arrays["embed/tokens/embedding"].size if sizes.head == "tokens" else 0
+    flops = 6 * entries
+    if isinstance(model, Part):
+        own = tree.by_path(jax.eval_shape(model.init, jax.random.key(0)))
+        flops = 4 * entries + sum((2 if path in model.trains else 6) * x.size for path, x in own.items() if x.ndim == 2)
+    attention = 12 * sizes.layers * sizes.heads * sizes.head_size * length
+    devices = jax.local_devices()[:1] if mesh is None else list(mesh.devices.flat)
+    is_cpu = devices[0].platform == "cpu"  # whose devices share the threads of their process
+    count = len({device.process_index for device in devices}) if is_cpu else len(devices)
+    return Throughput(examples * length, flops + attention, count * _peak(devices[0].device_kind, is_cpu))
+
+
+@functools.cache
+def _peak(kind: str, is_cpu: bool) -> float:
+    if kind in _PEAKS:
+        return _PEAKS[kind] * 1e12
+    side, dtype = (1024, jnp.float32) if is_cpu else (8192, jnp.bfloat16)
+    x = jax.random.normal(jax.random.key(0), (side, side), dtype)
+    found = 2 * side**3 / min(timeit.repeat(lambda: (x @ x).block_until_ready(), number=1, repeat=5))
+    if _processes.index() == 0:
+        print(f"jfed: MFU is a share of {found / 1e12:.3g} TFLOP/s, measured for one {kind}", file=sys.stderr)
+    return found

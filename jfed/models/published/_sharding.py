@@ -1,0 +1,86 @@
+"""Splits the parameters of a transformer along the axis "model" of a mesh, and gathers them for saving.
+
+All families have the same names of layers, so one rule serves them. As in Megatron-LM (Shoeybi et al. 2019,
+arXiv:1909.08053), the first matrices of a branch are split by outputs and its last by inputs, so that the branch needs
+one all-reduce. Tables of tokens are split by width, since the loss goes through their rows in chunks.
+"""
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jfed import _processes
+from jfed.core import Tree
+
+AXIS = "model"
+BY_OUTPUTS = ("query", "key", "value", "mlp_in", "mlp_gate")
+BY_INPUTS = ("attention_out", "mlp_out")
+
+
+def check(mesh: Any) -> None:
+    """Raises a `ValueError` unless a mesh is None or has the axis."""
+    if mesh is not None and AXIS not in getattr(mesh, "axis_names", ()):
+        raise ValueError(
+            f"pretrained(mesh): it needs a mesh with an axis {AXIS!r}; make one such as "
+            "jfed.mesh.make((2, 4), ('clients', 'model'))."
+        )
+
+
+def spec_of(path: str, shape: tuple[int, ...], devices: int, group: int = 1) -> PartitionSpec:
+    """How a parameter is split: along its other axis if the devices do not divide the usual one, or else not at all.
+
+    `group` is the number of rows that must stay together, since they share a scale.
+    """
+    *_, layer, leaf = "", *path.split("/")
+    if leaf != "embedding" and not (leaf == "kernel" and layer in (*BY_OUTPUTS, *BY_INPUTS)):
+        return PartitionSpec()
+    ways = [(shape[1], PartitionSpec(None, AXIS)), (shape[0] // group, PartitionSpec(AXIS))]
+    for size, spec in reversed(ways) if layer in BY_INPUTS else ways:
+        if size % devices == 0:
+            return spec
+    warnings.warn(
+        f"pretrained(mesh): {devices} devices divide no axis of matrices {list(shape)}, so each holds them whole; "
+        f"give the axis {AXIS!r} a size that divides {shape[1]}.",
+        stacklevel=2,
+    )
+    return PartitionSpec()
+
+
+def placed(x: np.ndarray, mesh: Mesh, spec: PartitionSpec, convert: Callable[[jax.Array], Tree]) -> Tree:
+    """Sends each device of this process its part of an array, and converts the part there to one or more arrays."""
+    sharding = NamedSharding(mesh, spec)
+    with jax.set_mesh(None):
+        places = sharding.addressable_devices_indices_map(x.shape).items()
+        parts = [convert(jax.device_put(x[index].copy(), device)) for device, index in places]
+
+    def joined(*arrays: jax.Array) -> jax.Array:
+        shape = list(arrays[0].shape)
+        if AXIS in spec:
+            shape[spec.index(AXIS)] *= mesh.shape[AXIS]
+        return jax.make_array_from_single_device_arrays(tuple(shape), sharding, list(arrays))
+
+    return jax.block_until_ready(jax.tree.map(joined, *parts))
+
+
+def needs_others(tree: Tree) -> bool:
+    """Whether other processes hold parts of a tree."""
+    return not all(map(_processes.is_here, jax.tree.leaves(tree)))
+
+
+def on_first_host(tree: Tree) -> Tree:
+    """Gathers one array after another; process 0 gets them as numpy, and the others keep nothing."""
+
+    def one(x: Any) -> np.ndarray | None:
+        if not _processes.is_here(x):
+            x = jax.jit(_same, out_shardings=NamedSharding(x.sharding.mesh, PartitionSpec()))(x).block_until_ready()
+        return np.asarray(x) if _processes.index() == 0 else None
+
+    return jax.tree.map(one, tree)
+
+
+def _same(x: jax.Array) -> jax.Array:
+    return x
