@@ -15,6 +15,7 @@ import dataclasses
 import json
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import gpus
 import jax
@@ -27,7 +28,6 @@ from jfed import algorithms, clients, core, data, local, models, report, run, sa
 
 WIDTH, KEYS, HIDDEN, VOCABULARY = 4096, 1024, 14336, 32768
 CONFIG = {"model_type": "mistral", "hidden_size": WIDTH, "num_attention_heads": 32, "num_key_value_heads": 8}
-ENDS = {"model.embed_tokens": (VOCABULARY, WIDTH), "model.norm": (WIDTH,), "lm_head": (VOCABULARY, WIDTH)}
 BLOCK = {
     "input_layernorm": (WIDTH,),
     "self_attn.q_proj": (WIDTH, WIDTH),
@@ -42,14 +42,17 @@ BLOCK = {
 CLIENTS, EXAMPLES, LENGTH = 20, 2600, 512
 
 
-def mistral(layers: int, bits: int) -> tuple[models.Pretrained, core.Tree]:
+def mistral(
+    layers: int, bits: int | None, vocabulary: int = VOCABULARY, mesh: jax.sharding.Mesh | None = None
+) -> tuple[models.Pretrained, core.Tree]:
     """Loads a model of one block, and repeats that block."""
-    shapes = ENDS | {f"model.layers.0.{name}": shape for name, shape in BLOCK.items()}
+    ends = {"model.embed_tokens": (vocabulary, WIDTH), "model.norm": (WIDTH,), "lm_head": (vocabulary, WIDTH)}
+    shapes = ends | {f"model.layers.0.{name}": shape for name, shape in BLOCK.items()}
     with tempfile.TemporaryDirectory() as folder:
         tensors = {f"{name}.weight": np.ones(shape, np.float16) for name, shape in shapes.items()}
         save_file(tensors, Path(folder, "model.safetensors"))
         Path(folder, "config.json").write_text(json.dumps(CONFIG | {"num_hidden_layers": 1}))
-        model, params = models.pretrained(folder, dtype=jnp.bfloat16, bits=bits)
+        model, params = models.pretrained(folder, dtype=jnp.bfloat16, bits=bits, mesh=mesh)
     model = dataclasses.replace(model, architecture=model.architecture._replace(layers=layers))
     return model, params | {f"block_{i}": params["block_0"] for i in range(layers)}
 
@@ -71,13 +74,17 @@ def main(layers: int, bits: int, batch_size: int) -> None:
 
     state = jax.eval_shape(lambda: fedavg(frozen).init(adapted.init(key)))
     memory = gpus.compiled(one_round, frozen, population, state, key).memory_analysis()
+    print(report.table(f"Estimated GB on a T4, with {layers} blocks of {bits} bits", [gigabytes(memory)]))
+
+
+def gigabytes(memory: Any) -> dict[str, float]:
+    """The parts of a compiled program's `memory_analysis`, and their sum."""
     sizes = {
         "model, data and state": memory.argument_size_in_bytes,
         "results": memory.output_size_in_bytes,
         "temporaries": memory.temp_size_in_bytes,
     }
-    row = {name: size / 1e9 for name, size in (sizes | {"all": sum(sizes.values())}).items()}
-    print(report.table(f"Estimated GB on a T4, with {layers} blocks of {bits} bits", [row]))
+    return {name: size / 1e9 for name, size in (sizes | {"all": sum(sizes.values())}).items()}
 
 
 if __name__ == "__main__":

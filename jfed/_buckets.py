@@ -226,9 +226,10 @@ def _store(path: BucketPath) -> Any:
         driver = SCHEMES[path.scheme]
         spec = {"driver": driver, "bucket": path.bucket, f"{driver}_request_retries": _RETRIES}
         spec |= _of_s3() if driver == "s3" else {}
+        probe = str(path.key / "config.json")  # below the path, since the user may have no right to list others
         try:
             store = _tensorstore().KvStore.open(spec).result(_FIRST_ANSWER)
-            store.list(_key_range(f"{path.key}/.", f"{path.key}/.\x01")).result(_FIRST_ANSWER)
+            store.list(_key_range(probe, f"{probe}\x01")).result(_FIRST_ANSWER)
         except (ValueError, TimeoutError) as error:
             reason = _reason(error) or f"no answer in {_FIRST_ANSWER:g} seconds"
             raise ValueError(
@@ -238,11 +239,12 @@ def _store(path: BucketPath) -> Any:
     return _stores[path.scheme, path.bucket]
 
 
-def _of_s3() -> dict[str, str]:
-    """The server and the region that the variables of Amazon's own tools name."""
+def _of_s3() -> dict[str, Any]:
+    """The server, the region and the keys that the variables of Amazon's own tools name."""
     endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
     region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
-    return {"endpoint": endpoint.rstrip("/"), "aws_region": region} if endpoint else {}
+    found: dict[str, Any] = {"endpoint": endpoint.rstrip("/"), "aws_region": region} if endpoint else {}
+    return found | ({"aws_credentials": {"type": "environment"}} if os.environ.get("AWS_ACCESS_KEY_ID") else {})
 
 
 @functools.cache

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import jax
+import jax.numpy as jnp
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
 
 from jfed import _jaxpr, _validate
@@ -46,7 +47,7 @@ def spec_of(x: Any) -> PartitionSpec:
     return jax.typeof(x).sharding.spec if isinstance(x, jax.Array) else PartitionSpec()
 
 
-def specs_like(found: Tree, given: Tree) -> Tree:
+def mirrored_specs(found: Tree, given: Tree) -> Tree:
     """For each leaf of `found`, the spec of the leaf of `given` with its shape and the end of its path, or `P()`."""
     known = {(path, getattr(x, "shape", ())): spec_of(x) for path, x in jax.tree.leaves_with_path(given)}
 
@@ -55,6 +56,11 @@ def specs_like(found: Tree, given: Tree) -> Tree:
         return next((known[end] for end in ends if end in known), PartitionSpec())
 
     return jax.tree.map_with_path(one, found)
+
+
+def zeros_like(x: Any, dtype: Any) -> jax.Array:
+    """Zeros with the sharding of an array. In a `shard_map` they do not take its varying type, which users cast."""
+    return jnp.zeros(jnp.shape(x), dtype) if jax.sharding.get_abstract_mesh().manual_axes else jnp.zeros_like(x, dtype)
 
 
 def called(function: Callable, *args: Tree, specs: Callable[[Tree], Tree] | None = None) -> Tree:
@@ -85,7 +91,7 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None) -> _Function:
 
         if not _validate.is_concrete((args, kwargs)) or _jaxpr.is_compiling():
             here = given.abstract_mesh if context.empty else context
-            return _with_types(here, applied, (args, kwargs), lambda found: specs_like(found, next(iter(args), ())))
+            return _with_types(here, applied, (args, kwargs), lambda found: mirrored_specs(found, next(iter(args), ())))
         with jax.set_mesh(automatic(given)):
             found = applied(*relabelled((args, kwargs), automatic(given)))
         return relabelled(found, given)
@@ -139,6 +145,6 @@ def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Call
     inner = mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))
     with jax.sharding.use_abstract_mesh(inner):
         found = function(*jax.tree.map(lambda x: typed(x, PartitionSpec(), inner), args))
-    wanted = specs_like(found, ()) if specs is None else specs(found)
+    wanted = mirrored_specs(found, ()) if specs is None else specs(found)
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.tree.map(lambda x, spec: typed(x, spec, mesh), found, wanted)

@@ -21,6 +21,7 @@ from jax._src.distributed import global_state  # JAX has no public name for its 
 from jfed import _machine
 
 _LONGEST_PAUSE = 0.25  # seconds between two questions to the store
+_FAILING = 10.0  # seconds in which processes that meet the same mistake all fail
 _STOP = "jfed/stop"
 
 
@@ -34,6 +35,7 @@ class Stopped(SystemExit):
 @dataclasses.dataclass
 class _Own:
     is_apart: bool = False
+    has_stopped_others: bool = False
     cores: int | None = None
     exchanges: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)  # so far, by topic
 
@@ -169,6 +171,7 @@ def apart() -> Iterator[None]:
     except BaseException:
         with contextlib.suppress(jax.errors.JaxRuntimeError):  # the store has ended with process 0
             _store().key_value_set(f"{_STOP}/{_span()}/{global_state.process_id}", "")
+            _own.has_stopped_others = True
         raise
     finally:
         _own.is_apart = False
@@ -177,6 +180,20 @@ def apart() -> Iterator[None]:
 def another_stopped() -> bool:
     """Whether a process that works apart from this one has failed or got SIGTERM."""
     return _own.is_apart and bool(_store().key_value_dir_get(f"{_STOP}/{_span()}"))
+
+
+def others_end_too() -> bool:
+    """Whether a process that has failed can exit in order, for which JAX waits until all others do."""
+    if _own.has_stopped_others or joined() == 1:
+        return True
+    deadline = time.monotonic() + _FAILING
+    with contextlib.suppress(jax.errors.JaxRuntimeError):
+        _store().key_value_set(f"jfed/failed/{rank()}", "")
+        while time.monotonic() < deadline:
+            if len(_store().key_value_dir_get("jfed/failed")) == joined():
+                return True
+            time.sleep(_LONGEST_PAUSE)
+    return False
 
 
 def claims(name: str) -> bool:
@@ -242,7 +259,7 @@ def _span() -> str:
 
 
 def _claim(name: str) -> str:
-    return f"jfed/claims/{_span()}/{name.encode().hex()}"
+    return f"jfed/claims/{_span()}/x{name.encode().hex()}"  # never empty, since deleting a folder of keys deletes all
 
 
 def _store() -> Any:

@@ -167,12 +167,22 @@ def shard_map(
             around = jax.sharding.get_abstract_mesh()
             if around.manual_axes and around.shape == mesh.shape:
                 return on(mesh=around, axis_names=names - set(around.manual_axes))(*_split(args, in_specs, around))
+            if mesh.size > 1 and not mesh.explicit_axes and all(mesh.shape[name] == 1 for name in names):
+                return _on_single_places(lambda: f(*args), sorted(names))
             return outermost(*_split(args, in_specs, mesh))
 
         mapped.computes_as = outermost  # for folders of `compare`
         return mapped
 
     return decorated
+
+
+def _on_single_places(f: Callable[[], Tree], names: list[str]) -> Tree:
+    """Calls a function under axes of size 1. XLA fails at sums over such manual axes, if it splits along others."""
+    if not names:
+        return f()
+    found = jax.vmap(lambda: _on_single_places(f, names[1:]), axis_name=names[0], axis_size=1)()
+    return jax.tree.map(lambda x: x[0], found)
 
 
 def _split(args: tuple, specs: Tree, mesh: Mesh) -> tuple:

@@ -113,6 +113,15 @@ def predicted(devices):
     return parallel.predict_on_mesh(parallel.published(model), mesh=devices)(params, TOKENS["x"])
 
 
+def loaded(devices):
+    import tiny
+
+    model = models.lora(*models.pretrained(tiny.FOLDER / "llama", mesh=devices), rank=2)
+    work = local.sgd(models.cross_entropy(model), SGD, batch_size=4)
+    method = algorithms.fedavg(work, client_map=clients.sharded(devices, clients.lanes(1)))
+    return trained(devices, method, sampling.full(steps=work.steps), model.init(jax.random.key(0)), TOKENS)
+
+
 def mapped(devices):
     total = mesh.shard_map(mesh=devices, in_specs=P("data"), out_specs=P())(lambda x: jax.lax.psum(x, "data"))
     return total(X), jax.jit(total)(mesh.onto(X, devices))
@@ -144,6 +153,7 @@ USES = {
     "on_mesh": ("data tensor", of_layers(functools.partial(parallel.on_mesh, fully_sharded=True))),
     "pipedream": ("pipe", of_layers(parallel.pipedream)),
     "predict_on_mesh": ("data", predicted),
+    "pretrained": ("clients model", loaded),
     "same_shape_parties": ("party", parties),
     "shard_map replicate onto devices_along": ("data", mapped),
 }
@@ -160,7 +170,7 @@ expected = functools.cache(lambda name: result(name, "automatic"))  # which othe
 
 
 @pytest.mark.parametrize("in_context", cases(True, further=[False]))
-@pytest.mark.parametrize("name", cases("zero1", further=[name for name in USES if name != "zero1"]))
+@pytest.mark.parametrize("name", cases("data_parallel", further=[name for name in USES if name != "data_parallel"]))
 def test_explicit_axes_give_the_result_of_automatic_ones(name, in_context):
     axes.assert_close(result(name, "explicit", in_context), expected(name))
 
@@ -182,7 +192,7 @@ def test_a_client_map_works_inside_a_manual_axis():
 
 
 def test_every_function_that_takes_a_mesh_has_a_row():
-    modules = clients, gossip.mix, mesh, parallel, run, vertical
+    modules = clients, gossip.mix, mesh, models, parallel, run, vertical
     functions = [getattr(m, name) for m in modules for name in getattr(m, "__all__", dir(m)) if name[0] != "_"]
     signatures = {f.__name__: inspect.signature(f) for f in functions if inspect.isfunction(f)}
     takers = {name for name, signature in signatures.items() if ".Mesh" in str(signature.parameters)}

@@ -29,7 +29,7 @@ GROUND = {"cluster", "core", "declare", "tree", "mesh", "shuffle", "statistics"}
             "noise",
             "optimizer",
         ),
-        *("buckets", "checkpoints", "processes"),
+        *("buckets", "checkpoints", "closures", "processes"),
         *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
     )
 }
@@ -100,7 +100,11 @@ def test_a_room_imports_only_rooms_below_it():
 def test_the_lower_floors_need_only_jax_optax_and_numpy():
     known = {"jfed", "jax", "optax", "numpy", "scipy", *sys.stdlib_module_names}  # JAX itself needs scipy
     # `_offload` imports filelock when it makes a folder, and the other two import their libraries when they store.
-    lower = GROUND - {"_offload", "_buckets", "_checkpoints"} | FIRST | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
+    lower = (
+        GROUND - {"_offload", "_buckets", "_checkpoints"}
+        | FIRST
+        | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
+    )
     outside = {
         path: {name.split(".")[0] for name in imported(path)} - known for path in FILES if room_of(path) in lower
     }

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed import _cpu, _explicit, _jaxpr, _machine, _validate, tree
+from jfed import _closures, _cpu, _explicit, _jaxpr, _machine, _validate, tree
 from jfed._cores.operations import check_version, holds_map, read
 from jfed._cores.plan import Plan, compiled
 from jfed.core import Tree
@@ -86,7 +86,7 @@ class Jitted:
         kinds = [(getattr(x, "shape", ()), getattr(x, "dtype", type(x))) for x in leaves]
         signature = (*args[: self._static], structure, *kinds)
         if signature in self._uncut or (device := _cpu_of(leaves)) is None:
-            return self._jitted(*args)
+            return self._whole(args)
         with _machine.garbage_kept():
             traced, donated = self._jitted.trace(*args), self._donated(args)
         # An array that shares the memory of one of numpy's must not be given up.
@@ -103,7 +103,13 @@ class Jitted:
         if len(self._uncut) >= _KNOWN:
             self._uncut.clear()
         self._uncut.add(signature)
-        return self._jitted(*args)
+        return self._whole(args)
+
+    def _whole(self, args: tuple) -> Any:
+        """Calls the function as one program."""
+        if not _closures.exist():
+            return self._jitted(*args)
+        return _closures.call(self._jitted, self._static, *args, donated=self._donated(args))
 
     def _donated(self, args: tuple) -> range:
         """The leaves whose memory may be used."""
@@ -118,6 +124,8 @@ class Jitted:
             check_version()
             takes_all = len(trace.in_avals) == len(arrays)
             if not takes_all or not _validate.is_concrete(trace.consts) or not holds_map(trace.jaxpr):
+                return None
+            if any(map(_closures.is_split, trace.consts)):  # it runs on their devices
                 return None
             body = read(trace)
             return compiled(body, arrays, [body.given[i] for i in donated])

@@ -114,6 +114,8 @@ def placed(saved: list[Any], like: Tree) -> list[Any]:
         places = [i for i, x in enumerate(wanted) if isinstance(x, Offloaded) and x.store is store]
         for i, leaf in zip(places, _moved([saved[i] for i in places], store), strict=True):
             found[i] = leaf
+            if wanted[i].column in store.shardings:
+                leaf.store.shardings[leaf.column] = store.shardings[wanted[i].column]
     return found
 
 

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import tree
+from jfed import _closures, tree
 from jfed._offload.files import File, Folder
 from jfed.core import Tree
 
@@ -31,6 +31,7 @@ class Store:
     folder: Folder | None  # None on the host
     count: int  # N
     _rows: dict[int, np.ndarray | File] | None  # None once they are donated
+    shardings: dict[int, Any] = dataclasses.field(default_factory=dict, kw_only=True)  # of a split model, by column
 
     @property
     def rows(self) -> dict[int, np.ndarray | File]:
@@ -44,7 +45,7 @@ class Store:
 
     def __getstate__(self) -> dict[str, Any]:
         """A pickle holds the rows themselves, since their files end with this store."""
-        return vars(self) | {"_rows": {i: self.content(row) for i, row in self.own_rows()}}
+        return vars(self) | {"shardings": {}, "_rows": {i: self.content(row) for i, row in self.own_rows()}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -84,6 +85,13 @@ class Store:
                 target[:] = row[start : start + target.size]
         parts = np.split(block, np.cumsum([tree.nbytes(one) for one in columns])[:-1], axis=1)
         return [part.view(one.dtype).reshape(len(ids), *one.shape) for part, one in zip(parts, columns, strict=True)]
+
+    def on_devices(self, ids: np.ndarray) -> list[jax.Array]:
+        """Like `read`, as arrays that a round may donate."""
+        return [
+            jax.device_put(x, self.shardings[column], may_alias=False) if column in self.shardings else jnp.array(x)
+            for column, x in enumerate(self.read(ids))
+        ]
 
     def written(self, ids: np.ndarray, arrays: Sequence[Any], *, donate: bool = False) -> "Store":
         """A store with new arrays [K, ...] of some clients; an id past the last writes nothing.
@@ -172,6 +180,7 @@ def offloaded(arrays: Sequence[Any], count: int, folder: Folder | None) -> Store
     columns = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in arrays]
     store = Store(columns, np.concatenate([as_bytes(x[:1])[0] for x in arrays]), folder, count, {})
     if all(len(x) == 1 for x in arrays):
+        store.shardings = {column: x.sharding for column, x in enumerate(arrays) if _closures.is_split(x)}
         return store
     for ids in store.chunks():
         store = store.written(ids, [x[ids % len(x)] for x in arrays], donate=True)

@@ -58,7 +58,7 @@ def call(function: Callable, static: tuple, state: Tree, *args: Tree, donate: bo
     """
     held, given = stores(state), (_with_absent(state), *args)
     windows = [np.asarray(ids) for ids in _windows(function, static, given)]
-    rows = [[jnp.array(x) for x in store.read(ids)] for store, ids in zip(held, windows, strict=True)]
+    rows = [store.on_devices(ids) for store, ids in zip(held, windows, strict=True)]
     result, rows, written, has_missed = _on_windows(function, static, rows, windows, given)
     if has_missed:
         raise ValueError(f"client_state: the method uses the states of clients outside its cohort; {_FIX}.")
@@ -211,6 +211,8 @@ class _Rules(NamedTuple):
         if eqn.primitive.name == "select_n" and [part.leaf for part in parts] == [leaf] * len(others):
             which = tree.take(first, self.windows[leaf.store]) if jnp.ndim(first) else first
             return [_Part(leaf, jax.lax.select_n(which, *(part.rows for part in parts)))]
+        if eqn.primitive.name == "sharding_constraint":  # of a split model
+            return [_Part(leaf, *_jaxpr.bound(eqn, [first.rows]))]
         if len(parts) == 1 and first is parts[0] and _is_by_client(eqn):
             index, *updates = others
             index = jnp.asarray(index)

@@ -20,7 +20,7 @@ from jax import lax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _explicit, _processes, tree
+from jfed import _closures, _explicit, _processes, tree
 from jfed import mesh as meshes
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
@@ -93,7 +93,8 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
             return inner(work, shared, clients)
 
         specs = jax.tree.map(lambda _: P(), shared)._replace(examples=P(axis))
-        return _in_blocks(of_this_device, mesh, axis, specs=specs)(work, shared, clients)
+        handles = (axis,) if _closures.lie_on(mesh) else None  # else each device would gather the frozen model
+        return _in_blocks(of_this_device, mesh, axis, specs=specs, handles=handles)(work, shared, clients)
 
     return _explicit.on_given_mesh(map_fn)
 

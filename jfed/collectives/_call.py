@@ -54,7 +54,7 @@ def on_any_axes(f: Collective) -> Collective:
 
     @functools.wraps(f)
     def call(tree: Tree, axis_name: Axis, **options: Any) -> Tree:
-        specs = functools.partial(_explicit.specs_like, given=tree)
+        specs = functools.partial(_explicit.mirrored_specs, given=tree)
         return _explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs)
 
     call.computes_as = f  # type: ignore[attr-defined]  # for folders of `compare`

@@ -37,12 +37,12 @@ def on_any_axes(transform: _Transform) -> _Transform:
     """Lets a transform take arrays on explicit axes; its state and its decoded results are split like its input."""
 
     def init_fn(params: Tree) -> Tree:
-        return _explicit.called(transform.init, params, specs=lambda state: _explicit.specs_like(state, params))
+        return _explicit.called(transform.init, params, specs=lambda state: _explicit.mirrored_specs(state, params))
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         if _explicit.mesh_of((updates, state, params)) is None:
             return transform.update(updates, state, params, **extra_args)
-        specs = functools.partial(_explicit.specs_like, given=(updates, state))
+        specs = functools.partial(_explicit.mirrored_specs, given=(updates, state))
         message, state = _updated(transform.update, updates, state, params, extra_args, specs)
         _remember(message, updates, message)
         return message, state

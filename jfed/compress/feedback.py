@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _validate, tree
+from jfed import _explicit, _optimizer, _validate, tree
 from jfed._influence import OwnNoise
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
@@ -166,7 +166,7 @@ def _zeros(params: Tree) -> Tree:
 
     def one(p):
         floating = jnp.issubdtype(jnp.result_type(p), jnp.floating)
-        return jnp.zeros_like(p, tree.wide_dtype(p) if floating else jnp.result_type(p))
+        return _explicit.zeros_like(p, tree.wide_dtype(p) if floating else jnp.result_type(p))
 
     return jax.tree.map(one, params)
 

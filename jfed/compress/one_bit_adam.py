@@ -19,7 +19,7 @@ import optax
 from jax import lax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _validate, tree
+from jfed import _explicit, _validate, tree
 from jfed._axis import cut, differing
 from jfed.compress import _sharded
 from jfed.compress._wire import own_key, two_shots
@@ -95,7 +95,7 @@ def one_bit_adam(
                 "one_bit_adam: this model keeps running statistics, which one bit cannot hold; take a model that "
                 "normalises by groups or layers."
             )
-        zeros = jax.tree.map(lambda x: jnp.zeros_like(x, tree.wide_dtype(x)), params)
+        zeros = jax.tree.map(lambda x: _explicit.zeros_like(x, tree.wide_dtype(x)), params)
         chunks = cut(ravel_pytree(zeros)[0], _workers(axis_name))
         return OneBitAdamState(
             jnp.zeros((), jnp.int32), zeros, zeros, jax.vmap(feedback.init)(chunks), feedback.init(chunks[0])

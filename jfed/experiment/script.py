@@ -139,9 +139,9 @@ def as_script(main: Callable[[], None]) -> None:
     _machine.avoid_hanging_cache()
     try:
         main()
-    except (ValueError, OSError) as error:
+    except Exception as error:
         alone = not jax.distributed.is_initialized()
-        if os.environ.get("JFED_TRACEBACK"):
+        if os.environ.get("JFED_TRACEBACK") or not isinstance(error, ValueError | OSError):
             if alone:
                 raise
             traceback.print_exc()
@@ -150,6 +150,8 @@ def as_script(main: Callable[[], None]) -> None:
         print(f"error: {error}", file=sys.stderr)
         sys.stdout.flush()
         sys.stderr.flush()
+        if not isinstance(error, ConnectionError) and _processes.others_end_too():
+            sys.exit(1)
         os._exit(1)  # a normal exit would wait for the other processes, which may have ended
 
 

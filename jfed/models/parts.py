@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _validate, tree
+from jfed import _closures, _validate, tree
 from jfed.core import Tree
 from jfed.models.model import Model
 from jfed.models.published import _quantised
@@ -60,6 +60,7 @@ class Part:
 
     def __post_init__(self) -> None:
         _PARTS.add(self)
+        _closures.declare(self.frozen)
 
     def __repr__(self) -> str:
         return f"Part(of {self.model!r})"
@@ -354,7 +355,8 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
     if packed := [path for path in paths if _quantised.is_quantised(arrays[path])]:
         raise ValueError(f"{where}(trains): it selects {packed[0]}, but {_quantised.FROZEN}")
     shapes = jax.tree.map(jnp.shape, jax.eval_shape(init, jax.random.key(0)) | {path: arrays[path] for path in paths})
-    if tree.nbytes(params) > _LARGE and not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True):
+    whole = [x for x in jax.tree.leaves(params) if not _closures.is_split(x)]
+    if tree.nbytes(whole) > _LARGE and not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True):
         warnings.warn(
             f"{where}: JAX {jax.__version__} copies the frozen model into every program that it compiles; upgrade to "
             "0.12, or set JAX_USE_SIMPLIFIED_JAXPR_CONSTANTS=1 before importing it.",

@@ -7,6 +7,7 @@ Notation: N clients in the population.
 """
 
 import functools
+import math
 import sys
 import warnings
 from collections.abc import Callable
@@ -18,7 +19,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jfed import _files, _jaxpr, _machine, _offload, _optimizer, _processes, _validate, mesh, tree
+from jfed import _closures, _files, _jaxpr, _machine, _offload, _optimizer, _processes, _validate, mesh, tree
 from jfed._offload.saving import Fetched
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
@@ -73,7 +74,7 @@ def init(algorithm: Algorithm, params: Tree, *, client_state: str = "device") ->
     for group in _groups(shapes):
         arrays, count = [leaves[i] for i in group], whole[group[0]].shape[0]
         if place == "sharded":
-            moved = [_sharded(x, count, mesh.of(params) or mesh.make()) for x in arrays]
+            moved = [_sharded(x, count, mesh.of((x, params)) or mesh.make()) for x in arrays]
         else:
             files = _offload.Folder(folder or _machine.cache_folder()) if place == "disk" else None
             moved = _offload.offloaded(arrays, count, files).leaves()
@@ -195,9 +196,15 @@ def _with_single_rows(program: ClosedJaxpr, values: list, moved: set[int]) -> li
             shape, axes = eqn.params["shape"], eqn.params["broadcast_dimensions"]
             if shape and 0 not in axes:
                 return [jax.lax.broadcast_in_dim(operands[0], (1, *shape[1:]), axes)]
-        places_results = any(isinstance(x, Sharding) for x in eqn.params.get("out_shardings", ()))
-        if single and not places_results and (body := _jaxpr.callee(eqn)) is not None:
-            return _with_single_rows(body, operands, single)
+        if single and (body := _jaxpr.callee(eqn)) is not None:
+            places = eqn.params.get("out_shardings", ())
+            if not any(isinstance(x, Sharding) for x in places):
+                return _with_single_rows(body, operands, single)
+            if all(isinstance(x, NamedSharding) for x in places):  # as in a split model
+                single = {i for i in single if not any(places[i].spec[:1])}
+                return jax.jit(lambda *x: _with_single_rows(body, list(x), single), out_shardings=list(places))(
+                    *operands
+                )
         return _jaxpr.bound(eqn, operands)
 
     return _jaxpr.evaluate(program.jaxpr, [*program.consts, *values], rule)
@@ -206,6 +213,11 @@ def _with_single_rows(program: ClosedJaxpr, values: list, moved: set[int]) -> li
 def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:
     """Makes an array [N, ...] of which each device has a part, without ever making it whole."""
     shape = count, *rows.shape[1:]
+    if _closures.is_split(rows) and len(rows) == 1:  # by a split model, whose axes it keeps
+        own = rows.sharding.spec[1:]  # type: ignore[attr-defined]
+        free = tuple(name for name in devices.axis_names if name not in jax.tree.leaves(list(own)))
+        fits = count % math.prod(devices.shape[name] for name in free) == 0
+        return _repeating(shape, NamedSharding(devices, PartitionSpec(free if fits else None, *own)))(rows)
     axis = _axis(shape, devices.size)
     if axis is None and count * tree.nbytes(rows[:1]) > _NOTABLE:
         warnings.warn(

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _explicit, _machine, _offload, _validate, tree
+from jfed import _closures, _cpu, _explicit, _machine, _offload, _validate, tree
 from jfed._cores import Traced
 from jfed._influence import influence_each_other
 from jfed.clients import lanes
@@ -49,7 +49,7 @@ def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int 
     now = as_now("evaluate", metrics, params, examples, batch_size)
     before = _validate.EXAMPLES.set(examples)
     try:
-        return _evaluate(now, batch_size, params, examples)
+        return _closures.call(_evaluate, 2, now, batch_size, params, examples)
     finally:
         _validate.EXAMPLES.reset(before)
 
@@ -95,7 +95,10 @@ def evaluate_clients(
     _validate.parts("evaluate_clients", population=population)
     model, personal = _model_of("evaluate_clients", personal, params, population.size.shape[0])
     now = as_now("evaluate_clients", metrics, model, population.examples, batch_size)
-    sums_of = functools.partial(_evaluate_clients, now, batch_size, client_map, population=population)
+
+    def sums_of(*whose: Any) -> dict[str, jax.Array]:
+        return _closures.call(_evaluate_clients, 4, now, batch_size, client_map, *whose, population)
+
     return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
 
@@ -249,7 +252,10 @@ def evaluate_adapted(
     model, personal = _model_of("evaluate_adapted", personal, params, n)
     now = as_now("evaluate_adapted", metrics, model, test.examples, batch_size)
     static = now, work, steps, batch_size, client_map
-    sums_of = functools.partial(_evaluate_adapted, *static, train=train, test=test, key=key)
+
+    def sums_of(*whose: Any) -> dict[str, jax.Array]:
+        return _closures.call(_evaluate_adapted, 6, *static, *whose, train, test, key)
+
     return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _cores, _cpu, _explicit, _offload, _validate, mesh
+from jfed import _closures, _cores, _cpu, _explicit, _offload, _validate, mesh
 from jfed._keys import of_round as keys_of_round
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run.evaluation import Metrics, as_now, evaluate
@@ -98,7 +98,9 @@ def scan_rounds(
     return state, log if metrics is None else log | {name: evaluation}
 
 
-def _scan_rounds(algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples):
+def _scan_rounds(
+    shardings, algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples
+):
     """Returns the state, the metrics of all rounds, the means of `metrics`, and the rounds completed."""
 
     def one_round(state, t):
@@ -114,7 +116,29 @@ def _scan_rounds(algorithm, sampler, metrics, report, rounds, every, population,
 
     state, (log, evaluation) = jax.lax.scan(stretch, state, start + jnp.arange(0, rounds, every))
     log = jax.tree.map(lambda m: m.reshape(rounds, *m.shape[2:]), log)
-    return state, log, evaluation, start + rounds
+    return *pinned(shardings, state, log), evaluation, start + rounds
+
+
+def pinned(shardings: tuple | None, state: Tree, metrics: dict) -> tuple[Tree, dict]:
+    """Gives the leaves of a state the shardings that they had before the rounds, and copies metrics to all devices.
+
+    The compiler might return a leaf with another sharding, and the next round would need another program.
+    """
+    if shardings is None or _explicit.mesh_of(state) is not None:
+        return state, metrics
+    leaves, structure = jax.tree.flatten(state)
+    state = jax.tree.unflatten(structure, map(jax.lax.with_sharding_constraint, leaves, shardings))
+    return state, jax.lax.with_sharding_constraint(metrics, jax.NamedSharding(shardings[0].mesh, jax.P()))
+
+
+def beside_split_model(state: Tree) -> tuple | None:
+    """The shardings of a state's leaves, if they lie on a mesh over which the compiler splits a model."""
+    leaves = jax.tree.leaves(state)
+    home = mesh.of(leaves) if _validate.is_concrete(leaves) else None
+    if home is None or any(mesh.of(x) != home for x in leaves):
+        return None
+    is_split = _closures.lie_on(home) or (len(home.shape) > 1 and any(map(_closures.is_split, leaves)))
+    return tuple(x.sharding for x in leaves) if is_split else None
 
 
 def sampled_round(
@@ -172,7 +196,7 @@ def _loop_rounds(
 def _program(state: Tree, donate: bool) -> Callable:
     if _offload.holds(state):
         return functools.partial(_loop_rounds, donate)
-    return _scan_in_place if donate else _scan
+    return functools.partial(_scan_in_place if donate else _scan, beside_split_model(state))
 
 
 def unshared(state: Tree, others: Tree) -> Tree:
@@ -219,8 +243,8 @@ def check_run(where: str, key: jax.Array, rounds: int, start: int, every: int) -
     return int(start)
 
 
-_scan = _cores.jit(_scan_rounds, static=6)
-_scan_in_place = _cores.jit(_scan_rounds, static=6, donate=7)
+_scan = _cores.jit(_scan_rounds, static=7)
+_scan_in_place = _cores.jit(_scan_rounds, static=7, donate=8)
 
 
 class Moment(NamedTuple):
@@ -262,8 +286,8 @@ def iterate(
 
     def moments(now: Tree):  # an argument, so that the first state is freed
         # Without `onto`, the first round's result, on the mesh and strongly typed, would need a second program.
-        program, home = _program(now, donate), mesh.of((now, key, population))
-        done, now, in_flight = start, mesh.onto(now, home), collections.deque()
+        now = mesh.onto(now, mesh.of((now, key, population)))
+        program, done, in_flight = _program(now, donate), start, collections.deque()
         while done < rounds:
             stretch = min(every - done % every, rounds - done)
             before = _validate.EXAMPLES.set(getattr(population, "examples", None))

@@ -28,7 +28,7 @@ from jfed.data._checks import arrays
 from jfed.data.source import Source, check_rows, fetch, row_of
 from jfed.mesh import devices_along, of, onto
 from jfed.run import _batches
-from jfed.run.rounds import Moment, check_key, check_run, keys_of_round, stacked, unshared
+from jfed.run.rounds import Moment, beside_split_model, check_key, check_run, keys_of_round, pinned, stacked, unshared
 
 _MOST_ROWS = 2**31 - 1  # `start` is int32
 
@@ -94,7 +94,7 @@ def stream(
         if capacity is not None:
             raise ValueError(f"stream(capacity={capacity}): batches have a fixed size; leave it out.")
         batch_of = _batch_maker(sampler.rows, source, rounds)
-        return _moments(algorithm, batch_of, state, key, start, every, mesh or of(state), donate)
+        return _moments(algorithm, batch_of, state, key, start, every, mesh, donate)
     devices = 1 if mesh is None else devices_along("stream", mesh, axis)
     # The host draws: on an accelerator, the draw would wait for the round in flight.
     known = jax.device_put((source.size, np.asarray(jax.random.key_data(key))), _machine.cpu())
@@ -245,7 +245,7 @@ def _moments(
     donate: bool,
 ) -> Iterator[Moment]:
     """Runs round t on the cohort `make(t)`, until that is None; each is made while the previous round trains."""
-    state, key = onto(state, mesh), onto(key, mesh)
+    state, key = onto((state, key), mesh or of(state))
     one_round = _program(algorithm, state, mesh, donate)
     done, metrics, stretch = start, (), []
     device = jax.config.jax_default_device  # a context manager sets it for one thread
@@ -275,7 +275,7 @@ def _program(algorithm: Algorithm, state: Tree, mesh: Mesh | None, donate: bool)
     """`(state, cohort, key, t) -> (state, metrics)`, compiled, for states that are placed as this one is."""
     if _offload.holds(state):
         return functools.partial(_offload.call, _round, (algorithm, None), donate=donate)
-    shardings = None if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
+    shardings = beside_split_model(state) if mesh is None else tuple(leaf.sharding for leaf in jax.tree.leaves(state))
     return functools.partial(_one_round_in_place if donate else _one_round, algorithm, shardings)
 
 
@@ -285,12 +285,7 @@ def _round(
     """Runs a round as `scan_rounds` does; with a mesh, `shardings` are those of the leaves before and after."""
     _, round_key = keys_of_round(key, t)
     state, metrics = _explicit.on_given_mesh(_cpu.with_kernels(algorithm.round))(state, cohort, round_key)
-    if shardings is not None and _explicit.mesh_of(state) is None:
-        # The compiler might return a leaf with another sharding, and the next round would need another program.
-        leaves, structure = jax.tree.flatten(state)
-        state = jax.tree.unflatten(structure, map(jax.lax.with_sharding_constraint, leaves, shardings))
-        metrics = jax.lax.with_sharding_constraint(metrics, NamedSharding(shardings[0].mesh, P()))
-    return state, metrics
+    return pinned(shardings, state, metrics)
 
 
 _one_round = _cores.jit(_round, static=2)

@@ -53,9 +53,10 @@ def spec_of(path: str, shape: tuple[int, ...], devices: int, group: int = 1) -> 
 def placed(x: np.ndarray, mesh: Mesh, spec: PartitionSpec, convert: Callable[[jax.Array], Tree]) -> Tree:
     """Sends each device of this process its part of an array, and converts the part there to one or more arrays."""
     sharding = NamedSharding(mesh, spec)
-    with jax.set_mesh(None):
-        places = sharding.addressable_devices_indices_map(x.shape).items()
-        parts = [convert(jax.device_put(x[index].copy(), device)) for device, index in places]
+    parts = []
+    for device, index in sharding.addressable_devices_indices_map(x.shape).items():
+        with jax.set_mesh(Mesh([device], [AXIS])):  # in place of a mesh that the caller may have set
+            parts.append(convert(jax.device_put(x[index].copy(), device)))
 
     def joined(*arrays: jax.Array) -> jax.Array:
         shape = list(arrays[0].shape)

@@ -71,9 +71,16 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         state, metrics = algorithm.round(state, cohort, key)
-        return jax.lax.with_sharding_constraint(state, shardings_of(specs_of(state), mesh)), metrics
+        specs = jax.tree.map_with_path(_open_along_clients, specs_of(state), state)
+        return jax.lax.with_sharding_constraint(state, shardings_of(specs, mesh)), metrics
 
     return algorithm._replace(init=init_fn, round=round_fn)
+
+
+def _open_along_clients(path: tuple, spec: P, x: jax.Array) -> P:
+    """Leaves the first axis of the clients' states as it is, which `client_state="sharded"` splits too."""
+    is_of_clients = x.ndim > 1 and any(getattr(key, "name", None) in ("uplink", "memory") for key in path)
+    return P(P.UNCONSTRAINED, *spec[1:]) if is_of_clients and not any(spec[:1]) else spec
 
 
 def put(params: Tree, *, mesh: Mesh, specs: Tree) -> Tree:
@@ -85,7 +92,9 @@ def put(params: Tree, *, mesh: Mesh, specs: Tree) -> Tree:
 
     def one(spec, x):
         sharding = NamedSharding(mesh, shortest(axes_of(spec)))
-        if isinstance(x, jax.Array) and not x.is_fully_addressable:
+        if isinstance(x, jax.core.Tracer):
+            return jax.lax.with_sharding_constraint(x, sharding)
+        if isinstance(x, jax.Array) and (not x.is_fully_addressable or meshes.of(x) == mesh):
             return jax.jit(lambda x: x, out_shardings=sharding)(x)
         x = np.asarray(x)
         return jax.make_array_from_callback(x.shape, sharding, lambda index: x[index])

@@ -1,0 +1,58 @@
+"""Passes the shards of a frozen model to compiled programs as arguments, although losses close over them.
+
+JAX before 0.12 would copy each such array whole into the program, and later versions do so with small ones. That fails
+if other processes hold parts of it.
+"""
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.extend.core import ClosedJaxpr
+
+from jfed import _jaxpr
+from jfed.core import Tree
+
+_SPLIT: "weakref.WeakValueDictionary[int, jax.Array]" = weakref.WeakValueDictionary()
+
+
+def is_split(x: Any) -> bool:
+    """Whether a leaf is an array of which each device has only a part."""
+    return isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer) and not x.is_fully_replicated
+
+
+def declare(frozen: Tree) -> None:
+    """Notes the arrays of a tree that programs will close over, for as long as they live."""
+    _SPLIT.update({id(x): x for x in jax.tree.leaves(frozen) if is_split(x)})
+
+
+def exist() -> bool:
+    """Whether any declared array lives."""
+    return bool(_SPLIT)
+
+
+def lie_on(mesh: Any) -> bool:
+    """Whether any declared array is split over a mesh."""
+    return any(getattr(x.sharding, "mesh", None) == mesh for x in _SPLIT.values())
+
+
+def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tree:
+    """Calls a function of `jax.jit` whose first arguments are `static`; `donated` counts the leaves of the others."""
+    if not _SPLIT or jax.config.jax_disable_jit or jax.sharding.get_abstract_mesh().explicit_axes:
+        return jitted(*args)
+    traced = jitted.trace(*args)
+    program, leaves = traced.jaxpr, jax.tree.leaves(args[static:])
+    if len(program.in_avals) != len(leaves) or not any(id(x) in _SPLIT for x in program.consts):
+        return jitted(*args)
+    results = _with_arguments(program, donated)(program.consts, *leaves)
+    return jax.tree.unflatten(jax.tree.structure(traced.out_info), results)
+
+
+@functools.lru_cache(16)
+def _with_arguments(program: ClosedJaxpr, donated: range) -> Callable:
+    def evaluated(constants: list, *leaves: Any) -> list:
+        return _jaxpr.evaluate(program.jaxpr, [*constants, *leaves], _jaxpr.bound)
+
+    return jax.jit(evaluated, donate_argnums=[1 + place for place in donated])
