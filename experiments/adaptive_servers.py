@@ -144,4 +144,4 @@ def shakespeare(config: Config) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -115,4 +115,4 @@ def methods_of(config: Config) -> dict[str, dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -222,4 +222,4 @@ def remembering(uplink: optax.GradientTransformation) -> optax.GradientTransform
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

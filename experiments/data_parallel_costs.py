@@ -198,4 +198,4 @@ def _milliseconds(seconds: float | None) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -325,4 +325,4 @@ def trained(
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

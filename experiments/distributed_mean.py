@@ -116,4 +116,4 @@ def measured(config: Config, operator: optax.GradientTransformation) -> dict[str
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -229,4 +229,4 @@ def two_digits(rng: np.random.Generator, labels: np.ndarray, num_clients: int) -
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)

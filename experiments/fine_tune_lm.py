@@ -149,7 +149,8 @@ def compare_in_turn(
     columns = "perplexity", "tokens_per_second", "mfu", "seconds"
 
     def one_seed(seed: report.Run, key: jax.Array) -> dict[str, Any]:
-        found, curves = {}, {}
+        found: dict[str, Any] = {}
+        curves = {}
         for name in names:
             own = report.open_run(seed.folder / name, seed.config | {"method": name}, resume=True, track=seed.track)
             last = report.finish(own, trained(name, own, key), show=False)
@@ -208,4 +209,4 @@ def clients_of(config: Config) -> tuple[Any, core.Tree]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -501,4 +501,4 @@ def at(seeds: list[dict[str, Any]], target: float) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

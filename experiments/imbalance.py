@@ -229,4 +229,4 @@ def readable(value: str | float) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1})
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)

@@ -106,4 +106,4 @@ def population_of(config: Config, split: str, train: dict) -> core.Population:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -251,4 +251,4 @@ def caption(schedule: Schedule) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -130,4 +130,4 @@ def uplink_of(kind: str, bits: int) -> optax.GradientTransformation | None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -407,4 +407,4 @@ def write(config: Config, model: models.Model, params: core.Tree, vocabulary: st
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

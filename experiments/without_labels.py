@@ -139,4 +139,4 @@ def main(config: Config) -> None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"ways": WAYS[:3]})
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"ways": WAYS[:3]}, join=True)

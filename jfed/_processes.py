@@ -8,7 +8,6 @@ import collections
 import contextlib
 import dataclasses
 import json
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,23 +17,18 @@ import jax
 import numpy as np
 from jax._src.distributed import global_state  # JAX has no public name for its store; Orbax reads this one too
 
-from jfed import _machine
+from jfed import _machine, _sigterm
+from jfed._sigterm import Stopped
 
 _LONGEST_PAUSE = 0.25  # seconds between two questions to the store
 _FAILING = 10.0  # seconds in which processes that meet the same mistake all fail
 _STOP = "jfed/stop"
 
 
-class Stopped(SystemExit):
-    """Ends a process in order, with the exit code of SIGTERM; all processes of the program do so."""
-
-    def __init__(self) -> None:
-        super().__init__(128 + signal.SIGTERM)
-
-
 @dataclasses.dataclass
 class _Own:
     is_apart: bool = False
+    is_terminated: bool = False
     has_stopped_others: bool = False
     cores: int | None = None
     exchanges: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)  # so far, by topic
@@ -102,10 +96,18 @@ def any_of(*flags: bool) -> list[bool]:
     return multihost_utils.process_allgather(np.array(flags, np.int32)).any(0).tolist()
 
 
+def thread_name(purpose: str) -> str:
+    """A new name for a thread that each process of the run starts now, under which these threads exchange values."""
+    _own.exchanges[purpose] += count() > 1
+    return f"jfed-{purpose}-{_own.exchanges[purpose]}"
+
+
 def exchanged(topic: str, value: Any = None) -> list[Any]:
-    """Waits for all processes of the program, and returns the JSON value of each; a topic serves one thread."""
+    """Waits for all processes of the program, and returns the JSON value of each."""
     if joined() == 1:
         return [value]
+    thread = threading.current_thread().name
+    topic = f"{topic} in {thread}" if thread.startswith("jfed-") else topic
     _own.exchanges[topic] += 1
     number, me = _own.exchanges[topic], global_state.process_id
     _store().key_value_set(f"jfed/{topic}/{number}/{me}", json.dumps([me, value]))
@@ -144,7 +146,7 @@ def by_each(topic: str, function: Callable[[], Any]) -> list[Any]:
 
 
 def of_first(value: Any) -> Any:
-    """The JSON value that process 0 gives, for the main thread."""
+    """The JSON value that process 0 gives."""
     return by_first("values", lambda: value)
 
 
@@ -165,7 +167,7 @@ def apart() -> Iterator[None]:
     _own.is_apart = True
     _own.exchanges["apart"] += 1
     try:
-        with at_sigterm(_leave):
+        with _sigterm.handled(_leave, is_fallback=True):
             yield
             exchanged(_span())
     except BaseException:
@@ -177,9 +179,9 @@ def apart() -> Iterator[None]:
         _own.is_apart = False
 
 
-def another_stopped() -> bool:
-    """Whether a process that works apart from this one has failed or got SIGTERM."""
-    return _own.is_apart and bool(_store().key_value_dir_get(f"{_STOP}/{_span()}"))
+def any_stopped() -> bool:
+    """Whether any of the processes that work apart has failed or got SIGTERM."""
+    return _own.is_apart and (_own.is_terminated or bool(_store().key_value_dir_get(f"{_STOP}/{_span()}")))
 
 
 def others_end_too() -> bool:
@@ -200,7 +202,7 @@ def claims(name: str) -> bool:
     """Whether this process is the first to ask for a name, since the processes last went apart."""
     if joined() == 1:
         return True
-    if another_stopped():
+    if any_stopped():
         raise Stopped
     try:
         _store().key_value_set(_claim(name), str(global_state.process_id))
@@ -225,33 +227,10 @@ def locked(name: str, *, wait: bool) -> Iterator[bool]:
             _store().key_value_delete(_claim(name))
 
 
-@contextlib.contextmanager
-def at_sigterm(handler: Callable[..., None]) -> Iterator[None]:
-    """Handles SIGTERM for a while, unless the user's program does so itself or this is not the main thread."""
-    before = signal.getsignal(signal.SIGTERM)
-    if may_handle_signals() and before in (signal.SIG_DFL, _leave):
-        signal.signal(signal.SIGTERM, handler)
-    try:
-        yield
-    except Stopped:
-        before = _already_leaving
-        raise
-    finally:
-        if may_handle_signals() and signal.getsignal(signal.SIGTERM) == handler:
-            signal.signal(signal.SIGTERM, before)
-
-
-def may_handle_signals() -> bool:
-    """Whether this thread may set the handler of a signal."""
-    return threading.current_thread() is threading.main_thread()
-
-
-def _leave(*_: object) -> None:
-    raise Stopped  # unlike the default, which would take the store away from processes that still save
-
-
-def _already_leaving(*_: object) -> None:
-    """Ignores a second SIGTERM, which launchers send to the others when one process has ended."""
+def _leave() -> None:
+    """Unlike the default at SIGTERM, this keeps the store for the processes that still save."""
+    _own.is_terminated = True  # since Python drops an exception that is raised in a finalizer
+    raise Stopped
 
 
 def _span() -> str:
@@ -271,7 +250,7 @@ def _patiently() -> Iterator[None]:
     pause = 0.001
     while True:
         yield
-        if another_stopped():
+        if any_stopped():
             raise Stopped
         time.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE)

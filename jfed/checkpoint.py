@@ -15,6 +15,7 @@ The manifest's entry for a leaf also describes the array that is stored for it, 
 
 import contextlib
 import errno
+import math
 import os
 import re
 from pathlib import Path
@@ -159,7 +160,7 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     single = {name for name, leaf in _named(like) if _kind(leaf)["dtype"] == "float32" and _SUMS.search(name)}
     for entry in leaves:
         if "stored" in entry and entry["path"] in single and entry["dtype"] in ("bfloat16", "float16"):
-            entry["dtype"] = entry["stored"]["dtype"] = "float32"
+            entry["dtype"], entry["widened"] = "float32", True
     if difference := _difference(leaves, like):
         cure = "restore with the model and method it was saved with, or choose another folder."
         if any(_LORA_ON_LORA.search(entry["path"]) for entry in leaves):
@@ -180,9 +181,13 @@ def _written(draft: Path, step: int, arrays: dict[str, Any]) -> dict[str, Any]:
         return shards.save(draft, arrays)
 
     parts = _processes.by_each("save", own)
+    pieces = [shards.Piece(*piece) for some, _ in parts for piece in some]
+    if sum(math.prod(piece.shape) for piece in pieces) != sum(x.size for x in arrays.values()):
+        cure = "give all the same tree, on a mesh of all their devices"
+        raise ValueError(f"save({draft.parent}): the shards of the processes do not make up the arrays; {cure}.")
     return {
         "format": _IN_SHARDS,
-        "pieces": [piece for pieces, _ in parts for piece in pieces],
+        "pieces": pieces,
         "files": {name: digest for _, digests in parts for name, digest in digests.items()},
         "bytes": sum(x.size * x.dtype.itemsize for x in arrays.values()),
     }
@@ -266,6 +271,7 @@ def _load(path: Path, body: dict[str, Any], like: Tree) -> Tree:
     stored = {index: array for index, array in wanted.items() if array.size}
     read = shards.load(path, body["pieces"], stored) if body["format"] == _IN_SHARDS else by_orbax.load(path, stored)
     arrays = wanted | offloaded | read
+    arrays |= {str(i): arrays[str(i)].astype(np.float32) for i, entry in enumerate(entries) if "widened" in entry}
     held = {entry["path"]: (arrays[str(index)], entry.get("impl")) for index, entry in enumerate(entries)}
     found = [_place(*held[name], leaf) for name, leaf in _named(like)]
     return jax.tree.structure(like).unflatten(saving.placed(found, like))

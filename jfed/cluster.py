@@ -4,9 +4,10 @@
     jfed.cluster.join()  # before anything makes an array
 
 `jfed.mesh.make()` then spans the devices of all processes, and `run.compare` deals its runs to them. The `jfed` command
-and `experiment.cli` join by themselves under `srun` and `mpirun`, and elsewhere with `--join-cluster`.
+and its experiments join by themselves under `srun` and `mpirun`, and elsewhere with `--join-cluster`.
 """
 
+import contextlib
 import os
 import signal
 import socket
@@ -19,7 +20,7 @@ import jax
 from jax._src import xla_bridge
 from jax._src.distributed import global_state
 
-from jfed import _machine, _processes
+from jfed import _machine, _processes, _sigterm
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
 _BY_HAND = "set JAX_COORDINATOR_ADDRESS=HOST:PORT, JFED_PROCESSES and JFED_PROCESS in each process"
@@ -107,12 +108,19 @@ def _tasks() -> _Tasks | None:
         is_local = env["MPI_LOCALNRANKS"] == env["PMI_SIZE"]
         return _Tasks("mpirun", _number("PMI_SIZE"), _number("PMI_RANK"), "mpi4py", str(os.getppid()), is_local)
     # A batch script and a shell of `srun --pty` also have SLURM_NTASKS, but run alone.
-    if "SLURM_STEP_NODELIST" in env and "SLURM_PTY_PORT" not in env:
+    if "SLURM_STEP_NODELIST" in env and not ("SLURM_PTY_PORT" in env and _has_terminal()):
         size = _number("SLURM_STEP_NUM_TASKS" if "SLURM_STEP_NUM_TASKS" in env else "SLURM_NTASKS")
         job = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
         is_local = not {",", "["} & set(env["SLURM_STEP_NODELIST"])
         return _Tasks("srun", size, _number("SLURM_PROCID"), "slurm", job, is_local)
     return None
+
+
+def _has_terminal() -> bool:
+    """False for the tasks that are started from such a shell, which inherit its variables."""
+    with contextlib.suppress(OSError), open("/dev/tty", "rb"):
+        return True
+    return False
 
 
 def _number(variable: str) -> int:
@@ -145,7 +153,12 @@ def _connected(tasks: _Tasks | None) -> list[_Seat]:
     except (ValueError, ImportError) as error:
         packages = 'MPI may need `pip install mpi4py`, and Kubernetes `pip install "jax[k8s]"`'
         raise ValueError(f"cluster.join: no cluster was found ({error}); {_BY_HAND}. {packages}.") from error
-    if handler is not None and _processes.may_handle_signals():
+    except jax.errors.JaxRuntimeError as error:
+        raise ConnectionError(
+            f"cluster.join: {str(error).splitlines()[0]}; if the port is taken, choose another by JAX_COORDINATOR_PORT, "
+            "or in JAX_COORDINATOR_ADDRESS if you have set that."
+        ) from error
+    if handler is not None and _sigterm.may_handle():
         signal.signal(signal.SIGTERM, handler)  # JAX has put its own, with which the process would go on
     os.environ["JFED_CLUSTER"] = "0"  # for child processes, which inherit the launcher's variables
     cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(_machine.usable_cores())

@@ -27,7 +27,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from jfed import _files, _machine, _validate
+from jfed import _files, _machine, _sigterm, _validate
 
 _GRACE = 3.0  # seconds between the request to end and the kill
 _SAVING = 600.0  # the same after SIGTERM, at which runs save their next row
@@ -153,7 +153,7 @@ def _child(address: str, processes: int, index: int, script: str, arguments: lis
     code = 0
     try:
         runpy.run_path(script, run_name="__main__")
-    except _processes.Stopped:
+    except _sigterm.Stopped:
         raise  # at a normal exit, JAX waits until all have saved
     except SystemExit as error:
         if not isinstance(error.code, int | None):

@@ -72,7 +72,7 @@ def train(folder, rounds=60, save_every=25):
     import numpy as np
     import optax
 
-    from jfed import algorithms, clients, cluster, data, experiment, local, mesh, report, sampling
+    from jfed import algorithms, checkpoint, clients, cluster, data, experiment, local, mesh, report, sampling
 
     cluster.join()
     devices, x = mesh.make(), np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
@@ -81,7 +81,9 @@ def train(folder, rounds=60, save_every=25):
     given = mesh.replicate((data.population(x, [4] * 4), x[0], jax.random.key(0)), devices)
     options = {"rounds": rounds, "save_every": save_every, "client_state": "sharded", "of_state": True}
     opened = report.open_run(folder, {}, resume=True)
-    for _, state in experiment.record(opened, method, sampling.uniform(2, steps=work.steps), *given, **options):
+    for row, state in experiment.record(opened, method, sampling.uniform(2, steps=work.steps), *given, **options):
+        if row["round"] == 25 and "OWN_CHECKPOINT" in os.environ:  # while the run writes its own
+            checkpoint.save(f"{folder}/best", 25, state.params)
         time.sleep(0.05)  # so that there are moments for a signal
     leaves = jax.tree.leaves(jax.jit(lambda x: x, out_shardings=jax.NamedSharding(devices, jax.P()))(state))
     report.finish(opened, {"state": hashlib.sha256(b"".join(np.asarray(x).tobytes() for x in leaves)).hexdigest()})

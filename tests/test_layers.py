@@ -29,7 +29,7 @@ GROUND = {"cluster", "core", "declare", "tree", "mesh", "shuffle", "statistics"}
             "noise",
             "optimizer",
         ),
-        *("buckets", "checkpoints", "closures", "processes"),
+        *("buckets", "checkpoints", "closures", "processes", "sigterm"),
         *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
     )
 }

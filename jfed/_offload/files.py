@@ -125,13 +125,14 @@ def _locked(folder: Path) -> Any:
     return lock
 
 
-def remove_abandoned(parent: Path) -> None:
+def remove_abandoned(parent: Path, *, of_any_machine: bool = False) -> None:
     """Removes the working folders that killed processes of this machine have left in `parent`.
 
     On some shared file systems a lock holds only within one machine, so a free one says nothing about the others.
+    `of_any_machine` is for a folder that only one run uses.
     """
-    for mark in list(parent.glob(f"{_PREFIX}*/{_mark()}")):
-        if (lock := _locked(mark.parent)) is not None:
+    for mark in list(parent.glob(f"{_PREFIX}*/locked*")):
+        if (of_any_machine or mark.name == _mark()) and (lock := _locked(mark.parent)) is not None:
             _remove(mark.parent, lock, os.getpid())
 
 

@@ -48,7 +48,7 @@ class Store:
         return vars(self) | {"shardings": {}, "_rows": {i: self.content(row) for i, row in self.own_rows()}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update(state, shardings={})
         self._rows = {i: self.kept(self.content(row)) for i, row in self.own_rows()}
 
     def content(self, row: np.ndarray | File) -> np.ndarray:

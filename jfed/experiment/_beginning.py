@@ -31,6 +31,8 @@ def begun(
     Returns:
       The rounds completed, the state and the ledger: of the last checkpoint, if there is one.
     """
+    if run.writer and not _files.in_bucket(run.folder):
+        remove_abandoned(run.folder, of_any_machine=True)  # a requeued job may come to another machine
     state = init(algorithm, params, client_state=in_folder(client_state, run.folder))
     sent = ledger.empty(num_clients)
     if checkpoint.latest(run.checkpoints) is None:

@@ -1,16 +1,10 @@
 """Lets a command or an experiment join the cluster that has started it."""
 
 import contextlib
-import inspect
 import os
-import re
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 
 from jfed import _processes, cluster
-
-# A script with these words arranges its processes itself, and JAX refuses to be initialised twice.
-_OWN_WAYS = re.compile(r"distributed\.initialize|jax\.distributed|SLURM_(PROC|LOCAL)ID|_WORLD_\w*RANK|PMI_RANK|mpi4py")
 
 
 @contextlib.contextmanager
@@ -26,13 +20,3 @@ def joined(is_asked: bool, reason_against: str | None) -> Iterator[None]:
         return
     with open(os.devnull, "w", encoding="utf-8") as nowhere, contextlib.redirect_stdout(nowhere):
         yield
-
-
-def reason_against(main: Callable) -> str | None:
-    """Why the tasks of a script should not be joined unasked, if its file gives a reason."""
-    try:
-        text = Path(inspect.getfile(main)).read_text(encoding="utf-8", errors="replace")
-    except (OSError, TypeError):
-        return "the script cannot be read"
-    found = _OWN_WAYS.search(text)
-    return f"the script mentions {found[0]}" if found else None

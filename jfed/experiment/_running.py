@@ -246,25 +246,25 @@ def _save_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any])
 def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *, wait: bool) -> Plan | None:
     """Tunes a cell and trains its seeds. Returns its plan, or None if another process holds a part of the work."""
     cell = task.cell
-    call = call._replace(goal=call.goal._replace(client_state=in_folder(call.goal.client_state, run.folder)))
+    of_cell = call.goal._replace(client_state=in_folder(call.goal.client_state, run.folder))
     best: dict[str, Any] | None = {}
     if cell.tune:
         with _folder.locked_cell(run.folder, wait=wait) as is_mine:
             if not is_mine:
                 return None
-            best, rounds = _grids.tuned(run, cell, call.goal, title)
+            best, rounds = _grids.tuned(run, cell, of_cell, title)
         plan = plan._replace(facts=plan.facts | _caption.tuned_with(cell, rounds))
         cell = cell.with_values(best)
     if not cell.grid:
         if not _training.train(run, cell, task.seeds, call.goal, title, wait=wait):
             return None
     else:
-        if not _grids.run_seeds(run, cell, task.seeds, call.goal, title, wait=wait):
+        if not _grids.run_seeds(run, cell, task.seeds, of_cell, title, wait=wait):
             return None
         with _folder.locked_cell(run.folder):
             index = {key_of(one): one for one in _folder.read_index(run.folder.parent)[0]}
             seeds = index.get(key_of(plan), plan).seeds if call.is_job else plan.seeds  # other jobs may have more
-            picked = _grids.picked(run, cell, seeds, call.goal)
+            picked = _grids.picked(run, cell, seeds, of_cell)
         if picked is None:  # the job of the last seed picks
             return plan
         best = {**(best or {}), **picked}

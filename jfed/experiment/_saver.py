@@ -12,14 +12,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _files, _machine, _offload, _processes, checkpoint
+from jfed import _files, _machine, _offload, _processes, _sigterm, checkpoint
 from jfed._checkpoints import shards
 from jfed.core import Tree
 from jfed.experiment._beginning import is_large
 from jfed.run.client_state import of_clients, to_save
 
 _PAUSE = 10.0  # seconds between two checkpoints, at least
-_ROOM = 0.125  # of the host's memory may be taken by the copy of a state
+_ROOM = 0.25  # of the host's memory may be taken by the copies of a state
+_ACCELERATORS = 8  # of a host, which may each have a process
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
 
 
@@ -36,13 +37,13 @@ class Saver:
 
     def __init__(self, folder: Path, every: int | None, *, donated: bool = False):
         self._folder, self._every, self._donated = folder, every, donated
-        self._thread = ThreadPoolExecutor(1, "jfed-checkpoint")
+        self._thread = ThreadPoolExecutor(1, _processes.thread_name("checkpoint"))
         self._writing: Future[None] | None = None
         self._saved: int | None = None
         self._next = 0.0
         self._unsaved: tuple[int, Tree] | None = None
-        self._is_interrupted = self._is_terminated = self._is_paused = False
-        self._sigterm = _processes.at_sigterm(self._terminate)
+        self._is_interrupted = self._is_terminated = self._is_paused = self._has_stopped = False
+        self._sigterm = _sigterm.handled(self._terminate)
 
     def __enter__(self) -> "Saver":
         self._sigterm.__enter__()
@@ -60,7 +61,9 @@ class Saver:
         finally:
             self._thread.shutdown()
             self._sigterm.__exit__(kind, *error)
-        if self._is_terminated and kind in (None, GeneratorExit):  # it came after the last row
+        if (
+            self._is_terminated and not self._has_stopped and kind in (None, GeneratorExit)
+        ):  # it came after the last row
             signal.raise_signal(signal.SIGTERM)
 
     def show(self, step: int, tree: Tree, *, must: bool = False) -> None:
@@ -69,14 +72,14 @@ class Saver:
         if self._is_interrupted:
             self._unsaved = step, tree
             raise KeyboardInterrupt
-        stops, is_early = _processes.any_of(self._is_terminated or _processes.another_stopped(), not self._is_due(step))
+        stops, is_early = _processes.any_of(self._is_terminated or _processes.any_stopped(), not self._is_due(step))
         if stops:
             self._unsaved = step, tree
             self._stop()
         if must or self._saved is None:  # the first at once, so that a state that cannot be saved is an early error
             self._save(step, tree)
         elif not is_early:
-            self._save(step, tree, behind=self._has_room(tree))
+            self._save(step, tree, behind=not any(_processes.any_of(not self._has_room(tree))))
         else:
             self._unsaved = step, tree
 
@@ -92,12 +95,12 @@ class Saver:
         self._is_paused = False
         if not self._donated or self._unsaved is None:
             return
-        may_defer = _processes.may_handle_signals() and _processes.count() == 1
+        may_defer = _sigterm.may_handle() and _processes.count() == 1
         if may_defer and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._defer)
         self._unsaved = None
 
-    def _terminate(self, *_: object) -> None:
+    def _terminate(self) -> None:
         if self._is_paused:
             self._stop()
         if not self._is_terminated and _processes.index() == 0:
@@ -111,8 +114,8 @@ class Saver:
         self._wait()
         if _processes.index() == 0:
             _say(f"{self._folder.parent} is saved at round {self._saved}; --resume continues it")
-        self._is_terminated = False
-        raise _processes.Stopped
+        self._has_stopped = True
+        raise _sigterm.Stopped
 
     def _defer(self, *_: object) -> None:
         self._stop_deferring()
@@ -136,7 +139,8 @@ class Saver:
         arrays = [x for x in of_clients(tree) if isinstance(x, jax.Array)]
         if self._donated and jax.default_backend() == "cpu" and is_large(arrays):
             return False
-        return sum(map(shards.own_bytes, jax.tree.leaves(tree))) <= _ROOM * _machine.host_memory()
+        neighbours = min(_processes.joined(), max(_ACCELERATORS // jax.local_device_count(), 1))
+        return neighbours * sum(map(shards.own_bytes, jax.tree.leaves(tree))) <= _ROOM * _machine.host_memory()
 
     def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
         self._wait()

@@ -190,7 +190,7 @@ def record(
                 ledger.write(sent, run.folder)
             now = {"state": moment.state, "key": key, "ledger": sent}
             saver.show(moment.round, now, must=moment.round == rounds)
-            shown = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
+            shown: dict[str, Any] = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
             shown |= {"tokens/s": rates["tokens_per_second"], "MFU": f"{100 * rates['mfu']:.1f} %"} if rates else {}
             advance(done, **shown)
             saver.pauses()

@@ -72,6 +72,7 @@ def cli(
     *,
     smoke: dict[str, Any],
     former_defaults: Mapping[str, Any] | None = None,
+    join: bool = False,
 ) -> None:
     """Reads the command line of an experiment into `options` and calls `main` with them.
 
@@ -85,8 +86,7 @@ def cli(
     `--config FILE` reads options from TOML or YAML, unless the experiment has an option of that name; the run saves its
     own as `config.yaml`.
 
-    The tasks of `srun` or `mpirun` join into one program, as by `jfed.cluster.join`, unless their options differ or the
-    script reads their ranks or calls `jax.distributed` itself. `--join-cluster` always joins, also on a TPU pod.
+    `--join-cluster` calls `jfed.cluster.join(required=True)` first.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
 
@@ -96,6 +96,8 @@ def cli(
       smoke: with `--smoke`, these settings replace those that the command line does not give.
       former_defaults: the former value of each default, or setting in `smoke`, that you have changed. A run that was
         started with it then resumes with the same command line.
+      join: whether the tasks of `srun` or `mpirun` join into one program without that flag, if they have the same
+        command line. All must then compute the same, and only the first writes and prints.
     """
     arguments = [
         word for word in sys.argv[1:] if word != "--join-cluster" or "join_cluster" in options.__dataclass_fields__
@@ -105,7 +107,7 @@ def cli(
         untouched = {name: value for name, value in smoke.items() if getattr(chosen, name) == getattr(options, name)}
         chosen = dataclasses.replace(chosen, **untouched)
 
-    @_joining.joined(arguments != sys.argv[1:], _joining.reason_against(main))
+    @_joining.joined(arguments != sys.argv[1:], None if join else "the script does not ask for it")
     def script() -> None:
         mesh.use_cores()
         if chosen.out is not None:

@@ -1,5 +1,6 @@
 """Run folders and checkpoints in buckets: in memory, and on the servers of MinIO and Google if they are installed."""
 
+import collections
 import contextlib
 import itertools
 import json
@@ -93,6 +94,12 @@ def test_client_states_on_disk_come_back_also_from_an_uploaded_checkpoint(upload
     checkpoint.save(tmp_path / "local" if uploaded else URL, 1, (state, 2.0))
     _files.copy_files(tmp_path / "local", FOLDER)
     chex.assert_trees_all_equal(jax.tree.map(np.asarray, checkpoint.restore(URL, (like, 0.0))[1]), ([rows], 2.0))
+
+
+def test_sums_of_16_bits_are_widened():
+    state = collections.namedtuple("State", "server other")
+    checkpoint.save(URL, 1, state(np.arange(4).astype(jnp.bfloat16), np.ones(4)))
+    assert checkpoint.restore(URL, state(np.zeros(4, np.float32), np.ones(4)))[1].server.tolist() == [0, 1, 2, 3]
 
 
 def test_a_kill_at_any_request_leaves_whole_steps(monkeypatch):

@@ -8,9 +8,9 @@ import jax
 import numpy as np
 import pytest
 import tiny
-from started import COMPARE, ended, process, results, tasks
+from started import COMPARE, HOUSE, ended, process, results, tasks
 
-from jfed import _processes, cluster, data, mesh, models
+from jfed import _processes, cluster, data, experiment, mesh, models
 from jfed.experiment import _joining
 
 slow = pytest.mark.slow
@@ -39,7 +39,8 @@ def initialize(monkeypatch):
         {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "TPU_WORKER_ID": "0"},
     ],
 )
-def test_a_process_that_was_not_started_with_others_stays_alone(variables, initialize):
+def test_a_process_that_was_not_started_with_others_stays_alone(variables, initialize, monkeypatch):
+    monkeypatch.setattr(cluster, "_has_terminal", lambda: True)
     os.environ.update(variables)
     with _joining.joined(False, None):
         assert cluster.join() == 1 and not initialize.called
@@ -78,10 +79,17 @@ def test_the_flag_lets_jax_look_for_a_pod_and_names_a_fix_if_there_is_none(initi
     initialize.assert_called_once_with(local_device_ids=[])
 
 
-def test_a_script_that_reads_its_rank_is_not_joined_and_is_told(initialize, capsys):
+@pytest.mark.parametrize(("join", "flags"), [(False, []), (True, []), (False, ["--join-cluster"])])
+def test_a_script_joins_if_it_or_its_user_says_so(join, flags, initialize, capsys, monkeypatch):
     os.environ.update(STEP | {"SLURM_PROCID": "0"})
-    with _joining.joined(False, _joining.reason_against(lambda: None)):
-        assert not initialize.called and "mentions SLURM_PROCID; --join-cluster" in capsys.readouterr().err
+    monkeypatch.setattr("sys.argv", ["script.py", *flags])
+    monkeypatch.setattr("jfed.experiment.script.as_script", lambda script: script())
+    experiment.cli(lambda options: None, experiment.Options, smoke={}, join=join)
+    assert initialize.called == bool(join or flags) != ("--join-cluster joins them" in capsys.readouterr().err)
+
+
+def test_every_experiment_of_jfed_joins():
+    assert all("join=True" in path.read_text() for path in (HOUSE / "experiments").glob("*.py"))
 
 
 @pytest.mark.parametrize(

@@ -54,9 +54,26 @@ def test_a_split_and_donated_state_is_written_beside_the_rounds_if_a_copy_fits(h
     assert not has_room or copy.tolist() == list(range(8))
 
 
+INHERITED = """
+import faulthandler, multiprocessing, signal, time
+from jfed import _sigterm
+faulthandler.register(signal.SIGTERM)  # a handler in C, like that of JAX
+with _sigterm.handled(print):
+    child = multiprocessing.get_context("fork").Process(target=signal.raise_signal, args=[signal.SIGTERM])
+    child.start()
+    child.join()
+assert child.exitcode == -signal.SIGTERM
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_a_forked_child_ends_at_the_signal_and_a_handler_in_c_comes_back():
+    ended(process("-c", INHERITED))
+
+
 STARTS = {
     "alone": lambda folder: [process(started.__file__, folder)],
-    "one of two tasks": lambda folder: tasks(started.__file__, folder),
+    "one of two tasks": lambda folder: tasks(started.__file__, folder, OWN_CHECKPOINT="1"),
     "launcher": lambda folder: [process("-m", "jfed.launch", "-n", 2, started.__file__, folder)],
 }
 

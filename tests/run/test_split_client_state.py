@@ -14,7 +14,8 @@ import optax
 import pytest
 from cases import cases
 
-from jfed import algorithms, checkpoint, clients, data, local, mesh, parallel, run, sampling
+from jfed import algorithms, checkpoint, clients, data, local, mesh, parallel, report, run, sampling
+from jfed.experiment import _beginning
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
 PARAMS, SPECS = {"w": X[:4] / 4, "b": X[5]}, {"w": jax.P(None, "model"), "b": jax.P()}
@@ -78,3 +79,5 @@ def test_the_files_of_a_job_on_another_machine_stay_even_if_its_lock_is_not_seen
     monkeypatch.setattr("socket.gethostname", lambda: "another")
     run.init(PLAIN, PARAMS, client_state=f"disk:{tmp_path}")
     assert unlocked.exists()
+    _beginning.begun(report.Run(tmp_path, {}, True), PLAIN, PARAMS, jax.random.key(0), 4, "device")
+    assert own.exists() and not unlocked.exists()  # in the folder of a run, they are those of its killed job

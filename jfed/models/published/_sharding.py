@@ -72,13 +72,19 @@ def needs_others(tree: Tree) -> bool:
     return not all(map(_processes.is_here, jax.tree.leaves(tree)))
 
 
+def on_host(x: Any) -> np.ndarray:
+    """A whole array; if other processes hold parts of it, all must call this."""
+    if not _processes.is_here(x):
+        x = jax.jit(_same, out_shardings=NamedSharding(x.sharding.mesh, PartitionSpec()))(x)
+    return np.asarray(x)
+
+
 def on_first_host(tree: Tree) -> Tree:
     """Gathers one array after another; process 0 gets them as numpy, and the others keep nothing."""
 
     def one(x: Any) -> np.ndarray | None:
-        if not _processes.is_here(x):
-            x = jax.jit(_same, out_shardings=NamedSharding(x.sharding.mesh, PartitionSpec()))(x).block_until_ready()
-        return np.asarray(x) if _processes.index() == 0 else None
+        whole = on_host(x)
+        return whole if _processes.index() == 0 else None
 
     return jax.tree.map(one, tree)
 

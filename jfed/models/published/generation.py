@@ -16,7 +16,7 @@ from jfed import _hub, _validate
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.parts import Part, published
-from jfed.models.published import forward
+from jfed.models.published import _sharding, forward
 from jfed.models.published.loading import Pretrained
 
 _STEP = 64  # prompts are padded to a multiple, so that other lengths need no new program
@@ -82,7 +82,9 @@ def generate(
     ends = np.array(_hub.all_ends(end) or [-1], np.int32)
     choice = _Choice(top_k, float(top_p), float(repetition_penalty))
     found = _continued(architecture, tokens, choice, params, x.astype(np.int32), lengths, ends, key, float(temperature))
-    return [list(itertools.takewhile(lambda token: token not in ends, row)) for row in found.tolist()]
+    return [
+        list(itertools.takewhile(lambda token: token not in ends, row)) for row in _sharding.on_host(found).tolist()
+    ]
 
 
 def _for_lengths(architecture: forward.Architecture, prompt: int, new: int) -> forward.Architecture:

@@ -18,7 +18,7 @@ import numpy as np
 from jfed import _hub, _machine, _validate, tree
 from jfed.core import Tree
 from jfed.models import parts
-from jfed.models.published import _images, _quantised, _sentences, _weights, kinds
+from jfed.models.published import _images, _quantised, _sentences, _sharding, _weights, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config
 from jfed.models.published._weights import EMBEDDING, HEAD_TABLE
@@ -234,7 +234,7 @@ def _placed(
             matrix = whole.get(path, before.get(path))
             _check_fit(where, module, (len(pair.a), pair.b.shape[1]), matrix)
             if not path.startswith("block_"):
-                whole[path] = np.asarray(matrix, np.float32) + pair.scale * pair.a @ pair.b
+                whole[path] = _sharding.on_host(matrix).astype(np.float32) + pair.scale * pair.a @ pair.b
             elif len(pair.b):
                 pairs[path] = pair
     if not pairs:

@@ -11,7 +11,7 @@ Notation: n workers, B examples in a batch, m microbatches.
 
 import functools
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -151,11 +151,11 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
         size = jax.tree.leaves(population.examples)[0].shape[0]
         return tree.take(population.examples, _rows(words, batch_size, size, t))
 
-    sample.rows = functools.partial(_rows, words, batch_size)  # for `run.stream`
+    sample.rows = functools.partial(_rows, words, batch_size)  # type: ignore[attr-defined]  # for `run.stream`
     return sample
 
 
-def _rows(words: jax.Array, batch_size: int, size: int, t: jax.Array) -> jax.Array:
+def _rows(words: jax.Array, batch_size: int, size: Any, t: jax.Array) -> jax.Array:
     """The numbers of the examples in batch t, among `size` of them."""
     if size < batch_size:
         raise ValueError(f"batches(batch_size={batch_size}): there are {size} examples; take at most as many.")
