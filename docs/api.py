@@ -19,7 +19,7 @@ TOPICS = {
     "Systems and incentives": "availability systems systems.traces incentives",
     "Vertical federated learning": "vertical vertical.trees vertical.matching",
     "Distributed training": (
-        "mesh parallel parallel.replicated parallel.mesh parallel.schedules parallel.hybrid parallel.server "
+        "cluster mesh parallel parallel.replicated parallel.mesh parallel.schedules parallel.hybrid parallel.server "
         "parallel.layers parallel.layers.layered parallel.layers.networks parallel.layers.tensor "
         "parallel.layers.conjugate"
     ),

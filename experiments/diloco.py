@@ -173,6 +173,10 @@ def from_pretrained(config: Config, name: str) -> None:
     workers = None
     if devices is not None:
         workers = parallel.islands(devices, params, jax.tree.map(lambda x: x.sharding.spec, params))
+        if "workers" not in str(config.mesh) or config.workers not in (workers.count, Config.workers, SMOKE["workers"]):
+            raise ValueError(
+                f"diloco(mesh={config.mesh!r}): it counts the workers; name them, as in workers=2,model=4."
+            )
         config = dataclasses.replace(config, workers=workers.count)
     methods = {name: one for name, one in methods_of(config, model, workers).items() if name.startswith("diloco")}
     metrics = models.metrics(model)

@@ -177,12 +177,15 @@ def save_adapter(own: report.Run, model: models.Part, params: core.Tree) -> None
 
 def corpus_of(folder: Path, config: Config) -> tuple[data.Source, core.Tree]:
     """The clients of a corpus that stays on disk, and examples of its last client, which does not train."""
+    for name in ("texts", "text", "answer", "client", "context", "num_clients"):
+        if getattr(config, name) not in (getattr(Config, name), SMOKE.get(name)):
+            raise ValueError(f"--corpus {folder}: it has its tokens and clients; omit --{name.replace('_', '-')}.")
     corpus = data.memory_mapped(folder)
     shapes = jax.tree.map(lambda x: x.shape, corpus.row)
-    if config.texts or len(corpus.size) < 2 or shapes != dict.fromkeys("xy", (config.length,)):
+    if len(corpus.size) < 2 or shapes != dict.fromkeys("xy", (config.length,)):
         raise ValueError(
             f"--corpus {folder}: it has {len(corpus.size)} clients with examples {shapes}; it needs two or more, with "
-            f"tokens x and labels y of --length {config.length}, and no --texts beside it."
+            f"tokens x and labels y of --length {config.length}."
         )
     held = jax.tree.map(lambda x: np.array(x[: config.held_out]), corpus.load(len(corpus.size) - 1))
     return corpus._replace(size=corpus.size[:-1]), held

@@ -4,7 +4,6 @@ JAX before 0.12 would copy each such array whole into the program, and later ver
 if other processes hold parts of it.
 """
 
-import functools
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +15,7 @@ from jfed import _jaxpr
 from jfed.core import Tree
 
 _SPLIT: "weakref.WeakValueDictionary[int, jax.Array]" = weakref.WeakValueDictionary()
+_PROGRAMS: "weakref.WeakKeyDictionary[ClosedJaxpr, dict[range, Callable]]" = weakref.WeakKeyDictionary()
 
 
 def is_split(x: Any) -> bool:
@@ -50,9 +50,13 @@ def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tre
     return jax.tree.unflatten(jax.tree.structure(traced.out_info), results)
 
 
-@functools.lru_cache(16)
 def _with_arguments(program: ClosedJaxpr, donated: range) -> Callable:
-    def evaluated(constants: list, *leaves: Any) -> list:
-        return _jaxpr.evaluate(program.jaxpr, [*constants, *leaves], _jaxpr.bound)
+    known = weakref.proxy(program)  # whose constants must be freed with the model
 
-    return jax.jit(evaluated, donate_argnums=[1 + place for place in donated])
+    def evaluated(constants: list, *leaves: Any) -> list:
+        return _jaxpr.evaluate(known.jaxpr, [*constants, *leaves], _jaxpr.bound)
+
+    made = _PROGRAMS.setdefault(program, {})
+    if donated not in made:
+        made[donated] = jax.jit(evaluated, donate_argnums=[1 + place for place in donated])
+    return made[donated]

@@ -2,8 +2,10 @@
 
 On explicit axes an array's sharding is part of its type, and JAX refuses most reshapes and gathers of sharded arrays.
 So jfed computes on the same devices with automatic axes, and gives the results explicit types again. No data move.
+A user's function that is written for explicit axes cannot be traced so, and keeps its own types.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
@@ -69,14 +71,17 @@ def called(function: Callable, *args: Tree, specs: Callable[[Tree], Tree] | None
     `specs(results)` returns their `PartitionSpec`s; by default each device has all of the results.
     """
     mesh = mesh_of(args)
-    return function(*args) if mesh is None else _with_types(mesh, function, args, specs)
+    if mesh is None:
+        return function(*args)
+    return _or_else(lambda: _with_types(mesh, function, args, specs), lambda: function(*args))
 
 
-def on_given_mesh(function: _Function, mesh: Mesh | None = None) -> _Function:
+def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Callable | None = None) -> _Function:
     """Makes a function compute with automatic axes if it is called on an explicit mesh that jfed was given.
 
     With a `mesh` it always does. In a traced program, results that mirror the first argument, such as a round's
     state, are split like it, and others are whole; outside one, results stay as the compiler has split them.
+    `as_given` is the function for the user's own types, if that is another.
     """
 
     @functools.wraps(function)
@@ -89,12 +94,18 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None) -> _Function:
         def applied(args: tuple, kwargs: dict) -> Any:
             return function(*args, **kwargs)
 
-        if not _validate.is_concrete((args, kwargs)) or _jaxpr.is_compiling():
+        def traced() -> Any:
             here = given.abstract_mesh if context.empty else context
             return _with_types(here, applied, (args, kwargs), lambda found: mirrored_specs(found, next(iter(args), ())))
-        with jax.set_mesh(automatic(given)):
-            found = applied(*relabelled((args, kwargs), automatic(given)))
-        return relabelled(found, given)
+
+        def at_once() -> Any:
+            own = mesh or _concrete(given, (args, kwargs))
+            with jax.set_mesh(automatic(own)):
+                found = applied(*relabelled((args, kwargs), automatic(own)))
+            return relabelled(found, own)
+
+        is_traced = not _validate.is_concrete((args, kwargs)) or _jaxpr.is_compiling()
+        return _or_else(traced if is_traced else at_once, lambda: (as_given or function)(*args, **kwargs))
 
     call.computes_as = getattr(function, "computes_as", function)  # type: ignore[attr-defined]  # for `compare`
     return cast(_Function, call)
@@ -114,9 +125,14 @@ def takes_mesh(factory: _Function) -> _Function:
         mesh = next((x for x in meshes if isinstance(x, Mesh) and x.explicit_axes), None)
         if mesh is None:
             return made
+        plain = functools.cache(lambda: factory(*args, **kwargs))
         if callable(made):
-            return on_given_mesh(made, mesh)
-        return made._make(on_given_mesh(field, mesh) if callable(field) else field for field in made)
+            return on_given_mesh(made, mesh, lambda *given, **named: plain()(*given, **named))
+
+        def field(i: int) -> Callable:
+            return on_given_mesh(made[i], mesh, lambda *given, **named: plain()[i](*given, **named))
+
+        return made._make(field(i) if callable(one) else one for i, one in enumerate(made))
 
     make.computes_as = factory  # type: ignore[attr-defined]  # for folders of `compare`
     return cast(_Function, make)
@@ -129,10 +145,28 @@ def relabelled(tree: Tree, mesh: Mesh) -> Tree:
         own = x.sharding if isinstance(x, jax.Array) and _validate.is_concrete(x) else None
         if not isinstance(own, NamedSharding) or own.mesh == mesh or own.mesh.shape != mesh.shape:
             return x
+        if own.device_set != set(mesh.devices.flat):
+            return x
         with jax.ensure_compile_time_eval():
             return jax.device_put(x, NamedSharding(mesh, own.spec))
 
     return jax.tree.map(one, tree)
+
+
+def _concrete(like: Mesh, tree: Tree) -> Mesh:
+    """The mesh of a tree's arrays or of the context; several of one shape may have been given."""
+    meshes = [getattr(getattr(x, "sharding", None), "mesh", None) for x in (*jax.tree.leaves(tree), jnp.zeros(()))]
+    return next((mesh for mesh in meshes if isinstance(mesh, Mesh) and mesh.abstract_mesh == like.abstract_mesh), like)
+
+
+def _or_else(automatically: Callable[[], Tree], explicitly: Callable[[], Tree]) -> Tree:
+    """The first result that can be traced; if neither can, the first error, since it is not about jfed's own types."""
+    try:
+        return automatically()
+    except (ValueError, TypeError):
+        with contextlib.suppress(Exception):
+            return explicitly()
+        raise
 
 
 def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Callable | None) -> Tree:

@@ -155,7 +155,7 @@ def _connected(tasks: _Tasks | None) -> list[_Seat]:
         raise ValueError(f"cluster.join: no cluster was found ({error}); {_BY_HAND}. {packages}.") from error
     except jax.errors.JaxRuntimeError as error:
         raise ConnectionError(
-            f"cluster.join: {str(error).splitlines()[0]}; if the port is taken, choose another by JAX_COORDINATOR_PORT, "
+            f"cluster.join: {str(error).splitlines()[0]}; if the port is taken, set another in JAX_COORDINATOR_PORT, "
             "or in JAX_COORDINATOR_ADDRESS if you have set that."
         ) from error
     if handler is not None and _sigterm.may_handle():

@@ -167,8 +167,6 @@ def shard_map(
             around = jax.sharding.get_abstract_mesh()
             if around.manual_axes and around.shape == mesh.shape:
                 return on(mesh=around, axis_names=names - set(around.manual_axes))(*_split(args, in_specs, around))
-            if mesh.size > 1 and not mesh.explicit_axes and all(mesh.shape[name] == 1 for name in names):
-                return _on_single_places(lambda: f(*args), sorted(names))
             return outermost(*_split(args, in_specs, mesh))
 
         mapped.computes_as = outermost  # for folders of `compare`
@@ -177,12 +175,18 @@ def shard_map(
     return decorated
 
 
-def _on_single_places(f: Callable[[], Tree], names: list[str]) -> Tree:
-    """Calls a function under axes of size 1. XLA fails at sums over such manual axes, if it splits along others."""
-    if not names:
-        return f()
-    found = jax.vmap(lambda: _on_single_places(f, names[1:]), axis_name=names[0], axis_size=1)()
-    return jax.tree.map(lambda x: x[0], found)
+def _summing_map(f: Callable, mesh: Mesh, names: Sequence[str] | None, **specs: Tree) -> Callable:
+    """`shard_map` of a function that sums over its axes; XLA fails at that if they have size 1 and others do not."""
+    if mesh.size == 1 or mesh.explicit_axes or not names or any(mesh.shape[name] > 1 for name in names):
+        return shard_map(mesh=mesh, axis_names=names, **specs)(f)
+
+    def under(names: Sequence[str], *args: Tree) -> Tree:
+        if not names:
+            return f(*args)
+        found = jax.vmap(lambda: under(names[1:], *args), axis_name=names[0], axis_size=1)()
+        return jax.tree.map(lambda x: x[0], found)
+
+    return functools.partial(under, names)
 
 
 def _split(args: tuple, specs: Tree, mesh: Mesh) -> tuple:

@@ -191,6 +191,29 @@ def test_a_client_map_works_inside_a_manual_axis():
     axes.assert_close(found[4:], jax.jit(functools.partial(trained_by, clients.lanes(1)))(X[4:8] / 4))
 
 
+def test_functions_that_are_written_for_explicit_axes_keep_their_types():
+    devices = axes.mesh_of("explicit", data=2, model=2)
+
+    def typed(params, x, key):
+        return jnp.sum(jnp.dot(x, params["w"], out_sharding=P(None, "model")) ** 2, 1)
+
+    with jax.set_mesh(devices):
+        method, twos = parallel.data_parallel(typed, SGD, workers=parallel.islands(devices, W, SPECS)), jnp.full(4, 2.0)
+        _, metrics = jax.jit(method.round)(method.init(W), axes.put(X, devices, "data"), jax.random.key(0))
+        mean = run.evaluate(lambda w, x: {"mean": (x @ twos, 1)}, W, X)["mean"]
+        link = compress.over_tree(optax.scale(twos[0]), compress.scaled_sign())
+        sent = jax.jit(lambda x: compress.decode(link.update(x, link.init(x))[0]))(twos)
+    axes.assert_close((metrics["loss"], mean, sent), (np.sum((X @ W["w"]) ** 2) / 16, X.sum() / 8, np.full(4, 4.0)))
+
+
+def test_arrays_stay_on_their_mesh_beside_another_of_its_shape():
+    halves = [jax.sharding.Mesh(jax.devices()[i : i + 2], ("clients",), (axes.KINDS["explicit"],)) for i in (0, 2)]
+    for half in halves:
+        clients.sharded(half, clients.lanes(1))
+    found = run.evaluate(lambda w, x: {"mean": (x @ w, 1)}, axes.put(X[0], halves[0]), X)
+    assert found["mean"].devices() == set(halves[0].devices)
+
+
 def test_every_function_that_takes_a_mesh_has_a_row():
     modules = clients, gossip.mix, mesh, models, parallel, run, vertical
     functions = [getattr(m, name) for m in modules for name in getattr(m, "__all__", dir(m)) if name[0] != "_"]

@@ -184,12 +184,21 @@ def test_the_code_about_slow_links_learns_and_hides_its_transfers():
     assert [one[1:] for one in names["sent"]] == [(3, 5), (8, 10)]
 
 
+@pytest.mark.slow
+def test_the_code_for_a_split_model_learns_and_saves(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    page = (HOUSE / "docs" / "large_models.md").read_text()
+    (tmp_path / "page.md").write_text(page.replace("distilbert/distilgpt2", str(HOUSE / "tests/models/published/gpt2")))
+    first, second = run(tmp_path / "page.md")["report"].rows("runs/split")
+    assert second["loss"] < first["loss"] and second["mfu"] > 0 and (tmp_path / "adapter").is_dir()
+
+
 def test_no_other_page_has_code_that_is_not_run():
     with_code = {page.name for page in PAGES if "```python" in page.read_text()}
     assert with_code == {
         *("README.md", "compare.md", "coming_from.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
-        "accelerators.md",
+        *("accelerators.md", "large_models.md"),
         *("cpu.md", "data.md", "compression.md", "decentralised.md", "mesh.md"),  # these run in test_guides.py
         *("images.md", "attacks.md", "texts.md", "write_a_method.md"),  # the latter runs in algorithms/test_builder.py
     }

@@ -1,6 +1,7 @@
 """A program written against a released commit (17a483d, 32eecbb, 3ddd1f5) finds what it used, and its runs go on."""
 
 import dataclasses
+import functools
 import importlib
 import json
 import shutil
@@ -15,7 +16,7 @@ import tiny
 from released import comparisons, runs
 from released.surface import described
 
-from jfed import checkpoint, ledger, local, models, report, run
+from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, models, report, run
 from jfed.experiment import _described
 
 RELEASED = Path(__file__).parent / "released"
@@ -204,3 +205,19 @@ def test_a_folder_holds_the_checksum_of_a_schedule_that_was_never_called(tmp_pat
     before, given = _described.described(work), {"rounds": 1, "seeds": 1, "num_clients": 2, "out": tmp_path}
     run.compare(["fedavg", "fedprox"], model, comparisons.TRAIN, comparisons.TEST, work=work, **given)
     assert before in (tmp_path / "fedprox" / "config.json").read_text()
+
+
+def test_wrappers_for_meshes_keep_the_checksums_that_released_folders_hold():
+    values = {
+        "GradientTransformationExtraArgs 8370d253": compress.error_feedback(compress.top_k(0.1, block=(2, 2))),
+        "GradientTransformationExtraArgs baa18312": compress.ef21(compress.sign()),
+        "all_reduce eafa1314": collectives.compressed.ring(compress.sign()),
+        "map_fn 34485e4b": clients.sharded(mesh.make(1), clients.lanes(1)),
+    }
+    assert list(map(_described.described, values.values())) == list(values)
+
+
+def test_a_users_wrapper_has_a_checksum_of_its_own():
+    update = compress.sign().update
+    scaled = [functools.wraps(update)(lambda x, state, by=by: update(by * x, state)) for by in (1, 2)]
+    assert len({*map(_described.described, scaled)}) == 2

@@ -134,12 +134,12 @@ def _in_blocks(
     specs = P() if specs is None else specs
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
-        @meshes.shard_map(mesh=mesh, in_specs=(specs, P(axis)), out_specs=(P(axis), P()), axis_names=handles)
         def on_each_device(shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
             kept, added = inner(work, shared, clients)
             return kept, lax.psum(added, axis)
 
-        return on_each_device(shared, clients)
+        mapped = meshes._summing_map(on_each_device, mesh, handles, in_specs=(specs, P(axis)), out_specs=(P(axis), P()))
+        return mapped(shared, clients)
 
     return map_fn
 

@@ -90,10 +90,11 @@ def stream(
             "data.memory_mapped or data.from_loader, or use run.iterate for a Population on the device."
         )
     state = unshared(state, key) if donate else state
-    if hasattr(sampler, "rows"):
+    taker, rows = getattr(sampler, "_takes_rows", (None, None))
+    if taker is sampler:
         if capacity is not None:
             raise ValueError(f"stream(capacity={capacity}): batches have a fixed size; leave it out.")
-        batch_of = _batch_maker(sampler.rows, source, rounds)
+        batch_of = _batch_maker(rows, source, rounds)
         return _moments(algorithm, batch_of, state, key, start, every, mesh, donate)
     devices = 1 if mesh is None else devices_along("stream", mesh, axis)
     # The host draws: on an accelerator, the draw would wait for the round in flight.

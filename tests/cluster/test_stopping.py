@@ -73,7 +73,7 @@ def test_a_forked_child_ends_at_the_signal_and_a_handler_in_c_comes_back():
 
 STARTS = {
     "alone": lambda folder: [process(started.__file__, folder)],
-    "one of two tasks": lambda folder: tasks(started.__file__, folder, OWN_CHECKPOINT="1"),
+    "one_of_two_tasks": lambda folder: tasks(started.__file__, folder, OWN_CHECKPOINT="1"),
     "launcher": lambda folder: [process("-m", "jfed.launch", "-n", 2, started.__file__, folder)],
 }
 

@@ -1,5 +1,6 @@
 """Streamed runs, most of them of a method that compiles in no time."""
 
+import functools
 import sys
 import threading
 
@@ -14,7 +15,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 from problem import PARAMS, POPULATION, SIZES, examples_of
 
-from jfed import data, ledger, mesh, run, sampling, tree
+from jfed import data, ledger, mesh, parallel, run, sampling, tree
 from jfed.algorithms import federated
 from jfed.clients import dealt, lanes, vectorised
 from jfed.core import Algorithm, ClientWork
@@ -90,6 +91,17 @@ def threads():
 def test_a_streamed_run_is_the_run_on_the_device():
     expected = list(on_device(METHOD, SAMPLER, rounds=4, every=2))
     problem.close(list(stream(sampler=SAMPLER, rounds=4, every=2)), expected, tolerance=1e-5)
+
+
+def test_batches_from_the_host_are_those_on_the_device_and_a_changed_sampler_is_refused():
+    method = Algorithm(lambda w: w, lambda w, batch, key: (w, {"batch": batch}), lambda w: w)
+    x, key = np.arange(10.0, dtype=np.float32), jax.random.key(0)
+    sampler, source = parallel.batches(4, key=key), data.on_host(x, [3, 0, 6, 1])
+    (streamed,) = run.stream(method, sampler, source, 0.0, key, rounds=6, start=1, every=6)
+    (wanted,) = run.iterate(method, sampler, data.population(x, [10]), 0.0, key, rounds=6, start=1, every=6)
+    np.testing.assert_array_equal(streamed.metrics["batch"], wanted.metrics["batch"])
+    with pytest.raises(ValueError, match="fails without the examples"):
+        run.stream(method, functools.wraps(sampler)(lambda *given: -sampler(*given)), source, 0.0, key, rounds=1)
 
 
 def test_cohorts_go_to_the_device_that_is_the_default_where_the_run_is(monkeypatch):

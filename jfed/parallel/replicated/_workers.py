@@ -68,7 +68,7 @@ def each(workers: Workers, f: Callable, *, own: tuple = (False,), results: Tree 
     if (specs_of := workers.specs_of) is None:
         return mesh.shard_map(mesh=workers.mesh, in_specs=ins, out_specs=outs)(one)
     names = _validate.listed(workers.axis_name)
-    spread = mesh.shard_map(mesh=workers.mesh, in_specs=ins, out_specs=outs, axis_names=names)(one)
+    spread = mesh._summing_map(one, workers.mesh, names, in_specs=ins, out_specs=outs)
 
     def split(x: jax.Array, spec: PartitionSpec, is_own: bool) -> jax.Array:
         spec = PartitionSpec(workers.axis_name, *spec[1:]) if is_own else spec

@@ -151,7 +151,8 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
         size = jax.tree.leaves(population.examples)[0].shape[0]
         return tree.take(population.examples, _rows(words, batch_size, size, t))
 
-    sample.rows = functools.partial(_rows, words, batch_size)  # type: ignore[attr-defined]  # for `run.stream`
+    # For `run.stream`. It names the sampler, since `functools.wraps` copies it to wrappers that may do more than take.
+    vars(sample)["_takes_rows"] = sample, functools.partial(_rows, words, batch_size)
     return sample
 
 
