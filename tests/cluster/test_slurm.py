@@ -56,8 +56,8 @@ def test_a_comparison_of_two_tasks_is_that_of_one_process(launcher, tmp_path):
 def test_the_array_of_the_manual_gives_the_results_of_one_call(tmp_path):
     page = (started.HOUSE / "docs" / "clusters.md").read_text()
     options, script = (re.search(f"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("toml", "bash"))
-    smaller = 'rounds = 2\nmodel = "logistic_regression"\nnum_clients = 4'
-    (tmp_path / "table1.toml").write_text(options.replace("rounds = 200", smaller).replace("fashion_small", "heart"))
+    smaller = 'rounds = 2\nmodel = "logistic_regression"'
+    (tmp_path / "table1.toml").write_text(options.replace("rounds = 200", smaller))
     (tmp_path / "array.sh").write_text(script)
     called("sbatch", "--wait", "array.sh", cwd=tmp_path)
     called("jfed", "compare", "--config", "table1.toml", "--out", "one", cwd=tmp_path)
