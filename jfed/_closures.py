@@ -11,7 +11,6 @@ from typing import Any
 import jax
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _jaxpr
 from jfed.core import Tree
 
 _SPLIT: "weakref.WeakValueDictionary[int, jax.Array]" = weakref.WeakValueDictionary()
@@ -40,7 +39,7 @@ def lie_on(mesh: Any) -> bool:
 
 def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tree:
     """Calls a function of `jax.jit` whose first arguments are `static`; `donated` counts the leaves of the others."""
-    if not _SPLIT or jax.config.jax_disable_jit or jax.sharding.get_abstract_mesh().explicit_axes:
+    if not _SPLIT or jax.config.jax_disable_jit:
         return jitted(*args)
     traced = jitted.trace(*args)
     program, leaves = traced.jaxpr, jax.tree.leaves(args[static:])
@@ -54,7 +53,7 @@ def _with_arguments(program: ClosedJaxpr, donated: range) -> Callable:
     known = weakref.proxy(program)  # whose constants must be freed with the model
 
     def evaluated(constants: list, *leaves: Any) -> list:
-        return _jaxpr.evaluate(known.jaxpr, [*constants, *leaves], _jaxpr.bound)
+        return jax.core.eval_jaxpr(known.jaxpr, constants, *leaves)
 
     made = _PROGRAMS.setdefault(program, {})
     if donated not in made:

@@ -80,6 +80,12 @@ def on_parts(devices):
     return split(devices, local.sgd(parallel.on_parts(part, mesh=devices, specs=SPECS), SGD, batch_size=2))
 
 
+def offloaded(devices):
+    method = split(devices)
+    given = sampling.full(steps=WORK.steps), data.population(X, [4] * 4), run.init(method, W, client_state="host")
+    return list(run.iterate(method, *given, jax.random.key(0), rounds=2))[-1].state.params
+
+
 def streamed(devices):
     method, source = scaffold(clients.preassigned, devices), data.on_host(X, [4] * 4)
     given = sampling.full(steps=WORK.steps), source, method.init(W), jax.random.key(0)
@@ -119,7 +125,9 @@ def loaded(devices):
     model = models.lora(*models.pretrained(tiny.FOLDER / "llama", mesh=devices), rank=2)
     work = local.sgd(models.cross_entropy(model), SGD, batch_size=4)
     method = algorithms.fedavg(work, client_map=clients.sharded(devices, clients.lanes(1)))
-    return trained(devices, method, sampling.full(steps=work.steps), model.init(jax.random.key(0)), TOKENS)
+    params = model.init(jax.random.key(0))
+    predicted = jax.jit(model.apply)(params, TOKENS["x"]), np.array(models.generate(model, params, [[3, 4]], tokens=2))
+    return predicted, trained(devices, method, sampling.full(steps=work.steps), params, TOKENS)
 
 
 def mapped(devices):
@@ -130,6 +138,7 @@ def mapped(devices):
 USES = {
     "sharded": ("clients", of_clients(lambda m: scaffold(clients.sharded, m))),
     "split_model put": ("clients model", of_clients(split)),
+    "split_model": ("clients model", offloaded),
     "on_parts": ("clients model", of_clients(on_parts)),
     "stream preassigned": ("clients", streamed),
     "sweep": ("clients", swept),

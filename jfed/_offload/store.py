@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _closures, tree
+from jfed import _closures, _explicit, tree
 from jfed._offload.files import File, Folder
 from jfed.core import Tree
 
@@ -180,7 +180,11 @@ def offloaded(arrays: Sequence[Any], count: int, folder: Folder | None) -> Store
     columns = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in arrays]
     store = Store(columns, np.concatenate([as_bytes(x[:1])[0] for x in arrays]), folder, count, {})
     if all(len(x) == 1 for x in arrays):
-        store.shardings = {column: x.sharding for column, x in enumerate(arrays) if _closures.is_split(x)}
+        store.shardings = {
+            column: jax.NamedSharding(_explicit.automatic(x.sharding.mesh), x.sharding.spec)
+            for column, x in enumerate(arrays)
+            if _closures.is_split(x)
+        }
         return store
     for ids in store.chunks():
         store = store.written(ids, [x[ids % len(x)] for x in arrays], donate=True)

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _cores, _jaxpr, tree
+from jfed import _cores, _explicit, _jaxpr, tree
 from jfed._offload.store import Offloaded, stores
 from jfed.core import Tree
 
@@ -43,6 +43,7 @@ class _Part(NamedTuple):
     rows: Any  # [K, ...]
 
 
+@_explicit.on_given_mesh
 def call(function: Callable, static: tuple, state: Tree, *args: Tree, donate: bool = False) -> Tree:
     """Computes `function(*static, state, *args)` for a state with offloaded leaves.
 

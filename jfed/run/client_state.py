@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jfed import _closures, _files, _jaxpr, _machine, _offload, _optimizer, _processes, _validate, mesh, tree
+from jfed import _closures, _explicit, _files, _jaxpr, _machine, _offload, _optimizer, _processes, _validate, mesh, tree
 from jfed._offload.saving import Fetched
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
@@ -29,6 +29,7 @@ PLACES = ("device", "sharded", "host", "disk", "auto")
 _NOTABLE = 2**26  # bytes of an array that is worth a warning if it cannot be sharded
 
 
+@_explicit.on_given_mesh
 def init(algorithm: Algorithm, params: Tree, *, client_state: str = "device") -> Tree:
     """Makes the first state of a method, with the states of its clients where they fit.
 

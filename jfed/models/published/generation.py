@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate
+from jfed import _explicit, _hub, _validate
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.parts import Part, published
@@ -81,7 +81,8 @@ def generate(
     lengths = np.array([len(row) for row in rows], np.int32)
     ends = np.array(_hub.all_ends(end) or [-1], np.int32)
     choice = _Choice(top_k, float(top_p), float(repetition_penalty))
-    found = _continued(architecture, tokens, choice, params, x.astype(np.int32), lengths, ends, key, float(temperature))
+    continued = _explicit.on_given_mesh(_continued)
+    found = continued(architecture, tokens, choice, params, x.astype(np.int32), lengths, ends, key, float(temperature))
     return [
         list(itertools.takewhile(lambda token: token not in ends, row)) for row in _sharding.on_host(found).tolist()
     ]

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _hub, _terminal, _validate, tree
+from jfed import _explicit, _hub, _terminal, _validate, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _sentences, _sharding, forward
@@ -257,7 +257,9 @@ def _outputs(
     for rows in _batches(where, lengths, batch_size):
         padded = max(1 << (max(lengths[row] for row in rows) - 1).bit_length(), _SHORTEST)
         x = tokenizer.batch([texts[row] for row in rows], min(padded, length))
-        found |= zip(rows, _sharding.on_host(_applied(last, model.architecture, params, x)), strict=True)
+        found |= zip(
+            rows, _sharding.on_host(_explicit.on_given_mesh(_applied)(last, model.architecture, params, x)), strict=True
+        )
     return np.stack([found[row] for row in range(len(texts))])
 
 

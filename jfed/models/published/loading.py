@@ -81,6 +81,10 @@ class Pretrained:
         Returns:
           The logits, or the features of a model without a head.
         """
+        return self._predicted(params, x, key)
+
+    @_explicit.on_given_mesh
+    def _predicted(self, params: Tree, x: Tree, key: jax.Array | None) -> jax.Array:
         if self.before_logits is not None:
             return forward.token_logits(*self.before_logits(params, x, key))
         last = forward.class_logits if self.architecture.head in CLASSIFIERS else forward.features
