@@ -167,17 +167,19 @@ def main(config: Config) -> None:
 def from_pretrained(config: Config, name: str) -> None:
     """Trains a pretrained model by DiLoCo with each period, on all devices."""
     devices = mesh.from_text(config.mesh, ("workers", "model")) if config.mesh else None
+    if devices is not None:
+        count, usual = devices.shape["workers"], SMOKE["workers"] if config.smoke else Config.workers
+        if "workers" not in str(config.mesh) or config.workers not in (count, usual):
+            raise ValueError(
+                f"diloco(mesh={config.mesh!r}): it counts the workers; give workers=N in it, no --workers."
+            )
+        config = dataclasses.replace(config, workers=count)
     reading = fine_tune_lm.Config(model=name, held_out=config.judged, **config.named("texts", "corpus", "length"))
     train, test = fine_tune_lm.clients_of(reading)
     model, params = models.pretrained(name, mesh=devices)
     workers = None
     if devices is not None:
         workers = parallel.islands(devices, params, jax.tree.map(lambda x: x.sharding.spec, params))
-        if "workers" not in str(config.mesh) or config.workers not in (workers.count, Config.workers, SMOKE["workers"]):
-            raise ValueError(
-                f"diloco(mesh={config.mesh!r}): it counts the workers; name them, as in workers=2,model=4."
-            )
-        config = dataclasses.replace(config, workers=workers.count)
     methods = {name: one for name, one in methods_of(config, model, workers).items() if name.startswith("diloco")}
     metrics = models.metrics(model)
 

@@ -78,7 +78,8 @@ def main(config: Config) -> None:
     flags = "--xla_cpu_multi_thread_eigen=false --xla_cpu_enable_concurrency_optimized_scheduler=false"
     os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {flags}"
     cells = {way: functools.partial(measured, config, way) for way in config.ways}
-    whole, results = experiment.over_cells("pipeline_schedules", config, cells)
+    deal = config.devices != jax.device_count()  # else a pipeline needs the devices of all processes
+    whole, results = experiment.over_cells("pipeline_schedules", config, cells, deal=deal)
     tables = {way: WAYS[way](*PLOTTED) for way in config.ways}
     plot.plot_schedule(
         whole.folder / "schedules.png",

@@ -1,5 +1,6 @@
 """Handles SIGTERM, by which a cluster announces the end of a job, without taking it from the user's program."""
 
+import atexit
 import contextlib
 import ctypes
 import dataclasses
@@ -44,7 +45,7 @@ def handled(react: Callable[[], None], *, is_fallback: bool = False) -> Iterator
     try:
         yield
     except Stopped:
-        before = _Handler(lambda: None, True)  # launchers send a second signal to the others when one process has ended
+        atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)  # while JAX waits for the others to save
         raise
     finally:
         if may_handle() and signal.getsignal(signal.SIGTERM) is own:

@@ -8,6 +8,7 @@ import collections
 import functools
 import math
 import os
+import re
 from collections.abc import Callable, Sequence
 
 import jax
@@ -74,7 +75,8 @@ def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
     each, left = divmod(math.prod(sizes.values()), _processes.joined())
     if left:
         raise ValueError(f"{where}: each process needs as many devices; take a multiple of {_processes.joined()}.")
-    is_open = _processes.joined() > 1 or each > _processes.cores()
+    forced = re.findall(r"xla_force_host_platform_device_count=(\d+)", os.environ.get("XLA_FLAGS", ""))
+    is_open = _processes.joined() > 1 or each > max(jax.config.jax_num_cpu_devices, *map(int, forced), 1)
     if is_open and each <= _MOST_VIRTUAL and not xla_bridge.backends_are_initialized():
         use_cores(each)
     return sizes

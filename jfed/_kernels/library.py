@@ -143,7 +143,7 @@ def _fingerprint(c_type: str) -> str:
     interface = Path(jax.ffi.include_dir()) / "xla" / "ffi" / "api" / "c_api.h"
     texts = [path.read_bytes() for path in (interface, *sorted(_SOURCE.parent.glob("*.[ch]")))]
     machine = sys.platform, platform.machine(), platform.libc_ver(), _processor()
-    command = os.environ.get("CC", "").strip(), _FLAGS, c_type
+    command = os.environ.get("CC", "").strip(), _FLAGS, _GUARD, c_type
     return hashlib.sha256(repr((machine, command, texts)).encode()).hexdigest()[:20]
 
 

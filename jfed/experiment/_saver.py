@@ -61,9 +61,8 @@ class Saver:
         finally:
             self._thread.shutdown()
             self._sigterm.__exit__(kind, *error)
-        if (
-            self._is_terminated and not self._has_stopped and kind in (None, GeneratorExit)
-        ):  # it came after the last row
+        came_after_last_row = self._is_terminated and not self._has_stopped
+        if came_after_last_row and kind in (None, GeneratorExit):
             signal.raise_signal(signal.SIGTERM)
 
     def show(self, step: int, tree: Tree, *, must: bool = False) -> None:

@@ -106,6 +106,9 @@ def compare(
     number}` to evaluate. The sampler takes its steps from `work`, so change batches and epochs there and not inside a
     method. If a function declares nothing, a `learning_rate` or `momentum` for which it has a default is its server's.
 
+    Processes that `jfed.cluster.join` has joined all call it alike. Each takes the next run that no other has, and
+    trains it on its own devices.
+
     If a function has an argument `decay`, `clip`, `weight_decay`, `augment`, `standardise`, `precision`, `remat`,
     `epsilon`, `seed`, `job`, `order`, `keep_models`, `data_name`, `protocol`, `result` or `attack`, a shared value of
     that name goes only to such functions. To give one of `decay` to `remat` to another method too, write it after that

@@ -58,7 +58,7 @@ def record(
     its last row. Several processes write together; they save nothing more if one of them is interrupted.
 
     At SIGTERM, which a cluster sends before it ends a job, all processes save the same row and exit with code 143. A
-    program that has its own handler for this signal keeps it.
+    program that has its own Python handler for this signal keeps it.
 
     A row of the metrics has these columns:
 

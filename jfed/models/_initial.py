@@ -6,7 +6,10 @@ operations run on pieces of one length, so each compiles once, and numpy changes
 `init`, up to rounding.
 """
 
+import contextlib
 import functools
+import gc
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -32,14 +35,28 @@ def without_compiling(init: Callable[[jax.Array], Tree]) -> Callable[[jax.Array]
     def init_fn(*args: Any, **kwargs: Any) -> Tree:
         if kwargs or len(args) != 1 or not _runs_on_the_host(*args):
             return init(*args, **kwargs)
-        try:
-            with _machine.garbage_kept():
-                return _jaxpr.computed_by(_evaluated, lambda: init(*args))
-        except Exception:  # it needs the values that it draws, or raises its own error again
-            return init(*args)
+        # It may need the values that it draws, or keep some of them; or it raises its own error again.
+        with contextlib.suppress(Exception), _machine.garbage_kept():
+            return _by_its_trace(lambda: init(*args))
+        return init(*args)
 
     init_fn.computes_as = getattr(init, "computes_as", init)  # type: ignore[attr-defined]  # for `compare`
     return init_fn
+
+
+def _by_its_trace(init: Callable[[], Tree]) -> Tree:
+    """Evaluates a traced function, or raises a `ValueError` if it has kept a value of that trace."""
+    traces = []
+
+    def traced() -> Tree:
+        traces.append(weakref.ref(jnp.zeros(())._trace))  # type: ignore[attr-defined]
+        return init()
+
+    found = _jaxpr.computed_by(_evaluated, traced)
+    gc.collect(0)  # the collector is paused, so all objects of the trace are young
+    if traces[0]() is not None:
+        raise ValueError("init keeps what it draws")
+    return found
 
 
 def _runs_on_the_host(key: Any) -> bool:

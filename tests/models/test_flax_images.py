@@ -218,3 +218,16 @@ def test_a_max_pool_has_the_values_and_at_ties_the_gradient_of_lax(window, strid
 
     ours = functools.partial(layers.window_max, window=window, strides=strides, padding=padding)
     close(*(jax.jit(functools.partial(results, pool))() for pool in (ours, by_lax)))
+
+
+def test_an_initializer_may_keep_what_it_draws():
+    kept = {}
+
+    def drawn(key, shape, dtype):
+        kept["kernel"] = jax.random.normal(key, shape, dtype)
+        return kept["kernel"]
+
+    params = models.from_linen(linen.Dense(2, use_bias=False, kernel_init=drawn), jnp.ones((1, 3))).init(
+        jax.random.key(0)
+    )
+    np.testing.assert_array_equal(kept["kernel"], *jax.tree.leaves(params))

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _processes
+from jfed import _explicit, _processes
 from jfed.core import Tree
 
 AXIS = "model"
@@ -65,6 +65,14 @@ def placed(x: np.ndarray, mesh: Mesh, spec: PartitionSpec, convert: Callable[[ja
         return jax.make_array_from_single_device_arrays(tuple(shape), sharding, list(arrays))
 
     return jax.block_until_ready(jax.tree.map(joined, *parts))
+
+
+def on_its_axes(function: Callable, params: Tree) -> Callable:
+    """Lets a function take shards, whose axes are automatic, under the explicit mesh for which they were loaded."""
+    if not jax.sharding.get_abstract_mesh().explicit_axes:
+        return function
+    has_shards = any(jax.typeof(x).sharding.mesh.auto_axes for x in jax.tree.leaves(params))
+    return _explicit.on_given_mesh(function) if has_shards else function
 
 
 def needs_others(tree: Tree) -> bool:

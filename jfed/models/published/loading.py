@@ -81,9 +81,8 @@ class Pretrained:
         Returns:
           The logits, or the features of a model without a head.
         """
-        return self._predicted(params, x, key)
+        return _sharding.on_its_axes(self._predicted, params)(params, x, key)
 
-    @_explicit.on_given_mesh
     def _predicted(self, params: Tree, x: Tree, key: jax.Array | None) -> jax.Array:
         if self.before_logits is not None:
             return forward.token_logits(*self.before_logits(params, x, key))
@@ -92,11 +91,19 @@ class Pretrained:
 
     def hidden(self, params: Tree, x: Tree) -> jax.Array:
         """Computes the last hidden states, [B, T, H]."""
-        return forward.hidden(self.architecture, params, self._blocks(params, x, None).h)
+
+        def computed(params: Tree, x: Tree) -> jax.Array:
+            return forward.hidden(self.architecture, params, self._blocks(params, x, None).h)
+
+        return _sharding.on_its_axes(computed, params)(params, x)
 
     def features(self, params: Tree, x: Tree) -> jax.Array:
         """Computes what a classifier reads, or a sentence encoder's embedding: [B, H], and [B, 2 H] for DINOv2."""
-        return forward.features(self.architecture, params, self._blocks(params, x, None))
+
+        def computed(params: Tree, x: Tree) -> jax.Array:
+            return forward.features(self.architecture, params, self._blocks(params, x, None))
+
+        return _sharding.on_its_axes(computed, params)(params, x)
 
     def features_and_logits(
         self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
