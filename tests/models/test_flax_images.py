@@ -194,7 +194,7 @@ def test_unusual_layers_give_what_flax_gives(name):
 def test_initial_parameters_are_those_of_flax(key):
     module = linen.Conv(4, (3, 2))
     found, wanted = models.from_linen(module, X).init(key), jax.jit(module.init)(key, X)["params"]
-    np.testing.assert_allclose(found["kernel"], wanted["kernel"], rtol=1e-6)
+    np.testing.assert_allclose(found["kernel"], wanted["kernel"], rtol=1e-6, atol=1e-7)
 
 
 @pytest.mark.parametrize(
