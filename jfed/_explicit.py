@@ -62,7 +62,10 @@ def mirrored_specs(found: Tree, given: Tree) -> Tree:
 
 def zeros_like(x: Any, dtype: Any) -> jax.Array:
     """Zeros with the sharding of an array. In a `shard_map` they do not take its varying type, which users cast."""
-    return jnp.zeros(jnp.shape(x), dtype) if jax.sharding.get_abstract_mesh().manual_axes else jnp.zeros_like(x, dtype)
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.manual_axes:
+        return jnp.zeros_like(x, dtype)
+    return jnp.zeros(jnp.shape(x), dtype, out_sharding=spec_of(x) if mesh.explicit_axes else None)
 
 
 def called(function: Callable, *args: Tree, specs: Callable[[Tree], Tree] | None = None) -> Tree:

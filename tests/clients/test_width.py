@@ -24,7 +24,7 @@ def given(size, count):
 @pytest.fixture
 def default(monkeypatch, capsys):
     """Returns which client map a method takes by default, on four cores and one device, and what it prints."""
-    monkeypatch.setattr(cores._machine, "usable_cores", lambda: 4)
+    monkeypatch.setattr("jfed._machine.usable_cores", lambda: 4)
     monkeypatch.setattr(jax, "local_device_count", lambda: 1)
     monkeypatch.setattr(cores, "lanes", lambda width: lambda *given: f"lanes({width})")
     monkeypatch.setattr(cores, "waves", lambda width: lambda *given: f"waves({width})")
@@ -60,7 +60,7 @@ def test_tiny_models_and_several_devices_have_sixteen_lanes(default, monkeypatch
 )
 def test_waves_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size, count, memory, width):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    monkeypatch.setattr(cores._machine, "device_memory", lambda: memory)
+    monkeypatch.setattr("jfed._machine.device_memory", lambda: memory)
     choice, printed = default(size, count)
     assert choice == f"waves({width})" and choice in printed
 

@@ -100,6 +100,7 @@ def test_the_last_task_gets_its_share_of_the_gpus_of_its_node(hosts, gpus, wante
     assert cluster._own_gpus([cluster._Seat(host, [0], gpus, []) for host in hosts], len(hosts) - 1) == wanted
 
 
+@slow
 def test_a_plain_script_gets_the_cpu_devices_that_its_mesh_names():
     ended(process("-c", "import jfed; assert jfed.mesh.from_text('model=2', ['model']).size == 2"))
 

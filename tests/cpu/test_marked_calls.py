@@ -195,7 +195,7 @@ def test_pools_of_wide_rows_equal_those_of_lax(start, operation, padding, spread
 
 def test_mixed_precision_holds_for_a_model_that_also_returns_a_plain_object():
     model = models.mixed_precision(models.from_pair(lambda key: np.eye(8), lambda w, x: (x @ w, object())))
-    assert "bf16" in jax.jit(lambda w: model.apply(w, w)[0]).lower(jnp.eye(8)).as_text()
+    assert jax.jit(lambda w: model.apply(w, w)[0])(1.001 * jnp.eye(8))[0, 0] == 1  # bfloat16 has 8 bits
 
 
 ODD = {
