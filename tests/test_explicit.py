@@ -200,6 +200,7 @@ def test_a_client_map_works_inside_a_manual_axis():
     axes.assert_close(found[4:], jax.jit(functools.partial(trained_by, clients.lanes(1)))(X[4:8] / 4))
 
 
+@pytest.mark.filterwarnings("ignore:jfed cannot examine this program")  # its probe of a loss runs on one device
 def test_functions_that_are_written_for_explicit_axes_keep_their_types():
     devices = axes.mesh_of("explicit", data=2, model=2)
 
