@@ -149,11 +149,15 @@ def _connected(tasks: _Tasks | None) -> list[_Seat]:
     """Connects the processes, and returns the seat of each."""
     handler = signal.getsignal(signal.SIGTERM)
     try:
-        jax.distributed.initialize(**_arguments(tasks))
+        arguments = _arguments(tasks)
+        if arguments.get("process_id") == 0 and (address := arguments.get("coordinator_bind_address")):
+            # JAX may crash if the port is taken.
+            socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))).close()
+        jax.distributed.initialize(**arguments)
     except (ValueError, ImportError) as error:
         packages = 'MPI may need `pip install mpi4py`, and Kubernetes `pip install "jax[k8s]"`'
         raise ValueError(f"cluster.join: no cluster was found ({error}); {_BY_HAND}. {packages}.") from error
-    except jax.errors.JaxRuntimeError as error:
+    except (OSError, jax.errors.JaxRuntimeError) as error:
         raise ConnectionError(
             f"cluster.join: {str(error).splitlines()[0]}; if the port is taken, set another in JAX_COORDINATOR_PORT, "
             "or in JAX_COORDINATOR_ADDRESS if you have set that."

@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 from unittest import mock
 
 import jax
@@ -70,6 +71,13 @@ def test_tasks_of_one_node_listen_only_there_on_a_port_of_their_step(initialize)
             cluster.join()
         addresses.add(initialize.call_args.kwargs["coordinator_bind_address"])
     assert len(addresses) == 2 and all(address.startswith("127.0.0.1:") for address in addresses)
+
+
+def test_a_port_that_is_taken_is_named_before_jax_tries_it(initialize):
+    with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(ConnectionError, match="JAX_COORDINATOR_PORT"):
+        os.environ.update(STEP, SLURM_PROCID="0", JAX_COORDINATOR_ADDRESS=f"127.0.0.1:{other.getsockname()[1]}")
+        cluster.join()
+    assert not initialize.called
 
 
 def test_the_flag_lets_jax_look_for_a_pod_and_names_a_fix_if_there_is_none(initialize):
