@@ -162,7 +162,7 @@ def compare_in_turn(
 
     whole, summary = experiment.over_seeds(title, options, one_seed)
     table = [{"": name} | {column: summary[f"{name}_{column}"] for column in columns} for name in names]
-    print(report.table(f"Perplexity of the published model: {before:.1f}", list(table)), "\n")
+    print(report.table(f"Perplexity of the pretrained model: {before:.1f}", list(table)), "\n")
     report.finish(whole, summary | {"perplexity_before": before})
 
 

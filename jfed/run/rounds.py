@@ -123,6 +123,14 @@ def pinned(shardings: tuple | None, state: Tree, metrics: dict) -> tuple[Tree, d
     """Gives the leaves of a state the shardings that they had before the rounds, and copies metrics to all devices.
 
     The compiler might return a leaf with another sharding, and the next round would need another program.
+
+    Args:
+      shardings: one for each leaf of the state, all on one mesh; None leaves the choice to the compiler.
+      state: the state after the rounds.
+      metrics: their metrics.
+
+    Returns:
+      The state and the metrics, with the same values.
     """
     if shardings is None or _explicit.mesh_of(state) is not None:
         return state, metrics
