@@ -9,6 +9,7 @@ and its experiments join by themselves under `srun` and `mpirun`, and elsewhere 
 
 import contextlib
 import os
+import re
 import signal
 import socket
 import sys
@@ -20,9 +21,10 @@ import jax
 from jax._src import xla_bridge
 from jax._src.distributed import global_state
 
-from jfed import _machine, _processes, _sigterm
+from jfed import _machine, _processes, _roll_call, _sigterm
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
+_LOCAL = "127.0.0.1"
 _BY_HAND = "set JAX_COORDINATOR_ADDRESS=HOST:PORT, JFED_PROCESSES and JFED_PROCESS in each process"
 
 
@@ -32,9 +34,8 @@ class _Tasks(NamedTuple):
     launcher: str
     size: int
     rank: int
-    detection: str  # JAX's way to find the address of the first process
     job: str = ""  # differs between programs that run at the same time
-    on_one_node: bool = False
+    first_host: str | None = None
 
 
 class _Seat(NamedTuple):
@@ -43,7 +44,6 @@ class _Seat(NamedTuple):
     host: str
     cores: list[int]
     gpus: str | None  # those that it sees, if the launcher restricts them
-    command: list[str]
 
 
 def join(*, required: bool = False) -> int:
@@ -83,37 +83,48 @@ def _join_unasked(reason_against: str | None) -> None:
         say("are not joined, since JAX has started; call jfed.cluster.join() before anything makes an array")
     elif reason_against:
         say(f"are not joined by default, since {reason_against}; --join-cluster joins them")
+    elif tasks.launcher == "JFED_PROCESSES":
+        join()
+    elif (address := _address(tasks)) is None:
+        say("are not joined by default, since it does not name the first node; --join-cluster joins them by mpi4py")
     else:
-        say("wait for each other; JFED_CLUSTER=0 keeps them separate")
-        seats = _connected(tasks)
-        if all(seat.command == seats[0].command for seat in seats):
-            _settle(seats)
+        say(f"wait up to {_roll_call.PATIENCE:.0f} s for each other; JFED_CLUSTER=0 keeps them separate")
+        if _roll_call.all_agree(address, [tasks.job, os.getcwd(), *sys.argv], rank=tasks.rank, size=tasks.size):
+            join()
             return
-        say("stay separate, since their options or working folders differ; --join-cluster joins them")
-        jax.distributed.shutdown()
-        global_state.num_processes, global_state.process_id = 1, 0
+        os.environ["JFED_CLUSTER"] = "0"  # so that child processes do not wait again
+        reason = f"not all tasks came to {address} with the same options and working folder"
+        print(f"jfed: task {tasks.rank} runs alone, since {reason}; --join-cluster joins them", file=sys.stderr)
 
 
 def _tasks() -> _Tasks | None:
     """Reads the launcher's variables. MPI comes before Slurm, since `mpirun` starts its daemons by `srun`."""
     env = os.environ
     if "JFED_PROCESSES" in env:
-        return _Tasks("JFED_PROCESSES", _number("JFED_PROCESSES"), _number("JFED_PROCESS"), "deactivate")
+        return _Tasks("JFED_PROCESSES", _number("JFED_PROCESSES"), _number("JFED_PROCESS"))
     if "OMPI_COMM_WORLD_SIZE" in env:
         size, rank = _number("OMPI_COMM_WORLD_SIZE"), _number("OMPI_COMM_WORLD_RANK")
         daemon = env.get("OMPI_MCA_orte_hnp_uri")  # which Open MPI 5 no longer names
         job, is_local = daemon or env.get("PMIX_NAMESPACE", ""), env.get("OMPI_COMM_WORLD_LOCAL_SIZE") == str(size)
-        return _Tasks("mpirun", size, rank, "ompi" if daemon else "mpi4py", job, is_local)
+        named = re.search(r"tcp://([^,:]+)", daemon or "")  # such as "7.0;tcp://10.0.0.1,10.1.0.1:3491"
+        host = None if named is None else named[1]
+        return _Tasks("mpirun", size, rank, job, _LOCAL if is_local else host)
     if "MPI_LOCALNRANKS" in env and "PMI_SIZE" in env:  # MPICH and Intel MPI, whose proxy is the parent of all
-        is_local = env["MPI_LOCALNRANKS"] == env["PMI_SIZE"]
-        return _Tasks("mpirun", _number("PMI_SIZE"), _number("PMI_RANK"), "mpi4py", str(os.getppid()), is_local)
+        host = _LOCAL if env["MPI_LOCALNRANKS"] == env["PMI_SIZE"] else None
+        return _Tasks("mpirun", _number("PMI_SIZE"), _number("PMI_RANK"), str(os.getppid()) if host else "", host)
     # A batch script and a shell of `srun --pty` also have SLURM_NTASKS, but run alone.
     if "SLURM_STEP_NODELIST" in env and not ("SLURM_PTY_PORT" in env and _has_terminal()):
         size = _number("SLURM_STEP_NUM_TASKS" if "SLURM_STEP_NUM_TASKS" in env else "SLURM_NTASKS")
         job = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
-        is_local = not {",", "["} & set(env["SLURM_STEP_NODELIST"])
-        return _Tasks("srun", size, _number("SLURM_PROCID"), "slurm", job, is_local)
+        return _Tasks("srun", size, _number("SLURM_PROCID"), job, _first_node(env["SLURM_STEP_NODELIST"]))
     return None
+
+
+def _first_node(nodes: str) -> str:
+    """The address of the first node in a list of Slurm, such as "gpu01" for "gpu[01-04,07],big"."""
+    if not {",", "["} & set(nodes):
+        return _LOCAL
+    return re.sub(r"\[(\d+)[^]]*\]", r"\1", nodes).partition(",")[0]
 
 
 def _has_terminal() -> bool:
@@ -130,16 +141,21 @@ def _number(variable: str) -> int:
     return int(value)
 
 
+def _address(tasks: _Tasks) -> str | None:
+    """Where the first task listens, if the user or the launcher says so."""
+    port = os.environ.get("JAX_COORDINATOR_PORT") or _PORTS[zlib.crc32(tasks.job.encode()) % len(_PORTS)]
+    return os.environ.get("JAX_COORDINATOR_ADDRESS") or (tasks.first_host and f"{tasks.first_host}:{port}")
+
+
 def _arguments(tasks: _Tasks | None) -> dict[str, Any]:
     """Those of `jax.distributed.initialize`; without `local_device_ids` it would leave each task a single GPU."""
     found: dict[str, Any] = {} if "JAX_LOCAL_DEVICE_IDS" in os.environ else {"local_device_ids": []}
     if tasks is None:
         return found
     found |= {"num_processes": tasks.size, "process_id": tasks.rank}
-    port = os.environ.setdefault("JAX_COORDINATOR_PORT", str(_PORTS[zlib.crc32(tasks.job.encode()) % len(_PORTS)]))
-    address = os.environ.get("JAX_COORDINATOR_ADDRESS") or (f"127.0.0.1:{port}" if tasks.on_one_node else None)
+    address = _address(tasks)
     if address is None:
-        return found | {"cluster_detection_method": tasks.detection}
+        return found | {"cluster_detection_method": "mpi4py" if tasks.launcher == "mpirun" else "deactivate"}
     if address.startswith(("127.0.0.1:", "localhost:")):  # by default it listens to the whole network
         found["coordinator_bind_address"] = address
     return found | {"coordinator_address": address, "cluster_detection_method": "deactivate"}
@@ -167,7 +183,7 @@ def _connected(tasks: _Tasks | None) -> list[_Seat]:
     os.environ["JFED_CLUSTER"] = "0"  # for child processes, which inherit the launcher's variables
     cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(_machine.usable_cores())
     gpus = os.environ.get("CUDA_VISIBLE_DEVICES", os.environ.get("ROCR_VISIBLE_DEVICES"))
-    seat = _Seat(socket.gethostname(), sorted(cores), gpus, [os.getcwd(), *sys.argv])
+    seat = _Seat(socket.gethostname(), sorted(cores), gpus)
     return [_Seat(*one) for one in _processes.exchanged("seats", seat)]
 
 

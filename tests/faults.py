@@ -3075,6 +3075,13 @@ FAULTS = [
         "tests/models/test_shards.py -k keeps_the_shardings",
     ),
     Fault(
+        "cluster: tasks with different commands join",
+        "jfed/_roll_call.py",
+        "set(checksums.values()) != {checksum}",
+        "checksum not in checksums.values()",
+        "tests/cluster/test_joining.py -k agree_only",
+    ),
+    Fault(
         "cluster: MFU leaves out attention",
         "jfed/experiment/throughput.py",
         "flops + attention",

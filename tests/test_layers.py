@@ -29,7 +29,7 @@ GROUND = {"cluster", "core", "declare", "tree", "mesh", "shuffle", "statistics"}
             "noise",
             "optimizer",
         ),
-        *("buckets", "checkpoints", "closures", "processes", "sigterm"),
+        *("buckets", "checkpoints", "closures", "processes", "roll_call", "sigterm"),
         *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
     )
 }

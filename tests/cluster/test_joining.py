@@ -3,20 +3,22 @@
 import json
 import os
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import jax
 import numpy as np
 import pytest
 import tiny
-from started import COMPARE, HOUSE, ended, process, results, tasks
+from started import COMPARE, HOUSE, ended, free_port, process, results, tasks
 
-from jfed import _processes, cluster, data, experiment, mesh, models
+from jfed import _processes, _roll_call, cluster, data, experiment, mesh, models
 from jfed.experiment import _joining
 
 slow = pytest.mark.slow
 BATCH = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "4", "SLURM_PROCID": "1"}
 STEP = BATCH | {"SLURM_STEP_NODELIST": "gpu[01-02]", "SLURM_STEP_NUM_TASKS": "4", "SLURM_STEP_ID": "0"}
+MPI = {"OMPI_COMM_WORLD_SIZE": "8", "OMPI_COMM_WORLD_RANK": "5"}
 
 
 @pytest.fixture
@@ -27,6 +29,7 @@ def initialize(monkeypatch):
     monkeypatch.setattr(cluster, "xla_bridge", mock.Mock(backends_are_initialized=lambda: False))
     monkeypatch.setattr(_processes, "_own", _processes._Own())
     monkeypatch.setattr(jax.distributed, "initialize", mock.Mock())
+    monkeypatch.setattr(cluster, "_roll_call", mock.Mock(PATIENCE=1))
     return jax.distributed.initialize
 
 
@@ -50,17 +53,20 @@ def test_a_process_that_was_not_started_with_others_stays_alone(variables, initi
 @pytest.mark.parametrize(
     ("variables", "wanted"),
     [
-        (STEP, ("slurm", 4, 1)),
-        (STEP | {"OMPI_COMM_WORLD_SIZE": "8", "OMPI_COMM_WORLD_RANK": "5"}, ("mpi4py", 8, 5)),
+        (STEP, ("gpu01", 4, 1)),
+        (STEP | {"SLURM_STEP_NODELIST": "rack[2,4]-n[07-09].ib,big"}, ("rack2-n07.ib", 4, 1)),
+        (MPI | {"OMPI_MCA_orte_hnp_uri": "7.0;tcp://127.0.0.2,127.0.0.3:9"}, ("127.0.0.2", 8, 5)),
+        (STEP | MPI, ("mpi4py", 8, 5)),
         ({"PMI_SIZE": "4", "PMI_RANK": "2", "MPI_LOCALNRANKS": "2"}, ("mpi4py", 4, 2)),
-        ({"JFED_PROCESSES": "3", "JFED_PROCESS": "2", "JAX_COORDINATOR_ADDRESS": "127.0.0.1:9"}, ("deactivate", 3, 2)),
+        ({"JFED_PROCESSES": "3", "JFED_PROCESS": "2", "JAX_COORDINATOR_ADDRESS": "127.0.0.1:9"}, ("127.0.0.1", 3, 2)),
     ],
 )
 def test_the_tasks_of_a_launcher_join_with_its_numbers(variables, wanted, initialize):
     os.environ.update(variables)
     cluster.join()
     given = initialize.call_args.kwargs
-    assert (given["cluster_detection_method"], given["num_processes"], given["process_id"]) == wanted
+    first = given.get("coordinator_address", given["cluster_detection_method"]).partition(":")[0]
+    assert (first, given["num_processes"], given["process_id"]) == wanted
     assert given["local_device_ids"] == [] and os.environ["JFED_CLUSTER"] == "0"
 
 
@@ -96,6 +102,25 @@ def test_a_script_joins_if_it_or_its_user_says_so(join, flags, initialize, capsy
     assert initialize.called == bool(join or flags) != ("--join-cluster joins them" in capsys.readouterr().err)
 
 
+@pytest.mark.parametrize("commands", ["aaa", "aab", "baa", "aa-", "-aa", "a--"])
+def test_tasks_agree_only_if_all_come_with_one_command(commands, monkeypatch):
+    monkeypatch.setattr(_roll_call, "PATIENCE", 0.3 if "-" in commands else 30)
+    address, present = f"127.0.0.1:{free_port()}", [rank for rank in (2, 1, 0) if commands[rank] != "-"]
+    with ThreadPoolExecutor(3) as pool:
+        answers = set(
+            pool.map(lambda rank: _roll_call.all_agree(address, [commands[rank]], rank=rank, size=3), present)
+        )
+    assert answers == {commands == "aaa"}
+
+
+@pytest.mark.parametrize("variables", [STEP, MPI | {"OMPI_COMM_WORLD_RANK": "0"}])
+def test_a_command_whose_peers_cannot_be_found_runs_alone_and_says_so(variables, initialize, capsys):
+    os.environ.update(variables)
+    cluster._roll_call.all_agree.return_value = False
+    with _joining.joined(False, None):
+        assert not initialize.called and "--join-cluster joins them" in capsys.readouterr().err
+
+
 def test_every_experiment_of_jfed_joins():
     assert all("join=True" in path.read_text() for path in (HOUSE / "experiments").glob("*.py"))
 
@@ -105,7 +130,7 @@ def test_every_experiment_of_jfed_joins():
     [("ab", "0,1,2,3", None), ("aabb", "4,5,6,7", range(2, 4)), ("abab", None, range(1, 2)), ("aa", "0", None)],
 )
 def test_the_last_task_gets_its_share_of_the_gpus_of_its_node(hosts, gpus, wanted, initialize):
-    assert cluster._own_gpus([cluster._Seat(host, [0], gpus, []) for host in hosts], len(hosts) - 1) == wanted
+    assert cluster._own_gpus([cluster._Seat(host, [0], gpus) for host in hosts], len(hosts) - 1) == wanted
 
 
 @slow
