@@ -31,6 +31,29 @@ def automatic(mesh: Any) -> Any:
     return mesh.update(axis_types=(AxisType.Auto,) * len(mesh.axis_names))
 
 
+def here(mesh: Any) -> Any:
+    """The mesh of a surrounding `shard_map` if it has all axes of this one, and else this one."""
+    around = jax.sharding.get_abstract_mesh()
+    return around if around.manual_axes and mesh.shape.items() <= around.shape.items() else mesh
+
+
+def free(mesh: Any) -> Any:
+    """A mesh without the axes that a surrounding `shard_map` has taken."""
+    if not isinstance(mesh, Mesh) or here(mesh) is mesh:
+        return mesh
+    taken = here(mesh).manual_axes
+    types = {name: kind for name, kind in zip(mesh.axis_names, mesh.axis_types, strict=True) if name not in taken}
+    devices = mesh.devices[tuple(0 if name in taken else slice(None) for name in mesh.axis_names)]
+    return Mesh(devices, tuple(types), axis_types=tuple(types.values())) if types else mesh
+
+
+def _given(mesh: AbstractMesh | None) -> Mesh | None:
+    """The mesh that jfed was given for this one, whose axes a `shard_map` may have made manual."""
+    if mesh is None:
+        return None
+    return _GIVEN.get(mesh.update_axis_types(dict.fromkeys(mesh.manual_axes, AxisType.Explicit)))
+
+
 def meshes_of(tree: Tree) -> list[AbstractMesh]:
     """The mesh of the context if there is one, and else those in the types of a tree's arrays."""
     context = jax.sharding.get_abstract_mesh()
@@ -89,7 +112,7 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        given = mesh or (_GIVEN and _GIVEN.get(mesh_of((args, kwargs))))  # type: ignore[arg-type]
+        given = mesh or (_GIVEN and _given(mesh_of((args, kwargs))))
         context = jax.sharding.get_abstract_mesh()
         if not given or not (context.empty or context.explicit_axes):
             return function(*args, **kwargs)
@@ -98,8 +121,8 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
             return function(*args, **kwargs)
 
         def traced() -> Any:
-            here = given.abstract_mesh if context.empty else context
-            return _with_types(here, applied, (args, kwargs), lambda found: mirrored_specs(found, next(iter(args), ())))
+            on = given.abstract_mesh if context.empty else context
+            return _with_types(on, applied, (args, kwargs), lambda found: mirrored_specs(found, next(iter(args), ())))
 
         def at_once() -> Any:
             own = mesh or _concrete(given, (args, kwargs))
@@ -119,7 +142,7 @@ def takes_mesh(factory: _Function) -> _Function:
 
     def inner(argument: Any) -> Any:
         is_record = "mesh" in getattr(argument, "_fields", ())
-        return argument._replace(mesh=automatic(argument.mesh)) if is_record else automatic(argument)
+        return argument._replace(mesh=automatic(argument.mesh)) if is_record else free(automatic(argument))
 
     @functools.wraps(factory)
     def make(*args: Any, **kwargs: Any) -> Any:

@@ -17,7 +17,7 @@ import numpy as np
 from jax._src import xla_bridge
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _machine, _processes, _validate
+from jfed import _axis, _explicit, _machine, _processes, _validate
 from jfed.core import Tree
 from jfed.tree import OffDevice
 
@@ -166,8 +166,8 @@ def shard_map(
 
         @functools.wraps(f)
         def mapped(*args: Tree) -> Tree:
-            around = jax.sharding.get_abstract_mesh()
-            if around.manual_axes and around.shape == mesh.shape:
+            around = _explicit.here(mesh)
+            if around.manual_axes:
                 return on(mesh=around, axis_names=names - set(around.manual_axes))(*_split(args, in_specs, around))
             return outermost(*_split(args, in_specs, mesh))
 
@@ -236,7 +236,7 @@ def replicate(tree: Tree, mesh: Mesh) -> Tree:
 
 def of(tree: Tree) -> Mesh | None:
     """Returns the mesh on which a leaf of `tree` lies, or None."""
-    placed = (x.sharding for x in jax.tree.leaves(tree) if isinstance(x, jax.Array))
+    placed = (x.sharding for x in jax.tree.leaves(tree) if isinstance(x, jax.Array) and _validate.is_concrete(x))
     return next((s.mesh for s in placed if isinstance(s, NamedSharding) and isinstance(s.mesh, Mesh)), None)
 
 

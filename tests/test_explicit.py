@@ -32,6 +32,8 @@ WORK = local.sgd(loss, SGD, batch_size=2)
 
 def trained(devices, method, sampler, params=W, examples=X):
     """The model after a round in `iterate` and one in a loop of one's own, and the loss of that."""
+    if "runs" in devices.axis_names:
+        return traced(method, sampler, params, examples)
     population, key = mesh.replicate((data.population(examples, [4] * 4), jax.random.key(0)), devices)
     (moment,) = run.iterate(method, sampler, population, method.init(params), key, rounds=1)
     state, metrics = jax.jit(method.round)(moment.state, jax.jit(sampler)(population, key, 1), key)
@@ -39,6 +41,14 @@ def trained(devices, method, sampler, params=W, examples=X):
     if params is W:
         return found, run.evaluate(lambda w, x: {"loss": (loss(w, x), 1)}, found[0], population.examples)
     return found
+
+
+def traced(method, sampler, params, examples):
+    """The model after the same two rounds, inside a traced program."""
+    population = jfed.core.Population(jax.tree.map(jnp.asarray, examples), jnp.arange(4) * 4, jnp.full(4, 4))
+    state, key = method.init(jax.tree.map(jnp.asarray, params)), jax.random.key(0)
+    state, _ = run.scan_rounds(method, sampler, population, state, key, rounds=1)
+    return method.params(method.round(state, sampler(population, key, 1), key)[0])
 
 
 def of_clients(make):
@@ -182,6 +192,20 @@ expected = functools.cache(lambda name: result(name, "automatic"))  # which othe
 @pytest.mark.parametrize("name", cases("data_parallel", further=[name for name in USES if name != "data_parallel"]))
 def test_explicit_axes_give_the_result_of_automatic_ones(name, in_context):
     axes.assert_close(result(name, "explicit", in_context), expected(name))
+
+
+ON_HOST = {"split_model", "stream preassigned", "sweep", "pretrained"}  # loops and loaders, which are never traced
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["automatic", "explicit"])
+@pytest.mark.parametrize("name", [name for name in USES if name not in ON_HOST and "shard_map" not in name])
+def test_inside_a_manual_axis_the_result_is_the_same(name, kind):
+    (names, use), wanted = USES[name], jax.tree.leaves(expected(name))
+    devices = axes.mesh_of(kind, runs=2, **dict.fromkeys(names.split(), 2))
+    own = {"in_specs": (), "out_specs": P(), "axis_names": {"runs"}, "check_vma": False}
+    found = jax.tree.leaves(jax.jit(jax.shard_map(lambda: use(devices), mesh=devices, **own))())
+    axes.assert_close(jax.device_get(found), wanted[: len(found)])
 
 
 def test_a_client_map_works_inside_a_manual_axis():

@@ -43,6 +43,9 @@ def sharded(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         assigned, slot = assign(clients, n)
         kept, added = _in_blocks(inner, mesh, axis, handles=(axis,))(work, shared, assigned)
+        around = jax.sharding.get_abstract_mesh()
+        if around.manual_axes and len(around.auto_axes) > 1:  # XLA aborts there if it gathers from split rows
+            kept = lax.with_sharding_constraint(kept, P())
         return tree.take(kept, slot), added
 
     return _explicit.on_given_mesh(map_fn)

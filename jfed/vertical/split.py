@@ -378,8 +378,8 @@ def same_shape_parties(
         made = apart.init(key)
         own = jax.tree.map(lambda *leaves: jnp.stack(leaves), *(made["parties"][name] for name in names))
         if mesh is not None:
-            own = jax.device_put(own, NamedSharding(mesh, PartitionSpec("party")))
-            made["head"] = jax.device_put(made["head"], NamedSharding(mesh, PartitionSpec()))
+            own = jax.device_put(own, NamedSharding(_explicit.here(mesh), PartitionSpec("party")))
+            made["head"] = jax.device_put(made["head"], NamedSharding(_explicit.here(mesh), PartitionSpec()))
         return {"parties": own, "head": made["head"]}
 
     def party(own: Tree, x: Tree, i: jax.Array, key: Any, y: Any, real: Any) -> jax.Array:

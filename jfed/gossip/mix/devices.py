@@ -141,10 +141,10 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
             return jax.tree.map(one, tree)
 
         def everywhere(tree: Tree) -> Tree:
-            return lax.with_sharding_constraint(tree, NamedSharding(mesh, alike))
+            return lax.with_sharding_constraint(tree, NamedSharding(_explicit.here(mesh), alike))
 
         def apart(tree: Tree) -> Tree:
-            return lax.with_sharding_constraint(tree, NamedSharding(mesh, split))
+            return lax.with_sharding_constraint(tree, NamedSharding(_explicit.here(mesh), split))
 
         @meshes.shard_map(mesh=mesh, in_specs=split, out_specs=alike)
         def average(tree: Tree) -> Tree:

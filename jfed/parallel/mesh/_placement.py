@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _optimizer, _validate
+from jfed import _explicit, _optimizer, _validate
 from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
 from jfed.parallel.replicated._workers import check_length, check_rows
@@ -251,7 +251,7 @@ def shortest(axes: list[tuple[str, ...]]) -> PartitionSpec:
 
 def shardings_of(specs: Tree, mesh: Mesh) -> Tree:
     """`NamedSharding`s of PartitionSpecs."""
-    return jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
+    return jax.tree.map(lambda spec: NamedSharding(_explicit.here(mesh), spec), specs)
 
 
 def specs_like(tree: Tree, params: Tree, specs: Tree) -> Tree:

@@ -91,7 +91,7 @@ def put(params: Tree, *, mesh: Mesh, specs: Tree) -> Tree:
     _fits(params, specs, mesh)
 
     def one(spec, x):
-        sharding = NamedSharding(mesh, shortest(axes_of(spec)))
+        sharding = NamedSharding(_explicit.here(mesh), shortest(axes_of(spec)))
         if isinstance(x, jax.core.Tracer):
             return jax.lax.with_sharding_constraint(x, sharding)
         if isinstance(x, jax.Array) and (not x.is_fully_addressable or meshes.of(x) == mesh):

@@ -5,6 +5,7 @@ import math
 import jax
 from jax.sharding import Mesh
 
+from jfed import _explicit
 from jfed.core import Tree
 from jfed.parallel.mesh._placement import axes_of, specs_like
 from jfed.parallel.replicated._workers import Workers
@@ -27,6 +28,7 @@ def islands(mesh: Mesh, params: Tree, specs: Tree) -> Workers:
     """
     if jax.tree.structure(params) != jax.tree.structure(specs):  # type: ignore[operator]
         raise ValueError("islands(specs): give a PartitionSpec for each array of params, as by jax.tree.map.")
+    mesh = _explicit.free(mesh)
     inside = {name for spec in jax.tree.leaves(specs) for names in axes_of(spec) for name in names}
     between = tuple(name for name in mesh.axis_names if name not in inside)
     if not between or inside - set(mesh.axis_names):

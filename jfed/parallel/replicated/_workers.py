@@ -16,7 +16,7 @@ import optax
 from jax import lax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _jaxpr, _keys, _optimizer, _validate, mesh
+from jfed import _axis, _explicit, _jaxpr, _keys, _optimizer, _validate, mesh
 from jfed._influence import influence_each_other
 from jfed.collectives import compressed, dedicated_servers_all_reduce
 from jfed.core import Tree
@@ -72,7 +72,7 @@ def each(workers: Workers, f: Callable, *, own: tuple = (False,), results: Tree 
 
     def split(x: jax.Array, spec: PartitionSpec, is_own: bool) -> jax.Array:
         spec = PartitionSpec(workers.axis_name, *spec[1:]) if is_own else spec
-        return lax.with_sharding_constraint(x, NamedSharding(workers.mesh, spec))
+        return lax.with_sharding_constraint(x, NamedSharding(_explicit.here(workers.mesh), spec))
 
     @jax.jit
     def on_islands(*values: Tree) -> Tree:
