@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import Any
 
 TOPICS = {
-    "Running and comparing": "run experiment experiment.protocols report plot declare checkpoint ledger",
+    "Running and comparing": "run experiment experiment.protocols report plot declare messages checkpoint ledger",
     "Federated learning": "algorithms local local.gradients local.unlabelled sampling clients core",
     "Data and models": "data data.partition data.skew data.shift data.augment models models.submodels",
     "Compression": "compress compress.lossless",

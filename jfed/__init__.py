@@ -20,6 +20,7 @@
     data          populations, partitions, data sets and readers
     models        small models, losses and metrics, adapters for flax
     declare       what methods and metrics say about themselves, for comparisons
+    messages      categories of warnings, and strict mode
     deploy        simulated methods on machines of their own
     run           many rounds as one program, evaluation, streaming
     experiment    recorded runs, sweeps, comparisons, and the command lines of experiments
@@ -38,8 +39,8 @@ __version__ = "0.1.0"
 
 _MODULES = (
     "aggregate algorithms analysis availability checkpoint clients cluster collectives compress core data declare "
-    "deploy experiment gossip incentives launch ledger local mesh models parallel plot poisoning privacy report run "
-    "sampling shuffle statistics systems tree vertical "
+    "deploy experiment gossip incentives launch ledger local mesh messages models parallel plot poisoning privacy "
+    "report run sampling shuffle statistics systems tree vertical "
 ).split()
 
 __all__ = list(_MODULES)

@@ -33,7 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     if not arguments or arguments[0] in ("-h", "--help"):
         print(_USAGE)
         _list(scripts)
-        print("\nEach takes --smoke, a short run on little data, --config FILE, --join-cluster and --help.")
+        print("\nEach takes --smoke, a short run on little data, --config FILE, --strict, --join-cluster and --help.")
         return 0
     name, *options = arguments
     if name in ("--version", "-V"):

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
 
-from jfed import _jaxpr, _validate
+from jfed import _jaxpr, _marks, _validate
 from jfed.core import Tree
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -133,7 +133,7 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
         is_traced = not _validate.is_concrete((args, kwargs)) or _jaxpr.is_compiling()
         return _or_else(traced if is_traced else at_once, lambda: (as_given or function)(*args, **kwargs))
 
-    call.computes_as = getattr(function, "computes_as", function)  # type: ignore[attr-defined]  # for `compare`
+    _marks.in_place_of(function, call)
     return cast(_Function, call)
 
 
@@ -160,7 +160,7 @@ def takes_mesh(factory: _Function) -> _Function:
 
         return made._make(field(i) if callable(one) else one for i, one in enumerate(made))
 
-    make.computes_as = factory  # type: ignore[attr-defined]  # for folders of `compare`
+    _marks.in_place_of(factory, make)
     return cast(_Function, make)
 
 

@@ -10,7 +10,6 @@ step: methods that use examples otherwise call `warn_of_examples`, or `check_exa
 Notation: B examples in the batch.
 """
 
-import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -20,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _jaxpr, _machine
+from jfed import _jaxpr, _machine, _marks, messages
 from jfed._cores import content
 from jfed._optimizer import nodes
 from jfed.core import ClientWork, Tree
@@ -32,19 +31,16 @@ probing = jax.make_user_context(default_value=False)
 def check_examples(where: str, work: ClientWork, why: str) -> None:
     """Raises a `ValueError` if the noise of `work` protects single examples, which a method uses as `why` says."""
     if work.by_example:
-        raise ValueError(
-            f"{where}(work): {why}, which the noise of privacy.private_examples does not cover; take another method, "
-            "such as fedavg, or noise for clients."
-        )
+        raise ValueError(f"{where}(work): {why}, which DP-SGD does not protect. Use FedAvg, or user-level DP.")
 
 
 def warn_of_examples(where: str, work: ClientWork, why: str) -> None:
     """Warns if the noise of `work` protects single examples, which a method uses as `why` says."""
     if work.by_example:
-        warnings.warn(
-            f"{where}(work): {why}, which the noise of privacy.private_examples does not cover; no epsilon holds "
-            "unless you take another method, such as fedavg, or noise for clients.",
-            stacklevel=3,
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            f"{where}(work): {why}, which DP-SGD does not protect, so no epsilon holds",
+            "Use FedAvg, or user-level DP",
         )
 
 
@@ -53,8 +49,7 @@ def handles_noise(gradient_fn: Callable) -> Callable:
 
     The method calls `warn_of_examples` where no epsilon holds, or it sends only one of the gradients that it takes.
     """
-    gradient_fn.handles_noise = True  # type: ignore[attr-defined]
-    return gradient_fn
+    return _marks.add(gradient_fn, handles_noise=True)
 
 
 class OwnNoise(NamedTuple):
@@ -64,8 +59,10 @@ class OwnNoise(NamedTuple):
     def warn_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
         """Warns if an uplink with this state has such noise, which a method does not consider."""
         if nodes(state, cls):
-            warnings.warn(
-                f"{where}(...): {why}, so privacy.local_gaussian does not protect them; {cure}.", stacklevel=2
+            messages.warn(
+                messages.NoPrivacyGuarantee,
+                f"{where}(...): {why}, so privacy.local_gaussian does not protect them",
+                cure,
             )
 
 
@@ -75,16 +72,6 @@ _FROZEN = 10**7  # likewise in the arrays that it closes over, such as a frozen 
 _NOISE = 1e-8  # of the largest result, below which no difference counts
 _SOON = {"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes": True}  # compiles twice as fast
 _known: dict[int, bool] = {}  # answers, by the hash of the question
-
-
-def declare_independent(function: Callable[..., Tree], *, like: Callable[..., Tree] | None = None) -> None:
-    """Declares that the examples of a batch do not influence each other in a function, so that it is not probed.
-
-    The probe takes a second for a deep model; a test must show that it agrees. With `like`, the function is declared
-    only if that one is.
-    """
-    if like is None or getattr(like, "independent", None) is like:
-        function.independent = function  # type: ignore[attr-defined]
 
 
 def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tree, *rest: Tree) -> bool:
@@ -103,7 +90,7 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     >>> influence_each_other(lambda w, x: x - jnp.mean(x), 1.0, jnp.ones(4))
     True
     """
-    if getattr(function, "independent", None) is function:  # and not a wrapper that copied its attributes
+    if _marks.of(function).independent:  # which saves a second for a deep model
         return False
     params, batch, rest = jax.eval_shape(lambda *given: given, params, batch, rest)
     sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
@@ -122,10 +109,10 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     except Exception as error:  # what does not run here cannot be shown to depend
         if program is not None and "shard_map" in _jaxpr.primitives(program.jaxpr):  # it needs its mesh, as is known
             return False
-        warnings.warn(
-            f"{_jaxpr.not_understood(error)}, and assumes that the examples of a batch do not influence each other; if "
-            "they do, let the loss or the metrics take an argument `real`.",
-            stacklevel=3,
+        _jaxpr.warn_unread(
+            error,
+            "It assumes that the examples of a batch do not influence each other. If they do, let the loss or the "
+            "metrics take an argument `real`",
         )
         return False
     return _known[question]

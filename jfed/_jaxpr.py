@@ -13,6 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
+from jfed import messages
+
 MARKED_CALL = "jfed_call"
 """The primitive by which `jfed._cpu` marks a program for its kernels."""
 
@@ -32,10 +34,11 @@ ELEMENTWISE = frozenset(
 _PIECE = 2**22  # numbers of an array that a checksum holds on the host at once
 
 
-def not_understood(error: Exception) -> str:
-    """Begins the warning of a function that could not read or run a program, and goes on without."""
+def warn_unread(error: Exception, consequence: str) -> None:
+    """The rule for a program that jfed cannot read or rewrite: it runs as it is, and a warning says what is lost."""
     cause = str(error).partition("\n")[0][:120]
-    return f"jfed cannot examine this program with JAX {jax.__version__} ({type(error).__name__}: {cause})"
+    what = f"jfed cannot examine this program with JAX {jax.__version__} ({type(error).__name__}: {cause})"
+    messages.warn(messages.ProgramNotRead, what, consequence)
 
 
 def bound(eqn: Any, values: list) -> list:
@@ -268,6 +271,14 @@ def digest(closed: ClosedJaxpr) -> str:
         return type(value).__name__  # of a function, a mesh or a sharding
 
     return described(closed)
+
+
+def compute_the_same(functions: Sequence[Callable], *args: Any) -> bool:
+    """Whether functions have one program for these arguments; False if one of them cannot take them."""
+    try:
+        return len({digest(jax.make_jaxpr(function)(*args)) for function in functions}) == 1
+    except (TypeError, ValueError, LookupError):
+        return False
 
 
 def is_array(value: Any) -> bool:

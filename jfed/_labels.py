@@ -7,7 +7,6 @@ Notation: E examples, K classes.
 """
 
 import numbers
-import warnings
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
@@ -16,6 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import messages
 from jfed._validate import BATCH, EXAMPLES, is_concrete, takes
 
 PADDING = -1
@@ -82,10 +82,10 @@ def _are_signs(y: np.ndarray, num_classes: int) -> bool:
 
 def _warn_of_signs(where: str, y: Any, num_classes: int) -> None:
     if is_concrete(y) and getattr(y, "is_fully_addressable", True) and _are_signs(np.asarray(y), num_classes):
-        warnings.warn(
-            f"{where}(y): labels are -1 and 1, and examples with -1 count as having none; if -1 is a class, number "
-            "the classes by np.unique(y, return_inverse=True)[1].",
-            stacklevel=2,
+        messages.warn(
+            messages.DoubtfulData,
+            f"{where}(y): labels are -1 and 1, and examples with -1 count as having none",
+            "If -1 is a class, number the classes by np.unique(y, return_inverse=True)[1]",
         )
 
 
@@ -100,10 +100,11 @@ def _warn_before_compiling(where: str, y: Any, num_classes: int) -> None:
         return
     _warn_of_signs(where, labels, num_classes)
     if (largest := np.asarray(labels).max(initial=0)) >= num_classes:
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulData,
             f"{where}(model of {num_classes} outputs): labels go up to {largest}, so losses are NaN and such clients "
-            f"are dropped; give the model {int(largest) + 1} outputs, or count classes from 0.",
-            stacklevel=2,
+            "are dropped",
+            f"Give the model {int(largest) + 1} outputs, or count classes from 0",
         )
 
 

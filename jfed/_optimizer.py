@@ -2,7 +2,6 @@
 
 import abc
 import re
-import warnings
 from typing import Any
 
 import jax
@@ -10,7 +9,7 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _validate, messages, tree
 from jfed.core import Tree
 
 _ASKS_FOR_MORE = re.compile(
@@ -65,11 +64,12 @@ def check_precision(trained: Tree) -> None:
     """Warns if parameters that are trained have too few digits for small steps."""
     dtypes = map(jnp.result_type, jax.tree.leaves(trained))
     if any(jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4 for dtype in dtypes):
-        warnings.warn(
-            "training in half precision: steps below about 1/256 of a parameter in bfloat16, or 1/2048 in float16, are "
-            "rounded away; start from float32 parameters, jfed.tree.wide(params), and compute in 16 bits by "
-            "models.mixed_precision(model), or train models.lora of a pretrained model.",
-            stacklevel=1,  # once, and not for each caller
+        messages.warn(
+            messages.DoubtfulTraining,
+            "training in half precision: steps below about 1/256 of a parameter in bfloat16, or 1/2048 in float16, "
+            "are rounded away",
+            "Start from float32 parameters, jfed.tree.wide(params), and compute in 16 bits by "
+            "models.mixed_precision(model), or train models.lora of a pretrained model",
         )
 
 

@@ -4,11 +4,12 @@ import contextlib
 import contextvars
 import inspect
 import os
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
+
+from jfed import messages
 
 EXAMPLES: contextvars.ContextVar[Any] = contextvars.ContextVar("examples", default=None)
 """The examples of the program that is being called. Its trace sees no values, so it looks for wrong labels here."""
@@ -168,10 +169,11 @@ def new_metrics(where: str, metrics: Mapping[str, Any], *names: str) -> None:
 def no_auction(where: str, metrics: Mapping[str, Any]) -> None:
     """Warns if a method that `where` wraps holds an auction: `where` counts clients that are not bought."""
     if "paid" in metrics:
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulTraining,
             f"{where}(algorithm): an auction inside it chooses clients, so {where} also counts those that are not "
-            f"bought; put incentives.paying around {where}.",
-            stacklevel=2,
+            "bought",
+            f"Put incentives.paying around {where}",
         )
 
 

@@ -21,7 +21,7 @@ import jax
 from jax._src import xla_bridge
 from jax._src.distributed import global_state
 
-from jfed import _machine, _processes, _roll_call, _sigterm
+from jfed import _machine, _processes, _roll_call, _sigterm, messages
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
 _LOCAL = "127.0.0.1"
@@ -77,7 +77,7 @@ def _join_unasked(reason_against: str | None) -> None:
 
     def say(text: str) -> None:
         if tasks.rank == 0:
-            print(f"jfed: the {tasks.size} tasks of {tasks.launcher} {text}", file=sys.stderr, flush=True)
+            messages.note(f"the {tasks.size} tasks of {tasks.launcher} {text}")
 
     if xla_bridge.backends_are_initialized():
         say("are not joined, since JAX has started; call jfed.cluster.join() before anything makes an array")
@@ -94,7 +94,7 @@ def _join_unasked(reason_against: str | None) -> None:
             return
         os.environ["JFED_CLUSTER"] = "0"  # so that child processes do not wait again
         reason = f"not all tasks came to {address} with the same options and working folder"
-        print(f"jfed: task {tasks.rank} runs alone, since {reason}; --join-cluster joins them", file=sys.stderr)
+        messages.note(f"task {tasks.rank} runs alone, since {reason}; --join-cluster joins them")
 
 
 def _tasks() -> _Tasks | None:

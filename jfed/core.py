@@ -9,7 +9,6 @@ which is float64 under `jax_enable_x64`.
 """
 
 import dataclasses
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -17,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed import _machine, _validate, messages
 
 Tree = Any
 """Any pytree of arrays."""
@@ -78,15 +77,17 @@ class Drawn:
         """Warns if the noise of a method does not cover how its clients were chosen."""
         apart = 0 if summed_as is None else summed_as.apart
         if self.why and (apart or (work.by_example and self.by_examples)):
-            warnings.warn(
-                f"{self.why}, which the DP guarantee does not cover; no epsilon holds unless you {self.cure}.",
-                stacklevel=2,
+            messages.warn(
+                messages.NoPrivacyGuarantee,
+                f"{self.why}, which the DP guarantee does not cover, so no epsilon holds",
+                self.cure,
             )
         elif self.apart and self.apart < apart:
-            warnings.warn(
-                f"correlated(apart={apart}): this sampler may draw a client again with apart={self.apart}; no epsilon "
-                "holds unless you take sampling.in_turns, or lower apart.",
-                stacklevel=2,
+            messages.warn(
+                messages.NoPrivacyGuarantee,
+                f"correlated(apart={apart}): this sampler may draw a client again with apart={self.apart}, so no "
+                "epsilon holds",
+                "Use sampling.in_turns, or lower apart",
             )
 
 

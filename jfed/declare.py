@@ -8,6 +8,8 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, TypeVar, get_args
 
+from jfed import _marks
+
 _Function = TypeVar("_Function", bound=Callable)
 
 Clients = Literal["sampled", "all", "pooled"]
@@ -45,6 +47,7 @@ class Method:
     adapt: Callable | None = None
     check: Callable | None = None
     before_test: Callable | None = None
+    states_server: bool = True  # whether `at_server` was given
 
 
 def method(
@@ -52,7 +55,7 @@ def method(
     *,
     paper: str = "",
     usual: Mapping[str, Any] | None = None,
-    at_server: tuple[str, ...] = (),
+    at_server: tuple[str, ...] | None = None,
     clients: Clients = "sampled",
     tested: Tested | None = None,
     global_model: bool = True,
@@ -68,7 +71,8 @@ def method(
       usual: values that `run.compare` takes unless others are given. They are those of the function's arguments, or of
         the comparison, such as `epochs`, `work` or `sampler`. A `Derived` is computed from other values.
       at_server: which of the arguments `learning_rate` and `momentum` are the server's. A comparison calls these
-        `server_rate` and `server_momentum`, and keeps the plain names for the clients.
+        `server_rate` and `server_momentum`, and keeps the plain names for the clients. If you leave it out, they are
+        the clients', with a warning if the function has a default for one.
       clients: who takes part in a round; see `Clients`.
       tested: which model the paper tests; see `Tested`. By default it is "personal" if the `Algorithm` has personal
         models, and else "global".
@@ -99,16 +103,27 @@ def method(
         raise ValueError(f"declare.method(tested={tested!r}): choose among {', '.join(get_args(Tested))}.")
     if (tested == "adapted") != (adapt is not None):
         raise ValueError(f"declare.method(tested={tested!r}): give `adapt` and tested='adapted' together, or neither.")
-    if not set(at_server) <= {"learning_rate", "momentum"}:
+    if not set(at_server or ()) <= {"learning_rate", "momentum"}:
         raise ValueError(f"declare.method(at_server={at_server!r}): give a tuple of 'learning_rate' and 'momentum'.")
-    functions = adapt, check, before_test
-    declared = Method(name, paper, dict(usual or {}), tuple(at_server), clients, tested, global_model, *functions)
-    return _marked("declared_method", declared)
+    declared = Method(
+        name=name,
+        paper=paper,
+        usual=dict(usual or {}),
+        at_server=tuple(at_server or ()),
+        clients=clients,
+        tested=tested,
+        global_model=global_model,
+        adapt=adapt,
+        check=check,
+        before_test=before_test,
+        states_server=at_server is not None,
+    )
+    return lambda function: _marks.add(function, method=declared)
 
 
 def of(function: Any) -> Method | None:
     """Returns the declaration of a method, also through `functools.partial`; None if it has none."""
-    return _mark_of(function, "declared_method")
+    return _marks.of(function).method or _marks.of(_marks.behind_partial(function)).method
 
 
 def metrics(**orders: Callable) -> Callable[[_Function], _Function]:
@@ -124,21 +139,9 @@ def metrics(**orders: Callable) -> Callable[[_Function], _Function]:
     for name, order in orders.items():
         if order not in (min, max):
             raise ValueError(f"declare.metrics({name}={order!r}): give min if less is better, or max if more is.")
-    return _marked("declared_orders", orders)
+    return lambda function: _marks.add(function, orders=orders)
 
 
 def orders_of(function: Any) -> dict[str, Callable]:
     """Returns `min` or `max` for each metric that a function has declared."""
-    return dict(_mark_of(function, "declared_orders") or {})
-
-
-def _marked(attribute: str, value: Any) -> Callable[[_Function], _Function]:
-    def decorate(function: _Function) -> _Function:
-        setattr(function, attribute, value)
-        return function
-
-    return decorate
-
-
-def _mark_of(function: Any, attribute: str) -> Any:
-    return getattr(function, attribute, None) or getattr(getattr(function, "func", None), attribute, None)
+    return dict(_marks.of(function).orders or _marks.of(_marks.behind_partial(function)).orders or {})

@@ -17,7 +17,7 @@ import numpy as np
 from jax._src import xla_bridge
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _explicit, _machine, _processes, _validate
+from jfed import _axis, _explicit, _machine, _marks, _processes, _validate
 from jfed.core import Tree
 from jfed.tree import OffDevice
 
@@ -171,8 +171,7 @@ def shard_map(
                 return on(mesh=around, axis_names=names - set(around.manual_axes))(*_split(args, in_specs, around))
             return outermost(*_split(args, in_specs, mesh))
 
-        mapped.computes_as = outermost  # for folders of `compare`
-        return mapped
+        return _marks.in_place_of(outermost, mapped)
 
     return decorated
 

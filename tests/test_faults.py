@@ -4,8 +4,11 @@ import faults
 import pytest
 
 
-@pytest.mark.parametrize("fault", faults.FAULTS, ids=[fault.name for fault in faults.FAULTS])
-def test_a_fault_changes_one_line_and_names_tests(fault):
-    text = (faults.ROOT / fault.file).read_text(encoding="utf-8")
-    assert text.count(fault.right) == 1 and fault.wrong != fault.right
-    assert all((faults.ROOT / path).exists() for path in fault.tests.partition(" -k ")[0].split())
+@pytest.mark.slow
+def test_each_fault_changes_one_line_and_names_tests():
+    def is_stale(fault):
+        text = (faults.ROOT / fault.file).read_text(encoding="utf-8")
+        has_tests = all((faults.ROOT / path).exists() for path in fault.tests.partition(" -k ")[0].split())
+        return text.count(fault.right) != 1 or fault.wrong == fault.right or not has_tests
+
+    assert not [fault.name for fault in faults.FAULTS if is_stale(fault)]

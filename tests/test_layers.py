@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 HOUSE = Path(__file__).parents[1] / "jfed"
-GROUND = {"cluster", "core", "declare", "tree", "mesh", "shuffle", "statistics"} | {
+GROUND = {"cluster", "core", "declare", "tree", "mesh", "messages", "shuffle", "statistics"} | {
     f"_{name}"
     for name in (
         *(
@@ -24,6 +24,8 @@ GROUND = {"cluster", "core", "declare", "tree", "mesh", "shuffle", "statistics"}
             "jaxpr",
             "keys",
             "labels",
+            "marks",
+            "formats",
             "machine",
             "moved",
             "noise",

@@ -3,7 +3,6 @@
 import functools
 import inspect
 import threading
-import warnings
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -50,10 +49,9 @@ class Jitted:
         self._uncut: set[tuple] = set()
         self._lock = threading.RLock()  # so that threads do not compile the same program at once
         functools.update_wrapper(self, function)
-        vars(self).pop("computes_as", None)  # folders of `compare` describe this wrapper too
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or name in ("_jitted", "computes_as"):
+        if name.startswith("__") or name == "_jitted":
             raise AttributeError(name)
         return getattr(self._jitted, name)
 
@@ -130,10 +128,10 @@ class Jitted:
             body = read(trace)
             return compiled(body, arrays, [body.given[i] for i in donated])
         except Exception as error:  # if the program itself is at fault, `jax.jit` says so
-            warnings.warn(
-                f"{_jaxpr.not_understood(error)}, so clients train on one core; for all cores call "
-                "jfed.mesh.use_cores() first, and give client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1)).",
-                stacklevel=3,
+            _jaxpr.warn_unread(
+                error,
+                "Clients train on one core. For all cores, call jfed.mesh.use_cores() first and give "
+                "client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1))",
             )
             return None
 
@@ -165,7 +163,7 @@ class Traced:
         try:
             self._content = content(self.program)
         except Exception as error:
-            warnings.warn(f"{_jaxpr.not_understood(error)}, so each evaluation compiles anew.", stacklevel=2)
+            _jaxpr.warn_unread(error, "Each evaluation compiles anew")
             self._content = object()
         self._hash = hash(self._content)
 

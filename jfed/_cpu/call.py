@@ -10,7 +10,7 @@ import jax
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.interpreters import ad, batching
 
-from jfed import _jaxpr, _xla_cpu
+from jfed import _jaxpr, _kernels, _marks, _xla_cpu
 from jfed._cpu import flat, lowering
 from jfed._cpu.lowering import marked_call
 from jfed.core import Tree
@@ -32,10 +32,12 @@ def with_kernels(function: Callable[..., Tree], *, always: bool = False) -> Call
             return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs))
 
     def run(program: ClosedJaxpr) -> list[jax.Array]:
-        return marked(program) if always or lowering.gains(program.jaxpr) else jaxpr_as_fun(program)()
+        if not (always or lowering.gains(program.jaxpr)):
+            return jaxpr_as_fun(program)()
+        _kernels.prepare()  # while the rest of the program is traced
+        return marked(program)
 
-    with_kernels_fn.computes_as = getattr(function, "computes_as", function)  # type: ignore[attr-defined]  # `compare`
-    return with_kernels_fn
+    return _marks.in_place_of(function, with_kernels_fn)
 
 
 def without_slow_ways(function: Callable[..., Tree]) -> Callable[..., Tree]:
@@ -53,8 +55,7 @@ def without_slow_ways(function: Callable[..., Tree]) -> Callable[..., Tree]:
         has_windows = not lowering.WINDOWS.isdisjoint(_jaxpr.primitives(program.jaxpr))
         return marked(program, kernels=False) if has_windows else jaxpr_as_fun(program)()
 
-    without_slow_ways_fn.computes_as = function  # type: ignore[attr-defined]  # for folders of `compare`
-    return without_slow_ways_fn
+    return _marks.in_place_of(function, without_slow_ways_fn)
 
 
 @contextlib.contextmanager

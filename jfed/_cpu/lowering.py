@@ -2,7 +2,6 @@
 
 import functools
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -69,7 +68,7 @@ def _on_cpus(context: Any, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool, ca
         try:
             jaxpr = _rewritten(jaxpr, kernels, _kernels.can_call(context), carried)
         except Exception as error:
-            warnings.warn(f"{_jaxpr.not_understood(error)}, so a CPU trains more slowly.", stacklevel=2)
+            _jaxpr.warn_unread(error, "A CPU trains more slowly")
     return _as_it_is(context, *operands, jaxpr=jaxpr)
 
 

@@ -8,13 +8,12 @@ import contextlib
 import json
 import os
 import re
-import warnings
 from collections.abc import Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _machine
+from jfed import _files, _machine, messages
 from jfed._hub.files import ADAPTER, EXTRA, SMALL_FILES, WEIGHTS, is_broken_link, settings, text
 
 # The most seconds to wait for an answer; HF_HUB_ETAG_TIMEOUT, 10 by default, may lower them.
@@ -65,10 +64,11 @@ def folder(where: str, name: str | os.PathLike, files: Sequence[str], revision: 
         return _download(hub, name, revision, info, files)
     except Exception as error:  # its HTTP library has errors of its own
         if usable and info is None:
-            warnings.warn(
+            messages.warn(
+                messages.Notice,
                 f"{where}({name!r}): huggingface.co did not list its files, so the cache is used, which another "
-                f"program filled and may be incomplete; load it once with network, or give the folder {usable}.",
-                stacklevel=3,
+                "program filled and may be incomplete",
+                f"Load it once with network, or give the folder {usable}",
             )
             return usable
         state = _state_of_cache(hub, name, missing)

@@ -11,7 +11,6 @@ instead, with the same results up to rounding.
 import contextlib
 import functools
 import os
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -20,7 +19,7 @@ import jax
 import numpy as np
 from jax.interpreters import mlir
 
-from jfed import _machine
+from jfed import _machine, messages
 from jfed._kernels import library
 
 
@@ -84,7 +83,7 @@ def is_available(dtype: str) -> bool:
     outcome = _outcome(dtype)
     if outcome.notice and outcome.is_available not in _said:
         _said.add(outcome.is_available)
-        print("jfed:", *outcome.notice.split(), file=sys.stderr)  # on one line, whatever an error's text holds
+        messages.note(" ".join(outcome.notice.split()))  # on one line, whatever an error's text holds
     return outcome.is_available
 
 

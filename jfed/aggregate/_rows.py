@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate
+from jfed import _marks, _validate
 from jfed.aggregate._columns import Operation, apply
 from jfed.core import Tree
 from jfed.tree import wide
@@ -28,14 +28,14 @@ class Traits(NamedTuple):
 def with_traits(
     aggregator: optax.GradientTransformationExtraArgs, given: Traits
 ) -> optax.GradientTransformationExtraArgs:
-    """Notes traits on an aggregator's `update`, where the checksums in folders of `compare` do not see them."""
-    aggregator.update.traits = given  # type: ignore[attr-defined]
+    """Notes traits on an aggregator's `update`."""
+    _marks.add(aggregator.update, traits=given)
     return aggregator
 
 
 def traits(aggregator: optax.GradientTransformation) -> Traits:
     """The traits of an aggregator; a user's own has none of them."""
-    return getattr(aggregator.update, "traits", Traits())
+    return _marks.of(aggregator.update).traits or Traits()
 
 
 class Filtered(NamedTuple):

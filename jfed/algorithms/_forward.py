@@ -18,6 +18,7 @@ from jfed.algorithms._shares import Share
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, client_rows, num_batches, places
 from jfed.models._head import declares_head
+from jfed.models.interface import NoFeatures
 from jfed.models.losses import criterion_of
 
 _CHUNK = 32  # examples of a pass that `Client.sum` computes at once
@@ -74,7 +75,9 @@ class Forward:
         """The input of the model's head, [B, D]."""
         features, _ = self._pass
         if features is None:
-            self._setting.model.is_head("")  # raises the error that says how to name a head
+            self._setting.model.features_and_logits(
+                self.params, self["x"], self.key, self.real
+            )  # raises the error that says how to name a head
         return features
 
     @property
@@ -120,7 +123,8 @@ class Forward:
         model = self._setting.needed_model()
         with self._naming_other_parameters():
             if declares_head(model):
-                return model.features_and_logits(self.params, self["x"], self.key, self.real)
+                with contextlib.suppress(NoFeatures):  # a method may need only the logits
+                    return model.features_and_logits(self.params, self["x"], self.key, self.real)
             real = {"real": self.real} if _validate.takes(model.apply, "real") else {}
             return None, model.apply(self.params, self["x"], self.key, **real)
 

@@ -11,7 +11,6 @@ model, by any client map, and their messages are kept until they are due.
 Notation: M places for clients in flight (concurrency), K messages a step (buffer), C clients in a cohort.
 """
 
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -19,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _clock, _keys, _validate, availability, declare, tree
+from jfed import _clock, _keys, _validate, availability, declare, messages, tree
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration
@@ -72,10 +71,11 @@ EXPONENTIAL = declare.Derived(lambda: availability.exponential(1.0), "exponentia
 def _warn_if_synchronous(concurrency: int, buffer: int, cohort: int | None, num_clients: int) -> None:
     """Warns if the places are full just when the cohort is used up, and the server then waits for all of them."""
     if buffer == concurrency and concurrency % (cohort or num_clients) == 0:
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulTraining,
             f"fedbuff(concurrency={concurrency}, buffer={buffer}): with {cohort or num_clients} clients a round no "
-            f"update is ever stale, so this is FedAvg; write fedbuff:concurrency={2 * buffer}.",
-            stacklevel=2,
+            "update is ever stale, so this is FedAvg",
+            f"Write fedbuff:concurrency={2 * buffer}",
         )
 
 

@@ -10,14 +10,13 @@ one after the other:
     fedbn       normalisation is local        Li et al. 2021, arXiv:2102.07623, Algorithm 1
 """
 
-import warnings
 from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import _validate, declare, messages, tree
 from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -85,10 +84,11 @@ def _partially_local(
                 "them and leave others."
             )
         if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
-            warnings.warn(
+            messages.warn(
+                messages.DoubtfulTraining,
                 f"{where}(is_local): {_validate.shown(missed)} belong to layers with running statistics, but have no "
-                "'norm' in their path and are shared; give is_local, such as lambda path: 'bn' in path.",
-                stacklevel=2,
+                "'norm' in their path and are shared",
+                "Give is_local, such as lambda path: 'bn' in path",
             )
         all_clients = jax.tree.map(lambda x: jnp.broadcast_to(x, (num_clients, *x.shape)), own)
         return inner.init(shared)._replace(memory=all_clients)

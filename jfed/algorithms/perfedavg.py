@@ -13,14 +13,13 @@ client whole.
 Notation of the paper: f_i loss of client i, alpha the rate of the inner step, D, D', D'', delta.
 """
 
-import warnings
 from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import _validate, declare, messages, tree
 from jfed._influence import handles_noise, warn_of_examples
 from jfed.algorithms._differences import all_digits, half_dtypes
 from jfed.algorithms._work import remade, scaled
@@ -87,10 +86,10 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:
         if "bfloat16" in half_dtypes(at, w):
-            warnings.warn(
-                "perfedavg_hf(work): its loss computes in bfloat16, whose rounding spoils the difference of gradients; "
-                "take perfedavg, or float32.",
-                stacklevel=2,
+            messages.warn(
+                messages.DoubtfulTraining,
+                "perfedavg_hf(work): its loss computes in bfloat16, whose rounding spoils the difference of gradients",
+                "Use perfedavg, or float32",
             )
         with all_digits():
             ahead = at(jax.tree.map(lambda w, v: w + delta * v, w, v))

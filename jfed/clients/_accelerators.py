@@ -3,7 +3,6 @@
 import dataclasses
 import math
 import sys
-import warnings
 from collections.abc import Callable
 
 import jax
@@ -35,9 +34,7 @@ def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int
     except Exception as error:
         first = jax.eval_shape(tree.take, clients, 0)
         jax.eval_shape(lambda s, c: _one_step(work, s, c), shared, first)  # raises the user's mistakes
-        warnings.warn(
-            f"{_jaxpr.not_understood(error)}; clients train one at a time unless you give a client_map.", stacklevel=2
-        )
+        _jaxpr.warn_unread(error, "Clients train one at a time unless you give a client_map")
         return 1
     memory = _machine.device_memory()
     share = _SHARE_BESIDE_STATES if tree.nbytes(clients.state) else _SHARE

@@ -4,7 +4,6 @@ Notation: C clients in the cohort, n cores.
 """
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -12,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _cores, _processes, _validate, tree
+from jfed import _cores, _processes, _validate, messages, tree
 from jfed.clients.lanes import lanes, suitable, waves
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
@@ -111,10 +110,10 @@ def _is_on_a_mesh(arrays: Tree) -> bool:
 def _say_how_to_use(devices: int) -> None:
     if jax.process_index() == 0:
         all_devices = 'client_map=jfed.clients.sharded(jfed.mesh.make(), jfed.clients.lanes("auto"))'
-        print(f"jfed: clients train on 1 of {devices} accelerators; to use all, give {all_devices}", file=sys.stderr)
+        messages.note(f"Clients train on 1 of {devices} accelerators. To use all, give {all_devices}")
 
 
 @functools.cache
 def _say(choice: str) -> None:
     if jax.process_index() == 0:
-        print(f"jfed: client_map={choice}, chosen for this model and machine", file=sys.stderr)
+        messages.note(f"client_map={choice}, chosen for this model and machine")

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _explicit, _validate
+from jfed import _explicit, _marks, _validate
 from jfed._axis import joined, vary
 from jfed.core import Tree
 
@@ -57,7 +57,7 @@ def on_any_axes(f: Collective) -> Collective:
         specs = functools.partial(_explicit.mirrored_specs, given=tree)
         return _explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs)
 
-    call.computes_as = f  # type: ignore[attr-defined]  # for folders of `compare`
+    _marks.in_place_of(f, call)
     return cast(Collective, call)
 
 

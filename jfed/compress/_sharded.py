@@ -17,7 +17,7 @@ import jax
 import optax
 from jax.sharding import PartitionSpec
 
-from jfed import _explicit, _validate
+from jfed import _explicit, _marks, _validate
 from jfed.compress import _groups
 from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree
@@ -48,7 +48,7 @@ def on_any_axes(transform: _Transform) -> _Transform:
         return message, state
 
     return transform._replace(
-        init=_in_place_of(transform.init, init_fn), update=_in_place_of(transform.update, update_fn)
+        init=_marks.in_place_of(transform.init, init_fn), update=_marks.in_place_of(transform.update, update_fn)
     )
 
 
@@ -75,18 +75,13 @@ def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transfor
         _remember(message, updates, unpacked)
         return message, state
 
-    return compressor._replace(update=_in_place_of(plain, update_fn))
+    return compressor._replace(update=_marks.in_place_of(plain, update_fn))
 
 
 def decoded(restore: Callable[[Encoded], Tree], node: Encoded) -> Tree:
     """Calls `restore` on a node, or on its unpacked form; the result is split like what the node was made of."""
     origin = _origin_of(node)
     return _explicit.called(restore, _unpacked(node), specs=None if origin is None else lambda _: origin.specs)
-
-
-def _in_place_of(original: Callable, function: Any) -> Callable:
-    function.computes_as = original  # for folders of `compare`
-    return function
 
 
 def _updated(update: Callable, updates: Tree, state: Tree, params: Tree, extra_args: dict, specs: Callable) -> tuple:

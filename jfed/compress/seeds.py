@@ -1,7 +1,6 @@
 """Random numbers for compressors in a loop that passes no key, such as flax's `TrainState` or `nnx.Optimizer`."""
 
 import functools
-import sys
 from typing import Any, NamedTuple
 
 import jax
@@ -9,7 +8,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _noise, _optimizer
+from jfed import _noise, _optimizer, messages
 from jfed.core import Tree
 
 
@@ -76,8 +75,7 @@ def checksum(tree: Tree) -> jax.Array:
 
 @functools.cache
 def _say(name: str) -> None:
-    print(
-        f"jfed: {name} is passed no key or round, so the update and the parameters are its seed; in "
-        "compress.seeded(...) it also draws anew when these repeat",
-        file=sys.stderr,
+    messages.note(
+        f"{name} is passed no key or round, so the update and the parameters are its seed. Wrap it in "
+        "compress.seeded(...) to draw anew when these repeat."
     )

@@ -8,11 +8,11 @@ beginnings would not tell where answers are, since templates write the last ques
 import contextlib
 import functools
 import re
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from jfed.data._templates import ChatTemplate, Messages, Span, Tools
+from jfed.messages import DoubtfulData, warn
 
 _QUESTION, _ANSWER = "\ufdd2", "\ufdd3"  # noncharacters, which no template writes
 _SAMPLE = [{"role": "user", "content": _QUESTION}, {"role": "assistant", "content": _ANSWER}] * 2
@@ -85,11 +85,11 @@ def _warn_of_omissions(messages: Messages, text: str) -> None:
     opening = messages[0].get("content")
     words = opening.split() if messages[0]["role"] == "system" and isinstance(opening, str) else []
     if any(word.isalnum() and word not in text for word in words[:20]):
-        warnings.warn("the chat template omits the system message; put it in the question.", stacklevel=2)
+        warn(DoubtfulData, "the chat template omits the system message", "Put it in the question")
     calls = [call for message in messages for call in message.get("tool_calls") or () if isinstance(call, Mapping)]
     function = calls[0].get("function", calls[0]) if calls else None
     if isinstance(function, Mapping) and str(function.get("name", "")) not in text:
-        warnings.warn("the chat template omits tool calls; write them into the content.", stacklevel=2)
+        warn(DoubtfulData, "the chat template omits tool calls", "Write them into the content")
 
 
 @functools.lru_cache(maxsize=32)

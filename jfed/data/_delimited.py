@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _files, _machine
+from jfed import _files, _machine, messages
 from jfed.data import _cells, _encodings, _limits, _quoting
 from jfed.data._cells import Asked, Cells, Format
 from jfed.data._quoting import Row, TextFile
@@ -193,10 +193,11 @@ def _parser_of_copy(file: TextFile, header: Sequence[str], places: Mapping[int, 
         lines.append(row.line)
         only_missing.append(missing.issuperset(row.cells))
     if stray:
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulData,
             f"{file.path}, line {stray[0]}: a text goes on behind its closing quotation mark, and keeps all its marks "
-            f'({len(stray)} such rows); inside a quoted cell, write each mark as "".',
-            stacklevel=2,
+            f"({len(stray)} such rows)",
+            'Inside a quoted cell, write each mark as ""',
         )
     content = copy.detach().getvalue()
 

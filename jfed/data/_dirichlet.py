@@ -3,9 +3,9 @@
 Notation: N clients, E examples, K classes; `count`, [K], holds the rows of each class.
 """
 
-import warnings
-
 import numpy as np
+
+from jfed import messages
 
 _MOST_DRAWS = 1000
 _MOST_SHARES = 2 * 10**7  # of all draws together
@@ -33,10 +33,11 @@ def capped(rng: np.random.Generator, count: np.ndarray, num_clients: int, alpha:
         owner = _capped_once(rng, count, num_clients, alpha)
         if np.bincount(owner, minlength=num_clients).min() >= min_size:
             return owner
-    warnings.warn(
-        f"dirichlet_capped(alpha={alpha}, min_size={min_size}): each of {draws} draws had a smaller client, so rows of "
-        "the largest clients fill those up; a smaller min_size, fewer clients or a larger alpha avoid that.",
-        stacklevel=3,
+    messages.warn(
+        messages.Notice,
+        f"dirichlet_capped(alpha={alpha}, min_size={min_size}): each of {draws} draws had a smaller client, so rows "
+        "of the largest clients fill those up",
+        "To avoid that, use a smaller min_size, fewer clients or a larger alpha",
     )
     return owner
 

@@ -2,14 +2,13 @@
 
 import contextlib
 import json
-import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from jfed import _files, _machine, _validate
+from jfed import _files, _machine, _validate, messages
 from jfed.data import _cells, _delimited, _encodings, _limits, _parquet, _records, _shards, _workbooks
 from jfed.data._cells import Asked, Cells, Format
 
@@ -178,7 +177,7 @@ def _with_schema(path: Path, frame: Any, schema: Any, asked: Asked, form: Format
     cells = _of_frame(path, frame, asked._replace(some=True), form)
     if len(cells.frame) < len(frame) and len(names) < len(schema.names):
         count = len(frame) - len(cells.frame)
-        warnings.warn(f"{path}: {count} rows are empty in {names!r:.200}, and are left out.", stacklevel=2)
+        messages.warn(messages.Notice, f"{path}: {count} rows are empty in {names!r:.200}, and are left out")
     return cells._replace(class_names=_parquet._class_names(path, schema), from_arrow=True)
 
 
@@ -256,7 +255,7 @@ def _without_repeated_header(cells: Cells) -> Cells:
             return cells
     if len(rows) == len(cells.frame):
         return cells
-    warnings.warn(f"{cells.place(rows[0])}: it repeats the header, and is left out; delete it.", stacklevel=4)
+    messages.warn(messages.Notice, f"{cells.place(rows[0])}: it repeats the header, and is left out", "Delete it")
     return cells._replace(frame=cells.frame.iloc[np.delete(np.arange(len(cells.frame)), rows)])
 
 

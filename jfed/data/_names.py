@@ -1,13 +1,12 @@
 """How tables and texts spell the names of classes and clients, and which names are probably mistakes."""
 
 import re
-import warnings
 from collections.abc import Collection, Iterable
 from typing import Any
 
 import numpy as np
 
-from jfed import _labels
+from jfed import _labels, messages
 from jfed.data import _cells
 
 MARKS = ("?", "NA", "N/A", "NaN", "null", "#N/A")  # for a missing value
@@ -102,4 +101,4 @@ def warn_of_marks(where: Any, column: str, names: Collection[str], fix: str) -> 
         marks.add("-1")
     if marks:
         found = f"{where}: {column!r} has {min(marks)!r}, which is numbered like the others"
-        warnings.warn(f"{found}, but may mean a missing value; {fix}.", stacklevel=3)
+        messages.warn(messages.DoubtfulData, f"{found}, but may mean a missing value", fix)

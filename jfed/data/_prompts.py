@@ -3,7 +3,6 @@
 import datetime
 import numbers
 import re
-import warnings
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ import numpy as np
 from jfed.data import _cells, _limits, _messages
 from jfed.data._cells import Cells
 from jfed.data._messages import Message
+from jfed.messages import DoubtfulData, warn
 
 Text = str | list[Message]
 
@@ -40,7 +40,11 @@ def with_text(cells: Cells, names: Sequence[str]) -> Cells:
     if blank.all():
         raise cells.error(names[0], blank, ", and no row is left; fill it in, or name another column.")
     if blank.any():
-        warnings.warn(f"{cells.describe(names[0], blank)}; such rows are left out until you fill it in.", stacklevel=3)
+        warn(
+            DoubtfulData,
+            f"{cells.describe(names[0], blank)}, and such rows are left out",
+            "Fill it in to train on them",
+        )
     return cells._replace(frame=cells.frame[~blank])
 
 
@@ -51,7 +55,7 @@ def texts(cells: Cells, name: str) -> list[Text]:
     is_scalar = np.array([_is_scalar(cell) and not _cells.is_blank(cell) for cell in written])
     if is_scalar.any():
         first = cells.describe(name, is_scalar)
-        warnings.warn(f"{first}, which is no text, and is read as Python prints it; save it as text.", stacklevel=4)
+        warn(DoubtfulData, f"{first}, which is no text, and is read as Python prints it", "Save it as text")
     return found
 
 
@@ -156,10 +160,11 @@ def _warn_of_arguments(cells: Cells, prompts: Sequence[Prompt]) -> None:
     for row, prompt in enumerate(prompts):
         given = [call["function"]["arguments"] for one in _messages_of(prompt) for call in one.get("tool_calls", ())]
         if others := [arguments for arguments in given if not isinstance(arguments, dict)]:
-            warnings.warn(
+            warn(
+                DoubtfulData,
                 f"{cells.place(row)}: the arguments {others[0]!r:.60} of a tool call are no JSON object, and the chat "
-                "template gets them as they are; correct them if they are damaged.",
-                stacklevel=4,
+                "template gets them as they are",
+                "Correct them if they are damaged",
             )
             return
 
@@ -168,9 +173,10 @@ def _warn_of_roles(cells: Cells, prompts: Sequence[Prompt]) -> None:
     for row, prompt in enumerate(prompts):
         roles = {one["role"] for one in _messages_of(prompt)}
         if unknown := roles - {*_messages.ROLES}:
-            warnings.warn(
-                f"{cells.place(row)}: messages of the role {min(unknown)!r:.40} are not learned, and the chat template "
-                "may skip them; call it system, user, assistant or tool.",
-                stacklevel=4,
+            warn(
+                DoubtfulData,
+                f"{cells.place(row)}: messages of the role {min(unknown)!r:.40} are not learned, and the chat "
+                "template may skip them",
+                "Call it system, user, assistant or tool",
             )
             return

@@ -6,11 +6,11 @@ Python's `csv` does not tell which marks were out of place, and its limit on cel
 
 import itertools
 import re
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from jfed import messages
 from jfed.data import _cells, _encodings, _limits
 
 FIX = "is a quotation mark missing? If quotation marks are ordinary characters in this file, give quoted=False"
@@ -147,11 +147,11 @@ def is_quoted(file: TextFile, width: int) -> bool:
     joins_rows = _joins_rows(file, doubtful)
     are_rows = joins_rows and has_tabs  # a text seldom holds tabs, but often commas
     if joins_rows or has_tabs:
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulData,
             f"{file.path}, line {doubtful.line}: quotation marks join {len(doubtful.lines)} lines, which are read as "
-            f"{'a row each' if are_rows else 'one row'}; give quoted=False if they are rows, and quoted=True if they "
-            "are one.",
-            stacklevel=2,
+            f"{'a row each' if are_rows else 'one row'}",
+            "Give quoted=False if they are rows, and quoted=True if they are one",
         )
     return not are_rows
 

@@ -13,12 +13,11 @@
 import itertools
 import json
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate
+from jfed import _validate, messages
 from jfed.data import _cells, _encodings, _limits, _messages
 from jfed.data._cells import Asked, Cells, Format
 
@@ -113,7 +112,9 @@ def _rows_in(where: Any, value: Any, asked: Asked, depth: int) -> list[Any]:
     lists = [key for key, one in value.items() if _lists_rows(one, asked)]
     if asked.count(value.keys() - lists) == len(asked.names):
         if lists and depth == _KEYS:
-            warnings.warn(f"{where}: it is read as one row; give sheet={lists[0]!r} for those in it.", stacklevel=2)
+            messages.warn(
+                messages.DoubtfulData, f"{where}: it is read as one row", f"Give sheet={lists[0]!r} for those in it"
+            )
         return [value]
     found = {key: rows for key, one in value.items() if (rows := _rows_in(where, one, asked, depth - 1))}
     tables = {key: rows for key, rows in found.items() if rows[0] is not value[key]}

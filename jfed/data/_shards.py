@@ -2,12 +2,11 @@
 
 import os
 import re
-import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _machine, _validate
+from jfed import _files, _machine, _validate, messages
 from jfed.data import _limits
 from jfed.data._cells import Asked, Cells
 
@@ -30,7 +29,7 @@ def warn_of_names(caller: str, source: Any) -> None:
     """Warns of a list of texts that are probably the names of files in another folder."""
     if isinstance(source, list | tuple) and source and all(map(_is_file_name, source)):
         found = f"{caller}: there are no files {_validate.shown(source)}, so the names themselves are the rows"
-        warnings.warn(f"{found}; check the paths if you mean files.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, found, "Check the paths if you mean files")
 
 
 def _is_file_name(entry: Any) -> bool:

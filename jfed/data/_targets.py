@@ -4,14 +4,13 @@ Notation: E rows.
 """
 
 import re
-import warnings
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _labels
+from jfed import _labels, messages
 from jfed.data import _cells, _names
 
 _WHOLE = re.compile(r"-?\d{1,100}")
@@ -106,7 +105,7 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     sign = _sign_of_classes(counts)
     if sign and not known.are_scores and known.decimal is None:
         found = f"{cells.where}: {column!r} is read as classes, since it has {sign}"
-        warnings.warn(f"{found}; give classes=1 if they are scores, or else list them in classes=.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, found, "Give classes=1 if they are scores, or else list them in classes=")
         return None
     wrong = [bool(label) and value is None for label, value in zip(labels, values, strict=True)]
     if any(wrong):
@@ -149,10 +148,11 @@ def _of_model(where: Any, labels: set[str], classes: Sequence[str]) -> list[str]
         outputs = [str(i) for i in range(len(classes))]
         skips_a_class = labels <= {*outputs} and labels != {*outputs[: len(labels)]}
         return outputs if skips_a_class else []
-    warnings.warn(
+    messages.warn(
+        messages.DoubtfulData,
         f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, so its head may not fit these "
-        "labels; list them in classes=, in the order of its outputs or for a new head.",
-        stacklevel=4,
+        "labels",
+        "List them in classes=, in the order of its outputs or for a new head",
     )
     return [*classes, *others] if len({*number.values()}) == len(classes) else []
 
@@ -165,21 +165,25 @@ def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> Non
     """Warns of labels that are probably no class of their own."""
     found = {*labels} - {""}
     if message := _names.two_spellings(cells.where, column, found):
-        warnings.warn(f"{message}, or list the classes in classes=.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, message, "Otherwise list the classes in classes=")
     _names.warn_of_marks(cells.where, column, found, "add it to missing= if it does, or else list all in classes=")
     words = {label for label in found if _cells.number(label, ".") is None and not _names.is_mark(label)}
     is_word = [label in words for label in labels]
     if 0 < 2 * sum(is_word) <= sum(map(bool, labels)):
         fix = "correct it, add it to missing=, or list all in classes="
-        warnings.warn(f"{cells.describe(column, is_word)}, a class of its own among numbers; {fix}.", stacklevel=4)
+        messages.warn(
+            messages.DoubtfulData, f"{cells.describe(column, is_word)}, a class of its own among numbers", fix
+        )
     elif 2 * sum(map(_cells.is_number, words)) > len(words):
         fix = "give decimal=',' if they are scores, or else list them in classes="
-        warnings.warn(f"{cells.where}: {column!r} is read as classes, such as {min(words)!r:.60}; {fix}.", stacklevel=4)
+        messages.warn(
+            messages.DoubtfulData, f"{cells.where}: {column!r} is read as classes, such as {min(words)!r:.60}", fix
+        )
     elif message := _names.no_plain_numbers(cells.where, column, words):
-        warnings.warn(f"{message}; save scores as such, or list the classes in classes=.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, message, "Save scores as such, or list the classes in classes=")
     elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
         first = cells.describe(column, [label in lists for label in labels])
-        warnings.warn(f"{first}, which is read as one class; give each row one label.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, f"{first}, which is read as one class", "Give each row one label")
 
 
 def _check_unknown(
@@ -192,4 +196,4 @@ def _check_unknown(
         raise cells.error(column, [label in wrong for label in labels], f", but {cause} {classes!r:.200}; {fix}.")
     if unknown:
         first = cells.describe(column, [label in unknown for label in labels])
-        warnings.warn(f"{first}, which is no class and counts as no label; add it to missing=.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, f"{first}, which is no class and counts as no label", "Add it to missing=")

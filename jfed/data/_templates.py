@@ -5,12 +5,12 @@ import datetime
 import functools
 import json
 import re
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
 from jfed import _hub, _machine, _validate
+from jfed.messages import DoubtfulData, warn
 
 Messages = Sequence[Mapping[str, Any]]
 """A conversation: `[{"role": "user", "content": "..."}, ...]`."""
@@ -49,7 +49,7 @@ class ChatTemplate:
             if name in ("messages", "tools", "add_generation_prompt"):
                 raise ValueError(f"the chat template gets {name!r} with each conversation; leave this variable out.")
             if name not in re.findall(r"\w+", " ".join(self.sources.values())):
-                warnings.warn(f"the chat template does not read {name!r}; correct it, or leave it out.", stacklevel=3)
+                warn(DoubtfulData, f"the chat template does not read {name!r}", "Correct it, or leave it out")
         return dataclasses.replace(self, variables=self.variables | variables)
 
     def turns(self, messages: Messages, tools: Tools, text: str) -> list[Span]:

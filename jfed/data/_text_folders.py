@@ -1,9 +1,9 @@
 """Reads a folder with one text a file, whose entries are clients or classes."""
 
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
+from jfed import messages
 from jfed.data import _cells, _encodings, _limits, _listing
 
 SUFFIXES = (".txt", ".md")
@@ -29,7 +29,7 @@ def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> No
     for file in files:
         if len(file.parts) == 1 and file.stem.lower() in doubtful:
             fix = "move it away if it only describes the data"
-            warnings.warn(f"{folder / file}: it is read as a text like the others; {fix}.", stacklevel=4)
+            messages.warn(messages.DoubtfulData, f"{folder / file}: it is read as a text like the others", fix)
 
 
 def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
@@ -43,7 +43,7 @@ def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> lis
     left_out = {file.parts[0] for file in files if _cells.folded(_entry(file)) not in kept}
     if left_out and not classes:
         found = f"{folder}: {sorted(left_out)!r:.200} are taken for no classes, and are left out"
-        warnings.warn(f"{found}; list those that you want in classes=.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, found, "List those that you want in classes=")
     return [file for file in files if file.parts[0] not in left_out]
 
 

@@ -6,13 +6,12 @@ Notation: E examples of H rows, W columns and C channels.
 """
 
 import os
-import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _validate
+from jfed import _files, _validate, messages
 from jfed.core import Population
 from jfed.data import _folders, _parquet, _pixels, pfllib
 from jfed.data._listing import Example, Listing, Parts
@@ -37,6 +36,7 @@ class Images(NamedTuple):
     clients: list[str]
 
 
+@messages.passes_doubts_on
 def read_images(
     source: str | os.PathLike,
     *,
@@ -129,7 +129,7 @@ def read_images(
         _refuse(path, "image files", **columns._asdict())
         listing = _folders.listing(path, layout, parts)
     for note in listing.notes:
-        warnings.warn(f"{path}: {note}.", stacklevel=2)
+        messages.warn(messages.DoubtfulData, f"{path}: {note}")
     return decoded(listing, side, channels)
 
 

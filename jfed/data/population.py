@@ -14,12 +14,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _labels, _validate
+from jfed import _labels, _validate, messages
 from jfed.core import Population, Tree
 from jfed.data import _checks
 from jfed.data.partition import natural
 
 
+@messages.passes_doubts_on
 def population(
     examples: Tree, size: Any, *, allow_empty: bool = False, num_classes: int | None = None, label: str = "y"
 ) -> Population:
@@ -39,6 +40,7 @@ def population(
     return _build("population", examples, size, allow_empty, num_classes, label)
 
 
+@messages.passes_doubts_on
 def from_clients(
     clients: Sequence[Tree], *, allow_empty: bool = False, num_classes: int | None = None, label: str = "y"
 ) -> Population:
@@ -57,6 +59,7 @@ def from_clients(
     return _build("from_clients", joined, [len(leaves[0]) for leaves in parts], allow_empty, num_classes, label)
 
 
+@messages.passes_doubts_on
 def by_owner(
     examples: Tree,
     owner: Any,
@@ -110,6 +113,7 @@ def by_owner(
     return _build("by_owner", tree, size, allow_empty, num_classes, label, number=order)
 
 
+@messages.passes_doubts_on
 def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[Population, Population]:
     """Splits each client's rows at random into `(train, test)`, two populations of the same N clients.
 

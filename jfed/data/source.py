@@ -16,11 +16,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files
+from jfed import _files, _formats
 from jfed.core import Tree
 from jfed.data._checks import MOST_ROWS, native, row_of, rows_like, sizes, stored, unmasked
 
-_FORMAT = 1  # of a folder of memory-mapped clients
 _MANIFEST = "manifest.json"
 
 
@@ -127,7 +126,9 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
         _write_headers(files, row, sum(size))
     np.save(folder / "size.npy", _sizes("save_memory_mapped", size))
     # Written last and by a rename: a folder that has a manifest is complete.
-    _files.write(folder / _MANIFEST, json.dumps({"format": _FORMAT, "rows": sum(size), "leaves": entries}, indent=2))
+    _files.write(
+        folder / _MANIFEST, json.dumps({"format": _formats.EXAMPLES, "rows": sum(size), "leaves": entries}, indent=2)
+    )
     return memory_mapped(folder)
 
 
@@ -141,8 +142,8 @@ def memory_mapped(folder: str | os.PathLike) -> Source:
     cure = "write the folder anew with save_memory_mapped."
     try:
         manifest = _files.read_json(folder / _MANIFEST)
-        if manifest["format"] != _FORMAT:
-            raise ValueError(f"its format is {manifest['format']}, this version reads {_FORMAT}")
+        if manifest["format"] != _formats.EXAMPLES:
+            raise ValueError(f"its format is {manifest['format']}, this version reads {_formats.EXAMPLES}")
         size = np.load(folder / "size.npy")
         if int(size.sum()) != manifest["rows"]:
             raise ValueError(f"size.npy sums to {size.sum()}, the manifest has {manifest['rows']} rows")

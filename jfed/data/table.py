@@ -3,14 +3,13 @@
 import itertools
 import os
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _machine
+from jfed import _files, _formats, _machine, messages
 from jfed._validate import listed
 from jfed.data import _cells, _frames, _limits, _names
 
@@ -47,6 +46,7 @@ class Table(NamedTuple):
     rules: Rules | None = None  # for the next table
 
 
+@messages.passes_doubts_on
 def read_table(
     path: Any,
     *,
@@ -105,6 +105,7 @@ def read_table(
       ValueError: if the file cannot be read without a guess; the message names the line and the cure.
     """
     if isinstance(like, str | os.PathLike):
+        _formats.check_file(_files.located(like), _formats.RULES)
         saved = _files.read_json(_files.located(like))
         if not isinstance(saved, dict) or not saved.keys() >= {*Rules._fields}:
             raise ValueError(f"read_table(like={like}): it holds no rules; write it by report.save(run, rules=...).")
@@ -224,7 +225,9 @@ def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | Non
         cure = "save them as such, or name the column in words= or leave_out="
         if _names.are_no_categories(kinds, rows):
             raise ValueError(f"{found}; {cure}.")
-        warnings.warn(f"{found}, and are read as words; {cure}.", stacklevel=2)  # a few may be categories, as doses are
+        messages.warn(
+            messages.DoubtfulData, f"{found}, and are read as words", cure
+        )  # a few may be categories, as doses are
     return kinds
 
 
@@ -260,7 +263,7 @@ def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
     short = value.astype(np.float32)
     if max(short.max(), -short.min()) >= 2**23 and np.abs(short - value).max() >= 0.5:
         cure = "subtract the smallest value, or name the column in words= or leave_out="
-        warnings.warn(f"{cells.where}: {name!r} has more digits than float32 holds; {cure}.", stacklevel=4)
+        messages.warn(messages.DoubtfulData, f"{cells.where}: {name!r} has more digits than float32 holds", cure)
     return short
 
 
@@ -274,7 +277,7 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
                 return
     if sums:
         cure = "delete this row if it holds totals"
-        warnings.warn(f"{cells.place(-1)}: its numbers are the sums of those above; {cure}.", stacklevel=3)
+        messages.warn(messages.DoubtfulData, f"{cells.place(-1)}: its numbers are the sums of those above", cure)
 
 
 def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:

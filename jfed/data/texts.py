@@ -5,14 +5,13 @@ Notation: E examples of T tokens.
 
 import itertools
 import os
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _labels, _validate
+from jfed import _files, _labels, _validate, messages
 from jfed.core import Tree
 from jfed.data import _cells, _frames, _limits, _messages, _names, _prompts, _shards, _targets, _text_folders
 from jfed.data._cells import Cells
@@ -43,6 +42,7 @@ class Texts(NamedTuple):
     classes: list[str]
 
 
+@messages.passes_doubts_on
 def read_texts(
     source: Any,
     tokenizer: Tokenizer,
@@ -176,10 +176,10 @@ def _known(tokenizer: Tokenizer, like: Texts | None, classes: Any, missing: Any,
         are_scores = not names and np.asarray(like.examples["y"]).dtype.kind == "f"
     given, of_model = ([*map(_cells.folded, some)] for some in (names, tokenizer.classes))
     if classes is not None and given != of_model and sorted(given) == sorted(of_model):
-        warnings.warn(
-            f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}; leave "
-            "out classes= and give the labels as names, unless you train a new head.",
-            stacklevel=3,
+        messages.warn(
+            messages.DoubtfulData,
+            f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}",
+            "Leave out classes= and give the labels as names, unless you train a new head",
         )
     marks = [_names.word(mark) for mark in _listed(missing)]
     return _targets.Known(names, like is not None and classes is None, are_scores, tokenizer.classes, marks, decimal)
@@ -233,7 +233,9 @@ def _column_of_tools(cells: Cells) -> str | None:
             if not _cells.is_blank(cell):
                 _messages.tools(cell, cells.from_arrow)
         except ValueError as error:
-            warnings.warn(f"{cells.place(row)}: no prompt gets its tools, since {name!r} {error}.", stacklevel=3)
+            messages.warn(
+                messages.DoubtfulData, f"{cells.place(row)}: no prompt gets its tools, since {name!r} {error}"
+            )
             return None
     return name
 
@@ -248,7 +250,7 @@ def _warn_of_unread(cells: Cells, names: _prompts.Columns, client: str | None, *
     for name, fix in fixes.items():
         is_unread = name in cells.frame and name not in (*names.texts, names.answer, names.system, client)
         if is_unread and not all(map(_cells.is_blank, cells.frame[name].tolist())):
-            warnings.warn(f"{cells.where}: the column {name!r} is no part of the prompts; {fix}.", stacklevel=3)
+            messages.warn(messages.DoubtfulData, f"{cells.where}: the column {name!r} is no part of the prompts", fix)
 
 
 def _owners(cells: Cells, client: str | None, like: Texts | None) -> tuple[np.ndarray | None, list[str]]:
@@ -260,7 +262,7 @@ def _owners(cells: Cells, client: str | None, like: Texts | None) -> tuple[np.nd
         raise cells.error(client, [not name for name in names], "; fill it in, or delete the row.")
     owner, clients = natural(names, like.clients if like else ())
     if message := _names.two_spellings(cells.where, client, clients):
-        warnings.warn(f"{message}.", stacklevel=3)
+        messages.warn(messages.DoubtfulData, message)
     _names.warn_of_marks(cells.where, client, clients, "delete such rows if it does")
     return owner, clients
 
@@ -308,7 +310,7 @@ def _next_tokens(
         message = f"read_texts(length={length}): {lost} of {len(windows)} texts have nothing to learn within so many"
         if lost == len(windows):
             raise ValueError(f"{message} tokens; raise length, and check that conversations have an assistant.")
-        warnings.warn(f"{message} tokens, and are left out; raise length.", stacklevel=3)
+        messages.warn(messages.DoubtfulData, f"{message} tokens, and are left out", "Raise length")
     x, y = np.concatenate(windows).swapaxes(0, 1)
     return {"x": x, "y": y}, None if owner is None else np.repeat(owners, list(map(len, windows)))
 

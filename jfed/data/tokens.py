@@ -2,7 +2,6 @@
 
 import dataclasses
 import os
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from jfed import _hub, _machine, _validate
 from jfed.core import Tree
 from jfed.data import _answers, _pipelines
 from jfed.data._templates import ChatTemplate, FunctionTemplate, Messages, Tools, read_template
+from jfed.messages import DoubtfulData, DoubtfulModel, warn
 
 _ANY_ANSWER = "0"  # a digit shares no token with the punctuation before it
 
@@ -181,10 +181,10 @@ def _model_folder(where: str, folder: Path) -> Path:
         return _hub.folder("tokenizer", base, _hub.SMALL_FILES, adapter.get("revision"))
     except ValueError as error:
         if _hub.has_tokenizer(folder):
-            warnings.warn(
-                f"{where}: its base model {base!r} was not found, and may pad with another token; correct "
-                "base_model_name_or_path in adapter_config.json.",
-                stacklevel=3,
+            warn(
+                DoubtfulModel,
+                f"{where}: its base model {base!r} was not found, and may pad with another token",
+                "Correct base_model_name_or_path in adapter_config.json",
             )
             return folder
         raise ValueError(
@@ -214,11 +214,12 @@ def check_embedded(tokenizer: Tokenizer, tokens: np.ndarray) -> None:
     """Warns of tokens that were added to the tokenizer and not to the model, whose outputs are then NaN."""
     largest = int(tokens.max(initial=0))
     if tokenizer.embedded and largest >= tokenizer.embedded:
-        warnings.warn(
+        warn(
+            DoubtfulData,
             f"the token {tokenizer.inner.id_to_token(largest)!r} has the number {largest}, and the model has only "
-            f"{tokenizer.embedded} embeddings, so results will be NaN; remove it from the texts and the template, or "
-            "call resize_token_embeddings in transformers and save the model again.",
-            stacklevel=3,
+            f"{tokenizer.embedded} embeddings, so results will be NaN",
+            "Remove it from the texts and the template, or call resize_token_embeddings in transformers and save the "
+            "model again",
         )
 
 

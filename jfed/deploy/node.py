@@ -8,9 +8,7 @@ import contextlib
 import copy
 import functools
 import hashlib
-import sys
 import threading
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, Self
 
@@ -19,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jfed import _cores, _cpu, _jaxpr, _keys, _machine, _validate, clients
+from jfed import _cores, _cpu, _jaxpr, _keys, _machine, _validate, clients, messages
 from jfed._axis import as_bits, from_bits
 from jfed._keys import portable
 from jfed.algorithms._down import delivered
@@ -223,10 +221,11 @@ class Node:
             of_node = self._works[work].frozen.text
         difference = _frozen.difference(frozen, of_node)
         if _frozen.is_one_constant_apart(frozen, of_node):
-            warnings.warn(
-                f"node {self.client}: {difference} at the server; take the same on both sides if it is a frozen model, "
-                "or Node(check_frozen=False) if it is this node's own, as a whitening matrix is.",
-                stacklevel=3,
+            messages.warn(
+                messages.DoubtfulModel,
+                f"node {self.client}: {difference} at the server",
+                "Use the same on both sides if it is a frozen model, or Node(check_frozen=False) if it is this "
+                "node's own, as a whitening matrix is",
             )
         elif difference:
             raise ValueError(
@@ -347,7 +346,7 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
 def _say_unchecked(client: int, work: str) -> None:
     """Says once for each work that only its shapes were compared."""
     reason = "the server has another version of jfed or JAX, or another kind of device"
-    print(f"node {client}: {reason}, so settings such as the learning rate are not compared", file=sys.stderr)
+    messages.note(f"node {client}: {reason}, so settings such as the learning rate are not compared")
 
 
 def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[ClosedJaxpr, list[bool]]:
@@ -442,7 +441,7 @@ def restored(arrays: Sequence[jax.Array], like: Tree) -> Tree:
 
 def tell(text: str) -> None:
     """Writes a line to stderr."""
-    print(f"jfed: {text}", file=sys.stderr, flush=True)
+    messages.note(text)
 
 
 def _is_key(x: jax.Array) -> bool:

@@ -1,7 +1,6 @@
 """The client map of a server whose clients are on machines of their own."""
 
 import itertools
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import NoReturn, Protocol
 
@@ -9,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cores, _validate, tree
+from jfed import _cores, _validate, messages, tree
 from jfed.algorithms._down import delivered
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree
 from jfed.deploy.node import PER_ROUND, Make, Node, Request, asked, flat, own, restored, tell, travelling
@@ -132,10 +131,11 @@ def _start_at_nodes(
         if total == held and 0 <= start[slot] - first[i] <= rows[i] - size[slot]:
             within[slot] = start[slot] - first[i]
         else:
-            warnings.warn(
-                "deploy.over: the population's rows are not those of all nodes in order, so nodes train on their first "
-                "rows; for windows that move, sample from deploy.population.",
-                stacklevel=1,
+            messages.warn(
+                messages.DoubtfulTraining,
+                "deploy.over: the population's rows are not those of all nodes in order, so nodes train on their "
+                "first rows",
+                "For windows that move, sample from deploy.population",
             )
     return within
 

@@ -1,10 +1,9 @@
 """The row for training alone, without which a table of personal models does not show what federation adds."""
 
-import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from jfed import algorithms
+from jfed import algorithms, messages
 from jfed.experiment import _folder, registry
 from jfed.experiment._design import FOR_ALL, Design
 from jfed.experiment.cell import Cell
@@ -37,7 +36,10 @@ def hint(design: Design, cells: Sequence[Cell], tested: Iterable[str], folder: P
     with _folder.locked(folder):
         earlier = [_folder.read_cell(plan.folder) for plan in _folder.read_index(folder)[0]]
     if not any(held is not None and held.config.get("method") == _LABEL for held in earlier):
-        print(f"jfed: add the method {_LABEL} to see whether personal models beat training alone", file=sys.stderr)
+        messages.note(
+            "The table does not show whether personal models beat training alone. To see that, add the method "
+            f"{_LABEL}."
+        )
 
 
 def _with_method(design: Design, values: dict, as_given: str | dict) -> Design:

@@ -6,7 +6,6 @@ and a program that differs is a warning.
 """
 
 import functools
-import warnings
 import zlib
 from collections.abc import Iterable, Mapping
 from importlib import metadata
@@ -15,7 +14,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _machine, _processes, declare
+from jfed import _machine, _processes, declare, messages
 from jfed.experiment import _by_name, _described
 from jfed.experiment._described import described
 from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
@@ -86,14 +85,16 @@ def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, An
         )
     cure = f"remove {folder} to train it anew"
     if old.program and not is_comparable:
-        warnings.warn(
-            f"compare: the runs of {cell.label} were made with {old.traced_with}, and this is {new.traced_with}. Its "
-            f"values are the same; if a function or a variable that it reads has changed, {cure}.",
-            stacklevel=2,
+        messages.warn(
+            messages.RunChanged,
+            f"compare: the runs of {cell.label} were made with {old.traced_with}, and this is {new.traced_with}",
+            f"Its values are the same, but if a function or a variable that it reads has changed, {cure}",
         )
     elif old.program and (read := _differences(old.read, new.read)):
-        warnings.warn(
-            f"compare: what the functions of {cell.label} read has changed ({', '.join(read)}); {cure}.", stacklevel=2
+        messages.warn(
+            messages.RunChanged,
+            f"compare: what the functions of {cell.label} read has changed ({', '.join(read)})",
+            cure,
         )
 
 

@@ -1,6 +1,5 @@
 """Traces a cell before anything is written or trained, so that mistakes show at once."""
 
-import warnings
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -8,7 +7,7 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _jaxpr, _processes, _validate, clients
+from jfed import _jaxpr, _processes, _validate, clients, messages
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, _futile, registry
 from jfed.experiment._changes import CALLS_HOST
@@ -112,10 +111,11 @@ def _check_validation(cell: Cell, test: Tree) -> None:
     if cell.tune and test is not None:
         shared = np.isin(checksums(examples_of(validation)), checksums(examples_of(test)))
         if shared.any():
-            warnings.warn(
+            messages.warn(
+                messages.DoubtfulComparison,
                 f"compare(validation): {shared.sum()} of its {shared.size} examples equal a test example, which "
-                "flatters tuned methods; leave it out to tune on a share of the training examples.",
-                stacklevel=2,
+                "flatters tuned methods",
+                "Leave it out to tune on a share of the training examples",
             )
 
 

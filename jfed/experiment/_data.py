@@ -1,7 +1,6 @@
 """The data of a comparison: a data set by name, images or a table in files, or arrays; and their test part."""
 
 import os
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -9,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _validate, data
+from jfed import _files, _validate, data, messages
 from jfed.core import Population, Tree
 from jfed.experiment import registry
 from jfed.experiment._by_name import Values
@@ -207,9 +206,7 @@ def _of_table(table: "Table", test: Any, task: str | None) -> Data:
         names = [table.classes[one] if table.classes else str(one) for one in classes]
         rules = rules._replace(classes=names)
         if not table.classes and not np.array_equal(classes, np.arange(len(classes))):
-            print(
-                f"jfed: the labels {_validate.shown(names)} become the classes 0 to {len(names) - 1}", file=sys.stderr
-            )
+            messages.note(f"the labels {_validate.shown(names)} become the classes 0 to {len(names) - 1}")
     train: Tree = labelled(table.examples)
     if table.owner is not None:
         train = data.by_owner(train, table.owner)
@@ -260,7 +257,7 @@ def _with_held_out(whole: Data) -> Data:
         f"The data have no test part, so {100 * _HELD_OUT:g} % of {'the rows' if is_regression else 'each class'} "
         f"({held.sum()} of {held.size} {unit}) are held out, the same for all methods and seeds."
     )
-    print(f"jfed: {note}", file=sys.stderr)
+    messages.note(note)
     return whole._replace(train=part(~held), test=part(held), note=note)
 
 

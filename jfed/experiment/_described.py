@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _jaxpr, local, models
+from jfed import _jaxpr, _marks, local, models
 from jfed.core import Tree
 from jfed.models.precision import MixedPretrained
 from jfed.models.published.forward import Architecture
@@ -36,7 +36,7 @@ def described(value: Any, seen: set[int] | None = None) -> Any:
     if isinstance(value, jax.Array | np.ndarray | np.generic):
         is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
         return value.item() if is_number else _jaxpr.checksum(value)
-    value = _unwrapped(value)
+    value = _marks.of(value).computes_as or value
     name = getattr(value, "__name__", type(value).__name__)
     seen = seen or set()
     if id(value) in seen:  # a function that calls itself
@@ -48,14 +48,6 @@ def described(value: Any, seen: set[int] | None = None) -> Any:
         return [described(x, seen) for x in value]
     parts = [described(x, seen) for x in _parts(value)]
     return f"{name} {checksum(parts)}" if parts else name
-
-
-def _unwrapped(value: Any) -> Any:
-    """What a wrapper of jfed `computes_as`; `functools.wraps` also copies that attribute to the wrappers of others."""
-    inner = getattr(value, "computes_as", value)
-    is_copied = inner is getattr(getattr(value, "__wrapped__", None), "computes_as", None)
-    is_own = getattr(value, "__globals__", {}).get("__name__", "").startswith("jfed.")
-    return value if is_copied and not is_own else inner
 
 
 def checksum(value: Any) -> str:

@@ -6,15 +6,13 @@ method in one setting. A protocol lies below all of them, and below the usual va
 
 import dataclasses
 import itertools
-import sys
-import warnings
 from collections.abc import Callable, KeysView, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import numpy as np
 import optax
 
-from jfed import _validate, data, local, models, sampling
+from jfed import _validate, data, local, messages, models, sampling
 from jfed.core import ClientWork, Population, Sampler
 from jfed.experiment import _by_name, _data, _following, _models, _recipe, _threat, _values, registry
 from jfed.experiment._by_name import Values
@@ -123,9 +121,9 @@ def _note_ignored(shared: Values, cells: Sequence[Cell]) -> None:
     for kind in _LISTS:
         for name in shared[kind]:
             if not any(name in cell.tune or name in cell.grid for cell in cells):
-                print(f"jfed: {kind}[{name!r}] is ignored, since each method or setting has its value", file=sys.stderr)
+                messages.note(f"{kind}[{name!r}] is ignored, since each method or setting has its value")
             elif shared.get(name) is not None:
-                print(f"jfed: {name}={shared[name]} is ignored where {kind}[{name!r}] applies", file=sys.stderr)
+                messages.note(f"{name}={shared[name]} is ignored where {kind}[{name!r}] applies")
 
 
 def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:
@@ -294,7 +292,7 @@ def _usual_recipe(label: str, usual: Mapping[str, Any], given: Values, recipe: S
     else:
         unusable = names & _recipe.set_in(given)  # the given value is meant for another method
     if unusable:
-        print(f"jfed: {label} trains without its usual {', '.join(sorted(unusable))}", file=sys.stderr)
+        messages.note(f"{label} trains without its usual {', '.join(sorted(unusable))}")
     return names - unusable
 
 
@@ -370,9 +368,10 @@ def warn_of_schedules(cells: Sequence[Cell]) -> None:
     """Says that a schedule as the clients' learning rate counts local steps, which few users mean."""
     for cell in cells:
         if callable(cell.values["learning_rate"]) and "learning_rate" in _by_name.takes(cell.work):
-            warnings.warn(
+            messages.warn(
+                messages.DoubtfulComparison,
                 f"compare(learning_rate): the schedule of {cell.label} counts a client's local steps, and starts anew "
-                "in every round; for a rate that falls over the rounds, give a number and decay=lambda round: factor.",
-                stacklevel=3,
+                "in every round",
+                "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
             )
             return

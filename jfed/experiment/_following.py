@@ -4,7 +4,6 @@ The order of precedence is: the defaults of `compare`, the protocol, the usual v
 """
 
 import os
-import sys
 from collections.abc import Mapping, Set
 from typing import Any, NamedTuple
 
@@ -12,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import messages
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _data, _recipe
 from jfed.experiment._by_name import Values
@@ -78,7 +78,7 @@ def followed(protocol: Protocol, label: str, given: Values, train: Tree, data_se
     if isinstance(train, Population):
         set_otherwise |= {"partition": None, "num_clients": len(train.size)}
     if unusable := sorted(_unusable(given, usual) & wanted.keys() - set_otherwise.keys()):
-        print(f"jfed: {label} trains without the protocol's {', '.join(unusable)}", file=sys.stderr)
+        messages.note(f"{label} trains without the protocol's {', '.join(unusable)}")
         set_otherwise |= dict.fromkeys(unusable)
 
     values = {name: x for name, x in wanted.items() if name not in set_otherwise}

@@ -6,14 +6,13 @@ last layer by name for the head, and gave FedRep one epoch.
 
 import dataclasses
 import re
-import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
 
-from jfed import algorithms, gossip, tree
+from jfed import algorithms, gossip, messages, tree
 from jfed.experiment import _by_name
 from jfed.experiment._described import described
 from jfed.experiment.cell import Cell
@@ -71,4 +70,6 @@ def _local_today(cell: Cell, paths: list[str], unless_known: Callable[[str], boo
 
 
 def _warn(cell: Cell, folder: Path, fault: str) -> None:
-    warnings.warn(f"compare: the runs of {cell.label} {fault}; remove {folder} to train it anew.", stacklevel=2)
+    messages.warn(
+        messages.DoubtfulComparison, f"compare: the runs of {cell.label} {fault}", f"Remove {folder} to train it anew"
+    )

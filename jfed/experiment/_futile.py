@@ -4,7 +4,6 @@ Notation: N clients, m of them in a round; f attackers in a round.
 """
 
 import math
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,6 +17,7 @@ from jfed.experiment import registry
 from jfed.experiment._armed import arguments_of_rule, attack_of, chosen_for_attack, last_rule
 from jfed.experiment._by_name import Values
 from jfed.experiment._threat import Threat, numbers_of, rounds_of
+from jfed.messages import DoubtfulComparison, warn
 
 _RARE = 0.1  # the probability of a run without an attack, above which it is worth a warning
 _FAINT = 0.1  # of the range of the pixels, the least change that shows
@@ -92,14 +92,16 @@ def _warn_of_trigger(attack: str, clean: np.ndarray, stamped: np.ndarray) -> Non
     low, high, is_changed = float(clean.min()), float(clean.max()), stamped != clean
     changes = np.abs(stamped.astype(float) - clean).reshape(len(clean), -1).max(1)
     if clean.dtype.kind == "f" and is_changed.any() and high > 2 * stamped[is_changed].max():
-        _warn(
-            f"compare(attack={attack!r}): pixels reach {high:g}, so the trigger is faint; scale them to [0, 1], or "
-            f"give poisoning.backdoor(trigger=poisoning.square(value={high:g}))."
+        warn(
+            DoubtfulComparison,
+            f"compare(attack={attack!r}): pixels reach {high:g}, so the trigger is faint",
+            f"Scale them to [0, 1], or give poisoning.backdoor(trigger=poisoning.square(value={high:g})).",
         )
     elif np.median(changes) < _FAINT * (high - low):
-        _warn(
-            f"compare(attack={attack!r}): most images are white where the trigger is, so it does not show; give "
-            f"poisoning.backdoor(trigger=poisoning.square(value={low:g}))."
+        warn(
+            DoubtfulComparison,
+            f"compare(attack={attack!r}): most images are white where the trigger is, so it does not show",
+            f"Give poisoning.backdoor(trigger=poisoning.square(value={low:g})).",
         )
 
 
@@ -114,9 +116,11 @@ def _warn_of_absence(attackers: int, cohort: int, num_clients: int, rounds: int)
     """
     in_one_round = math.prod(max(1 - attackers / (num_clients - drawn), 0) for drawn in range(cohort))
     if attackers and in_one_round**rounds > _RARE:
-        _warn(
+        warn(
+            DoubtfulComparison,
             f"compare(attackers={attackers}): {100 * in_one_round**rounds:.0f} % of runs draw no attacker while the "
-            f"attack lasts; take more attackers, a longer attack, or cohort={num_clients}."
+            f"attack lasts",
+            f"Use more attackers, a longer attack, or cohort={num_clients}.",
         )
 
 
@@ -125,18 +129,22 @@ def _warn_of_missing_parts(attack: str, ids: Sequence[int]) -> None:
     parts = len(poisoning.dba_parts())
     stamped = len({client % parts for client in ids})
     if registry.found("attack", attack).function is poisoning.dba and 0 < stamped < parts:
-        _warn(
+        warn(
+            DoubtfulComparison,
             f"compare(attack={attack!r}): the attackers stamp {stamped} of the trigger's {parts} parts, and the test "
-            f"stamps all; take attackers={parts} or more, whose ids follow each other."
+            f"stamps all",
+            f"Use attackers={parts} or more, whose ids follow each other.",
         )
 
 
 def _warn_of_no_shift(attack: str, chosen: Values) -> None:
     """Warns if the attack of this name is ALIE, and the z that was `chosen` for it is not positive."""
     if registry.found("attack", attack).function is aggregate.alie and chosen.get("z", 1) <= 0:
-        _warn(
+        warn(
+            DoubtfulComparison,
             f"compare(attack={attack!r}): with so few attackers in a round the paper's z is {chosen['z']:.2g}, so they "
-            "send about the honest mean; give a larger one, as in alie:z=1.5, or take more attackers."
+            "send about the honest mean",
+            "Give a larger one, as in alie:z=1.5, or take more attackers.",
         )
 
 
@@ -145,11 +153,9 @@ def _warn_of_too_few(rule: str, messages: int, arguments: Values) -> None:
     name = _AMONG_MESSAGES.get(registry.found("aggregator", rule).function)
     count = arguments.get(name or "", 0)
     if count > messages:
-        _warn(
+        warn(
+            DoubtfulComparison,
             f"compare(aggregator={rule!r}): it gets {messages} messages a round, and treats all alike with "
-            f"{name}={count}; take {name}={max(messages // 2, 1)}, or a larger cohort."
+            f"{name}={count}",
+            f"Use {name}={max(messages // 2, 1)}, or a larger cohort.",
         )
-
-
-def _warn(text: str) -> None:
-    warnings.warn(text, stacklevel=3)

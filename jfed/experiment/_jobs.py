@@ -1,10 +1,9 @@
 """Which runs of a comparison a job trains."""
 
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jfed import _validate
+from jfed import _validate, messages
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 
@@ -30,7 +29,7 @@ def number_of_seeds(job: Any, seeds: int | None) -> int:
     if seeds is not None and seed >= seeds:
         raise ValueError(f"compare(seed={seed}): seeds count from 0; give one below {seeds}, or more `seeds`.")
     if seeds is None and seed >= _SEEDS:
-        print(f"jfed: seeds count from 0, so with seed {seed} the comparison has {seed + 1} of them", file=sys.stderr)
+        messages.note(f"seeds count from 0, so with seed {seed} the comparison has {seed + 1} of them")
     return seeds or max(_SEEDS, seed + 1)
 
 

@@ -5,7 +5,6 @@ Notation: E examples, B examples in a batch.
 
 import math
 import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -13,16 +12,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _influence, _validate, models
+from jfed import _marks, _validate, messages, models
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._clients import examples_of
-from jfed.models import submodels
 from jfed.models.images import conv_net
 from jfed.models.inputs import normalises_itself, scales_bytes
-from jfed.models.interface import with_head
+from jfed.models.interface import head_path, with_head
 
 _CHUNK = 2**22  # numbers that become floats at once
 _FOR_ALL_LABELS = (  # with a logit for the test labels too; other models keep the shapes that their folders have
@@ -120,10 +118,9 @@ def note_bytes(models_and_data: Sequence[tuple[Any, Tree]]) -> None:
         x: Any = examples.get("x") if isinstance(examples, Mapping) else None
         are_bytes = getattr(x, "ndim", 0) == 4 and x.dtype == np.uint8
         if are_bytes and not scales_bytes(model):
-            print(
-                "jfed: The model gets the images as bytes from 0 to 255. Unless it scales them itself, give "
-                "standardise=True, or the model as models.standardised(model, 0.0, 1.0).",
-                file=sys.stderr,
+            messages.note(
+                "The model gets the images as bytes from 0 to 255. Unless it scales them itself, give "
+                "standardise=True, or the model as models.standardised(model, 0.0, 1.0)."
             )
             return
 
@@ -153,7 +150,7 @@ def regression_loss(model: Any, plan: Blueprint) -> Callable:
     def plain_loss_fn(params: Tree, batch: Tree, key: jax.Array | None = None) -> jax.Array:
         return loss_fn(params, batch, key)
 
-    _influence.declare_independent(plain_loss_fn, like=squared_error)
+    _marks.carry(squared_error, plain_loss_fn, "independent")
     return loss_fn if _validate.takes(squared_error, "real") else plain_loss_fn
 
 
@@ -245,10 +242,9 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         features, outputs = model.features_and_logits(params, x, key, real)
         return features, mean + deviation * outputs.reshape(x.shape[0], *shape)
 
-    _influence.declare_independent(apply_fn, like=model.apply)
+    _marks.carry(model.apply, apply_fn, "independent")
     scaled = models.Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
-    if hasattr(model.apply, "units"):
-        submodels.declared(scaled, model.apply.units)
-    if hasattr(model.apply, "head"):
-        with_head(scaled, features_and_predictions, model.apply.head.path)
+    _marks.carry(model.apply, scaled.apply, "units")
+    if _marks.of(model.apply).head is not None:
+        with_head(scaled, features_and_predictions, head_path(model))
     return scaled

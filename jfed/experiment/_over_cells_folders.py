@@ -8,7 +8,6 @@ Notation: S settings of a grid, K seeds, P evaluations.
 """
 
 import contextlib
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, report, tree
+from jfed import _files, messages, report, tree
 from jfed.experiment._stored_options import stored_settings
 
 _KEPT = "over_cells"  # the subfolder for the cells as they were
@@ -77,7 +76,7 @@ def migrate(whole: report.Run, name: str, options: Any, arguments: tuple[Any, ..
     if not whole.writer or not holds(whole.folder) or (whole.folder / "cells.json").exists():
         return
     if whole.summary is not None:
-        print(f"{name}: this run has finished; its cells and plots are in {whole.folder}.", file=sys.stderr)
+        messages.note(f"{name}: this run has finished. Its cells and plots are in {whole.folder}.")
         report.finish(whole, whole.summary)
         raise Finished
     given = dict(zip(("methods", "model"), arguments, strict=False)) | values
@@ -97,10 +96,9 @@ def migrate(whole: report.Run, name: str, options: Any, arguments: tuple[Any, ..
         if not cells:
             again.append(old)
     if again:
-        print(
-            f"{name}: the script cannot take over the finished cells {again}, and computes them again; "
-            f"their results are kept in {whole.folder / _KEPT}.",
-            file=sys.stderr,
+        messages.note(
+            f"{name}: the script cannot take over the finished cells {again}, and computes them again. Their results "
+            f"are kept in {whole.folder / _KEPT}."
         )
     about = {"metric": values.get("metric", "accuracy"), "last": values.get("last", 1), "seeds": options.seeds}
     report.save(whole, cells=about | {"caption": "", "cells": index})

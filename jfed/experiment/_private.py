@@ -2,10 +2,9 @@
 
 import functools
 import math
-import warnings
 from typing import Any
 
-from jfed import algorithms, declare, privacy, sampling
+from jfed import algorithms, declare, messages, privacy, sampling
 from jfed.core import Algorithm, ClientWork, Sampler
 
 __all__ = ["dp_fedavg"]
@@ -81,10 +80,10 @@ def dp_fedavg(
     if "summed_as" in options:
         raise ValueError("dp_fedavg(summed_as=...): it sums with its own noise; give yours to the other methods only.")
     if delta is None and delta_of(num_clients) > _LARGE_DELTA:
-        warnings.warn(
-            f"dp_fedavg: {num_clients} clients make delta {delta_of(num_clients):.2g}, which promises little; give "
-            "delta=1e-5, or take more clients.",
-            stacklevel=2,
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            f"dp_fedavg: {num_clients} clients make delta {delta_of(num_clients):.2g}, which promises little",
+            "Give delta=1e-5, or use more clients",
         )
     noise = _noise(float(epsilon), delta_of(num_clients) if delta is None else delta, rounds, cohort, num_clients)
     summed_as = privacy.gaussian(clip=clip_norm, noise=noise, clients=cohort or num_clients)

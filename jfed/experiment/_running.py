@@ -3,12 +3,11 @@
 import dataclasses
 import sys
 import time
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _files, _processes, report
+from jfed import _files, _processes, messages, report
 from jfed.experiment import _caption, _changes, _checks, _folder, _format1, _grids, _training
 from jfed.experiment._beginning import in_folder
 from jfed.experiment._data import Data
@@ -281,7 +280,9 @@ def _leave_out_unfinished(whole: report.Run, call: Call) -> None:
             kept.append(plan)
             continue
         if plan.folder.exists():
-            print(f"jfed: {plan.method} has finished {done} of {plan.seeds} seeds; name it to go on", file=sys.stderr)
+            messages.note(
+                f"{plan.method} has finished {done} of {plan.seeds} seeds. Name it among the methods to continue it."
+            )
         if done and plan.at_grid_edge is not None:
             kept.append(plan._replace(seeds=done))
     if kept != index:
@@ -304,6 +305,8 @@ def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
             )
         else:
             continue
-        warnings.warn(
-            f"compare: {plan.method}, from an earlier call, is tested on other examples; {cure}.", stacklevel=2
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"compare: {plan.method}, from an earlier call, is tested on other examples",
+            cure,
         )

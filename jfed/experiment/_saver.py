@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _files, _machine, _offload, _processes, _sigterm, checkpoint
+from jfed import _files, _machine, _offload, _processes, _sigterm, checkpoint, messages
 from jfed._checkpoints import shards
 from jfed.core import Tree
 from jfed.experiment._beginning import is_large
@@ -164,7 +164,7 @@ class Saver:
 
 def _say(text: str) -> None:
     with contextlib.suppress(RuntimeError, OSError):  # a signal came within another write, or ended the pipe's reader
-        print(f"jfed: {text}", file=sys.stderr)
+        messages.note(text)
 
 
 def _on_host(tree: Tree) -> Tree:

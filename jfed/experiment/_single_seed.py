@@ -9,12 +9,11 @@ import contextlib
 import json
 import os
 import shutil
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, report
+from jfed import _files, messages, report
 from jfed.report._folder import files_of_seed, is_copy
 
 _OF_TRACKERS = ("tensorboard", "trackers.json")  # a tracker would show their copy as a second run
@@ -40,7 +39,7 @@ def copied(run: report.Run, whole: report.Run) -> Iterator[dict[str, Any] | None
         try:
             (_copy_in_bucket if _files.in_bucket(run.folder) else _copy)(run, copy.folder)
         except OSError as error:  # the run is whole without its copy
-            warnings.warn(f"over_seeds({copy.folder}): the copy of the seed is incomplete ({error}).", stacklevel=2)
+            messages.warn(messages.Notice, f"over_seeds({copy.folder}): the copy of the seed is incomplete ({error})")
 
 
 def _remove_outdated(run: report.Run, copy: Path) -> None:

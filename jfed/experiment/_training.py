@@ -2,14 +2,13 @@
 
 import contextlib
 import sys
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from jfed import _files, _machine, _processes, checkpoint, clients, models, report, tree
+from jfed import _files, _machine, _processes, checkpoint, clients, messages, models, report, tree
 from jfed._checkpoints import steps
 from jfed.clients.sharded import over_devices
 from jfed.core import Tree
@@ -105,8 +104,8 @@ def _train_seed(
         summary |= fairness(run, accuracies) if np.isfinite(accuracies).any() else {}
     own = made.summarise(state, test, population)
     if taken := sorted(own.keys() & row.keys()):
-        warnings.warn(
-            f"compare(summarise): tables take {taken} from the rows of a run; choose other names.", stacklevel=2
+        messages.warn(
+            messages.Notice, f"compare(summarise): tables take {taken} from the rows of a run", "Choose other names"
         )
     summary = summary | own | {"round": row["round"]}
     keeps = goal.keep_models or had_models
@@ -131,10 +130,10 @@ def _reopen(run: report.Run, title: str) -> None:
         if has_rows and checkpoint.is_intact(run.checkpoints, step):
             break
         fault = "a damaged checkpoint" if has_rows else "lost rows of its metrics.jsonl"
-        print(f"jfed: {title} has {fault}, so it trains the rounds until {step} again", file=sys.stderr)
+        messages.note(f"{title} has {fault}, so it trains the rounds until {step} again")
         steps.remove(run.checkpoints, step)
     if run.finished and step is None:
-        print(f"jfed: {title} starts again, since it has no state; keep_models=True keeps that", file=sys.stderr)
+        messages.note(f"{title} starts again, since it has no checkpoint. Give keep_models=True to keep one.")
     (run.folder / "summary.json").unlink(missing_ok=True)
 
 

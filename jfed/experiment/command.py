@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from jfed import _files
+from jfed import _files, messages
 from jfed.experiment import _by_name, _config, _folder, _joining, _listing, _parser, _repeat, _results, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
@@ -140,7 +140,9 @@ def compare(arguments: Sequence[str]) -> None:
             given[flag.name] = getattr(command, flag.name)
             continue
         if flag.name in _LAST_COUNTS and flag.name in given:
-            print(f"jfed: only the last --{flag.name} counts; list several values after one", file=sys.stderr)
+            messages.note(
+                f"--{flag.name} is repeated, and only the last --{flag.name} counts. List several values after one."
+            )
         earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]
         given[flag.name] = earlier + [word for word in values if word not in earlier]
@@ -259,9 +261,9 @@ def _saved(given: Values) -> list[Values]:
         return []
     if not (only_continues or has_other_data):
         if given.keys() <= _OF_FOLDER:
-            print(f"jfed: the other options are the defaults; --config {path} gives the folder's", file=sys.stderr)
+            messages.note(f"The other options are the defaults. To use those of the folder, give --config {path}")
         return []
-    print(f"jfed: the other options are those in {path}", file=sys.stderr)
+    messages.note(f"the other options are those in {path}")
     asked = dict(
         (word, saved[word]) if word in saved else (registry.method(word)[0], word) for word in given["methods"]
     )

@@ -5,12 +5,11 @@ A call goes through these modules in turn: `_data` reads, `_design` makes a `Cel
 """
 
 import os
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _processes, _validate, declare, report
+from jfed import _files, _processes, _validate, declare, messages, report
 from jfed.core import Tree
 from jfed.experiment import (
     _alone,
@@ -298,8 +297,8 @@ def _orders(cells: Sequence[Cell], metric: str, given: Any) -> dict[str, Callabl
 def _warn_of_unknown_order(cells: Sequence[Cell], goal: Goal) -> None:
     decides = any(cell.tune or cell.target is not None or (cell.grid and not cell.pick) for cell in cells)
     if goal.order is None and decides:
-        warnings.warn(
-            f"compare(metric={goal.metric!r}): more of it is taken to be better; give order=max if that is right, or "
-            "order=min.",
-            stacklevel=3,
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"compare(metric={goal.metric!r}): more of it is taken to be better",
+            "Give order=max if that is right, or order=min",
         )

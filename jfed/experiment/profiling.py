@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _influence, clients, models
+from jfed import _marks, clients, models
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name, _data, _design, _following, _repeat, protocols
 from jfed.experiment._by_name import Values
@@ -152,14 +152,14 @@ def _with_scopes(cell: Cell, layers: Layers) -> Cell:
     """The same cell, whose layers, batches and local steps have a `jax.named_scope` each."""
     loss = cell.values["loss"]
     values: Values = {"loss": layers.scoped(loss)}
-    _influence.declare_independent(values["loss"], like=loss)
+    _marks.carry(loss, values["loss"], "independent")
     if "client_map" in _by_name.takes(cell.method):
         values["client_map"] = _with_scoped_steps(cell.values.get("client_map") or clients.lanes(1))
     model, work = cell.model, cell.work
     if isinstance(model, models.Model):  # for methods that call it beside the loss
         model = _transformed("profile", model, layers.scoped)
-    if criterion_of(loss, cell.model) is not None:  # or a method such as MOON would add a forward pass
-        values["loss"].made_of = loss.made_of._replace(loss=values["loss"], apply=model.apply)
+    if criterion := criterion_of(loss, cell.model):  # or a method such as MOON would add a forward pass
+        _marks.add(values["loss"], made_of=(model.apply, criterion))
     if isinstance(work, ClientWork):
         return dataclasses.replace(cell.with_values(values), model=model, work=_with_scoped_batches(work))
 
@@ -183,7 +183,7 @@ def _with_scoped_batches(work: ClientWork) -> ClientWork:
         def sums_of(shared: Tree, client: Cohort, params: Tree, batch: Callable) -> Any:
             return gradient_of(shared, client, params, jax.named_scope("jfed_batch")(batch))
 
-        return sums_of, optimizer
+        return _marks.in_place_of(gradient_of, sums_of), optimizer
 
     return work if work.remake is None else work.remake(change)
 

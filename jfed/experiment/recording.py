@@ -2,7 +2,6 @@
 
 import contextlib
 import time
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -10,13 +9,14 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _processes, _validate, checkpoint, ledger, mesh, plot, privacy, report
+from jfed import _files, _processes, _validate, checkpoint, ledger, mesh, messages, plot, privacy, report
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
 from jfed.experiment import _beginning
 from jfed.experiment._saver import Saver
 from jfed.experiment.throughput import Throughput
+from jfed.report import _doubts
 from jfed.report._cells import SUMMED
 from jfed.run.rounds import Moment, iterate
 from jfed.run.stream import stream
@@ -137,7 +137,10 @@ def record(
         _validate.at_least_one("record", "save_every", save_every, "leave it out to save by time")
     evaluate = _validate.one_of("record", evaluate=evaluate, judge=judge) or (lambda params: {})
     older = jax.live_arrays()
-    start, state, sent = _beginning.begun(run, algorithm, params, key, population.size.shape[0], client_state)
+    if run.writer:
+        _doubts.keep(run.folder, messages.doubts_of((population, params)))
+    with _doubts.kept(run.folder, writer=run.writer):
+        start, state, sent = _beginning.begun(run, algorithm, params, key, population.size.shape[0], client_state)
     donate = not of_state and _beginning.is_large(state) if donate is None else donate
     if donate and not start:
         state = _beginning.with_own_memory(state, older)
@@ -164,7 +167,13 @@ def record(
     del state  # which the first round may then free
     began = time.monotonic() - row["seconds"]
     bar = report.progress(rounds, description, start=start, writer=run.writer)
-    with _named_lost_process(run), Saver(run.checkpoints, save_every, donated=donate) as saver, bar as advance:
+    doubts = _doubts.kept(run.folder, writer=run.writer)
+    with (
+        doubts as paused,
+        _named_lost_process(run),
+        Saver(run.checkpoints, save_every, donated=donate) as saver,
+        bar as advance,
+    ):
         for moment, rates in _timed(moments, start, throughput):
             done, before = moment.round - row["round"], row
             if "traffic" in moment.metrics:
@@ -176,13 +185,22 @@ def record(
             results = {name: float(value) for name, value in evaluate(model).items()}
             added_up = _accounts(moment, before, sent, began)
             for name in sorted(results.keys() & added_up.keys()):  # resuming reads these columns
-                warnings.warn(f"record(evaluate): its {name!r} is in the column 'evaluate_{name}'.", stacklevel=2)
+                messages.warn(
+                    messages.Notice,
+                    f"record(evaluate): its {name!r} is in the column 'evaluate_{name}', since a run records that "
+                    "name itself",
+                    "Rename it",
+                )
                 results[f"evaluate_{name}"] = results.pop(name)
             row = {"round": moment.round} | results | _totals(moment.metrics) | added_up | rates
             row |= _guarantee(moment, sampler, population.size.shape[0]) | results
             if row.get("dropped") and np.isnan(row.get("train_loss", 0.0)):
                 cure = "count labels from 0, fill gaps in the examples, or lower the learning rate"
-                warnings.warn(f"record({run.folder}): all clients were dropped, as for a NaN; {cure}.", stacklevel=2)
+                messages.warn(
+                    messages.DoubtfulTraining,
+                    "record: all clients were dropped in a round, since their updates were not finite",
+                    cure,
+                )
             report.log(run, row)
             if track is not None and run.writer:
                 track(row)
@@ -194,7 +212,8 @@ def record(
             shown |= {"tokens/s": rates["tokens_per_second"], "MFU": f"{100 * rates['mfu']:.1f} %"} if rates else {}
             advance(done, **shown)
             saver.pauses()
-            yield row, model
+            with paused():  # the caller may train other runs meanwhile
+                yield row, model
             saver.goes_on()
 
 

@@ -9,7 +9,6 @@ import math
 import re
 import runpy
 import sys
-import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,7 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, aggregate, algorithms, data, declare, gossip, models, poisoning
+from jfed import _files, aggregate, algorithms, data, declare, gossip, messages, models, poisoning
 from jfed.core import Tree
 from jfed.experiment import _by_name, _private
 from jfed.experiment._by_name import Values
@@ -126,8 +125,10 @@ def found(kind: str, text: str) -> Found:
     if len(unnamed) + len(named) < len(pairs):
         raise ValueError(f"compare: {text!r} has a name twice; {_ONE_VALUE}")
     if unnamed and any(name for name, _, _ in pairs[: len(unnamed)]):
-        warnings.warn(
-            f"compare: a value without a name in {text!r} goes to the first argument; {_ONE_VALUE}", stacklevel=2
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"compare: a value without a name in {text!r} goes to the first argument",
+            _ONE_VALUE,
         )
     return Found(function, unnamed, named)
 

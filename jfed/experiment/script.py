@@ -12,23 +12,25 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal
 
 import jax
 
-from jfed import _files, _machine, _processes, _validate, clients, mesh, report
+from jfed import _files, _machine, _marks, _processes, _validate, clients, mesh, messages, report
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
 from jfed.experiment import _config, _joining, _over_cells_folders, _parser, _running, _single_seed, _stored_options
 from jfed.experiment.comparing import compare as _compare
-from jfed.report import _trackers
+from jfed.report import _doubts, _trackers
 from jfed.report._folder import _plain, of_seeds
 
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
 _GIVEN: ContextVar[Any] = ContextVar("options", default=None)  # of the experiment that `cli` runs
+_DOUBTS: ContextVar[Sequence[messages.Doubt]] = ContextVar("doubts", default=())  # that it has raised so far
+_COMMON_FLAGS = {"--join-cluster": "join_cluster", "--strict": "strict"}  # unless an experiment has such a field
 _PLOTS = (".png", ".pdf", ".svg")
 _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: its row in the table, and its format
     "clients_mean": ("mean of clients", "{:.1f} %".format),
@@ -86,7 +88,7 @@ def cli(
     `--config FILE` reads options from TOML or YAML, unless the experiment has an option of that name; the run saves its
     own as `config.yaml`.
 
-    `--join-cluster` calls `jfed.cluster.join(required=True)` first.
+    `--join-cluster` calls `jfed.cluster.join(required=True)` first, and `--strict` calls `jfed.messages.strict`.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
 
@@ -99,16 +101,18 @@ def cli(
       join: whether the tasks of `srun` or `mpirun` join into one program without that flag, if they have the same
         command line. All must then compute the same, and only the first writes and prints.
     """
-    arguments = [
-        word for word in sys.argv[1:] if word != "--join-cluster" or "join_cluster" in options.__dataclass_fields__
-    ]
+    common = {flag for flag, field in _COMMON_FLAGS.items() if field not in options.__dataclass_fields__}
+    flags = common.intersection(sys.argv[1:])
+    arguments = [word for word in sys.argv[1:] if word not in flags]
     chosen = _parser.of_script(options, arguments, sys.modules[options.__module__].__doc__)
     if chosen.smoke:
         untouched = {name: value for name, value in smoke.items() if getattr(chosen, name) == getattr(options, name)}
         chosen = dataclasses.replace(chosen, **untouched)
 
-    @_joining.joined(arguments != sys.argv[1:], None if join else "the script does not ask for it")
+    @_joining.joined("--join-cluster" in flags, None if join else "the script does not ask for it")
     def script() -> None:
+        if "--strict" in flags:
+            messages.strict()
         mesh.use_cores()
         if chosen.out is not None:
             _files.stored(chosen.out)  # which refuses other URLs than those of buckets
@@ -118,9 +122,11 @@ def cli(
         given = _stored_options.with_former_defaults(chosen, former_defaults or {}, smoke)
         before = _GIVEN.set(given)
         try:
-            with contextlib.suppress(_over_cells_folders.Finished):
+            with contextlib.suppress(_over_cells_folders.Finished), messages.collected(_keep) as doubts:
+                _DOUBTS.set(doubts)
                 main(given)
         finally:
+            _DOUBTS.set(())
             _GIVEN.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
             sys.stdout.flush()
@@ -169,8 +175,7 @@ def client_map(lanes: int | None = None, *, on_cpu: ClientMap | None = None) -> 
     if not _machine.on_accelerator():
         return on_cpu
     default = by_default()
-    default.computes_as = on_cpu  # type: ignore[attr-defined]  # for folders of `compare`
-    return default
+    return _marks.add(default, computes_as=on_cpu)
 
 
 def over_seeds(
@@ -282,6 +287,8 @@ def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[s
     own = {row: formatted(summary[name]) for name, (row, formatted) in _ROWS.items() if summary.get(name) is not None}
     rows = shown | own | {"plots and metrics": str(run.folder)} | shown  # the experiment's values, if both have a name
     print(report.table(title, [{"": name, "result": value} for name, value in rows.items()]), "\n")
+    for line in _doubts.lines(report.warnings_of(run.folder)):
+        print(line)
     report.finish(run, summary)
 
 
@@ -303,14 +310,21 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
         whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))
     if whole.writer:
         _FOLDERS.append(whole.folder)
+        _doubts.keep(whole.folder, _DOUBTS.get())
         _save_options(whole, options.out)
     try:
-        yield whole, settings
+        with _doubts.kept(whole.folder, writer=whole.writer):
+            yield whole, settings
     except (ValueError, OSError):
         results = ("**/metrics.jsonl", "*/summary.json", "*/grid.json", "*/tuned.json")
         if new and whole.writer and not any(any(whole.folder.glob(pattern)) for pattern in results):
             _files.remove_folder(whole.folder)
         raise
+
+
+def _keep(doubt: messages.Doubt) -> None:
+    if _FOLDERS and _FOLDERS[-1].exists():
+        _doubts.keep(_FOLDERS[-1], [doubt])
 
 
 def _save_options(whole: report.Run, out: Path | None) -> None:

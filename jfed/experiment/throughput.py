@@ -8,7 +8,6 @@ Source: Chowdhery et al. 2022 (PaLM, arXiv:2204.02311), appendix B.
 
 import functools
 import math
-import sys
 import timeit
 from typing import NamedTuple
 
@@ -16,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jfed import _processes, _validate, tree
+from jfed import _processes, _validate, messages, tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _quantised
 from jfed.models.published.loading import Pretrained
@@ -92,5 +91,5 @@ def _peak(kind: str, is_cpu: bool) -> float:
     x = jax.random.normal(jax.random.key(0), (side, side), dtype)
     found = 2 * side**3 / min(timeit.repeat(lambda: (x @ x).block_until_ready(), number=1, repeat=5))
     if _processes.index() == 0:
-        print(f"jfed: MFU is a share of {found / 1e12:.3g} TFLOP/s, measured for one {kind}", file=sys.stderr)
+        messages.note(f"MFU is a share of {found / 1000000000000.0:.3g} TFLOP/s, measured for one {kind}")
     return found

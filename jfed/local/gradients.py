@@ -6,14 +6,13 @@ one `Gradient` to another.
 Notation: n examples of the client, B batch size.
 """
 
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _marks, _validate, messages, tree
 from jfed._influence import influence_each_other
 from jfed.core import Cohort, Shared, Tree
 from jfed.statistics import is_running
@@ -133,10 +132,11 @@ def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> 
     if influence_each_other(loss, params, examples, key) or (
         tree.has_running(params) and influence_each_other(measured, params, examples, key)
     ):
-        warnings.warn(  # the result is right if no batch is short, which only the compiled program knows
+        messages.warn(
+            messages.DoubtfulTraining,
             "loss(params, batch, key): examples of a batch influence each other, and a short batch is filled by "
-            "repeating one; let the loss take an argument `real`, [B] bool, and leave out the rows where it is False.",
-            stacklevel=2,
+            "repeating one",
+            "Let the loss take an argument `real`, [B] bool, and leave out the rows where it is False",
         )
 
 
@@ -159,8 +159,7 @@ def training_only(shared: Shared, params: Tree, trained: Tree) -> Shared:
 
 def inside_clipping(gradient_fn: Callable) -> Callable:
     """Marks and returns a change of a gradient to other parameters, whose gradient DP-SGD then clips and perturbs."""
-    gradient_fn.inside_clipping = True  # type: ignore[attr-defined]
-    return gradient_fn
+    return _marks.add(gradient_fn, inside_clipping=True)
 
 
 def mean_of(sums: Sums) -> Tree:

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, _validate, shuffle, statistics, tree
+from jfed import _keys, _marks, _optimizer, _validate, shuffle, statistics, tree
 from jfed._influence import influence_each_other
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -168,7 +168,7 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
     def step_fn(shared: Shared, client: Cohort, carry: Carry, t: jax.Array) -> Carry:
         chunks = num_batches(client.size, chunk_size)
         # Only DP-SGD needs it here, and `deploy` compares these operations with those of nodes of other versions.
-        epoch = t // chunks if hasattr(sums_of, "private") else None
+        epoch = t // chunks if _marks.of(sums_of).private is not None else None
         carry = _add_chunk(sums_of, chunk_size, shared._replace(epoch=epoch), client, carry, t)
 
         def end_of_pass(carry):

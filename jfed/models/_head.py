@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _jaxpr, tree
+from jfed import _jaxpr, _marks, tree
 from jfed.core import Tree
 
 
@@ -22,7 +22,7 @@ class _Sources(NamedTuple):
 def declares_head(model: Any) -> bool:
     """Whether a `Model`, `Part` or `Pretrained` offers `features_and_logits` and `is_head`."""
     whole = getattr(model, "model", model)
-    return hasattr(whole.apply, "head") or hasattr(whole, "architecture")
+    return _marks.of(whole.apply).head is not None or hasattr(whole, "architecture")
 
 
 def head_of(model: Any, x: Tree) -> Callable[[str], bool]:

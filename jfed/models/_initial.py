@@ -20,7 +20,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.extend.random import threefry2x32_p
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from jfed import _jaxpr, _machine, _validate
+from jfed import _jaxpr, _machine, _marks, _validate
 from jfed.core import Tree
 
 _PIECE = 2**15  # numbers
@@ -40,8 +40,7 @@ def without_compiling(init: Callable[[jax.Array], Tree]) -> Callable[[jax.Array]
             return _by_its_trace(lambda: init(*args))
         return init(*args)
 
-    init_fn.computes_as = getattr(init, "computes_as", init)  # type: ignore[attr-defined]  # for `compare`
-    return init_fn
+    return _marks.in_place_of(init, init_fn)
 
 
 def _by_its_trace(init: Callable[[], Tree]) -> Tree:

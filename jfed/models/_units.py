@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _influence, _kernels, _validate
+from jfed import _marks, _validate
 from jfed._xla_cpu import computed_once
 from jfed.core import Tree
 from jfed.models import _norms
@@ -174,12 +174,11 @@ def model(layout: Tree, forward: Callable, norm: Norm | None = None) -> Model:
       forward: `(params, x, key) -> (features, logits)`, or with a norm `(params, x, mode)`.
       norm: that of its layers, if they have one.
     """
-    _kernels.prepare()
     init = jax.jit(functools.partial(drawn, layout))
     made = classifier(init, forward if norm is None else _with_mode(forward, norm), head="head")
-    made.apply.scales_bytes = True  # type: ignore[attr-defined]
+    _marks.add(made.apply, scales_bytes=True)
     if norm is None or norm.kind == "group":
-        _influence.declare_independent(made.apply)
+        _marks.add(made.apply, independent=True)
     return made
 
 

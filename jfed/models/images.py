@@ -7,12 +7,11 @@ The head of each is its last dense layer.
 """
 
 import math
-import warnings
 
 import jax
 import jax.numpy as jnp
 
-from jfed import _kernels, _validate
+from jfed import _validate, messages
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model, from_pair, with_head
@@ -118,7 +117,11 @@ def _new_mlp(keys: layers.Keys, *sizes: int) -> Tree:
 
 def _warn_of_bytes(x: jax.Array) -> None:
     if x.dtype == jnp.uint8 and x.ndim > 2:
-        warnings.warn("uint8 images go from 0 to 255, too far for this model to learn: divide by 255.", stacklevel=2)
+        messages.warn(
+            messages.DoubtfulData,
+            "uint8 images go from 0 to 255, which is too far for this model to learn",
+            "Divide by 255",
+        )
 
 
 def _check_images(shape: tuple[int, ...], image_shape: tuple[int, int, int], pools: int) -> None:
@@ -173,8 +176,6 @@ def conv_net(
     def features_and_logits(params: Tree, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
         return _conv_net(image_shape, len(channels), groups, params, x)
 
-    if channels:
-        _kernels.prepare()
     model = from_pair(layers.initialiser(init), apply)
     paths = [f"conv_{i}" for i in range(len(channels))] + [f"mlp/dense_{i}" for i in range(len(hidden) + 1)]
     refusal = submodels.mixing("take a model without it, such as heterofl_cnn or pfllib_cnn")

@@ -8,10 +8,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _influence, _validate
+from jfed import _marks, _validate
 from jfed.core import Tree
-from jfed.models import submodels
-from jfed.models.interface import Model, with_head
+from jfed.models.interface import Model, head_path, with_head
 from jfed.models.parts import Part
 from jfed.models.published.loading import Pretrained
 
@@ -54,11 +53,9 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
         return model.apply(params, _standardise(x, means, deviations), key, real=real)
 
     wrapped = Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
-    wrapped.apply.scales_bytes = True  # type: ignore[attr-defined]
-    _influence.declare_independent(wrapped.apply, like=model.apply)
-    if hasattr(model.apply, "units"):
-        submodels.declared(wrapped, model.apply.units)
-    if not hasattr(model.apply, "head"):
+    _marks.add(wrapped.apply, scales_bytes=True)
+    _marks.carry(model.apply, wrapped.apply, "independent", "units")
+    if _marks.of(model.apply).head is None:
         return wrapped
 
     def features_and_logits(
@@ -66,19 +63,19 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
     ) -> tuple[jax.Array, jax.Array]:
         return model.features_and_logits(params, _standardise(x, means, deviations), key, real)
 
-    return with_head(wrapped, features_and_logits, model.apply.head.path)
+    return with_head(wrapped, features_and_logits, head_path(model))
 
 
 def normalises_itself(model: Any) -> bool:
     """Whether a model is one of `pretrained`, or a part of one."""
     whole = model.model if isinstance(model, Part) else model
-    return isinstance(whole, Pretrained) or hasattr(whole.apply, "normalises_images")
+    return isinstance(whole, Pretrained) or _marks.of(whole.apply).normalises_images
 
 
 def scales_bytes(model: Any) -> bool:
     """Whether a model, or the model of a part, is known to divide bytes by 255."""
     whole = model.model if isinstance(model, Part) else model
-    return normalises_itself(whole) or hasattr(whole.apply, "scales_bytes")
+    return normalises_itself(whole) or _marks.of(whole.apply).scales_bytes
 
 
 def _by_channel(name: str, given: ByChannel) -> np.ndarray:

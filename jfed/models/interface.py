@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import jax
 
-from jfed import _kernels
+from jfed import _jaxpr, _marks
 from jfed._validate import takes
 from jfed.core import Tree
 
@@ -52,27 +52,45 @@ class Model(NamedTuple):
         Returns:
           `(features, logits)`: [B, ..., features], and what `apply` returns.
         """
-        return _with_real(_head_of(self).features_and_logits, params, x, key, real)
+        return _with_real(_features_and_logits_of(self), params, x, key, real)
 
     def is_head(self, path: str) -> bool:
         """Whether the parameter at a path, such as "head/kernel", belongs to a classifier's head."""
-        return f"{path}/".startswith(f"{_head_of(self).path}/")
+        return f"{path}/".startswith(f"{head_path(self)}/")
 
 
-class _Head(NamedTuple):
-    """What a classifier knows beyond `init` and `apply`. It is an attribute of `apply`, so a `Model` stays a pair."""
-
-    path: str
-    features_and_logits: Callable
+class NoFeatures(ValueError):
+    """A classifier's `apply` was wrapped, and its features are those of the model without the wrapper."""
 
 
-def _head_of(model: Model) -> _Head:
-    if not hasattr(model.apply, "head"):
+def head_path(model: Model) -> str:
+    """The path of a classifier's head in its parameters."""
+    path = _marks.of(model.apply).head
+    if path is None:
         raise ValueError(
             "This model does not say which layer is its head; name it, as in models.from_nnx(make, head='fc') or "
             "models.from_linen(module, x, head='Dense_1'), or build the model with models.classifier."
         )
-    return model.apply.head
+    return path
+
+
+def _features_and_logits_of(model: Model) -> Callable:
+    """The declared function; under a wrapper such as `jax.jit`, one that checks that the wrapper changes nothing."""
+    head_path(model)
+    if declared := _marks.of(model.apply).features_and_logits:
+        return declared
+    inner = _marks.copied_from(model.apply)
+
+    def checked(params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> Tree:
+        both = [functools.partial(_with_real, apply) for apply in (model.apply, inner) if apply is not None]
+        if inner is None or not _jaxpr.compute_the_same(both, params, x, key, real):
+            raise NoFeatures(
+                "The model's `apply` is a wrapper that its features would bypass. Wrap `features_and_logits` instead, "
+                "and build the model with models.classifier."
+            )
+        return Model(model.init, inner).features_and_logits(params, x, key, real)
+
+    return checked
 
 
 def _with_real(function: Callable, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> Tree:
@@ -93,7 +111,7 @@ def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
     Returns:
       The same `model`, whose `apply` is marked in place.
     """
-    model.apply.head = _Head(head, features_and_logits)  # type: ignore[attr-defined]
+    _marks.add(model.apply, head=head, features_and_logits=features_and_logits)
     return model
 
 
@@ -146,7 +164,6 @@ def from_pair(init: Callable, apply: Callable) -> Model:
         del key
         return apply(params, x)
 
-    _kernels.prepare()
     return Model(init, apply_fn)
 
 
@@ -173,9 +190,9 @@ def chain(*models: Model) -> Model:
         chained = Model(init_fn, apply_fn)
     else:
         chained = Model(init_fn, lambda params, x, key=None: apply_fn(params, x, key))
-    if not hasattr(models[-1].apply, "head"):
+    if _marks.of(models[-1].apply).head is None:
         return chained
-    path, features_and_logits = _head_of(models[-1])
+    path, features_and_logits = head_path(models[-1]), _features_and_logits_of(models[-1])
     return with_head(chained, functools.partial(_chained, models, features_and_logits), f"{len(models) - 1}/{path}")
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _influence, _labels
+from jfed import _labels, _marks
 from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _vocabulary
@@ -154,24 +154,15 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
     ) -> jax.Array:
         return per_example(model.apply(params, batch["x"], key, real=real), batch["y"])
 
-    _influence.declare_independent(loss_fn, like=model.apply)
+    _marks.carry(model.apply, loss_fn, "independent")
     loss = loss_of_real_fn if takes(model.apply, "real") else loss_fn
-    loss.made_of = _MadeOf(loss, model.apply, per_example)  # type: ignore[union-attr]
-    return loss
-
-
-class _MadeOf(NamedTuple):
-    """The parts of a loss of this module."""
-
-    loss: Callable  # itself, since a wrapper may copy its attributes
-    apply: Callable
-    criterion: Callable
+    return _marks.add(loss, made_of=(model.apply, per_example))
 
 
 def criterion_of(loss: Callable, model: AnyModel) -> Callable | None:
     """Returns `(predictions, y) -> [B]` if a loss is known to be that function of the model's predictions."""
-    parts = getattr(loss, "made_of", None)
-    return parts.criterion if parts is not None and parts.loss is loss and parts.apply == model.apply else None
+    apply, criterion = _marks.of(loss).made_of or (None, None)
+    return criterion if apply == model.apply else None
 
 
 class _Logits(NamedTuple):

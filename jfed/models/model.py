@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _kernels
+from jfed import _cpu
 from jfed.core import Tree
 from jfed.models import _flax, _flax_head
 from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
@@ -191,7 +191,6 @@ class _Pass(NamedTuple):
 
 def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) -> tuple[Model, Callable]:
     """Makes the model of a flax module whose parameters have these shapes; also returns `run` as the model calls it."""
-    _kernels.prepare()
     init = without_compiling(init)
     if any(len(x.shape) > 2 for x in jax.tree.leaves(shapes)):  # it may have convolutions
         run = _cpu.without_slow_ways(run)

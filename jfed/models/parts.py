@@ -12,7 +12,6 @@ Notation: r the rank, H the width.
 """
 
 import dataclasses
-import warnings
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,7 +20,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _closures, _validate, tree
+from jfed import _closures, _validate, messages, tree
 from jfed.core import Tree
 from jfed.models.model import Model
 from jfed.models.published import _quantised
@@ -182,10 +181,11 @@ def lora(
     if not layers:
         raise ValueError(f"lora(at): it selects no matrix among {_validate.shown(list(matrices))}; name one.")
     if not shares and any(matrices[path].dtype.itemsize < 4 for path in paths):
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulTraining,
             "lora(params in half precision): this model is given W + A B in the dtype of W, where small changes are "
-            "rounded away; give float32 parameters, jfed.tree.wide(params).",
-            stacklevel=2,
+            "rounded away",
+            "Give float32 parameters, jfed.tree.wide(params)",
         )
 
     def init(key: jax.Array) -> Arrays:
@@ -357,10 +357,10 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
     shapes = jax.tree.map(jnp.shape, jax.eval_shape(init, jax.random.key(0)) | {path: arrays[path] for path in paths})
     whole = [x for x in jax.tree.leaves(params) if not _closures.is_split(x)]
     if tree.nbytes(whole) > _LARGE and not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True):
-        warnings.warn(
-            f"{where}: JAX {jax.__version__} copies the frozen model into every program that it compiles; upgrade to "
-            "0.12, or set JAX_USE_SIMPLIFIED_JAXPR_CONSTANTS=1 before importing it.",
-            stacklevel=3,
+        messages.warn(
+            messages.SlowOrLarge,
+            f"{where}: JAX {jax.__version__} copies the frozen model into every program that it compiles",
+            "Upgrade to 0.12, or set JAX_USE_SIMPLIFIED_JAXPR_CONSTANTS=1 before importing it",
         )
 
     def init_fn(key: jax.Array) -> Tree:

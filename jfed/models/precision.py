@@ -8,12 +8,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _influence, _validate
+from jfed import _marks, _validate
 from jfed.core import Tree
 from jfed.models import _vocabulary
 from jfed.models._autocast import autocast
 from jfed.models._segments import recomputed
-from jfed.models.interface import Model, with_head
+from jfed.models.interface import Model, _features_and_logits_of, head_path, with_head
 from jfed.models.parts import Part
 from jfed.models.published.loading import Pretrained
 
@@ -95,9 +95,7 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
 
     def like(function: Callable) -> Callable:
         changed = functools.wraps(function)(transform(function))
-        vars(changed).pop("computes_as", None)  # `compare` must tell the two apart
-        _influence.declare_independent(changed, like=function)
-        return changed
+        return _marks.carry(function, changed, "independent", "scales_bytes")
 
     if hasattr(model, "functions") and hasattr(model, "specs"):  # a `parallel.Layered`
         predict = model.predict and transform(model.predict)
@@ -111,8 +109,8 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
             "networks that it is made of."
         )
     changed = Model(model.init, like(model.apply))
-    if hasattr(model.apply, "head"):
-        with_head(changed, like(model.apply.head.features_and_logits), model.apply.head.path)
+    if _marks.of(model.apply).head is not None:
+        with_head(changed, like(_features_and_logits_of(model)), head_path(model))
     return changed
 
 

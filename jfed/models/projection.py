@@ -5,7 +5,7 @@ Notation: D features of the body, P projected features, K classes.
 
 import jax
 
-from jfed import _influence, _validate, tree
+from jfed import _marks, _validate, tree
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.heads import dense_head
@@ -59,9 +59,9 @@ def projected(model: Model | Part, features: int = 256) -> Model:
         return of_real(params, x, key)
 
     made = classifier(init_fn, of_real if _validate.takes(model.apply, "real") else of_all, head="head")
-    _influence.declare_independent(made.apply, like=model.apply)
+    _marks.carry(model.apply, made.apply, "independent")
     if scales_bytes(model):
-        made.apply.scales_bytes = True  # type: ignore[attr-defined]
+        _marks.add(made.apply, scales_bytes=True)
     if normalises_itself(model):
-        made.apply.normalises_images = True  # type: ignore[attr-defined]
+        _marks.add(made.apply, normalises_images=True)
     return made

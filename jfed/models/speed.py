@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from jfed import _cpu, _kernels
+from jfed import _cpu
 from jfed.core import Tree
 
 
@@ -22,5 +22,4 @@ def with_cpu_kernels(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """
     if not callable(function):
         raise ValueError(f"with_cpu_kernels(function={type(function).__name__}): give a function, such as model.apply.")
-    _kernels.prepare()
     return _cpu.with_kernels(function, always=True)

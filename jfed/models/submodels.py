@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _influence, _validate, tree
+from jfed import _marks, _validate, tree
 from jfed.core import Tree
 from jfed.models.interface import Model
 
@@ -71,13 +71,15 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
     def apply_fn(*args: Any, **named: Any) -> Tree:
         return model.apply(*args, **named)
 
-    _influence.declare_independent(apply_fn, like=model.apply)
+    _marks.carry(model.apply, apply_fn, "independent", "scales_bytes")
+    if _marks.of(model.apply).head is not None:
+        _marks.add(apply_fn, features_and_logits=model.features_and_logits)
     return declared(Model(model.init, apply_fn), dict(layers))
 
 
 def declared(model: Model, layers: Layers | str) -> Model:
     """Marks a model whose `apply` was just made with its layers, or with the reason why it has no sub-models."""
-    model.apply.units = layers  # type: ignore[attr-defined]
+    _marks.add(model.apply, units=layers)
     return model
 
 
@@ -95,7 +97,7 @@ def mixing(fix: str) -> str:
 def layers_of(where: str, model: Any) -> Layers:
     """Returns the declaration of a model for the method `where`, or raises a `ValueError`."""
     _validate.parts(where, model=model)
-    layers = getattr(model.apply, "units", None)
+    layers = _marks.of(model.apply).units
     if layers is None:
         raise ValueError(f"{where} needs a model that declares its hidden units; name them with models.with_units.")
     if isinstance(layers, str):

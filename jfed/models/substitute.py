@@ -4,13 +4,13 @@
 names, and computes with `conv2d` or `linear`. `from_nnx` changes the dense layers in this way.
 """
 
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
 import jax
 import numpy as np
 
+from jfed import messages
 from jfed.models import _flax
 from jfed.models.conv import conv2d
 from jfed.models.dense import linear
@@ -47,10 +47,11 @@ def fast_convolutions(module: Any) -> Any:
         else:
             left.append(name)
     if left:
-        warnings.warn(
+        messages.warn(
+            messages.SlowOrLarge,
             f"fast_convolutions: {', '.join(left)} stay unchanged: not 2-D, or with groups, dilation, precision or "
-            "preferred_element_type; train them with clients.lanes(1).",
-            stacklevel=2,
+            "preferred_element_type",
+            "Train them with clients.lanes(1)",
         )
     return module
 

@@ -5,13 +5,12 @@ import functools
 import os
 import re
 import unicodedata
-import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jfed import _files, _processes
+from jfed import _files, _processes, messages
 from jfed._terminal import escape_controls
 
 if TYPE_CHECKING:
@@ -91,10 +90,10 @@ def _other_fonts(usual: str, letters: frozenset[str]) -> tuple[list[str], frozen
                 _USED.add(path)
                 missing -= drawn[path]
     if missing:
-        warnings.warn(
-            f"plot: no installed font has {''.join(sorted(missing))!r}; install one, such as Noto Sans CJK for "
-            "Chinese, Japanese and Korean or Noto Emoji, and start Python again.",
-            stacklevel=2,
+        messages.warn(
+            messages.Notice,
+            f"plot: no installed font has {''.join(sorted(missing))!r}",
+            "Install one, such as Noto Sans CJK for Chinese, Japanese and Korean or Noto Emoji, and start Python again",
         )
     return families, missing
 

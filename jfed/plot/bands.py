@@ -4,13 +4,12 @@ Notation: K seeds, P points of a curve.
 """
 
 import os
-import warnings
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed import _validate, messages
 from jfed.plot._canvas import COLOURS, GREY, INK, add_legend, as_written, draw_band, save
 
 _COLUMN, _PAGE, _HEIGHT = 3.25, 6.75, 2.1  # inches; the widths of ICML's text, which other two-column styles exceed
@@ -74,9 +73,10 @@ def plot_bands(
         for name, (x, y) in panel.curves.items():
             y = _smoothed(np.atleast_2d(np.asarray(y, float)), smooth)
             if (log_x and np.all(np.asarray(x) <= 0)) or (log_y and np.all(y <= 0)):
-                warnings.warn(
-                    f"plot_bands: {name} has no value above 0, so a log axis cannot show it; take a linear one.",
-                    stacklevel=2,
+                messages.warn(
+                    messages.Notice,
+                    f"plot_bands: {name} has no value above 0, so a log axis cannot show it",
+                    "Use a linear one",
                 )
             marker = "o" if y.shape[1] == 1 else None
             lines[name] = draw_band(axes, np.asarray(x, float), y, linewidth=1.2, marker=marker, **looks[name])

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _jaxpr, tree
+from jfed import _jaxpr, _marks, tree
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums, training_only
 from jfed.privacy import _remade
@@ -38,8 +38,8 @@ def for_optimizer(gradient: Gradient, optimizer: optax.GradientTransformation) -
             shared = training_only(shared, params, _trained_by(optimizer, shared, client, params))
         return gradient(shared, client, params, batch)
 
-    gradient_fn.computes_as = getattr(gradient, "computes_as", gradient)  # type: ignore[attr-defined]  # for `compare`
-    return _remade.noted(gradient_fn, gradient.private)  # type: ignore[attr-defined]
+    _marks.add(gradient_fn, computes_as=_marks.of(gradient).computes_as or gradient)
+    return _remade.noted(gradient_fn, _marks.of(gradient).private)
 
 
 def _trained_by(optimizer: optax.GradientTransformation, shared: Shared, client: Cohort, params: Tree) -> Tree:

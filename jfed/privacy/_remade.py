@@ -6,7 +6,6 @@ change is traced around a stand-in for that gradient. If there is one, the chang
     change(private(gradient))   becomes   private(change(gradient))
 """
 
-import warnings
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -14,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _jaxpr, _keys
+from jfed import _jaxpr, _keys, _marks, messages
 from jfed._influence import influence_each_other
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums
@@ -26,7 +25,7 @@ _NOISY, _EXACT = "jfed_with_noise", "jfed_without_noise"  # labels in the progra
 
 
 class Private(NamedTuple):
-    """How a private gradient was made. It is an attribute of the function, which `compare` does not describe."""
+    """How a private gradient was made."""
 
     plain: Gradient  # with all changes so far, but without clipping and noise
     add_noise: Change  # clips the gradient of each example, and adds noise to their sum
@@ -43,18 +42,17 @@ class _Use(NamedTuple):
 
 def noted(gradient: Gradient, private: Private) -> Gradient:
     """Notes how a private gradient was made, and returns it."""
-    gradient.private = private  # type: ignore[attr-defined]
-    return gradient
+    return _marks.add(gradient, private=private)
 
 
 def is_private(gradient: Gradient) -> bool:
     """Whether a gradient was `noted`."""
-    return hasattr(gradient, "private")
+    return _marks.of(gradient).private is not None
 
 
 def is_for_single_examples(gradient: Gradient) -> bool:
     """Whether a gradient holds a change that moved inside the clipping, where it has no other examples to mix."""
-    return hasattr(gradient, "for_single_examples")
+    return _marks.of(gradient).for_single_examples
 
 
 def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradient:
@@ -68,16 +66,16 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
     Returns:
       A private gradient, which decides between the two when it is traced.
     """
-    private: Private = gradient.private  # type: ignore[attr-defined]
-    marked = getattr(changed, "func", changed)  # `remade` makes a partial of it
-    is_handled = hasattr(marked, "handles_noise")
+    private: Private = _marks.of(gradient).private
+    marked = _marks.behind_partial(changed)  # `remade` makes a partial of it
+    is_handled = _marks.of(marked).handles_noise
 
     def plain(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
         return change(private.plain)(shared, client, params, batch)
 
     def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
         use = _Use() if is_handled else _use(change, shared, client, params, batch)
-        if hasattr(marked, "inside_clipping") and len(batch(0).real) == private.batch_size:
+        if _marks.of(marked).inside_clipping and len(batch(0).real) == private.batch_size:
             use = use._replace(bypasses_noise=True)
         if use.several_gradients:
             _warn("takes several gradients in a step", "take one")
@@ -90,16 +88,16 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
             return private.add_noise(plain)(shared, client, params, batch)
         return changed(shared, client, params, batch)
 
-    plain.for_single_examples = True  # type: ignore[attr-defined]
-    gradient_fn.computes_as = changed  # type: ignore[attr-defined]  # for folders of `compare`
+    _marks.add(plain, for_single_examples=True)
+    _marks.add(gradient_fn, computes_as=changed)
     return noted(gradient_fn, private._replace(plain=plain))
 
 
 def _warn(what: str, cure: str) -> None:
-    warnings.warn(
-        f"work.remake(change): the change {what}, which the noise of privacy.private_examples does not cover; no "
-        f"epsilon holds unless you {cure}.",
-        stacklevel=2,
+    messages.warn(
+        messages.NoPrivacyGuarantee,
+        f"work.remake(change): the change {what}, which DP-SGD does not protect, so no epsilon holds",
+        cure,
     )
 
 

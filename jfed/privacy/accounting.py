@@ -9,12 +9,11 @@ Notation: z noise multiplier, q probability that a client takes part in a round,
 import functools
 import logging
 import math
-import warnings
 from typing import Literal, NamedTuple
 
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed import _machine, _validate, messages
 from jfed.core import Sampler
 
 Accountant = Literal["pld", "rdp"]
@@ -165,10 +164,11 @@ def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Draw
     if (capacity := getattr(rate, "capacity", None)) is None:
         return _Drawn(found)
     if clients is None:
-        warnings.warn(
+        messages.warn(
+            messages.NoPrivacyGuarantee,
             f"epsilon(rate={name}): a round has at most {capacity} clients, and the result holds only if no more are "
-            "drawn; give clients=N to count those that are left out.",
-            stacklevel=3,
+            "drawn",
+            "Give clients=N to count those that are left out",
         )
         return _Drawn(found)
     _validate.at_least_one("epsilon", "clients", clients, "it is the number of clients in the population")

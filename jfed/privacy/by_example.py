@@ -5,7 +5,6 @@ arXiv:1607.00133, Algorithm 1). The server need not be trusted.
 """
 
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +13,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _machine, _memory, _validate, tree
+from jfed import _machine, _marks, _memory, _validate, messages, tree
 from jfed._influence import influence_each_other
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
@@ -154,7 +153,7 @@ def _guarded(remake: Callable, change: Callable) -> ClientWork:
         if descends is not optimizer:
             plain = optax.with_extra_args_support(descends)
             descends = _without_loss(plain)
-            descends.update.computes_as = plain.update  # for folders of `compare`
+            _marks.add(descends.update, computes_as=plain.update)
         return _frozen.for_optimizer(changed, descends), descends
 
     work = remake(within_guarantee)
@@ -169,10 +168,10 @@ def _without_loss(optimizer: optax.GradientTransformation) -> optax.GradientTran
             return optimizer.update(updates, state, params, **extra)
         except (TypeError, ValueError, KeyError):
             result = optimizer.update(updates, state, params, value=value, **extra)
-        warnings.warn(
-            "private_examples(work): its optimizer reads the loss, which has no noise; no epsilon holds unless you "
-            "take another, such as optax.sgd(0.1).",
-            stacklevel=2,
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            "private_examples(work): its optimizer reads the loss, which has no noise, so no epsilon holds",
+            "Use another optimizer, such as optax.sgd(0.1)",
         )
         return result
 

@@ -12,6 +12,7 @@ name. With several processes only the first one writes.
 
 from jfed._terminal import human_bytes, human_seconds, progress, table
 from jfed.report._attacks import attack_table, by_defence, plot_durability
+from jfed.report._doubts import warnings_of
 from jfed.report._folder import Run, finish, log, open_run, rewind, rows, save, seed_folders, tensorboard
 from jfed.report._numbers import costs_to, fairness, mean_and_std, reached, rounds_to, spread, worst_tenth
 from jfed.report.comparison import Comparison, Grid, read_comparison
@@ -44,5 +45,6 @@ __all__ = [
     "table",
     "tensorboard",
     "worst_tenth",
+    "warnings_of",
     "write_page",
 ]

@@ -17,8 +17,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _machine, _processes
-from jfed.report import _trackers
+from jfed import _files, _formats, _machine, _processes
+from jfed.report import _doubts, _trackers
 
 _OF_ALL_SEEDS = r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*"  # files and folders
 
@@ -43,7 +43,7 @@ class Run:
     def summary(self) -> dict[str, Any] | None:
         """The summary that `finish` wrote, or None while the run is not finished."""
         path = self.folder / "summary.json"
-        return _files.read_json(path) if path.exists() else None
+        return _doubts.without(_files.read_json(path)) if path.exists() else None
 
     @property
     def finished(self) -> bool:
@@ -118,7 +118,8 @@ def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
     if others:
         raise ValueError(f"open_run({folder}): holds {min(others)} but no run; choose another --out.")
     folder.mkdir(parents=True, exist_ok=True)
-    _files.write(folder / "config.json", json.dumps({"config": config, "environment": _environment()} | more, indent=2))
+    content = {"config": config, "environment": _environment(), "format": _formats.RUN}
+    _files.write(folder / "config.json", json.dumps(content | more, indent=2))
 
 
 def of_seeds(whole: Run, seeds: int) -> Iterator[Run]:
@@ -204,6 +205,7 @@ def rows(folder: str | os.PathLike) -> list[dict[str, Any]]:
     Raises:
       ValueError: if the folder holds no run, or a line that is not the last is not JSON.
     """
+    _formats.check_file(_files.stored(folder) / "config.json", _formats.RUN)
     return [row for _, row in _lines(_files.stored(folder))]
 
 
@@ -226,6 +228,7 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
     """Writes the summary of a run and prints it as one line of JSON, the last line of an experiment's output.
 
     For a run that has finished before, `finish(run, run.summary)` prints the same line again and writes nothing.
+    If the folder has warnings (`warnings_of`), the file and the line list them under "jfed_warnings".
 
     Args:
       run: the run, from `open_run`.
@@ -237,7 +240,9 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
     """
     plain: dict[str, Any] = _plain(summary, "summary")
     if run.writer:
-        text, path = json.dumps(plain, allow_nan=False) + "\n", run.folder / "summary.json"
+        doubts = _doubts.lines(_doubts.warnings_of(run.folder))
+        stored = plain | ({_doubts.IN_SUMMARY: doubts} if doubts else {})
+        text, path = json.dumps(stored, allow_nan=False) + "\n", run.folder / "summary.json"
         if not path.exists() or path.read_text(encoding="utf-8") != text:
             if run.track:  # first, so that a run whose tracker fails can be resumed
                 _tracker(run, run.track).summarise(plain)
@@ -280,6 +285,7 @@ def _check_same_run(folder: Path, config: dict[str, Any], resume: bool) -> None:
             f"open_run({folder}): holds a run already; continue it with --resume or choose another --out. "
             "In a notebook, pass resume=True, or another folder."
         )
+    _formats.check_file(folder / "config.json", _formats.RUN)
     try:
         held = _flat(_files.read_json(folder / "config.json")["config"])
     except _files.MISFIT as error:

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files
+from jfed import _files, _formats
+from jfed.report import _doubts
 from jfed.report._attacks import by_defence
 from jfed.report._cells import Cell, Plan, folders_of, key_of, until_divergence
 from jfed.report._folder import _flat, is_copy, rows, seed_folders
@@ -115,6 +116,7 @@ def is_number(value: Any) -> bool:
 
 
 def _folder(path: Path) -> Folder:
+    _formats.check_file(path / "config.json", _formats.RUN)
     try:
         held, summary = _files.read_json(path / "config.json"), _summary(path)
         config, environment = _flat(held["config"]), dict(held.get("environment", {}))
@@ -168,7 +170,9 @@ def _series_of(cell: Cell) -> dict[str, Series]:
 
 
 def _summary(folder: Path) -> dict[str, Any]:
-    return dict(_files.read_json(folder / "summary.json")) if (folder / "summary.json").exists() else {}
+    return (
+        _doubts.without(dict(_files.read_json(folder / "summary.json"))) if (folder / "summary.json").exists() else {}
+    )
 
 
 def _entry(folder: Path, name: str) -> Entry:

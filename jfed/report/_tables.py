@@ -89,7 +89,9 @@ def told_apart(names: Sequence[str]) -> list[str]:
     return found
 
 
-def written(style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Column], caption: str) -> str:
+def written(
+    style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Column], caption: str, warnings: Sequence[str] = ()
+) -> str:
     """The table of `cells`, pairs of method and setting."""
     if style == "csv":
         return _csv(cells, columns)
@@ -110,7 +112,11 @@ def written(style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Colu
     body = [[entry._replace(text=_one_line(entry.text)) for entry in row] for row in body]
     caption = _one_line(" ".join(filter(None, sentences)))
     layout = _Layout(told_apart([_one_line(title) for title in head]), body, labels, caption)
-    return {"text": _text, "markdown": _markdown, "latex": _latex}[style](layout)
+    below = list(map(_one_line, warnings))
+    if style == "text":
+        return "\n".join([_text(layout), *below])
+    layout = layout._replace(caption=" ".join([caption, *below]))
+    return _markdown(layout) if style == "markdown" else _latex(layout)
 
 
 def entries(cells: Sequence[tuple[str, str]], column: Column) -> list[Entry]:

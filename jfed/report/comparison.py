@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _validate, plot
-from jfed.report import _columns, _tables
+from jfed import _files, _formats, _validate, plot
+from jfed.messages import Doubt
+from jfed.report import _columns, _doubts, _tables
 from jfed.report._cells import (
     Cell,
     Grid,
@@ -80,6 +81,11 @@ class Comparison:
     def folder(self) -> Path:
         """The folder of the comparison."""
         return self.run.folder
+
+    @property
+    def warnings(self) -> list[Doubt]:
+        """The warnings that put its results in doubt, from all calls that have added to its folder."""
+        return _doubts.warnings_of(self.folder)
 
     @property
     def summary(self) -> dict[str, Any]:
@@ -282,7 +288,7 @@ class Comparison:
         found += [_columns.own(self, title, values) for title, values in (beside or {}).items()]
         if style == "csv":
             found += _columns.notes(self)
-        text = _tables.written(style, keys_of(self), found, self.description)
+        text = _tables.written(style, keys_of(self), found, self.description, _doubts.lines(self.warnings))
         if path is not None and self.run.writer:
             file = _files.stored(path).absolute()
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -334,6 +340,7 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
     folder = _files.stored(folder).absolute()
     if not (folder / "cells.json").is_file():
         raise ValueError(f"read_comparison({folder}): holds no comparison; give the folder `out` of run.compare.")
+    _formats.check_file(folder / "cells.json", _formats.COMPARISON)
     try:
         index = _files.read_json(folder / "cells.json")
         plans = read_plans(folder, index)

@@ -18,6 +18,7 @@ import numpy as np
 
 from jfed import _files, _validate
 from jfed._terminal import escape_controls
+from jfed.report import _doubts
 from jfed.report._numbers import order_of
 from jfed.report._page_charts import charts, unit_of, words
 from jfed.report._page_results import Value, results_of, stated
@@ -93,6 +94,7 @@ def _page(folders: Sequence[Folder], reload: float | None) -> str:
             for text in dict.fromkeys(c.description for c in _comparisons(folders))
             if text
         ),
+        _warnings(folders),
         "<noscript><p>The plots of this page need JavaScript; the tables do not.</p></noscript>",
         _section("Curves", "curves", drawn, '<div id="controls"></div>'),
         _runs(entries, results, ranking, colours) if len(entries) > 1 else "",
@@ -194,6 +196,15 @@ def _headline(
             note = note if entry.finished or entry.series else "waiting"
             cards.append(card(_swatch(colours[i]) + _text(entry.name), value, note, "best" * won))
         parts.append(f"<h3>{_text(setting)}</h3>" * bool(setting) + f"<div class=cards>{''.join(cards)}</div>")
+    return "".join(parts)
+
+
+def _warnings(folders: Sequence[Folder]) -> str:
+    parts = []
+    for folder in folders:
+        whose = f"{folder.name}: " if len(folders) > 1 else ""
+        for line in _doubts.lines(_doubts.warnings_of(folder.path)):
+            parts.append(f"<p role=note><b>{_text(whose + line)}</b></p>")
     return "".join(parts)
 
 

@@ -8,8 +8,6 @@ Notation: N clients in the population.
 
 import functools
 import math
-import sys
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,7 +17,20 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jfed import _closures, _explicit, _files, _jaxpr, _machine, _offload, _optimizer, _processes, _validate, mesh, tree
+from jfed import (
+    _closures,
+    _explicit,
+    _files,
+    _jaxpr,
+    _machine,
+    _offload,
+    _optimizer,
+    _processes,
+    _validate,
+    mesh,
+    messages,
+    tree,
+)
 from jfed._offload.saving import Fetched
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
@@ -117,7 +128,7 @@ def fitting(state: Tree, home: Mesh | None = None) -> str:
 
 @functools.cache
 def _say(place: str, needed: int) -> None:
-    print(f"jfed: client_state={place!r}, since the states of all clients take {needed / 1e9:.3g} GB", file=sys.stderr)
+    messages.note(f"client_state={place!r}, since the states of all clients take {needed / 1000000000.0:.3g} GB")
 
 
 def on_device(algorithm: Algorithm, sampler: Sampler, population: Population, state: Tree) -> tuple[Callable, tuple]:
@@ -221,10 +232,11 @@ def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:
         return _repeating(shape, NamedSharding(devices, PartitionSpec(free if fits else None, *own)))(rows)
     axis = _axis(shape, devices.size)
     if axis is None and count * tree.nbytes(rows[:1]) > _NOTABLE:
-        warnings.warn(
+        messages.warn(
+            messages.SlowOrLarge,
             f"init(client_state='sharded'): no axis of an array {list(shape)} is a multiple of the {devices.size} "
-            "devices, so each holds all of it; take such a number of clients, or client_state='host'.",
-            stacklevel=3,
+            "devices, so each holds all of it",
+            "Use such a number of clients, or client_state='host'",
         )
     spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, devices.axis_names)
     return _repeating(shape, NamedSharding(devices, spec))(mesh.onto(rows, devices))

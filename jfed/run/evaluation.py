@@ -15,14 +15,13 @@ Notation: N clients in the population, E examples, B examples at once, T positio
 """
 
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from jfed import _closures, _cpu, _explicit, _machine, _offload, _validate, tree
+from jfed import _closures, _cpu, _explicit, _machine, _offload, _validate, messages, tree
 from jfed._cores import Traced
 from jfed._influence import influence_each_other
 from jfed.clients import lanes
@@ -353,10 +352,10 @@ def as_now(where: str, metrics: Metrics | Traced, params: Tree, examples: Tree, 
 def _first_sums(where: str, metrics: Traced) -> dict[str, jax.Array]:
     """Sums [2] of totals and counts, which are 0; a warning if examples influence each other."""
     if not _validate.takes(metrics.function, "real") and influence_each_other(metrics.function, *metrics.shapes):
-        warnings.warn(
-            f"{where}(metrics): examples of a batch influence each other, so that the result depends on "
-            "batch_size; compute each example by itself, or take `real`, [B] bool, and exclude rows that are False.",
-            stacklevel=2,
+        messages.warn(
+            messages.DoubtfulTraining,
+            f"{where}(metrics): examples of a batch influence each other, so that the result depends on batch_size",
+            "Compute each example by itself, or take `real`, [B] bool, and exclude rows that are False",
         )
     return {name: jnp.zeros(2) for name in metrics.result}
 

@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _cores, _cpu, _explicit, _keys, _machine, _offload, _validate
+from jfed import _cores, _cpu, _explicit, _keys, _machine, _marks, _offload, _validate
 from jfed.clients.sharded import deal_on_host
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays
@@ -90,8 +90,7 @@ def stream(
             "data.memory_mapped or data.from_loader, or use run.iterate for a Population on the device."
         )
     state = unshared(state, key) if donate else state
-    taker, rows = getattr(sampler, "_takes_rows", (None, None))
-    if taker is sampler:
+    if rows := _marks.of(sampler).rows:
         if capacity is not None:
             raise ValueError(f"stream(capacity={capacity}): batches have a fixed size; leave it out.")
         batch_of = _batch_maker(rows, source, rounds)

@@ -11,14 +11,13 @@ import datetime
 import io
 import os
 import pickle
-import warnings
 from collections.abc import Iterable
 from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files
+from jfed import _files, messages
 from jfed.systems.fleet import _DAY, SLOT, Available, Fleet, _slot, devices
 
 _YEAR = 366 * _DAY
@@ -142,8 +141,8 @@ def _table(where: str, path: Any, spans: list[tuple[list, float]]) -> np.ndarray
     if not spans:
         raise ValueError(f"{where}({path}): no phone has a readable trace of a day to a year; check its times.")
     if lost := phones - len(spans):
-        warnings.warn(
-            f"{where}({path}): {lost} of {phones} phones have no readable trace of a day to a year.", stacklevel=3
+        messages.warn(
+            messages.Notice, f"{where}({path}): {lost} of {phones} phones have no readable trace of a day to a year"
         )
     slots = int(max(length for _, length in spans) // (_DAY * SLOT)) * _DAY
     middle = (np.arange(slots) + 0.5) * SLOT

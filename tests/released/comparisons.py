@@ -14,7 +14,7 @@ from unittest import mock
 import numpy as np
 import optax
 
-from jfed import algorithms, report, run
+from jfed import algorithms, compress, local, models, report, run
 
 X = np.sin(np.arange(480.0) ** 2).round(2).astype(np.float32).reshape(120, 4)
 Y = np.argmax(X[:, :3] + X[:, 1:] / 2, 1).astype(np.int32)
@@ -37,12 +37,23 @@ COMPARISONS = {
 }
 KILLED = {"one_seed": 2, "two_seeds": 5, "tuned": 5, "grid": 2}  # at this row of all, of which a run has three
 FOLDERS = [*COMPARISONS, *(f"{name}_killed" for name in KILLED)]
+NET = models.mlp(4, 4, 3)
+SINCE_A63D3AA = {
+    "objects": {
+        "methods": ["scaffold"],
+        "seeds": 1,
+        "model": NET,
+        "work": local.sgd(models.cross_entropy(NET), optax.sgd(0.1), batch_size=8),
+        "uplink": compress.error_feedback(compress.top_k(0.5)),
+    },
+    "rows": {"methods": ["scaffold"], "seeds": 1, "client_state": "host", "keep_models": True, "decay": 0.9},
+}
 
 
-def compare(folder, more_seeds=0):
+def compare(folder, more_seeds=0, **changes):
     """Starts or resumes the comparison after which a folder is named."""
     given = {"model": "logistic_regression", "train": TRAIN, "test": TEST, "rounds": 3, "num_clients": 4}
-    given |= COMPARISONS[folder.name.removesuffix("_killed")]
+    given |= (COMPARISONS | SINCE_A63D3AA)[folder.name.removesuffix("_killed")] | changes
     return run.compare(**given | {"seeds": given["seeds"] + more_seeds}, out=folder, resume=True)
 
 
@@ -72,10 +83,10 @@ def kill(folder, row):
 
 if __name__ == "__main__":
     out, ends = Path(sys.argv[1]), {}
-    for name in COMPARISONS:
+    for name in COMPARISONS | SINCE_A63D3AA:
         finished = results(compare(out / name))
         copy = shutil.copytree(out / name, out.parent / "more_seeds" / name)
         ends[name] = [finished, results(compare(copy, more_seeds=1))]
-    for name, row in KILLED.items():
+    for name, row in (KILLED | {"rows": 2}).items():
         kill(out / f"{name}_killed", row)
     (out / "ends.json").write_text(json.dumps(ends))

@@ -4,11 +4,10 @@ transformers applies an adapter to the weights beside it, and tokenizers read wh
 """
 
 import shutil
-import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
-from jfed import _hub
+from jfed import _hub, messages
 
 PREVIOUS_MODEL, PREVIOUS_ADAPTER = "previous_model", "previous_adapter"
 
@@ -58,8 +57,9 @@ def _set_aside(where: str, folder: Path, patterns: tuple[str, ...], subfolder: s
         moved = aside / path.relative_to(folder)
         moved.parent.mkdir(parents=True, exist_ok=True)
         shutil.move(path, moved)
-    warnings.warn(
+    messages.warn(
+        messages.Notice,
         f"{where}: what this folder held, such as {paths[0].name}, is now in {aside}, since readers would mix it with "
-        "the new files; give each model and adapter a folder of its own.",
-        stacklevel=4,
+        "the new files",
+        "Give each model and adapter a folder of its own",
     )

@@ -4,7 +4,6 @@ Notation: B images, H the width of the model.
 """
 
 import math
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate
+from jfed import _hub, _validate, messages
 from jfed.models.published._architecture import Architecture
 from jfed.tree import wide
 
@@ -112,10 +111,10 @@ def _side(where: str, settings: Settings) -> int | None:
     if settings.get("do_center_crop") or not size or not settings.get("do_resize", True):
         return crop
     if crop and crop != size:
-        warnings.warn(
-            f"{where}: its preprocessor resizes to {size} pixels, and its crop_size is unused; if the model was "
-            f"trained at that size, give side={crop}.",
-            stacklevel=4,
+        messages.warn(
+            messages.DoubtfulModel,
+            f"{where}: its preprocessor resizes to {size} pixels, and its crop_size is unused",
+            f"If the model was trained at that size, give side={crop}",
         )
     return size
 

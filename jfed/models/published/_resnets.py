@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _kernels, _validate, tree
+from jfed import _marks, _validate, tree
 from jfed.core import Tree
 from jfed.models import _residual, _units, layers
 from jfed.models._residual import Design
@@ -149,7 +149,6 @@ def load(
         raise ValueError(f"{where}: its files have no head; load it with classes=, their number.")
     layout = _residual.layout(about.design, _BATCH_NORM, 3, classes or stored[head_bias].shape[0])
     published = _read(where, about, stored, layout, dtype, without_head=classes is not None)
-    _kernels.prepare()
 
     def init(key: jax.Array) -> Tree:
         copies = jax.tree.map(jnp.array, published)  # a run may give up the memory of its state
@@ -166,7 +165,7 @@ def load(
         return features, layers.dense(params["head"], features)
 
     model = classifier(init, features_and_logits, head="head")
-    model.apply.normalises_images = True  # type: ignore[attr-defined]
+    _marks.add(model.apply, normalises_images=True)
     return model, init(jax.random.key(0))
 
 

@@ -6,7 +6,6 @@ Notation: B texts of T tokens, H the width.
 import contextlib
 import os
 import sys
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _hub
+from jfed import _hub, messages
 from jfed.models.published import _dense
 from jfed.models.published._architecture import Tokens
 from jfed.tree import wide
@@ -86,7 +85,7 @@ def steps_of(where: str, folder: Path, source: str | os.PathLike, revision: str 
         else:
             steps.append(f"Pooling without {file.relative_to(folder)}")
     if problem := _problem(tuple(steps)):
-        warnings.warn(f"{where}: {problem}", stacklevel=3)
+        messages.warn(messages.DoubtfulModel, f"{where}: {problem}")
     return tuple(steps)
 
 

@@ -5,7 +5,6 @@ arXiv:1909.08053), the first matrices of a branch are split by outputs and its l
 one all-reduce. Tables of tokens are split by width, since the loss goes through their rows in chunks.
 """
 
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +12,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _explicit, _processes
+from jfed import _explicit, _processes, messages
 from jfed.core import Tree
 
 AXIS = "model"
@@ -42,10 +41,10 @@ def spec_of(path: str, shape: tuple[int, ...], devices: int, group: int = 1) -> 
     for size, spec in reversed(ways) if layer in BY_INPUTS else ways:
         if size % devices == 0:
             return spec
-    warnings.warn(
-        f"pretrained(mesh): {devices} devices divide no axis of matrices {list(shape)}, so each holds them whole; "
-        f"give the axis {AXIS!r} a size that divides {shape[1]}.",
-        stacklevel=2,
+    messages.warn(
+        messages.SlowOrLarge,
+        f"pretrained(mesh): {devices} devices divide no axis of matrices {list(shape)}, so each holds them whole",
+        f"Give the axis {AXIS!r} a size that divides {shape[1]}",
     )
     return PartitionSpec()
 

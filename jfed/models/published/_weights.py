@@ -2,7 +2,6 @@
 
 import functools
 import re
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _machine, _processes, _terminal
+from jfed import _hub, _machine, _processes, _terminal, messages
 from jfed.models.published import _quantised, _sharding, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config
@@ -107,10 +106,10 @@ class Files(NamedTuple):
         if claimed and claimed[0] in complete:
             return claimed[0]
         if not claimed and any(name.startswith(f"{self.kind.name}For") for name in named):
-            warnings.warn(
-                f"{self.where}: jfed does not compute the head of {named[0]}, and leaves it out; give classes= for a "
-                "new one.",
-                stacklevel=3,
+            messages.warn(
+                messages.DoubtfulModel,
+                f"{self.where}: jfed does not compute the head of {named[0]}, and leaves it out",
+                "Give classes= for a new one",
             )
             return "tokens" if "tokens" in complete else "none"
         if claimed and (claimed[0] in CLASSIFIERS or (architecture.causal and not complete)):

@@ -4,14 +4,13 @@ Notation: E texts of at most T tokens, C classes, H the width.
 """
 
 import functools
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from jfed import _explicit, _hub, _terminal, _validate, tree
+from jfed import _explicit, _hub, _terminal, _validate, messages, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _sentences, _sharding, forward
@@ -208,10 +207,11 @@ def _generation_settings(model: Pretrained, room: int, *, draws: bool) -> dict[s
     file = "generation_config.json"
     settings = _AS_TRANSFORMERS | (_hub.settings(model.folder_with(file) / file) or model.config)
     if ignored := [name for name, value in _NEUTRAL.items() if settings.get(name) not in (None, value)]:
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulModel,
             f"complete: jfed does not compute {', '.join(ignored)} of generation_config.json, so transformers may "
-            "write another text; for that, export the model by models.save_pretrained.",
-            stacklevel=3,
+            "write another text",
+            "For that, export the model by models.save_pretrained",
         )
     names = ("repetition_penalty", "temperature", "top_k", "top_p") if draws else ("repetition_penalty",)
     found = {name: settings[name] for name in names if settings.get(name)}

@@ -5,7 +5,6 @@ Notation: B examples of T tokens or patches, H the width, V tokens in the vocabu
 
 import dataclasses
 import os
-import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _explicit, _hub, _validate, tree
+from jfed import _explicit, _hub, _validate, messages, tree
 from jfed import mesh as meshes
 from jfed.core import Tree
 from jfed.models.published import (
@@ -219,7 +218,9 @@ def pretrained(
     where, folder = f"pretrained({str(name)!r})", _hub.folder("pretrained", name, _hub.SMALL_FILES, revision)
     if not _hub.has_config(folder) and _hub.has_config(folder / _folders.PREVIOUS_MODEL):
         name = folder = folder / _folders.PREVIOUS_MODEL
-        warnings.warn(f"{where}: this is the model in {folder}; models.load_adapter loads the adapter.", stacklevel=2)
+        messages.warn(
+            messages.Notice, f"{where}: this is the model in {folder}", "Call models.load_adapter to load the adapter"
+        )
     config = _config(where, folder)
     preprocessor = _images.settings_in(folder)
     if _resnets.is_resnet(config):
@@ -304,13 +305,13 @@ def _config(where: str, folder: Path) -> dict[str, Any]:
     if (folder / "adapter_config.json").exists():
         if not _hub.has_config(folder):
             raise ValueError(f"{where}: this is an adapter; load it by models.load_adapter.")
-        warnings.warn(
-            f"{where}: the adapter beside its weights is not applied; to apply it, call models.load_adapter.",
+        messages.warn(
             AdapterNotApplied,
-            stacklevel=3,
+            f"{where}: the adapter beside its weights is not applied",
+            "To apply it, call models.load_adapter",
         )
     return _hub.settings(_hub.needed(where, folder / "config.json"))
 
 
-class AdapterNotApplied(UserWarning):
+class AdapterNotApplied(messages.Notice):
     """A folder holds an adapter beside a model's weights, in which it may or may not be merged."""

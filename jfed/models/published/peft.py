@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _machine, _validate, tree
+from jfed import _formats, _hub, _machine, _validate, messages, tree
 from jfed.core import Tree
 from jfed.models import parts
 from jfed.models.published import _images, _quantised, _sentences, _sharding, _weights, kinds
@@ -89,7 +89,11 @@ def load_adapter(
         model = dataclasses.replace(model, architecture=model.architecture._replace(sentence=steps))
     arrays, pairs, whole = _placed(where, model, config, tensors, _owners(folder))
     if drawn := [path for path in model.new if path not in whole and not options.get("classes")]:
-        warnings.warn(f"{where}: neither it nor its model has {drawn[0]}, which is drawn; train it.", stacklevel=2)
+        messages.warn(
+            messages.DoubtfulModel,
+            f"{where}: neither it nor its model has {drawn[0]}, which is initialised at random",
+            "Train it before you use the model",
+        )
 
     rank = max(len(pair.b) for pair in pairs.values())
     scale = next(iter(pairs.values())).scale
@@ -128,7 +132,9 @@ def _tensors(folder: Path) -> dict[str, np.ndarray]:
     """The adapter's tensors, by their names without PEFT's wrappers."""
     path = folder / _hub.ADAPTER[0]
     if path.with_suffix(".bin").is_file() and path.with_suffix(".bin").stat().st_mtime > path.stat().st_mtime:
-        warnings.warn(f"{path} is read, and not the newer .bin file beside it; remove the outdated one.", stacklevel=3)
+        messages.warn(
+            messages.DoubtfulModel, f"{path} is read, and not the newer .bin file beside it", "Remove the outdated one"
+        )
     tensors, found = _weights.in_file(path), {}
     if not tensors or any(0 in stored.shape for stored in tensors.values()):
         raise ValueError(f"{path}: its tensors are empty, as after ZeRO-3 or FSDP; gather them, and save it again.")
@@ -141,7 +147,9 @@ def _tensors(folder: Path) -> dict[str, np.ndarray]:
 def _owners(folder: Path) -> dict[str, list[str]]:
     """What `save_adapter` has noted under `OWNERS`; PEFT notes nothing, and its ranks serve the whole module."""
     with _machine.optional("safetensors", _hub.EXTRA).safe_open(folder / _hub.ADAPTER[0], "numpy") as file:
-        return json.loads((file.metadata() or {}).get(OWNERS, "{}"))
+        metadata = file.metadata() or {}
+        _formats.check(folder, metadata.get("jfed_format"), _formats.ADAPTER)
+        return json.loads(metadata.get(OWNERS, "{}"))
 
 
 def _base_model(

@@ -10,7 +10,6 @@ import json
 import math
 import os
 import shutil
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, _hub, _machine, _processes, _validate, tree
+from jfed import _files, _formats, _hub, _machine, _processes, _validate, messages, tree
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _folders, _images, _quantised, _sentences, _sharding, _weights, kinds, peft
@@ -190,6 +189,7 @@ def save_adapter(
                 outdated.unlink()
         owners = {module: joint.owners for module, joint in joined.items() if not joint.b.any(1).all()}
         metadata = {peft.OWNERS: json.dumps(owners)} if owners else {}  # a row of zeros does not show whose it is
+        metadata["jfed_format"] = str(_formats.ADAPTER)
         _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config, **metadata)
         _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base, arrays))
         _write_files(target, small)
@@ -219,10 +219,11 @@ def _merged(arrays: dict[str, Any], factors: dict[str, Factors], dtype: Any) -> 
             changed += np.square(sum(changes)).sum()
             lost += np.square(found[path] - exact).sum()
     if lost > _ROUNDED**2 * changed:
-        warnings.warn(
-            f"save_pretrained: rounding to bfloat16 alters the change that LoRA has learned by "
-            f"{(lost / changed) ** 0.5:.0%}; give dtype=jnp.float32, or call save_adapter.",
-            stacklevel=3,
+        messages.warn(
+            messages.DoubtfulModel,
+            "save_pretrained: rounding to bfloat16 alters the change that LoRA has learned by "
+            f"{(lost / changed) ** 0.5:.0%}",
+            "Give dtype=jnp.float32, or call save_adapter",
         )
     return found
 

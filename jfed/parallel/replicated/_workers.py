@@ -6,7 +6,6 @@ Notation: n workers, B examples in a batch, m microbatches.
 """
 
 import inspect
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -16,7 +15,7 @@ import optax
 from jax import lax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _explicit, _jaxpr, _keys, _optimizer, _validate, mesh
+from jfed import _axis, _explicit, _jaxpr, _keys, _optimizer, _validate, mesh, messages
 from jfed._influence import influence_each_other
 from jfed.collectives import compressed, dedicated_servers_all_reduce
 from jfed.core import Tree
@@ -279,11 +278,12 @@ def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
     It never is for a sum, a `ValueError`. It may not be for batch normalisation or a mean over tokens, a warning.
     """
     if influence_each_other(loss, params, batch, key):
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulTraining,
             f"{where}(loss=...): its examples influence each other, or it is no mean over them, so {parts} parts of a "
-            "batch do not have the gradient of the whole; return a pair (total, count), such as the sum over tokens "
-            "and their number, or set separate=True to make each part a batch of its own.",
-            stacklevel=2,
+            "batch do not have the gradient of the whole",
+            "Return a pair (total, count), such as the sum over tokens and their number, or set separate=True to "
+            "make each part a batch of its own",
         )
         return
 
@@ -311,10 +311,11 @@ def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
 def check_rows(where: str, name: str, f: Callable, params: Tree, batch: Tree, parts: int) -> None:
     """Warns if there are several parts, and examples influence each other in `f(params, batch)`."""
     if parts > 1 and influence_each_other(f, params, batch):
-        warnings.warn(
+        messages.warn(
+            messages.DoubtfulTraining,
             f"{where}: in its {name} examples influence each other, so {parts} parts of a batch do not have the "
-            "gradient of the whole; treat each example by itself, as layer normalisation does.",
-            stacklevel=2,
+            "gradient of the whole",
+            "Treat each example by itself, as layer normalisation does",
         )
 
 

@@ -19,7 +19,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _explicit, _optimizer, _validate, shuffle, statistics, tree
+from jfed import _explicit, _marks, _optimizer, _validate, shuffle, statistics, tree
 from jfed.core import Algorithm, Population, Tree
 from jfed.parallel.replicated import _workers
 
@@ -151,9 +151,7 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
         size = jax.tree.leaves(population.examples)[0].shape[0]
         return tree.take(population.examples, _rows(words, batch_size, size, t))
 
-    # For `run.stream`. It names the sampler, since `functools.wraps` copies it to wrappers that may do more than take.
-    vars(sample)["_takes_rows"] = sample, functools.partial(_rows, words, batch_size)
-    return sample
+    return _marks.add(sample, rows=functools.partial(_rows, words, batch_size))
 
 
 def _rows(words: jax.Array, batch_size: int, size: Any, t: jax.Array) -> jax.Array:

@@ -15,7 +15,6 @@ import itertools
 import socket
 import sys
 import time
-import warnings
 from collections.abc import Callable, Mapping
 from multiprocessing.connection import wait
 from typing import Any, NamedTuple
@@ -25,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cpu, _optimizer, _transport, _validate, mesh
+from jfed import _cpu, _optimizer, _transport, _validate, mesh, messages
 from jfed.core import Tree
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Trace
@@ -295,7 +294,7 @@ class _Session:
         after = f"run_server: worker {worker} {why} after {len(self.events)} of {self._rounds} gradients"
         if not lines:
             raise ConnectionError(f"{after}, and was the last; see what it says, and start all again.")
-        warnings.warn(f"{after}; going on with {len(lines)} of {len(self.sent)}.", stacklevel=4)
+        messages.warn(messages.Notice, after, f"The server is going on with {len(lines)} of {len(self.sent)} workers")
 
 
 def _listen(
@@ -322,7 +321,7 @@ def _listen(
         door,
         authkey,
         admit=admit,
-        tell=lambda text: warnings.warn(f"run_server: {text}", stacklevel=3),
+        tell=lambda text: messages.warn(messages.Notice, f"run_server: {text}"),
         patience=timeout / 2,  # a worker stuck in a message must not make the others give up
         beat=min(1.0, timeout / 4),
     )
@@ -335,8 +334,8 @@ def _gather(members: _transport.Members, workers: int, timeout: float) -> None:
         for worker, line in list(members.lines.items()):
             if line.poll():  # a worker sends nothing before the start: it is gone
                 members.drop(worker, line)
-                warnings.warn(
-                    f"run_server: worker {worker} was lost before the start; it may join again.", stacklevel=3
+                messages.warn(
+                    messages.Notice, f"run_server: worker {worker} was lost before the start", "It may join again"
                 )
         if time.monotonic() > deadline:
             missing = sorted(set(range(workers)) - members.lines.keys())

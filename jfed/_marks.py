@@ -1,0 +1,86 @@
+"""What a function declares about itself, in one record that names the function it was made for.
+
+`functools.wraps` and `jax.jit` copy the record to a wrapper, which may compute something else. So what it says about
+the computation is void there, unless a wrapper of jfed calls `carry`. What it says about arguments, parameters and the
+names of results still holds, since such a wrapper has the same ones.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+_ATTRIBUTE = "_jfed_marks"
+
+
+@dataclasses.dataclass(frozen=True)
+class Interface:
+    """The marks that also hold for a wrapper."""
+
+    method: Any = None  # a `declare.Method`
+    orders: Mapping[str, Callable] | None = None  # of a function of metrics
+    head: str | None = None  # the path of a classifier's head in its parameters
+    units: Any = None  # a model's `submodels.Layers`, or the reason why it has no sub-models
+    normalises_images: bool = False  # so its inputs must not be standardised
+    traits: Any = None  # of an aggregator's `update`
+
+
+@dataclasses.dataclass(frozen=True)
+class Marks(Interface):
+    """All marks of a function."""
+
+    function: Any = None  # for which they were made
+    features_and_logits: Callable | None = None  # computes a classifier's `apply` and the input of its head
+    scales_bytes: bool = False  # a model divides bytes by 255
+    independent: bool = False  # the examples of a batch do not influence each other
+    made_of: tuple[Callable, Callable] | None = None  # a loss is `criterion(apply(x), y)`: (apply, criterion)
+    rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
+    private: Any = None  # how a gradient of DP-SGD was made
+    inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example
+    for_single_examples: bool = False  # a gradient holds such a change
+    handles_noise: bool = False  # DP-SGD need not examine this change of a gradient
+    origin: Any = None  # the public call that has made it; see `_origins`
+    computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
+
+
+def of(function: Any) -> Marks:
+    """The marks that hold for a function."""
+    marks = _held(function)
+    if marks.function is function:
+        return marks
+    return Marks(**{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)})
+
+
+def add(function: _Function, **marks: Any) -> _Function:
+    """Declares fields of `Marks` for a function, and returns it."""
+    setattr(function, _ATTRIBUTE, dataclasses.replace(of(function), function=function, **marks))
+    return function
+
+
+def carry(inner: Callable, wrapper: _Function, *names: str) -> _Function:
+    """Gives a wrapper those marks of the function inside it that it keeps true, and returns the wrapper."""
+    return add(wrapper, **{name: getattr(of(inner), name) for name in names})
+
+
+def in_place_of(inner: Callable, wrapper: _Function) -> _Function:
+    """Declares that a wrapper computes the same as the function inside it, so all marks hold; returns the wrapper."""
+    marks = of(inner)
+    setattr(wrapper, _ATTRIBUTE, dataclasses.replace(marks, function=wrapper, computes_as=marks.computes_as or inner))
+    return wrapper
+
+
+def copied_from(function: Any) -> Callable | None:
+    """The function whose marks a wrapper has copied; None if it has its own, or none."""
+    owner = _held(function).function
+    return None if owner is function else owner
+
+
+def behind_partial(function: Any) -> Any:
+    """The function of a `functools.partial`, and any other as it is."""
+    return function.func if isinstance(function, functools.partial) else function
+
+
+def _held(function: Any) -> Marks:
+    marks = getattr(function, _ATTRIBUTE, None)
+    return marks if isinstance(marks, Marks) else Marks()
