@@ -75,6 +75,25 @@ def check_classes(where: str, logits: jax.Array, y: jax.Array) -> None:
     )
 
 
+def warn_of_negative_tokens(tokens: Any) -> None:
+    """Warns if logits are asked for, or trained, at a token of -1, which an embedding reads as its last token."""
+    examples = EXAMPLES.get()
+    if is_concrete(tokens):
+        x, y = tokens, np.zeros(np.shape(tokens))
+    elif isinstance(examples, Mapping) and {"x", "y"} <= examples.keys():
+        x, y = examples["x"], examples["y"]
+    else:
+        return
+    is_here = is_concrete((x, y)) and all(getattr(one, "is_fully_addressable", True) for one in (x, y))
+    are_tokens = is_here and getattr(x, "dtype", None) == tokens.dtype and x.shape == getattr(y, "shape", None)
+    if are_tokens and np.any((np.asarray(x) < 0) & (np.asarray(y) >= 0)):
+        messages.warn(
+            messages.DoubtfulData,
+            "A token of -1 is read as the last token of the vocabulary, which changes all later logits",
+            "Give unknown characters a token of their own, and pad with 0 and the label -1",
+        )
+
+
 def _are_signs(y: np.ndarray, num_classes: int) -> bool:
     """Whether labels [E] of two classes are -1 and 1, without any 0, so that -1 is probably a class."""
     return num_classes == 2 and y.ndim < 2 and bool(np.any(y == PADDING) and np.any(y == 1) and not np.any(y == 0))

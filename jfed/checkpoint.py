@@ -159,7 +159,7 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     leaves = body["leaves"]
     single = {name for name, leaf in _named(like) if _kind(leaf)["dtype"] == "float32" and _SUMS.search(name)}
     for entry in leaves:
-        if "stored" in entry and entry["path"] in single and entry["dtype"] in ("bfloat16", "float16"):
+        if "stored" in entry and entry["path"] in single and entry["dtype"] in ("bfloat16", "float16", "int32"):
             entry["dtype"], entry["widened"] = "float32", True
     if difference := _difference(leaves, like):
         cure = "restore with the model and method it was saved with, or choose another folder."

@@ -124,7 +124,7 @@ def test_arguments_may_be_named_and_functions_copied():
 
 
 def test_static_arguments_come_first():
-    cut = _cores.jit(lambda program, x, w: program(x, w), static=1)
+    cut = _cores.OwnedJit(lambda program, x, w: program(x, w), static=1)
     for program in (once, after_another):
         problem.close(cut(program, X, W), jax.jit(program)(X, W))
 

@@ -25,12 +25,12 @@ _LARGE = 2**18
 """Numbers in an array of JAX above which `content` does not copy it, so that it equals only itself."""
 
 
-def jit(function: Callable, *, static: int = 0, donate: int | None = None, inline: bool = False) -> "Jitted":
+def jit(function: Callable, *, donate: int | None = None, inline: bool = False) -> "Jitted":
     """Like `jax.jit`, and runs the parts of `side_by_side` maps on the cores of the CPU.
 
-    The first `static` arguments are hashable and not arrays. Results may reuse the memory of argument `donate`.
+    Results may reuse the memory of argument `donate`.
     """
-    return Jitted(function, static, donate, inline)
+    return Jitted(function, donate, inline)
 
 
 def jit_round(round_fn: Callable) -> "Jitted":
@@ -41,10 +41,10 @@ def jit_round(round_fn: Callable) -> "Jitted":
 class Jitted:
     """A compiled function; attributes such as `lower` are those that `jax.jit` gives."""
 
-    def __init__(self, function: Callable, static: int, donate: int | None, inline: bool):
+    def __init__(self, function: Callable, donate: int | None, inline: bool):
         given_up = () if donate is None else (donate,)
-        self._jitted = jax.jit(function, static_argnums=tuple(range(static)), donate_argnums=given_up, inline=inline)
-        self._static, self._donate = static, donate
+        self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline)
+        self._donate = donate
         self._plans: dict[Any, Plan] = {}
         self._uncut: set[tuple] = set()
         self._lock = threading.RLock()  # so that threads do not compile the same program at once
@@ -78,11 +78,11 @@ class Jitted:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
-        leaves, structure = jax.tree.flatten(args[self._static :])
+        leaves, structure = jax.tree.flatten(args)
         if any(isinstance(x, tree.OffDevice) for x in leaves):
             raise ValueError("round(state): its client states are off the device; call run.step(method, state, ...).")
         kinds = [(getattr(x, "shape", ()), getattr(x, "dtype", type(x))) for x in leaves]
-        signature = (*args[: self._static], structure, *kinds)
+        signature = (structure, *kinds)
         if signature in self._uncut or (device := _cpu_of(leaves)) is None:
             return self._whole(args)
         with _machine.garbage_kept():
@@ -107,13 +107,13 @@ class Jitted:
         """Calls the function as one program."""
         if not _closures.exist():
             return self._jitted(*args)
-        return _closures.call(self._jitted, self._static, *args, donated=self._donated(args))
+        return _closures.call(self._jitted, 0, *args, donated=self._donated(args))
 
     def _donated(self, args: tuple) -> range:
         """The leaves whose memory may be used."""
         if self._donate is None:
             return range(0)
-        first = len(jax.tree.leaves(args[self._static : self._donate]))
+        first = len(jax.tree.leaves(args[: self._donate]))
         return range(first, first + len(jax.tree.leaves(args[self._donate])))
 
     def _cut(self, trace: Any, arrays: list, donated: range) -> Plan | None:

@@ -129,7 +129,7 @@ class _AllFound(Exception):
     """Ends the first program, so that it trains nobody and calls no host."""
 
 
-@functools.partial(jax.jit, static_argnums=(0, 1))
+@functools.partial(_cores.OwnedJit, static=2)
 def _windows(function: Callable, static: tuple, given: tuple) -> list[jax.Array]:
     """For each store, the sorted ids [K] of its first read or write; N stands for repeats and empty slots."""
     counts = {x.store: x.shape[0] for x in jax.tree.leaves(given, is_leaf=_is_absent) if _is_absent(x)}
@@ -153,7 +153,7 @@ def _windows(function: Callable, static: tuple, given: tuple) -> list[jax.Array]
     return [found.get(number, ids) for number, ids in enumerate(nobody)]
 
 
-@functools.partial(_cores.jit, static=2, donate=2)
+@functools.partial(_cores.OwnedJit, static=2, donate=2)
 def _on_windows(function: Callable, static: tuple, rows: list[list], windows: list[jax.Array], given: tuple) -> tuple:
     """Returns the results, the rows afterwards, the ids that were written, and whether an id was in no window."""
     misses, written = [jnp.array(False)], dict[int, jax.Array]()

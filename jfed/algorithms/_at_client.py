@@ -11,6 +11,7 @@ import optax
 from jfed import statistics, tree
 from jfed.algorithms import _down
 from jfed.algorithms._forward import Client, Forward, Setting, no_loss
+from jfed.algorithms._stages import warn_if_cut
 from jfed.algorithms._work import measured, per_array, remade
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
@@ -159,7 +160,8 @@ def like_before(where: str, function: str, name: str, new: Tree, old: Tree) -> T
         given, needed = (f"shape {one[path]}" if path in one else "nothing" for one in (found, wanted))
         detail = "other containers" if path is None else f"{given} at {path!r}, where the {name} has {needed}"
         raise ValueError(f"{where}({function}): its result has {detail}; return a tree in the shapes of the {name}.")
-    return jax.tree.map(lambda x, before: jnp.asarray(x, before.dtype), new, old)
+    warn_if_cut(f"{where}({function})", name, new, old)
+    return jax.tree.map(lambda x, before: jnp.asarray(x, jnp.asarray(before).dtype), new, old)
 
 
 def running(params: Tree) -> list:

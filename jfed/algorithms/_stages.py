@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, _validate, compress, tree
+from jfed import _keys, _optimizer, _validate, compress, messages, tree
 from jfed._xla_cpu import computed_once
 from jfed.core import ClientWork, Cohort, Shared, Summation, Traffic, Tree
 
@@ -165,6 +165,7 @@ def _send(options: Options, shared: Shared, client: Cohort, carry: Tree) -> tupl
     held, like = _keys.with_own_keys(client.state["uplink"], key), options.message(shared.params)
     message, uplink = options.uplink.update(update, held, like, key=key, round=shared.round)
     remembered = {"uplink": uplink, "memory": memory}
+    warn_if_cut("federated", "client state", remembered, {name: client.state[name] for name in remembered})
     # A message that is not finite is not finite weighted either; without an uplink the update is the message.
     finite = tree.all_finite(remembered if options.sent_as_is else (update, remembered))
     return Sent(message, trained, finite), remembered
@@ -237,6 +238,7 @@ def aggregate(
         # Messages may be more precise than the model, as those of `error_feedback` are, or have another structure.
         if jax.tree.structure(like) != jax.tree.structure(mean):  # type: ignore[operator]
             like = mean
+        warn_if_cut("federated(aggregator)", "state", next_, state.aggregator)
         found, before = (mean, next_), (like, state.aggregator)
         return *jax.tree.map(lambda x, y: x if x.dtype == y.dtype else x.astype(y.dtype), found, before), {}
     total, next_, metrics, normalise_by = added["message"], state.aggregator, {}, options.normalise_by
@@ -288,6 +290,28 @@ def traffic(
         up=up if sent is None else jnp.where(clients.weight != 0, sent, 0).astype(up.dtype),
         down=tree.count_bytes(tree.nbytes((model, shared.extra)), clients.size > 0),
     )
+
+
+def warn_if_cut(where: str, name: str, new: Tree, old: Tree) -> None:
+    """Warns if floats replace the integers of a state, whose dtypes never change.
+
+    Args:
+      where: the method and its function.
+      name: of the state.
+      new: what the function has returned.
+      old: the state before.
+
+    Returns:
+      Nothing.
+    """
+    before = tree.by_path(old)
+    for path, x in tree.by_path(new).items():
+        is_whole = path in before and jnp.issubdtype(jax.typeof(before[path]).dtype, jnp.integer)
+        if is_whole and jnp.issubdtype(jax.typeof(x).dtype, jnp.floating):
+            what = (
+                f"{where}: the {name} has an integer dtype{f' at {path!r}' if path else ''}, so its fractions are cut"
+            )
+            messages.warn(messages.DoubtfulTraining, what, "Start it as a float, such as 0.0, or return integers")
 
 
 def knows_model(state: FederatedState) -> bool:

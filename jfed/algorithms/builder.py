@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cores, _offload, _validate, tree
-from jfed.algorithms import _at_client, _at_server, _down, _stages
+from jfed.algorithms import _at_client, _at_server, _down, _first_types, _stages
 from jfed.algorithms._at_client import AtClient, Result
 from jfed.algorithms._at_server import AtServer, Server, Stack, Updated
 from jfed.algorithms._forward import Client, Forward
@@ -117,7 +117,7 @@ def build(
     _check(at_client, at_server, has_personal=personal is not None, global_model=global_model)
     if needs_mean:
         _at_server.check_mean(name, options)
-    inner = _federated(at_client, at_server, down)
+    inner = _federated(*_first_types.typed(at_client, at_server, down), down)
     sent = (lambda params, state, i: params) if down is None else down
     sends_whole_arrays = _codes_messages(options)
 

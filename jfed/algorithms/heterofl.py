@@ -37,6 +37,7 @@ def heterofl(
     scaler: bool = True,
     masked_loss: bool = True,
     draw_seed: int = 0,
+    rescale: bool = True,
     **options: Any,
 ) -> Algorithm:
     """HeteroFL: a client of rate r trains the first `ceil(r U)` units of each hidden layer.
@@ -59,6 +60,8 @@ def heterofl(
       masked_loss: whether a client sets the logits of classes that it lacks to 0, and their weights in the head do not
         count in the mean. It reads labels beside the loss, so DP-SGD needs False.
       draw_seed: of the draws, which server and clients both know.
+      rescale: whether, if the largest rate is below 1, `init` gives each kernel the variance for its fewer inputs,
+        as if the widest sub-model had been initialised by itself. Give False for trained parameters.
       **options: those of `federated`, except `server`, `aggregator` and user-level DP.
 
     Returns:
@@ -69,6 +72,10 @@ def heterofl(
     method = _on_sub_models(work, model, plan, options)
 
     def init_fn(params: Tree) -> Tree:
+        if rescale and max(levels) < 1:
+            params = submodels.as_if_narrow(
+                layers, params, _rates.counts(max(levels), submodels.widths(layers, params))
+            )
         widest = _rates.first_units([max(levels)], 0, submodels.widths(layers, params))
         return method.init(submodels.masked(params, submodels.masks(layers, params, widest)))
 

@@ -17,7 +17,7 @@ these methods train those matrices, and average any other arrays, such as a head
 
 Given a whole model, they make its LoRA matrices, and each client that trains at once has a copy of the model. The first
 A is then the same in every run. `flora` draws the next ones from the run's key. With `whole_model=True` any parameters
-count as a whole model, also those with such layers.
+count as a whole model, also those with such layers. Give `whole_model=False` for LoRA matrices of your own making.
 
 Clients have W from the start and add the changes to it, which travel as factors, or as whole matrices where those are
 fewer bytes. A client that was absent also needs the changes that it missed. Its `"traffic"` includes them with
@@ -34,13 +34,14 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _keys, _validate, declare, tree
+from jfed import _keys, _validate, declare, messages, tree
 from jfed.algorithms._pairs import Layout, Pair, is_pair, plus, product
 from jfed.algorithms._work import chosen, remade
 from jfed.algorithms.federated import FederatedState
 from jfed.algorithms.ranks import FEDEX, FEDIT, FFA, FLORA, Ranks, Rule, by_rule
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums, inside_clipping
+from jfed.models import parts
 
 
 class Adapted(NamedTuple):
@@ -52,7 +53,14 @@ class Adapted(NamedTuple):
 
 
 @declare.method("FedIT", paper="Zhang et al. 2023, arXiv:2305.05644")
-def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any) -> Algorithm:
+def fedit(
+    work: ClientWork,
+    *,
+    rank: int = 8,
+    adapts: Callable[[str], bool] | None = None,
+    whole_model: bool | None = None,
+    **options: Any,
+) -> Algorithm:
     """Averages the LoRA matrices A and B separately (FedIT, Zhang et al. 2023, arXiv:2305.05644).
 
     Args:
@@ -60,18 +68,23 @@ def fedit(work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | No
       rank: r, for a whole model.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
-      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
-        layer has matrices "a" and "b".
+      whole_model: True makes new LoRA matrices in any case; False declares matrices "a" and "b" as those of LoRA.
+      **options: those of `fedavg` except `normalise_by`.
 
     Returns:
       The method.
     """
-    return _lora("fedit", work, FEDIT, rank, adapts, options)
+    return _lora("fedit", work, FEDIT, rank, adapts, whole_model, options)
 
 
 @declare.method("FFA-LoRA", paper="Sun et al. 2024, arXiv:2403.12313")
 def ffa_lora(
-    work: ClientWork, *, rank: int = 8, adapts: Callable[[str], bool] | None = None, **options: Any
+    work: ClientWork,
+    *,
+    rank: int = 8,
+    adapts: Callable[[str], bool] | None = None,
+    whole_model: bool | None = None,
+    **options: Any,
 ) -> Algorithm:
     """Trains and sends B alone, with an A that all clients share (FFA-LoRA, Sun et al. 2024, arXiv:2403.12313).
 
@@ -80,13 +93,13 @@ def ffa_lora(
       rank: r, for a whole model.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
-      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
-        layer has matrices "a" and "b".
+      whole_model: True makes new LoRA matrices in any case; False declares matrices "a" and "b" as those of LoRA.
+      **options: those of `fedavg` except `normalise_by`.
 
     Returns:
       The method.
     """
-    return _lora("ffa_lora", work, FFA, rank, adapts, options)
+    return _lora("ffa_lora", work, FFA, rank, adapts, whole_model, options)
 
 
 @declare.method("FedEx-LoRA", paper="Singhal et al. 2024, arXiv:2410.09432")
@@ -97,6 +110,7 @@ def fedex_lora(
     adapts: Callable[[str], bool] | None = None,
     count_missed: bool = False,
     ranks: Ranks | None = None,
+    whole_model: bool | None = None,
     **options: Any,
 ) -> Algorithm:
     """Averages A and B, and adds the residual to the base model (FedEx-LoRA, Singhal et al. 2024, arXiv:2410.09432).
@@ -108,13 +122,13 @@ def fedex_lora(
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       count_missed: whether `"traffic"` includes the changes that a client missed while absent; needs `num_clients`.
       ranks: for a model of `models.lora`, the rank of each client, or one for all; by default the model's.
-      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
-        layer has matrices "a" and "b".
+      whole_model: True makes new LoRA matrices in any case; False declares matrices "a" and "b" as those of LoRA.
+      **options: those of `fedavg` except `normalise_by`.
 
     Returns:
       The method.
     """
-    return _lora("fedex_lora", work, FEDEX, rank, adapts, options, ranks, count_missed)
+    return _lora("fedex_lora", work, FEDEX, rank, adapts, whole_model, options, ranks, count_missed)
 
 
 @declare.method("FLoRA", paper="Wang et al. 2024, arXiv:2409.05976")
@@ -125,6 +139,7 @@ def flora(
     adapts: Callable[[str], bool] | None = None,
     count_missed: bool = False,
     ranks: Ranks | None = None,
+    whole_model: bool | None = None,
     **options: Any,
 ) -> Algorithm:
     """Merges the mean LoRA update into the model, and resets A and B (FLoRA, Wang et al. 2024, arXiv:2409.05976).
@@ -136,13 +151,13 @@ def flora(
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       count_missed: whether `"traffic"` includes the changes that a client missed while absent; needs `num_clients`.
       ranks: for a model of `models.lora`, the rank of each client, or one for all; by default the model's.
-      **options: those of `fedavg` except `normalise_by`, and `whole_model=True` to make new LoRA matrices even if a
-        layer has matrices "a" and "b".
+      whole_model: True makes new LoRA matrices in any case; False declares matrices "a" and "b" as those of LoRA.
+      **options: those of `fedavg` except `normalise_by`.
 
     Returns:
       The method.
     """
-    return _lora("flora", work, FLORA, rank, adapts, options, ranks, count_missed)
+    return _lora("flora", work, FLORA, rank, adapts, whole_model, options, ranks, count_missed)
 
 
 def _lora(
@@ -151,13 +166,13 @@ def _lora(
     rule: Rule,
     rank: int,
     adapts: Callable[[str], bool] | None,
+    whole_model: bool | None,
     options: dict[str, Any],
     ranks: Ranks | None = None,
     count_missed: bool = False,
 ) -> Algorithm:
     """The method of a rule, for the LoRA matrices that the parameters have, or else for new ones."""
     _validate.at_least_one(where, "rank", rank, "8 is usual")
-    whole_model = options.pop("whole_model", False)  # not a default of the methods, which `compare` checksums
     if whole_model and ranks is not None:
         raise ValueError(f"{where}(whole_model=True): ranks are for a model of models.lora; give rank instead.")
     chosen_twice = f"{where}: models.lora has chosen rank and matrices; leave out rank and adapts"
@@ -172,10 +187,10 @@ def _lora(
     )
 
     def init_fn(params: Tree) -> FederatedState:
-        pairs = [] if whole_model else _own_pairs(params, adapts)
-        if not pairs:
+        pairs = {} if whole_model else _own_pairs(params, adapts)
+        if not pairs or (whole_model is None and not _are_lora(where, pairs)):
             return of_whole.init(_adapted(where, jax.tree.map(jnp.asarray, params), rule, rank, adapts))
-        if adapts is not None or any(rank not in (8, len(pair["b"])) for pair in pairs):
+        if adapts is not None or any(rank not in (8, len(pair["b"])) for pair in pairs.values()):
             raise ValueError(f"{chosen_twice}, or give whole_model=True to make new LoRA matrices.")
         return of_part.init(params)
 
@@ -188,12 +203,27 @@ def _lora(
     return Algorithm(init_fn, round_fn, lambda state: _merged(state.params) if is_whole(state) else state.params)
 
 
-def _own_pairs(params: Tree, adapts: Callable[[str], bool] | None) -> list[Pair]:
+def _own_pairs(params: Tree, adapts: Callable[[str], bool] | None) -> dict[str, Pair]:
     """The LoRA matrices that the layers of a model have already, as far as `adapts` selects them."""
     layers = {
         path: node for path, node in tree.by_path(params, is_pair).items() if is_pair(node) and node is not params
     }
-    return [pair for path, pair in layers.items() if adapts is None or adapts(f"{path}/a") or adapts(f"{path}/b")]
+    return {path: pair for path, pair in layers.items() if adapts is None or adapts(f"{path}/a") or adapts(f"{path}/b")}
+
+
+def _are_lora(where: str, pairs: dict[str, Pair]) -> bool:
+    """Whether `models.lora` has made these matrices; of others it guesses by their rank, and says so."""
+    shapes = {f"{path}/{name}": jnp.shape(pair[name]) for path, pair in pairs.items() for name in "ab"}
+    if parts.are_trained(shapes):
+        return True
+    has_low_rank = any(len(pair["b"]) <= min(len(pair["a"]), pair["b"].shape[1]) for pair in pairs.values())
+    messages.warn(
+        messages.DoubtfulTraining,
+        f'{where}: the matrices "a" and "b" of {min(pairs)!r} are taken for '
+        + ("LoRA matrices" if has_low_rank else "ordinary weights"),
+        "Give whole_model=False if they are LoRA matrices, and whole_model=True if they are ordinary weights",
+    )
+    return has_low_rank
 
 
 def _adapted(where: str, params: Tree, rule: Rule, rank: int, adapts: Callable[[str], bool] | None) -> Adapted:

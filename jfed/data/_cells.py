@@ -247,6 +247,42 @@ def may_be_whole(cell: str) -> bool:
     return cell.lstrip("+-").isdigit() or bool(_THOUSANDS.fullmatch(cell))
 
 
+def amounts(texts: Sequence[str], decimal: str, *, is_stated: bool) -> list[float | None] | None:
+    """Reads a column whose cells all have one unit, such as "$5" or "10%", or separators between thousands.
+
+    Args:
+      texts: the cells; "" is a missing value.
+      decimal: the decimal sign.
+      is_stated: whether the user gave it; otherwise "1,200" has two meanings.
+
+    Returns:
+      The numbers, with 0.1 for "10%" as in a workbook; None if the column is no such one.
+
+    >>> amounts(["$1,200.50", "", "-$3"], ".", is_stated=True), amounts(["$1", "€1"], ".", is_stated=True)
+    ([1200.5, None, -3.0], None)
+    """
+    between = "[," if decimal == "." else "[."
+    between += "'\u00a0\u202f]"
+    digits = (
+        rf"(?:[1-9]\d{{0,2}}(?:{between}\d{{3}})+|\d+)(?:[{decimal}]\d+)?"
+        if is_stated
+        else rf"\d+(?:[{decimal}]\d\d?)?"
+    )
+    pattern = re.compile(rf"([-+\u2212]?)([$€£¥]?)\s?({digits})\s?([%$€£¥]?)")
+    found: list[float | None] = []
+    units = set()
+    for text in texts:
+        value = None
+        if text:
+            if not (parts := pattern.fullmatch(text)):
+                return None
+            sign, before, size, after = parts.groups()
+            value = number(sign + re.sub(between, "", size), decimal)
+            units.add(before + after)
+        found.append(value / 100 if value is not None and "%" in units else value)
+    return found if len(units) == 1 else None
+
+
 def is_number(cell: Any) -> bool:
     """Whether a cell is a number with either decimal sign."""
     return any(number(cell, sign) is not None for sign in _NUMBER)

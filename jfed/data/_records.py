@@ -29,6 +29,8 @@ _KEYS = 4  # levels of keys under which rows are looked for
 def is_json(path: Path, start: str) -> bool:
     """Whether a file is JSON, by its last known suffix or else by its first characters."""
     known = [suffix for suffix in map(str.lower, path.suffixes) if suffix in {".json", ".csv", ".tsv", *_LINES}]
+    if not re.match(r"\s*[\[{]", start) and re.match(r"[^\n<{]*[,;\t|]", start):  # a table under another name
+        return False
     return known[-1] not in (".csv", ".tsv") if known else bool(re.match(r'[\s\[]*\{\s*"', start))
 
 

@@ -15,6 +15,8 @@ from jfed.data import _cells, _names
 
 _WHOLE = re.compile(r"-?\d{1,100}")
 _CODE = re.compile(r"[A-Z]\d+(\.\d+)*|\d+(\.\d\d?){2,}|\d+(,\d\d?){2,}")  # V45.8, 1.2.3, or classes 1,2,3
+_DIAGNOSIS = re.compile(r"\d{3}(\.\d\d?)?")  # of ICD-9
+_OFTEN = 10
 
 
 class Known(NamedTuple):
@@ -94,6 +96,8 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     words = counts.keys() - numbers
     if words and not known.are_scores and all(map(_CODE.fullmatch, words)):
         return None
+    if words and not known.are_scores and known.decimal is None and _are_repeated(counts, words):
+        return None
     decimal = known.decimal or "."
     if known.decimal is None and cells.separator == ";":  # elsewhere "3,7" may list two classes
         decimal = _cells.decimal_sign(cells.where, [numbers], cells.separator)
@@ -102,7 +106,8 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     has_fraction = any(value % 1 for value in values if value is not None)
     if not (known.are_scores or has_fraction):
         return None
-    sign = _sign_of_classes(counts)
+    are_strings = not cells.separator and all(isinstance(cell, str) for cell in cells.frame[column].tolist())
+    sign = _sign_of_classes(counts, are_strings)
     if sign and not known.are_scores and known.decimal is None:
         found = f"{cells.where}: {column!r} is read as classes, since it has {sign}"
         messages.warn(messages.DoubtfulData, found, "Give classes=1 if they are scores, or else list them in classes=")
@@ -111,13 +116,24 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     if any(wrong):
         fix = "correct it, add it to missing=, give decimal= for its sign, or list the labels in classes="
         raise cells.error(column, wrong, f", but scores must be plain numbers; {fix}.")
+    if not known.are_scores:
+        messages.note(f"{cells.where}: {column!r} is read as scores. If its values are classes, list them in classes=.")
     return np.array(values, np.float32)[:, None]
 
 
-def _sign_of_classes(counts: Counter[str]) -> str:
+def _are_repeated(counts: Counter[str], words: Collection[str]) -> bool:
+    """Whether numbers and words recur as classes do; a word that occurs once may be a typing error among scores."""
+    return 2 * len(counts) <= counts.total() and all(counts[word] > 1 for word in words)
+
+
+def _sign_of_classes(counts: Counter[str], are_strings: bool) -> str:
     """What suggests that labels with fractions are classes; "" if nothing does."""
     if len(counts) <= min(_names.FEW, counts.total() / 10):
         return f"only {len(counts)} different values"
+    if are_strings and min(counts.values()) >= _OFTEN:
+        return "strings that all recur"
+    if _OFTEN * len(counts) <= counts.total() and all(map(_DIAGNOSIS.fullmatch, counts)):
+        return f"recurring codes such as {min(counts)}"
     sections = [label for label in counts if re.fullmatch(r"\d+\.[1-9]", label) and f"{label}0" in counts]
     return f"both {sections[0]} and {sections[0]}0" if sections else ""
 

@@ -1,5 +1,6 @@
 """Reads a folder with one text a file, whose entries are clients or classes."""
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from jfed.data import _cells, _encodings, _limits, _listing
 SUFFIXES = (".txt", ".md")
 
 _NOTES = ("readme", "license", "licence")
+_ABOUT = ("about", "citation", "classes", "description", "index", "info", "labels", "notes", "sources", "urls", "vocab")
 _UNLABELLED = ("unsup", "unlabeled", "unlabelled")  # IMDB has the first beside "pos" and "neg"
 
 
@@ -33,13 +35,18 @@ def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> No
 
 
 def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
-    """Leaves out loose files beside the subfolders of classes, and unlabelled texts, unless `classes` names them."""
+    """Leaves out notes beside the subfolders of classes, and unlabelled texts, unless `classes` names them."""
     subfolders = sorted({_entry(file) for file in files if len(file.parts) > 1})
     if not subfolders:
         return files
     if all(map(_listing.is_part, subfolders)) and any(len(file.parts) > 2 for file in files) and not classes:
         raise ValueError(f"{folder}: {subfolders} are splits, not classes; name one, as {folder / subfolders[-1]}.")
     kept = {_cells.folded(name) for name in subfolders} - {*_UNLABELLED} | {*map(_cells.folded, classes)}
+    loose = [file for file in files if len(file.parts) == 1 and not classes and not _is_note(file, subfolders)]
+    if loose:
+        found = f"{folder}: the files {[file.name for file in loose]!r:.200} are read as a class each"
+        messages.warn(messages.DoubtfulData, found, "List the classes that you want in classes=")
+    kept |= {_cells.folded(file.stem) for file in loose}
     left_out = {file.parts[0] for file in files if _cells.folded(_entry(file)) not in kept}
     if left_out and not classes:
         found = f"{folder}: {sorted(left_out)!r:.200} are taken for no classes, and are left out"
@@ -54,6 +61,12 @@ def read(folder: Path, files: list[Path], columns: tuple[str, str], encoding: st
         raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")
     frame = _cells.frame_of([texts.values(), map(_entry, texts)], list(texts))
     return _cells.Cells(folder, frame.set_axis(list(columns), axis=1), unit="file")
+
+
+def _is_note(file: Path, subfolders: Sequence[str]) -> bool:
+    """Whether a file seems to describe the data or one of their classes, as IMDB's urls_neg.txt does."""
+    words = {*re.split(r"[\W_]+", file.stem.lower())}
+    return bool(words & {*_NOTES, *_ABOUT, *_UNLABELLED, *map(str.lower, subfolders)})
 
 
 def _entry(file: Path) -> str:

@@ -145,7 +145,7 @@ def read_table(
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
     of_ends = [mark for mark in missing if mark not in _names.DASHES] if missing == list(MISSING) else missing
     gap_words = {name: of_ends if name in ends else missing for name in held}
-    read = _on_cores(lambda name: _column(cells, name, known.get(name), gap_words[name], name == label), held)
+    read = _on_cores(lambda name: _column(cells, name, known.get(name), gap_words[name], name == label, decimal), held)
     found = dict(zip(held, read, strict=True))
     for name in ends:
         if name in found and found[name].gap.any():
@@ -185,7 +185,9 @@ class _Column(NamedTuple):
     learned: Any  # the mean of the numbers, or the words
 
 
-def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], is_label: bool) -> _Column:
+def _column(
+    cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], is_label: bool, decimal: str | None
+) -> _Column:
     """Reads a column; `known` is True for words, None for what fits, or what the first table had under `learned`."""
     plain = isinstance(known, bool | list)
     marks = [one for mark in missing if (one := _cells.number(mark, ".")) is not None]
@@ -200,6 +202,8 @@ def _column(cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], 
         absent = {"", *(str(mark).casefold() for mark in missing)} - ({*_names.DASHES} if "+" in texts else set())
         texts = ["" if text.casefold() in absent else text for text in texts]
         numbers = [None if plain else _cells.number(cell, cells.decimal) for cell in found]
+        if not (plain or is_label) and any(text and one is None for text, one in zip(texts, numbers, strict=True)):
+            numbers = _cells.amounts(texts, cells.decimal, is_stated=decimal is not None) or numbers
         value = np.array([np.nan if one is None else one for one in numbers])[place]
         gap = np.array([not text for text in texts])[place] | np.isin(value, marks)
         wrong = ~gap & np.isnan(value)

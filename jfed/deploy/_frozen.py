@@ -125,9 +125,9 @@ def difference(of_server: str, of_node: str) -> str:
     return next((text for text, _ in _differences(of_server, of_node)), "")
 
 
-def is_one_constant_apart(of_server: str, of_node: str) -> bool:
-    """Whether two `Frozen.text`s differ only in one matrix outside any `Part`, which may be a node's preprocessing."""
-    return [is_of_part for _, is_of_part in _differences(of_server, of_node)] == [False]
+def differ_in_constants(of_server: str, of_node: str) -> bool:
+    """Whether two `Frozen.text`s differ only in matrices outside any `Part`, which may be a node's preprocessing."""
+    return {is_of_part for _, is_of_part in _differences(of_server, of_node)} == {False}
 
 
 def _differences(of_server: str, of_node: str) -> Iterator[tuple[str, bool]]:

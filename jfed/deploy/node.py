@@ -127,8 +127,8 @@ class Node:
           params: the initial model.
           examples: the rows of this client, leaves [n, ...].
           client: its number, from 0 on.
-          check_frozen: whether to refuse a server whose frozen model differs from this node's, and to warn if a single
-            matrix that the loss closes over does.
+          check_frozen: whether to refuse a server whose frozen model differs from this node's, and to warn if other
+            matrices that the loss closes over do.
         """
         _validate.whole_number("Node", "client", client, "clients are numbered from 0")
         _validate.flags("Node", check_frozen=check_frozen)
@@ -220,7 +220,7 @@ class Node:
         with self.compiling():
             of_node = self._works[work].frozen.text
         difference = _frozen.difference(frozen, of_node)
-        if _frozen.is_one_constant_apart(frozen, of_node):
+        if _frozen.differ_in_constants(frozen, of_node):
             messages.warn(
                 messages.DoubtfulModel,
                 f"node {self.client}: {difference} at the server",

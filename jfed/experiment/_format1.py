@@ -1,7 +1,7 @@
 """Continues the cells of folders of format 1 as they were begun, so that new seeds fit the ones that they hold.
 
 Format 1 has no fingerprint. It tested the average of peers' models and Per-FedAvg's model before its step, took the
-last layer by name for the head, and gave FedRep one epoch.
+last layer by name for the head, gave FedRep one epoch, and made new LoRA matrices for any model.
 """
 
 import dataclasses
@@ -18,6 +18,7 @@ from jfed.experiment._described import described
 from jfed.experiment.cell import Cell
 
 _KEEP_HEAD = (algorithms.fedper, algorithms.fedrep, algorithms.partially_local, gossip.personalised)
+_LORA = (algorithms.fedit, algorithms.ffa_lora, algorithms.fedex_lora, algorithms.flora)
 _LESS_IS_BETTER = {"loss", "losses", "perplexity", "nll", "error", "errors", "mse", "mae", "rmse"}
 
 
@@ -33,6 +34,8 @@ def as_begun(cell: Cell, folder: Path) -> Cell:
         begun = begun.with_values({"is_local": is_local})
         if list(map(is_local, paths)) != _local_today(cell, paths, is_local):
             _warn(cell, folder, f"keep {[path for path in paths if is_local(path)]} at the clients, against the paper")
+    if function in _LORA and "whole_model" not in cell.given:
+        begun = begun.with_values({"whole_model": True})
     if function is algorithms.fedrep:
         begun = begun if "epochs" in cell.given else begun.with_values({"epochs": 1})
         values = begun.first().by_name()
@@ -46,6 +49,8 @@ def config(held: Mapping[str, Any], cell: Cell) -> dict[str, Any]:
     found = dict(held)
     if found.get("evaluate") == "evaluate_model":
         del found["evaluate"]
+    if cell.values.get("whole_model"):
+        found["whole_model"] = True
     if cell.blueprint.name and found.get("model") == described(cell.model):
         found["model"] = cell.blueprint.name
     return found

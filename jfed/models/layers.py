@@ -14,7 +14,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _labels, _validate
 from jfed._xla_cpu import computed_once, on_cpu
 from jfed.core import Tree
 from jfed.models import _norms
@@ -198,6 +198,7 @@ def embed(layer: Tree, tokens: jax.Array) -> jax.Array:
     """
     if not jnp.issubdtype(tokens.dtype, jnp.integer):
         raise ValueError(f"x of dtype {tokens.dtype}: tokens must be integers; write x.astype(int).")
+    _labels.warn_of_negative_tokens(tokens)
     table = jnp.asarray(layer["embedding"])
     return jnp.take(wide(table), tokens, axis=0)
 

@@ -82,7 +82,15 @@ class Assembled(Network):
     def __init__(self, *args: Any, **options: Any):
         """Checks and keeps the arguments of `build`; subclasses make the layers."""
         self.build(*args, **options)
+        self.deterministic = False
         self.arguments = args, tuple(options.items())  # not the model: two modules would then be unequal as pytrees
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Passes `deterministic` on to the layers with dropout."""
+        super().__setattr__(name, value)
+        for layer in vars(self).values() if name == "deterministic" else ():
+            if isinstance(layer, nnx.Dropout | Assembled):
+                layer.deterministic = value
 
     def apply(self, params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:  # type: ignore[override]
         """Computes the outputs for other parameters, as `Model.apply` does."""

@@ -335,6 +335,12 @@ def published(where: str, model: Any) -> tuple[Pretrained, Callable[[Tree], Tree
     return _published_model(where, model), lambda params: params
 
 
+def are_trained(shapes: dict[str, tuple[int, ...]]) -> bool:
+    """Whether any `Part` that exists has parameters with all these paths and shapes."""
+    trained = (tree.by_path(jax.eval_shape(part.init, jax.random.key(0))) for part in list(_PARTS))
+    return any(shapes.items() <= {(path, x.shape) for path, x in own.items()} for own in trained)
+
+
 def frozen_paths() -> dict[int, str]:
     """The path of each frozen array of any part, by the array's `id`, to find it in a traced program."""
     return {id(x): path for part in list(_PARTS) for path, x in tree.by_path(part.frozen).items()}

@@ -157,6 +157,26 @@ def masked(params: Tree, masks: Tree) -> Tree:
     return tree.with_running(jax.tree.map(lambda x, mask: jnp.where(mask, x, 0), params, masks), params)
 
 
+def as_if_narrow(layers: Layers, params: Tree, counts: Mapping[str, int]) -> Tree:
+    """Scales initial kernels, whose variance is proportional to 1 / inputs, for a model with fewer units.
+
+    Args:
+      layers: the model's declaration of its units.
+      params: initial parameters of the whole model.
+      counts: the number of units of each name in the narrow model.
+
+    Returns:
+      The parameters, with their shapes.
+    """
+    whole = widths(layers, params)
+
+    def one(path: tuple, x: jax.Array) -> jax.Array:
+        inputs = _named_axes(layers, tree.name_of(path), x).get(x.ndim - 2)
+        return x if inputs is None else x * math.sqrt(whole[inputs] / counts[inputs])
+
+    return jax.tree.map_with_path(one, params)
+
+
 def scaled(layers: Layers, params: Tree, factor: jax.Array) -> Tree:
     """Multiplies the output of each dense layer and convolution that makes hidden units.
 

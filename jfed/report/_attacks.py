@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from jfed import _files, _validate, plot
-from jfed.report import _columns, _tables
+from jfed.report import _columns, _doubts, _tables
 from jfed.report._cells import Plan, key_of
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def attack_table(
                 parts.append(([keys[place] for place in places], column, f"Setting: {others}." * bool(others)))
     captions = [caption for _, _, caption in parts[:-1]] + [f"{parts[-1][2]} {result.description}".strip()]
     text = "\n\n".join(
-        _tables.written(style, keys, [column], caption)
+        _tables.written(style, keys, [column], caption, _doubts.lines(result.warnings))
         for (keys, column, _), caption in zip(parts, captions, strict=True)
     )
     if path is not None and result.run.writer:

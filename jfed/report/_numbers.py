@@ -12,6 +12,8 @@ import numpy as np
 from jfed.report._orders import known_order as known_order
 from jfed.report._orders import order_of as order_of
 
+_SOUND_LOSS = 1e4  # in training; far below those that precede an overflow
+
 
 def ending(curves: np.ndarray, last: float) -> np.ndarray:
     """The mean of the `last` evaluations, a number or a share of them: [..., P] -> [...]."""
@@ -37,7 +39,10 @@ def diverged_from(curves: Mapping[str, Any]) -> np.ndarray:
         return np.asarray(curves.get(name, 0.0), float)
 
     all_dropped = np.isnan(curve("train_loss")) & (curve("dropped") > 0)
-    signs = ~np.isfinite(curve("loss")) | (curve("diverged") > 0) | all_dropped
+    # A model that rules out the class of a test example has an infinite loss.
+    is_infinite = np.isposinf(curve("loss"))
+    trains_well = np.asarray(curves.get("train_loss", math.nan), float) < _SOUND_LOSS
+    signs = ~(np.isfinite(curve("loss")) | is_infinite & trains_well) | (curve("diverged") > 0) | all_dropped
     signs = np.broadcast_to(signs, np.broadcast_shapes(*map(np.shape, curves.values())))
     return np.logical_and.accumulate(signs[..., ::-1], -1)[..., ::-1]
 

@@ -42,8 +42,11 @@ def known_order(metric: str) -> Callable | None:
             return max
         falls = orders != {max}
         negated = bool(words & {"neg", "negative"}) and bool(words & {"likelihood", "loglikelihood", "elbo"})
-        negated |= metric.lower().startswith("neg_") and "error" in words  # as scikit-learn names its scores
-        negated |= metric.lower() in ("neg_log_loss", "neg_brier_score")
+        # As scikit-learn names its scores; but "negative_loss" is often that of the negative pairs.
+        is_score = re.match(
+            "(val_|test_|train_)?(neg|negative|negated|minus)(?![a-z])", metric[:1].lower() + metric[1:]
+        )
+        negated |= bool(is_score) and falls and ("loss" not in words or "log" in words)
         return min if falls != (negated or bool(words & _REVERSING)) else max
     return None
 

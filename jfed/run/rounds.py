@@ -251,8 +251,8 @@ def check_run(where: str, key: jax.Array, rounds: int, start: int, every: int) -
     return int(start)
 
 
-_scan = _cores.jit(_scan_rounds, static=7)
-_scan_in_place = _cores.jit(_scan_rounds, static=7, donate=8)
+_scan = _cores.OwnedJit(_scan_rounds, static=7)
+_scan_in_place = _cores.OwnedJit(_scan_rounds, static=7, donate=8)
 
 
 class Moment(NamedTuple):

@@ -288,8 +288,8 @@ def _round(
     return pinned(shardings, state, metrics)
 
 
-_one_round = _cores.jit(_round, static=2)
-_one_round_in_place = _cores.jit(_round, static=2, donate=2)
+_one_round = _cores.OwnedJit(_round, static=2)
+_one_round_in_place = _cores.OwnedJit(_round, static=2, donate=2)
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))

@@ -1,0 +1,61 @@
+"""Compiled programs that are freed with the algorithm which they run.
+
+`jax.jit` holds its static arguments, and so the arrays that they close over, such as a frozen model. Here the program
+closes over them instead, and the algorithm's `round` holds the program.
+"""
+
+import functools
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+from jfed._cores.call import Jitted, jit
+from jfed.core import Algorithm
+
+_KEPT = 256  # programs of one algorithm, which may get a new sampler in each call; the least recently used goes first
+
+
+class _Programs(dict[tuple, Jitted]):
+    def __reduce__(self) -> tuple:
+        return _Programs, ()  # a pickled function compiles again
+
+
+class OwnedJit:
+    """Like `jit` with static arguments, among which is an algorithm or one of its functions."""
+
+    def __init__(self, function: Callable, *, static: int, donate: int | None = None):
+        self._function, self._static = function, static
+        self._donate = None if donate is None else donate - static
+        self._alive = weakref.WeakSet[Jitted]()
+        self._lock = threading.Lock()
+
+    def __call__(self, *args: Any) -> Any:
+        return self._program(args[: self._static])(*args[self._static :])
+
+    def is_cut(self) -> bool:
+        """Whether a program of this function runs in several steps."""
+        return any(program.is_cut() for program in self._alive)
+
+    def _cache_size(self) -> int:
+        return sum(program._cache_size() for program in self._alive)
+
+    def _program(self, static: tuple) -> Jitted:
+        with self._lock:
+            held = getattr(_owner(static), "__dict__", vars(self)).setdefault("_jfed_programs", _Programs())
+            program = held.pop((self, static), None)
+            if program is None:
+                program = jit(functools.partial(self._function, *static), donate=self._donate)
+                self._alive.add(program)
+            held[self, static] = program
+            if len(held) > _KEPT:
+                del held[next(iter(held))]
+        return program
+
+
+def _owner(static: tuple) -> Any:
+    parts = jax.tree.leaves(static, is_leaf=lambda x: isinstance(x, Algorithm))
+    rounds = [x.round for x in parts if isinstance(x, Algorithm)]
+    return next(iter(rounds or filter(callable, reversed(parts))), None)
