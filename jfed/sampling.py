@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, shuffle
+from jfed import _origins, _validate, shuffle
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
 _MANY = 2**11  # clients; for fewer, a permutation of all is as fast
@@ -25,6 +25,7 @@ _TWICE = "a client that is drawn twice counts twice", "take sampling.poisson or 
 Steps = Callable[[jax.Array], jax.Array]
 
 
+@_origins.recorded
 def uniform(cohort_size: int, *, steps: Steps) -> Sampler:
     """Samples C different clients uniformly, without replacement (McMahan et al. 2017, arXiv:1602.05629)."""
     _validate.at_least_one("uniform", "cohort_size", cohort_size, "a good start is a tenth of the clients")
@@ -37,6 +38,7 @@ def uniform(cohort_size: int, *, steps: Steps) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def with_replacement(cohort_size: int, *, steps: Steps) -> Sampler:
     """Samples C clients uniformly with replacement; a client drawn twice counts twice, with the same local training.
 
@@ -52,6 +54,7 @@ def with_replacement(cohort_size: int, *, steps: Steps) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def by_size(cohort_size: int, *, steps: Steps) -> Sampler:
     """Samples C clients with replacement, client k with probability n_k / n, and averages them with equal weights.
 
@@ -76,6 +79,7 @@ def by_size(cohort_size: int, *, steps: Steps) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def distinct_by_size(cohort_size: int, *, steps: Steps) -> Sampler:
     """Samples C different clients, one after another by size, and averages them with equal weights.
 
@@ -95,6 +99,7 @@ def distinct_by_size(cohort_size: int, *, steps: Steps) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def poisson(rate: float, *, capacity: int, steps: Steps) -> Sampler:
     """Poisson sampling: each client takes part independently with probability `rate`, so the cohort's size varies.
 
@@ -113,6 +118,7 @@ def poisson(rate: float, *, capacity: int, steps: Steps) -> Sampler:
     return _independent(sample, rate, capacity)
 
 
+@_origins.recorded
 def in_turns(cohort_size: int, *, steps: Steps, seed: int = 0) -> Sampler:
     """Takes clients in turns, in one random order that repeats: each takes part once in ceil(N / C) rounds.
 
@@ -130,6 +136,7 @@ def in_turns(cohort_size: int, *, steps: Steps, seed: int = 0) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def full(*, steps: Steps) -> Sampler:
     """Full participation: every client takes part in every round."""
 
@@ -140,6 +147,7 @@ def full(*, steps: Steps) -> Sampler:
     return _independent(sample, 1.0)
 
 
+@_origins.recorded
 def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
     """Replays given cohorts: row `t` in round `t`, starting again after the last.
 
@@ -162,6 +170,7 @@ def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def equally_weighted(sampler: Sampler) -> Sampler:
     """Gives all clients of another sampler the same weight, 1.
 

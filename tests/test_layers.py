@@ -25,6 +25,7 @@ GROUND = {"cluster", "core", "declare", "tree", "mesh", "messages", "shuffle", "
             "keys",
             "labels",
             "marks",
+            "origins",
             "formats",
             "machine",
             "moved",

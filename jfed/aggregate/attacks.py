@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.aggregate._rows import alike, check_number, combine, malicious_among, slots, traits, wide, with_traits
 from jfed.core import Tree
 
@@ -23,6 +23,7 @@ Attack = Callable[[Tree, jax.Array, jax.Array, jax.Array, jax.Array | None], Tre
 """An attack: `(messages, malicious, honest, ids, key) -> messages`, leaves [C, ...] and flags [C]."""
 
 
+@_origins.recorded
 def attacked(
     aggregator: optax.GradientTransformation, attack: Attack, is_malicious: Callable[[jax.Array], jax.Array]
 ) -> optax.GradientTransformationExtraArgs:
@@ -60,6 +61,7 @@ def attacked(
     return with_traits(optax.GradientTransformationExtraArgs(inner.init, update_fn), traits(inner))
 
 
+@_origins.recorded
 def sign_flip(scale: float = 1.0) -> Attack:
     """Sign flip: each malicious client sends `-scale` times its own message.
 
@@ -73,6 +75,7 @@ def sign_flip(scale: float = 1.0) -> Attack:
     return attack
 
 
+@_origins.recorded
 def ipm(epsilon: float) -> Attack:
     """Inner product manipulation: sends `-epsilon` times the honest mean (Xie et al. 2019, arXiv:1903.03936).
 
@@ -92,6 +95,7 @@ def ipm(epsilon: float) -> Attack:
     return attack
 
 
+@_origins.recorded
 def alie(z: float) -> Attack:
     """A little is enough: sends the honest mean minus z standard deviations (Baruch et al. 2019, arXiv:1902.06156).
 
@@ -133,6 +137,7 @@ def alie_z(clients: int, byzantine: int) -> float:
     return NormalDist().inv_cdf((clients - byzantine - s) / (clients - byzantine))
 
 
+@_origins.recorded
 def mimic(target: int | None = None) -> Attack:
     """Mimic: all malicious clients copy one honest client (Karimireddy et al. 2022, arXiv:2006.09365).
 

@@ -7,12 +7,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed.aggregate._rows import Traits, alike, combine, norms, shares, sum_of_signs
 from jfed.aggregate._rule import Decision, Round, clipping_factors, median_of, robust, with_noise
 from jfed.core import Tree
 
 
+@_origins.recorded
 def norm_clipping(max_norm: float | None = None, *, noise: float = 0.0) -> optax.GradientTransformationExtraArgs:
     """Norm clipping, with optional weak noise (Sun et al. 2019, arXiv:1911.07963).
 
@@ -47,6 +48,7 @@ def norm_clipping(max_norm: float | None = None, *, noise: float = 0.0) -> optax
     return robust(decide, Traits(of_updates=True))
 
 
+@_origins.recorded
 def rlr(threshold: float) -> optax.GradientTransformationExtraArgs:
     """Robust learning rate (RLR): reverses the mean where clients disagree (Ozdayi et al. 2021, arXiv:2007.03767).
 

@@ -11,13 +11,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _origins, _validate, tree
 from jfed.aggregate._rows import mixed, shares, slots, telling_of_members, traits, with_traits
 from jfed.core import Tree
 
 _FEW = 4  # clients in a bucket, up to which reading their rows is quicker than a product with all rows
 
 
+@_origins.recorded
 def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.GradientTransformationExtraArgs:
     """Assigns clients to ceil(m / size) random buckets, and aggregates the means of the buckets.
 

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed._xla_cpu import on_cpu
 from jfed.aggregate._columns import Operation, apply
 from jfed.aggregate._rows import slots, stateless
@@ -28,6 +28,7 @@ _ONE_PASS = 32  # slots; above about 40 XLA no longer fuses the network
 _SLOW_SORT = 2**13  # numbers in a stack, which XLA takes about a millisecond to sort
 
 
+@_origins.recorded
 def median() -> optax.GradientTransformationExtraArgs:
     """The coordinate-wise median (Yin et al. 2018, arXiv:1803.01498, Definition 1).
 
@@ -43,6 +44,7 @@ def median() -> optax.GradientTransformationExtraArgs:
     return _middle(lambda m: jnp.maximum(m - 1, 0) // 2)
 
 
+@_origins.recorded
 def trimmed_mean(trim: float) -> optax.GradientTransformationExtraArgs:
     """Trimmed mean: the coordinate-wise mean without the extremes (Yin et al. 2018, arXiv:1803.01498, Definition 2).
 

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer
+from jfed import _optimizer, _origins
 from jfed.aggregate._rows import malicious_among, slots, traits, with_traits
 from jfed.core import Tree
 
@@ -33,6 +33,7 @@ def is_filter(aggregator: optax.GradientTransformation) -> bool:
     return traits(aggregator).filters
 
 
+@_origins.recorded
 def counting(
     aggregator: optax.GradientTransformation, is_malicious: Callable[..., jax.Array]
 ) -> optax.GradientTransformationExtraArgs:

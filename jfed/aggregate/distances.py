@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _axis, _validate, tree
+from jfed import _axis, _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import (
     Filtered,
@@ -32,6 +32,7 @@ from jfed.aggregate._rule import lowest, with_statistics
 from jfed.core import Tree
 
 
+@_origins.recorded
 def mean() -> optax.GradientTransformationExtraArgs:
     """The weighted mean of messages, as in FedAvg (McMahan et al. 2017, arXiv:1602.05629, Algorithm 1).
 
@@ -47,6 +48,7 @@ def mean() -> optax.GradientTransformationExtraArgs:
     return stateless(lambda stack, weights, ids: combine(stack, shares(weights)))
 
 
+@_origins.recorded
 def geometric_median(*, iterations: int = 8, smoothing: float = 1e-6) -> optax.GradientTransformationExtraArgs:
     """The geometric median, approximately: the point with the smallest weighted sum of distances to all messages.
 
@@ -93,6 +95,7 @@ class ClippingState(NamedTuple):
     centre: Tree  # the last aggregate, v, in float32 or better; zero before the first
 
 
+@_origins.recorded
 def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTransformationExtraArgs:
     """Centred clipping: moves the last aggregate by clipped differences (Karimireddy et al. 2021, arXiv:2012.10333).
 
@@ -135,6 +138,7 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
+@_origins.recorded
 def krum(byzantine: int) -> optax.GradientTransformationExtraArgs:
     """Krum: the one message with the lowest score (Blanchard et al. 2017, arXiv:1703.02757).
 
@@ -153,6 +157,7 @@ def krum(byzantine: int) -> optax.GradientTransformationExtraArgs:
     return _nearest("krum", byzantine, 1)
 
 
+@_origins.recorded
 def multi_krum(byzantine: int, keep: int) -> optax.GradientTransformationExtraArgs:
     """Multi-Krum: the unweighted mean of the `keep` lowest-scored messages (Blanchard et al. 2017, arXiv:1703.02757).
 

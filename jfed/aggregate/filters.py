@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, alike, combine, inner_products
 from jfed.aggregate._rule import (
@@ -29,6 +29,7 @@ from jfed.core import Tree
 _BYZANTINE = "it is the number of Byzantine clients in a round"
 
 
+@_origins.recorded
 def bulyan(byzantine: int) -> optax.GradientTransformationExtraArgs:
     """Bulyan: Krum's choices, averaged around their median (El Mhamdi et al. 2018, arXiv:1802.07927).
 
@@ -60,6 +61,7 @@ def bulyan(byzantine: int) -> optax.GradientTransformationExtraArgs:
     return robust(decide, Traits(filters=True))
 
 
+@_origins.recorded
 def dnc(byzantine: int, *, coordinates: float = 0.2, iterations: int = 5) -> optax.GradientTransformationExtraArgs:
     """Divide and Conquer (DnC): a spectral filter on random coordinates (Shejwalkar and Houmansadr 2021, NDSS).
 
@@ -133,6 +135,7 @@ def _spectral_scores(squares: jax.Array, present: jax.Array) -> jax.Array:
     return jnp.square(jnp.linalg.eigh(products)[1][:, -1])
 
 
+@_origins.recorded
 def flame(
     *, noise: float = 0.001, cluster: Literal["models", "updates"] = "models"
 ) -> optax.GradientTransformationExtraArgs:

@@ -9,13 +9,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import alike, mixed, slots, telling_of_members, traits, with_traits
 from jfed.aggregate._rule import lowest
 from jfed.core import Tree
 
 
+@_origins.recorded
 def nnm(aggregator: optax.GradientTransformation, byzantine: int) -> optax.GradientTransformationExtraArgs:
     """Nearest-neighbour mixing (NNM) before another rule (Allouah et al. 2023, arXiv:2302.01772).
 

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, tree
+from jfed import _keys, _origins, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import alike, combine, distances, inner_products
 from jfed.aggregate._rule import lowest
@@ -26,6 +26,7 @@ Direction = Literal["std", "sign", "unit"]
 _LEAST_SCALE = 1e-5  # at which Fang's search against Krum gives up
 
 
+@_origins.recorded
 def min_max(direction: Direction = "std") -> Attack:
     """Min-Max: no farther from any honest message than two of them are (Shejwalkar and Houmansadr 2021, NDSS).
 
@@ -49,6 +50,7 @@ def min_max(direction: Direction = "std") -> Attack:
     return _along("min_max", direction, scale)
 
 
+@_origins.recorded
 def min_sum(direction: Direction = "std") -> Attack:
     """Min-Sum: no farther from all honest messages than one of them is (Shejwalkar and Houmansadr 2021, NDSS).
 
@@ -95,6 +97,7 @@ def _along(where: str, direction: str, scale: Callable[..., jax.Array]) -> Attac
     return attack
 
 
+@_origins.recorded
 def fang_trimmed_mean() -> Attack:
     """Fang's attack on the trimmed mean and the median (Fang et al. 2020, arXiv:1911.11815, section 3.3).
 
@@ -129,6 +132,7 @@ def fang_trimmed_mean() -> Attack:
     return attack
 
 
+@_origins.recorded
 def fang_krum() -> Attack:
     """Fang's attack on Krum (Fang et al. 2020, arXiv:1911.11815, section 3.2).
 

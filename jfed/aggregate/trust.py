@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, combine, norms, products_and_norms, shares
 from jfed.aggregate._rule import Decision, Round, check_like_model, clipping_factors, robust
@@ -20,6 +20,7 @@ _EPSILON = 1e-5
 _ROUNDING = 1e-6  # of a cosine in float32
 
 
+@_origins.recorded
 def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> optax.GradientTransformationExtraArgs:
     """FLTrust: trusts the updates that agree with the server's own (Cao et al. 2021, arXiv:2012.13995).
 
@@ -86,6 +87,7 @@ class FoolsGoldState(NamedTuple):
     history: Tree  # leaves [N, ...], the sum of each client's updates, in float32 or better
 
 
+@_origins.recorded
 def foolsgold(
     num_clients: int | None = None, *, history: bool = True, max_norm: float | None = None
 ) -> optax.GradientTransformationExtraArgs:

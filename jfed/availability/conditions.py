@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _validate
+from jfed import _keys, _origins, _validate
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
 Condition = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]
@@ -25,6 +25,7 @@ Condition = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]
 _GOLDEN = np.uint32(0x9E3779B9)  # 2**32 over the golden ratio
 
 
+@_origins.recorded
 def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax.Array], jax.Array]) -> Sampler:
     """Samples C different clients uniformly among those available; if there are fewer, the other slots are empty.
 
@@ -63,6 +64,7 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
     return sample
 
 
+@_origins.recorded
 def bernoulli(probability: Any) -> Condition:
     """Each client is available with its own probability, drawn in every round.
 
@@ -79,6 +81,7 @@ def bernoulli(probability: Any) -> Condition:
     return condition
 
 
+@_origins.recorded
 def periodic(period: int, share: Any, *, phase: Any = None) -> Condition:
     """Each client is available at fixed hours of every period, for a share of it.
 
@@ -102,6 +105,7 @@ def periodic(period: int, share: Any, *, phase: Any = None) -> Condition:
     return condition
 
 
+@_origins.recorded
 def diurnal(period: int, *, low: Any, high: Any, phase: Any = None) -> Condition:
     """Each client is available with a probability that varies between `low` and `high` over each period.
 
@@ -126,6 +130,7 @@ def diurnal(period: int, *, low: Any, high: Any, phase: Any = None) -> Condition
     return condition
 
 
+@_origins.recorded
 def all_of(*conditions: Condition) -> Condition:
     """Clients are available if all conditions hold, drawn independently: charging, and on WiFi."""
     if not conditions:

@@ -19,11 +19,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _validate
+from jfed import _keys, _origins, _validate
 from jfed.availability.conditions import check_each, of_client
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Tree
 
 
+@_origins.recorded
 def per_client(draw: Callable[[jax.Array], jax.Array]) -> Callable[[jax.Array, Cohort], jax.Array]:
     """Makes a random draw independent for each client: `draw(key) -> []` becomes `(key, cohort) -> [C]`.
 
@@ -39,6 +40,7 @@ def per_client(draw: Callable[[jax.Array], jax.Array]) -> Callable[[jax.Array, C
     return lambda key, cohort: _keys.of_each(draw, key, cohort.ids)
 
 
+@_origins.recorded
 def dropout(sampler: Sampler, rate: float) -> Sampler:
     """Each sampled client drops out with probability `rate`, independently of the others.
 
@@ -56,6 +58,7 @@ def dropout(sampler: Sampler, rate: float) -> Sampler:
     return _one_by_one(sampler, lambda key, cohort: only(cohort, per_client(jax.random.uniform)(key, cohort) >= rate))
 
 
+@_origins.recorded
 def drop(sampler: Sampler, fraction: float) -> Sampler:
     """FedAvg's rule for stragglers: a random `fraction` of the clients present is dropped.
 
@@ -80,6 +83,7 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
     return _wrapped(sampler, change)
 
 
+@_origins.recorded
 def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
     """FedProx's rule for stragglers: they complete Uniform{1..E} epochs instead of E, and are averaged as usual.
 
@@ -113,6 +117,7 @@ def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
     return _wrapped(sampler, change)
 
 
+@_origins.recorded
 def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.Array]) -> Sampler:
     """Every client completes a share of its steps, drawn from any distribution.
 
@@ -193,6 +198,7 @@ Duration = Callable[[jax.Array, Cohort], jax.Array]
 """`(key, cohort) -> [C] float32`, seconds from start to finish of each client; 0 in an empty slot."""
 
 
+@_origins.recorded
 def per_step(seconds: Any) -> Duration:
     """A duration proportional to a client's local steps.
 
@@ -206,12 +212,14 @@ def per_step(seconds: Any) -> Duration:
     return _scaled(seconds, lambda key, cohort: cohort.steps.astype(jnp.float32))
 
 
+@_origins.recorded
 def exponential(mean: Any) -> Duration:
     """An exponentially distributed duration, whatever the client's work."""
     check_each("exponential", "mean", mean, "1 makes it the unit of time", low=0, exclude_low=True)
     return _scaled(mean, per_client(lambda key: jax.random.exponential(key, dtype=jnp.float32)))
 
 
+@_origins.recorded
 def half_normal(scale: Any) -> Duration:
     """A half-normal duration, `|N(0, scale^2)|`, whatever the client's work (Nguyen et al. 2022, arXiv:2106.06639).
 
@@ -221,6 +229,7 @@ def half_normal(scale: Any) -> Duration:
     return _scaled(scale, per_client(lambda key: jnp.abs(jax.random.normal(key, dtype=jnp.float32))))
 
 
+@_origins.recorded
 def lognormal(median: Any, sigma: float) -> Duration:
     """A log-normal duration, `median * exp(N(0, sigma^2))`, whatever the client's work: a few clients are very slow."""
     check_each("lognormal", "median", median, "1 makes it the unit of time", low=0, exclude_low=True)
@@ -228,6 +237,7 @@ def lognormal(median: Any, sigma: float) -> Duration:
     return _scaled(median, per_client(lambda key: jnp.exp(sigma * jax.random.normal(key, dtype=jnp.float32))))
 
 
+@_origins.recorded
 def in_turn(*durations: Duration) -> Duration:
     """The sum of durations, one after another: training, then sending.
 

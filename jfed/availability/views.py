@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import _origins
 from jfed.availability.conditions import check_each
 from jfed.core import Cohort, Population, Sampler
 
@@ -23,6 +24,7 @@ View = Callable[[Population, jax.Array], Population]
 """`(population, t) -> population`, with the rows that exist in round t."""
 
 
+@_origins.recorded
 def over_time(sampler: Sampler, view: View) -> Sampler:
     """Applies a view before a sampler, so that it samples from the population of round t.
 
@@ -46,6 +48,7 @@ def over_time(sampler: Sampler, view: View) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def growing(first: Any, per_round: Any) -> View:
     """Growing data: a client has `min(size, first + floor(per_round * t))` of its rows in round t.
 
@@ -63,6 +66,7 @@ def growing(first: Any, per_round: Any) -> View:
     return view
 
 
+@_origins.recorded
 def sliding(window: Any, per_round: Any) -> View:
     """Sliding window: a client has a window of its rows that moves on, which is drift if rows are stored in order.
 
@@ -84,6 +88,7 @@ def sliding(window: Any, per_round: Any) -> View:
     return view
 
 
+@_origins.recorded
 def arriving(joined: Any) -> View:
     """Arriving clients: client i joins in round `joined[i]`; before, it has no rows, and a slot that draws it is empty.
 

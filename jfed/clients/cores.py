@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _cores, _processes, _validate, messages, tree
+from jfed import _cores, _origins, _processes, _validate, messages, tree
 from jfed.clients.lanes import lanes, suitable, waves
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
@@ -24,6 +24,7 @@ class WithStates(NamedTuple):
     states: Tree  # leaves [C, ...]
 
 
+@_origins.recorded
 def on_cores(inner: ClientMap, cores: int) -> ClientMap:
     """Assigns clients to the cores of one CPU device, and runs a client map on each.
 

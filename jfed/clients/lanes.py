@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _machine, _validate, tree
+from jfed import _machine, _origins, _validate, tree
 from jfed.clients import _accelerators
 from jfed.clients._accelerators import TURNS, repeat
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
@@ -23,6 +23,7 @@ _SMALL = 250_000  # bytes of training state of a whole cohort that one core trai
 _CACHE = 200_000  # bytes of training state in all lanes of a core; more do not stay in its cache
 
 
+@_origins.recorded
 def lanes(width: int | Literal["auto"]) -> ClientMap:
     """Trains at most `width` clients at once; a free lane takes the longest client still waiting.
 
@@ -108,6 +109,7 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     return map_fn
 
 
+@_origins.recorded
 def waves(width: int) -> ClientMap:
     """Trains the `width` longest clients at once until all of them are done, then the next `width`, and so on.
 
@@ -153,6 +155,7 @@ def _queue(clients: Cohort) -> tuple[Callable[[jax.Array], jax.Array], jax.Array
     return lambda place: jnp.where(place < waiting, tree.take(queue, place), count), waiting
 
 
+@_origins.recorded
 def vectorised(*, max_steps: int | None = None) -> ClientMap:
     """Trains all clients in parallel, each masked once it is done.
 

@@ -20,11 +20,12 @@ from jax import lax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _closures, _explicit, _processes, tree
+from jfed import _closures, _explicit, _origins, _processes, tree
 from jfed import mesh as meshes
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
 
+@_origins.recorded
 def sharded(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap:
     """Assigns clients to the devices along one mesh axis and adds up their results with one `psum`.
 
@@ -63,6 +64,7 @@ def over_devices(client_map: ClientMap) -> tuple[ClientMap, Callable[[Tree], Tre
     return sharded(devices, client_map), lambda tree: meshes.replicate(tree, devices)
 
 
+@_origins.recorded
 def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap:
     """Runs clients that the host has assigned to devices, as `jfed.run.stream` does, and adds up their results.
 
@@ -105,6 +107,7 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
 dealt = preassigned
 
 
+@_origins.recorded
 def stationary(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap:
     """Runs equal blocks of the cohort on the devices, in order, and adds up their results with one `psum`.
 

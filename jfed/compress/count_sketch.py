@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise, _validate
+from jfed import _noise, _origins, _validate
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded, Source, decode, operator, over_tree
 from jfed.compress.sparse import top_k
@@ -23,6 +23,7 @@ from jfed.core import Tree
 from jfed.tree import wide
 
 
+@_origins.recorded
 def count_sketch(rows: int, columns: int, *, seed: int = 0) -> optax.GradientTransformationExtraArgs:
     """Compresses each array to a count sketch, a table of r rows and c columns.
 
@@ -57,6 +58,7 @@ class FetchState(NamedTuple):
     error: Tree  # S_e, a message with tables [r, c]
 
 
+@_origins.recorded
 def fetch_sgd(
     sketch: optax.GradientTransformation, *, learning_rate: float, fraction: float, momentum: float = 0.9
 ) -> optax.GradientTransformationExtraArgs:

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _explicit, _optimizer, _validate, tree
+from jfed import _explicit, _optimizer, _origins, _validate, tree
 from jfed._influence import OwnNoise
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
@@ -22,6 +22,7 @@ class FeedbackState(NamedTuple):
     compressor: Tree  # state of the compressor
 
 
+@_origins.recorded
 def error_feedback(
     compressor: optax.GradientTransformation, *, refuse: bool = True, decay: float = 1.0
 ) -> optax.GradientTransformationExtraArgs:
@@ -73,6 +74,7 @@ class EF21State(NamedTuple):
 _optimizer.SummedByServer.register(EF21State)
 
 
+@_origins.recorded
 def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> optax.GradientTransformationExtraArgs:
     """Compresses the difference between the gradient and the server's estimate of it (EF21).
 
@@ -97,6 +99,7 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
+@_origins.recorded
 def ef21_server(total_weight: float | None = None) -> optax.GradientTransformationExtraArgs:
     """Sums the mean messages of `ef21` to the mean of all senders' gradient estimates, on the server.
 
@@ -128,6 +131,7 @@ class MomentumState(NamedTuple):
     compressor: Tree  # state of the compressor
 
 
+@_origins.recorded
 def momentum_correction(
     compressor: optax.GradientTransformation, *, momentum: float = 0.9, refuse: bool = True
 ) -> optax.GradientTransformationExtraArgs:

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from jfed import _origins
 from jfed.compress import _groups, _sharded
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
@@ -17,6 +18,7 @@ from jfed.compress.message import Decoder, Encoded, Source, operator
 _EIGHT = {"float8_e4m3fn": 448.0, "float8_e5m2": 57344.0}  # their largest finite numbers
 
 
+@_origins.recorded
 def low_precision(
     dtype: Literal["bfloat16", "float16", "float8_e4m3fn", "float8_e5m2"], *, per: Per = None
 ) -> optax.GradientTransformationExtraArgs:
@@ -58,6 +60,7 @@ def low_precision(
     return _sharded.by_shards(operator("low_precision", encode))
 
 
+@_origins.recorded
 def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
     """Rounds numbers to floats of 4 bits, a sign and three bits of exponent, the format of Streaming DiLoCo.
 
@@ -97,6 +100,7 @@ def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
     return _sharded.by_shards(operator("e3m0", encode))
 
 
+@_origins.recorded
 def natural() -> optax.GradientTransformationExtraArgs:
     """Rounds numbers at random to the power of two above or below (natural compression).
 

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise
+from jfed import _noise, _origins
 from jfed import tree as _tree
 from jfed.compress import _sharded, seeds
 from jfed.compress._encoded import Decoder, Encoded, is_encoded, nodes
@@ -85,6 +85,7 @@ def nbytes(message: Tree) -> int:
     return _tree.nbytes(message)
 
 
+@_origins.recorded
 def decoded() -> optax.GradientTransformation:
     """Decompresses the message within a chain, so that ordinary optimizers can follow.
 
@@ -97,6 +98,7 @@ def decoded() -> optax.GradientTransformation:
     return optax.stateless(lambda message, params: decode(message))
 
 
+@_origins.recorded
 def undecoded() -> optax.GradientTransformation:
     """Keeps only the payload of linear messages that hold nothing else: the last link of an uplink summed undecoded."""
 
@@ -116,6 +118,7 @@ def undecoded() -> optax.GradientTransformation:
     return optax.stateless(lambda message, params: jax.tree.map(bare, message, is_leaf=_as_one))
 
 
+@_origins.recorded
 def operator(
     name: str, encode: Callable[[jax.Array, Source], Encoded], *, draws: bool = False, shares: bool = False
 ) -> optax.GradientTransformationExtraArgs:
@@ -182,6 +185,7 @@ def _not_linear(message: Tree) -> Tree:
     return jax.tree.map(one, message, is_leaf=is_encoded)
 
 
+@_origins.recorded
 def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
     """Compresses a whole tree of floating arrays as one vector, of float32 or, if a leaf is, float64.
 

@@ -19,7 +19,7 @@ import optax
 from jax import lax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _explicit, _validate, tree
+from jfed import _explicit, _origins, _validate, tree
 from jfed._axis import cut, differing
 from jfed.compress import _sharded
 from jfed.compress._wire import own_key, two_shots
@@ -38,6 +38,7 @@ class OneBitAdamState(NamedTuple):
     server: FeedbackState  # residual [c]: compression errors of the mean of the chunk that this worker serves
 
 
+@_origins.recorded
 def one_bit_adam(
     learning_rate: optax.ScalarOrSchedule,
     *,

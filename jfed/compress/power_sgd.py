@@ -11,13 +11,14 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded
 from jfed.core import Tree
 from jfed.statistics import is_running
 
 
+@_origins.recorded
 def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> optax.GradientTransformationExtraArgs:
     """Compresses each matrix to rank r by one step of power iteration (PowerSGD).
 
@@ -63,6 +64,7 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
 
 
+@_origins.recorded
 def post_compression_momentum(momentum: float = 0.9) -> optax.GradientTransformation:
     """Applies momentum after compression, as PowerSGD does: m = momentum m + Delta, and a step along Delta + m.
 

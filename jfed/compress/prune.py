@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.compress import _select, _sharded
 from jfed.compress.sparse import threshold
 from jfed.core import Tree
@@ -34,6 +34,7 @@ def kernels(params: Tree) -> Tree:
     return tree.with_running(large, jax.tree.map(lambda _: False, params))
 
 
+@_origins.recorded
 def cubic(final: float, *, begin: int, end: int, initial: float = 0.0) -> Callable[[jax.Array], jax.Array]:
     """Returns a cubic schedule of sparsity, which rises fast at first, for `prune`.
 
@@ -51,6 +52,7 @@ def cubic(final: float, *, begin: int, end: int, initial: float = 0.0) -> Callab
     return optax.polynomial_schedule(initial, final, power=3, transition_steps=end - begin, transition_begin=begin)
 
 
+@_origins.recorded
 def prune(
     sparsity: float | Callable[[jax.Array], jax.Array], *, every: int = 1, which: Callable[[Tree], Tree] = kernels
 ) -> optax.GradientTransformation:
@@ -101,6 +103,7 @@ def prune(
     return _sharded.on_any_axes(optax.GradientTransformation(init_fn, update_fn))
 
 
+@_origins.recorded
 def frozen_zeros(*, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTransformation:
     """Sets the gradients of zero weights to zero, so that they stay zero, as the first link of a client's optimizer.
 
@@ -117,6 +120,7 @@ def frozen_zeros(*, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTr
     return optax.stateless(update_fn)
 
 
+@_origins.recorded
 def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTransformation:
     """Sends only the numbers of pruned arrays that are not zero, losslessly.
 

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed.compress import _groups, _sharded
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
@@ -27,6 +27,7 @@ from jfed.compress.message import Decoder, Encoded, Source, operator
 _TINY = float(jnp.finfo(jnp.float32).tiny)
 
 
+@_origins.recorded
 def quantize(
     bits: int, *, rounding: Literal["stochastic", "nearest"] = "stochastic", per: Per = None
 ) -> optax.GradientTransformationExtraArgs:
@@ -90,6 +91,7 @@ def quantize(
     return _sharded.by_shards(operator("quantize", encode, draws=rounding == "stochastic"))
 
 
+@_origins.recorded
 def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> optax.GradientTransformationExtraArgs:
     """Quantizes numbers to their sign and one of s levels of the norm, with stochastic rounding (QSGD).
 
@@ -127,6 +129,7 @@ def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> 
     return _signed_levels("qsgd", levels, statistics, per, omega)
 
 
+@_origins.recorded
 def terngrad(*, clip: float | None = None, per: Per = None) -> optax.GradientTransformationExtraArgs:
     """Quantizes numbers to -1, 0 or 1 times the largest magnitude, with stochastic rounding (TernGrad).
 
@@ -157,6 +160,7 @@ def terngrad(*, clip: float | None = None, per: Per = None) -> optax.GradientTra
     )
 
 
+@_origins.recorded
 def lloyd_max(bits: int, *, per: Per = None) -> optax.GradientTransformationExtraArgs:
     """Quantizes numbers to the 2^b levels with least error for a normal distribution (Lloyd-Max).
 
@@ -197,6 +201,7 @@ def lloyd_max(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
     return _sharded.by_shards(operator("lloyd_max", encode))
 
 
+@_origins.recorded
 def bin_means(bits: int, *, per: Per = None) -> optax.GradientTransformationExtraArgs:
     """Sorts numbers into 2^b bins and sends the mean of each bin; `parallel.sparseloco` codes its values with it.
 

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _noise, _validate
+from jfed import _noise, _origins, _validate
 from jfed.compress import _groups, _sharded
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.quantize import lloyd_max
@@ -26,6 +26,7 @@ from jfed.compress.sign import scaled_sign
 _FACTOR = 64  # a transform of 4096 is two products with this matrix
 
 
+@_origins.recorded
 def rotate(
     *, block: int | None = 4096, signs: Literal["shared", "own"] = "shared", seed: int = 0
 ) -> optax.GradientTransformationExtraArgs:
@@ -74,6 +75,7 @@ def rotate(
     return _sharded.by_shards(operator("rotate", encode, draws=not shared, shares=shared))
 
 
+@_origins.recorded
 def drive(*, block: int | None = 4096) -> optax.GradientTransformationExtraArgs:
     """Compresses numbers to one bit after a random rotation (DRIVE, Vargaftik et al. 2021, arXiv:2105.08339).
 
@@ -91,6 +93,7 @@ def drive(*, block: int | None = 4096) -> optax.GradientTransformationExtraArgs:
     return optax.chain(rotate(block=block, signs="own"), scaled_sign(scale="unbiased", per="row"))
 
 
+@_origins.recorded
 def eden(bits: int, *, block: int | None = 4096) -> optax.GradientTransformationExtraArgs:
     """Quantizes numbers to 1 to 8 bits after a random rotation (EDEN, Vargaftik et al. 2022, arXiv:2108.08842).
 

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _noise, _optimizer, messages
+from jfed import _noise, _optimizer, _origins, messages
 from jfed.core import Tree
 
 
@@ -19,6 +19,7 @@ class SeededState(NamedTuple):
     inner: Tree  # state of the transform
 
 
+@_origins.recorded
 def seeded(
     transform: optax.GradientTransformation, seed: int = 0, *, axis_name: str | None = None
 ) -> optax.GradientTransformationExtraArgs:

@@ -9,11 +9,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jfed import _origins
 from jfed.compress import _groups, _sharded
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, operator
 
 
+@_origins.recorded
 def sign() -> optax.GradientTransformationExtraArgs:
     """Compresses each number to its sign, +1 or -1 (signSGD, Bernstein et al. 2018, arXiv:1802.04434).
 
@@ -25,6 +27,7 @@ def sign() -> optax.GradientTransformationExtraArgs:
     return _signs("sign", lambda y, axis: 1 + 0 * jnp.sum(jnp.abs(y), axis, keepdims=True), None, contraction=False)
 
 
+@_origins.recorded
 def scaled_sign(
     *, scale: Literal["mean", "unbiased"] = "mean", per: Per = None
 ) -> optax.GradientTransformationExtraArgs:
@@ -60,6 +63,7 @@ def scaled_sign(
     return _signs("scaled_sign", size, per, contraction=scale == "mean")
 
 
+@_origins.recorded
 def majority_vote() -> optax.GradientTransformation:
     """Takes the sign of the mean of clients' signs, the server's step of signSGD with majority vote; 0 for a tie.
 

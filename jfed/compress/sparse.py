@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _noise, _validate, shuffle
+from jfed import _noise, _origins, _validate, shuffle
 from jfed.compress import _groups, _select, _sharded
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.sign import scaled_sign
@@ -24,6 +24,7 @@ Method = Literal["exact", "sampled"]
 _SAMPLE = 2**15  # least size of a sample
 
 
+@_origins.recorded
 def top_k(
     fraction: float, *, block: int | tuple[int, int] | None = None, method: Method = "exact"
 ) -> optax.GradientTransformationExtraArgs:
@@ -83,6 +84,7 @@ def top_k(
     return _sharded.by_shards(compressor, after_others=len(sides) == 1) if sides else compressor
 
 
+@_origins.recorded
 def threshold(least: float, *, capacity: float) -> optax.GradientTransformationExtraArgs:
     """Sends the numbers whose magnitude exceeds a threshold, up to a fixed capacity (adapted from Strom 2015).
 
@@ -108,6 +110,7 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
     return operator("threshold", encode)
 
 
+@_origins.recorded
 def random_k(
     fraction: float, *, scale: Literal["unbiased", "none"] = "unbiased", seed: int = 0
 ) -> optax.GradientTransformationExtraArgs:
@@ -142,6 +145,7 @@ def random_k(
     return operator("random_k", encode, shares=True)
 
 
+@_origins.recorded
 def ternary(fraction: float, *, method: Method = "exact") -> optax.GradientTransformationExtraArgs:
     """Sends the k numbers of largest magnitude as plus or minus their mean magnitude (sparse ternary compression).
 

@@ -17,12 +17,13 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 
 Augment = Callable[[jax.Array, jax.Array], jax.Array]
 """`(key, x [B, ...]) -> x [B, ...]`."""
 
 
+@_origins.recorded
 def chain(*augments: Augment) -> Augment:
     """Applies augmentations one after another; without any, nothing changes."""
 
@@ -34,6 +35,7 @@ def chain(*augments: Augment) -> Augment:
     return augmented
 
 
+@_origins.recorded
 def shift(pixels: int) -> Augment:
     """Moves each image by up to so many pixels in both directions; what comes in from outside is 0."""
     _validate.at_least_one("shift", "pixels", pixels, "2 to 4 are usual for images of 28 pixels")
@@ -52,6 +54,7 @@ def shift(pixels: int) -> Augment:
     return augmented
 
 
+@_origins.recorded
 def crop(smallest: float = 0.5) -> Augment:
     """Cuts a square out of each image and enlarges it to the size of the image.
 
@@ -78,6 +81,7 @@ def crop(smallest: float = 0.5) -> Augment:
     return augmented
 
 
+@_origins.recorded
 def flip() -> Augment:
     """Turns half of the images left to right."""
 
@@ -88,6 +92,7 @@ def flip() -> Augment:
     return augmented
 
 
+@_origins.recorded
 def crop_flip(padding: int = 4) -> Augment:
     """Pads each image with zeros, cuts out a random part of its old size, and flips half of the images.
 
@@ -97,6 +102,7 @@ def crop_flip(padding: int = 4) -> Augment:
     return chain(shift(padding), flip())
 
 
+@_origins.recorded
 def hole(pixels: int) -> Augment:
     """Sets a square of `pixels` x `pixels` to 0, which may lie partly outside (Cutout, arXiv:1708.04552)."""
     _validate.at_least_one("hole", "pixels", pixels, "a third of the image's side is usual")
@@ -111,6 +117,7 @@ def hole(pixels: int) -> Augment:
     return augmented
 
 
+@_origins.recorded
 def brighten(strength: float) -> Augment:
     """Multiplies each image by a number between `1 - strength` and `1 + strength`."""
     _validate.within("brighten", "strength", strength, 0.0, 1.0, "0.4 is usual")
@@ -123,12 +130,14 @@ def brighten(strength: float) -> Augment:
     return augmented
 
 
+@_origins.recorded
 def blank(rate: float, *, token: int) -> Augment:
     """Replaces a share of all tokens by one, such as that of an unknown word."""
     _validate.within("blank", "rate", rate, 0.0, 1.0, "0.15 is usual")
     return lambda key, x: jnp.where(jax.random.bernoulli(key, rate, x.shape), jnp.asarray(token, x.dtype), x)
 
 
+@_origins.recorded
 def replace(rate: float, *, num_tokens: int) -> Augment:
     """Replaces a share of all tokens by random ones below `num_tokens`."""
     _validate.within("replace", "rate", rate, 0.0, 1.0, "0.1 is usual")

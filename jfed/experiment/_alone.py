@@ -5,8 +5,9 @@ from pathlib import Path
 
 from jfed import algorithms, messages
 from jfed.experiment import _folder, registry
-from jfed.experiment._design import FOR_ALL, Design
+from jfed.experiment._design import Design
 from jfed.experiment.cell import Cell
+from jfed.experiment.options import names
 
 _LABEL = "local_only"
 _PERSONAL = ("personal", "adapted")
@@ -50,7 +51,7 @@ def _may_join(design: Design, cells: Sequence[Cell]) -> bool:
     """Whether the row is missing, and no shared value is one that it would refuse, such as an uplink."""
     has_it = _LABEL in design.methods or any(cell.method is algorithms.local_only for cell in cells)
     levels = design.shared, *design.settings.values()
-    return not has_it and all(level.get(name) is None for level in levels for name in FOR_ALL)
+    return not has_it and all(level.get(name) is None for level in levels for name in names(for_all=True))
 
 
 def _tests_personal_models(cell: Cell) -> bool:

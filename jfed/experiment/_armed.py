@@ -10,9 +10,9 @@ import jax
 import optax
 
 from jfed import _validate, aggregate, poisoning
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, options, registry
 from jfed.experiment._by_name import Values
-from jfed.experiment._threat import OF_ATTACK, Numbers, Threat, is_none, numbers_of, rounds_of, rules_in
+from jfed.experiment._threat import Numbers, Threat, is_none, numbers_of, rounds_of, rules_in
 
 _BUCKET = 2  # clients in a bucket
 _OWN = {  # what a user's function returns
@@ -102,7 +102,11 @@ def facts(threat: Threat, values: Values) -> dict[str, str]:
         if isinstance(values["attack"], str):
             chosen = chosen_for_attack(values["attack"], threat, numbers)
             found["attack_values"] = ", ".join(f"{name} = {x:.3g}" for name, x in chosen.items())
-        found |= {name: str(values[name]) for name in OF_ATTACK[1:] if name in threat.names and values.get(name)}
+        found |= {
+            name: str(values[name])
+            for name in options.names("attack", kind="whole")
+            if name in threat.names and values.get(name)
+        }
     if threat.names_aggregator and isinstance(values.get("aggregator"), str):
         found["aggregator"] = values["aggregator"]
         found["byzantine"] = str(numbers.tolerated) if threat.knows_cohort or numbers.is_tolerated_given else ""

@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 
 from jfed import declare, local
+from jfed.experiment import options
 
 Values = dict[str, Any]
 
-OPTIONS = ("client_map", "uplink", "aggregator", "summed_as", "server", "num_clients")
+_SHARED = ("client_map", "num_clients", *options.names(for_all=True))
 """The values that a federated method gets through its `**options`."""
 
 _AT_SERVER = {"learning_rate": "server_rate", "momentum": "server_momentum"}  # the plain names are the clients'
@@ -26,13 +27,16 @@ class Word(str):
 
 
 def declaration(function: Any) -> declare.Method:
-    """Returns what a method declares.
+    """Returns what a method declares, or else what is assumed of it."""
+    return declare.of(function) or undeclared(function)
 
-    A function that declares nothing has the documented defaults: with an argument `topology` it is decentralised, and a
-    `learning_rate` or `momentum` for which it has a default is its server's.
+
+def undeclared(function: Any) -> declare.Method:
+    """The documented defaults of a method without a declaration.
+
+    With an argument `topology` it is decentralised, and a `learning_rate` or `momentum` for which it has a default is
+    its server's.
     """
-    if declared := declare.of(function):
-        return declared
     parameters = _parameters(function)
     optional = parameters.keys() - set(required(function))
     at_server = tuple(name for name in _AT_SERVER if "work" in parameters and name in optional)
@@ -62,8 +66,8 @@ def takes(function: Any) -> set[str]:
     """The names of the values that `call` gives to a function."""
     names = set(named(function))
     if any(one.kind == one.VAR_KEYWORD for one in _parameters(function).values()):
-        options = {"client_map"} if declaration(function).clients == "all" else set(OPTIONS)
-        names |= options - getattr(function, "keywords", {}).keys()
+        shared = {"client_map"} if declaration(function).clients == "all" else set(_SHARED)
+        names |= shared - getattr(function, "keywords", {}).keys()
     if getattr(function, "func", function) is local.sgd:  # as the user's work; a shared `augment` is that of a method
         names.discard("augment")
     return names

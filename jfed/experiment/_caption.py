@@ -14,6 +14,7 @@ from jfed.experiment import _armed, _by_name, _private, _recipe
 from jfed.experiment._checks import Traced
 from jfed.experiment._data import Data
 from jfed.experiment.cell import Cell
+from jfed.experiment.options import OPTIONS, names
 from jfed.report._cells import Plan
 
 _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so is a sentence without any
@@ -22,10 +23,13 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[{note}]",
     "[Model: {model}.]",
     "[{rounds} rounds][ with {clients} clients][, {cohort} a round].",
+    "[Clients in a round: {cohorts}.]",
     "[The partition is {partition}.]",
-    "[Local epochs: {epochs}.][ Batch size: {batch_size}.][ Learning rate: {learning_rate}.]",
-    "[Momentum: {momentum}.][ Weight decay: {weight_decay}.][ Gradients are clipped to norm {clip}.]",
-    "[The learning rate decays by a factor of {decay}.][ Augmentation: {augment}.]",
+    *(
+        "[" + OPTIONS[name].caption.format(f"{{{name}}}") + "]"
+        for name in names("sgd", "recipe")
+        if OPTIONS[name].caption
+    ),
     "[Inputs are {standardised}.]",
     "[Mixed precision: {precision}.][ Activations are {remat}.]",
     "[Hyperparameters: {hyperparameters}.]",
@@ -39,12 +43,12 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[The target is {target}.][ Runs end {stop}.]",
     "[Tuned on {validation}][, for each method that takes it: {tuned}].",
     "[Chosen {chosen}][, for each method that takes it: {grid}].",
+    "[Runs were continued after a change: {accepted}.]",
     "[An earlier call says: {caption}]",
 )
 _LISTS = ("tuned", "grid", "hyperparameters")  # facts that are several, each with its own methods
 _OF_THREATS = ("attackers", "attack_start", "attack_end", "attack_values", "byzantine", "bulyan", "root")
 _WHERE_THEY_APPLY = ("validation", "chosen", "note", *_OF_THREATS)
-_OF_SGD = ("epochs", "batch_size", "learning_rate")
 _TESTED = {
     "global": "the global model",
     "personal": "each client's personal model",
@@ -107,6 +111,10 @@ def caption(plans: Sequence[Plan], last: float, *, best: bool = False) -> str:
       The sentences of all cells whose facts are known.
     """
     known = [plan for plan in plans if plan.facts]
+    if len({plan.facts.get("cohort") for plan in known}) > 1:  # too long for a clause
+        known = [
+            plan._replace(facts=plan.facts | {"cohort": "", "cohorts": plan.facts.get("cohort", "")}) for plan in known
+        ]
     seeds = _each([(plan, str(plan.seeds)) for plan in plans], plans)
     sentences = ["One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds."]
 
@@ -193,8 +201,8 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     """The values of local training, if the kit makes it."""
     if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
         return {}
-    names = (*_OF_SGD, "momentum", *cell.recipe.intersection(_recipe.OF_WORK))
-    found = {name: _word(values[name]) for name in sorted(names) if values.get(name) is not None}
+    taken = (*names("sgd"), *cell.recipe.intersection(names("recipe")))
+    found = {name: _word(values[name]) for name in sorted(taken) if values.get(name) is not None}
     if "decay" in found:
         found["decay"] += "(t) in round t" if callable(values["decay"]) else " a round"
     return found
@@ -204,7 +212,7 @@ def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     """The numbers and names that a declared method takes itself."""
     if declare.of(cell.method) is None:
         return ""
-    said = {"num_clients", *_recipe.OF_MODEL}
+    said = {"num_clients", *_recipe.spellings("standardise")}
     said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _private.dp_fedavg else set()
     stages = _by_name.takes(cell.declared.adapt) | _by_name.takes(cell.declared.before_test)
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())
@@ -242,7 +250,7 @@ def _test_examples(cell: Cell, traced: Traced) -> str:
         return f"the {100 * test:g} % of each client's examples that are held out, {drawn}"
     if isinstance(test, Population):
         return f"each client's own test examples, {count:,} in all"
-    return f"{count:,} test examples" if count else ""
+    return f"{count:,} test example{'s' * (count > 1)}" if count else ""
 
 
 def _choice(cell: Cell) -> dict[str, str]:

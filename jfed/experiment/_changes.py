@@ -14,13 +14,15 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _machine, _processes, declare, messages
+from jfed import _formats, _machine, _processes, messages
 from jfed.experiment import _by_name, _described
 from jfed.experiment._described import described
+from jfed.experiment._models import Blueprint
 from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
 from jfed.report._folder import _flat, _plain
 
 _NOT_TRACED = STRUCTURE - {"method", "model"}
+_OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid was", "grid.")  # which would not fit
 
 CALLS_HOST = "+callback"
 """Ends the checksum of a program that calls Python functions, whose changes it cannot show."""
@@ -35,12 +37,26 @@ class Fingerprint(NamedTuple):
     read: dict[str, Any]  # what `summarise` and callbacks, which are not traced, read from their modules
 
 
+class Held(NamedTuple):
+    """What the folder of a cell says about the runs in it."""
+
+    config: dict[str, Any]
+    fingerprint: Fingerprint
+    format: int = _formats.COMPARISON  # of this description
+    begun_in: int = _formats.COMPARISON  # the format in which its runs were begun
+    same_test: bool = False  # as in `Clients`
+    blueprint: Blueprint | None = None
+    key: tuple[str, str] | None = None
+    accepted: tuple[str, ...] = ()  # changes with which the user has continued the runs
+
+
 def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     """The values that have an effect on the runs of a cell, as JSON."""
     read = cell.reads - {"target", "pick", *cell.tune, *cell.grid} - (set() if cell.grid else {"grid"})
     read |= {"target"} if cell.stop else set()
     values = cell.first().by_name() | {"model": cell.blueprint.name or cell.model}
-    found = {name: described(value) for name, value in values.items() if name in read}
+    chosen = {name: x for name, x in values.items() if name in cell.given or _described.is_plain(x)}
+    found = {name: described(value) for name, value in chosen.items() if name in read}
     if cell.following is not None:
         found["protocol"] = cell.following.protocol.name
     return _plain(found | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
@@ -58,44 +74,61 @@ def fingerprint(cell: Cell, program: str, seeds: Iterable[int]) -> Fingerprint:
     return Fingerprint(program, traced_with, clients, _plain(read, "read", nonfinite=str))
 
 
-def check(cell: Cell, folder: Path, was: Mapping[str, Any], now: Mapping[str, Any], *prints: Fingerprint) -> None:
+def check(cell: Cell, folder: Path, held: Held, now: Held, *, accept: bool) -> list[str]:
     """Raises a `ValueError` unless a cell may continue the runs in its folder.
 
     Args:
       cell: as it is now.
       folder: its folder.
-      was: the config that the folder holds.
-      now: the config of the cell.
-      *prints: the fingerprint that the folder holds, and that of the cell.
+      held: what the folder holds.
+      now: what the cell would write.
+      accept: whether the user accepts changes.
+
+    Returns:
+      The changes that are accepted.
     """
-    old, new = prints
-    is_same_program = old.program == new.program
-    is_comparable = is_same_program or (bool(old.program) and old.traced_with == new.traced_with)
-    was, now = _without_harmless(cell, dict(was), dict(now), is_same_program and not new.program.endswith(CALLS_HOST))
-    changes = _differences(was, now)
-    changes += [
-        f"the clients of seed {seed}" for seed in old.clients if seed in new.clients and _differ(seed, old, new)
-    ]
-    if is_comparable and not is_same_program and not changes:
-        changes = ["its rounds or its evaluation compute something else, by a function or a variable that they read"]
-    if changes:
+    changes = differences(cell, held, now)
+    old, new, fix = held.fingerprint, now.fingerprint, f"remove {folder} to train it anew"
+    can_continue = not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
+    if changes and not (accept and can_continue):
+        accepting = " To continue its runs all the same, give --accept-changes or accept_changes=True."
         raise ValueError(
-            f"compare: {cell.label} has changed ({', '.join(changes)}); remove {folder} to train it anew, or repeat "
-            "the call with all its values and a new label, as in LABEL=METHOD."
+            f"compare: {cell.label} has changed ({', '.join(changes)}). Either {fix}, or repeat the call with all its "
+            f"values and a new label, as in LABEL=METHOD.{accepting * can_continue}"
         )
-    cure = f"remove {folder} to train it anew"
-    if old.program and not is_comparable:
-        messages.warn(
-            messages.RunChanged,
-            f"compare: the runs of {cell.label} were made with {old.traced_with}, and this is {new.traced_with}",
-            f"Its values are the same, but if a function or a variable that it reads has changed, {cure}",
-        )
-    elif old.program and (read := _differences(old.read, new.read)):
-        messages.warn(
-            messages.RunChanged,
-            f"compare: what the functions of {cell.label} read has changed ({', '.join(read)})",
-            cure,
-        )
+    if changes or not old.program:
+        return changes
+    if old.program != new.program:
+        doubt = f"the runs of {cell.label} were made with {old.traced_with}, and this is {new.traced_with}"
+        fix = f"Its values are the same, but if a function or a variable that it reads has changed, {fix}"
+    elif read := _differences(old.read, new.read):
+        doubt = f"what the functions of {cell.label} read has changed ({', '.join(read)})"
+    else:
+        return []
+    if accept:
+        return [doubt]
+    messages.warn(messages.RunChanged, f"compare: {doubt}", fix)
+    return []
+
+
+def differences(cell: Cell, held: Held, now: Held) -> list[str]:
+    """Says in what a cell is known to differ from the runs in a folder.
+
+    Args:
+      cell: as it is now.
+      held: what the folder holds.
+      now: what the cell would write.
+
+    Returns:
+      A phrase for each difference.
+    """
+    old, new = held.fingerprint, now.fingerprint
+    is_same_program = old.program == new.program and not new.program.endswith(CALLS_HOST)
+    found = _differences(*_without_harmless(cell, dict(held.config), dict(now.config), is_same_program))
+    found += [f"the clients of seed {seed}" for seed in old.clients if seed in new.clients and _differ(seed, old, new)]
+    if not found and old.program not in ("", new.program) and old.traced_with == new.traced_with:
+        return ["its rounds or its evaluation compute something else, by a function or a variable that they read"]
+    return found
 
 
 def _differ(seed: str, old: Fingerprint, new: Fingerprint) -> bool:
@@ -105,22 +138,18 @@ def _differ(seed: str, old: Fingerprint, new: Fingerprint) -> bool:
 def _without_harmless(cell: Cell, was: dict, now: dict, is_same_program: bool) -> tuple[dict, dict]:
     """Leaves out the differences of two configs that change no result."""
     values = cell.first().by_name() | {"model": cell.blueprint.name or cell.model}
-    for name in (now.keys() & was.keys() & values.keys()) - _NOT_TRACED:
-        value = values[name]
-        if _described.is_plain(value):
-            continue
-        is_the_kits = name not in cell.given or (declare.of(value) and str(value.__module__).startswith("jfed."))
-        if is_same_program or (is_the_kits and _name_in(was[name]) == _name_in(now[name])):
-            was[name] = now[name]  # the text of a function has changed, or the kit's own code
+    for name, value in values.items():
+        is_traced_object = name not in _NOT_TRACED and not _described.is_plain(value)
+        names_file = isinstance(value, str) and ".py:" in value
+        if is_same_program and (is_traced_object or (names_file and name not in _NOT_TRACED)):
+            was[name] = now.get(name)  # only the text or the name of a function has changed
+        elif names_file and value.rpartition(".py:")[1:] == str(was.get(name)).rpartition(".py:")[1:]:
+            was[name] = now.get(name)  # its file has moved
     uses_rounds = any("rounds" in _by_name.takes(values.get(name)) for name in FUNCTIONS)
     if was.get("rounds", cell.rounds) < cell.rounds and (is_same_program or not uses_rounds):
         was["rounds"] = cell.rounds
         was["every"] = cell.every if cell.grid else was.get("every")  # a grid keeps no state, and starts anew
     return was, now
-
-
-def _name_in(description: Any) -> str:
-    return str(description).partition(" ")[0]
 
 
 def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

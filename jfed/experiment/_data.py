@@ -13,6 +13,7 @@ from jfed.core import Population, Tree
 from jfed.experiment import registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._clients import examples_of
+from jfed.experiment.options import OPTIONS, of_reader
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.images import Images
@@ -21,13 +22,7 @@ if TYPE_CHECKING:  # the readers load on first use
 _HELD_OUT = 0.2
 _MOST_CLASSES = 20  # whole numbers in a table's label that are taken for classes without a word
 _ROWS_OF_A_CLIENT = 50  # at least, by default, if a table names no clients
-_OF_IMAGES = ("side", "channels", "layout", "train_part", "image", "label", "client")
-_OF_FILES = ("encoding", "separator", "decimal", "sheet", "column_names", "quoted")
-_OF_TABLES = ("label", "client", "leave_out", "words", "missing", *_OF_FILES, "task")
 _TABLE_ENDINGS = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".parquet")
-
-LISTS = ("leave_out", "words", "missing", "column_names")
-"""The options of a table that are lists."""
 
 
 class Data(NamedTuple):
@@ -57,13 +52,13 @@ def reader_options(source: Any) -> tuple[str, ...]:
     if not isinstance(source, str | os.PathLike):
         return ("task",) if isinstance(source, data.Table) else ()
     if not _is_path(source):
-        return ("download",)
-    return (*(_OF_TABLES if _is_table(_files.located(source)) else _OF_IMAGES), "download")
+        return of_reader("name")
+    return of_reader("table" if _is_table(_files.located(source)) else "images")
 
 
 def is_list(source: Any, name: str) -> bool:
     """Whether several values of an option are one list for the reader of a source, and not settings."""
-    return name in LISTS and name in reader_options(source)
+    return name in OPTIONS and OPTIONS[name].kind == "list" and name in reader_options(source)
 
 
 def read(train: Any, test: Any, options: Values, name: str | None = None) -> Data:
@@ -152,7 +147,7 @@ def _data_set(given: str, *, download: bool) -> tuple[Any, Any]:
 
 def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
     """Reads images; a `test` that is no share and no examples names their test part."""
-    own = {name: x if name in ("side", "channels") else str(x) for name, x in options.items() if x is not None}
+    own = {name: str(x) if OPTIONS[name].kind == "text" else x for name, x in options.items() if x is not None}
     own |= {"train": own.pop("train_part")} if "train_part" in own else {}
     if isinstance(test, str | int):
         return data.read_images(path, test=str(test), **own), None
@@ -162,7 +157,7 @@ def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
 def _table(path: Path, test: Any, options: Values) -> tuple["Table", Any]:
     """Reads a table; a `test` that is a path is a second one, with the same columns."""
     own = {name: x for name, x in options.items() if name != "task" and x is not None}
-    own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own.keys() & {*LISTS}}
+    own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
     own |= {name: str(own[name]) for name in own.keys() & {"label", "client"}}
     if not path.exists():
         raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
@@ -171,7 +166,7 @@ def _table(path: Path, test: Any, options: Values) -> tuple["Table", Any]:
     table = data.read_table(path, **own)
     if not isinstance(test, str | os.PathLike):
         return table, test
-    of_file = {name: own[name] for name in own.keys() & {*_OF_FILES}}
+    of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
     return table, data.read_table(test, like=table, **of_file)
 
 

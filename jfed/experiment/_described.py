@@ -1,4 +1,13 @@
-"""Describes the values of a comparison as JSON, for its folder: arrays and functions by their checksums."""
+"""Describes the values of a comparison by what the user gave, as JSON for its folder.
+
+    numbers and words                 as they are
+    arrays                            their shape and checksum
+    objects of jfed                   the public call that made them, such as "compress.top_k(fraction=0.1)"
+    the user's functions              their name, and a checksum of their source and of the values that they hold
+    functions of optax and JAX        the names of their factories, and the numbers that they hold
+
+Nothing private to jfed enters a description.
+"""
 
 import contextlib
 import functools
@@ -12,12 +21,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _jaxpr, _marks, local, models
+from jfed import _jaxpr, _origins, models
 from jfed.core import Tree
-from jfed.models.precision import MixedPretrained
-from jfed.models.published.forward import Architecture
 
 _LIBRARIES = ("jfed", "jax", "optax", "flax")
+_LONGEST = 160  # characters of an argument
 
 
 def is_plain(value: Any) -> bool:
@@ -29,23 +37,36 @@ def is_plain(value: Any) -> bool:
     return value is None or isinstance(value, str | bool | int | float)
 
 
-def described(value: Any, seen: set[int] | None = None) -> Any:
-    """A value as JSON; arrays, functions and their tuples have a checksum. Released folders hold these texts."""
+def is_public(value: Any) -> bool:
+    """Whether a value is a public function of jfed, such as a method."""
+    if not inspect.isfunction(value) or _package(value) != "jfed":
+        return False
+    return value.__qualname__.isidentifier() and not value.__name__.startswith("_")
+
+
+def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
+    """A value as JSON; `seen` are the values that hold it."""
     if value is None or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, jax.Array | np.ndarray | np.generic):
         is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
         return value.item() if is_number else _jaxpr.checksum(value)
-    value = _marks.of(value).computes_as or value
-    name = getattr(value, "__name__", type(value).__name__)
-    seen = seen or set()
-    if id(value) in seen:  # a function that calls itself
-        return name
+    if id(value) in seen:
+        return "itself"
     seen = seen | {id(value)}
     if isinstance(value, Mapping):
-        return {key: described(x, seen) for key, x in value.items() if isinstance(key, str)}
+        return {str(key): described(x, seen) for key, x in value.items() if isinstance(key, str | int)}
     if type(value) in (list, tuple):
         return [described(x, seen) for x in value]
+    if origin := _origins.of(value):
+        return _call(origin, seen)
+    if is_public(value):
+        return value.__name__
+    if _package(value) in _LIBRARIES[1:] and (isinstance(value, tuple) or inspect.isfunction(value)):
+        return f"{_package(value)}({_short(', '.join(dict.fromkeys(_held_by_library(value, seen))))})"
+    name = getattr(value, "__name__", type(value).__name__)
+    if _is_private(value):
+        return "jfed"
     parts = [described(x, seen) for x in _parts(value)]
     return f"{name} {checksum(parts)}" if parts else name
 
@@ -93,31 +114,70 @@ def _sample(params: Tree) -> list[np.ndarray]:
     return [np.asarray(x.ravel()[:: x.size // 1000 + 1]) for x in arrays]
 
 
+def _package(value: Any) -> str:
+    """Where a function was written, whatever `functools.wraps` has copied; for other values, their class."""
+    module = value.__globals__.get("__name__", "") if inspect.isfunction(value) else type(value).__module__
+    return module.partition(".")[0]
+
+
+def _is_private(value: Any) -> bool:
+    """Whether jfed has made a value without recording its call; only the traced program then shows what it is."""
+    if isinstance(value, functools.partial):
+        return _is_private(value.func)
+    if _package(value) != "jfed" or is_public(value):
+        return False
+    return inspect.isfunction(value) or type(value).__name__.startswith("_")
+
+
+def _call(origin: _origins.Origin, seen: frozenset[int]) -> str:
+    """The call of a factory, with those arguments that differ from their defaults."""
+    signature, words = inspect.signature(origin.factory), []
+    for name, value in signature.bind(*origin.args, **origin.kwargs).arguments.items():
+        default = signature.parameters[name].default
+        if value is default or (is_plain(value) and value == default):
+            continue
+        found = described(value, seen)
+        words.append(f"{name}={_short(str(dict(sorted(found.items())) if isinstance(found, dict) else found))}")
+    return f"{origin.factory.__module__.split('.')[1]}.{origin.factory.__name__}({', '.join(words)})"
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= _LONGEST else f"{text[:40]}... {checksum(text)}"
+
+
+def _held_by_library(value: Any, seen: frozenset[int]) -> Iterator[str]:
+    """The factories and the numbers in a library's function, or in a tuple of them such as an optimizer."""
+    if inspect.isfunction(value):
+        yield value.__qualname__.partition(".")[0]
+    for name, part in _closure(value).items() if inspect.isfunction(value) else (("", x) for x in value):
+        is_within = isinstance(part, list | tuple) or (inspect.isfunction(part) and _package(part) in _LIBRARIES[1:])
+        if is_within and not is_plain(part) and not _origins.of(part) and id(part) not in seen:
+            yield from _held_by_library(part, seen | {id(part)})
+        elif part is not None:
+            yield f"{name}={described(part, seen)}".removeprefix("=")
+
+
+def _closure(function: types.FunctionType) -> dict[str, Any]:
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # not yet assigned
+            found[name] = cell.cell_contents
+    return found
+
+
 def _parts(value: Any) -> Sequence[Any]:
-    """The values that a tuple or a function holds, and the source of a user's function."""
-    if isinstance(value, models.Model):
-        return [*value, str(jax.eval_shape(value.init, jax.random.key(0)))]
-    if isinstance(value, models.Part):
-        return value.model, value.into, _sample(value.frozen), str(jax.eval_shape(value.init, jax.random.key(0)))
-    if isinstance(value, MixedPretrained):
-        return value.name, value.architecture, _sample(value.params), value.precision
+    """The values that a record or a user's function holds, and the source of that function."""
     if isinstance(value, models.Pretrained):
-        return value.name, value.architecture, _sample(value.params)
-    if isinstance(value, Architecture):  # folders hold the checksum of these fields; the traced program has the others
-        return value[: value._fields.index("dropout") + 1]
+        return _sample(value.params), getattr(value, "precision", None)
+    if isinstance(value, models.Part):
+        return value.model, value.into, _sample(value.frozen)
     if isinstance(value, tuple):
         return value
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
-    if value is local.sgd:  # folders hold its checksum without `augment`, whose default changes nothing
-        return [{name: x for name, x in (value.__kwdefaults__ or {}).items() if name != "augment"}]
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
-    parts: list[Any] = [x for x in (value.__defaults__, value.__kwdefaults__) if x]
-    for cell in value.__closure__ or ():
-        with contextlib.suppress(ValueError):  # not yet assigned
-            parts.append(cell.cell_contents)
-    if _is_users(value):
-        with contextlib.suppress(OSError):  # typed at a prompt
-            parts.append(inspect.getsource(value))
+    parts = [value.__defaults__, value.__kwdefaults__, _closure(value)]
+    with contextlib.suppress(OSError):  # typed at a prompt
+        return [*parts, inspect.getsource(value.__code__)]
     return parts

@@ -17,11 +17,12 @@ from jfed.core import ClientWork, Population, Sampler
 from jfed.experiment import _by_name, _data, _following, _models, _recipe, _threat, _values, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._clients import Clients
-from jfed.experiment.cell import FUNCTIONS, Cell
+from jfed.experiment._resolving import Resolved, for_recipe, named_in, resolve
+from jfed.experiment.cell import Cell
+from jfed.experiment.options import OPTIONS, names
 from jfed.experiment.protocols import Protocol
 
-_LISTS = ("tune", "grid")
-FOR_ALL = ("uplink", "aggregator", "summed_as", "server")  # a method without them would have an unfair advantage
+_LISTS = names("cell", kind="list")
 
 
 def _sgd(loss: Callable, learning_rate: Any, batch_size: int, epochs: int, momentum: Any = None) -> ClientWork:
@@ -32,9 +33,6 @@ def _uniform(work: ClientWork, cohort: int | None, num_clients: int = 1) -> Samp
     if cohort is None or cohort == num_clients:
         return sampling.full(steps=work.steps)
     return sampling.uniform(cohort, steps=work.steps)
-
-
-_DEFAULTS: Values = {"work": _sgd, "sampler": _uniform, "learning_rate": 0.05, "batch_size": 10, "epochs": 1}
 
 
 class Design(NamedTuple):
@@ -49,7 +47,7 @@ class Design(NamedTuple):
     def claimed(self) -> set[str]:
         """The names that any function takes itself; an option or recipe of `compare` leaves these values to it."""
         by_setting = [here for own in self.methods.values() for here in own.get("settings", {}).values() if here]
-        return set().union(*map(_named_in, (self.shared, *self.settings.values(), *self.methods.values(), *by_setting)))
+        return set().union(*map(named_in, (self.shared, *self.settings.values(), *self.methods.values(), *by_setting)))
 
 
 def design(methods: Any, settings: Mapping[str, Any] | None, shared: Values) -> Design:
@@ -101,7 +99,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
             continue
         given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
         for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
-        cell = _cell(label, setting, given, _recipe.set_in(given) - _named_in(given) - for_others, examples, protocol)
+        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol)
         cell = _with_threat(cell, given, claimed)
         for level in (own, here):
             _values.check_read(level, [cell], label)
@@ -192,41 +190,38 @@ def _lists(*levels: Values) -> Values:
     return found
 
 
-def _named_in(level: Values) -> set[str]:
-    return set().union(*(_by_name.takes(level.get(name)) for name in FUNCTIONS))
-
-
 def _cell(
-    label: str, setting: str, given: Values, recipe: Set[str], examples: _data.Data, protocol: Protocol | None
+    label: str, setting: str, given: Values, asked: Set[str], examples: _data.Data, protocol: Protocol | None
 ) -> Cell:
-    """Completes the values of one method in one setting; `recipe` names those that are meant for the recipe."""
+    """Makes the cell of one method in one setting; `asked` is that of `resolve`."""
     given = _values.understood(given)
     if examples.kind != "arrays":
         given = _data.pooled_for_partition(given)
-    train = _first_examples(given["train"])
-    following = None
+    train, has_shared_data = _first_examples(given["train"]), given["train"] is examples.train
+    following, of_protocol = None, {}
     if protocol is not None:
-        data_set = examples.data_set if given["train"] is examples.train else ""
-        own = recipe | _named_in(given)
-        following = _following.followed(protocol, label, given, train, data_set, own)
-        lists = {kind: {n: x for n, x in given[kind].items() if n not in following.values} for kind in _LISTS}
-        given, recipe = given | following.values | lists, recipe | _recipe.set_in(following.values) - _named_in(given)
-    if given["train"] is examples.train:
-        for_data = {name: x for name, x in examples.usual.items() if not _recipe.spellings(name) & given.keys()}
-        given, recipe = for_data | given, recipe | _recipe.set_in(for_data)
+        own = asked | named_in(given)
+        following = _following.followed(
+            protocol, label, given, train, examples.data_set if has_shared_data else "", own
+        )
+        of_protocol = following.values
+        given = given | {kind: {n: x for n, x in given[kind].items() if n not in of_protocol} for kind in _LISTS}
+    resolved = resolve(given, asked=asked, of_protocol=of_protocol, of_data=examples.usual if has_shared_data else {})
+    recipe = for_recipe(resolved)
+    chosen = {name: one.value for name, one in resolved.items() if one.source != "tried" or one.value is not None}
+    given = given | {name: one.value for name, one in resolved.items() if one.source in ("data", "protocol")}
+
     _validate.at_least_one("compare", "rounds", given["rounds"], "100 is a good start")
     declared = _by_name.declaration(given["method"])
+    _note_unusable(label, declared.usual, resolved)
     clients = _clients(given, train, pooled=declared.clients == "pooled")
     if following is not None:
         clients = clients._replace(test_shots=following.test_shots)
 
-    recipe = recipe | _usual_recipe(label, declared.usual, given, recipe)
-    values = dict(_DEFAULTS)
-    if recipe & {*_recipe.OF_WORK}:
-        _recipe.check_has_default_work(label, recipe, {**declared.usual, **given})
+    values: Values = {"work": _sgd, "sampler": _uniform}
+    if recipe & {*names("recipe")}:
+        _recipe.check_has_default_work(label, recipe, chosen)
         values["work"] = _recipe.work(recipe)
-    if "topology" in _by_name.takes(given["method"]):
-        values["topology"] = "ring"
     values |= {"cohort": min(clients.number, max(10, clients.number // 10)), "every": max(1, given["rounds"] // 20)}
 
     has_own_metrics = given.get("metrics") is not None or given.get("evaluate") is not None
@@ -250,7 +245,7 @@ def _cell(
         values |= {"loss": loss, "metrics": _models.regression_metrics(model, loss)}
     else:
         values |= {"loss": models.cross_entropy(model), "metrics": models.metrics(model)}
-    values |= {**declared.usual, **given}
+    values |= chosen
     if declared.clients != "sampled":  # also beside methods that sample
         values["cohort"] = None
     for name in ("model", "train", "test", "partition", "num_clients", "validation"):
@@ -283,17 +278,11 @@ def _cell(
     return _with_own_lists(cell)
 
 
-def _usual_recipe(label: str, usual: Mapping[str, Any], given: Values, recipe: Set[str]) -> set[str]:
-    """The names of a method's usual values that the recipe takes; a line names those that cannot reach the clients."""
-    values = {**usual, **given}
-    names = _recipe.set_in(values) & _recipe.set_in(dict(usual)) & {*_recipe.OF_WORK} - recipe - _named_in(values)
-    if "work" in values or not _by_name.takes_work(values["method"], values):
-        unusable = names
-    else:
-        unusable = names & _recipe.set_in(given)  # the given value is meant for another method
-    if unusable:
-        messages.note(f"{label} trains without its usual {', '.join(sorted(unusable))}")
-    return names - unusable
+def _note_unusable(label: str, usual: Mapping[str, Any], resolved: Mapping[str, Resolved]) -> None:
+    """Names the usual values of a method that cannot reach its clients."""
+    lost = [name for name in usual if resolved[name].receiver == "nobody" and resolved[name].value is not None]
+    if lost:
+        messages.note(f"{label} trains without its usual {', '.join(sorted(lost))}.")
 
 
 def _with_threat(cell: Cell, given: Values, claimed: Set[str]) -> Cell:
@@ -335,7 +324,10 @@ def _first_examples(train: Any) -> Any:
 
 
 def _clients(given: Values, train: Any, *, pooled: bool) -> Clients:
-    test, number, partition = given["test"], given.get("num_clients", 100), given.get("partition", "iid")
+    test = given["test"]
+    number, partition, validation = (
+        given.get(name, OPTIONS[name].default) for name in ("num_clients", "partition", "validation")
+    )
     if isinstance(train, Population):
         if given.get("num_clients", len(train.size)) != len(train.size) or "partition" in given:
             raise ValueError(
@@ -351,27 +343,14 @@ def _clients(given: Values, train: Any, *, pooled: bool) -> Clients:
             raise ValueError(
                 f"compare({name}={share}): a share of each client's examples lies in (0, 1); 0.2 is usual."
             )
-    return Clients(given["train"], test, number, partition, given.get("validation", 0.1), pooled)
+    return Clients(given["train"], test, number, partition, validation, pooled)
 
 
 def _check_fair(cell: Cell, shared: Values) -> None:
     """Refuses a shared uplink, aggregator, sum or server that a method would not get."""
-    for_all = {name for name in FOR_ALL if shared.get(name) is not None}
+    for_all = {name for name in names(for_all=True) if shared.get(name) is not None}
     if left_out := for_all - cell.tunable - getattr(cell.method, "keywords", {}).keys():
         raise ValueError(
             f"compare({min(left_out)}=...): {cell.label} does not take it, and others would; let it pass **options on "
             "to algorithms.federated, or give the value to single methods."
         )
-
-
-def warn_of_schedules(cells: Sequence[Cell]) -> None:
-    """Says that a schedule as the clients' learning rate counts local steps, which few users mean."""
-    for cell in cells:
-        if callable(cell.values["learning_rate"]) and "learning_rate" in _by_name.takes(cell.work):
-            messages.warn(
-                messages.DoubtfulComparison,
-                f"compare(learning_rate): the schedule of {cell.label} counts a client's local steps, and starts anew "
-                "in every round",
-                "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
-            )
-            return

@@ -15,29 +15,18 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import filelock
 
-from jfed import _files, _processes, report
-from jfed.experiment._changes import Fingerprint
+from jfed import _files, _formats, _processes, report
+from jfed.experiment._changes import Fingerprint, Held
 from jfed.experiment._models import Blueprint
 from jfed.experiment.cell import Cell
 from jfed.report._cells import Plan, as_json, key_of, last_round, read_grid, read_plans, seed_folder
 from jfed.report._folder import of_seeds, start
 
 _NAMES_OF_FILES = re.compile(r".*\.(json|yaml|tex|md|csv|txt|png|pdf|svg|html)")
-
-
-class Held(NamedTuple):
-    """What the folder of a cell says about the runs in it."""
-
-    config: dict[str, Any]
-    fingerprint: Fingerprint
-    format: int = 2  # in which its runs were begun
-    same_test: bool = False  # as in `Clients`
-    blueprint: Blueprint | None = None
-    key: tuple[str, str] | None = None
 
 
 @contextlib.contextmanager
@@ -79,6 +68,7 @@ def read_index(out: Path) -> tuple[list[Plan], dict[str, Any]]:
     """The cells in the index, and its other keys; none for a new folder."""
     if not (out / "cells.json").exists():
         return [], {}
+    _formats.check_file(out / "cells.json", _formats.COMPARISON)
     try:
         about = _files.read_json(out / "cells.json")
         return list(read_plans(out, about)), about
@@ -126,14 +116,24 @@ def read_cell(folder: Path) -> Held | None:
     try:
         whole = _files.read_json(folder / "config.json")
         if "cell" not in whole:
-            return Held(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1)
+            return Held(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1, begun_in=1)
         about = whole["cell"]
-        kept = about["format"], about["same_test"], Blueprint(**about["blueprint"]), tuple(about["key"])
-        return Held(dict(whole["config"]), Fingerprint(**about["fingerprint"]), *kept)
+        held = Held(
+            config=dict(whole["config"]),
+            fingerprint=Fingerprint(**about["fingerprint"]),
+            format=about["format"],
+            begun_in=about.get("begun_in", about["format"]),
+            same_test=about["same_test"],
+            blueprint=Blueprint(**about["blueprint"]),
+            key=tuple(about["key"]),
+            accepted=tuple(about.get("accepted", ())),
+        )
     except _files.MISFIT as error:
         raise ValueError(
             f"compare({folder}): config.json is damaged ({error}); restore it, or remove the folder."
         ) from error
+    _formats.check(folder / "config.json", held.format, _formats.COMPARISON)
+    return held
 
 
 def open_cell(whole: report.Run, folder: Path, held: Held, *, single: bool) -> report.Run:

@@ -17,6 +17,7 @@ from jfed.experiment import _by_name, _data, _recipe
 from jfed.experiment._by_name import Values
 from jfed.experiment._clients import examples_of
 from jfed.experiment._evaluation import Evaluation, Means
+from jfed.experiment.options import names
 from jfed.experiment.protocols import Protocol
 from jfed.models.inputs import normalises_itself
 
@@ -117,7 +118,7 @@ def _for_data(protocol: Protocol, train: Tree, data_set: str) -> Values:
 def _chosen(given: Values, own: Set[str]) -> Values:
     """The values and lists that the user has chosen for a cell; None turns a part of the recipe off."""
     chosen = given | given["tune"] | given["grid"]
-    of_recipe = {*_recipe.OF_WORK, *_recipe.OF_MODEL}
+    of_recipe = names("recipe", "model")
     chosen = {name: x for name, x in chosen.items() if name not in of_recipe or name in own or x is None}
     if "standardize" in chosen:
         chosen["standardise"] = chosen.pop("standardize")
@@ -128,13 +129,13 @@ def _chosen(given: Values, own: Set[str]) -> Values:
 
 def _unusable(given: Values, usual: Mapping[str, Any]) -> set[str]:
     """The values of the recipe that cannot reach a cell's training."""
-    names = _by_name.named(given["method"]).keys() & {*_recipe.OF_WORK, "standardise"}  # with the method's meaning
+    found = _by_name.named(given["method"]).keys() & {*names("recipe"), "standardise"}  # with the method's meaning
     values = {**usual, **given}
-    if "work" in values or not _by_name.takes_work(given["method"], values):
-        names |= {*_recipe.OF_WORK} - _by_name.takes(values.get("work"))
+    if not _recipe.makes_work(values):
+        found |= {*names("recipe")} - _by_name.takes(values.get("work"))
     if hasattr(given["model"], "apply") and normalises_itself(given["model"]):
-        names.add("standardise")
-    return names
+        found.add("standardise")
+    return found
 
 
 def _is_same(given: Any, wanted: Any) -> bool:

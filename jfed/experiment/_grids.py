@@ -18,9 +18,10 @@ import numpy as np
 
 from jfed import _files, clients, mesh, report
 from jfed.core import Algorithm, Population, Tree
-from jfed.experiment import _folder, _format1
+from jfed.experiment import _folder
 from jfed.experiment._beginning import with_own_memory
 from jfed.experiment._by_name import Values
+from jfed.experiment._released import _format1
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell, Lists, Made, has_diverged, initial
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep

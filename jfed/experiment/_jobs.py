@@ -6,9 +6,10 @@ from typing import Any
 from jfed import _validate, messages
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
+from jfed.experiment.options import OPTIONS
 
 _PARTS = ("seed", "method", "setting", "cell")
-_SEEDS = 3
+_SEEDS = OPTIONS["seeds"].default
 
 
 def of_options(job: Any, seed: Any) -> Any:

@@ -18,14 +18,12 @@ import optax
 
 from jfed import _validate, local
 from jfed.core import ClientWork
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, options, registry
 from jfed.experiment._by_name import Values
 from jfed.local import regularisers
 from jfed.models.precision import precision_name
 
-OF_WORK = ("augment", "weight_decay", "decay", "clip")
-OF_MODEL = ("standardise", "standardize")
-OF_ARITHMETIC = ("precision", "remat")
+_STANDARDISE = ("standardise", "standardize")
 
 
 def sgd(
@@ -68,19 +66,24 @@ def _check_number(name: str, value: Any) -> None:
 
 def spellings(name: str) -> set[str]:
     """The names of a value."""
-    return {*OF_MODEL} if name in OF_MODEL else {name}
+    return {*_STANDARDISE} if name in _STANDARDISE else {name}
 
 
 def set_in(given: Values) -> set[str]:
     """Returns the names of the recipe's values that are not None, or have a list to try."""
     names = {name for name, value in given.items() if value is not None}
-    return names.union(given.get("tune", {}), given.get("grid", {})) & {*OF_WORK, *OF_MODEL, *OF_ARITHMETIC}
+    return names.union(given.get("tune", {}), given.get("grid", {})) & {*options.names("recipe", "model")}
+
+
+def makes_work(values: Values) -> bool:
+    """Whether a cell with these values trains by the work that `compare` makes."""
+    return "work" not in values and _by_name.takes_work(values["method"], values)
 
 
 def check_has_default_work(label: str, names: Set[str], values: Values) -> None:
     """Refuses values of the recipe for a method that does not train by the work that `compare` makes."""
-    if "work" in values or not _by_name.takes_work(values["method"], values):
-        name = min(names & {*OF_WORK})
+    if not makes_work(values):
+        name = min(names & {*options.names("recipe")})
         raise ValueError(
             f"compare({name}=...): {label} has its own work, which does not take it; give the value to "
             f"single methods, as in fedavg:{name}=..., or build it into that work."
@@ -89,18 +92,18 @@ def check_has_default_work(label: str, names: Set[str], values: Values) -> None:
 
 def work(names: Set[str]) -> Callable[..., ClientWork]:
     """Returns `sgd` as a function that takes only these of the recipe's values."""
-    left_out: Values = {name: None for name in OF_WORK if name not in names}
+    left_out: Values = {name: None for name in options.names("recipe") if name not in names}
     return functools.partial(sgd, **left_out)
 
 
 def standardises(given: Values, names: Set[str]) -> bool:
     """Whether a cell standardises its inputs, by either spelling; `names` are those that the recipe takes."""
-    flags = {name: given[name] for name in OF_MODEL if name in names and name in given}
+    flags = {name: given[name] for name in _STANDARDISE if name in names and name in given}
     _validate.flags("compare", **flags)
     if any(flags.values()) and (_trains_own_model(given) or "metrics" in given):
         raise ValueError(
-            "compare(standardise=True): your loss, metrics or work hold the model as it was; give standardise=False, "
-            "and make them of models.standardised(model, mean, deviation)."
+            "compare(standardise=True): it cannot be applied to a custom loss, metrics or work. Give "
+            "standardise=False, and build them from models.standardised(model, mean, deviation)."
         )
     return any(flags.values())
 
@@ -108,13 +111,14 @@ def standardises(given: Values, names: Set[str]) -> bool:
 def arithmetic(given: Values, names: Set[str]) -> tuple[str, bool]:
     """A cell's precision, and whether it recomputes activations; `names` are those that the recipe takes."""
     taken = {name: given[name] for name in names if name in given}
-    precision, remat = precision_name("compare", taken.get("precision", "float32")), taken.get("remat", False)
+    precision = precision_name("compare", taken.get("precision", options.OPTIONS["precision"].default))
+    remat = taken.get("remat", False)
     _validate.flags("compare", remat=remat)
     if (remat or precision != "float32") and _trains_own_model(given):
         value = "remat=True" if remat else f"precision={precision!r}"
         model = "rematerialised(model)" if remat else f"mixed_precision(model, {precision!r})"
         raise ValueError(
-            f"compare({value}): your loss or work holds the model as it was; leave the value out, and make them of "
+            f"compare({value}): it cannot be applied to a custom loss or work. Remove it, and build the loss from "
             f"models.{model}."
         )
     return precision, bool(remat)

@@ -10,19 +10,15 @@ import numpy as np
 from jfed import _validate
 from jfed.experiment import _by_name, _config, _data, _design
 from jfed.experiment._by_name import Values
+from jfed.experiment.options import OPTIONS, names
 
-DEFAULTS: Values = {"data": "fashion_small", "model": None, "rounds": 100}
-"""Of the options that `compare` has no default for."""
-
-_TEXTS = ("data", "data_name", "out", "track", "metric")
-_TEXTS_OF_READER = ("label", "client", "layout", "train", "image", "separator")
-_LISTS = ("tune", "grid")
-_SINGLE = ("seeds", "job", "last", "resume", "keep_models", "client_state", "download", *_TEXTS)
+_LISTS = names("cell", kind="list")
 
 
 def arguments(options: Values) -> Values:
     """The arguments of `compare` for these options. Texts are read as words, and several values make settings."""
-    options = DEFAULTS | ({"rounds": None} if "protocol" in options else {}) | options
+    defaults = {name: OPTIONS[name].default for name in ("data", "model", "rounds")}
+    options = defaults | ({"rounds": None} if "protocol" in options else {}) | options
     source, found = _single("data", options["data"]), {}
     of_reader = {name.removesuffix("_part") for name in _data.reader_options(source)}
     settings = _values(options.get("settings") or {})
@@ -33,8 +29,8 @@ def arguments(options: Values) -> Values:
             found[name] = _lists(name, value)
         elif _data.is_list(source, name):
             found[name] = value
-        elif name in _SINGLE or name in of_reader:
-            is_text = name in _TEXTS or name in _TEXTS_OF_READER
+        elif name in names(single=True) or name in of_reader:
+            is_text = OPTIONS["train_part" if name == "train" else name].kind == "text"
             found[name] = _single(name, value) if is_text else _value(_single(name, value))
         elif isinstance(value, list) and len(value) != 1:
             settings[name] = _value(value)
@@ -118,7 +114,7 @@ def _covers(call: Values, held: Values) -> bool:
 
 def _spelled(name: str, value: Any) -> Any:
     """A value as a file has it; one that is a list itself becomes text, since a list would be several values."""
-    if name in ("settings", *_LISTS, *_data.LISTS) or not isinstance(value, list | tuple):
+    if name in ("settings", *_LISTS, *names("reader", kind="list")) or not isinstance(value, list | tuple):
         return value
     return repr(value)
 
@@ -146,14 +142,15 @@ def _lists(kind: str, given: Any) -> Values:
     """The lists of `tune` or `grid`, from a table, or from words such as `mu=0.01,0.1`."""
     if isinstance(given, Mapping):
         return _values(given)
-    found = {}
+    found: Values = {}
     for word in _validate.listed(given or ()):
         name, _, tried = str(word).partition("=")
         if not tried.strip(","):
             raise ValueError(
                 f"compare(--{kind} {word}): write a name and its values without spaces, as in mu=0.01,0.1."
             )
-        found[name.replace("-", "_")] = [_by_name.literal(x) for x in tried.split(",") if x]
+        earlier = found.setdefault(name.replace("-", "_"), [])
+        earlier += [x for x in map(_by_name.literal, filter(None, tried.split(","))) if x not in earlier]
     return found
 
 

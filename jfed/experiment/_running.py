@@ -7,13 +7,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _files, _processes, messages, report
-from jfed.experiment import _caption, _changes, _checks, _folder, _format1, _grids, _training
+from jfed import _files, _formats, _processes, messages, report
+from jfed.experiment import _caption, _changes, _checks, _folder, _grids, _released, _training
 from jfed.experiment._beginning import in_folder
+from jfed.experiment._changes import Held
 from jfed.experiment._data import Data
-from jfed.experiment._folder import Held
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell
+from jfed.report import _doubts
 from jfed.report._cells import Plan, final_summary, folders_of, key_of
 from jfed.report._numbers import at_edge
 
@@ -28,6 +29,8 @@ class Task(NamedTuple):
     held: Held  # what its folder is to hold
     facts: dict[str, str]
     tested: str  # which model
+    doubts: list[messages.Doubt]  # that its checks have raised
+    former: dict[str, _released.Former]  # if the folder has cells of an earlier release
 
 
 class Call(NamedTuple):
@@ -39,6 +42,8 @@ class Call(NamedTuple):
     goal: Goal
     orders: Mapping[str, str]  # "min" or "max" for the metrics that declare it
     is_job: bool  # whether other calls may have to train some of its runs
+    doubts: Sequence[messages.Doubt] = ()  # about its data and values
+    accepts_changes: bool = False
 
 
 def tasks(
@@ -50,13 +55,20 @@ def tasks(
     others = [_folder.read_cell(plan.folder) for plan in index]
     same_test = any(held.same_test for held in others if held is not None)
     folder_of = {place: folders[place] if folders else None for place in chosen}
-    begun = {place: _begun(cells[place], folder_of[place], same_test) for place in chosen}
+    begun, doubts = {}, {}
+    for place in chosen:
+        with messages.collected() as doubts[place]:
+            begun[place] = _begun(cells[place], folder_of[place], same_test)
+    others += [held for _, held in begun.values()]
+    has_released = any(held is not None and held.format <= _released.LAST_FORMAT for held in others)
     # Before any cell is traced: a function may change what it holds when it is called, as optax's cosine schedule does.
     configs = {place: _changes.config(cell, goal.metric, goal.last) for place, (cell, _) in begun.items()}
+    former = {place: _released.former(cell) if has_released else {} for place, (cell, _) in begun.items()}
     found = {}
     with report.progress(max(len(chosen), 1), "checking", unit="cells", writer=len(chosen) > _FEW) as advance:
         for place, seeds in chosen.items():
-            found[place] = _task(*begun[place], configs[place], seeds, goal, examples)
+            task = _task(*begun[place], configs[place], seeds, goal, examples)
+            found[place] = task._replace(doubts=doubts[place] + task.doubts, former=former[place])
             advance()
     return found
 
@@ -65,19 +77,26 @@ def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Held
     """A cell as it continues the runs in its folder, and what that folder holds."""
     held = None if folder is None else _folder.read_cell(folder)
     cell = _with_same_test(cell, same_test or cell.clients.same_test) if held is None else _continued(cell, held)
-    if folder is not None and held is not None and held.format == 1:
-        cell = _format1.as_begun(cell, folder)
+    if folder is not None and held is not None:
+        cell = _released.as_begun(cell, held, folder)
     return cell, held
 
 
 def _task(cell: Cell, held: Held | None, config: dict, seeds: list[int], goal: Goal, examples: Data) -> Task:
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
-    traced = _checks.traced(cell, goal.metric, goal.last)
-    fingerprint = _changes.fingerprint(cell, traced.program, {0, *seeds})
-    about = 2 if held is None else held.format, cell.clients.same_test, cell.blueprint, (cell.label, cell.setting)
-    now = Held(config, fingerprint, *about)
-    return Task(cell, seeds, now, _caption.facts(cell, traced, examples), traced.tested)
+    with messages.collected() as doubts:
+        traced = _checks.traced(cell, goal.metric, goal.last)
+    now = Held(
+        config=config,
+        fingerprint=_changes.fingerprint(cell, traced.program, {0, *seeds}),
+        begun_in=_formats.COMPARISON if held is None else held.begun_in,
+        same_test=cell.clients.same_test,
+        blueprint=cell.blueprint,
+        key=(cell.label, cell.setting),
+    )
+    doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
+    return Task(cell, seeds, now, _caption.facts(cell, traced, examples), traced.tested, doubts, former={})
 
 
 def new_folder() -> Path:
@@ -133,13 +152,16 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         same = {place: _same_cell(call, place, index) for place in call.tasks if not folders[place].exists()}
         taken = {place: plan for place, plan in same.items() if plan is not None}
         folders = [taken[place].folder if place in taken else folder for place, folder in enumerate(folders)]
-        checked = {place: _verified(task, folders[place]) for place, task in call.tasks.items()}
-        single = call.seeds == 1
-        runs = {place: _folder.open_cell(whole, folders[place], held, single=single) for place, held in checked.items()}
+        checked = {place: _verified(task, folders[place], call.accepts_changes) for place, task in call.tasks.items()}
+        call, runs = call._replace(tasks=checked), {}
+        for place, task in checked.items():
+            runs[place] = _folder.open_cell(whole, folders[place], task.held, single=call.seeds == 1)
+            _doubts.keep(folders[place], [*call.doubts, *task.doubts])
         known = {key_of(plan): plan for plan in index}
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
         _write_index(whole, call, plans)
-        _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
+        with _doubts.kept(whole.folder, writer=True):
+            _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
     return plans, runs, {plan.method for plan in taken.values()}
 
 
@@ -186,27 +208,38 @@ def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
     for plan in index:
         is_part = {*plan.setting.split(", ")} <= {"", *task.cell.setting.split(", ")}
         held = _folder.read_cell(plan.folder) if plan.method == task.cell.label and is_part else None
-        if held is not None and key_of(plan) not in named and held.config == task.held.config:
-            if held.fingerprint.program == task.held.fingerprint.program and held.same_test == task.held.same_test:
-                return plan
+        if held is None or key_of(plan) in named or held.fingerprint.program != task.held.fingerprint.program:
+            continue
+        held = _released.translated(held, task.held, task.cell, task.former)
+        is_alike = (held.same_test, held.config.get("rounds")) == (task.held.same_test, task.cell.rounds)
+        if is_alike and not _changes.differences(task.cell, held, task.held):
+            return plan
     return None
 
 
-def _verified(task: Task, folder: Path) -> Held:
-    """What the folder of a task is to hold, once it is known that the task continues the runs in it."""
+def _verified(task: Task, folder: Path, accept: bool) -> Task:
+    """The task with what its folder is to hold, once it is known that it continues the runs there."""
     held, now = _folder.read_cell(folder), task.held
     if held is None or held.config == {"migrated": True}:
-        return now
-    config = _format1.config(held.config, task.cell) if held.format == 1 else held.config
+        return task
+    with messages.collected() as doubts:
+        held = _released.translated(held, now, task.cell, task.former)
+        held = held._replace(config=_as_run(held.config, task, folder))
+        changes = _changes.check(task.cell, folder, held, now, accept=accept)
+    is_renewed = changes or held.fingerprint.program in ("", now.fingerprint.program)
+    fingerprint = now.fingerprint if is_renewed else held.fingerprint
+    fingerprint = fingerprint._replace(clients=held.fingerprint.clients | now.fingerprint.clients)
+    now = now._replace(fingerprint=fingerprint, accepted=(*held.accepted, *changes))
+    facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})
+    return task._replace(held=now, facts=facts, doubts=task.doubts + doubts)
+
+
+def _as_run(config: dict[str, Any], task: Task, folder: Path) -> dict[str, Any]:
+    """A stored config without what has had no effect on the runs so far."""
     if config.get("rounds", 0) > task.cell.rounds:  # a call may have asked for more rounds than it has trained
         config = config | {"rounds": min(config["rounds"], max(task.cell.rounds, _folder.rounds_run(folder)))}
-    if not any(
-        path for pattern in ("summary.json", "*/summary.json") for path in folder.glob(pattern)
-    ):  # `summarise` has no result yet, and may have been corrected
-        config = config | {"summarise": now.config.get("summarise")}
-    _changes.check(task.cell, folder, config, now.config, held.fingerprint, now.fingerprint)
-    first = held.fingerprint if held.fingerprint.program else now.fingerprint
-    return now._replace(fingerprint=first._replace(clients=held.fingerprint.clients | now.fingerprint.clients))
+    has_summary = any(any(folder.glob(pattern)) for pattern in ("summary.json", "*/summary.json"))
+    return config if has_summary else config | {"summarise": task.held.config.get("summarise")}
 
 
 def _plan(call: Call, place: int, folder: Path, known: Mapping[tuple[str, str], Plan]) -> Plan:
@@ -233,7 +266,12 @@ def _write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
             plan = plan._replace(tuned=held.tuned, at_grid_edge=held.at_grid_edge)
         own.append(plan)
     index = [plan for plan in index if all(plan.folder != one.folder or key_of(plan) == key_of(one) for one in own)]
-    about |= {"format": 2, "metric": call.goal.metric, "last": call.goal.last, "result": call.goal.result}
+    about |= {
+        "format": _formats.COMPARISON,
+        "metric": call.goal.metric,
+        "last": call.goal.last,
+        "result": call.goal.result,
+    }
     _save_index(whole, _folder.merged(index, own), about | {"orders": {**about.get("orders", {}), **call.orders}})
 
 

@@ -1,6 +1,6 @@
 """The threat of a cell: which of its values concern an attack or a defence, who attacks, and in which rounds.
 
-`attack` counts here only if no function of the comparison has an argument of that name, and the other `NAMES` only
+`attack` counts here only if no function of the comparison has an argument of that name, and the other options only
 beside an attack or an aggregator by name.
 
 Notation: N clients, m of them in a round; f attackers in a round.
@@ -17,13 +17,10 @@ import numpy as np
 from jfed import _validate
 from jfed.core import Tree
 from jfed.data._checks import owned_rows
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, options, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._clients import Clients, examples_of
 
-OF_ATTACK = ("attack", "attack_start", "attack_end")
-NAMES = (*OF_ATTACK, "attackers", "byzantine")
-_SHARE = 0.1  # of the clients, who are malicious by default
 _DEVIATIONS = 2  # of the attackers in a round above their mean, which a defence is set to tolerate
 _ROOT = 100  # examples of a server that has some, as in FLTrust
 
@@ -66,7 +63,11 @@ def threat(
     has_attack = "attack" in given.keys() - claimed
     if not has_attack and not defences:
         return None
-    names = {*NAMES} - (set() if has_attack else {*OF_ATTACK}) - (set() if defences else {"byzantine"})
+    names = (
+        {*options.names("attack", "threat")}
+        - (set() if has_attack else {*options.names("attack")})
+        - (set() if defences else {"byzantine"})
+    )
     functions = [registry.found("aggregator", part).function for text in defences for part in rules_in(text)]
     root = _root(clients) if any("examples" in _by_name.takes(function) for function in functions) else None
     train = clients.train(0) if callable(clients.train) else clients.train
@@ -96,7 +97,7 @@ class Numbers(NamedTuple):
 def numbers_of(threat: Threat, values: Values) -> Numbers:
     """The attackers of a cell, in the population and in a round."""
     everyone, own = threat.num_clients, {name: values[name] for name in threat.names if values.get(name) is not None}
-    clients = given = own.get("attackers", _SHARE)
+    clients = given = own.get("attackers", options.OPTIONS["attackers"].default)
     if isinstance(given, float) and 0 <= given < 1:
         clients = max(round(given * everyone), int(given > 0))
     listed = list(clients) if isinstance(clients, list | tuple | range | np.ndarray) else None

@@ -5,44 +5,25 @@ from collections.abc import Sequence
 from typing import Any
 
 from jfed import _validate, declare
-from jfed.experiment import _by_name, _recipe, _threat
+from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
-from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
+from jfed.experiment.cell import FUNCTIONS, Cell
+from jfed.experiment.options import OPTIONS, Owner, names
 
-_WHOLE = ("rounds", "every", "num_clients", "cohort", "batch_size", "epochs")
-_NUMBERS = ("learning_rate", "momentum", "server_rate", "server_momentum", "target", *_WHOLE)
-_FLAGS = ("stop", *_recipe.OF_MODEL)
-_OBJECTS = (  # which no word or number can stand for
-    *FUNCTIONS,
-    *("loss", "metrics", "pick", "client_map", "uplink", "aggregator", "summed_as", "server", "memory", "is_local"),
-    *("message", "broadcast", "decode", "duration", "staleness", "compressor", "optimizer", "trains", "adapts"),
+_CHECKED: tuple[Owner, ...] = ("cell", "parts", "sgd", "method")  # the other owners check their values themselves
+_NUMBERS = names(*_CHECKED, kind="number") + names(*_CHECKED, kind="whole")
+_OF_METHODS = (
+    "aggregator memory is_local message broadcast decode duration staleness compressor optimizer trains adapts"
 )
-_KEYWORDS = (
-    *("methods", "seeds", "metric", "last", "order", "job", "out", "resume", "track", "keep_models", "epsilon"),
-    *("protocol", "result", "client_state"),
-)
-_OTHER_NAMES = {  # as other tools call them
-    "lr": "learning_rate",
-    "local_lr": "learning_rate",
-    "client_lr": "learning_rate",
-    "server_lr": "server_rate",
-    "server_learning_rate": "server_rate",
-    "local_epochs": "epochs",
-    "clients_per_round": "cohort",
-    "num_rounds": "rounds",
-    "wd": "weight_decay",
-    "amp": "precision",
-    "mixed_precision": "precision",
-    "gradient_checkpointing": "remat",
-    "defence": "aggregator",
-    "defense": "aggregator",
-}
+_OBJECTS = (*names(kind="object"), *FUNCTIONS, *_OF_METHODS.split())  # which no word or number can stand for
 
 
 def understood(given: Values) -> Values:
     """Gives the words among a cell's values the meaning that they have for the functions which take them."""
     functions = [given.get(name) for name in FUNCTIONS]
-    defaults: Values = dict.fromkeys((*_NUMBERS, *_recipe.OF_WORK)) | dict.fromkeys(_FLAGS, False)
+    defaults: Values = dict.fromkeys(_NUMBERS + names("recipe"))
+    of_users = named_by_users(given)
+    defaults |= {name: False for name in names("cell", "model", kind="flag") if name != "remat" or name not in of_users}
     for function in reversed(functions):
         for name, parameter in _by_name.named(function).items():
             default = _by_name.default_of(parameter)
@@ -50,11 +31,8 @@ def understood(given: Values) -> Values:
                 defaults[name] = default
     usual = _by_name.declaration(given["method"]).usual
     defaults |= {name: x for name, x in usual.items() if isinstance(x, int | float)}
-    of_users = named_by_users(given)
-    if "remat" not in of_users:
-        defaults["remat"] = False
 
-    of_kit = _by_name.takes(given["method"]) | {*FUNCTIONS, *STRUCTURE, "cohort", "loss", "metrics"}
+    of_kit = _by_name.takes(given["method"]) | {*names("cell", "parts")}
     of_kit |= set() if "work" in given else {*_NUMBERS}
 
     def one(name: str, value: Any) -> Any:
@@ -72,10 +50,11 @@ def understood(given: Values) -> Values:
 def named_by_users(given: Values) -> set[str]:
     """The values that a function of the user's has as arguments of its own, and so gets as they are."""
     functions = (given.get(name) for name in FUNCTIONS)
-    return set().union(*(_by_name.named(function) for function in functions if not _is_the_kits(function)))
+    return set().union(*(_by_name.named(function) for function in functions if not is_of_jfed(function)))
 
 
-def _is_the_kits(function: Any) -> bool:
+def is_of_jfed(function: Any) -> bool:
+    """Whether a function is one of jfed's own methods."""
     return declare.of(function) is not None and str(getattr(function, "__module__", "")).startswith("jfed.")
 
 
@@ -92,7 +71,11 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
         raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; {cure}.")
     if name == "cohort" and isinstance(value, float) and not value.is_integer():
         raise ValueError(f"compare(cohort={value}): it is the number of clients in a round, and no share; give that.")
-    return int(value) if name in _WHOLE and isinstance(value, float) and value.is_integer() else value
+    return (
+        int(value)
+        if name in names(*_CHECKED, kind="whole") and isinstance(value, float) and value.is_integer()
+        else value
+    )
 
 
 def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bool = False) -> None:
@@ -100,27 +83,27 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
     read, tunable = set().union(*(cell.reads for cell in cells)), set().union(*(cell.tunable for cell in cells))
     for kind in ("tune", "grid"):
         if odd := given.get(kind, {}).keys() - tunable:
-            hint = _hint(min(odd), (tunable | {*_recipe.OF_WORK}) - {*_OBJECTS})
-            hint = "give its values as `settings`." if min(odd) in (*_threat.NAMES, *_recipe.OF_ARITHMETIC) else hint
+            hint = _hint(min(odd), (tunable | {*names("recipe")}) - {*_OBJECTS})
+            hint = "give its values as `settings`." if min(odd) in names("attack", "threat", "model") else hint
             raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
     if given.get("pick") and not any(cell.grid for cell in cells):
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
     if odd := {name for name, value in given.items() if value is not None} - read:
         name = min(odd)
-        if name in _KEYWORDS and name != "epsilon":
+        if name in names("call"):
             raise ValueError(f"compare({name}=...): it is the same for all methods and settings; give it beside them.")
-        if name in _threat.NAMES:
+        if name in names("attack", "threat"):
             needed = (
                 "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
             )
             raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
-        known = read | {*_recipe.OF_WORK, *_recipe.OF_ARITHMETIC, "standardise", "attack"}
-        known |= {*_KEYWORDS} if is_shared else set()
+        known = read | {*names("recipe", "model"), "attack"} - {*names(help="")}
+        known |= {*names("call"), "epsilon"} if is_shared else set()
         if isinstance(given[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")
 
 
 def _hint(name: str, known: set[str]) -> str:
-    others = {other: own for other, own in _OTHER_NAMES.items() if own in known}
+    others = {other: own for own in known & OPTIONS.keys() for other in OPTIONS[own].also_called}
     return _by_name.hint(name, {one: one for one in known} | others)

@@ -15,16 +15,15 @@ from jfed.experiment import _armed, _by_name, _evaluation, _following, _threat, 
 from jfed.experiment._by_name import Values
 from jfed.experiment._clients import Clients, examples_of
 from jfed.experiment._models import Blueprint
+from jfed.experiment.options import names
 from jfed.models._head import head_of
 
 Lists = Mapping[str, list[Any]]
 
-STRUCTURE = frozenset(
-    "method model train test rounds every target validation pick summarise stop tune grid partition num_clients".split()
-)
+STRUCTURE = frozenset(names("cell"))
 """The values that every cell reads, and that cannot be tuned."""
 
-FUNCTIONS = ("method", "work", "sampler", "evaluate", "summarise")
+FUNCTIONS = names(kind="function")
 """The values that are functions, which are called with the values that they name."""
 
 _NOT_PASSED = ("work", "sampler", "evaluate", "test", "every")  # methods have arguments of their own with these names
@@ -166,12 +165,12 @@ class Cell:
         return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs))
 
 
-def _with_counts(evaluation: _evaluation.Evaluation, names: tuple[str, ...]) -> _evaluation.Evaluation:
+def _with_counts(evaluation: _evaluation.Evaluation, shown: tuple[str, ...]) -> _evaluation.Evaluation:
     """Adds the shares of the clients that a filter has left out; NaN as long as it has received no such message."""
 
     def means(state: Tree, examples: Tree, population: Population) -> dict[str, Any]:
         shares = aggregate.shares_left_out(state)
-        return evaluation.means(state, examples, population) | {name: shares[name] for name in names}
+        return evaluation.means(state, examples, population) | {name: shares[name] for name in shown}
 
     return evaluation._replace(means=means)
 

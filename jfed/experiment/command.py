@@ -12,84 +12,41 @@ from jfed import _files, messages
 from jfed.experiment import _by_name, _config, _folder, _joining, _listing, _parser, _repeat, _results, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
+from jfed.experiment.options import OPTIONS, Option, explained, names, usage
 from jfed.experiment.profiling import profile as run_profile
 from jfed.report import page
 
-_OF_TRAINING = "model partition num_clients cohort rounds epochs batch_size learning_rate target test".split()
-_LAST_COUNTS = {*_OF_TRAINING, "methods", "tune"}  # if they are repeated; other options add up
-_OF_FOLDER = {"methods", "out", "resume", "seeds", "rounds", "columns", "track", "keep_models", "job", "seed"}
-_OF_FOLDER |= {"client_state"}
-_OF_ALL_METHODS = {*_OF_TRAINING, "momentum", "seeds", "data"}
+_ABOUT_COMPARE = f"""Compares methods over seeds, and writes a figure, tables and a page.
+
+Any argument of a method is an option too, such as --mu 0.1. Several values make a setting of each: --partition iid
+dirichlet:0.1. Your own method, model, partition or data set is file.py:function. `jfed list` shows all names.
+
+{usage()}
+
+Examples:
+  jfed compare --methods fedavg scaffold fedprox --data fashion_small --partition dirichlet:0.1 --seeds 3
+  jfed compare --methods fedavg --model resnet20 --data images/ --augment crop_flip --weight-decay 1e-3
+"""
 
 
 def _option(metavar: str) -> Any:
     return tyro.conf.arg(metavar=metavar, help_behavior_hint="")
 
 
-@dataclasses.dataclass(frozen=True)
-class Compare:
-    """Compares methods over seeds, and writes a figure, tables and a page.
+def _field(option: Option) -> tuple[str, Any, Any]:
+    """The name, the type and the default of an option for tyro."""
+    unset = {bool: False, str: "", tuple[str, ...]: ()}.get(option.parsed_as, option.default)
+    metavar = {int: "N", str: "X", tuple[str, ...]: "X ..."}.get(option.parsed_as)
+    shown = tyro.conf.arg(metavar=metavar, help=explained(option), help_behavior_hint="")
+    return option.name, Annotated[option.parsed_as, shown], unset
 
-    Any value of run.compare or of a method is an option too, such as --mu 0.1. Several values make a setting of each:
-    --partition iid dirichlet:0.1. Your own method, model, partition or data set is file.py:function. `jfed list` shows
-    all names.
 
-      --protocol X        a paper's clients, test, recipe and model, such as pfllib or moon; other options come first
-      --model X           such as two_nn (the default), mlp:64, resnet20 or resnet18:norm=batch
-      --partition X       such as iid (the default), dirichlet:0.1 or classes:2
-      --num-clients N     default 100
-      --cohort N          clients a round; default a tenth, at least 10
-      --rounds N          default 100
-      --epochs N          default 1; --batch-size N, default 10; --learning-rate X, default 0.05
-      --momentum X        of the clients' SGD; also --weight-decay X, --clip X, and --decay X for the rate in each round
-      --augment X         such as crop_flip or shift:2; --standardise standardises the inputs by channel
-      --precision X       bfloat16, or float16 for a T4: mixed precision; --remat recomputes activations
-      --test X            a share of each client's examples, such as 0.2; a part of a folder; or a second table
-      --label COLUMN      of a table; also --client COLUMN, --leave-out COLUMN ..., --task classification|regression
-      --side N            resizes the images of a folder; also --layout client/class, --channels 1
-      --metric X          to tune by and to show; --order min if less is better; --last N for a mean of N evaluations
-      --result best       shows each run's best round, chosen on the test data, instead of its last
-      --target X          such as 0.75, for the rounds and bytes until it is reached
-      --epsilon X         of DP-FedAvg, which is added to the methods
-      --attack X          such as backdoor, label_flip or min_max; --attackers X, a share or a number, default 0.1
-      --attack-end N      rounds after which it ends, for the plot of its durability; also --attack-start N
-      --aggregator X      such as median, multi_krum, flame or nnm+median; --byzantine N attackers a round to tolerate
-      --client-state X    device, sharded, host or disk; by default the first that has room for all clients' states
-      --seed N            trains only this seed, as --job seed=N
-
-    Examples:
-      jfed compare --methods fedavg scaffold fedprox --data fashion_small --partition dirichlet:0.1 --seeds 3
-      jfed compare --methods fedavg --model resnet20 --data images/ --augment crop_flip --weight-decay 1e-3
-    """
-
-    methods: Annotated[tuple[str, ...], _option("NAME ...")] = ()
-    """Such as fedavg, fedprox:mu=0.1 or mine.py:ours. A label stands first: FedAvg=fedavg."""
-    data: Annotated[str, _option("NAME")] = ""
-    """A name, such as fashion_small (the default) or cifar10; a folder of images; a CSV, Excel or Parquet file."""
-    seeds: Annotated[int, _option("N")] = 3
-    """The number of runs of each method in each setting; default 3."""
-    tune: Annotated[tuple[str, ...], _option("NAME=A,B ...")] = ()
-    """Values to try on validation data, such as learning_rate=0.01,0.03,0.1."""
-    grid: Annotated[tuple[str, ...], _option("NAME=A,B ...")] = ()
-    """Values to run with all seeds; the best on the test data is shown."""
-    columns: Annotated[tuple[str, ...], _option("NAME ...")] = ()
-    """Of the table, such as accuracy, best, best_round, last_5 or bytes_up."""
-    config: Annotated[tuple[str, ...], _option("FILE")] = ()
-    """A TOML or YAML file of these options; the command line comes before it."""
-    out: Annotated[str, _option("FOLDER")] = ""
-    """By default a new one under runs/."""
-    resume: bool = False
-    """Continue the comparison in that folder, or add methods, seeds or rounds; without --methods, as it was saved."""
-    job: Annotated[tuple[str, ...], _option("N|PART=X ...")] = ()
-    """Train only run N, or those of seed=N, method=X, setting=X or cell=N. Jobs share the folder --out."""
-    keep_models: bool = False
-    """Keep the final models, for experiment.load_model."""
-    track: Annotated[Literal["tensorboard", "wandb", "mlflow"] | None, tyro.conf.arg(help_behavior_hint="")] = None
-    """Also send the rows of each run there."""
-    download: bool = False
-    """Fetch the data set if it is not found."""
-    join_cluster: bool = False
-    """Deal the runs to the processes of a TPU pod or a Kubernetes Job; under srun and mpirun it is the default."""
+Compare: Any = dataclasses.make_dataclass(
+    "Compare",
+    [_field(option) for option in OPTIONS.values() if option.parsed_as is not None],
+    namespace={"__doc__": _ABOUT_COMPARE, "__module__": __name__},
+    frozen=True,
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -139,11 +96,11 @@ def compare(arguments: Sequence[str]) -> None:
         if flag.name in own and not isinstance(getattr(command, flag.name), tuple):
             given[flag.name] = getattr(command, flag.name)
             continue
-        if flag.name in _LAST_COUNTS and flag.name in given:
+        if flag.name in names(last_counts=True) and flag.name in given:
             messages.note(
                 f"--{flag.name} is repeated, and only the last --{flag.name} counts. List several values after one."
             )
-        earlier = [] if flag.name in _LAST_COUNTS else given.get(flag.name, [])
+        earlier = [] if flag.name in names(last_counts=True) else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]
         given[flag.name] = earlier + [word for word in values if word not in earlier]
 
@@ -254,13 +211,13 @@ def _saved(given: Values) -> list[Values]:
     documents = _config.read(path)
     if "methods" not in given:
         return documents
-    has_other_data = "data" not in given and all(one["data"] != _repeat.DEFAULTS["data"] for one in documents)
+    has_other_data = "data" not in given and all(one["data"] != OPTIONS["data"].default for one in documents)
     saved = {label: method for options in documents for label, method in options["methods"].items()}
-    only_continues = given.keys() <= _OF_FOLDER and {*given["methods"]} <= saved.keys()
+    only_continues = given.keys() <= {*names(continues=True)} and {*given["methods"]} <= saved.keys()
     if not given.get("resume"):
         return []
     if not (only_continues or has_other_data):
-        if given.keys() <= _OF_FOLDER:
+        if given.keys() <= {*names(continues=True)}:
             messages.note(f"The other options are the defaults. To use those of the folder, give --config {path}")
         return []
     messages.note(f"the other options are those in {path}")
@@ -277,7 +234,8 @@ def _saved(given: Values) -> list[Values]:
 
 def _for_methods(options: Values, methods: Values) -> Values:
     """Saved options for other methods, without the values that only the saved ones take."""
-    only_theirs = _named_by(options["methods"].values()) - _named_by(methods.values()) - _OF_ALL_METHODS
+    of_all = {*names("cell", "parts", "sgd"), "seeds", "data"}
+    only_theirs = _named_by(options["methods"].values()) - _named_by(methods.values()) - of_all
     if only_theirs & options.get("settings", {}).keys():  # the settings exist only together with those methods
         return options | {"methods": options["methods"] | methods}
     lists = {

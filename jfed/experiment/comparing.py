@@ -4,8 +4,12 @@ A call goes through these modules in turn: `_data` reads, `_design` makes a `Cel
 `_checks` traces them, `_changes` holds them against the folder, `_grids` tunes, and `_training` trains by `record`.
 """
 
+import collections
+import contextlib
+import inspect
 import os
-from collections.abc import Callable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +17,7 @@ from jfed import _files, _processes, _validate, declare, messages, report
 from jfed.core import Tree
 from jfed.experiment import (
     _alone,
+    _ambiguous,
     _by_name,
     _data,
     _design,
@@ -29,6 +34,7 @@ from jfed.experiment._beginning import in_folder
 from jfed.experiment._by_name import Values
 from jfed.experiment._training import Goal
 from jfed.experiment.cell import Cell
+from jfed.experiment.options import OPTIONS, names, table
 from jfed.report._numbers import known_order
 from jfed.report._orders import OF_ATTACKS
 from jfed.run.client_state import parsed
@@ -59,46 +65,18 @@ def compare(
     protocol: str | protocols.Protocol | None = None,
     result: protocols.Result | None = None,
     client_state: str | None = None,
+    strict: bool | None = None,
+    accept_changes: bool | None = None,
     **values: Any,
 ) -> report.Comparison:
     """Trains methods in several settings over several seeds, and returns their curves, figure and table.
 
     All methods of a seed have the same clients, initial model and keys, so that they draw the same cohorts and batches.
-    Seed `i` splits `jax.random.key(i)` into the keys of model and rounds, as in `sweep`. Values have these defaults:
+    Seed `i` splits `jax.random.key(i)` into the keys of model and rounds, as in `sweep`.
 
-    | value | default | meaning |
-    |---|---|---|
-    | `partition`, `num_clients` | `"iid"`, 100 | a function of `data.partition` by name, such as `"dirichlet:0.1"` |
-    | `cohort` | a tenth, at least 10 | clients a round; None takes all, as decentralised methods always do |
-    | `learning_rate`, `momentum`, `batch_size`, `epochs` | 0.05, None, 10, 1 | of the clients' SGD |
-    | `decay` | None | round t, from 0, has the rate `learning_rate * decay**t`, or `* decay(t)` for a function |
-    | `clip` | None | the largest global norm of a local step's gradient, a method's terms included; such as 10.0 |
-    | `weight_decay` | None | times the weights, is added to the gradient after `clip`, as in PyTorch's SGD |
-    | `augment` | None | of training batches: `"crop_flip"`, `"shift:2"`, `"file.py:function"` or `(key, x) -> x` |
-    | `standardise` | False | whether the model standardises inputs by channel, with the mean and deviation of `train` |
-    | `precision` | `"float32"` | `"bfloat16"`, or `"float16"` for a T4: the model under `models.mixed_precision` |
-    | `remat` | False | whether gradients compute activations again to save memory, by `models.rematerialised` |
-    | `server_rate`, `server_momentum` | by method | `learning_rate` and `momentum` of FedAvgM, FedAdam and the like |
-    | `topology` | `"ring"` | of decentralised methods |
-    | `epsilon` | None | of `"dp_fedavg"`, which is added to the methods if none takes the value |
-    | `attack` | None | a name such as `"backdoor:target=2"` or `"none"`, or an attack of `poisoning` or `aggregate` |
-    | `attackers` | 0.1 | their share, their number, or a list of their ids; the first two take the first clients |
-    | `attack_start`, `attack_end` | 0, None | the rounds that are completed when the attack starts and ends |
-    | `aggregator` | None | a name such as `"median"` or `"nnm+krum"`, or an aggregator |
-    | `byzantine` | the mean + 2 deviations | attackers in a round, which an aggregator by name is set to tolerate |
-    | `every` | a twentieth of `rounds` | rounds between evaluations; by default it divides an `attack_end` |
-    | `target` | None | of the metric, such as 0.8, for rounds and bytes until it is reached |
-    | `stop` | False | whether a run ends at the target; its curves then repeat their last point |
-    | `loss`, `metrics` | cross-entropy, accuracy | for float labels, squared error, and `mse`, `rmse`, `mae` |
-    | `validation` | 0.1 | the share of each client's training examples to tune on, or examples |
-    | `work`, `sampler` | SGD, uniform | functions that return the local training and the client sampler |
-    | `evaluate` | None | a function that replaces the evaluation; each number that it returns becomes a curve |
-    | `summarise` | None | like `evaluate`, but once after a run, on the host |
-    | `pick` | the best result | a function from a `report.Grid` to the index of the setting to show |
-
-    Any other value, such as `mu=0.1`, goes to the methods that take it. A method has the usual values that it declares
-    (`jfed.declare`). All methods must take a shared `uplink`, `aggregator`, `summed_as` or `server`, so let your
-    function pass `**options` on to `algorithms.federated`.
+    The options are listed below. Any other value, such as `mu=0.1`, goes to the methods that take it. A method has the
+    usual values that it declares (`jfed.declare`). All methods must take a shared `uplink`, `aggregator`, `summed_as`
+    or `server`, so let your function pass `**options` on to `algorithms.federated`.
 
     `compare` passes arguments by name: `lambda work, num_clients, mu: ...` for a method, `lambda loss, learning_rate:
     ...` for the work, `lambda work: ...` for the sampler, and `lambda algorithm, state, examples, population: {name:
@@ -108,10 +86,9 @@ def compare(
     Processes that `jfed.cluster.join` has joined all call it alike. Each takes the next run that no other has, and
     trains it on its own devices.
 
-    If a function has an argument `decay`, `clip`, `weight_decay`, `augment`, `standardise`, `precision`, `remat`,
-    `epsilon`, `seed`, `job`, `order`, `keep_models`, `data_name`, `protocol`, `result` or `attack`, a shared value of
-    that name goes only to such functions. To give one of `decay` to `remat` to another method too, write it after that
-    method's name: `"fedavg:decay=0.998"`.
+    If a function has an argument with the name of an option of the recipe, such as `decay` or `precision`, or with the
+    name `epsilon`, `attack`, `seed` or that of an argument from `job` on, a shared value of that name goes only to such
+    functions. To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
 
     A `protocol` replaces the defaults above. The usual values of a method come before it, so FedRep keeps its epoch for
     the head, and all that you give comes before both.
@@ -168,7 +145,11 @@ def compare(
       client_state: where the states of clients are, as in `run.init`: "device", "sharded", "host" or "disk". By default
         it is the first of these that has room. Elsewhere than on the device, the values of `tune` and `grid` run one
         after another.
-      **values: see above.
+      strict: whether a warning that puts a result in doubt is an error, as after `jfed.messages.strict()`. Otherwise
+        the folder keeps such warnings, and its tables show them.
+      accept_changes: whether to continue runs although their values, data or functions have changed. Finished runs
+        stay as they are; the folder and the caption record the changes.
+      **values: the other options, and the arguments of methods.
 
     Returns:
       The results of all methods in the folder. After a job, `result.finished` tells whether all runs are done.
@@ -184,11 +165,24 @@ def compare(
     rounds, seeds, last = (_by_name.meant("", number) for number in (rounds, seeds, last))
     _check_arguments(seeds, last, resume, out)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
-    design = _design.design(methods, settings, shared)
+    with messages.collected() as doubts:
+        design = _design.design(methods, settings, shared)
     options: Values = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
     options |= {"protocol": protocol, "result": result, "client_state": client_state}
+    options |= {"strict": strict, "accept_changes": accept_changes}
     design, options = _design.with_options(design, options | {"seed": values.get("seed")}, _data.reader_options(train))
-    job = _jobs.of_options(options.pop("job", None), options.pop("seed", None))
+    options |= {"train": train, "settings": settings, "seeds": seeds, "metric": metric, "last": last}
+    doubts += messages.doubts_of((train, test))
+    with _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
+        return _compared(design, options | {"out": out, "resume": resume, "track": track}, doubts)
+
+
+compare.__doc__ = f"{inspect.cleandoc(compare.__doc__ or '')}\n\n{table()}"
+
+
+def _compared(design: _design.Design, options: Values, doubts: list[messages.Doubt]) -> report.Comparison:
+    """Resolves, checks, opens, trains and gathers; `options` are those of the call and of its reader."""
+    job, out = _jobs.of_options(options.get("job"), options.get("seed")), options["out"]
     if job is not None and out is None:
         raise ValueError(
             f"compare(job={job}): a job trains a part of a comparison; give the folder that all jobs share as `out`, "
@@ -196,46 +190,45 @@ def compare(
         )
 
     followed = protocols.named(options["protocol"]) if "protocol" in options else None
-    kind_of_result = _kind_of_result(options.get("result"), last, followed)
-    if rounds is None:
-        rounds = ({} if followed is None else followed.values).get("rounds", _repeat.DEFAULTS["rounds"])
-        design = design._replace(shared=design.shared | {"rounds": rounds})
-
-    examples = _following.read(followed, train, test, options)
-    cells = _design.cells(design, examples, followed)
-    if followed is not None and (with_alone := _alone.added(design, cells)) is not None:
-        design, cells = with_alone, _design.cells(with_alone, examples, followed)
-    _design.warn_of_schedules(cells)
-    _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
-    metric = metric or ("rmse" if cells[0].regression else "accuracy")
-    orders = _orders(cells, metric, options.get("order"))
-    goal = Goal(metric, last, orders.get(metric, known_order(metric)), options.get("keep_models"), kind_of_result)
-    goal = goal._replace(client_state=str(options.pop("client_state", "auto")))  # of the machine, so it is not saved
-    seeds = _jobs.number_of_seeds(job, seeds)
+    with messages.collected() as of_cells:
+        design, cells, examples = _resolved(design, options, followed)
+        goal, orders = _goal(cells, options, followed)
+    seeds = _jobs.number_of_seeds(job, options["seeds"])
     chosen = _jobs.chosen(job, cells, seeds)
     folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.stored(out)
-    resumes = resume or job is not None or isinstance(out, report.Run)
+    resumes = options["resume"] or job is not None or isinstance(out, report.Run)
     with _processes.apart():
         _check_storage(folder, job, goal)
         tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples)
-    _warn_of_unknown_order(cells, goal)
+    with messages.collected() as of_goal:
+        _show_guessed_order(cells, goal, orders)
 
-    call = _running.Call(cells, tasks, seeds, goal, {name: x.__name__ for name, x in orders.items()}, job is not None)
+    call = _running.Call(
+        cells=cells,
+        tasks=tasks,
+        seeds=seeds,
+        goal=goal,
+        orders={name: order.__name__ for name, order in orders.items()},
+        is_job=job is not None,
+        doubts=doubts + of_cells + of_goal,
+        accepts_changes=_is_on(options, "accept_changes"),
+    )
     if isinstance(out, report.Run):
         whole = out
     else:
         plain = {name: x for name, x in design.shared.items() if isinstance(x, str | int | float) and name != "target"}
         plain |= {} if followed is None else {"protocol": followed.name}
-        whole = _running.opened(folder, plain, resume=resumes, track=track)
+        whole = _running.opened(folder, plain, resume=resumes, track=options["track"])
     whole, is_first = _running.shared(whole), _processes.index() == 0
     with _processes.apart():
         plans, runs, relabelled = _running.registered(whole, call)
     if is_first and not isinstance(out, report.Run):
-        arguments = design.shared | options | {"train": train, "settings": settings, "seeds": seeds, "metric": metric}
+        saved = {name: x for name, x in options.items() if name not in names(saved=False)}
+        arguments = design.shared | saved | {"seeds": seeds, "metric": goal.metric}
         arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
-            _folder.set_config(whole.folder, whole.config | {"rounds": rounds})
-            _repeat.save(whole.folder, arguments | {"last": last}, design.as_given, relabelled, is_job=call.is_job)
+            _folder.set_config(whole.folder, whole.config | {"rounds": design.shared["rounds"]})
+            _repeat.save(whole.folder, arguments, design.as_given, relabelled, is_job=call.is_job)
             report.save(whole, **({"rules": examples.rules} if examples.rules else {}))
     if is_first and any(cell.threat for cell in cells):
         with _folder.locked(whole.folder, "+files"):
@@ -245,6 +238,55 @@ def compare(
     with _processes.apart():
         _running.run(whole, call, plans, runs)
     return _running.gathered(whole, call)
+
+
+def _resolved(
+    design: _design.Design, options: Values, protocol: protocols.Protocol | None
+) -> tuple[_design.Design, list[Cell], _data.Data]:
+    """Reads the data and makes the cells; the design gains its rounds, and the baseline that a protocol adds."""
+    if design.shared["rounds"] is None:
+        rounds = ({} if protocol is None else protocol.values).get("rounds", OPTIONS["rounds"].default)
+        design = design._replace(shared=design.shared | {"rounds": rounds})
+    examples = _following.read(protocol, options["train"], design.shared["test"], options)
+    cells = _design.cells(design, examples, protocol)
+    if protocol is not None and (with_alone := _alone.added(design, cells)) is not None:
+        design, cells = with_alone, _design.cells(with_alone, examples, protocol)
+    _ambiguous.warn(cells, collections.ChainMap(*design.settings.values(), design.shared))
+    _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
+    return design, cells, examples
+
+
+def _goal(
+    cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | None
+) -> tuple[Goal, dict[str, Callable]]:
+    """What the comparison is decided by, and the orders of metrics that are declared or given."""
+    metric = options["metric"] or ("rmse" if cells[0].regression else "accuracy")
+    orders = _orders(cells, metric, options.get("order"))
+    goal = Goal(
+        metric=metric,
+        last=options["last"],
+        order=orders.get(metric, known_order(metric)),
+        keep_models=options.get("keep_models"),
+        result=_kind_of_result(options.get("result"), options["last"], protocol),
+        client_state=str(options.get("client_state", "auto")),
+    )
+    return goal, orders
+
+
+def _is_on(options: Values, name: str) -> bool:
+    value = _by_name.meant(name, options.get(name, False), False)
+    _validate.flags("compare", **{name: value})
+    return bool(value)
+
+
+@contextlib.contextmanager
+def _strictly(earlier: Sequence[messages.Doubt]) -> Iterator[None]:
+    """Raises the first of some doubts, and any that a block has."""
+    if earlier:
+        raise getattr(messages, earlier[0].category)(earlier[0].text)
+    with warnings.catch_warnings():
+        messages.strict()
+        yield
 
 
 def _check_arguments(seeds: int | None, last: float, resume: bool, out: Any) -> None:
@@ -294,8 +336,11 @@ def _orders(cells: Sequence[Cell], metric: str, given: Any) -> dict[str, Callabl
     return found
 
 
-def _warn_of_unknown_order(cells: Sequence[Cell], goal: Goal) -> None:
+def _show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, Callable]) -> None:
     decides = any(cell.tune or cell.target is not None or (cell.grid and not cell.pick) for cell in cells)
+    has_own_metrics = any(cell.given & {"metrics", "evaluate"} for cell in cells)
+    if decides and has_own_metrics and goal.order is not None and goal.metric not in (*stated, "accuracy", "loss"):
+        messages.note(f"By its name, {goal.metric} has order={goal.order.__name__}. Give `order` if that is wrong.")
     if goal.order is None and decides:
         messages.warn(
             messages.DoubtfulComparison,

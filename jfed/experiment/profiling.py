@@ -15,9 +15,10 @@ import numpy as np
 
 from jfed import _marks, clients, models
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
-from jfed.experiment import _by_name, _data, _design, _following, _repeat, protocols
+from jfed.experiment import _by_name, _data, _design, _following, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment.cell import Cell, initial
+from jfed.experiment.options import OPTIONS
 from jfed.models._scopes import Layers
 from jfed.models.losses import criterion_of
 from jfed.models.precision import _transformed
@@ -130,7 +131,7 @@ def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     values = dict(values)
     protocol = values.pop("protocol", None)
     followed = None if protocol is None else protocols.named(protocol)
-    shared = {"model": model, "test": None, "rounds": _repeat.DEFAULTS["rounds"], "tune": {}, "grid": {}}
+    shared = {"model": model, "test": None, "rounds": OPTIONS["rounds"].default, "tune": {}, "grid": {}}
     design, options = _design.with_options(_design.design([method], None, shared | values), {}, of_reader)
     examples = _following.read(followed, train, values.get("test"), options)
     if examples.test is None:  # a round tests nothing

@@ -12,7 +12,7 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal
@@ -22,7 +22,8 @@ import jax
 from jfed import _files, _machine, _marks, _processes, _validate, clients, mesh, messages, report
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
-from jfed.experiment import _config, _joining, _over_cells_folders, _parser, _running, _single_seed, _stored_options
+from jfed.experiment import _config, _joining, _parser, _running, _single_seed, _stored_options
+from jfed.experiment._released import _over_cells_folders
 from jfed.experiment.comparing import compare as _compare
 from jfed.report import _doubts, _trackers
 from jfed.report._folder import _plain, of_seeds
@@ -30,7 +31,8 @@ from jfed.report._folder import _plain, of_seeds
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
 _GIVEN: ContextVar[Any] = ContextVar("options", default=None)  # of the experiment that `cli` runs
 _DOUBTS: ContextVar[Sequence[messages.Doubt]] = ContextVar("doubts", default=())  # that it has raised so far
-_COMMON_FLAGS = {"--join-cluster": "join_cluster", "--strict": "strict"}  # unless an experiment has such a field
+_FLAGS: ContextVar[Set[str]] = ContextVar("flags", default=frozenset())  # those of the following that it was given
+_COMMON_FLAGS = {"--join-cluster": "join_cluster", "--strict": "strict", "--accept-changes": "accept_changes"}
 _PLOTS = (".png", ".pdf", ".svg")
 _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: its row in the table, and its format
     "clients_mean": ("mean of clients", "{:.1f} %".format),
@@ -89,6 +91,7 @@ def cli(
     own as `config.yaml`.
 
     `--join-cluster` calls `jfed.cluster.join(required=True)` first, and `--strict` calls `jfed.messages.strict`.
+    `--accept-changes` is passed on to `compare`. An experiment's own options of these names come first.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
 
@@ -124,9 +127,11 @@ def cli(
         try:
             with contextlib.suppress(_over_cells_folders.Finished), messages.collected(_keep) as doubts:
                 _DOUBTS.set(doubts)
+                _FLAGS.set(flags)
                 main(given)
         finally:
             _DOUBTS.set(())
+            _FLAGS.set(frozenset())
             _GIVEN.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
             sys.stdout.flush()
@@ -271,6 +276,7 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
     left_out = ("out", "resume") if _over_cells_folders.holds(options.out) else ("out", "resume", "seeds")
     with _opened(name, options, left_out) as (whole, _):
         _over_cells_folders.migrate(whole, name, options, arguments, values)
+        values |= {"accept_changes": True} if "--accept-changes" in _FLAGS.get() else {}
         return _compare(*arguments, seeds=options.seeds, out=whole, **values)
 
 

@@ -20,11 +20,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _noise, _validate
+from jfed import _noise, _origins, _validate
 from jfed.availability.stragglers import only
 from jfed.core import Cohort, Population, Sampler
 
 
+@_origins.recorded
 def lost_messages(sampler: Sampler, rate: float) -> Sampler:
     """Each message is lost with probability `rate`, independently; the sender does not know."""
     _validate.within("lost_messages", "rate", rate, 0, 1, "0.01 loses one in a hundred")
@@ -35,6 +36,7 @@ def lost_messages(sampler: Sampler, rate: float) -> Sampler:
     return _arriving(sampler, arrives)
 
 
+@_origins.recorded
 def failed_links(sampler: Sampler, rate: float, *, rounds: int = 1, seed: int = 0) -> Sampler:
     """Each link fails with probability `rate`, in both directions, for `rounds` rounds in a row.
 
@@ -55,6 +57,7 @@ def failed_links(sampler: Sampler, rate: float, *, rounds: int = 1, seed: int = 
     return _arriving(sampler, arrives)
 
 
+@_origins.recorded
 def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
     """Peers take part from a first to a last round, both included: they join late, or leave for good.
 
@@ -82,6 +85,7 @@ def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
     return sample
 
 
+@_origins.recorded
 def recorded(sampler: Sampler, hears: Any) -> Sampler:
     """Replays a record of which messages arrived, over and over.
 

@@ -22,13 +22,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _axis, _noise, _validate
+from jfed import _axis, _noise, _origins, _validate
 from jfed.core import Tree
 from jfed.gossip import mix
 from jfed.gossip.mix.weights import senders
 from jfed.gossip.topology import graph
 
 
+@_origins.recorded
 def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
     """Secure mixing: each peer learns the weighted sum of its neighbours' models, but no single model.
 

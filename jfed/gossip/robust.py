@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _moved, _validate, tree
+from jfed import _keys, _moved, _origins, _validate, tree
 from jfed.aggregate import Attack as ClientAttack
 from jfed.aggregate._rows import traits
 from jfed.aggregate._rule import with_statistics
@@ -49,6 +49,7 @@ Attack = Callable[[Received, jax.Array, jax.Array], Tree]
 """`(received, byzantine [S] bool, key) -> heard`: the messages of ONE peer, those of Byzantine senders replaced."""
 
 
+@_origins.recorded
 def robust(
     mixing: mix.Mixing, rule: Rule, *, byzantine: Sequence[int] = (), attack: Attack | None = None
 ) -> mix.Mixing:
@@ -126,6 +127,7 @@ def _no_single_messages(sent: Tree, slot: int, round: jax.Array) -> Tree:
     raise ValueError("robust: this method reads messages one by one, which leaves none to the rule; take another.")
 
 
+@_origins.recorded
 def clipped(radius: float) -> Rule:
     """ClippedGossip with a fixed radius: `x_i + sum_j W_ij (x_j - x_i) min(1, tau / |x_j - x_i|)`.
 
@@ -140,6 +142,7 @@ def clipped(radius: float) -> Rule:
     return _clipping(lambda received, distance, sound: radius)
 
 
+@_origins.recorded
 def clipped_adaptive(byzantine_weight: float) -> Rule:
     """ClippedGossip whose radius follows the distances of the nearest messages.
 
@@ -167,6 +170,7 @@ def clipped_adaptive(byzantine_weight: float) -> Rule:
     return _clipping(radius)
 
 
+@_origins.recorded
 def from_aggregator(aggregator: optax.GradientTransformation) -> Rule:
     """Any aggregator of `jfed.aggregate`, such as `median()`, over a peer's own model and the messages it received.
 
@@ -233,6 +237,7 @@ def _clipping(radius: Callable) -> Rule:
     return rule
 
 
+@_origins.recorded
 def dissensus(epsilon: float) -> Attack:
     """Dissensus attack: drives peers away from honest neighbours (He, Karimireddy and Jaggi 2022, arXiv:2202.01545).
 
@@ -259,6 +264,7 @@ def dissensus(epsilon: float) -> Attack:
     return attack
 
 
+@_origins.recorded
 def gaussian(scale: float) -> Attack:
     """Gaussian attack: Byzantine peers add noise to their models, drawn anew for each receiver and number.
 
@@ -274,6 +280,7 @@ def gaussian(scale: float) -> Attack:
     return attack
 
 
+@_origins.recorded
 def sending(attack: ClientAttack) -> Attack:
     """Any attack of `jfed.aggregate`, such as `sign_flip()`, `alie(z)` or `ipm(epsilon)`, on each peer separately.
 

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Sampler, Tree
 
@@ -35,6 +35,7 @@ Auction = Callable[[jax.Array, jax.Array], Bought]
 """`(bids [C], values [C]) -> Bought`; values are above 0."""
 
 
+@_origins.recorded
 def proportional_share(budget: float) -> Auction:
     """Buys from the clients that ask least for their value, as long as each asks for at most its share of the budget.
 
@@ -58,6 +59,7 @@ def proportional_share(budget: float) -> Auction:
     return auction
 
 
+@_origins.recorded
 def vcg(count: int) -> Auction:
     """Buys from the clients with the highest value minus bid, if above 0; payments are in units of the value."""
     _validate.at_least_one("vcg", "count", count, "it is the number of clients to buy from")
@@ -69,6 +71,7 @@ def vcg(count: int) -> Auction:
     return auction
 
 
+@_origins.recorded
 def highest_scores(count: int) -> Auction:
     """Buys from the same clients as `vcg`, and pays what they ask for."""
     _validate.at_least_one("highest_scores", "count", count, "it is the number of clients to buy from")
@@ -117,6 +120,7 @@ Numbers = Any
 """[N] numbers of all clients, or a function `cohort -> [C]`."""
 
 
+@_origins.recorded
 def buyer(sampler: Sampler, auction: Auction, *, bids: Numbers, values: Numbers | None = None) -> Sampler:
     """A sampler that keeps the clients which an auction buys from; the others are absent.
 

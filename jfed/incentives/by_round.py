@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.aggregate._rows import combine, shares, slots
 from jfed.core import Tree
 from jfed.incentives.shapley import coalitions, shapley
@@ -41,6 +41,7 @@ class _Sampling(NamedTuple):
     evaluations: jax.Array  # [] int32
 
 
+@_origins.recorded
 def shapley_by_round(
     value: Callable[[Tree], jax.Array],
     *,

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.aggregate._rows import slots
 from jfed.core import Tree
 
@@ -24,6 +24,7 @@ class Suspected(NamedTuple):
     times: jax.Array  # [N] int32, rounds in which each client was left out
 
 
+@_origins.recorded
 def free_riding(
     aggregator: optax.GradientTransformation,
     is_free_rider: Callable[[jax.Array], jax.Array],
@@ -73,6 +74,7 @@ def free_riding(
     return optax.GradientTransformationExtraArgs(lambda like: (inner.init(like), tree.zeros(like)), update_fn)
 
 
+@_origins.recorded
 def without_free_riders(
     aggregator: optax.GradientTransformation, *, num_clients: int, alike: float = 0.8, factor: float = 5.0
 ) -> optax.GradientTransformationExtraArgs:

@@ -20,13 +20,14 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _optimizer, _validate, tree
+from jfed import _optimizer, _origins, _validate, tree
 from jfed.core import Tree
 
 accumulates = functools.partial(_optimizer.nodes, kind=(optax.MultiStepsState, ScheduleFreeState))
 """`(state) -> list`, not empty if the optimizer wants to know which step is a client's last."""
 
 
+@_origins.recorded
 def scale_by_round(factor: Callable[[jax.Array], jax.Array]) -> optax.GradientTransformationExtraArgs:
     """Multiplies a client's steps by `factor(round)`: a learning rate that decays over rounds.
 
@@ -43,6 +44,7 @@ def scale_by_round(factor: Callable[[jax.Array], jax.Array]) -> optax.GradientTr
     return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
 
 
+@_origins.recorded
 def proximal(mu: float) -> optax.GradientTransformationExtraArgs:
     """Adds the gradient of `mu / 2 |w - w_t|^2`, the pull back to the round's global model (FedProx, arXiv:1812.06127).
 
@@ -57,6 +59,7 @@ def proximal(mu: float) -> optax.GradientTransformationExtraArgs:
     return add(lambda params, anchor, **_: jax.tree.map(lambda w, w_t: mu * (w - w_t), params, anchor))
 
 
+@_origins.recorded
 def add(term: Callable[..., Tree]) -> optax.GradientTransformationExtraArgs:
     """Adds `term(params, anchor=..., extra=..., memory=..., ...)` to the gradient, in its dtypes."""
 

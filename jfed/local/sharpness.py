@@ -5,7 +5,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed._influence import check_examples
 from jfed._xla_cpu import sum_of_squares
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -14,6 +14,7 @@ from jfed.local.gradients import Batch, Gradient, Sums, divisor
 _EPSILON = 1e-7
 
 
+@_origins.recorded
 def sam(work: ClientWork, rho: float) -> ClientWork:
     """The same local training, which descends the gradient at `w + rho g / |g|` in place of g, the gradient at w.
 

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _marks, _optimizer, _validate, shuffle, statistics, tree
+from jfed import _keys, _marks, _optimizer, _origins, _validate, shuffle, statistics, tree
 from jfed._influence import influence_each_other
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -43,6 +43,7 @@ class Carry(NamedTuple):
     examples: jax.Array
 
 
+@_origins.recorded
 def sgd(
     loss: Loss,
     optimizer: optax.GradientTransformation,
@@ -145,6 +146,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size:
     )
 
 
+@_origins.recorded
 def full_batch(
     loss: Loss, optimizer: optax.GradientTransformation, *, epochs: int = 1, chunk_size: int = 64
 ) -> ClientWork:
@@ -188,6 +190,7 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
     )
 
 
+@_origins.recorded
 def gradient(loss: Loss, *, chunk_size: int = 64) -> ClientWork:
     """The mean gradient over all the client's examples at the global model, and no training.
 
@@ -211,6 +214,7 @@ def gradient(loss: Loss, *, chunk_size: int = 64) -> ClientWork:
     )
 
 
+@_origins.recorded
 def stochastic_gradient(loss: Loss, *, batch_size: int) -> ClientWork:
     """The mean gradient at the model over examples drawn without replacement, and no training: one step a round.
 

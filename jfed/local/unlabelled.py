@@ -20,7 +20,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed.core import Tree
 from jfed.local.gradients import Loss
 from jfed.statistics import Running, measure
@@ -29,6 +29,7 @@ Apply = Callable[..., jax.Array]
 Augment = Callable[[jax.Array, jax.Array], jax.Array]
 
 
+@_origins.recorded
 def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss:
     """The normalised, temperature-scaled cross-entropy between two augmentations of each example.
 
@@ -55,6 +56,7 @@ def simclr(encode: Apply, augment: Augment, *, temperature: float = 0.5) -> Loss
     return loss
 
 
+@_origins.recorded
 def simsiam(encode: Apply, predict: Apply, augment: Augment) -> Loss:
     """1 minus the cosine between the prediction from one augmentation and the code of the other.
 
@@ -70,6 +72,7 @@ def simsiam(encode: Apply, predict: Apply, augment: Augment) -> Loss:
     return _with_real_if_needed(_mismatch(encode, predict, augment), encode, predict)
 
 
+@_origins.recorded
 def byol(encode: Apply, predict: Apply, augment: Augment, *, decay: float = 0.99) -> Loss:
     """Like `simsiam`, with the codes to predict from a running mean of the encoder, `params["target"]`.
 

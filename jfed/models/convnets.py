@@ -10,13 +10,14 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed.core import Tree
 from jfed.models import _units, layers, submodels
 from jfed.models._units import ImageShape, Mode
 from jfed.models.interface import Model
 
 
+@_origins.recorded
 def vgg11(
     image_shape: ImageShape = (32, 32, 3), num_classes: int = 10, *, norm: str = "group", groups: int | None = None
 ) -> Model:
@@ -40,6 +41,7 @@ def vgg11(
     return _vgg("vgg11", (1, 1, 2, 2, 2), image_shape, num_classes, norm, groups)
 
 
+@_origins.recorded
 def vgg16(
     image_shape: ImageShape = (32, 32, 3), num_classes: int = 10, *, norm: str = "group", groups: int | None = None
 ) -> Model:
@@ -98,6 +100,7 @@ def _normalised_in_sequence(paths: list[str]) -> submodels.Layers:
     return {**convolutions, **{f"{path}/norm": f"{path}/conv" for path in paths}}
 
 
+@_origins.recorded
 def heterofl_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10, *, width: float = 1.0) -> Model:
     """Builds the CNN of HeteroFL (Diao et al. 2021, arXiv:2010.01264).
 
@@ -137,6 +140,7 @@ def heterofl_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10, *
     return submodels.declared(_units.model(layout, forward, norm), _normalised_in_sequence(paths))
 
 
+@_origins.recorded
 def pfllib_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> Model:
     """Builds the CNN of PFLlib, which is that of FedAvg without padding.
 
@@ -149,6 +153,7 @@ def pfllib_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> 
     return _small_cnn("pfllib_cnn", (_Conv(5, 32), _Conv(5, 64)), (512,), image_shape, num_classes)
 
 
+@_origins.recorded
 def tff_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> Model:
     """Builds the CNN with dropout that Reddi et al. 2021 (arXiv:2003.00295) train on EMNIST in TensorFlow Federated.
 
@@ -162,6 +167,7 @@ def tff_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> Mod
     return _small_cnn("tff_cnn", convolutions, (128,), image_shape, num_classes, dropout=(0.25, 0.5))
 
 
+@_origins.recorded
 def lenet5(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> Model:
     """Builds LeNet-5 with ReLU and max pools, as MOON uses it (Li et al. 2021, arXiv:2103.16257).
 
@@ -174,6 +180,7 @@ def lenet5(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> Mode
     return _small_cnn("lenet5", (_Conv(5, 6), _Conv(5, 16)), (120, 84), image_shape, num_classes)
 
 
+@_origins.recorded
 def fedproto_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10) -> Model:
     """Builds the CNN that FedProto trains on MNIST (Tan et al. 2022, arXiv:2105.00243).
 

@@ -11,12 +11,13 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, messages
+from jfed import _origins, _validate, messages
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model, from_pair, with_head
 
 
+@_origins.recorded
 def mlp(*sizes: int) -> Model:
     """Builds a multilayer perceptron: dense layers with ReLU between them, on the flattened input.
 
@@ -52,6 +53,7 @@ def _checked_mlp(sizes: tuple[int, ...], params: Tree, x: jax.Array) -> tuple[ja
     return _mlp(params, x)
 
 
+@_origins.recorded
 def logistic_regression(num_features: int, num_classes: int) -> Model:
     """Builds a multinomial logistic regression: one dense layer on the flattened input.
 
@@ -63,6 +65,7 @@ def logistic_regression(num_features: int, num_classes: int) -> Model:
     return mlp(num_features, num_classes)
 
 
+@_origins.recorded
 def two_nn(num_features: int = 784, num_classes: int = 10) -> Model:
     """Builds the 2NN of McMahan et al. 2017 (arXiv:1602.05629): two hidden ReLU layers of 200 units.
 
@@ -73,6 +76,7 @@ def two_nn(num_features: int = 784, num_classes: int = 10) -> Model:
     return mlp(num_features, 200, 200, num_classes)
 
 
+@_origins.recorded
 def fedavg_cnn(num_classes: int = 10) -> Model:
     """Builds the CNN of McMahan et al. 2017 (arXiv:1602.05629) for 28 x 28 x 1 images.
 
@@ -87,6 +91,7 @@ def fedavg_cnn(num_classes: int = 10) -> Model:
     return conv_net((28, 28, 1), (32, 64), (512,), num_classes, groups=None)
 
 
+@_origins.recorded
 def lenet_gn(image_shape: tuple[int, int, int] = (28, 28, 1), num_classes: int = 10) -> Model:
     """Builds a small CNN with GroupNorm, for sweeps over many clients.
 

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate
+from jfed import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models.interface import Model, head_path, with_head
 from jfed.models.parts import Part
@@ -17,6 +17,7 @@ from jfed.models.published.loading import Pretrained
 ByChannel = float | Sequence[float] | np.ndarray | jax.Array
 
 
+@_origins.recorded
 def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> Model | Part:
     """Makes a model that standardises its inputs by channel: it applies `model` to `(x - mean) / deviation`.
 

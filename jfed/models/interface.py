@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import jax
 
-from jfed import _jaxpr, _marks
+from jfed import _jaxpr, _marks, _origins
 from jfed._validate import takes
 from jfed.core import Tree
 
@@ -115,6 +115,7 @@ def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
     return model
 
 
+@_origins.recorded
 def classifier(init: Callable, features_and_logits: Callable, *, head: str) -> Model:
     """Makes a classifier of two functions.
 
@@ -148,6 +149,7 @@ def classifier(init: Callable, features_and_logits: Callable, *, head: str) -> M
     return with_head(model, features_and_logits, head)
 
 
+@_origins.recorded
 def from_pair(init: Callable, apply: Callable) -> Model:
     """Makes a model of two functions, `init(key)` and `apply(params, x)`, without randomness in `apply`.
 
@@ -167,6 +169,7 @@ def from_pair(init: Callable, apply: Callable) -> Model:
     return Model(init, apply_fn)
 
 
+@_origins.recorded
 def chain(*models: Model) -> Model:
     """Builds a model that applies several in order; its params are theirs, `{"0": ..., "1": ...}`.
 

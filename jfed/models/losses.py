@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _labels, _marks
+from jfed import _labels, _marks, _origins
 from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _vocabulary
@@ -30,6 +30,7 @@ NO_LABEL = _labels.NO_LABEL
 """The label of any prediction without loss, metric and gradient, as in PyTorch."""
 
 
+@_origins.recorded
 def cross_entropy(model: AnyModel) -> Callable:
     """Makes the softmax cross-entropy loss of a model, in nats: `loss(params, batch, key=None) -> [B]` float32.
 
@@ -109,6 +110,7 @@ class _Metrics:
         return {"loss": (_per_example(nll), count), "accuracy": (_per_example(hit), count)}
 
 
+@_origins.recorded
 def squared_error(model: AnyModel) -> Callable:
     """Makes the squared error loss of a model, a mean over outputs: `loss(params, batch, key=None) -> [B]` float32.
 

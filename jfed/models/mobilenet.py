@@ -11,7 +11,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _validate
+from jfed import _cpu, _origins, _validate
 from jfed.core import Tree
 from jfed.models import _units, layers, submodels
 from jfed.models._conv_ways import LAYOUT
@@ -41,6 +41,7 @@ class _Block(NamedTuple):
         return self.stride == 1 and self.inputs == self.outputs
 
 
+@_origins.recorded
 def mobilenet_v2(
     image_shape: ImageShape = (32, 32, 3),
     num_classes: int = 10,

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu
+from jfed import _cpu, _origins
 from jfed.core import Tree
 from jfed.models import _flax, _flax_head
 from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
@@ -21,6 +21,7 @@ from jfed.tree import has_running
 __all__ = ["Model", "chain", "from_linen", "from_nnx", "from_pair", "plain_params"]
 
 
+@_origins.recorded
 def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
     """Makes a model of a flax NNX module.
 
@@ -96,6 +97,7 @@ def from_nnx(make: Callable[[Any], Any], *, head: str | None = None) -> Model:
     return with_head(model, functools.partial(_measured, run_fn, head), head)
 
 
+@_origins.recorded
 def from_linen(module: Any, sample: Tree, *, head: str | None = None) -> Model:
     """Makes a model of a flax Linen module.
 

@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _closures, _validate, messages, tree
+from jfed import _closures, _origins, _validate, messages, tree
 from jfed.core import Tree
 from jfed.models.model import Model
 from jfed.models.published import _quantised
@@ -127,6 +127,7 @@ class Part:
 AnyModel = Model | Pretrained | Part
 
 
+@_origins.recorded
 def lora(
     model: Model | Pretrained,
     params: Tree,
@@ -214,6 +215,7 @@ def lora(
     return _part("lora", model, params, init, into, trains)
 
 
+@_origins.recorded
 def soft_prompt(model: Pretrained, params: Tree, *, length: int = 16, trains: Selection | None = None) -> Part:
     """Trains `length` vectors that come before every input (Lester et al. 2021, arXiv:2104.08691).
 
@@ -241,6 +243,7 @@ def soft_prompt(model: Pretrained, params: Tree, *, length: int = 16, trains: Se
     return _part("soft_prompt", model, params, init, _inserted, trains)
 
 
+@_origins.recorded
 def adapters(model: Pretrained, params: Tree, *, size: int = 16, trains: Selection | None = None) -> Part:
     """Trains a small MLP of `size` units after each attention and each MLP (Houlsby et al. 2019, arXiv:1902.00751).
 
@@ -272,6 +275,7 @@ def adapters(model: Pretrained, params: Tree, *, size: int = 16, trains: Selecti
     return _part("adapters", model, params, init, _inserted, trains)
 
 
+@_origins.recorded
 def only(model: Model | Pretrained, params: Tree, trains: Selection) -> Part:
     """Trains some of a model's own parameters: "bias" (BitFit, arXiv:2106.10199), "head", or `("block_5", "head")`.
 
@@ -295,6 +299,7 @@ def only(model: Model | Pretrained, params: Tree, trains: Selection) -> Part:
     return part
 
 
+@_origins.recorded
 def together(**parts: Part) -> Part:
     """Trains several parts of one frozen model; the parameters are theirs, by the names given here.
 

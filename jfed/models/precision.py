@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate
+from jfed import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models import _vocabulary
 from jfed.models._autocast import autocast
@@ -20,6 +20,7 @@ from jfed.models.published.loading import Pretrained
 PRECISIONS = ("bfloat16", "float16", "float32")
 
 
+@_origins.recorded
 def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
     """Makes a model whose matrix products and convolutions take 16-bit operands, in the forward and backward pass.
 
@@ -60,6 +61,7 @@ def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
     return _transformed("mixed_precision", model, functools.partial(autocast, dtype=dtype))
 
 
+@_origins.recorded
 def rematerialised(model: Any) -> Any:
     """Makes a model whose gradient computes activations again instead of keeping them (gradient checkpointing).
 

@@ -5,7 +5,7 @@ Notation: D features of the body, P projected features, K classes.
 
 import jax
 
-from jfed import _marks, _validate, tree
+from jfed import _marks, _origins, _validate, tree
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.heads import dense_head
@@ -14,6 +14,7 @@ from jfed.models.interface import Model, classifier
 from jfed.models.parts import Part
 
 
+@_origins.recorded
 def projected(model: Model | Part, features: int = 256) -> Model:
     """Puts two dense layers between the body and the head of a classifier: from D to D, a ReLU, and from D to P.
 

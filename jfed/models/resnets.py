@@ -17,12 +17,14 @@ from collections.abc import Callable
 
 import jax
 
+from jfed import _origins
 from jfed.core import Tree
 from jfed.models import _residual, _units, layers, submodels
 from jfed.models._units import ImageShape, Mode
 from jfed.models.interface import Model
 
 
+@_origins.recorded
 def resnet(
     depth: int,
     image_shape: ImageShape = (32, 32, 3),
@@ -102,7 +104,7 @@ def _of_depth(depth: int) -> Callable[..., Model]:
     arguments = (resnet.__doc__ or "").partition("three from 16.\n")[2].partition("    >>>")[0]
     build.__doc__ = f"Builds ResNet-{depth} (He et al. 2015, arXiv:1512.03385).\n\n    Args:\n{arguments}"
     build.__name__ = build.__qualname__ = f"resnet{depth}"
-    return build
+    return _origins.recorded(build)
 
 
 resnet10, resnet18, resnet34, resnet50 = map(_of_depth, (10, 18, 34, 50))

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, tree
+from jfed import _marks, _origins, _validate, tree
 from jfed.core import Tree
 from jfed.models.interface import Model
 
@@ -34,6 +34,7 @@ class _Axes(NamedTuple):
     is_linear: bool  # whether it is the kernel or bias of a dense layer or a convolution
 
 
+@_origins.recorded
 def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
     """Declares the hidden units of a model, so that `heterofl`, `fedrolex` and `fedgh` can cut sub-models from it.
 

@@ -13,13 +13,14 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers as nn
 from jfed.models.interface import Model, from_pair, with_head
 from jfed.models.recurrent import gru_cell, lstm_cell, recur
 
 
+@_origins.recorded
 def char_lstm(vocabulary_size: int, *, embedding: int = 8, hidden: int = 256, layers: int = 2) -> Model:
     """Builds the character model of McMahan et al. 2017 (arXiv:1602.05629): two LSTM layers of 256 units.
 
@@ -31,6 +32,7 @@ def char_lstm(vocabulary_size: int, *, embedding: int = 8, hidden: int = 256, la
     return char_rnn(**sizes, cell=lstm_cell, gates=4, num_states=2)
 
 
+@_origins.recorded
 def char_gru(vocabulary_size: int, *, embedding: int = 8, hidden: int = 256, layers: int = 1) -> Model:
     """Builds a character model of GRU layers, with three gates instead of the LSTM's four.
 
@@ -42,6 +44,7 @@ def char_gru(vocabulary_size: int, *, embedding: int = 8, hidden: int = 256, lay
     return char_rnn(**sizes, cell=gru_cell, gates=3, num_states=1)
 
 
+@_origins.recorded
 def transformer(
     vocabulary_size: int, *, width: int, layers: int, heads: int, context: int, dropout: float = 0.0
 ) -> Model:

@@ -9,7 +9,7 @@ Notation: B images, T tokens (the class token and one for each patch), D the wid
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _validate
+from jfed import _cpu, _origins, _validate
 from jfed.core import Tree
 from jfed.models import _units, layers, submodels
 from jfed.models._units import ImageShape, Initial
@@ -21,6 +21,7 @@ _NO_SUB_MODELS = (
 )
 
 
+@_origins.recorded
 def vit(
     image_shape: ImageShape = (32, 32, 3),
     num_classes: int = 10,

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _origins, _validate, tree
 from jfed.core import Tree
 from jfed.local.gradients import Batch
 from jfed.poisoning.triggers import Trigger, dba_parts, square
@@ -23,6 +23,7 @@ _SHARE = 20 / 64  # of a batch, as in DBA
 _A_CLASS = "it is the number of a class, from 0"
 
 
+@_origins.recorded
 def label_flip(num_classes: int | None = None, *, source: int | None = None, target: int | None = None) -> Attack:
     """Label flipping: malicious clients train on wrong labels (Fang et al. 2020, arXiv:1911.11815).
 
@@ -61,6 +62,7 @@ def label_flip(num_classes: int | None = None, *, source: int | None = None, tar
     return Attack(batch=flipped, goal=goal)
 
 
+@_origins.recorded
 def backdoor(
     *,
     target: int = 0,
@@ -98,6 +100,7 @@ def backdoor(
     return _with_effort("backdoor", attack, steps, rate, boost)
 
 
+@_origins.recorded
 def model_replacement(
     boost: float,
     *,
@@ -128,6 +131,7 @@ def model_replacement(
     return backdoor(target=target, trigger=trigger, share=share, steps=steps, rate=rate, boost=boost)
 
 
+@_origins.recorded
 def dba(
     *,
     target: int = 0,
@@ -168,6 +172,7 @@ def dba(
     return _with_effort("dba", _stamping("dba", own_part, all_parts, target, share, None), steps, rate, boost)
 
 
+@_origins.recorded
 def neurotoxin(
     keep: float = 0.95,
     *,
@@ -213,6 +218,7 @@ def neurotoxin(
     return plain._replace(begin=mask, gradient=masked)
 
 
+@_origins.recorded
 def with_success(metrics: Callable, attack: Attack) -> Callable:
     """Adds "attack_success" to metrics: the accuracy on the test examples as the attacker wants them.
 

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed import _origins, _validate
 
 Trigger = Callable[[jax.Array], jax.Array]
 """`x -> x`: stamps all inputs of a batch."""
@@ -18,6 +18,7 @@ Trigger = Callable[[jax.Array], jax.Array]
 _CHANNELS = 4  # at most, in images whose shape shows that their channels come first
 
 
+@_origins.recorded
 def pixels(places: Sequence[tuple[int, int]], *, value: float | Sequence[float] | None = None) -> Trigger:
     """The trigger that sets some pixels.
 
@@ -69,6 +70,7 @@ def _colour(value: float | Sequence[float] | None, x: jax.Array) -> jax.Array:
     return jnp.asarray(value).astype(x.dtype).reshape(*[1] * (x.ndim - 1), -1)
 
 
+@_origins.recorded
 def square(side: int = 4, *, value: float | Sequence[float] | None = None) -> Trigger:
     """A square in the lower right corner, one pixel from both edges, as in BadNets (Gu et al. 2017, arXiv:1708.06733).
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _origins, _validate, tree
 from jfed.aggregate._rows import malicious_among
 from jfed.core import ClientWork, Cohort, Shared, Tampering, Tree
 from jfed.local.gradients import Batch, mean_of
@@ -67,6 +67,7 @@ class Attack(NamedTuple):
     goal: Callable[[Tree], tuple[Tree, jax.Array]] | None = None
 
 
+@_origins.recorded
 def attackers(clients: int | Sequence[int], *, start: int = 0, end: int | None = None) -> Callable[..., jax.Array]:
     """Says who is malicious and when, for `malicious`, `aggregate.attacked` and `aggregate.counting`.
 
@@ -105,6 +106,7 @@ def attackers(clients: int | Sequence[int], *, start: int = 0, end: int | None =
     return is_malicious
 
 
+@_origins.recorded
 def malicious(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: Attack) -> ClientWork:
     """The same work, in which malicious clients follow an attack. Any method, federated or decentralised, takes it.
 

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _machine, _marks, _memory, _validate, messages, tree
+from jfed import _machine, _marks, _memory, _origins, _validate, messages, tree
 from jfed._influence import influence_each_other
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
@@ -23,6 +23,7 @@ from jfed.privacy.users import clip_to, normal
 _SHARE = 1 / 4  # of an accelerator's memory, for the per-example gradients of all clients that train at once
 
 
+@_origins.recorded
 def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size: int) -> ClientWork:
     """The same local training with clipped gradients of single examples and noise in each step.
 

@@ -19,7 +19,7 @@ import optax
 from jax import lax
 from jax.scipy.special import ndtri
 
-from jfed import _keys, _validate, tree
+from jfed import _keys, _origins, _validate, tree
 from jfed.core import Cohort, Shared, Summation, Tree
 from jfed.privacy.users import clip_client
 
@@ -28,6 +28,7 @@ _MOST = 4096.0  # at most, since a table of the distribution is kept
 _TAIL = 12  # standard deviations; more are less likely than 2^-64
 
 
+@_origins.recorded
 def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float) -> Summation:
     """Distributed differential privacy: each client clips, rounds and adds its share of the noise.
 

@@ -15,7 +15,7 @@ from jax import lax
 from jax.experimental import io_callback
 from jax.flatten_util import ravel_pytree
 
-from jfed import _validate
+from jfed import _origins, _validate
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
 from jfed.privacy import chacha20
 from jfed.privacy.secagg import protocol, together
@@ -26,6 +26,7 @@ _NUMBERS = itertools.count()
 _MOST = 100_000  # clients of a round with masks: each agrees on some 30 keys, which the host keeps until the round ends
 
 
+@_origins.recorded
 def chain(*parts: Summation) -> Summation:
     """Sums by several summations in a row: the first sees the messages, and the last what is added.
 
@@ -75,6 +76,7 @@ def chain(*parts: Summation) -> Summation:
     )
 
 
+@_origins.recorded
 def fixed_point(*, largest: float = 10.0) -> Summation:
     """Sums integers modulo 2^32 in place of floats, as secure aggregation needs.
 
@@ -131,6 +133,7 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
     return Summation(lambda message: (), prepare, encode, decode, by_clients=True)
 
 
+@_origins.recorded
 def secure_sum(*, largest: float = 10.0, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
     """Secure aggregation inside the compiled round, for up to 100,000 clients a round: `fixed_point`, then `masks`.
 
@@ -149,6 +152,7 @@ def secure_sum(*, largest: float = 10.0, corrupt: float = 0.05, dropout: float =
     return chain(fixed_point(largest=largest), masks(corrupt=corrupt, dropout=dropout))
 
 
+@_origins.recorded
 def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
     """Adds masks with real keys to messages of integers, such as those of `discrete_gaussian` (SecAgg+).
 

@@ -20,11 +20,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _machine, _validate, tree
+from jfed import _keys, _machine, _origins, _validate, tree
 from jfed._influence import OwnNoise
 from jfed.core import Cohort, Shared, Summation, Tree
 
 
+@_origins.recorded
 def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformationExtraArgs:
     """Clips a client's update and adds Gaussian noise to it: an uplink for a server that is not trusted at all.
 
@@ -58,6 +59,7 @@ class AdaptiveClip(NamedTuple):
     share_noise: float | None = None  # sigma_b, noise on the number of clients not clipped; by default clients / 20
 
 
+@_origins.recorded
 def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Summation:
     """DP-FedAvg: clips updates, and adds Gaussian noise to their sum at the server.
 
@@ -195,6 +197,7 @@ def _share_noise(clip: AdaptiveClip, noise: float, clients: float) -> float:
     return chosen or 1.0  # 0 only if `noise` is, too
 
 
+@_origins.recorded
 def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart: int, bands: int = 16) -> Summation:
     """DP-FTRL with banded noise: clips updates, and adds correlated Gaussian noise to their sum at the server.
 

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cores, _keys, _validate, shuffle, tree
+from jfed import _cores, _keys, _origins, _validate, shuffle, tree
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Traffic, Tree
 from jfed.systems.energy import FIXED_LINE, Joules
@@ -186,6 +186,7 @@ def clocked(
     )
 
 
+@_origins.recorded
 def duration(fleet: Fleet, *, batch_size: int, down: float, up: float) -> Callable[[jax.Array, Cohort], jax.Array]:
     """How long each client takes, for methods with a clock of their own, such as `fedbuff` and `gossip.ad_psgd`.
 

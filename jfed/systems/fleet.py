@@ -24,7 +24,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _validate
+from jfed import _keys, _origins, _validate
 
 
 class Fleet(NamedTuple):
@@ -173,6 +173,7 @@ def _slot(seconds: jax.Array) -> jax.Array:
     return jnp.floor(jnp.asarray(seconds, jnp.float32) / SLOT).astype(jnp.int32)
 
 
+@_origins.recorded
 def charging(
     key: jax.Array,
     *,

@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _validate
+from jfed import _keys, _origins, _validate
 from jfed._influence import check_examples
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
@@ -89,6 +89,7 @@ def _stateless(choose: Callable[[Offer], jax.Array], **fields: Any) -> Selection
     return Selection(lambda: (), lambda memory, offer: (choose(offer), memory), **fields)
 
 
+@_origins.recorded
 def power_of_choice(count: int, losses: Losses) -> Selection:
     """Takes the clients with the highest loss; all clients offered receive the model to measure theirs.
 
@@ -99,6 +100,7 @@ def power_of_choice(count: int, losses: Losses) -> Selection:
     return _stateless(lambda o: _highest(losses(o.params, o.cohort, o.key), o.there, count), polls=True)
 
 
+@_origins.recorded
 def tiers(count: int, *, speeds: int = 5) -> Selection:
     """Takes clients of one tier of speed, a random one in each round, so that none waits for a much slower one.
 
@@ -125,6 +127,7 @@ class _Tiers(NamedTuple):
     round: jax.Array  # [] int32
 
 
+@_origins.recorded
 def tifl(
     count: int, losses: Losses, *, num_clients: int, credits: int | Sequence[int], speeds: int = 5, every: int = 10
 ) -> Selection:
@@ -198,12 +201,14 @@ def _of_one_tier(offer: Offer, members: jax.Array, shares: jax.Array, count: int
     return tier, _highest(jax.random.uniform(keys[1], offer.there.shape), members[tier], count)
 
 
+@_origins.recorded
 def in_time(seconds: float) -> Selection:
     """Takes all clients that would be back in time, if each sends on a channel of its own."""
     _validate.positive("in_time", "seconds", seconds, "270 is FLASH's deadline")
     return _stateless(lambda offer: offer.there & (offer.seconds <= seconds), compares="")
 
 
+@_origins.recorded
 def fedcs(seconds: float) -> Selection:
     """Takes as many clients as would be back in time, if they send in turns on one channel.
 
@@ -238,6 +243,7 @@ class _Known(NamedTuple):
     round: jax.Array  # [] int32
 
 
+@_origins.recorded
 def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) -> Selection:
     """Takes clients with useful data and high speed, and a share of clients that have not taken part yet.
 

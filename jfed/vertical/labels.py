@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _labels, _validate
+from jfed import _labels, _origins, _validate
 
 
 def by_norm(gradients: jax.Array) -> jax.Array:
@@ -42,6 +42,7 @@ def auc(scores: jax.Array, y: jax.Array) -> jax.Array:
     return jnp.where(jnp.any(jnp.isnan(scores + y) & ~missing), jnp.nan, found)
 
 
+@_origins.recorded
 def max_norm() -> Callable:
     """Stretches each gradient at random along itself, so that all have the expected length of the longest."""
 
@@ -54,6 +55,7 @@ def max_norm() -> Callable:
     return rule
 
 
+@_origins.recorded
 def isotropic(scale: float) -> Callable:
     """Adds Gaussian noise whose expected length is `scale` times that of the longest gradient."""
     _validate.positive("isotropic", "scale", scale, "1 to 4 is usual")
@@ -66,6 +68,7 @@ def isotropic(scale: float) -> Callable:
     return rule
 
 
+@_origins.recorded
 def marvell(power: float, *, steps: int = 10) -> Callable:
     """Adds the noise that hides the classes best for its power (Marvell, Li et al. 2022, section 4).
 

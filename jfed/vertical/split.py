@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _explicit, _keys, _labels, _validate, compress, tree
+from jfed import _explicit, _keys, _labels, _origins, _validate, compress, tree
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.mesh import devices_along, shard_map
@@ -39,6 +39,7 @@ class Crossing(NamedTuple):
     down: Callable = _unchanged
 
 
+@_origins.recorded
 def coded(compressor: optax.GradientTransformation) -> Callable:
     """A rule for values or gradients out of a compressor of `jfed.compress` without state.
 
@@ -123,6 +124,7 @@ def cross_entropy(predictions: jax.Array, y: jax.Array) -> jax.Array:
     return jnp.where(missing, 0.0, losses * jnp.where(wrong, jnp.nan, 1.0))
 
 
+@_origins.recorded
 def split(
     parties: Mapping[str, Network],
     head: Network,

@@ -4,7 +4,7 @@ import functools
 import operator
 
 from jfed import aggregate, incentives
-from jfed.experiment._described import described
+from jfed.experiment._released._checksums import described
 from jfed.gossip import mix, robust
 
 FEW = functools.partial(operator.gt, 3)  # the checksum of a lambda would hold its line of this file

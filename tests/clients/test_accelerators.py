@@ -31,7 +31,7 @@ from jfed import (
 from jfed.clients import cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import node
-from jfed.experiment._described import described
+from jfed.experiment._released._checksums import described
 from jfed.models import conv2d, from_pair, mixed_precision
 
 KEY = jax.random.key(0)

@@ -11,7 +11,7 @@ import pytest
 
 from jfed import algorithms, clients, data, local, models, run
 from jfed.experiment import _by_name, _design, _models, _recipe, registry
-from jfed.experiment._described import described
+from jfed.experiment._released._checksums import described
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)

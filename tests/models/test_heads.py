@@ -8,7 +8,7 @@ import tiny
 from flax import linen, nnx
 
 from jfed import models, tree
-from jfed.experiment._described import described
+from jfed.experiment._released._checksums import described
 
 KEY = jax.random.key(0)
 IMAGES = np.random.default_rng(0).uniform(size=(3, 16, 16, 1)).astype(np.float32)

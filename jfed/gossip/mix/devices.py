@@ -16,7 +16,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _explicit
+from jfed import _axis, _explicit, _origins
 from jfed import mesh as meshes
 from jfed.core import Tree
 from jfed.gossip.mix.weights import Mixer, Mixing, Weights, column, decoded, senders
@@ -26,6 +26,7 @@ from jfed.tree import total
 _UNROLLED = 16  # slots; more of them run in a loop, so that programs stay small
 
 
+@_origins.recorded
 def dense() -> Mixing:
     """Mixing as a product with the mixing matrix, for graphs in which most peers are neighbours. On one device.
 
@@ -34,11 +35,13 @@ def dense() -> Mixing:
     return functools.partial(_mixer, _by_product)
 
 
+@_origins.recorded
 def sparse() -> Mixing:
     """Mixing slot by slot, by gathering the rows received, for graphs with few neighbours. On one device."""
     return functools.partial(_mixer, _by_slots)
 
 
+@_origins.recorded
 def automatic() -> Mixing:
     """Mixing by `dense` if peers have more neighbours than an eighth of all peers, else by `sparse`. On one device."""
     return lambda topology: (dense() if topology.source.shape[1] * 8 > peers(topology) else sparse())(topology)
@@ -91,6 +94,7 @@ def _by_slots(own: Tree, sent: Tree, weights: Weights, source: jax.Array) -> Tre
     return jax.tree.map(one, own, decoded(sent))
 
 
+@_origins.recorded
 def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
     """Mixing by collective permutes between the devices along one mesh axis, each with a block of n / m peers.
 

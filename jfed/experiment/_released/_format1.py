@@ -14,7 +14,7 @@ import jax
 
 from jfed import algorithms, gossip, messages, tree
 from jfed.experiment import _by_name
-from jfed.experiment._described import described
+from jfed.experiment._released._checksums import described
 from jfed.experiment.cell import Cell
 
 _KEEP_HEAD = (algorithms.fedper, algorithms.fedrep, algorithms.partially_local, gossip.personalised)
@@ -49,8 +49,6 @@ def config(held: Mapping[str, Any], cell: Cell) -> dict[str, Any]:
     found = dict(held)
     if found.get("evaluate") == "evaluate_model":
         del found["evaluate"]
-    if cell.values.get("whole_model"):
-        found["whole_model"] = True
     if cell.blueprint.name and found.get("model") == described(cell.model):
         found["model"] = cell.blueprint.name
     return found

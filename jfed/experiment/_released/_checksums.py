@@ -1,0 +1,82 @@
+"""Describes values as folders of formats 1 and 2 do: functions by checksums of their closures."""
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import _jaxpr, _marks, local, models
+from jfed.experiment._described import _is_users, _sample, checksum
+from jfed.models.precision import MixedPretrained
+from jfed.models.published.forward import Architecture
+
+
+def described(value: Any, seen: set[int] | None = None) -> Any:
+    """A value as JSON; arrays, functions and their tuples have a checksum. Released folders hold these texts."""
+    if value is None or isinstance(value, str | bool | int | float):
+        return value
+    if isinstance(value, jax.Array | np.ndarray | np.generic):
+        is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
+        return value.item() if is_number else _jaxpr.checksum(value)
+    value = _marks.of(value).computes_as or value
+    name = getattr(value, "__name__", type(value).__name__)
+    seen = seen or set()
+    if id(value) in seen:  # a function that calls itself
+        return name
+    seen = seen | {id(value)}
+    if isinstance(value, Mapping):
+        return {key: described(x, seen) for key, x in value.items() if isinstance(key, str)}
+    if type(value) in (list, tuple):
+        return [described(x, seen) for x in value]
+    parts = [described(x, seen) for x in _parts(value)]
+    return f"{name} {checksum(parts)}" if parts else name
+
+
+def is_private(value: Any, seen: set[int] | None = None) -> bool:
+    """Whether the description of a value depends on a function of jfed."""
+    seen = set() if seen is None else seen
+    if callable(value):
+        if id(value) in seen:
+            return False
+        seen.add(id(value))
+    if inspect.isfunction(value) and value.__globals__.get("__name__", "").startswith("jfed."):
+        return True
+    parts = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else _parts(value)
+    return any(is_private(part, seen) for part in parts)
+
+
+def _parts(value: Any) -> Sequence[Any]:
+    """The values that a tuple or a function holds, and the source of a user's function."""
+    if isinstance(value, models.Model):
+        return [*value, str(jax.eval_shape(value.init, jax.random.key(0)))]
+    if isinstance(value, models.Part):
+        return value.model, value.into, _sample(value.frozen), str(jax.eval_shape(value.init, jax.random.key(0)))
+    if isinstance(value, MixedPretrained):
+        return value.name, value.architecture, _sample(value.params), value.precision
+    if isinstance(value, models.Pretrained):
+        return value.name, value.architecture, _sample(value.params)
+    if isinstance(value, Architecture):  # folders hold the checksum of these fields; the traced program has the others
+        return value[: value._fields.index("dropout") + 1]
+    if isinstance(value, tuple):
+        return value
+    if isinstance(value, functools.partial):
+        return value.func, value.args, value.keywords
+    if (
+        value is _marks.of(local.sgd).computes_as
+    ):  # folders hold its checksum without `augment`, whose default changes nothing
+        return [{name: x for name, x in (value.__kwdefaults__ or {}).items() if name != "augment"}]
+    if not inspect.isfunction(value):
+        return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
+    parts: list[Any] = [x for x in (value.__defaults__, value.__kwdefaults__) if x]
+    for cell in value.__closure__ or ():
+        with contextlib.suppress(ValueError):  # not yet assigned
+            parts.append(cell.cell_contents)
+    if _is_users(value):
+        with contextlib.suppress(OSError):  # typed at a prompt
+            parts.append(inspect.getsource(value))
+    return parts

@@ -1,0 +1,234 @@
+"""The options of `run.compare` and `jfed compare`, one row each.
+
+The parser, the checks, the caption, the help, the saved file and the manual's table all read these rows. To add an
+option, write its row, and use it where `Owner` says.
+"""
+
+import dataclasses
+import textwrap
+from typing import Any, Literal
+
+Owner = Literal[
+    "command",  # `command.py`; only on the command line
+    "call",  # an argument of `compare`, the same for all methods and settings
+    "cell",  # a field of `Cell`
+    "parts",  # a value that `Cell.made` passes by name
+    "sgd",  # an argument of the default work
+    "recipe",  # a keyword argument of `_recipe.sgd`
+    "model",  # a field of the model's `Blueprint`
+    "attack",  # `_threat.py`, beside an attack
+    "threat",  # `_threat.py`, beside an attack or an aggregator
+    "method",  # an argument of the methods that take it
+    "reader",  # an argument of the reader of `data`
+]
+
+Kind = Literal["whole", "number", "flag", "text", "list", "object", "function", "any"]
+"""A "text" is never read as a number. No word stands for an "object", or a "function", which takes values by name."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Option:
+    """An option of a comparison."""
+
+    name: str
+    kind: Kind
+    owner: Owner
+    help: str  # "" hides it
+    default: Any = None
+    caption: str = ""  # for the owners "sgd" and "recipe": a sentence with {} for the value
+    also_called: tuple[str, ...] = ()  # by other tools; an error then suggests this option
+    readers: tuple[str, ...] = ()  # those that take it: "images", "table", "second table" or "name"
+    for_all: bool = False  # a method without it would have an unfair advantage
+    saved: bool = True  # in the file that repeats a comparison
+    continues: bool = False  # a command that resumes with only such options takes the others from that file
+    single: bool = False  # several values on the command line are an error, and not settings
+    last_counts: bool = False  # if its flag is repeated; otherwise the values add up
+    parsed_as: Any = None  # the type by which the parser checks it; other flags may also be those of a method
+
+
+_WORDS = tuple[str, ...]
+_TABLE, _FILE, _IMAGES = ("table",), ("table", "second table"), ("images",)
+_OF_THIS_CALL: dict[str, Any] = {"saved": False, "continues": True}
+
+# fmt: off
+_ROWS = (
+    Option("methods", "list", "call", "such as fedavg, fedprox:mu=0.1 or mine.py:ours, or with a label: FedAvg=fedavg",
+           continues=True, last_counts=True, parsed_as=_WORDS),
+    Option("data", "text", "command", "a name such as cifar10, a folder of images, or a CSV, Excel or Parquet file",
+           default="fashion_small", single=True, parsed_as=str),
+    Option("seeds", "whole", "call", "the number of runs of each method in each setting",
+           default=3, continues=True, single=True, parsed_as=int),
+    Option("tune", "list", "cell", "values to try on validation data, such as learning_rate=0.01,0.03,0.1",
+           parsed_as=_WORDS),
+    Option("grid", "list", "cell", "values to run with all seeds; the best on the test data is shown",
+           parsed_as=_WORDS),
+    Option("columns", "list", "command", "of the table, such as accuracy, best, best_round, last_5 or bytes_up",
+           continues=True, parsed_as=_WORDS),
+    Option("config", "list", "command", "a TOML or YAML file of these options, which the command line overrides",
+           saved=False, parsed_as=_WORDS),
+    Option("out", "text", "call", "the folder; by default a new one under runs/",
+           single=True, parsed_as=str, **_OF_THIS_CALL),
+    Option("resume", "flag", "call", "continues the comparison in that folder, or adds methods, seeds or rounds",
+           single=True, parsed_as=bool, **_OF_THIS_CALL),
+    Option("job", "any", "call", "trains only run N, or the runs of seed=N, method=X, setting=X or cell=N",
+           single=True, parsed_as=_WORDS, **_OF_THIS_CALL),
+    Option("keep_models", "flag", "call", "keeps the final models, for experiment.load_model",
+           continues=True, single=True, parsed_as=bool),
+    Option("track", "text", "call", "also sends the rows of each run to tensorboard, wandb or mlflow",
+           single=True, parsed_as=Literal["tensorboard", "wandb", "mlflow"] | None, **_OF_THIS_CALL),
+    Option("download", "flag", "reader", "fetches the data set if it is not found",
+           readers=("images", "table", "name"), single=True, parsed_as=bool),
+    Option("join_cluster", "flag", "command", "deals the runs to the processes of a TPU pod or a Kubernetes Job",
+           parsed_as=bool, **_OF_THIS_CALL),
+    Option("seed", "whole", "call", "trains only this seed, as a job", **_OF_THIS_CALL),
+    Option("strict", "flag", "call", "makes warnings that put a result in doubt errors", **_OF_THIS_CALL),
+    Option("accept_changes", "flag", "call", "resumes runs that have changed, and says so in the caption",
+           **_OF_THIS_CALL),
+    Option("client_state", "any", "call", "device, sharded, host or disk; by default the first that has room",
+           single=True, **_OF_THIS_CALL),
+    Option("protocol", "any", "call", "a paper's clients, test set, recipe and model, such as pfllib or moon"),
+    Option("metric", "text", "call", "to tune by and to show; by default accuracy, or rmse for a regression",
+           single=True),
+    Option("order", "any", "call", "min if less of the metric is better, max if more is"),
+    Option("last", "number", "call", "the number, or the share, of evaluations whose mean is a run's result",
+           default=1, single=True),
+    Option("result", "any", "call", "best shows each run's best round, chosen on the test data, instead of its last"),
+    Option("data_name", "text", "call", "the name of the data set in the caption", single=True),
+
+    Option("method", "function", "cell", ""),
+    Option("train", "any", "cell", ""),
+    Option("model", "any", "cell", "such as two_nn, mlp:64, resnet20 or resnet18:norm=batch", last_counts=True),
+    Option("test", "any", "cell", "a share of each client's examples, a part of a folder, or a second table",
+           last_counts=True),
+    Option("validation", "any", "cell", "the share of each client's training examples to tune on, or examples",
+           default=0.1),
+    Option("partition", "any", "cell", "such as iid, dirichlet:0.1 or classes:2", default="iid", last_counts=True),
+    Option("num_clients", "whole", "cell", "the number of clients", default=100, last_counts=True),
+    Option("cohort", "whole", "parts", "clients in a round; by default a tenth, at least 10; None takes all",
+           also_called=("clients_per_round",), last_counts=True),
+    Option("rounds", "whole", "cell", "of each run",
+           default=100, also_called=("num_rounds",), continues=True, last_counts=True),
+    Option("every", "whole", "cell", "rounds between evaluations; by default a twentieth of all"),
+    Option("target", "number", "cell", "of the metric, such as 0.8, for the rounds and bytes until it is reached",
+           last_counts=True),
+    Option("stop", "flag", "cell", "ends a run at the target; its curves then repeat their last point"),
+
+    Option("epochs", "whole", "sgd", "local epochs in a round",
+           default=1, caption="Local epochs: {}.", also_called=("local_epochs",), last_counts=True),
+    Option("batch_size", "whole", "sgd", "of the clients' SGD",
+           default=10, caption="Batch size: {}.", last_counts=True),
+    Option("learning_rate", "number", "sgd", "of the clients' SGD",
+           default=0.05, caption="Learning rate: {}.", also_called=("lr", "local_lr", "client_lr"), last_counts=True),
+    Option("momentum", "number", "sgd", "of the clients' SGD", caption="Momentum: {}."),
+    Option("weight_decay", "number", "recipe", "as in PyTorch's SGD; it is added to the gradient after clip",
+           caption="Weight decay: {}.", also_called=("wd",)),
+    Option("clip", "number", "recipe", "the largest global norm of a local gradient, with a method's terms",
+           caption="Gradients are clipped to norm {}."),
+    Option("decay", "number", "recipe", "round t, from 0, multiplies the learning rate by decay^t, or by decay(t)",
+           caption="The learning rate decays by a factor of {}."),
+    Option("augment", "any", "recipe", "of training batches: crop_flip, shift:2, or a function (key, x) -> x",
+           caption="Augmentation: {}."),
+    Option("standardise", "flag", "model", "standardises inputs by channel, with the moments of the training data"),
+    Option("standardize", "flag", "model", ""),
+    Option("precision", "any", "model", "bfloat16, or float16 for a T4, by models.mixed_precision",
+           default="float32", also_called=("amp", "mixed_precision")),
+    Option("remat", "flag", "model", "recomputes activations to save memory, by models.rematerialised",
+           also_called=("gradient_checkpointing",)),
+
+    Option("server_rate", "number", "method", "the learning rate of the server in FedAvgM, FedAdam and the like",
+           also_called=("server_lr", "server_learning_rate")),
+    Option("server_momentum", "number", "method", "the momentum of such a server"),
+    Option("topology", "any", "method", "of decentralised methods", default="ring"),
+    Option("epsilon", "any", "method", "of DP-FedAvg, which is added unless a method has an argument of this name"),
+    Option("attack", "any", "attack", "such as backdoor:target=2, label_flip, min_max or none"),
+    Option("attackers", "any", "threat", "a share or a number, which take the first clients, or a list of ids",
+           default=0.1),
+    Option("attack_start", "whole", "attack", "the rounds that are completed when the attack starts", default=0),
+    Option("attack_end", "whole", "attack", "the rounds after which it ends, for the plot of its durability"),
+    Option("aggregator", "any", "method", "such as median, multi_krum, flame or nnm+median",
+           also_called=("defence", "defense"), for_all=True),
+    Option("byzantine", "whole", "threat", "attackers in a round to tolerate; by default their mean + 2 deviations"),
+
+    Option("label", "text", "reader", "the column to predict", readers=_TABLE + _IMAGES),
+    Option("client", "text", "reader", "the column that names each row's client", readers=_TABLE + _IMAGES),
+    Option("task", "any", "reader", "classification or regression", readers=_TABLE),
+    Option("leave_out", "list", "reader", "columns that are no features", readers=_TABLE),
+    Option("words", "list", "reader", "columns that hold categories", readers=_TABLE),
+    Option("missing", "list", "reader", "the marks of missing values", readers=_TABLE),
+    Option("column_names", "list", "reader", "for a table without a header", readers=_FILE),
+    Option("encoding", "any", "reader", "of a table, such as cp1252", readers=_FILE),
+    Option("separator", "text", "reader", "between the cells of a table", readers=_FILE),
+    Option("decimal", "any", "reader", "the decimal sign, a point or a comma", readers=_FILE),
+    Option("quoted", "any", "reader", "whether quotation marks enclose cells", readers=_FILE),
+    Option("sheet", "any", "reader", "the number or name of an Excel sheet", readers=_FILE),
+    Option("side", "whole", "reader", "resizes images to this side", readers=_IMAGES),
+    Option("channels", "whole", "reader", "1 for grey images, 3 for colour", readers=_IMAGES),
+    Option("layout", "text", "reader", "of a folder of images, such as client/class", readers=_IMAGES),
+    Option("image", "text", "reader", "the column of images in a Parquet file", readers=_IMAGES),
+    Option("train_part", "text", "reader", "the part of a folder to train on; also --train", readers=_IMAGES),
+
+    Option("uplink", "object", "method", "an optax transform of each client's update", for_all=True),
+    Option("summed_as", "object", "method", "a Summation, such as privacy.gaussian(...)", for_all=True),
+    Option("server", "object", "method", "the server's optimizer", for_all=True),
+    Option("client_map", "object", "method", "how the clients of a round run, such as clients.lanes(4)"),
+    Option("loss", "object", "parts", "by default cross-entropy, or squared error for float labels"),
+    Option("metrics", "object", "parts", "by default accuracy, or mse, rmse and mae for float labels"),
+    Option("work", "function", "parts", "returns the local training; by default SGD"),
+    Option("sampler", "function", "parts", "returns the client sampler; by default a uniform one"),
+    Option("evaluate", "function", "parts", "replaces the evaluation; each number that it returns becomes a curve"),
+    Option("summarise", "function", "cell", "like evaluate, but once after a run, on the host"),
+    Option("pick", "object", "cell", "a function from a report.Grid to the index of the setting to show"),
+)
+# fmt: on
+
+OPTIONS = {option.name: option for option in _ROWS}
+
+
+def names(*owners: Owner, **fields: Any) -> tuple[str, ...]:
+    """The names of the options of these owners, or of all, whose fields have these values.
+
+    >>> names("sgd", kind="whole")
+    ('epochs', 'batch_size')
+    """
+    rows = (option for option in OPTIONS.values() if option.owner in owners or not owners)
+    return tuple(option.name for option in rows if fields.items() <= vars(option).items())
+
+
+def of_reader(reader: str) -> tuple[str, ...]:
+    """The names of the options that a reader takes."""
+    return tuple(option.name for option in OPTIONS.values() if reader in option.readers)
+
+
+def table() -> str:
+    """The options as a table in Markdown, for the manual and for `help(run.compare)`."""
+    lines = ["| option | default | meaning |", "|---|---|---|"]
+    for option in OPTIONS.values():
+        name = _flag(option) if option.owner == "command" else option.name
+        default = "" if option.default is None else option.default
+        if option.help:
+            lines.append(f"| `{name}` | {default} | {option.help}{' (Python only)' * _needs_python(option)} |")
+    return "\n".join(lines)
+
+
+def usage() -> str:
+    """The lines of `jfed compare --help` for the options that its parser does not list."""
+    lines = []
+    for option in OPTIONS.values():
+        value = {"flag": "", "whole": "N", "list": "X ..."}.get(option.kind, "X")
+        head = f"  {_flag(option)} {value}".ljust(24)
+        if option.help and option.parsed_as is None and not _needs_python(option):
+            lines += textwrap.wrap(explained(option), 116, initial_indent=head, subsequent_indent=" " * 24)
+    return "\n".join(lines)
+
+
+def explained(option: Option) -> str:
+    """The help of an option, with its default."""
+    return option.help if option.default is None else f"{option.help}; default {option.default}"
+
+
+def _flag(option: Option) -> str:
+    return f"--{option.name.replace('_', '-')}"
+
+
+def _needs_python(option: Option) -> bool:
+    return option.kind in ("object", "function")
