@@ -16,7 +16,7 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from jfed import _files
+from jfed._storage import _files
 
 if TYPE_CHECKING:
     import jax

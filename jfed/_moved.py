@@ -8,6 +8,15 @@ from typing import Any
 MOVED = (
     # the package, or module that was a package; names of modules that it had; their path today, "*" being the name
     ("jfed.aggregate", "krum mean", "jfed.aggregate.distances"),
+    (
+        "jfed.algorithms",
+        "ccvr fedacg fedcm feddc feddecorr fedexp fedgen fedlc fedntd fedrs fedsam fedspeed fedvarp moon",
+        "jfed.algorithms.non_iid.*",
+    ),
+    ("jfed.algorithms", "cfl fedala fedamp fedbabu fedgh fedpac fedproto fedrod", "jfed.algorithms.personal.*"),
+    ("jfed.algorithms", "fine_tune lora ranks fedkseed", "jfed.algorithms.fine_tuning.*"),
+    ("jfed.algorithms", "fedema fedmatch semifl kfed", "jfed.algorithms.few_labels.*"),
+    ("jfed.algorithms", "heterofl static_norm splitfed", "jfed.algorithms.sub_models.*"),
     ("jfed.availability", "durations", "jfed.availability.stragglers"),
     ("jfed.clients", "by_default", "jfed.clients.cores"),
     ("jfed.clients", "dealt stationary", "jfed.clients.sharded"),
@@ -28,6 +37,7 @@ MOVED = (
     ("jfed.incentives", "sampled", "jfed.incentives.shapley"),
     ("jfed.local", "accumulated", "jfed.local.links"),
     ("jfed.models", "chain", "jfed.models.model"),
+    ("jfed.models", "convnets resnets mobilenet vit", "jfed.models.vision.*"),
     ("jfed.models", "pool", "jfed.models.layers"),
     ("jfed.models", "winograd", "jfed._cpu.*"),
     ("jfed.parallel", "arrivals asynchronous parameter_server", "jfed.parallel.server.*"),

@@ -26,9 +26,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jfed import _files, _offload, _processes, _validate
+from jfed import _offload, _validate
 from jfed._checkpoints import by_orbax, shards, steps
+from jfed._distributed import _processes
 from jfed._offload import saving
+from jfed._storage import _files
 from jfed.core import Tree
 
 _FORMAT = 1

@@ -21,7 +21,8 @@ import jax
 from jax._src import xla_bridge
 from jax._src.distributed import global_state
 
-from jfed import _machine, _processes, _roll_call, _sigterm, messages
+from jfed import _machine, messages
+from jfed._distributed import _processes, _roll_call, _sigterm
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
 _LOCAL = "127.0.0.1"

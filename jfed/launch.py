@@ -27,7 +27,9 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from jfed import _files, _machine, _sigterm, _validate
+from jfed import _machine, _validate
+from jfed._distributed import _sigterm
+from jfed._storage import _files
 
 _GRACE = 3.0  # seconds between the request to end and the kill
 _SAVING = 600.0  # the same after SIGTERM, at which runs save their next row
@@ -136,7 +138,7 @@ def _child(address: str, processes: int, index: int, script: str, arguments: lis
     """Joins the other processes, runs the script like `python script.py`, and leaves together with them."""
     import jax
 
-    from jfed import _processes
+    from jfed._distributed import _processes
 
     _processes.set_cores(_machine.usable_cores() // processes)
     jax.distributed.initialize(

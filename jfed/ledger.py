@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _validate
+from jfed import _validate
+from jfed._storage import _files
 from jfed.core import Traffic
 
 

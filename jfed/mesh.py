@@ -17,7 +17,8 @@ import numpy as np
 from jax._src import xla_bridge
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _explicit, _machine, _marks, _processes, _validate
+from jfed import _axis, _machine, _marks, _validate
+from jfed._distributed import _explicit, _processes
 from jfed.core import Tree
 from jfed.tree import OffDevice
 

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from jfed import _jaxpr
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 
 # Whether the gradient of `measure` counts passes. JAX traces compiled functions anew when such a context changes.

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _jaxpr, _xla_cpu
+from jfed import _xla_cpu
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp
 

@@ -40,7 +40,8 @@ import seldom
 import tiny
 from jax.experimental import topologies
 
-from jfed import _jaxpr, algorithms, clients, compress, data, local, mesh, models, parallel, run, sampling, vertical
+from jfed import algorithms, clients, compress, data, local, mesh, models, parallel, run, sampling, vertical
+from jfed._programs import _jaxpr
 
 KEY = jax.random.key(0)
 PLATFORMS = {"t4": "cuda", "a100": "cuda", "v5e": "tpu"}

@@ -3,7 +3,9 @@
 import numpy as np
 
 from jfed import clients, models, run
-from jfed.experiment import _caption, _checks, _data, _design
+from jfed.experiment.folder import _caption
+from jfed.experiment.plan import _data, _design
+from jfed.experiment.training import _checks
 from jfed.report._cells import Plan
 
 RNG = np.random.default_rng(0)

@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import optax
 import problem
 
-from jfed import _keys, core, experiment, report, sampling
+from jfed import core, experiment, report, sampling
+from jfed._training import _keys
 from jfed.algorithms import federated
 from jfed.clients import lanes
 

@@ -11,7 +11,8 @@ import pytest
 from problem import CLIENTS, PARAMS, POPULATION, SIZES
 from scipy import stats
 
-from jfed import _keys, availability, data, local, run, sampling
+from jfed import availability, data, local, run, sampling
+from jfed._training import _keys
 from jfed.algorithms import fedavg
 from jfed.clients import lanes, vectorised
 from jfed.core import Algorithm, Population, make_cohort

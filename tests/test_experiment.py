@@ -190,7 +190,7 @@ def test_a_run_interrupted_while_it_waits_for_a_checkpoint_saves_its_last_after_
         return wait(futures)
 
     monkeypatch.setattr(checkpoint, "save", save)
-    monkeypatch.setattr("jfed.experiment._saver.wait", interrupted_once)
+    monkeypatch.setattr("jfed.experiment.training._saver.wait", interrupted_once)
     with pytest.raises(KeyboardInterrupt), recording.Saver(tmp_path, 2) as saver:
         for step in range(1, 5):
             saver.show(step, {})

@@ -10,7 +10,8 @@ import zipfile
 import numpy as np
 import pytest
 
-from jfed import _files, checkpoint, data, ledger, report
+from jfed import checkpoint, data, ledger, report
+from jfed._storage import _files
 from jfed.systems import traces
 
 

@@ -12,7 +12,8 @@ import pytest
 import test_readme
 
 from jfed import compress, data, gossip, models, parallel, run
-from jfed.experiment import _running, command
+from jfed.experiment import command
+from jfed.experiment.training import _running
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,9 @@ import seldom
 from cases import cases
 
 import jfed
-from jfed import _jaxpr, aggregate, algorithms, clients, compress, gossip, incentives, models, privacy, vertical
-from jfed.algorithms.ccvr import calibrate_head
+from jfed import aggregate, algorithms, clients, compress, gossip, incentives, models, privacy, vertical
+from jfed._programs import _jaxpr
+from jfed.algorithms.non_iid.ccvr import calibrate_head
 from jfed.local import regularisers, unlabelled
 from jfed.run import probe
 

@@ -3,7 +3,7 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec
 
-from jfed._influence import influence_each_other
+from jfed._programs._probe import influence_each_other
 
 KEY = jax.random.key(0)
 W = jnp.ones((3, 2))

@@ -5,7 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed import _labels, data, models, vertical
+from jfed import data, models, vertical
+from jfed._training import _labels
 from jfed.parallel.layers import tensor
 from jfed.vertical import trees
 

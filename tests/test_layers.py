@@ -11,31 +11,10 @@ from pathlib import Path
 import pytest
 
 HOUSE = Path(__file__).parents[1] / "jfed"
-GROUND = {"cluster", "core", "declare", "tree", "mesh", "messages", "shuffle", "statistics"} | {
-    f"_{name}"
-    for name in (
-        *(
-            "axis",
-            "clock",
-            "cores",
-            "cpu",
-            "explicit",
-            "influence",
-            "jaxpr",
-            "keys",
-            "labels",
-            "marks",
-            "origins",
-            "formats",
-            "machine",
-            "moved",
-            "noise",
-            "optimizer",
-        ),
-        *("buckets", "checkpoints", "closures", "processes", "roll_call", "sigterm"),
-        *("files", "hub", "kernels", "memory", "offload", "transport", "validate", "xla_cpu"),
-    )
-}
+STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
+GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "shuffle", "statistics"}
+GROUND |= {"_cores", "_cpu", "_distributed", "_hub", "_kernels", "_programs", "_training"}
+GROUND |= {"_axis", "_machine", "_marks", "_moved", "_noise", "_origins", "_validate", "_xla_cpu"}
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "sampling"}
 TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_terminal"}
 DOORS = {"__main__", "experiments"}  # what a shell enters by
@@ -102,12 +81,7 @@ def test_a_room_imports_only_rooms_below_it():
 
 def test_the_lower_floors_need_only_jax_optax_and_numpy():
     known = {"jfed", "jax", "optax", "numpy", "scipy", *sys.stdlib_module_names}  # JAX itself needs scipy
-    # `_offload` imports filelock when it makes a folder, and the other two import their libraries when they store.
-    lower = (
-        GROUND - {"_offload", "_buckets", "_checkpoints"}
-        | FIRST
-        | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
-    )
+    lower = GROUND - STORAGE | FIRST | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
     outside = {
         path: {name.split(".")[0] for name in imported(path)} - known for path in FILES if room_of(path) in lower
     }

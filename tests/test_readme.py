@@ -68,7 +68,9 @@ def test_the_script_of_a_comparison_writes_figure_table_and_page(tmp_path):
 def test_the_declaration_and_the_tuned_comparison_of_the_manual_pass_all_checks_before_training(tmp_path, monkeypatch):
     first, declaration, tuned = re.findall(r"```python\n(.*?)```", (HOUSE / "docs" / "compare.md").read_text(), re.S)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("jfed.experiment._running.run", lambda folder, call, *_: sys.exit(f"{len(call.cells)} cells"))
+    monkeypatch.setattr(
+        "jfed.experiment.training._running.run", lambda folder, call, *_: sys.exit(f"{len(call.cells)} cells")
+    )
     names = {}
     with pytest.raises(SystemExit, match="^9 cells$"):
         exec(first.partition("result = ")[0] + declaration + tuned, names)

@@ -17,7 +17,7 @@ from released import comparisons, runs
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, models, report, run
-from jfed.experiment import _described
+from jfed.experiment.folder import _described
 
 RELEASED = Path(__file__).parent / "released"
 NAMES = json.loads((RELEASED / "names.json").read_text())

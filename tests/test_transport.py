@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed import _transport
+from jfed._distributed import _transport
 
 KEY = b"a key of the tests"
 

@@ -14,7 +14,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _processes
+from jfed._distributed import _processes
+from jfed._storage import _files
 
 
 def save(path: Path, step: int, arrays: dict[str, Any]) -> dict[str, str]:

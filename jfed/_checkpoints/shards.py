@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _processes
+from jfed._distributed import _processes
+from jfed._storage import _files
 
 _FILE = 2**26  # bytes of a file and of a piece, at most
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jfed import _files
+from jfed._storage import _files
 
 MANIFEST = "jfed.json"
 

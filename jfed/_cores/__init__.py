@@ -8,8 +8,8 @@ Traced, vmapped or on other devices the map is a plain `lax.map`, and the progra
 to the order of additions.
 """
 
-from jfed._cores.call import Traced, content, jit, jit_round
+from jfed._cores.call import jit, jit_round
 from jfed._cores.operations import on_host, side_by_side
 from jfed._cores.owned import OwnedJit
 
-__all__ = ["OwnedJit", "Traced", "content", "jit", "jit_round", "on_host", "side_by_side"]
+__all__ = ["OwnedJit", "jit", "jit_round", "on_host", "side_by_side"]

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _cpu
-from jfed._jaxpr import PLAIN_CALLS, bound, inner, scanned
+from jfed._programs._jaxpr import PLAIN_CALLS, bound, inner, scanned
 from jfed.core import Tree
 
 Place = int

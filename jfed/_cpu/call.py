@@ -10,9 +10,10 @@ import jax
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.interpreters import ad, batching
 
-from jfed import _jaxpr, _kernels, _marks, _xla_cpu
+from jfed import _kernels, _marks, _xla_cpu
 from jfed._cpu import flat, lowering
 from jfed._cpu.lowering import marked_call
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 
 _is_marking = contextvars.ContextVar("is_marking", default=False)  # saves tracing a function for a second mark

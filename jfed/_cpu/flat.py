@@ -8,7 +8,7 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
-from jfed import _jaxpr
+from jfed._programs import _jaxpr
 
 Expansion = Callable[[JaxprEqn], Callable | None]
 """For an operation, the function `(*operands, **parameters)` that takes its place, or None to keep it."""

@@ -14,8 +14,9 @@ from jax import lax
 from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
-from jfed import _jaxpr, _kernels
+from jfed import _kernels
 from jfed._kernels import library
+from jfed._programs import _jaxpr
 
 _PANEL = 64 if library.has_wide_vectors() else 16  # columns of a tile of `jfed/_kernels/contract.h`, at most
 _FEWEST_STEPS = 4

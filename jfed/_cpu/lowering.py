@@ -11,8 +11,9 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive, Var, jaxpr_as_fun
 from jax.interpreters import mlir
 
-from jfed import _jaxpr, _kernels
+from jfed import _kernels
 from jfed._cpu import by_xla, flat, groups, in_place, recurrent, rewrite
+from jfed._programs import _jaxpr
 
 PLAIN: dict[Primitive, Callable] = {}
 """For jfed's own primitives, the function `(*operands, **parameters)` that computes one by other operations."""

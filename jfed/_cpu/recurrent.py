@@ -13,8 +13,8 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
-from jfed import _jaxpr
 from jfed._cpu import flat, loops
+from jfed._programs import _jaxpr
 
 _REARRANGE = {"transpose", "split", "slice", "reshape", "squeeze"}
 _STACKED = 2  # times the size of what a scan reads, at most: one that accumulates gradients is meant to save memory

@@ -12,10 +12,10 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, jaxpr_as_fun
 
-from jfed import _jaxpr
 from jfed._cpu import elementwise, flat
 from jfed._cpu.lazy import Lazy, operation
 from jfed._cpu.schedule import Schedule, broadcast
+from jfed._programs import _jaxpr
 
 PRIMITIVES = ("gather", "scatter-add")
 

@@ -13,11 +13,11 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed import _jaxpr
 from jfed._cpu import convolutions, elementwise, lazy, pools, products, repeats
 from jfed._cpu.lazy import Lazy, Operation, of_view
 from jfed._cpu.schedule import Schedule
 from jfed._cpu.views import Buffer, laid_out
+from jfed._programs import _jaxpr
 
 _RECOMPUTED = 11  # the highest `lazy.cost` of an array that each of its readers computes again
 _MOST_PARTS = 36  # of an expression that stays lazy; three of them and an operation must fit one map

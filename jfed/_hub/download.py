@@ -13,8 +13,9 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _machine, messages
+from jfed import _machine, messages
 from jfed._hub.files import ADAPTER, EXTRA, SMALL_FILES, WEIGHTS, is_broken_link, settings, text
+from jfed._storage import _files
 
 # The most seconds to wait for an answer; HF_HUB_ETAG_TIMEOUT, 10 by default, may lower them.
 _WAIT_WITH_CACHE = 5

@@ -3,7 +3,8 @@
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _validate
+from jfed import _validate
+from jfed._storage import _files
 
 EXTRA = "pretrained"
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _files
+from jfed._storage import _files
 
 _PREFIX = "jfed-client-state-"
 

@@ -17,9 +17,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, tree
+from jfed import tree
 from jfed._offload.files import File, fetched, link
 from jfed._offload.store import CHUNK, Offloaded, Store, as_bytes, offloaded, stores
+from jfed._storage import _files
 from jfed.core import Tree
 
 

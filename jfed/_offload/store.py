@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _closures, _explicit, tree
+from jfed import tree
+from jfed._distributed import _closures, _explicit
 from jfed._offload.files import File, Folder
 from jfed.core import Tree
 

@@ -18,8 +18,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _cores, _explicit, _jaxpr, tree
+from jfed import _cores, tree
+from jfed._distributed import _explicit
 from jfed._offload.store import Offloaded, stores
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 
 _FIX = "take client_state='device' or 'sharded'"

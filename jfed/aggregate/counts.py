@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _origins
+from jfed import _origins
+from jfed._training import _optimizer
 from jfed.aggregate._rows import malicious_among, slots, traits, with_traits
 from jfed.core import Tree
 

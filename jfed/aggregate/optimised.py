@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _origins, tree
+from jfed import _origins, tree
+from jfed._training import _keys
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import alike, combine, distances, inner_products
 from jfed.aggregate._rule import lowest

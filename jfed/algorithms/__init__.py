@@ -3,65 +3,66 @@
 Each is an `Algorithm` that `jfed.run` trains, except `kfed`, which returns clusters.
 """
 
+from jfed import _moved
 from jfed.algorithms._kinds import Kind
 from jfed.algorithms.adaptive import fedadagrad, fedadam, fedyogi
 from jfed.algorithms.afl import afl
 from jfed.algorithms.apfl import apfl
 from jfed.algorithms.baselines import centralised, local_only, pooled
 from jfed.algorithms.builder import Client, Forward, Server, Share, Stack, build
-from jfed.algorithms.ccvr import calibrate_head, ccvr
-from jfed.algorithms.cfl import cfl
 from jfed.algorithms.ditto import ditto
 from jfed.algorithms.downlink import DownlinkState, compressed_downlink
-from jfed.algorithms.fedacg import fedacg
-from jfed.algorithms.fedala import fedala
-from jfed.algorithms.fedamp import fedamp
 from jfed.algorithms.fedasync import fedasync
 from jfed.algorithms.fedavg import fedavg, fedavgm, fedsgd
-from jfed.algorithms.fedbabu import fedbabu
 from jfed.algorithms.fedbuff import fedbuff
-from jfed.algorithms.fedcm import fedcm
-from jfed.algorithms.feddc import feddc
-from jfed.algorithms.feddecorr import feddecorr
 from jfed.algorithms.feddf import feddf
 from jfed.algorithms.feddyn import feddyn
-from jfed.algorithms.fedema import fedema, fedu
 from jfed.algorithms.federated import FederatedState, federated
-from jfed.algorithms.fedexp import fedexp
-from jfed.algorithms.fedgen import fedgen
-from jfed.algorithms.fedgh import fedgh
-from jfed.algorithms.fedkseed import fedkseed
-from jfed.algorithms.fedlc import fedlc
-from jfed.algorithms.fedmatch import fedmatch
 from jfed.algorithms.fedmd import fedmd
 from jfed.algorithms.fednova import fednova
-from jfed.algorithms.fedntd import fedntd
-from jfed.algorithms.fedpac import fedpac
-from jfed.algorithms.fedproto import fedproto
 from jfed.algorithms.fedprox import fedprox
-from jfed.algorithms.fedrod import fedrod
-from jfed.algorithms.fedrs import fedrs
-from jfed.algorithms.fedsam import fedsam
-from jfed.algorithms.fedspeed import fedspeed
-from jfed.algorithms.fedvarp import fedvarp
 from jfed.algorithms.fetchsgd import fetchsgd
-from jfed.algorithms.fine_tune import fine_tune
-from jfed.algorithms.heterofl import fedrolex, heterofl
+from jfed.algorithms.few_labels.fedema import fedema, fedu
+from jfed.algorithms.few_labels.fedmatch import fedmatch
+from jfed.algorithms.few_labels.kfed import Clusters, kfed
+from jfed.algorithms.few_labels.semifl import semifl
+from jfed.algorithms.fine_tuning.fedkseed import fedkseed
+from jfed.algorithms.fine_tuning.fine_tune import fine_tune
+from jfed.algorithms.fine_tuning.lora import fedex_lora, fedit, ffa_lora, flora
+from jfed.algorithms.fine_tuning.ranks import flexlora, hetlora
 from jfed.algorithms.hierarchical import hierarchical
 from jfed.algorithms.ifca import ifca
-from jfed.algorithms.kfed import Clusters, kfed
-from jfed.algorithms.lora import fedex_lora, fedit, ffa_lora, flora
 from jfed.algorithms.mime import mime, mimelite
-from jfed.algorithms.moon import moon
+from jfed.algorithms.non_iid.ccvr import calibrate_head, ccvr
+from jfed.algorithms.non_iid.fedacg import fedacg
+from jfed.algorithms.non_iid.fedcm import fedcm
+from jfed.algorithms.non_iid.feddc import feddc
+from jfed.algorithms.non_iid.feddecorr import feddecorr
+from jfed.algorithms.non_iid.fedexp import fedexp
+from jfed.algorithms.non_iid.fedgen import fedgen
+from jfed.algorithms.non_iid.fedlc import fedlc
+from jfed.algorithms.non_iid.fedntd import fedntd
+from jfed.algorithms.non_iid.fedrs import fedrs
+from jfed.algorithms.non_iid.fedsam import fedsam
+from jfed.algorithms.non_iid.fedspeed import fedspeed
+from jfed.algorithms.non_iid.fedvarp import fedvarp
+from jfed.algorithms.non_iid.moon import moon
 from jfed.algorithms.partial import fedbn, fedper, fedrep, lg_fedavg, partially_local
 from jfed.algorithms.perfedavg import perfedavg, perfedavg_fo, perfedavg_hf
+from jfed.algorithms.personal.cfl import cfl
+from jfed.algorithms.personal.fedala import fedala
+from jfed.algorithms.personal.fedamp import fedamp
+from jfed.algorithms.personal.fedbabu import fedbabu
+from jfed.algorithms.personal.fedgh import fedgh
+from jfed.algorithms.personal.fedpac import fedpac
+from jfed.algorithms.personal.fedproto import fedproto
+from jfed.algorithms.personal.fedrod import fedrod
 from jfed.algorithms.pfedme import pfedme
 from jfed.algorithms.qfedavg import qfedavg
-from jfed.algorithms.ranks import flexlora, hetlora
 from jfed.algorithms.scaffold import scaffold
-from jfed.algorithms.semifl import semifl
-from jfed.algorithms.splitfed import SplitFedState, splitfed_v1, splitfed_v2
-from jfed.algorithms.static_norm import measure_statistics
+from jfed.algorithms.sub_models.heterofl import fedrolex, heterofl
+from jfed.algorithms.sub_models.splitfed import SplitFedState, splitfed_v1, splitfed_v2
+from jfed.algorithms.sub_models.static_norm import measure_statistics
 
 __all__ = [
     "Client",
@@ -154,3 +155,5 @@ __all__ = [
     "splitfed_v1",
     "splitfed_v2",
 ]
+
+_moved.old_paths(__name__)

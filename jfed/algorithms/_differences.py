@@ -5,7 +5,8 @@ from collections.abc import Callable
 
 import jax
 
-from jfed import _jaxpr, _machine
+from jfed import _machine
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 
 

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _validate, statistics, tree
+from jfed import _validate, statistics, tree
+from jfed._training import _keys
 from jfed.availability.stragglers import only
 from jfed.core import Algorithm, ClientWork, Cohort, Traffic, Tree
 

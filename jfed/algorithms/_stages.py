@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, _validate, compress, messages, tree
+from jfed import _validate, compress, messages, tree
+from jfed._training import _keys, _optimizer
 from jfed._xla_cpu import computed_once
 from jfed.core import ClientWork, Cohort, Shared, Summation, Traffic, Tree
 

@@ -8,8 +8,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _validate, statistics, tree
-from jfed._influence import OwnNoise, check_examples
+from jfed import _validate, statistics, tree
+from jfed._training import _optimizer
+from jfed._training._influence import OwnNoise, check_examples
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Tree
 from jfed.local.regularisers import switched_off

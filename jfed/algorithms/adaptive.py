@@ -20,7 +20,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _validate, declare
+from jfed import _validate, declare
+from jfed._training import _optimizer
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, ClientWork, Tree
 

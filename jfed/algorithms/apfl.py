@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
-from jfed._influence import handles_noise
+from jfed._training._influence import handles_noise
 from jfed.algorithms._work import remade, scaled, seen_as, side_by_side, specialised
 from jfed.core import Algorithm, ClientWork, Tree
 

@@ -21,11 +21,12 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cores, _offload, _validate, tree
-from jfed.algorithms import _at_client, _at_server, _down, _first_types, _stages
-from jfed.algorithms._at_client import AtClient, Result
-from jfed.algorithms._at_server import AtServer, Server, Stack, Updated
-from jfed.algorithms._forward import Client, Forward
-from jfed.algorithms._shares import Share
+from jfed.algorithms import _stages
+from jfed.algorithms._builder import _at_client, _at_server, _down, _first_types
+from jfed.algorithms._builder._at_client import AtClient, Result
+from jfed.algorithms._builder._at_server import AtServer, Server, Stack, Updated
+from jfed.algorithms._builder._forward import Client, Forward
+from jfed.algorithms._builder._shares import Share
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms._work import equally_weighted, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Tree

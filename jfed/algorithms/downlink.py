@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _validate, compress, tree
+from jfed import _validate, compress, tree
+from jfed._training import _keys
 from jfed.algorithms.federated import FederatedState
 from jfed.compress.feedback import EF21State
 from jfed.core import Algorithm, Cohort, Tree

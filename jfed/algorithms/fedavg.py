@@ -2,7 +2,8 @@
 
 import optax
 
-from jfed import _optimizer, _validate, declare, local
+from jfed import _validate, declare, local
+from jfed._training import _optimizer
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, ClientWork
 

@@ -18,7 +18,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _clock, _keys, _validate, availability, declare, messages, tree
+from jfed import _validate, availability, declare, messages, tree
+from jfed._training import _clock, _keys
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration

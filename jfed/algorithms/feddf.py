@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, declare, tree
+from jfed import declare, tree
+from jfed._training import _keys, _optimizer
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, Cohort, Tree

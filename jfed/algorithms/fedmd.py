@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _optimizer, declare, tree
+from jfed import declare, tree
+from jfed._training import _keys, _optimizer
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import NO_MESSAGE, same, specialised, weighted_sum

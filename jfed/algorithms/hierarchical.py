@@ -15,9 +15,9 @@ import numpy as np
 import optax
 
 from jfed import _validate, declare, tree
-from jfed.algorithms import _rows
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms.builder import Client, Server, Share, build
+from jfed.algorithms.personal import _rows
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
 
 

@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _validate, declare, tree
+from jfed import _validate, declare, tree
+from jfed._training import _keys
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.algorithms.federated import FederatedState

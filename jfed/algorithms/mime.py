@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, declare, tree
-from jfed._influence import OwnNoise
+from jfed import declare, tree
+from jfed._training import _keys, _optimizer
+from jfed._training._influence import OwnNoise
 from jfed.algorithms._work import (
     SENDS_MORE,
     by_part,

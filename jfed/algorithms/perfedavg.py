@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, messages, tree
-from jfed._influence import handles_noise, warn_of_examples
+from jfed._training._influence import handles_noise, warn_of_examples
 from jfed.algorithms._differences import all_digits, half_dtypes
 from jfed.algorithms._work import remade, scaled
 from jfed.algorithms.federated import federated

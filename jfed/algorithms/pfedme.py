@@ -12,7 +12,7 @@ import jax
 import optax
 
 from jfed import _validate, declare, tree
-from jfed._influence import handles_noise, warn_of_examples
+from jfed._training._influence import handles_noise, warn_of_examples
 from jfed.algorithms._work import personalised, remade, scaled, seen_as, side_by_side
 from jfed.core import Algorithm, ClientWork
 from jfed.local.gradients import mean_of

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed._jaxpr import inner
+from jfed._programs._jaxpr import inner
 
 SUMS = {"psum", "psum2", "psum_invariant"}
 REDUCES = SUMS | {"pmax", "pmin"}

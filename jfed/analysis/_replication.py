@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from jfed._jaxpr import evaluate, scanned
+from jfed._programs._jaxpr import evaluate, scanned
 from jfed.analysis import _jaxpr
 
 _ADDITIONS = {"add", "add_any", "sub"}

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed._jaxpr import evaluate, scanned
+from jfed._programs._jaxpr import evaluate, scanned
 from jfed.analysis import _jaxpr
 from jfed.analysis._jaxpr import COLLECTIVES, Sent, groups, least, permuted, unknown
 from jfed.tree import nbytes

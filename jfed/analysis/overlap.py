@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from jfed._jaxpr import evaluate
+from jfed._programs._jaxpr import evaluate
 from jfed.analysis import _jaxpr, _rounds
 
 LOCAL_STEPS = "local_steps"

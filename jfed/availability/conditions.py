@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _origins, _validate
+from jfed import _origins, _validate
+from jfed._training import _keys
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
 Condition = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]

@@ -19,7 +19,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _origins, _validate
+from jfed import _origins, _validate
+from jfed._training import _keys
 from jfed.availability.conditions import check_each, of_client
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Tree
 

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _jaxpr, _machine, _memory, _validate, tree
+from jfed import _machine, _validate, tree
+from jfed._programs import _jaxpr, _memory
 from jfed.core import ClientWork, Cohort, Tree
 
 TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _cores, _origins, _processes, _validate, messages, tree
+from jfed import _cores, _origins, _validate, messages, tree
+from jfed._distributed import _processes
 from jfed.clients.lanes import lanes, suitable, waves
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree

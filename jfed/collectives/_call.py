@@ -8,8 +8,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _explicit, _marks, _validate
+from jfed import _marks, _validate
 from jfed._axis import joined, vary
+from jfed._distributed import _explicit
 from jfed.core import Tree
 
 Axis = str | tuple[str, ...]

@@ -17,7 +17,8 @@ import jax
 import optax
 from jax.sharding import PartitionSpec
 
-from jfed import _explicit, _marks, _validate
+from jfed import _marks, _validate
+from jfed._distributed import _explicit
 from jfed.compress import _groups
 from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree

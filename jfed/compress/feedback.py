@@ -9,8 +9,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _explicit, _optimizer, _origins, _validate, tree
-from jfed._influence import OwnNoise
+from jfed import _origins, _validate, tree
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
+from jfed._training._influence import OwnNoise
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
 

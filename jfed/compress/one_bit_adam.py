@@ -19,8 +19,9 @@ import optax
 from jax import lax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _explicit, _origins, _validate, tree
+from jfed import _origins, _validate, tree
 from jfed._axis import cut, differing
+from jfed._distributed import _explicit
 from jfed.compress import _sharded
 from jfed.compress._wire import own_key, two_shots
 from jfed.compress.feedback import FeedbackState, error_feedback

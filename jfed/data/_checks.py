@@ -21,7 +21,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _labels, _validate
+from jfed import _validate
+from jfed._training import _labels
 from jfed.core import Population, Tree
 
 MOST_ROWS = 2**31 - 1  # start and size are int32

@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from jfed import _files, _machine
+from jfed import _machine
+from jfed._storage import _files
 
 Loaded = TypeVar("Loaded")
 

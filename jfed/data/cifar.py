@@ -13,8 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
-from jfed import _files
-from jfed.data import _pickles
+from jfed._storage import _files
+from jfed.data._images import _pickles
 
 Split = dict[str, np.ndarray]
 

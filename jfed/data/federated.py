@@ -20,7 +20,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files
+from jfed._storage import _files
 from jfed.core import Population
 from jfed.data._columns import MOST_EXPANSION, column, join, select
 

@@ -17,11 +17,13 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _machine, _validate
-from jfed.data import _checks, _copies, _folders, federated
+from jfed import _machine, _validate
+from jfed._storage import _files
+from jfed.data import _checks, _copies, federated
 from jfed.data import download as _download
-from jfed.data._listing import Example, Listing, Parts
-from jfed.data._pixels import Picture
+from jfed.data._images import _folders
+from jfed.data._images._listing import Example, Listing, Parts
+from jfed.data._images._pixels import Picture
 from jfed.data.cifar import Split
 from jfed.data.images import Images, decoded
 from jfed.data.population import align

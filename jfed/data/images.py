@@ -11,10 +11,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _validate, messages
+from jfed import _validate, messages
+from jfed._storage import _files
 from jfed.core import Population
-from jfed.data import _folders, _parquet, _pixels, pfllib
-from jfed.data._listing import Example, Listing, Parts
+from jfed.data import pfllib
+from jfed.data._images import _folders, _parquet, _pixels
+from jfed.data._images._listing import Example, Listing, Parts
 from jfed.data.cifar import Split
 from jfed.data.population import population
 

@@ -15,10 +15,12 @@ from pathlib import Path
 
 import numpy as np
 
-from jfed import _files, _validate
+from jfed import _validate
+from jfed._storage import _files
 from jfed.core import Population
-from jfed.data import _pickles, _pixels, download
+from jfed.data import download
 from jfed.data._columns import column
+from jfed.data._images import _pickles, _pixels
 from jfed.data.cifar import Split
 from jfed.data.population import from_clients
 

@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _labels, _validate, messages
+from jfed import _validate, messages
+from jfed._training import _labels
 from jfed.core import Population, Tree
 from jfed.data import _checks
 from jfed.data.partition import natural

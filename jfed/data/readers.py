@@ -18,7 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _files, _labels, _validate
+from jfed import _validate
+from jfed._storage import _files
+from jfed._training import _labels
 from jfed.core import Population
 from jfed.data._checks import as_array
 from jfed.data._columns import MOST_EXPANSION, column

@@ -20,9 +20,10 @@ from typing import NamedTuple
 import numpy as np
 
 from jfed import _validate
-from jfed.data import _caches, _copies
+from jfed.data import _copies
 from jfed.data import download as _download
-from jfed.data._caches import Raw
+from jfed.data._images import _caches
+from jfed.data._images._caches import Raw
 from jfed.data.cifar import CIFAR_10_FILES, CIFAR_100_FILES, Split, read_cifar_10, read_cifar_100
 from jfed.data.readers import read_idx
 

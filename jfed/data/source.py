@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, _formats
+from jfed._storage import _files, _formats
 from jfed.core import Tree
 from jfed.data._checks import MOST_ROWS, native, row_of, rows_like, sizes, stored, unmasked
 

@@ -23,7 +23,8 @@ import flax.serialization
 import numpy as np
 from google.protobuf import descriptor_pb2, message, message_factory, text_format
 
-from jfed import _files, _labels
+from jfed._storage import _files
+from jfed._training import _labels
 from jfed.core import Population
 from jfed.data._columns import join, select
 

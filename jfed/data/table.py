@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _formats, _machine, messages
+from jfed import _machine, messages
+from jfed._storage import _files, _formats
 from jfed._validate import listed
-from jfed.data import _cells, _frames, _limits, _names
+from jfed.data._tables import _cells, _frames, _limits, _names
 
 MISSING = ("", *_names.MARKS, *_names.DASHES)
 """Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too, and as

@@ -11,11 +11,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _labels, _validate, messages
+from jfed import _validate, messages
+from jfed._storage import _files
+from jfed._training import _labels
 from jfed.core import Tree
-from jfed.data import _cells, _frames, _limits, _messages, _names, _prompts, _shards, _targets, _text_folders
-from jfed.data._cells import Cells
-from jfed.data._learned import learned_tokens
+from jfed.data._tables import _cells, _frames, _limits, _names, _shards
+from jfed.data._tables._cells import Cells
+from jfed.data._texts import _messages, _prompts, _targets, _text_folders
+from jfed.data._texts._learned import learned_tokens
 from jfed.data.partition import natural
 from jfed.data.tokens import Tokenizer, check_embedded
 

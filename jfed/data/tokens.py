@@ -10,8 +10,8 @@ import numpy as np
 
 from jfed import _hub, _machine, _validate
 from jfed.core import Tree
-from jfed.data import _answers, _pipelines
-from jfed.data._templates import ChatTemplate, FunctionTemplate, Messages, Tools, read_template
+from jfed.data._texts import _answers, _pipelines
+from jfed.data._texts._templates import ChatTemplate, FunctionTemplate, Messages, Tools, read_template
 from jfed.messages import DoubtfulData, DoubtfulModel, warn
 
 _ANY_ANSWER = "0"  # a digit shares no token with the punctuation before it

@@ -25,7 +25,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _files, _machine
+from jfed import _machine
+from jfed._storage import _files
 from jfed.deploy import processes
 from jfed.deploy.node import Node, Request, tell
 

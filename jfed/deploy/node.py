@@ -9,20 +9,22 @@ import copy
 import functools
 import hashlib
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
+from jax.extend.core import ClosedJaxpr
 
-from jfed import _cores, _cpu, _jaxpr, _keys, _machine, _validate, clients, messages
+from jfed import _cores, _cpu, _machine, _validate, clients, messages
 from jfed._axis import as_bits, from_bits
-from jfed._keys import portable
-from jfed.algorithms._down import delivered
+from jfed._programs import _content, _frozen
+from jfed._training import _keys
+from jfed._training._keys import portable
+from jfed.algorithms._builder._down import delivered
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
-from jfed.deploy import _frozen
+from jfed.models.parts import frozen_paths
 from jfed.tree import described
 
 Make = Callable[..., Algorithm]
@@ -336,8 +338,8 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     kinds = [described(x) for x in (*sent, reply)]
     versions: tuple = jax.__version__, jax.default_backend(), _LAYERS  # others may compute the same by other operations
     program, is_example = _first_step(work, shared, client)
-    frozen = _frozen.of(program, is_example)
-    parts = zip((kinds, versions, _content(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
+    frozen = _frozen.of(program, is_example, frozen_paths())
+    parts = zip((kinds, versions, _content.summary(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
     name = "".join(hashlib.sha256(repr(part).encode()).hexdigest()[:length] for part, length in parts)
     return Asked(work, sent[0], sent[1], reply, name, frozen)
 
@@ -364,29 +366,6 @@ def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Close
     with jax.default_device(_machine.cpu()):  # on an accelerator, DP-SGD has other operations for the same result
         program = jax.make_jaxpr(one_step)(*inputs)
     return program, [id(x) in of_rows for x in jax.tree.leaves(inputs)]
-
-
-def _content(program: ClosedJaxpr) -> list[str]:
-    """The operations of a program, with their shapes and numbers, in sorted order; of arrays only the shapes count."""
-
-    def lines(jaxpr: Jaxpr) -> Iterator[str]:
-        for eqn in jaxpr.eqns:
-            numbers = [_number(v.val) for v in eqn.invars if isinstance(v, Literal) and not np.ndim(v.val)]
-            options = [(name, x) for name, x in eqn.params.items() if isinstance(x, int | float)]
-            shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]
-            yield f"{eqn.primitive.name} {numbers} {sorted(options)} {shapes}"
-            for one in _jaxpr.inner(eqn):
-                yield from lines(one)
-
-    return sorted([*lines(program.jaxpr), *(_number(x) for x in program.consts if not np.ndim(x))])
-
-
-def _number(x: Any) -> str:
-    """A number to four digits, since machines may round its last ones differently."""
-    if not _validate.is_concrete(x) or _is_key(x):
-        return ""
-    value = np.asarray(x).item()
-    return f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
 def finished(work: ClientWork, shared: Shared, client: Cohort, carry: Tree) -> Tree:

@@ -17,7 +17,9 @@ from pathlib import Path
 
 import numpy as np
 
-from jfed import _files, _transport, _validate
+from jfed import _validate
+from jfed._distributed import _transport
+from jfed._storage import _files
 from jfed.deploy.node import Node, Request, tell
 
 Address = tuple[str, int]

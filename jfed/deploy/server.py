@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _cores, _validate, messages, tree
-from jfed.algorithms._down import delivered
+from jfed.algorithms._builder._down import delivered
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree
 from jfed.deploy.node import PER_ROUND, Make, Node, Request, asked, flat, own, restored, tell, travelling
 

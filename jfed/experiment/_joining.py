@@ -4,7 +4,8 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from jfed import _processes, cluster
+from jfed import cluster
+from jfed._distributed import _processes
 
 
 @contextlib.contextmanager

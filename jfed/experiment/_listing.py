@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from jfed import declare
-from jfed.experiment import _by_name, _models, protocols, registry
+from jfed.experiment import protocols, registry
+from jfed.experiment.plan import _by_name, _models
 
 KINDS = {"methods": "method", "models": "model", "data": "data", "partitions": "partition", "topologies": "topology"}
 KINDS |= {"attacks": "attack", "aggregators": "aggregator"}

@@ -10,13 +10,14 @@ import jax
 import numpy as np
 
 from jfed import aggregate, declare, tree
+from jfed._programs._head import head_of
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
-from jfed.experiment import _armed, _by_name, _evaluation, _following, _threat, registry
-from jfed.experiment._by_name import Values
-from jfed.experiment._clients import Clients, examples_of
-from jfed.experiment._models import Blueprint
+from jfed.experiment import registry
 from jfed.experiment.options import names
-from jfed.models._head import head_of
+from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _threat
+from jfed.experiment.plan._by_name import Values
+from jfed.experiment.plan._clients import Clients, examples_of
+from jfed.experiment.plan._models import Blueprint
 
 Lists = Mapping[str, list[Any]]
 

@@ -13,28 +13,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _processes, _validate, declare, messages, report
+from jfed import _validate, declare, messages, report
+from jfed._distributed import _processes
+from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment import (
-    _alone,
-    _ambiguous,
-    _by_name,
-    _data,
-    _design,
-    _folder,
-    _following,
-    _jobs,
-    _models,
-    _repeat,
-    _running,
-    _stamped,
-    protocols,
-)
-from jfed.experiment._beginning import in_folder
-from jfed.experiment._by_name import Values
-from jfed.experiment._training import Goal
+from jfed.experiment import protocols
 from jfed.experiment.cell import Cell
+from jfed.experiment.folder import _folder, _repeat, _stamped
 from jfed.experiment.options import OPTIONS, names, table
+from jfed.experiment.plan import _alone, _ambiguous, _by_name, _data, _design, _following, _models
+from jfed.experiment.plan._by_name import Values
+from jfed.experiment.training import _jobs, _running
+from jfed.experiment.training._beginning import in_folder
+from jfed.experiment.training._training import Goal
 from jfed.report._numbers import known_order
 from jfed.report._orders import OF_ATTACKS
 from jfed.run.client_state import parsed

@@ -13,10 +13,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, _offload, declare, tree
+from jfed import _offload, declare, tree
+from jfed._storage import _files
 from jfed.core import Population, Tree
-from jfed.experiment import _folder, _models
 from jfed.experiment.cell import Made
+from jfed.experiment.folder import _folder
+from jfed.experiment.plan import _models
 from jfed.report._cells import key_of, seed_folder
 
 FILE = "models.npz"

@@ -9,13 +9,15 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _processes, _validate, checkpoint, ledger, mesh, messages, plot, privacy, report
+from jfed import _validate, checkpoint, ledger, mesh, messages, plot, privacy, report
+from jfed._distributed import _processes
+from jfed._storage import _files
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
-from jfed.experiment import _beginning
-from jfed.experiment._saver import Saver
 from jfed.experiment.throughput import Throughput
+from jfed.experiment.training import _beginning
+from jfed.experiment.training._saver import Saver
 from jfed.report import _doubts
 from jfed.report._cells import SUMMED
 from jfed.run.rounds import Moment, iterate

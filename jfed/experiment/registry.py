@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, aggregate, algorithms, data, declare, gossip, messages, models, poisoning
+from jfed import aggregate, algorithms, data, declare, gossip, messages, models, poisoning
+from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment import _by_name, _private
-from jfed.experiment._by_name import Values
+from jfed.experiment.plan import _by_name, _private
+from jfed.experiment.plan._by_name import Values
 
 _ONE_VALUE = "a name takes one value, so write the whole once for each value, or give the values to `tune`."
 

@@ -19,12 +19,16 @@ from typing import Any, Literal
 
 import jax
 
-from jfed import _files, _machine, _marks, _processes, _validate, clients, mesh, messages, report
+from jfed import _machine, _marks, _validate, clients, mesh, messages, report
+from jfed._distributed import _processes
+from jfed._storage import _files
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
-from jfed.experiment import _config, _joining, _parser, _running, _single_seed, _stored_options
+from jfed.experiment import _joining, _parser
 from jfed.experiment._released import _over_cells_folders
 from jfed.experiment.comparing import compare as _compare
+from jfed.experiment.folder import _config, _single_seed, _stored_options
+from jfed.experiment.training import _running
 from jfed.report import _doubts, _trackers
 from jfed.report._folder import _plain, of_seeds
 

@@ -21,7 +21,8 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _machine, _processes, _validate, report
+from jfed import _machine, _validate, report
+from jfed._distributed import _processes
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.mesh import devices_along, shard_map
 from jfed.report._numbers import at_edge, best_index, order_of

@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jfed import _processes, _validate, messages, tree
+from jfed import _validate, messages, tree
+from jfed._distributed import _processes
 from jfed.models.parts import Part, published
 from jfed.models.published import _quantised
 from jfed.models.published.loading import Pretrained

@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _clock, _keys, _optimizer, _validate, declare, tree
+from jfed import _validate, declare, tree
+from jfed._training import _clock, _keys, _optimizer
 from jfed.availability import Duration
 from jfed.availability.stragglers import exponential
 from jfed.clients import vectorised

@@ -17,7 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _optimizer, _validate, compress, declare, tree
+from jfed import _validate, compress, declare, tree
+from jfed._training import _keys, _optimizer
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
 from jfed.gossip.decentralised import minus, plus, with_options

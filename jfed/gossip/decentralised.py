@@ -15,7 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cores, _explicit, _keys, _optimizer, _validate, declare, statistics, tree
+from jfed import _cores, _validate, declare, statistics, tree
+from jfed._distributed import _explicit
+from jfed._training import _keys, _optimizer
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix

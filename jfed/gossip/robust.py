@@ -23,7 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, _moved, _origins, _validate, tree
+from jfed import _moved, _origins, _validate, tree
+from jfed._training import _keys
 from jfed.aggregate import Attack as ClientAttack
 from jfed.aggregate._rows import traits
 from jfed.aggregate._rule import with_statistics

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _keys, _marks, _validate, messages, tree
-from jfed._influence import influence_each_other
+from jfed import _marks, _validate, messages, tree
+from jfed._programs._probe import influence_each_other
+from jfed._training import _keys
 from jfed.core import Cohort, Shared, Tree
 from jfed.statistics import is_running
 from jfed.tree import wide

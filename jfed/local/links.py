@@ -20,7 +20,8 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _optimizer, _origins, _validate, tree
+from jfed import _origins, _validate, tree
+from jfed._training import _optimizer
 from jfed.core import Tree
 
 accumulates = functools.partial(_optimizer.nodes, kind=(optax.MultiStepsState, ScheduleFreeState))

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _origins, _validate, tree
-from jfed._influence import check_examples
+from jfed._training._influence import check_examples
 from jfed._xla_cpu import sum_of_squares
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, divisor

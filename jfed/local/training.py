@@ -13,8 +13,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _marks, _optimizer, _origins, _validate, shuffle, statistics, tree
-from jfed._influence import influence_each_other
+from jfed import _marks, _origins, _validate, shuffle, statistics, tree
+from jfed._programs._probe import influence_each_other
+from jfed._training import _keys, _optimizer
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Loss, Sums, client_rows, num_batches, of_loss, places, whole

@@ -2,7 +2,6 @@
 
 from jfed import _moved
 from jfed.models.conv import conv2d
-from jfed.models.convnets import fedproto_cnn, heterofl_cnn, lenet5, pfllib_cnn, tff_cnn, vgg11, vgg16
 from jfed.models.dense import linear
 from jfed.models.heads import DenseHead, dense_head, with_dense_head
 from jfed.models.images import fedavg_cnn, lenet_gn, logistic_regression, mlp, two_nn
@@ -10,7 +9,6 @@ from jfed.models.inputs import standardised
 from jfed.models.interface import Model, chain, classifier, from_pair
 from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, cross_entropy_of, metrics, squared_error
-from jfed.models.mobilenet import mobilenet_v2
 from jfed.models.model import from_linen, from_nnx
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
 from jfed.models.precision import mixed_precision, rematerialised
@@ -20,12 +18,14 @@ from jfed.models.published.inference import Classified, classify, complete, embe
 from jfed.models.published.loading import Pretrained, pretrained
 from jfed.models.published.peft import load_adapter
 from jfed.models.published.saving import save_adapter, save_pretrained
-from jfed.models.resnets import resnet, resnet10, resnet18, resnet20, resnet32, resnet34, resnet50, resnet56
 from jfed.models.speed import with_cpu_kernels
 from jfed.models.submodels import with_units
 from jfed.models.substitute import fast_convolutions
 from jfed.models.text import char_gru, char_lstm, transformer
-from jfed.models.vit import vit
+from jfed.models.vision.convnets import fedproto_cnn, heterofl_cnn, lenet5, pfllib_cnn, tff_cnn, vgg11, vgg16
+from jfed.models.vision.mobilenet import mobilenet_v2
+from jfed.models.vision.resnets import resnet, resnet10, resnet18, resnet20, resnet32, resnet34, resnet50, resnet56
+from jfed.models.vision.vit import vit
 
 __all__ = [
     "Classified",

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
 from jfed.core import Tree
-from jfed.models._autocast import autocast
+from jfed.models._rewrites._autocast import autocast
 from jfed.models.published._attention import capped
 from jfed.models.published.forward import token_logits
 from jfed.tree import wide, wide_dtype

@@ -22,7 +22,8 @@ from typing import NamedTuple
 
 import jax
 
-from jfed import _jaxpr, _marks, _origins
+from jfed import _marks, _origins
+from jfed._programs import _jaxpr
 from jfed._validate import takes
 from jfed.core import Tree
 

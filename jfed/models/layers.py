@@ -14,12 +14,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _labels, _validate
+from jfed import _validate
+from jfed._training import _labels
 from jfed._xla_cpu import computed_once, on_cpu
 from jfed.core import Tree
-from jfed.models import _norms
 from jfed.models.conv import in_a_model
 from jfed.models.dense import linear
+from jfed.models.vision import _norms
 from jfed.tree import wide
 
 Keys = Iterator[jax.Array]

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _labels, _marks, _origins
+from jfed import _marks, _origins
+from jfed._training import _labels
 from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _vocabulary

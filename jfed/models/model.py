@@ -10,9 +10,9 @@ import jax.numpy as jnp
 
 from jfed import _cpu, _origins
 from jfed.core import Tree
-from jfed.models import _flax, _flax_head
-from jfed.models._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
-from jfed.models._initial import without_compiling
+from jfed.models._from_flax import _flax, _flax_head
+from jfed.models._from_flax._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
+from jfed.models._from_flax._initial import without_compiling
 from jfed.models.interface import Model, chain, from_pair, with_head
 from jfed.models.substitute import use_linear
 from jfed.statistics import Running, is_running, measure

@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 
 from jfed.core import Tree
-from jfed.models import _flax, conv, images, layers
+from jfed.models import conv, images, layers
+from jfed.models._from_flax import _flax
 from jfed.models.model import Model, plain_params
 
 nnx = _flax.package("nnx")

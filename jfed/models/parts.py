@@ -20,7 +20,9 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _closures, _origins, _validate, messages, tree
+from jfed import _origins, _validate, messages, tree
+from jfed._distributed import _closures
+from jfed._programs._frozen import SCALE
 from jfed.core import Tree
 from jfed.models.model import Model
 from jfed.models.published import _quantised
@@ -32,9 +34,6 @@ Arrays = dict[str, Any]  # by path
 
 _LARGE = 10**8  # bytes of a frozen model
 _PARTS: "weakref.WeakSet[Part]" = weakref.WeakSet()
-
-SCALE = "jfed_lora_scale="
-"""Begins the label by which a traced program states alpha / r, so that `jfed.deploy` can compare it."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

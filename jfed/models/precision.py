@@ -11,8 +11,8 @@ import jax.numpy as jnp
 from jfed import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models import _vocabulary
-from jfed.models._autocast import autocast
-from jfed.models._segments import recomputed
+from jfed.models._rewrites._autocast import autocast
+from jfed.models._rewrites._segments import recomputed
 from jfed.models.interface import Model, _features_and_logits_of, head_path, with_head
 from jfed.models.parts import Part
 from jfed.models.published.loading import Pretrained

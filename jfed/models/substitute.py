@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from jfed import messages
-from jfed.models import _flax
+from jfed.models._from_flax import _flax
 from jfed.models.conv import conv2d
 from jfed.models.dense import linear
 

@@ -16,7 +16,7 @@ import optax
 from jax import lax
 from jax.extend.core import ClosedJaxpr
 
-from jfed._jaxpr import ELEMENTWISE, bound, callee, evaluate
+from jfed._programs._jaxpr import ELEMENTWISE, bound, callee, evaluate
 from jfed.core import Tree
 
 

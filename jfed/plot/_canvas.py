@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jfed import _files, _processes, messages
+from jfed import messages
+from jfed._distributed import _processes
+from jfed._storage import _files
 from jfed._terminal import escape_controls
 
 if TYPE_CHECKING:

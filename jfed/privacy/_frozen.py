@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _jaxpr, _marks, tree
+from jfed import _marks, tree
+from jfed._programs import _jaxpr
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums, training_only
 from jfed.privacy import _remade

@@ -13,8 +13,10 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _jaxpr, _keys, _marks, messages
-from jfed._influence import influence_each_other
+from jfed import _marks, messages
+from jfed._programs import _jaxpr
+from jfed._programs._probe import influence_each_other
+from jfed._training import _keys
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums
 

@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _machine, _marks, _memory, _origins, _validate, messages, tree
-from jfed._influence import influence_each_other
+from jfed import _machine, _marks, _origins, _validate, messages, tree
+from jfed._programs import _memory
+from jfed._programs._probe import influence_each_other
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 from jfed.privacy import _frozen, _remade

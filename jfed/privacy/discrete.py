@@ -19,7 +19,8 @@ import optax
 from jax import lax
 from jax.scipy.special import ndtri
 
-from jfed import _keys, _origins, _validate, tree
+from jfed import _origins, _validate, tree
+from jfed._training import _keys
 from jfed.core import Cohort, Shared, Summation, Tree
 from jfed.privacy.users import clip_client
 

@@ -20,8 +20,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _machine, _origins, _validate, tree
-from jfed._influence import OwnNoise
+from jfed import _machine, _origins, _validate, tree
+from jfed._training import _keys
+from jfed._training._influence import OwnNoise
 from jfed.core import Cohort, Shared, Summation, Tree
 
 

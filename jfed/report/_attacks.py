@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from jfed import _files, _validate, plot
+from jfed import _validate, plot
+from jfed._storage import _files
 from jfed.report import _columns, _doubts, _tables
 from jfed.report._cells import Plan, key_of
 

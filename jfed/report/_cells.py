@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files
+from jfed._storage import _files
 from jfed.report._folder import _flat, rows
 from jfed.report._numbers import diverged_from
 

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from jfed import _files, _formats, messages
+from jfed import messages
+from jfed._storage import _files, _formats
 from jfed.messages import Doubt
 
 FILE = "jfed_warnings.json"

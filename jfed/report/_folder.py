@@ -17,7 +17,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _files, _formats, _machine, _processes
+from jfed import _machine
+from jfed._distributed import _processes
+from jfed._storage import _files, _formats
 from jfed.report import _doubts, _trackers
 
 _OF_ALL_SEEDS = r"seed_\d+|(config|tuned|tuning|grid|grid_\d+)\.json|config\.yaml|\..*"  # files and folders

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _formats
+from jfed._storage import _files, _formats
 from jfed.report import _doubts
 from jfed.report._attacks import by_defence
 from jfed.report._cells import Cell, Plan, folders_of, key_of, until_divergence

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files
+from jfed._storage import _files
 from jfed._terminal import escape_controls, table
 from jfed.report._latex import latex
 

@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _files, _machine
+from jfed import _machine
+from jfed._storage import _files
 from jfed._terminal import escape_controls
 
 Row = Mapping[str, Any]

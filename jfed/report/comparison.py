@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _files, _formats, _validate, plot
+from jfed import _validate, plot
+from jfed._storage import _files, _formats
 from jfed.messages import Doubt
 from jfed.report import _columns, _doubts, _tables
 from jfed.report._cells import (

@@ -16,7 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _files, _validate
+from jfed import _validate
+from jfed._storage import _files
 from jfed._terminal import escape_controls
 from jfed.report import _doubts
 from jfed.report._numbers import order_of

@@ -17,21 +17,12 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jfed import (
-    _closures,
-    _explicit,
-    _files,
-    _jaxpr,
-    _machine,
-    _offload,
-    _optimizer,
-    _processes,
-    _validate,
-    mesh,
-    messages,
-    tree,
-)
+from jfed import _machine, _offload, _validate, mesh, messages, tree
+from jfed._distributed import _closures, _explicit, _processes
 from jfed._offload.saving import Fetched
+from jfed._programs import _jaxpr
+from jfed._storage import _files
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
 

@@ -21,13 +21,14 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _closures, _cpu, _explicit, _machine, _offload, _validate, messages, tree
-from jfed._cores import Traced
-from jfed._influence import influence_each_other
+from jfed import _cpu, _machine, _offload, _validate, messages, tree
+from jfed._distributed import _closures, _explicit
+from jfed._programs._content import Traced
+from jfed._programs._probe import influence_each_other
+from jfed._programs._tables import check_clients
 from jfed.clients import lanes
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 from jfed.local import client_rows
-from jfed.run._tables import check_clients
 
 Metrics = Callable[..., dict[str, tuple[jax.Array, jax.Array]]]
 

@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _labels, _validate
+from jfed import _validate
+from jfed._training import _labels
 from jfed.core import Tree
 
 _STEPS = 200

@@ -16,8 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _closures, _cores, _cpu, _explicit, _offload, _validate, mesh
-from jfed._keys import of_round as keys_of_round
+from jfed import _cores, _cpu, _offload, _validate, mesh
+from jfed._distributed import _closures, _explicit
+from jfed._training._keys import of_round as keys_of_round
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run.evaluation import Metrics, as_now, evaluate
 

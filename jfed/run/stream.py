@@ -21,7 +21,9 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _cores, _cpu, _explicit, _keys, _machine, _marks, _offload, _validate
+from jfed import _cores, _cpu, _machine, _marks, _offload, _validate
+from jfed._distributed import _explicit
+from jfed._training import _keys
 from jfed.clients.sharded import deal_on_host
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort
 from jfed.data._checks import arrays

@@ -24,7 +24,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _origins, _validate
+from jfed import _origins, _validate
+from jfed._training import _keys
 
 
 class Fleet(NamedTuple):

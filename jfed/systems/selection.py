@@ -20,8 +20,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _keys, _origins, _validate
-from jfed._influence import check_examples
+from jfed import _origins, _validate
+from jfed._training import _keys
+from jfed._training._influence import check_examples
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 Losses = Callable[[Tree, Cohort, jax.Array], jax.Array]

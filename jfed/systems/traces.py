@@ -17,7 +17,8 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, messages
+from jfed import messages
+from jfed._storage import _files
 from jfed.systems.fleet import _DAY, SLOT, Available, Fleet, _slot, devices
 
 _YEAR = 366 * _DAY

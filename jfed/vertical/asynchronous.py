@@ -12,8 +12,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _keys, _optimizer, _validate, compress, statistics, tree
-from jfed._clock import next_to_finish
+from jfed import _validate, compress, statistics, tree
+from jfed._training import _keys, _optimizer
+from jfed._training._clock import next_to_finish
 from jfed.core import Algorithm, Tree
 from jfed.vertical.split import Split
 

@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _labels, _origins, _validate
+from jfed import _origins, _validate
+from jfed._training import _labels
 
 
 def by_norm(gradients: jax.Array) -> jax.Array:

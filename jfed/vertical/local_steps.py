@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _validate, statistics
+from jfed import _validate, statistics
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.vertical.split import Split
 

@@ -26,7 +26,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _labels, _machine, _terminal
+from jfed import _machine, _terminal
+from jfed._training import _labels
 from jfed.vertical import _points
 
 _ALONE = 2000  # ids that take less time than another process does to start

@@ -15,7 +15,9 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _explicit, _keys, _labels, _origins, _validate, compress, tree
+from jfed import _origins, _validate, compress, tree
+from jfed._distributed import _explicit
+from jfed._training import _keys, _labels
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.mesh import devices_along, shard_map

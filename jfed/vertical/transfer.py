@@ -11,7 +11,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _labels, _validate
+from jfed import _validate
+from jfed._training import _labels
 from jfed.core import Tree
 from jfed.vertical.split import Network, run
 

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _labels, _validate
+from jfed import _validate
+from jfed._training import _labels
 
 
 class Trees(NamedTuple):

@@ -15,7 +15,8 @@ from compared import cells_of, compared
 from methods import KEY, ON_NET, WORK
 from problem import NET, PARAMS, SIZES, cohort_of
 
-from jfed import _jaxpr, aggregate, algorithms, compress, data, deploy, local, models, privacy, statistics, tree
+from jfed import aggregate, algorithms, compress, data, deploy, local, models, privacy, statistics, tree
+from jfed._programs import _jaxpr
 from jfed.algorithms import Share
 from jfed.clients import lanes
 from jfed.core import ClientWork, make_cohort

@@ -5,7 +5,8 @@ import optax
 import problem
 import pytest
 
-from jfed import _jaxpr, algorithms, clients, local, models
+from jfed import algorithms, clients, local, models
+from jfed._programs import _jaxpr
 
 MODEL = models.mlp(problem.FEATURES, 4, 3)
 

@@ -10,7 +10,8 @@ import pytest
 from problem import PARAMS, POPULATION, cohort_of
 from scipy import special
 
-from jfed import _keys, local, run, sampling
+from jfed import local, run, sampling
+from jfed._training import _keys
 from jfed.algorithms import Kind, fedavg, feddf, fedmd, local_only
 from jfed.clients import vectorised
 

@@ -9,7 +9,8 @@ import pytest
 import quadratic
 from problem import PARAMS, POPULATION, cohort_of
 
-from jfed import _keys, local, run, sampling
+from jfed import local, run, sampling
+from jfed._training import _keys
 from jfed.algorithms import fedasync, fedavg, fedbuff
 from jfed.clients import vectorised
 from jfed.core import make_cohort

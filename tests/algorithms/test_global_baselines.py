@@ -15,9 +15,10 @@ import pytest
 from compared import TEST, cells_of, compared
 from problem import CLASSES, CLIENTS, FEATURES, NET, SIZES
 
-from jfed import _keys, algorithms, core, experiment, local, models, shuffle
-from jfed.algorithms.ccvr import _moments
-from jfed.algorithms.fedgen import _GENERATE
+from jfed import algorithms, core, experiment, local, models, shuffle
+from jfed._training import _keys
+from jfed.algorithms.non_iid.ccvr import _moments
+from jfed.algorithms.non_iid.fedgen import _GENERATE
 from jfed.clients import lanes
 
 RATE, BATCH, EPOCHS = 0.2, 4, 2

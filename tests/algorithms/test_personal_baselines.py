@@ -17,8 +17,8 @@ from plain_net import FIRST, IN_HEAD, MODEL_BYTES, RATE, WORK, check_bytes, chec
 from problem import NET, SIZES, examples_of
 
 from jfed import algorithms, compress, local, models, statistics
-from jfed.algorithms import _simplex
-from jfed.algorithms.cfl import second_half
+from jfed.algorithms.personal import _simplex
+from jfed.algorithms.personal.cfl import second_half
 from jfed.clients import lanes
 
 COHORTS = [[3, 0, 12, 5, 1], [9, 3, 7, 12, 5]]  # 12 is an empty slot

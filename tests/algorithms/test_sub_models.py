@@ -12,7 +12,8 @@ import pytest
 from flax import linen
 from problem import CLASSES, CLIENTS, FEATURES, cohort_of
 
-from jfed import _keys, algorithms, local, models, privacy, run, shuffle
+from jfed import algorithms, local, models, privacy, run, shuffle
+from jfed._training import _keys
 from jfed.clients import lanes
 from jfed.core import Population, make_cohort
 from jfed.models import submodels

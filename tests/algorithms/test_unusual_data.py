@@ -7,7 +7,7 @@ import optax
 import pytest
 
 from jfed import algorithms, data, local, models, sampling
-from jfed.algorithms.ccvr import _moments
+from jfed.algorithms.non_iid.ccvr import _moments
 from jfed.clients import lanes
 
 LINEAR = models.logistic_regression(2, 3)  # its features are its inputs

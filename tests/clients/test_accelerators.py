@@ -13,21 +13,8 @@ import problem
 import pytest
 
 import jfed
-from jfed import (
-    _jaxpr,
-    _machine,
-    _memory,
-    algorithms,
-    core,
-    data,
-    experiment,
-    local,
-    mesh,
-    privacy,
-    run,
-    sampling,
-    tree,
-)
+from jfed import _machine, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
+from jfed._programs import _jaxpr, _memory
 from jfed.clients import cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import node

@@ -21,8 +21,9 @@ import started
 import tensorstore
 from started import ended, process, results, tasks
 
-from jfed import _buckets, _files, _offload, checkpoint, data, experiment, mesh, report, run
+from jfed import _offload, checkpoint, data, experiment, mesh, report, run
 from jfed._checkpoints import shards
+from jfed._storage import _buckets, _files
 
 URL = "gs://bucket/a run"
 FOLDER = _files.stored(URL)

@@ -12,7 +12,8 @@ import pytest
 import tiny
 from started import COMPARE, HOUSE, ended, free_port, process, results, tasks
 
-from jfed import _processes, _roll_call, cluster, data, experiment, mesh, models
+from jfed import cluster, data, experiment, mesh, models
+from jfed._distributed import _processes, _roll_call
 from jfed.experiment import _joining
 
 slow = pytest.mark.slow
@@ -211,7 +212,8 @@ def test_a_model_in_two_processes_trains_on_a_corpus_as_on_one_device(name, one,
 
 
 LOCKS = """
-from jfed import _processes, cluster
+from jfed._distributed import _processes
+from jfed import cluster
 cluster.join()
 with _processes.apart(), _processes.locked("run", wait=False) as is_mine:
     with _processes.locked("", wait=True):

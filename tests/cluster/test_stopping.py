@@ -10,7 +10,7 @@ import started
 from started import COMPARE, ended, has_rows, process, results, tasks, until
 
 from jfed import _machine, checkpoint, mesh, report
-from jfed.experiment._saver import Saver
+from jfed.experiment.training._saver import Saver
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_a_split_and_donated_state_is_written_beside_the_rounds_if_a_copy_fits(h
 
 INHERITED = """
 import faulthandler, multiprocessing, signal, time
-from jfed import _sigterm
+from jfed._distributed import _sigterm
 faulthandler.register(signal.SIGTERM)  # a handler in C, like that of JAX
 with _sigterm.handled(print):
     child = multiprocessing.get_context("fork").Process(target=signal.raise_signal, args=[signal.SIGTERM])

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from jfed import data
-from jfed.data import _cells, _frames, _limits
+from jfed.data._tables import _cells, _frames, _limits
 
 FRAME = pd.DataFrame({"text": ["good soup", "  NA", 'a "b",\nc'], "y": ["p", "q", "p"]})
 ROWS = FRAME.to_dict("records")

@@ -9,7 +9,7 @@ import tiny
 from tokenizer_files import BYTE_LEVEL, load, pieces
 
 from jfed import _hub, data, models
-from jfed.data._learned import learned_tokens
+from jfed.data._texts._learned import learned_tokens
 
 BODY = "{{ m.content }}{% for call in m.tool_calls %}<call>{{ call.function.name }}{% endfor %}"
 TURN = "<s>{{ m.role }}\n\n" + BODY + "<end>\n"

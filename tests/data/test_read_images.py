@@ -13,7 +13,8 @@ import pytest
 from PIL import Image
 
 from jfed import data
-from jfed.data import _pixels, download
+from jfed.data import download
+from jfed.data._images import _pixels
 
 COLOURS = np.random.default_rng(0).integers(0, 256, (4, 6, 3), np.uint8)
 

@@ -10,7 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _keys, core, deploy, experiment, report, sampling
+from jfed import core, deploy, experiment, report, sampling
+from jfed._training import _keys
 from jfed.algorithms import federated
 
 AUTHKEY = b"a key of the tests"

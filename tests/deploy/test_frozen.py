@@ -13,7 +13,7 @@ import tiny
 from problem import PARAMS, POPULATION
 
 from jfed import algorithms, data, deploy, local, models
-from jfed.deploy import _frozen
+from jfed._programs import _frozen
 
 KEY, TABLE = jax.random.key(0), np.float32(np.random.default_rng(0).normal(size=(40, 40)))
 

@@ -12,7 +12,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jfed import _transport, data, deploy
+from jfed import data, deploy
+from jfed._distributed import _transport
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE))

@@ -13,7 +13,7 @@ from compared import MODEL, compared
 from problem import PARAMS, POPULATION, close
 
 from jfed import _machine, checkpoint, experiment, report, sampling
-from jfed.experiment import _beginning
+from jfed.experiment.training import _beginning
 
 SAMPLER = sampling.uniform(4, steps=killed.WORK.steps)
 

@@ -12,8 +12,10 @@ import optax
 import pytest
 from compared import MODEL, TEST, TRAIN, compared
 
-from jfed import _jaxpr, algorithms, data, experiment, report
-from jfed.experiment import _changes, _running, _training
+from jfed import algorithms, data, experiment, report
+from jfed._programs import _jaxpr
+from jfed.experiment.folder import _changes
+from jfed.experiment.training import _running, _training
 
 RATE = 1.0
 SETTINGS = types.SimpleNamespace(late=100, threshold=0.5)

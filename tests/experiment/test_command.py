@@ -10,7 +10,9 @@ from compared import X, Y, cells_of
 
 from jfed import __version__, data, experiment, mesh, report
 from jfed.__main__ import main
-from jfed.experiment import _config, _data, _repeat, command, registry
+from jfed.experiment import command, registry
+from jfed.experiment.folder import _config, _repeat
+from jfed.experiment.plan import _data
 
 MINE = """
 from jfed import algorithms

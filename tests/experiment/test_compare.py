@@ -27,9 +27,11 @@ from jfed import (
     run,
     sampling,
 )
-from jfed.experiment import _by_name, _grids, _models, _private, registry
-from jfed.experiment._described import described
-from jfed.experiment._training import Goal
+from jfed.experiment import registry
+from jfed.experiment.folder._described import described
+from jfed.experiment.plan import _by_name, _models, _private
+from jfed.experiment.training import _grids
+from jfed.experiment.training._training import Goal
 from jfed.report import _tables
 
 BY_LOSS = Goal("loss", 1, min)

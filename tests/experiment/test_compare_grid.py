@@ -5,7 +5,7 @@ import pytest
 from compared import TRAIN, cells_of, compared
 
 from jfed import algorithms, availability, data, report, run
-from jfed.experiment import _grids
+from jfed.experiment.training import _grids
 from jfed.report.comparison import ending
 
 RATES = [1e-4, 0.1]

@@ -8,7 +8,8 @@ import pytest
 from compared import cells_of
 
 from jfed import __main__, data, models
-from jfed.experiment import _data, _models, _repeat
+from jfed.experiment.folder import _repeat
+from jfed.experiment.plan import _data, _models
 
 KEY = jax.random.key(0)
 Y = np.repeat(np.arange(4), [30, 10, 2, 1]).astype(np.int32)

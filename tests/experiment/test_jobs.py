@@ -9,7 +9,8 @@ import pytest
 from compared import cells_of, compared
 
 from jfed import report
-from jfed.experiment import _folder, _jobs
+from jfed.experiment.folder import _folder
+from jfed.experiment.training import _jobs
 
 
 @pytest.mark.parametrize(

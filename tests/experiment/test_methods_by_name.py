@@ -18,8 +18,9 @@ from compared import MODEL, TEST, cells_of, compared
 
 from jfed import algorithms, clients, data, declare, gossip, models, tree
 from jfed.core import Algorithm
-from jfed.experiment import _checks, registry
+from jfed.experiment import registry
 from jfed.experiment.cell import initial
+from jfed.experiment.training import _checks
 
 ROUNDS, CLIENTS = 30, 6
 BODY, NORM, HEAD = {"body/kernel", "body/bias"}, {"norm/scale", "norm/bias"}, {"head/kernel", "head/bias"}

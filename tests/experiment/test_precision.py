@@ -5,7 +5,8 @@ import numpy as np
 import pytest
 from compared import MODEL, X, caption_of, cells_of, compared
 
-from jfed import _jaxpr, algorithms, experiment, models
+from jfed import algorithms, experiment, models
+from jfed._programs import _jaxpr
 
 
 def operations(model):

@@ -12,8 +12,11 @@ from compared import MODEL, TEST, TRAIN, X, Y, caption_of, cells_of, compared
 
 from jfed import algorithms, data, declare, experiment, local, models, report, run
 from jfed.__main__ import main
-from jfed.experiment import _alone, _by_name, _config, _data, _design, _following, _models, _running, protocols
+from jfed.experiment import protocols
 from jfed.experiment.cell import initial
+from jfed.experiment.folder import _config
+from jfed.experiment.plan import _alone, _by_name, _data, _design, _following, _models
+from jfed.experiment.training import _running
 
 KEY = jax.random.key(0)
 RNG = np.random.default_rng(0)

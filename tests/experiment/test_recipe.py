@@ -10,8 +10,9 @@ import optax
 import pytest
 
 from jfed import algorithms, clients, data, local, models, run
-from jfed.experiment import _by_name, _design, _models, _recipe, registry
+from jfed.experiment import registry
 from jfed.experiment._released._checksums import described
+from jfed.experiment.plan import _by_name, _design, _models, _recipe
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)

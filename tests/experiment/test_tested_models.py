@@ -8,9 +8,9 @@ import pytest
 from compared import MODEL, TEST, TRAIN, X, Y, cells_of, compared
 
 from jfed import algorithms, data, declare, models, tree
-from jfed.experiment import _grids
-from jfed.experiment._training import Goal
-from jfed.models._head import head_of
+from jfed._programs._head import head_of
+from jfed.experiment.training import _grids
+from jfed.experiment.training._training import Goal
 
 KEY = jax.random.key(0)
 KERNELS = np.random.default_rng(1).normal(size=(6, 4, 3)).astype(np.float32)

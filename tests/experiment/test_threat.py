@@ -8,8 +8,10 @@ import pytest
 from compared import cells_of, compared
 
 from jfed import aggregate, algorithms, clients, local, models, poisoning, report, run, sampling
-from jfed.experiment import _checks, _futile, _threat, command, registry
+from jfed.experiment import command, registry
 from jfed.experiment.cell import initial
+from jfed.experiment.plan import _futile, _threat
+from jfed.experiment.training import _checks
 from jfed.report import _cells, _columns
 from jfed.report._orders import order_of
 

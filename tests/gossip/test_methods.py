@@ -10,7 +10,8 @@ import problem
 import pytest
 import quadratic
 
-from jfed import _jaxpr, compress, gossip, local, parallel, run, sampling
+from jfed import compress, gossip, local, parallel, run, sampling
+from jfed._programs import _jaxpr
 from jfed.algorithms import fedavg
 from jfed.clients import lanes, vectorised
 from jfed.core import Population, make_cohort

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 from convolution import Sum
 
-from jfed import _influence, models
-from jfed.models import _units
+from jfed import models
+from jfed._programs import _probe
+from jfed.models.vision import _units
 from jfed.statistics import is_running
 
 KEY = jax.random.key(0)
@@ -177,8 +178,8 @@ def test_the_probe_agrees_that_examples_do_not_influence_each_other_and_still_se
         lambda params, batch, key: loss(params, batch | {"x": batch["x"] - batch["x"].mean(0)[None]}, key)
     )
     assert loss.independent is loss
-    assert not _influence.influence_each_other(lambda *args: loss(*args), *given)
-    assert _influence.influence_each_other(centred, *given)
+    assert not _probe.influence_each_other(lambda *args: loss(*args), *given)
+    assert _probe.influence_each_other(centred, *given)
 
 
 def test_a_batch_of_one_pixel_leaves_the_running_variance_and_has_a_finite_gradient():

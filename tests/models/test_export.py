@@ -8,7 +8,7 @@ from cases import cases
 from flax import linen, nnx
 
 from jfed import models
-from jfed.experiment import _models
+from jfed.experiment.plan import _models
 
 KEY, SHAPE = jax.random.key(0), (16, 16, 1)
 IMAGES = np.random.default_rng(0).uniform(size=(3, *SHAPE)).astype(np.float32)

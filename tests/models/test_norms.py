@@ -7,7 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed.models import _norms, with_cpu_kernels
+from jfed.models import with_cpu_kernels
+from jfed.models.vision import _norms
 
 REAL = np.array([True, False, True])
 

@@ -13,8 +13,10 @@ import problem
 import pytest
 import tiny
 
-from jfed import _influence, _jaxpr, _validate, clients, mesh, models, parallel, tree
-from jfed.models import _autocast, dense
+from jfed import _validate, clients, mesh, models, parallel, tree
+from jfed._programs import _jaxpr, _probe
+from jfed.models import dense
+from jfed.models._rewrites import _autocast
 
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
 X, W, G, IMAGES = (np.float32(RNG.normal(size=shape)) for shape in ((6, 4), (4, 3), (6, 3), (6, 8, 8, 3)))
@@ -230,8 +232,8 @@ def test_two_passes_still_average_their_running_statistics():
 def test_rounding_neither_looks_like_an_influence_between_examples_nor_hides_one():
     model, w = models.mixed_precision(CONV), IMAGES[:3, :3, :3]
     summed = jax.grad(lambda w, x: jnp.sin(model.apply(w, x)).sum())
-    assert not _influence.influence_each_other(lambda w, x: summed(w, x)[None], w, IMAGES)
-    assert _influence.influence_each_other(lambda w, x: model.apply(w, x - 0.01 * x.mean(0)[None]), w, IMAGES)
+    assert not _probe.influence_each_other(lambda w, x: summed(w, x)[None], w, IMAGES)
+    assert _probe.influence_each_other(lambda w, x: model.apply(w, x - 0.01 * x.mean(0)[None]), w, IMAGES)
 
 
 def in_float16(monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 from compared import TEST, TRAIN, compared
 
 from jfed import experiment, models, tree
-from jfed.experiment import _models
+from jfed.experiment.plan import _models
 
 KEY = jax.random.key(0)
 IMAGES = {"x": np.zeros((10, 32, 32, 3), np.uint8), "y": np.arange(10)}

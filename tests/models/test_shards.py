@@ -95,7 +95,7 @@ def test_the_largest_array_of_attention_and_its_gradient_grows_with_the_length()
 
 
 def test_the_flops_of_a_token_are_those_of_the_products_in_the_traced_gradient():
-    from jfed import _jaxpr
+    from jfed._programs import _jaxpr
 
     model, params = tiny.load("llama", recompute=False)
     program = jax.make_jaxpr(jax.grad(lambda params: model.apply(params, TOKENS).sum()))(params)

@@ -7,8 +7,9 @@ from cases import cases
 from flax import linen, nnx
 
 from jfed import models, tree
-from jfed.models import convnets, submodels
+from jfed.models import submodels
 from jfed.models.images import conv_net
+from jfed.models.vision import convnets
 
 KEY, SHAPE, CLASSES = jax.random.key(0), (16, 16, 1), 3
 IMAGES = np.random.default_rng(0).normal(size=(6, *SHAPE)).astype(np.float32)

@@ -9,7 +9,8 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import _keys, availability, core, run
+from jfed import availability, core, run
+from jfed._training import _keys
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Arrivals, Event, Trace, recorded, simulated, trace
 from jfed.parallel.server.asynchronous import (

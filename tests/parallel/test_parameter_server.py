@@ -20,7 +20,8 @@ import optax
 import optax.contrib
 import pytest
 
-from jfed import _transport, run
+from jfed import run
+from jfed._distributed import _transport
 from jfed.core import Population
 from jfed.parallel.server.arrivals import recorded
 from jfed.parallel.server.asynchronous import asynchronous, delay_compensation

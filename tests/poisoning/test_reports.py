@@ -7,7 +7,7 @@ import pytest
 from compared import caption_of, cells_of, compared
 
 from jfed import models, poisoning
-from jfed.experiment import _futile
+from jfed.experiment.plan import _futile
 
 RNG = np.random.default_rng(0)
 X = RNG.random((120, 6, 10, 1)).astype(np.float32)

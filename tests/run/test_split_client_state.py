@@ -15,7 +15,7 @@ import pytest
 from cases import cases
 
 from jfed import algorithms, checkpoint, clients, data, local, mesh, parallel, report, run, sampling
-from jfed.experiment import _beginning
+from jfed.experiment.training import _beginning
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
 PARAMS, SPECS = {"w": X[:4] / 4, "b": X[5]}, {"w": jax.P(None, "model"), "b": jax.P()}

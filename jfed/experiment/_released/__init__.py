@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jfed import declare, messages
-from jfed.experiment import _described
-from jfed.experiment._changes import Held
 from jfed.experiment._released import _checksums, _format1
 from jfed.experiment.cell import Cell
+from jfed.experiment.folder import _described
+from jfed.experiment.folder._changes import Held
 from jfed.report._folder import _plain
 
 LAST_FORMAT = 2

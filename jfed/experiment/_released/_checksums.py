@@ -10,8 +10,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _jaxpr, _marks, local, models
-from jfed.experiment._described import _is_users, _sample, checksum
+from jfed import _marks, local, models
+from jfed._programs import _jaxpr
+from jfed.experiment.folder._described import _is_users, _sample, checksum
 from jfed.models.precision import MixedPretrained
 from jfed.models.published.forward import Architecture
 

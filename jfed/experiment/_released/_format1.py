@@ -13,9 +13,9 @@ from typing import Any
 import jax
 
 from jfed import algorithms, gossip, messages, tree
-from jfed.experiment import _by_name
 from jfed.experiment._released._checksums import described
 from jfed.experiment.cell import Cell
+from jfed.experiment.plan import _by_name
 
 _KEEP_HEAD = (algorithms.fedper, algorithms.fedrep, algorithms.partially_local, gossip.personalised)
 _LORA = (algorithms.fedit, algorithms.ffa_lora, algorithms.fedex_lora, algorithms.flora)

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _files, messages, report, tree
-from jfed.experiment._stored_options import stored_settings
+from jfed import messages, report, tree
+from jfed._storage import _files
+from jfed.experiment.folder._stored_options import stored_settings
 
 _KEPT = "over_cells"  # the subfolder for the cells as they were
 _Values = dict[str, Any]

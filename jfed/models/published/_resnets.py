@@ -11,11 +11,12 @@ import numpy as np
 
 from jfed import _marks, _validate, tree
 from jfed.core import Tree
-from jfed.models import _residual, _units, layers
-from jfed.models._residual import Design
+from jfed.models import layers
 from jfed.models.interface import Model, classifier
 from jfed.models.published import _images
 from jfed.models.published._weights import Stored
+from jfed.models.vision import _residual, _units
+from jfed.models.vision._residual import Design
 from jfed.statistics import Running
 
 Config = dict[str, Any]

@@ -12,7 +12,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _explicit, _processes, messages
+from jfed import messages
+from jfed._distributed import _explicit, _processes
 from jfed.core import Tree
 
 AXIS = "model"

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _machine, _processes, _terminal, messages
+from jfed import _hub, _machine, _terminal, messages
+from jfed._distributed import _processes
 from jfed.models.published import _quantised, _sharding, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config

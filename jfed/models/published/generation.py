@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _explicit, _hub, _validate
+from jfed import _hub, _validate
+from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.parts import Part, published

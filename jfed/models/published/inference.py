@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _explicit, _hub, _terminal, _validate, messages, tree
+from jfed import _hub, _terminal, _validate, messages, tree
+from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _sentences, _sharding, forward

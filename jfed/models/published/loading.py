@@ -14,8 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _explicit, _hub, _validate, messages, tree
+from jfed import _hub, _validate, messages, tree
 from jfed import mesh as meshes
+from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.models.published import (
     _folders,

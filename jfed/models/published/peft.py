@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _formats, _hub, _machine, _validate, messages, tree
+from jfed import _hub, _machine, _validate, messages, tree
+from jfed._storage import _formats
 from jfed.core import Tree
 from jfed.models import parts
 from jfed.models.published import _images, _quantised, _sentences, _sharding, _weights, kinds

@@ -17,7 +17,9 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _files, _formats, _hub, _machine, _processes, _validate, messages, tree
+from jfed import _hub, _machine, _validate, messages, tree
+from jfed._distributed import _processes
+from jfed._storage import _files, _formats
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _folders, _images, _quantised, _sentences, _sharding, _weights, kinds, peft

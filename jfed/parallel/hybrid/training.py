@@ -12,8 +12,10 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
-from jfed import _explicit, _optimizer, _validate, mesh, statistics
-from jfed._keys import portable
+from jfed import _validate, mesh, statistics
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
+from jfed._training._keys import portable
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import check_elementwise
 from jfed.parallel.hybrid.models import Dense, HybridModel, HybridParams, Scheme, Turns, dense_layers, in_parts

@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jfed import _labels, tree
+from jfed import tree
+from jfed._training import _labels
 from jfed.core import Tree
 from jfed.models.losses import cross_entropy_of
 from jfed.models.precision import MixedPretrained, mixed_precision

@@ -25,7 +25,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _axis, _labels
+from jfed import _axis
+from jfed._training import _labels
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate
 from jfed.parallel.layers.layered import divides

@@ -20,7 +20,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from jfed import _labels, _validate
+from jfed import _validate
+from jfed._training import _labels
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers.attention import ring_attention

@@ -13,7 +13,9 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _explicit, _optimizer, _validate
+from jfed import _validate
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
 from jfed.parallel.replicated._workers import check_length, check_rows

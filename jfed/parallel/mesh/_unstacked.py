@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed._jaxpr import evaluate, flat, inlined
+from jfed._programs._jaxpr import evaluate, flat, inlined
 from jfed.core import Tree
 from jfed.parallel._elementwise import identity, on_parts
 from jfed.parallel.layers.layered import Layered, Parts

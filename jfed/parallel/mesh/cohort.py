@@ -16,8 +16,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _explicit
 from jfed import mesh as meshes
+from jfed._distributed import _explicit
 from jfed.core import Algorithm, Cohort, Tree
 from jfed.parallel.mesh._placement import axes_of, shardings_of, shortest, specs_like, started
 

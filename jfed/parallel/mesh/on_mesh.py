@@ -28,8 +28,10 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _explicit, _optimizer, _validate, statistics
+from jfed import _validate, statistics
 from jfed import mesh as meshes
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel import pipeline
 from jfed.parallel.layers import conjugate

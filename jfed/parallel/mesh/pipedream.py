@@ -17,8 +17,10 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _explicit, _optimizer, _validate
+from jfed import _validate
 from jfed import mesh as meshes
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel import pipeline
 from jfed.parallel._elementwise import check_elementwise, treatments

@@ -10,8 +10,9 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _axis, _explicit
+from jfed import _axis
 from jfed import mesh as meshes
+from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Layered, Parts
 from jfed.parallel.mesh import _placement

@@ -5,7 +5,7 @@ import math
 import jax
 from jax.sharding import Mesh
 
-from jfed import _explicit
+from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.parallel.mesh._placement import axes_of, specs_like
 from jfed.parallel.replicated._workers import Workers

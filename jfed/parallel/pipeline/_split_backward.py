@@ -18,7 +18,7 @@ import jax
 from jax.extend.core import ClosedJaxpr, Literal
 
 from jfed import statistics
-from jfed._jaxpr import bound, flat
+from jfed._programs._jaxpr import bound, flat
 from jfed.core import Tree
 from jfed.tree import nbytes
 

@@ -19,8 +19,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _jaxpr, statistics
+from jfed import statistics
 from jfed._axis import shifted
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._split_backward import Phases, phases

@@ -26,7 +26,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _optimizer
+from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Parts
 from jfed.parallel.schedules.table import DOES, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule

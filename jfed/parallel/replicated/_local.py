@@ -12,7 +12,8 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _keys, _optimizer, _validate, statistics, tree
+from jfed import _validate, statistics, tree
+from jfed._training import _keys, _optimizer
 from jfed.analysis.overlap import LOCAL_STEPS
 from jfed.core import Tree
 from jfed.parallel.replicated import _workers

@@ -15,8 +15,11 @@ import optax
 from jax import lax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _explicit, _jaxpr, _keys, _optimizer, _validate, mesh, messages
-from jfed._influence import influence_each_other
+from jfed import _axis, _validate, mesh, messages
+from jfed._distributed import _explicit
+from jfed._programs import _jaxpr
+from jfed._programs._probe import influence_each_other
+from jfed._training import _keys, _optimizer
 from jfed.collectives import compressed, dedicated_servers_all_reduce
 from jfed.core import Tree
 from jfed.tree import ratio, sum_and_gradient, wide, zeros

@@ -19,7 +19,9 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _explicit, _marks, _optimizer, _validate, shuffle, statistics, tree
+from jfed import _marks, _validate, shuffle, statistics, tree
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Population, Tree
 from jfed.parallel.replicated import _workers
 

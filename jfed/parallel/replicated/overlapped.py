@@ -19,7 +19,9 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _explicit, _optimizer, _validate, tree
+from jfed import _validate, tree
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 

@@ -16,7 +16,9 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _axis, _explicit, _optimizer, _validate, tree
+from jfed import _axis, _validate, tree
+from jfed._distributed import _explicit
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 

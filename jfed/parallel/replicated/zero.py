@@ -23,9 +23,11 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _explicit, _optimizer, _validate, statistics
+from jfed import _validate, statistics
 from jfed._axis import cut, joined, uncut
-from jfed._jaxpr import inlined
+from jfed._distributed import _explicit
+from jfed._programs._jaxpr import inlined
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts
 from jfed.parallel.replicated import _workers

@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _clock, _keys, _validate, tree
+from jfed import _validate, tree
+from jfed._training import _clock, _keys
 from jfed.availability import Duration
 from jfed.core import Cohort, Tree
 from jfed.parallel.server import _server

@@ -24,7 +24,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _optimizer, _validate, tree
+from jfed import _validate, tree
+from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Arrivals

@@ -24,7 +24,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cpu, _optimizer, _transport, _validate, mesh, messages
+from jfed import _cpu, _validate, mesh, messages
+from jfed._distributed import _transport
+from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.parallel.server import _server
 from jfed.parallel.server.arrivals import Trace

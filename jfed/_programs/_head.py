@@ -1,0 +1,79 @@
+"""Finds the head of a model that declares none, by following its program."""
+
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+
+from jfed import _marks, tree
+from jfed._programs import _jaxpr
+from jfed.core import Tree
+
+
+class _Sources(NamedTuple):
+    """What an array is computed from."""
+
+    params: frozenset[str] = frozenset()  # their paths
+    has_input: bool = False
+    is_kernel: bool = False  # whether it is computed from parameters alone, and one of them is a matrix
+    features: frozenset[str] | None = None  # the parameters before the last kernel that has acted on it
+
+
+def declares_head(model: Any) -> bool:
+    """Whether a `Model`, `Part` or `Pretrained` offers `features_and_logits` and `is_head`."""
+    whole = getattr(model, "model", model)
+    return _marks.of(whole.apply).head is not None or hasattr(whole, "architecture")
+
+
+def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
+    """Returns whether a path belongs to the head of a model, which is the declared one if there is one.
+
+    Otherwise the head is the last kernel that acts on activations, with all parameters that act after it.
+
+    Args:
+      model: a `Model` or a `Part`.
+      x: a batch of inputs, or their shapes.
+
+    Raises:
+      ValueError: if the model has no such layer, as with tied embeddings.
+    """
+    if declares_head(model):
+        return model.is_head
+    params = jax.eval_shape(model.init, jax.random.key(0))
+    program = _jaxpr.flat(lambda params, x: model.apply(params, x), params, x)
+    given = [_Sources()] * len(program.consts)
+    given += [_Sources(frozenset([path]), is_kernel=_is_matrix(x)) for path, x in tree.by_path(params).items()]
+    given += [_Sources(has_input=True)] * len(jax.tree.leaves(x))
+    output = _joined(_jaxpr.evaluate(program.jaxpr, given, _through, lambda literal: _Sources()))
+    head = frozenset() if output.features is None else output.params - output.features
+    if not head:
+        raise ValueError(
+            "This model has no last layer with parameters of its own; give is_local, a function that tells for the "
+            "path of a parameter whether it stays at the client, or name the head with models.classifier."
+        )
+    return head.__contains__
+
+
+def _through(eqn: Any, operands: list[_Sources]) -> list[_Sources]:
+    result = _joined(operands)
+    activations = [one for one in operands if one.has_input]
+    if activations and any(one.is_kernel for one in operands):
+        result = result._replace(features=_joined(activations).params)
+    return [result] * len(eqn.outvars)
+
+
+def _is_matrix(leaf: Any) -> bool:
+    """Whether a parameter is a kernel, and no bias; that of a single output is a column."""
+    return leaf.ndim > 1 and math.prod(leaf.shape[:-1]) > 1
+
+
+def _joined(sources: list[_Sources]) -> _Sources:
+    features = [one.features for one in sources if one.features is not None]
+    has_input = any(one.has_input for one in sources)
+    return _Sources(
+        frozenset().union(*(one.params for one in sources)),
+        has_input,
+        not has_input and any(one.is_kernel for one in sources),
+        frozenset().union(*features) if features else None,
+    )

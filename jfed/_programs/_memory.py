@@ -1,0 +1,77 @@
+"""Estimates the memory of a program from its jaxpr, without compiling it."""
+
+import math
+from collections.abc import Iterable
+from typing import Any
+
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
+
+from jfed._programs import _jaxpr
+
+
+def live_bytes(jaxpr: Jaxpr, *, vectorised: bool = False) -> int:
+    """The most bytes that intermediate arrays and results take at one time; inputs and constants do not count.
+
+    Each array lives from the operation that computes it to the last one that reads it. A compiler fuses operations
+    and so usually needs less. With `vectorised`, these are the bytes for each element of a later `vmap`.
+
+    >>> import jax
+    >>> live_bytes(jax.make_jaxpr(lambda x: -(-(-x)))(jax.numpy.ones(100, "float32")).jaxpr)
+    800
+    """
+    readers = [*(eqn.invars for eqn in jaxpr.eqns), jaxpr.outvars]
+    last_read = {v: i for i, atoms in enumerate(readers) for v in atoms if not isinstance(v, Literal)}
+    freed = [0] * len(readers)
+    live = peak = 0
+    for i, eqn in enumerate(jaxpr.eqns):
+        if patches := _patches(eqn, vectorised):  # the kernel's gradient reads them again
+            live += patches
+            freed[i if isinstance(eqn.invars[0], Literal) else last_read[eqn.invars[0]]] += patches
+        results = _nbytes(eqn.outvars)
+        within = max((live_bytes(body, vectorised=vectorised) for body in _jaxpr.inner(eqn)), default=0)
+        is_loop = eqn.primitive.name in ("while", "scan")  # which holds its results while its body runs
+        peak = max(peak, live + (results + within if is_loop else max(results, within)))
+        for v in eqn.outvars:
+            freed[last_read.get(v, i)] += _nbytes([v])
+        live += results - freed[i]
+    return peak
+
+
+def constant_bytes(closed: ClosedJaxpr) -> int:
+    """Bytes of the arrays that a program closes over at any depth, such as a frozen model; each counts once."""
+    constants = list(closed.consts)
+    for eqn in _jaxpr.operations(closed.jaxpr):
+        constants += [atom.val for atom in eqn.invars if isinstance(atom, Literal)]
+        constants += [x for body in eqn.params.values() if isinstance(body, ClosedJaxpr) for x in body.consts]
+    return sum({id(x): _size(x) for x in constants}.values())
+
+
+def _patches(eqn: JaxprEqn, vectorised: bool) -> int:
+    """Bytes of the patches that a GPU makes of its images for `models.conv2d` under `vmap`."""
+    name, settings, dtype = eqn.primitive.name, eqn.params, None
+    kernel_axes = []
+    if name == "half_product":  # of mixed precision
+        product = settings["product"]
+        name, settings, dtype = product.name, dict(product.settings), product.dtype
+        kernel_axes = [axis for _, axis in product.in_axes if axis is not None]
+    if name != "conv_forward" or not settings["window"].patches_on_gpu:
+        return 0
+    if not (vectorised or settings["mapped"] or kernel_axes):
+        return 0
+    kernel: Any = eqn.invars[1].aval
+    result: Any = eqn.outvars[0].aval
+    shape = list(kernel.shape)
+    for axis in kernel_axes:
+        del shape[axis]
+    *_, height, width, inputs, outputs = shape
+    return result.size // outputs * height * width * inputs * jnp.dtype(dtype or result.dtype).itemsize
+
+
+def _nbytes(variables: Iterable[Any]) -> int:
+    return sum(_size(v.aval) for v in variables)
+
+
+def _size(x: Any) -> int:
+    """Bytes of an array or its type; 0 for tokens and Python's numbers."""
+    return math.prod(getattr(x, "shape", ())) * x.dtype.itemsize if hasattr(x, "dtype") else 0

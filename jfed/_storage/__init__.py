@@ -1,0 +1,1 @@
+"""Users' files, buckets, and the numbers of the formats that jfed writes."""

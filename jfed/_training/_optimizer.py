@@ -1,0 +1,132 @@
+"""Checks and adapts optax optimizers."""
+
+import abc
+import re
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from optax.contrib import ScheduleFreeState
+
+from jfed import _validate, messages, tree
+from jfed._training import _keys
+from jfed.core import Tree
+
+_ASKS_FOR_MORE = re.compile(
+    r"[\w.<>]*update\w*\(\) (missing|got an unexpected)|\w+ must be provided|.* attribute '?fast\b"
+)
+"""Errors of optimizers that are called with other arguments than they need: line searches, SAM, Lookahead."""
+
+
+def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformationExtraArgs:
+    """An optax transformation that may be called with extra arguments; of `optax.MultiSteps`, its own.
+
+    >>> transform_of("federated", "server", optax.adam)
+    Traceback (most recent call last):
+    ...
+    ValueError: federated(server=<function adam>): give an optax optimizer, such as optax.sgd(0.1).
+
+    An optimizer that asks for more than it is given, such as L-BFGS for the loss as a function, is refused when it is
+    traced.
+    """
+    if isinstance(given, optax.MultiSteps):
+        given = given.gradient_transformation()
+    if not all(callable(getattr(given, name, None)) for name in ("init", "update")):  # as optax looks at it
+        shown = f"<function {given.__name__}>" if hasattr(given, "__name__") else repr(given)
+        raise ValueError(f"{where}({name}={shown}): give an optax optimizer, such as optax.sgd(0.1).")
+    optimizer = optax.with_extra_args_support(given)
+
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        try:
+            return optimizer.update(updates, state, params, **extra_args)
+        except (TypeError, ValueError, AttributeError) as error:
+            if not _ASKS_FOR_MORE.match(str(error)):
+                raise
+            given = ", ".join(["a gradient", *extra_args])
+            raise ValueError(
+                f"{where}({name}): it needs other arguments than {given} ({error}); take another optimizer, such as "
+                "optax.sgd(0.1) or optax.adam(0.001)."
+            ) from error
+
+    return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
+
+
+def widened(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
+    """The same optimizer in float32 or better: in half precision squares of updates vanish, and long sums stall."""
+
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        return optimizer.update(tree.wide(updates), state, params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(lambda params: optimizer.init(tree.wide(params)), update_fn)
+
+
+def check_precision(trained: Tree) -> None:
+    """Warns if parameters that are trained have too few digits for small steps."""
+    dtypes = map(jnp.result_type, jax.tree.leaves(trained))
+    if any(jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4 for dtype in dtypes):
+        messages.warn(
+            messages.DoubtfulTraining,
+            "training in half precision: steps below about 1/256 of a parameter in bfloat16, or 1/2048 in float16, "
+            "are rounded away",
+            "Start from float32 parameters, jfed.tree.wide(params), and compute in 16 bits by "
+            "models.mixed_precision(model), or train models.lora of a pretrained model",
+        )
+
+
+def stepped(params: Tree, updates: Tree) -> Tree:
+    """`optax.apply_updates`, which warns if small updates would be lost."""
+    check_precision(params)
+    return optax.apply_updates(params, updates)
+
+
+def check_rate(where: str, rate: optax.ScalarOrSchedule, cure: str) -> None:
+    """Raises a `ValueError` unless a learning rate is a schedule, traced, or a finite number above 0."""
+    if not callable(rate):
+        _validate.positive(where, "learning_rate", rate, cure)
+
+
+def strongly_typed(tree: Tree) -> Tree:
+    """Arrays of the dtypes that an update returns: a second call then needs no program of its own.
+
+    Typed keys become portable, since each client draws from its own.
+    """
+
+    def one(x: Any) -> jax.Array:
+        dtype = jnp.result_type(x)
+        return _keys.portable(x) if jnp.issubdtype(dtype, jax.dtypes.prng_key) else jnp.asarray(x, dtype)
+
+    return jax.tree.map(one, tree)
+
+
+class SummedByServer(metaclass=abc.ABCMeta):  # noqa: B024
+    """States of an uplink whose sum over clients the server keeps; their classes `register` here."""
+
+
+def nodes(state: Tree, kind: type | tuple[type, ...]) -> list[Any]:
+    """The states of this kind in that of an optimizer, such as `optax.MaskedState`."""
+    found = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, kind))
+    return [node for node in found if isinstance(node, kind)]
+
+
+def state_has(optimizer: optax.GradientTransformation, params: Tree, kind: type) -> bool:
+    """Whether a link of the optimizer keeps a state of this kind."""
+    return bool(nodes(jax.eval_shape(optimizer.init, params), kind))
+
+
+def evaluated(params: Tree, state: Tree) -> Tree:
+    """The parameters to evaluate: `optax.contrib.schedule_free` takes gradients at others.
+
+    >>> print(evaluated(jnp.array(6.5), optax.contrib.schedule_free_sgd(b1=0.5).init(jnp.array(6.0))))
+    7.0
+    """
+    if isinstance(state, dict) and isinstance(params, dict) and state.keys() == params.keys():  # one for each part
+        return {name: evaluated(part, state[name]) for name, part in params.items()}
+    for held in nodes(state, ScheduleFreeState):
+
+        def one(z: Any, y: Tree, b1: jax.Array = held.b1) -> Tree:
+            return y if isinstance(z, optax.MaskedNode) else ((y - (1 - b1) * z) / b1).astype(y.dtype)
+
+        moved = jax.tree.map(one, held.z, params, is_leaf=lambda node: isinstance(node, optax.MaskedNode))
+        params = tree.with_running(moved, params)
+    return params

@@ -1,0 +1,254 @@
+"""Carries the message of a method of `build` through uplink and aggregation to the method's `update`.
+
+Notation: C clients in the cohort.
+"""
+
+import itertools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jfed import tree
+from jfed._training import _optimizer
+from jfed._training._influence import OwnNoise
+from jfed.algorithms._builder import _shares
+from jfed.algorithms._builder._at_client import Result, like_before, running, shapes
+from jfed.algorithms._work import SENDS_MORE, by_part
+from jfed.core import Shared, Tree
+from jfed.statistics import is_running
+
+
+class Stack(NamedTuple):
+    """The messages of a round, one for each slot of the cohort.
+
+    Attributes:
+      messages: leaves [C, ...]; zeros where the weight is 0.
+      ids: [C] int32, the clients. A slot without a message has an id past the last, so `tree.put` writes nothing for
+        it.
+      weights: [C] float; 0 for a slot that is empty, or whose client is absent or dropped.
+    """
+
+    messages: Tree
+    ids: jax.Array
+    weights: jax.Array
+
+
+class Server:
+    """The server in one round, as `update` sees it.
+
+    Attributes:
+      round: [] int32, rounds completed before this one.
+      key: for whatever the method draws.
+    """
+
+    def __init__(self, method: "AtServer", given: dict[str, Any]):
+        """Is called by `build`, with the extra arguments of a server optimizer."""
+        self._method, self._given = method, given
+        self.round, self.key = given["round"], given["key"]
+
+    @property
+    def reports(self) -> jax.Array:
+        """The number of clients whose messages count, [] int32. User-level DP hides it."""
+        check_mean(self._method.where, self._method.options)
+        return self._given["reports"]
+
+
+def check_mean(where: str, options: dict[str, Any]) -> None:
+    """Refuses options that divide the sum of messages by a fixed number."""
+    divisors = {"normalise_by": options.get("normalise_by")}
+    divisors["summed_as"] = getattr(options.get("summed_as"), "normalise_by", None)
+    for name, fixed in divisors.items():
+        if fixed is not None:
+            raise ValueError(
+                f"{where}({name}=...): it divides the sum of messages by a fixed number, and {where} needs their mean "
+                "over the clients that report; leave it out, or take another method, such as fedavg."
+            )
+
+
+class Updated(NamedTuple):
+    """The state of the server within a round; it holds the model, since `params + (new - params)` would be rounded."""
+
+    params: Tree
+    state: Tree
+
+
+class AtServer(NamedTuple):
+    """The arguments of `build` that concern the message and the server, with the options of `federated`."""
+
+    where: str
+    state: Callable | None
+    update: Callable | None
+    stacked: bool
+    compressed: tuple[str, ...] | None
+    options: dict[str, Any]
+    has_down: bool
+
+
+def packed(method: AtServer, result: Result, params: Tree) -> Tree:
+    """The message as `federated` gets it; `params` has the shapes of the global model."""
+    message = result.message
+    if _shares.has_shares(message):
+        _check_shares(method)
+    if method.update is None:
+        message = like_before(method.where, "up", "model", message, params)
+        if method.has_down or shapes(result.statistics) != shapes(running(params)):
+            return message  # only `up` knows how the client's statistics relate to the global ones
+        return _with_statistics(method.where, message, result.statistics, params)
+    _check_compressed(method, message)
+    if not method.stacked:
+        message = _with_statistics(method.where, message, result.statistics, params)
+    return _shares.apart(message)
+
+
+def decoded(method: AtServer, message: Tree, shared: Shared) -> Tree:
+    """What the server adds up or stacks."""
+    message = _shares.joined(message)
+    if (decode := method.options.get("decode")) is not None:
+        message = decode(message, shared)
+    if method.stacked:
+        return message
+    return jax.tree.map(
+        lambda x: x if jnp.issubdtype(x.dtype, jnp.inexact) else tree.wide(x), _shares.weighted(message)
+    )
+
+
+def nbytes(message: Tree) -> jax.Array | None:
+    """The bytes of a message with shares that is sent as it is."""
+    return _shares.nbytes(_shares.joined(message)) if isinstance(message, _shares.Apart) else None
+
+
+def uplink_of(method: AtServer) -> optax.GradientTransformationExtraArgs:
+    """The caller's uplink, which sees neither the weights of shares nor entries that are not `compressed`."""
+    options = method.options if method.compressed is None else by_part(method.where, method.options, *method.compressed)
+    uplink = _optimizer.transform_of(method.where, "uplink", options["uplink"])
+
+    def init_fn(message: Tree) -> Tree:
+        if not isinstance(message, _shares.Apart):
+            return uplink.init(message)
+        state = uplink.init(message.values)
+        if method.compressed is None:
+            OwnNoise.warn_in(state, method.where, *SENDS_MORE)
+        return state
+
+    def update_fn(message: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        if not isinstance(message, _shares.Apart):
+            return uplink.update(message, state, params, **extra_args)
+        values, state = uplink.update(message.values, state, params.values, **extra_args)
+        return message._replace(values=values), state
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def stacking() -> optax.GradientTransformationExtraArgs:
+    """An aggregator that hands on all messages."""
+
+    def update_fn(stack: Tree, state: Tree, params: Tree = None, **given: Any) -> tuple[Stack, Tree]:
+        ids = jnp.where(given["weights"] > 0, given["ids"], jnp.iinfo(jnp.int32).max)
+        return Stack(stack, ids, given["weights"]), state
+
+    return optax.GradientTransformationExtraArgs(lambda message: (), update_fn)
+
+
+def server_of(method: AtServer) -> optax.GradientTransformationExtraArgs:
+    """The method's `update` as a server optimizer, which returns the new model in its state."""
+
+    def update_fn(mean: Tree, held: Updated, params: Tree = None, **given: Any) -> tuple[Tree, Updated]:
+        assert method.update is not None
+        change = []
+        if not method.stacked:
+            change = _statistics_in(mean, params)
+            mean = _shares.averaged(_map_statistics(tree.zeros, mean, params))
+        returned = method.update(mean, params, held.state, Server(method, given))
+        if type(returned) is not tuple or len(returned) != 2:
+            raise ValueError(f"{method.where}(update): it must return a pair (the new model, the new state).")
+        after = like_before(method.where, "update", "model", returned[0], params)
+        state = like_before(method.where, "update", "state", returned[1], held.state)
+        if change:
+            changes = iter(change)
+            moved = _map_statistics(lambda old: optax.tree.sub(old, next(changes)), params, params)
+            after = optax.tree.cast_like(tree.with_running(after, moved), params)
+        return tree.zeros(params), Updated(after, state)
+
+    return optax.GradientTransformationExtraArgs(lambda params: first_state(method, params), update_fn)
+
+
+def first_state(method: AtServer, params: Tree) -> Tree:
+    """The state of a method's server before the first round."""
+    return () if method.state is None else method.state(params)
+
+
+def with_model(message: Tree, params: Tree) -> Tree:
+    """Makes the `params` of an uplink from a message's shapes: the global model in each part like it, else zeros."""
+
+    def is_like_model(node: Tree) -> bool:
+        has_structure = jax.tree.structure(node) == jax.tree.structure(params)  # type: ignore[operator]
+        return has_structure and tree.described(node) == tree.described(params)
+
+    return jax.tree.map(lambda x: params if is_like_model(x) else tree.zeros(x), message, is_leaf=is_like_model)
+
+
+def _check_compressed(method: AtServer, message: Tree) -> None:
+    entries = list(message) if isinstance(message, dict) else []
+    if missing := [name for name in method.compressed or () if name not in entries]:
+        raise ValueError(
+            f"{method.where}(compressed={list(method.compressed or ())}): the message has no entry {missing[0]!r}; let "
+            "`up` return a dict, and list some of its keys."
+        )
+
+
+def _check_shares(method: AtServer) -> None:
+    where, options = method.where, method.options
+    if method.update is None:
+        raise ValueError(f"{where}(update=None): the message holds a Share; give `update`, which gets their mean.")
+    if options.get("aggregator") is not None:
+        raise ValueError(
+            f"{where}(aggregator=...): clients send different parts, and a robust aggregator compares whole messages; "
+            "leave it out."
+        )
+    if getattr(options.get("summed_as"), "normalise_by", None) is not None:
+        raise ValueError(
+            f"{where}(summed_as=...): the server divides each part by the weights of the clients that hold it, which "
+            "noise can make 0 or negative; take another method, such as fedavg."
+        )
+
+
+# Running statistics are averaged, whatever a method does to weights: extrapolated variances could be negative.
+
+
+def _is_part(node: Any) -> bool:
+    return is_running(node) or _shares.is_share(node)
+
+
+def _are_statistics(node: Any, params: Tree) -> bool:
+    return is_running(node) and shapes(node) in shapes(running(params))
+
+
+def _map_statistics(function: Callable[[Tree], Tree], message: Tree, params: Tree) -> Tree:
+    """Changes the nodes of a message, outside its shares, that are like running statistics of the model."""
+    return jax.tree.map(lambda x: function(x) if _are_statistics(x, params) else x, message, is_leaf=_is_part)
+
+
+def _statistics_in(message: Tree, params: Tree) -> list:
+    return [node for node in jax.tree.leaves(message, is_leaf=_is_part) if _are_statistics(node, params)]
+
+
+def _with_statistics(where: str, message: Tree, change: list, params: Tree) -> Tree:
+    """Writes the change of the client's statistics into each tree of the model's shape that a message holds."""
+    held, wanted = shapes(_statistics_in(message, params)), shapes(running(params))
+    if not held:
+        return message
+    if shapes(change) != wanted:
+        raise ValueError(
+            f"{where}(begin): clients train other running statistics than those of one model, so `build` cannot tell "
+            "which to average; leave out `update`, or send them in a Share."
+        )
+    if held != wanted * (len(held) // len(wanted)):
+        raise ValueError(
+            f"{where}(up): the message holds only some running statistics of the model; send all of them, or send them "
+            "in a Share."
+        )
+    changes = itertools.cycle(change)
+    return _map_statistics(lambda node: optax.tree.cast_like(next(changes), node), message, params)

@@ -1,0 +1,68 @@
+"""Gives a state that starts as a Python integer, such as `0`, the type of what the method stores in it."""
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jfed import tree
+from jfed.algorithms._builder import _at_client, _at_server
+from jfed.algorithms._builder._at_client import AtClient
+from jfed.algorithms._builder._at_server import AtServer, Server, Stack
+from jfed.core import Tree
+
+
+def typed(at_client: AtClient, at_server: AtServer, down: Callable | None) -> tuple[AtClient, AtServer]:
+    """Wraps the functions that make the first client state and the first server state.
+
+    Args:
+      at_client: the clients' part of a method.
+      at_server: the server's part.
+      down: makes what a client receives, if that is not the model.
+
+    Returns:
+      Both parts. Their Python integers are floats where a trace of `up` or `update` returns floats.
+    """
+
+    def first(name: str, make: Callable, params: Tree) -> Tree:
+        start = make(params)
+        if not any(type(x) is int for x in jax.tree.leaves(start)):
+            return start
+        stored: dict[str, Tree] = {}
+        with contextlib.suppress(Exception):  # a function may need examples; the round then warns of what it cuts
+            jax.eval_shape(functools.partial(_trace, at_client, at_server, down, stored), params)
+        if name not in stored or jax.tree.structure(stored[name]) != jax.tree.structure(start):  # type: ignore[operator]
+            return start
+        return jax.tree.map(lambda x, is_float: float(x) if type(x) is int and is_float else x, start, stored[name])
+
+    memory = None if at_client.memory is None else functools.partial(first, "memory", at_client.memory)
+    state = None if at_server.state is None else functools.partial(first, "state", at_server.state)
+    return at_client._replace(memory=memory), at_server._replace(state=state)
+
+
+def _trace(at_client: Any, at_server: AtServer, down: Callable | None, stored: dict[str, Tree], params: Tree) -> None:
+    """Notes in `stored` which leaves of both states are floats after one round of one client."""
+
+    def up(first: Tree, last: Tree, context: Tree, client: Any) -> tuple[Tree, Tree]:
+        message, memory = at_client.up(first, last, context, client)
+        stored["memory"] = _are_floats(memory)
+        return message, client.memory
+
+    state, zero = jax.tree.map(jnp.asarray, _at_server.first_state(at_server, params)), jnp.int32(0)
+    watched = at_client if at_client.memory is None else at_client._replace(up=up)
+    message = _at_client.without_examples(
+        watched, params if down is None else down(params, state, zero), params
+    ).message
+    if at_server.update is None:
+        return
+    stack = Stack(jax.tree.map(lambda x: x[None], message), zero[None], jnp.ones(1))
+    server = Server(at_server, {"round": zero, "key": jax.random.key(0), "reports": zero})
+    _, after = at_server.update(stack if at_server.stacked else tree.wide(message), params, state, server)
+    stored["state"] = _are_floats(after)
+
+
+def _are_floats(values: Tree) -> Tree:
+    return jax.tree.map(lambda x: jnp.issubdtype(jnp.asarray(x).dtype, jnp.floating), values)

@@ -1,0 +1,1 @@
+"""Semi-supervised, self-supervised and unsupervised methods."""

@@ -1,0 +1,1 @@
+"""Methods whose clients train a part of the model: fewer units, or its first layers."""

@@ -1,0 +1,226 @@
+"""HeteroFL, FedRolex and federated dropout: clients train narrow sub-models, which are averaged by coordinate.
+
+Diao et al. 2021, arXiv:2010.01264; Alam et al. 2022, arXiv:2212.01548; Caldas et al. 2018, arXiv:1812.07210. They
+differ in which units a client holds. Sub-models are masks (`models.with_units`): results and counted bytes are those
+of narrow models, but each client computes with whole arrays, and `deploy` sends these.
+
+Notation: r the rate of a client, U units of a layer, K classes; t the round, from 0.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jfed import _validate, declare, models, tree
+from jfed.algorithms.builder import Client, Forward, Server, Share, build
+from jfed.algorithms.sub_models import _rates
+from jfed.algorithms.sub_models._rates import Rates
+from jfed.algorithms.sub_models.static_norm import measure_statistics
+from jfed.core import Algorithm, ClientWork, Population, Tree
+from jfed.models import submodels
+
+
+def _measured(model: Any, params: Tree, population: Population) -> Tree:
+    return measure_statistics(model, params, population)
+
+
+@declare.method("HeteroFL", paper="Diao et al. 2021, arXiv:2010.01264", usual={"clip": 1.0}, before_test=_measured)
+def heterofl(
+    work: ClientWork,
+    model: Any,
+    *,
+    rates: Rates = "a-b-c-d-e",
+    dynamic: bool = False,
+    scaler: bool = True,
+    masked_loss: bool = True,
+    draw_seed: int = 0,
+    rescale: bool = True,
+    **options: Any,
+) -> Algorithm:
+    """HeteroFL: a client of rate r trains the first `ceil(r U)` units of each hidden layer.
+
+    Each coordinate becomes the plain mean over the clients that hold it; the others stay. The global model is the
+    widest sub-model, so `init` sets the weights of all further units to 0. The authors clip gradients to norm 1, which
+    is up to `work`, and usual in a comparison.
+
+    Running statistics are sent and averaged too, where the authors keep none. They fit no width well, so a comparison
+    calls `measure_statistics` before each test, without counting its bytes; do the same in a loop of your own.
+
+    Args:
+      work: the local training.
+      model: that of the work's loss; one of jfed's classifiers without GroupNorm, or one of `models.with_units`.
+      rates: a list of numbers in (0, 1], or a text such as "1-0.5-0.25". The paper's letters a to e are 1 to 1/16, as
+        in "a-c-e"; "a1-e4" has e four times. Clients take the entries in turn, so a list may have one for each.
+      dynamic: whether each client draws one of the entries in each round instead.
+      scaler: whether, in training, the output of each hidden dense layer and convolution is divided by r, taken
+        relative to the largest rate.
+      masked_loss: whether a client sets the logits of classes that it lacks to 0, and their weights in the head do not
+        count in the mean. It reads labels beside the loss, so DP-SGD needs False.
+      draw_seed: of the draws, which server and clients both know.
+      rescale: whether, if the largest rate is below 1, `init` gives each kernel the variance for its fewer inputs,
+        as if the widest sub-model had been initialised by itself. Give False for trained parameters.
+      **options: those of `federated`, except `server`, `aggregator` and user-level DP.
+
+    Returns:
+      The method.
+    """
+    layers, levels = submodels.layers_of("heterofl", model), _rates.levels("heterofl", rates)
+    plan = _Plan("heterofl", layers, levels, max(levels), "first", dynamic, scaler, masked_loss, draw_seed)
+    method = _on_sub_models(work, model, plan, options)
+
+    def init_fn(params: Tree) -> Tree:
+        if rescale and max(levels) < 1:
+            params = submodels.as_if_narrow(
+                layers, params, _rates.counts(max(levels), submodels.widths(layers, params))
+            )
+        widest = _rates.first_units([max(levels)], 0, submodels.widths(layers, params))
+        return method.init(submodels.masked(params, submodels.masks(layers, params, widest)))
+
+    return method._replace(init=init_fn)
+
+
+@declare.method("FedRolex", paper="Alam et al. 2022, arXiv:2212.01548", usual={"clip": 1.0}, before_test=_measured)
+def fedrolex(
+    work: ClientWork,
+    model: Any,
+    *,
+    rates: Rates = "a-b-c-d-e",
+    units: str = "rolling",
+    dynamic: bool = False,
+    scaler: bool = True,
+    masked_loss: bool = True,
+    draw_seed: int = 0,
+    **options: Any,
+) -> Algorithm:
+    """FedRolex: a client of rate r trains `ceil(r U)` units of each hidden layer, from unit t on and wrapping around.
+
+    So all units are trained, also if no client can hold the global model. Each coordinate becomes the plain mean over
+    the clients that hold it; the others stay. The window of the authors' code moves the other way.
+
+    Running statistics are sent and averaged too, where the authors keep none. They fit no width well, so a comparison
+    calls `measure_statistics` before each test, without counting its bytes; do the same in a loop of your own.
+
+    Args:
+      work: the local training.
+      model: that of the work's loss; one of jfed's classifiers without GroupNorm, or one of `models.with_units`.
+      rates: a list of numbers in (0, 1], or a text such as "1-0.5-0.25". HeteroFL's letters a to e are 1 to 1/16, as
+        in "a-c-e"; "a1-e4" has e four times. Clients take the entries in turn, so a list may have one for each.
+      units: "rolling"; or "random", which is federated dropout: new units for each client, round and layer.
+      dynamic: whether each client draws one of the entries of `rates` in each round instead.
+      scaler: whether, in training, the output of each hidden dense layer and convolution is divided by r.
+      masked_loss: whether a client sets the logits of classes that it lacks to 0, and their weights in the head do not
+        count in the mean. It reads labels beside the loss, so DP-SGD needs False.
+      draw_seed: of the draws, which server and clients both know.
+      **options: those of `federated`, except `server`, `aggregator` and user-level DP.
+
+    Returns:
+      The method.
+    """
+    if units not in ("rolling", "random"):
+        raise ValueError(f"fedrolex(units={units!r}): choose 'rolling', or 'random' for federated dropout.")
+    layers, levels = submodels.layers_of("fedrolex", model), _rates.levels("fedrolex", rates)
+    plan = _Plan("fedrolex", layers, levels, 1.0, units, dynamic, scaler, masked_loss, draw_seed)
+    return _on_sub_models(work, model, plan, options)
+
+
+class _Plan(NamedTuple):
+    """Who trains which units, and how."""
+
+    where: str
+    layers: submodels.Layers
+    levels: list[float]
+    global_rate: float
+    units: str  # "first", "rolling" or "random"
+    dynamic: bool
+    scaler: bool
+    masked_loss: bool
+    draw_seed: int
+
+    def keys(self, i: jax.Array, t: jax.Array) -> jax.Array:
+        """The keys of the rate and of the units of client i in round t."""
+        return jax.random.split(jax.random.fold_in(jax.random.fold_in(jax.random.key(self.draw_seed), t), i))
+
+    def level(self, i: jax.Array, t: jax.Array) -> jax.Array:
+        """The place of its rate in `levels`."""
+        if self.dynamic:
+            return jax.random.randint(self.keys(i, t)[0], (), 0, len(self.levels), jnp.int32)
+        return i % len(self.levels)
+
+    def held(self, params: Tree, i: jax.Array, t: jax.Array) -> dict[str, jax.Array]:
+        """Its units, [U] bool for each layer."""
+        first = _rates.first_units(self.levels, self.level(i, t), submodels.widths(self.layers, params))
+        if self.units == "rolling":
+            return {name: jnp.roll(first[name], t) for name in first}
+        if self.units == "random":
+            keys = jax.random.split(self.keys(i, t)[1], len(first))
+            return {name: jax.random.permutation(key, first[name]) for name, key in zip(first, keys, strict=True)}
+        return first
+
+
+class _SubModel(NamedTuple):
+    """What a client trains in a round."""
+
+    held: dict[str, jax.Array]
+    rate: jax.Array  # relative to the global model
+    classes: jax.Array | None  # [K] bool, for the masked loss
+
+
+def _on_sub_models(work: ClientWork, model: Any, plan: _Plan, options: dict[str, Any]) -> Algorithm:
+    where, layers = plan.where, plan.layers
+    _validate.flags(where, dynamic=plan.dynamic, scaler=plan.scaler, masked_loss=plan.masked_loss)
+    _validate.whole_number(where, "draw_seed", plan.draw_seed, "0 is usual")
+    _validate.parts(where, work=work)
+    if plan.masked_loss and work.by_example:
+        raise ValueError(
+            f"{where}(masked_loss=True): it reads a client's labels, which the noise of privacy.private_examples does "
+            "not cover; give masked_loss=False."
+        )
+
+    def narrowed(params: Tree, held: dict[str, jax.Array]) -> Tree:
+        return submodels.masked(params, submodels.masks(layers, params, held))
+
+    def begin(got: Tree, client: Client) -> tuple[Tree, _SubModel]:
+        held = plan.held(got, client.id, client.round)
+        rate = tree.take(jnp.array(plan.levels), plan.level(client.id, client.round)) / plan.global_rate
+        classes = client.label_counts(got) > 0 if plan.masked_loss else None
+        return narrowed(got, held), _SubModel(held, rate, classes)
+
+    def loss(batch: Forward, own: _SubModel) -> jax.Array:
+        params = narrowed(batch.params, own.held)  # in each step, so that the other units get no gradient
+        narrow = batch.at(submodels.scaled(layers, params, 1 / own.rate) if plan.scaler else params)
+        if own.classes is None:
+            return narrow.loss
+        return narrow.loss_of(jnp.where(jnp.broadcast_to(own.classes, narrow.logits.shape), narrow.logits, 0))
+
+    def up(first: Tree, last: Tree, own: _SubModel, client: Client) -> Share:
+        counted = submodels.masks(layers, first, own.held)
+        if own.classes is not None:
+            counted = _only_classes(model, first, counted, own.classes)
+        change = jax.tree.map(lambda a, b, mask: jnp.where(mask, a - b, 0), first, last, counted)
+        return Share(change, counted)
+
+    def update(mean: Share, params: Tree, state: Tree, server: Server) -> tuple[Tree, Tree]:
+        return optax.tree.sub(params, mean.value), state
+
+    def nbytes(params: Tree, i: jax.Array, t: jax.Array) -> tuple[jax.Array, jax.Array]:
+        widths = submodels.widths(layers, params)
+        sizes = {rate: submodels.nbytes(layers, params, _rates.counts(rate, widths)) for rate in set(plan.levels)}
+        table = np.array([sizes[rate] for rate in plan.levels], tree.number_of_bytes(tree.nbytes(params)).dtype)
+        size = tree.take(table, plan.level(i, t))
+        return size, size
+
+    functions: dict[str, Any] = {"begin": begin, "loss": loss, "up": up, "update": update, "nbytes": nbytes}
+    return build(work, model, name=where, equal_weights=True, **functions, **options)
+
+
+def _only_classes(model: Any, params: Tree, masks: Tree, classes: jax.Array) -> Tree:
+    """Takes the head's weights of other classes out of the masks."""
+    models.dense_head(model, params)  # refuses a head whose last axis might not be the classes
+
+    def one(path: tuple, mask: jax.Array) -> jax.Array:
+        return mask & jnp.expand_dims(classes, range(mask.ndim - 1)) if model.is_head(tree.name_of(path)) else mask
+
+    return jax.tree.map_with_path(one, masks)

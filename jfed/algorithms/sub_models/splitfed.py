@@ -1,0 +1,171 @@
+"""SplitFed: many clients train the lower part of a network, and a server the upper part, which is too large for them.
+
+Each client sends the server the activations and labels of its batches, and receives gradients. Version 1 is FedAvg of
+the whole network, at other costs; in version 2 the server has a single upper part, which learns from the clients'
+batches in turn.
+
+Source: Thapa et al. 2020 (arXiv:2004.12088), Algorithms 1 to 3. Notation: C clients of a round, B batch size.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jfed import declare, local, shuffle, tree
+from jfed._training import _keys, _optimizer
+from jfed.algorithms._stages import knows_model
+from jfed.algorithms._work import side_by_side
+from jfed.algorithms.fedavg import fedavg
+from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
+from jfed.vertical.split import Split
+
+
+class SplitFedState(NamedTuple):
+    """State of `splitfed_v2` between rounds."""
+
+    params: Tree  # of the split network
+    round: jax.Array  # [] int32, rounds completed
+
+
+@declare.method("SplitFed V1", paper="Thapa et al. 2020, arXiv:2004.12088")
+def splitfed_v1(
+    net: Split, optimizer: optax.GradientTransformation, *, batch_size: int, epochs: int = 1, **options: Any
+) -> Algorithm:
+    """SplitFed version 1: the server keeps an upper part for each client and averages them, as FedAvg does.
+
+    Args:
+      net: a network from `vertical.split`, with a single party and a label holder without columns.
+      optimizer: trains both the client-side and the server-side model; its state is reset in each round.
+      batch_size: the number of examples in a local step.
+      epochs: the number of passes over a client's examples in a round.
+      **options: those of `fedavg`, except `uplink`.
+
+    Returns:
+      The method. Its metric `"traffic"` includes the activations and their gradients.
+    """
+    _check("splitfed_v1", net)
+    if options.get("uplink") is not None:
+        raise ValueError("splitfed_v1(uplink=...): activations travel in each step; code them by split(crossing=...).")
+    method = fedavg(local.sgd(net.loss, optimizer, batch_size=batch_size, epochs=epochs), **options)
+
+    def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
+        after, metrics = method.round(state, cohort, key)
+        traffic = _traffic("splitfed_v1", net, state.params, cohort, batch_size, is_known=knows_model(state))
+        return after, metrics | {"traffic": traffic}
+
+    return method._replace(round=round_fn)
+
+
+@declare.method("SplitFed V2", paper="Thapa et al. 2020, arXiv:2004.12088")
+def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_size: int, epochs: int = 1) -> Algorithm:
+    """SplitFed version 2: the server trains one upper part on the clients' batches in turn, in random order.
+
+    A turn is one batch, as in the paper's text; in the authors' code it is all batches of a client. Lower parts are
+    averaged as in FedAvg. Clients of weight 0 do not take part. With a single client it is version 1.
+    Clients train one after another, so a round takes longer to simulate. A client with an update that is not finite is
+    dropped from then on, and counted.
+
+    Args:
+      net: a network from `vertical.split`, with a single party and a label holder without columns.
+      optimizer: trains both the client-side and the server-side model; its state is reset in each round.
+        `optax.MultiSteps` is refused.
+      batch_size: the number of examples in a local step.
+      epochs: the number of passes over a client's examples in a round.
+
+    Returns:
+      The method, whose state is a `SplitFedState`.
+    """
+    _check("splitfed_v2", net)
+    if isinstance(getattr(getattr(optimizer, "update", None), "__self__", None), optax.MultiSteps):
+        raise ValueError("splitfed_v2(optimizer=optax.MultiSteps(...)): clients take turns; take larger batches.")
+    optimizer = _optimizer.transform_of("splitfed_v2", "optimizer", optimizer)
+    both = side_by_side(parties=optimizer, head=optimizer)
+    work = local.sgd(net.loss, both, batch_size=batch_size, epochs=epochs)
+
+    def round_fn(state: SplitFedState, cohort: Cohort, key: jax.Array) -> tuple[SplitFedState, dict]:
+        shared = Shared(state.params, cohort.examples, _keys.portable(key), state.round)
+        drawn = _keys.of_each(jax.random.bits, jax.random.fold_in(shared.key, _keys.SERVER), cohort.ids)
+        cohort = cohort._replace(steps=jnp.where(cohort.weight != 0, cohort.steps, 0))
+        clients = tree.take(cohort._replace(examples=(), state=()), jnp.argsort(drawn))
+        carries = jax.vmap(work.start, in_axes=(None, 0))(shared, clients)
+        upper = state.params["head"], jax.tree.map(lambda x: x[0], carries.optimizer["head"])
+
+        def step(t: jax.Array, loop: tuple) -> tuple:
+            def turn(upper: tuple, own: tuple) -> tuple[tuple, tuple]:
+                """A client's batch trains its lower part and the server's upper one."""
+                client, carry, dropped = own
+
+                def train(upper: tuple, carry: Tree) -> tuple:
+                    before = carry._replace(
+                        params=carry.params | {"head": upper[0]}, optimizer=carry.optimizer | {"head": upper[1]}
+                    )
+                    after = work.step(shared, client, before, t)
+                    sound = tree.all_finite(after.params)
+                    after = tree.select(sound, after, before)
+                    return (after.params["head"], after.optimizer["head"]), after, ~sound
+
+                active = (t < client.steps) & ~dropped
+                upper, carry, dropped = jax.lax.cond(active, train, lambda *same: (*same, dropped), upper, carry)
+                return upper, (carry, dropped)
+
+            upper, carries, dropped = loop
+            upper, (carries, dropped) = jax.lax.scan(turn, upper, (clients, carries, dropped))
+            return upper, carries, dropped
+
+        none = jnp.zeros(clients.ids.shape, bool)
+        (head, _), carries, dropped = jax.lax.fori_loop(0, jnp.max(clients.steps), step, (upper, carries, none))
+        weight = jnp.where(dropped, 0.0, clients.weight)
+        share = tree.ratio(weight, jnp.sum(weight))
+        lower = jax.tree.map(
+            lambda old, new: old + jnp.tensordot(share, new - old[None], 1, precision="highest").astype(old.dtype),
+            state.params["parties"],
+            carries.params["parties"],
+        )
+        loss, examples = (jnp.sum(jnp.where(weight > 0, x, 0.0)) for x in (carries.loss, carries.examples))
+        metrics = {
+            "loss": jnp.where(examples > 0, tree.ratio(loss, examples), jnp.nan),
+            "reports": jnp.sum(weight > 0),
+            "dropped": jnp.sum(dropped),
+            "steps": jnp.sum(clients.steps),
+            "traffic": _traffic("splitfed_v2", net, state.params, cohort, batch_size),
+        }
+        return SplitFedState({"parties": lower, "head": head}, state.round + 1), metrics
+
+    return Algorithm(
+        lambda params: SplitFedState(jax.tree.map(jnp.asarray, params), jnp.zeros((), jnp.int32)),
+        round_fn,
+        lambda state: state.params,
+    )
+
+
+def _check(where: str, net: Split) -> None:
+    if net.holder is not None:
+        raise ValueError(f"{where}(net with holder={net.holder!r}): the server has no columns; leave out the holder.")
+
+
+def _traffic(where: str, net: Split, params: Tree, cohort: Cohort, batch_size: int, is_known: bool = False) -> Traffic:
+    """The lower part both ways, and the activations, labels and gradients of all local steps.
+
+    If the model `is_known` to clients, it is not sent.
+    """
+    (name, *others) = params["parties"]
+    if others:
+        raise ValueError(f"{where}(net): it has parties {name}, {', '.join(others)}; clients hold one lower part.")
+
+    def message_bytes(examples: int) -> tuple[int, int]:
+        rows = jax.tree.map(lambda x: jax.ShapeDtypeStruct((examples, *x.shape[1:]), x.dtype), cohort.examples)
+        ways = jax.eval_shape(net.sent, params, rows, jax.random.key(0))[name]
+        return tree.nbytes((ways["up"], rows["y"])), tree.nbytes(ways["down"])
+
+    # A message has a part that grows with its examples, and codes have one that does not.
+    few, many = message_bytes(8), message_bytes(16)
+    examples = shuffle.visited(cohort.size, cohort.steps, batch_size)
+
+    def total(way: int, whole: jax.Array) -> jax.Array:
+        each = (many[way] - few[way]) / 8
+        sent = examples * each + cohort.steps * (few[way] - 8 * each)
+        return jnp.where(cohort.size > 0, sent, 0.0) + jnp.where(whole, float(tree.nbytes(params["parties"])), 0.0)
+
+    return Traffic(cohort.ids, up=total(0, cohort.weight != 0), down=total(1, (cohort.size > 0) & (not is_known)))

@@ -1,0 +1,254 @@
+"""Lists the images in Parquet files, as Hugging Face's `datasets` writes them.
+
+An image is a struct of `bytes` and `path`. The schema's metadata `huggingface` names the classes of each `ClassLabel`
+column, in which -1 is no label. A part is cut into shards such as train-00000-of-00002.parquet.
+"""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jfed import _machine
+from jfed._storage import _files
+from jfed._training import _labels
+from jfed.data._images import _listing, _pixels
+from jfed.data._images._listing import Example, Listing, Parts
+
+MOST_CLASSES = 1_000_000
+
+_SHARD = re.compile(r"(?P<part>.+)-(?P<number>\d+)-of-(?P<count>\d+)(-\w+)?")
+_ROWS_A_BATCH = 32  # pyarrow cannot hold more than 2 GiB of a nested column in one batch
+
+
+class Columns(NamedTuple):
+    """The names of the columns, where they are known."""
+
+    image: str | None = None
+    label: str | None = None
+    client: str | None = None
+
+
+class _Shard(NamedTuple):
+    """A file, without its images."""
+
+    path: Path
+    image: str  # the column
+    labels: list[Any]  # None where there is no label
+    classes: list[str]  # of a ClassLabel column
+    clients: list[Any]
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Lists the Parquet files with images in a folder and in its subfolders."""
+    found = sorted(path for pattern in ("*.parquet", "*/*.parquet", "*/*/*.parquet") for path in folder.glob(pattern))
+    visible = [path for path in found if not any(name.startswith(".") for name in path.relative_to(folder).parts)]
+    # A folder of image files may have a table beside them.
+    return [path for path in visible if path.stem != "metadata" and holds_images(path)]
+
+
+def listing(source: Path, files: Sequence[Path], columns: Columns, asked: Parts) -> Listing:
+    """Lists the images in Parquet files.
+
+    Args:
+      source: the file or folder that the user named.
+      files: the files with images.
+      columns: the columns that the user chose.
+      asked: the parts that the user chose.
+
+    Returns:
+      Examples in the order of their clients, files and rows.
+    """
+    paths = {"train": [source]} if source.is_file() else _by_part(source, files, asked)
+    shards = {part: [_shard(path, columns) for path in own] for part, own in paths.items()}
+    labelled = {part for part, own in shards.items() if any(y is not None for shard in own for y in shard.labels)}
+    if not labelled:
+        raise ValueError(f"{source}: no image has a label; name the column by label=, or read a part that has labels.")
+    parts, notes = _listing.choose(source, labelled, shards.keys() - labelled, asked)
+    train, test = (shards[part] if part else [] for part in parts)
+    classes = _classes(source, train + test)
+    number_of_class = {name: number for number, name in enumerate(classes)}
+    clients = _in_order({client for shard in train + test for client in shard.clients})
+    number_of_client = {name: number for number, name in enumerate(clients)}
+
+    def label(shard: _Shard, value: Any) -> int:
+        if value is None:
+            return _labels.NO_LABEL
+        if shard.classes == classes:  # two classes may have one name, as ImageNet's two cranes have
+            return value
+        return number_of_class[shard.classes[value] if shard.classes else str(value)]
+
+    def examples(part: list[_Shard]) -> list[Example]:
+        found = []
+        for shard in part:
+            for row, picture in enumerate(_pictures(shard)):
+                client = number_of_client[shard.clients[row]] if clients else 0
+                found.append(Example(picture, label(shard, shard.labels[row]), client))
+        return sorted(found, key=lambda example: example.client)
+
+    return Listing(examples(train), examples(test), classes, clients, notes)
+
+
+def _part(source: Path, path: Path) -> str:
+    """The name of a file's folder if that is a part, and else its own name without the number of a shard."""
+    if path.parent != source and _listing.is_part(path.parent.name):
+        return path.parent.name
+    shard = _SHARD.fullmatch(path.stem)
+    return shard["part"] if shard else re.sub(r"(?<=\D)[-_.]\d+$", "", path.stem)
+
+
+def _by_part(source: Path, files: Sequence[Path], asked: Parts) -> dict[str, list[Path]]:
+    """Groups files by part. If no name is that of a part, all files are the training part."""
+    parts: dict[str, list[Path]] = {}
+    for path in files:
+        parts.setdefault(_part(source, path), []).append(path)
+    has_splits = len(parts) > 1 and any(_SHARD.fullmatch(path.stem) for path in files)
+    if asked == Parts() and not has_splits and not any(map(_listing.is_part, parts)):
+        parts = {"train": list(files)}
+    for part, paths in parts.items():
+        if len(folders := sorted({path.parent for path in paths})) > 1:
+            raise ValueError(f"{source}: both {folders[0]} and {folders[1]} hold a part {part!r}; name one of them.")
+        shards = [shard for path in paths if (shard := _SHARD.fullmatch(path.stem))]
+        numbers = {int(shard["number"]) for shard in shards}
+        if any(not int(shard["count"]) == len(shards) == len(numbers) for shard in shards):
+            raise ValueError(
+                f"{paths[0].parent}: has {len(shards)} shards of {part!r}, but {shards[0][0]} is one of "
+                f"{int(shards[0]['count'])}; fetch those that are missing and remove old ones, or name a single file."
+            )
+    return parts
+
+
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[Any]:
+    arrow, parquet = _machine.optional("pyarrow", "tables"), _machine.optional("pyarrow.parquet", "tables")
+    with open(path, "rb") as file:
+        try:
+            yield parquet.ParquetFile(file)
+        except (arrow.ArrowException, OSError) as error:
+            raise ValueError(
+                f"{path}: is no Parquet file, or is damaged ({error}); fetch it again, in a clone by `git lfs pull`."
+            ) from error
+
+
+def holds_images(path: Path) -> bool:
+    """Whether a Parquet file has a column of encoded images."""
+    return bool(_image_columns(_schema(path)))
+
+
+def _schema(path: Path) -> Any:
+    with _opened(path) as file:
+        return file.schema_arrow
+
+
+def _image_columns(schema: Any) -> list[str]:
+    """The columns of bytes, bare or in a struct."""
+    types = _machine.optional("pyarrow", "tables").types
+
+    def holds_bytes(kind: Any) -> bool:
+        if types.is_struct(kind):
+            return kind.get_field_index("bytes") >= 0
+        return types.is_binary(kind) or types.is_large_binary(kind)
+
+    return [field.name for field in schema if holds_bytes(field.type)]
+
+
+def _class_names(path: Path, schema: Any) -> dict[str, list[str]]:
+    """The names of the classes of each `ClassLabel` column."""
+    try:
+        features = json.loads((schema.metadata or {}).get(b"huggingface", "{}")).get("info", {}).get("features", {})
+        described = {column: feature for column, feature in features.items() if isinstance(feature, dict)}
+        return {
+            column: [str(name) for name in feature["names"]]
+            for column, feature in described.items()
+            if feature.get("_type") == "ClassLabel" and feature.get("names")
+        }
+    except _files.MISFIT as error:
+        raise ValueError(f"{path}: its metadata `huggingface` are damaged ({error}); fetch it again.") from error
+
+
+def _column(path: Path, schema: Any, option: str, given: str | None, candidates: list[str]) -> str:
+    """The column that is given, or else the one that is named like the option, or the only candidate."""
+    if given is not None and given not in schema.names:
+        raise ValueError(f"{path}: there is no column {option}={given!r}; it has {schema.names}.")
+    if given is not None:
+        return given
+    if option in candidates:
+        return option
+    if len(candidates) != 1:
+        raise ValueError(f"{path}: give {option}=, the column of {option}s: one of {candidates or schema.names}.")
+    return candidates[0]
+
+
+def _shard(path: Path, columns: Columns) -> _Shard:
+    schema = _schema(path)
+    names = _class_names(path, schema)
+    image = _column(path, schema, "image", columns.image, _image_columns(schema))
+    if image not in _image_columns(schema):
+        raise ValueError(f"{path}: image={image!r} holds no encoded images; give one of {_image_columns(schema)}.")
+    candidates = [name for name in schema.names if name in (*names, "label", "labels") and name != columns.client]
+    label = _column(path, schema, "label", columns.label, candidates)
+    wanted = [label] if columns.client is None else [label, _column(path, schema, "client", columns.client, [])]
+    with _opened(path) as file:
+        stored = sum(file.metadata.row_group(i).total_byte_size for i in range(file.num_row_groups))
+        if stored > _pixels.MOST_BYTES:
+            raise ValueError(f"{path}: unpacks to more than {_pixels.MOST_BYTES / 2**30:g} GiB; write fewer rows.")
+        table = file.read(list(dict.fromkeys(wanted))).to_pydict()
+    classes = names.get(label, [])
+    labels = [_label(f"{path}, row {row}", value, classes) for row, value in enumerate(table[label])]
+    if columns.client is None:
+        return _Shard(path, image, labels, classes, [])
+    clients = [str(name) for name in _labels.ids(f"{path}: client={columns.client!r}", table[columns.client])]
+    known = {str(number): name for number, name in enumerate(names.get(columns.client, []))}
+    return _Shard(path, image, labels, classes, [known.get(client, client) for client in clients])
+
+
+def _label(where: str, value: Any, classes: list[str]) -> int | str | None:
+    """A label as a whole number or a text; None if there is none."""
+    if _labels.is_gap(value) or value in (_labels.PADDING, _labels.NO_LABEL):
+        return None
+    if isinstance(value, str) and not classes:
+        return value
+    count = len(classes) or MOST_CLASSES
+    if not isinstance(value, int | float) or value % 1 or not 0 <= value < count:
+        raise ValueError(
+            f"{where}: the label {value!r:.40} is no text and no whole number in [0, {count}); correct it, or name a "
+            "column with one class a row by label=."
+        )
+    return int(value)
+
+
+def _classes(source: Path, shards: list[_Shard]) -> list[str]:
+    """The names of the classes: those of the metadata, the numbers up to the largest, or the texts in sorted order."""
+    classes = list(shards[0].classes)
+    for shard in shards:
+        if bool(shard.classes) != bool(classes):
+            raise ValueError(
+                f"{source}: only one of {shards[0].path} and {shard.path} names classes; write both alike."
+            )
+        known = set(classes)
+        classes += [name for name in shard.classes if name not in known]
+    if classes:
+        return classes
+    values = {value for shard in shards for value in shard.labels} - {None}
+    if all(isinstance(value, int) for value in values):
+        return [str(number) for number in range(max(values) + 1)]
+    return sorted(set(map(str, values)))
+
+
+def _in_order(names: set[str]) -> list[str]:
+    return sorted(sorted(names), key=int) if all(name.isdecimal() for name in names) else sorted(names)
+
+
+def _pictures(shard: _Shard) -> Iterator[_pixels.Picture]:
+    with _opened(shard.path) as file:
+        batches = file.iter_batches(_ROWS_A_BATCH, columns=[shard.image])
+        cells = [cell for batch in batches for cell in batch.column(0).to_pylist()]
+    for row, cell in enumerate(cells):
+        content, path = (cell["bytes"], cell.get("path")) if isinstance(cell, dict) else (cell, None)
+        name = f"{shard.path}, row {row}" + (f" ({path})" if path else "")
+        if content is None and not path:
+            raise ValueError(f"{name}: has no image; leave the row out.")
+        # `datasets` stores only the path of an image that is a local file.
+        yield _pixels.Picture(name, shard.path.parent / str(path) if content is None else content)

@@ -1,0 +1,1 @@
+"""Makes prompts, conversations, labels and tokens, for `read_texts` and `tokenizer`."""

@@ -1,0 +1,216 @@
+"""Makes class numbers or scores of the labels of texts; docs/texts.md has the rules.
+
+Notation: E rows.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jfed import messages
+from jfed._training import _labels
+from jfed.data._tables import _cells, _names
+
+_WHOLE = re.compile(r"-?\d{1,100}")
+_CODE = re.compile(r"[A-Z]\d+(\.\d+)*|\d+(\.\d\d?){2,}|\d+(,\d\d?){2,}")  # V45.8, 1.2.3, or classes 1,2,3
+_DIAGNOSIS = re.compile(r"\d{3}(\.\d\d?)?")  # of ICD-9
+_OFTEN = 10
+
+
+class Known(NamedTuple):
+    """What is known of the labels before they are read."""
+
+    classes: Sequence[str]  # in their order; empty if the labels decide
+    is_like: bool  # whether the classes are those of texts that were read before
+    are_scores: bool
+    of_model: Sequence[str]  # the classes of a pretrained classifier
+    missing: Sequence[str]  # labels that mean none
+    decimal: str | None
+
+
+def class_name(cell: Any) -> str:
+    """The name of a class: "1.0", as pandas writes 1 in a column with missing values, is "1"."""
+    name = _names.word(cell)
+    value = _cells.number(name, ".")
+    is_plain = re.fullmatch(r"[-+]?\d+([eE]\d+)?", name)  # 2E1 is a code; programs write 2e+01
+    return str(int(value)) if value is not None and value % 1 == 0 and not is_plain else name
+
+
+def read(cells: _cells.Cells, column: str, known: Known) -> tuple[np.ndarray, list[str]]:
+    """Reads a column of labels.
+
+    Args:
+      cells: the table.
+      column: the name of the column.
+      known: what the caller and the model say.
+
+    Returns:
+      Classes [E] int32 with -100 for no label, and their names; or scores [E, 1] float32 with NaN for none, and [].
+    """
+    labels = _labels_in(cells, column, known.missing)
+    stored = cells.class_names.get(column, [])
+    are_classes = bool(stored) or cells.unit == "file"  # folders name classes
+    if not known.classes and (known.are_scores or not are_classes):
+        scores = _scores(cells, column, labels, known)
+        if scores is not None:
+            return scores, []
+
+    names = {label: class_name(label) for label in {*labels} - {""}}
+    if stored and (not known.classes or _numbers(stored, known.classes)):
+        stored_names = {"-1": ""} | {str(i): name for i, name in enumerate(stored)}
+        names = {label: stored_names.get(name, name) for label, name in names.items()}
+    labels = [names.get(label, "") for label in labels]
+    found = {*labels} - {""}
+    classes = list(known.classes) or _of_model(cells.where, found, known.of_model) or stored
+    if classes:
+        number = _numbers(found, classes)
+    else:
+        _warn_of_classes(cells, column, labels)
+        classes = _sorted(names if len(names) == len(found) else found)  # as written, unless 1 stands beside 1.0
+        number = {class_name(name): i for i, name in enumerate(classes)}
+    if not number and not known.is_like and not any(_WHOLE.fullmatch(class_name(name)) for name in classes):
+        number = {str(i): i for i in range(len(classes))}
+    _check_unknown(cells, column, labels, found - number.keys(), classes, known.is_like)
+    return np.array([number.get(label, _labels.NO_LABEL) for label in labels], np.int32), classes
+
+
+def _labels_in(cells: _cells.Cells, column: str, missing: Sequence[str]) -> list[str]:
+    """The label of each row; "" where it is -100 or among `missing`."""
+    labels = _names.words(cells, column)
+    if "" in labels and "" not in missing:
+        fix = "fill it in, delete the row if it holds totals or units, or give missing='' for rows without a label"
+        raise cells.error(column, [not label for label in labels], f"; {fix}.")
+    marks = {class_name(mark).casefold() for mark in (*missing, _labels.NO_LABEL)}
+    absent = {label for label in {*labels} if class_name(label).casefold() in marks}
+    return ["" if label in absent else label for label in labels]
+
+
+def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -> np.ndarray | None:
+    """The labels as numbers, if that is asked for, or if most are numbers with fractions and no sign of classes."""
+    counts = Counter(label for label in labels if label and not _names.is_mark(label))
+    numbers = [label for label in counts if _cells.is_number(label)]
+    if not known.are_scores and 2 * sum(counts[label] for label in numbers) <= counts.total():
+        return None
+    words = counts.keys() - numbers
+    if words and not known.are_scores and all(map(_CODE.fullmatch, words)):
+        return None
+    if words and not known.are_scores and known.decimal is None and _are_repeated(counts, words):
+        return None
+    decimal = known.decimal or "."
+    if known.decimal is None and cells.separator == ";":  # elsewhere "3,7" may list two classes
+        decimal = _cells.decimal_sign(cells.where, [numbers], cells.separator)
+    written = zip(labels, cells.frame[column].tolist(), strict=True)
+    values = [_cells.number(label, decimal if isinstance(cell, str) else ".") for label, cell in written]
+    has_fraction = any(value % 1 for value in values if value is not None)
+    if not (known.are_scores or has_fraction):
+        return None
+    are_strings = not cells.separator and all(isinstance(cell, str) for cell in cells.frame[column].tolist())
+    sign = _sign_of_classes(counts, are_strings)
+    if sign and not known.are_scores and known.decimal is None:
+        found = f"{cells.where}: {column!r} is read as classes, since it has {sign}"
+        messages.warn(messages.DoubtfulData, found, "Give classes=1 if they are scores, or else list them in classes=")
+        return None
+    wrong = [bool(label) and value is None for label, value in zip(labels, values, strict=True)]
+    if any(wrong):
+        fix = "correct it, add it to missing=, give decimal= for its sign, or list the labels in classes="
+        raise cells.error(column, wrong, f", but scores must be plain numbers; {fix}.")
+    if not known.are_scores:
+        messages.note(f"{cells.where}: {column!r} is read as scores. If its values are classes, list them in classes=.")
+    return np.array(values, np.float32)[:, None]
+
+
+def _are_repeated(counts: Counter[str], words: Collection[str]) -> bool:
+    """Whether numbers and words recur as classes do; a word that occurs once may be a typing error among scores."""
+    return 2 * len(counts) <= counts.total() and all(counts[word] > 1 for word in words)
+
+
+def _sign_of_classes(counts: Counter[str], are_strings: bool) -> str:
+    """What suggests that labels with fractions are classes; "" if nothing does."""
+    if len(counts) <= min(_names.FEW, counts.total() / 10):
+        return f"only {len(counts)} different values"
+    if are_strings and min(counts.values()) >= _OFTEN:
+        return "strings that all recur"
+    if _OFTEN * len(counts) <= counts.total() and all(map(_DIAGNOSIS.fullmatch, counts)):
+        return f"recurring codes such as {min(counts)}"
+    sections = [label for label in counts if re.fullmatch(r"\d+\.[1-9]", label) and f"{label}0" in counts]
+    return f"both {sections[0]} and {sections[0]}0" if sections else ""
+
+
+def _numbers(labels: Collection[str], classes: Sequence[str]) -> dict[str, int]:
+    """The number of each label that names a class: exactly, or in a spelling that fits no other class."""
+    exact = {name: i for i, name in enumerate(classes)}
+    spellings = [_cells.folded(class_name(name)) for name in classes]
+    counts = Counter(spellings)
+    loose = {name: i for i, name in enumerate(spellings) if counts[name] == 1}
+    found = {label: exact.get(label, loose.get(_cells.folded(label))) for label in labels}
+    return {label: i for label, i in found.items() if i is not None}
+
+
+def _may_mean_none(label: str) -> bool:
+    return label == "-1" or _names.is_mark(label)
+
+
+def _of_model(where: Any, labels: set[str], classes: Sequence[str]) -> list[str]:
+    """The classes in the order of a pretrained classifier's outputs; none if the labels are of another task."""
+    if not classes:
+        return []
+    number = _numbers(labels, classes)
+    others = sorted(label for label in labels - number.keys() if not _may_mean_none(label))
+    if not others:
+        return list(classes)
+    if all(map(_WHOLE.fullmatch, others)):
+        outputs = [str(i) for i in range(len(classes))]
+        skips_a_class = labels <= {*outputs} and labels != {*outputs[: len(labels)]}
+        return outputs if skips_a_class else []
+    messages.warn(
+        messages.DoubtfulData,
+        f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, so its head may not fit these "
+        "labels",
+        "List them in classes=, in the order of its outputs or for a new head",
+    )
+    return [*classes, *others] if len({*number.values()}) == len(classes) else []
+
+
+def _sorted(names: Collection[str]) -> list[str]:
+    return sorted(sorted(names), key=int) if all(map(_WHOLE.fullmatch, names)) else sorted(names)
+
+
+def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> None:
+    """Warns of labels that are probably no class of their own."""
+    found = {*labels} - {""}
+    if message := _names.two_spellings(cells.where, column, found):
+        messages.warn(messages.DoubtfulData, message, "Otherwise list the classes in classes=")
+    _names.warn_of_marks(cells.where, column, found, "add it to missing= if it does, or else list all in classes=")
+    words = {label for label in found if _cells.number(label, ".") is None and not _names.is_mark(label)}
+    is_word = [label in words for label in labels]
+    if 0 < 2 * sum(is_word) <= sum(map(bool, labels)):
+        fix = "correct it, add it to missing=, or list all in classes="
+        messages.warn(
+            messages.DoubtfulData, f"{cells.describe(column, is_word)}, a class of its own among numbers", fix
+        )
+    elif 2 * sum(map(_cells.is_number, words)) > len(words):
+        fix = "give decimal=',' if they are scores, or else list them in classes="
+        messages.warn(
+            messages.DoubtfulData, f"{cells.where}: {column!r} is read as classes, such as {min(words)!r:.60}", fix
+        )
+    elif message := _names.no_plain_numbers(cells.where, column, words):
+        messages.warn(messages.DoubtfulData, message, "Save scores as such, or list the classes in classes=")
+    elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
+        first = cells.describe(column, [label in lists for label in labels])
+        messages.warn(messages.DoubtfulData, f"{first}, which is read as one class", "Give each row one label")
+
+
+def _check_unknown(
+    cells: _cells.Cells, column: str, labels: list[str], unknown: set[str], classes: list[str], is_like: bool
+) -> None:
+    """Refuses labels that are no class, and warns of those that count as no label."""
+    if wrong := {label for label in unknown if not _may_mean_none(label)}:
+        cause = "the first texts have no class of this name, only" if is_like else "the classes are"
+        fix = "correct it, add it to missing=, or leave such rows out"
+        raise cells.error(column, [label in wrong for label in labels], f", but {cause} {classes!r:.200}; {fix}.")
+    if unknown:
+        first = cells.describe(column, [label in unknown for label in labels])
+        messages.warn(messages.DoubtfulData, f"{first}, which is no class and counts as no label", "Add it to missing=")

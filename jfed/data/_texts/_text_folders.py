@@ -1,0 +1,83 @@
+"""Reads a folder with one text a file, whose entries are clients or classes."""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from jfed import messages
+from jfed.data._images import _listing
+from jfed.data._tables import _cells, _encodings, _limits
+
+SUFFIXES = (".txt", ".md")
+
+_NOTES = ("readme", "license", "licence")
+_ABOUT = ("about", "citation", "classes", "description", "index", "info", "labels", "notes", "sources", "urls", "vocab")
+_UNLABELLED = ("unsup", "unlabeled", "unlabelled")  # IMDB has the first beside "pos" and "neg"
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Lists the text files below a folder, relative to it, without hidden files, README and LICENSE."""
+    files = []
+    for path in sorted(folder.rglob("*")):
+        file = path.relative_to(folder)
+        is_hidden = any(part.startswith((".", "__MACOSX", "README", "LICENSE")) for part in file.parts)
+        if path.is_file() and path.suffix.lower() in SUFFIXES and not is_hidden:
+            files.append(file)
+    return files
+
+
+def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> None:
+    """Warns of a file such as license.txt, which may be a client or a class, or a note about the data."""
+    doubtful = {*_NOTES} - {*map(_cells.folded, classes)}
+    for file in files:
+        if len(file.parts) == 1 and file.stem.lower() in doubtful:
+            fix = "move it away if it only describes the data"
+            messages.warn(messages.DoubtfulData, f"{folder / file}: it is read as a text like the others", fix)
+
+
+def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
+    """Leaves out notes beside the subfolders of classes, and unlabelled texts, unless `classes` names them."""
+    subfolders = sorted({_entry(file) for file in files if len(file.parts) > 1})
+    if not subfolders:
+        return files
+    if all(map(_listing.is_part, subfolders)) and any(len(file.parts) > 2 for file in files) and not classes:
+        raise ValueError(f"{folder}: {subfolders} are splits, not classes; name one, as {folder / subfolders[-1]}.")
+    kept = {_cells.folded(name) for name in subfolders} - {*_UNLABELLED} | {*map(_cells.folded, classes)}
+    loose = [file for file in files if len(file.parts) == 1 and not classes and not _is_note(file, subfolders)]
+    if loose:
+        found = f"{folder}: the files {[file.name for file in loose]!r:.200} are read as a class each"
+        messages.warn(messages.DoubtfulData, found, "List the classes that you want in classes=")
+    kept |= {_cells.folded(file.stem) for file in loose}
+    left_out = {file.parts[0] for file in files if _cells.folded(_entry(file)) not in kept}
+    if left_out and not classes:
+        found = f"{folder}: {sorted(left_out)!r:.200} are taken for no classes, and are left out"
+        messages.warn(messages.DoubtfulData, found, "List those that you want in classes=")
+    return [file for file in files if file.parts[0] not in left_out]
+
+
+def read(folder: Path, files: list[Path], columns: tuple[str, str], encoding: str | None) -> _cells.Cells:
+    """Makes a table with two `columns`: the text of each file that has one, and the name of its entry in the folder."""
+    texts = {file: text for file in files if (text := _text(folder / file, encoding)).strip()}
+    if not texts:
+        raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")
+    frame = _cells.frame_of([texts.values(), map(_entry, texts)], list(texts))
+    return _cells.Cells(folder, frame.set_axis(list(columns), axis=1), unit="file")
+
+
+def _is_note(file: Path, subfolders: Sequence[str]) -> bool:
+    """Whether a file seems to describe the data or one of their classes, as IMDB's urls_neg.txt does."""
+    words = {*re.split(r"[\W_]+", file.stem.lower())}
+    return bool(words & {*_NOTES, *_ABOUT, *_UNLABELLED, *map(str.lower, subfolders)})
+
+
+def _entry(file: Path) -> str:
+    return file.parts[0] if len(file.parts) > 1 else file.stem
+
+
+def _text(path: Path, encoding: str | None) -> str:
+    _limits.check_text_file(path, _limits.DOCUMENT)
+    with _encodings.opened(path, _encodings.detect(path, encoding)) as file:
+        text = file.read()
+    if "\0" in text:
+        raise ValueError(f"{path}: it has NUL bytes, which are no text; save the file as UTF-8.")
+    return text

@@ -1,0 +1,1 @@
+"""The folder of a comparison: its index, locks, descriptions, caption, tables and saved options."""

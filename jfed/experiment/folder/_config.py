@@ -1,0 +1,104 @@
+"""Reads the options of a command from TOML or YAML, and saves those of a run as the file that repeats it.
+
+A file has the options of the command line by name. A YAML file may have several documents, which run in turn.
+"""
+
+import enum
+import os
+import tomllib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from jfed._storage import _files
+from jfed.experiment.plan._by_name import Values, literal
+
+FILE = "config.yaml"
+"""The name under which a run saves its options."""
+
+_MOST_BYTES = 2**20
+
+
+def read(path: str | os.PathLike) -> list[Values]:
+    """The options in each document of a file, with underscores in their names."""
+    import yaml
+
+    path = _files.stored(path)
+    if not path.is_file():
+        raise ValueError(f"--config {path}: there is no such file; give its path from the current folder.")
+    if path.stat().st_size > _MOST_BYTES:
+        raise ValueError(f"--config {path}: it has more than {_MOST_BYTES} bytes; give a file of options.")
+    content, is_toml = path.read_bytes(), path.suffix.lower() == ".toml"
+    if not is_toml and path.suffix.lower() not in (".yaml", ".yml"):
+        raise ValueError(f"--config {path}: its name must end in .toml, .yaml or .yml.")
+    try:
+        text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+        documents = [tomllib.loads(text)] if is_toml else list(yaml.load_all(text, _loader()))
+    except UnicodeDecodeError as error:
+        raise ValueError(f"--config {path}: it is no text in UTF-8 ({error.reason}); save it as that.") from None
+    except (tomllib.TOMLDecodeError, yaml.YAMLError, RecursionError) as error:
+        reason = " ".join(str(error).replace('in "<unicode string>",', "in").split())
+        raise ValueError(f"--config {path}: it is no {'TOML' if is_toml else 'YAML'} ({reason}); correct it.") from None
+    documents = [document for document in documents if document is not None]
+    if not documents or not all(isinstance(document, Mapping) for document in documents):
+        example = "rounds = 100" if is_toml else "rounds: 100"
+        raise ValueError(f"--config {path}: it must hold options by name, such as {example}.")
+    found = [{str(name).lstrip("-").replace("-", "_"): x for name, x in one.items()} for one in documents]
+    if list(map(len, found)) != list(map(len, documents)):
+        raise ValueError(f"--config {path}: an option is given twice, with a dash and with an underscore; keep one.")
+    return found
+
+
+def write(folder: Path, documents: Sequence[Values]) -> None:
+    """Saves the options that repeat a run."""
+    import yaml
+
+    text = yaml.safe_dump_all(map(_plain, documents), sort_keys=False, allow_unicode=True)
+    _files.write(folder / FILE, f"# The command of this run repeats it with: --config {FILE}\n{text}")
+
+
+def can_hold(value: Any) -> bool:
+    """Whether a file can hold a value."""
+    if isinstance(value, enum.Enum):
+        return False
+    if isinstance(value, Mapping):
+        return all(isinstance(name, str) and can_hold(x) for name, x in value.items())
+    if type(value) in (list, tuple, range) or (isinstance(value, np.ndarray) and value.ndim == 1):
+        return all(map(can_hold, value))
+    return value is None or isinstance(value, str | int | float | np.number | np.bool_ | os.PathLike)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {str(name): _plain(x) for name, x in value.items()}
+    if isinstance(value, list | tuple | range | np.ndarray):
+        return [_plain(x) for x in value]
+    if isinstance(value, str | os.PathLike):
+        text, number = str(os.fspath(value)), literal(os.fspath(value))
+        return number if isinstance(number, int | float) and str(number) == text else text  # which needs no quotes
+    return value.item() if isinstance(value, np.number | np.bool_) else value
+
+
+def _loader() -> Any:
+    """YAML's safe loader, which leaves all scalars but null as text, and refuses a name that occurs twice.
+
+    YAML 1.1 would read `1e-3` as text, `010` as 8, `no` as False and `1:30` as 90; words are read as on the
+    command line instead.
+    """
+    import yaml
+
+    class Loader(yaml.SafeLoader):
+        yaml_implicit_resolvers = {
+            first: [(tag, pattern) for tag, pattern in resolvers if tag.endswith((":null", ":merge"))]
+            for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+        }
+
+        def construct_mapping(self, node: Any, deep: bool = False) -> dict:
+            names = [name.value for name, _ in node.value if isinstance(name.value, str)]
+            if twice := [name for name in names if names.count(name) > 1]:
+                raise yaml.YAMLError(f"{twice[0]} is given twice")
+            return super().construct_mapping(node, deep)
+
+    return Loader

@@ -1,0 +1,36 @@
+"""Writes the tables, figures and page of a finished comparison, as `jfed compare` leaves them in its folder."""
+
+import re
+from collections.abc import Sequence
+
+from jfed import report
+from jfed._storage import _files
+from jfed.experiment.folder import _folder, _repeat
+from jfed.report import _attacks, _columns
+
+
+def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
+    """Writes all files and prints the table; the last line that it prints is the path of the figure."""
+    folder, shown = result.folder, report.by_defence(result)
+    for ending in ("tex", "md", "csv"):
+        shown.table(folder / f"table.{ending}", columns=columns)
+    if columns:
+        with _folder.locked(folder):
+            _repeat.save_columns(folder, list(columns))
+    _files.write(folder / "caption.txt", result.caption + "\n")
+    name = re.sub(r"[/\\]", "-", result.metric)
+    shown.figure(folder / f"{name}.png")
+    if any("attack_success" in cell.curves for cell in shown.cells):
+        shown.figure(folder / "attack_success.png", metric="attack_success")
+    if _attacks.by_attack(result):
+        for ending in ("tex", "md"):
+            report.attack_table(result, folder / f"attacks.{ending}", columns=columns)
+        print(f"\n{report.attack_table(result, columns=columns)}\n\nattacks by defences: {folder / 'attacks.tex'}, .md")
+    else:
+        print(f"\n{shown.table(columns=columns)}\n")
+    print(f"tables: {folder / 'table.tex'}, .md and .csv")
+    if _columns.attack_ends(shown):
+        report.plot_durability(result, folder / "durability.png")
+        print(f"durability: {report.plot_durability(result, folder / 'durability.pdf')}")
+    print(f"page: {report.write_page([folder])}")
+    print(shown.figure(folder / f"{name}.pdf"))

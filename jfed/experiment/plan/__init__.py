@@ -1,0 +1,1 @@
+"""From the options of a comparison to its cells: data, clients, models, recipe, threat and protocol."""

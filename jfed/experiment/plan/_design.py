@@ -1,0 +1,357 @@
+"""Turns the arguments of `compare` into cells: every method in every setting, with defaults for what is not given.
+
+Values are given at four levels, and a later one counts: shared by all, for a setting, for a method, and for a
+method in one setting. A protocol lies below all of them, and below the usual values of a method.
+"""
+
+import dataclasses
+import itertools
+from collections.abc import Callable, KeysView, Mapping, Sequence, Set
+from typing import Any, NamedTuple
+
+import numpy as np
+import optax
+
+from jfed import _validate, data, local, messages, models, sampling
+from jfed.core import ClientWork, Population, Sampler
+from jfed.experiment import registry
+from jfed.experiment.cell import Cell
+from jfed.experiment.options import OPTIONS, names
+from jfed.experiment.plan import _by_name, _data, _following, _models, _recipe, _threat, _values
+from jfed.experiment.plan._by_name import Values
+from jfed.experiment.plan._clients import Clients
+from jfed.experiment.plan._resolving import Resolved, for_recipe, named_in, resolve
+from jfed.experiment.protocols import Protocol
+
+_LISTS = names("cell", kind="list")
+
+
+def _sgd(loss: Callable, learning_rate: Any, batch_size: int, epochs: int, momentum: Any = None) -> ClientWork:
+    return local.sgd(loss, optax.sgd(learning_rate, momentum), batch_size=batch_size, epochs=epochs)
+
+
+def _uniform(work: ClientWork, cohort: int | None, num_clients: int = 1) -> Sampler:
+    if cohort is None or cohort == num_clients:
+        return sampling.full(steps=work.steps)
+    return sampling.uniform(cohort, steps=work.steps)
+
+
+class Design(NamedTuple):
+    """The methods and settings of a comparison, with their values as they were given."""
+
+    methods: dict[str, Values]  # by label
+    settings: dict[str, Values]  # by label
+    shared: Values
+    as_given: dict[str, Any]  # each method by its label
+
+    @property
+    def claimed(self) -> set[str]:
+        """The names that any function takes itself; an option or recipe of `compare` leaves these values to it."""
+        by_setting = [here for own in self.methods.values() for here in own.get("settings", {}).values() if here]
+        return set().union(*map(named_in, (self.shared, *self.settings.values(), *self.methods.values(), *by_setting)))
+
+
+def design(methods: Any, settings: Mapping[str, Any] | None, shared: Values) -> Design:
+    """Finds the methods and labels the settings; an `epsilon` that no method takes adds DP-FedAvg."""
+    given = _labelled(methods)
+    found = Design(
+        {label: own for label, own, _ in given}, labelled_settings(settings), shared, {n: x for n, _, x in given}
+    )
+    has_epsilon = any(level.get("epsilon") is not None for level in (shared, *found.settings.values()))
+    if has_epsilon and "epsilon" not in found.claimed:
+        label, own = registry.method("dp_fedavg")
+        return found._replace(methods=found.methods | {label: own}, as_given=found.as_given | {label: label})
+    return found
+
+
+def with_options(design: Design, options: Values, of_reader: Sequence[str]) -> tuple[Design, Values]:
+    """Parts the options of `compare` and of its reader from the values of the cells.
+
+    Returns the design, whose shared values have those `options` that a function takes itself, and the other options.
+    """
+    claimed, given = design.claimed, {name: x for name, x in options.items() if x is not None}
+    own = {name: x for name, x in given.items() if name not in claimed}
+    own |= {name: x for name, x in design.shared.items() if name in of_reader}
+    shared = {name: x for name, x in (design.shared | given).items() if name not in own}
+    return design._replace(shared=shared), own
+
+
+def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None) -> list[Cell]:
+    """Makes a cell of every method in every setting.
+
+    Args:
+      design: the methods, settings and values.
+      examples: what the shared `train` and `test` stand for.
+      protocol: has values for what is not given.
+
+    Returns:
+      The methods of the first setting, then those of the next.
+    """
+    shared = design.shared | {"train": examples.train, "test": examples.test}
+    claimed = design.claimed
+    found: list[Cell] = []
+    for (setting, of_setting), (label, own) in itertools.product(design.settings.items(), design.methods.items()):
+        own = dict(own)
+        by_setting = own.pop("settings", {})
+        if odd := by_setting.keys() - design.settings.keys():
+            cure = f"name one of the settings {list(design.settings)}"
+            raise ValueError(f"compare({label}'s settings[{min(odd)!r}]): {cure}.")
+        if (here := by_setting.get(setting, {})) is None:
+            continue
+        given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
+        for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
+        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol)
+        cell = _with_threat(cell, given, claimed)
+        for level in (own, here):
+            _values.check_read(level, [cell], label)
+        _check_fair(cell, shared | of_setting)
+        found.append(cell)
+    if not found:
+        raise ValueError("compare(methods): each is left out of every setting; give values for one at least.")
+    for level in (shared, *(design.settings[cell.setting] for cell in found)):
+        _values.check_read(level, found, "any method", is_shared=level is shared)
+    _note_ignored(shared, found)
+    same_test = any(cell.tune or (cell.threat and cell.threat.root) for cell in found)
+    return [dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test)) for cell in found]
+
+
+def _note_ignored(shared: Values, cells: Sequence[Cell]) -> None:
+    """Says which of the two counts where a name has both a value and a list to try."""
+    for kind in _LISTS:
+        for name in shared[kind]:
+            if not any(name in cell.tune or name in cell.grid for cell in cells):
+                messages.note(f"{kind}[{name!r}] is ignored, since each method or setting has its value")
+            elif shared.get(name) is not None:
+                messages.note(f"{name}={shared[name]} is ignored where {kind}[{name!r}] applies")
+
+
+def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:
+    """The label of each method, its values, and the method as it was given."""
+    if isinstance(methods, Mapping):
+        named = [(str(label), registry.method(one)[1], one) for label, one in methods.items()]
+    else:
+        named = [
+            (*registry.method(one), one)
+            for one in ([methods] if callable(methods) or isinstance(methods, str) else _in_order(methods))
+        ]
+    labels = [label for label, _, _ in named]
+    if not named or len(set(labels)) < len(labels):
+        raise ValueError(f"compare(methods={labels}): each needs its own label; give a dict by label.")
+    return named
+
+
+def labelled_settings(settings: Mapping[str, Any] | None) -> dict[str, Values]:
+    """The values of each setting, by label."""
+    if not settings:
+        return {"": {}}
+    if "method" in settings or any(isinstance(one, Mapping) and "method" in one for one in settings.values()):
+        raise ValueError("compare(settings): every method runs in every setting; list them in `methods`.")
+    if all(isinstance(one, Mapping) for one in settings.values()):
+        return {str(label): dict(one) for label, one in settings.items()}
+    settings = _checked_lists("settings", settings)
+    found = [dict(zip(settings, one, strict=True)) for one in itertools.product(*settings.values())]
+    return {", ".join(_in_label(name, x) for name, x in one.items()): one for one in found}
+
+
+def _in_label(name: str, value: Any) -> str:
+    return str(value) if isinstance(value, str) else f"{name} {value}"
+
+
+def _checked_lists(where: str, lists: Any) -> dict[str, list[Any]]:
+    if not isinstance(lists, Mapping):
+        raise ValueError(f"compare({where}={_validate.shown(lists)}): give lists by name, as in {{'epochs': [1, 5]}}.")
+    for name, given in lists.items():
+        if isinstance(given, str | Mapping) or not hasattr(given, "__len__") or not len(given):
+            own = f"; those of one method stand with it, as in {{'method': ..., {where!r}: ...}}"
+            cure = "give a list of values to try" + own * (isinstance(given, Mapping) and where != "settings")
+            raise ValueError(f"compare({where}[{name!r}]={_validate.shown(given)}): {cure}.")
+        if not all(x is None or isinstance(x, str | int | float | np.number) for x in given):
+            raise ValueError(
+                f"compare({where}[{name!r}]): a list takes numbers and names, and no objects; give each a label, as in "
+                f"settings={{'label': {{{name!r}: ...}}}}."
+            )
+    return {name: _in_order(given) for name, given in lists.items()}
+
+
+def _in_order(given: Any) -> list[Any]:
+    """The members of a set have another order in each process, and jobs must agree on one."""
+    return sorted(given, key=str) if isinstance(given, Set) and not isinstance(given, KeysView) else list(given)
+
+
+def _lists(*levels: Values) -> Values:
+    """The lists of `tune` and `grid`; a later level replaces a list by its own value or list of that name."""
+    found: Values = {kind: {} for kind in _LISTS}
+    for level in levels:
+        named = [name for kind in found for name in level.get(kind, {})]
+        if twice := {name for name in named if named.count(name) > 1}:
+            raise ValueError(f"compare(tune[{min(twice)!r}]): it is in `grid` too; leave out one of them.")
+        for kind, lists in found.items():
+            own = _checked_lists(kind, level.get(kind, {}))
+            found[kind] = {n: x for n, x in lists.items() if n not in (*level, *named)} | own
+    return found
+
+
+def _cell(
+    label: str, setting: str, given: Values, asked: Set[str], examples: _data.Data, protocol: Protocol | None
+) -> Cell:
+    """Makes the cell of one method in one setting; `asked` is that of `resolve`."""
+    given = _values.understood(given)
+    if examples.kind != "arrays":
+        given = _data.pooled_for_partition(given)
+    train, has_shared_data = _first_examples(given["train"]), given["train"] is examples.train
+    following, of_protocol = None, {}
+    if protocol is not None:
+        own = asked | named_in(given)
+        following = _following.followed(
+            protocol, label, given, train, examples.data_set if has_shared_data else "", own
+        )
+        of_protocol = following.values
+        given = given | {kind: {n: x for n, x in given[kind].items() if n not in of_protocol} for kind in _LISTS}
+    resolved = resolve(given, asked=asked, of_protocol=of_protocol, of_data=examples.usual if has_shared_data else {})
+    recipe = for_recipe(resolved)
+    chosen = {name: one.value for name, one in resolved.items() if one.source != "tried" or one.value is not None}
+    given = given | {name: one.value for name, one in resolved.items() if one.source in ("data", "protocol")}
+
+    _validate.at_least_one("compare", "rounds", given["rounds"], "100 is a good start")
+    declared = _by_name.declaration(given["method"])
+    _note_unusable(label, declared.usual, resolved)
+    clients = _clients(given, train, pooled=declared.clients == "pooled")
+    if following is not None:
+        clients = clients._replace(test_shots=following.test_shots)
+
+    values: Values = {"work": _sgd, "sampler": _uniform}
+    if recipe & {*names("recipe")}:
+        _recipe.check_has_default_work(label, recipe, chosen)
+        values["work"] = _recipe.work(recipe)
+    values |= {"cohort": min(clients.number, max(10, clients.number // 10)), "every": max(1, given["rounds"] // 20)}
+
+    has_own_metrics = given.get("metrics") is not None or given.get("evaluate") is not None
+    regression = not has_own_metrics and _models.is_regression(train, has_loss="loss" in given)
+    regression = regression or (examples.kind == "regression" and "loss" not in given)
+    blueprint = _models.blueprint(
+        _models.usual_name(train) if given["model"] is None else given["model"],
+        train,
+        given["test"],
+        of_images=examples.kind == "images",
+        standardise=_recipe.standardises(given, recipe),
+        regression=regression,
+    )
+    if following is not None and following.symmetric_pixels and blueprint.inputs:
+        blueprint = blueprint._replace(inputs=[[0.5], [0.5]])
+    precision, remat = _recipe.arithmetic(given, recipe)
+    blueprint = blueprint._replace(precision=precision, remat=remat)
+    model = _models.built(blueprint, given["model"])
+    if regression:
+        loss = given.get("loss") or _models.regression_loss(model, blueprint)
+        values |= {"loss": loss, "metrics": _models.regression_metrics(model, loss)}
+    else:
+        values |= {"loss": models.cross_entropy(model), "metrics": models.metrics(model)}
+    values |= chosen
+    if declared.clients != "sampled":  # also beside methods that sample
+        values["cohort"] = None
+    for name in ("model", "train", "test", "partition", "num_clients", "validation"):
+        values.pop(name, None)
+    cell = Cell(
+        label=label,
+        setting=setting,
+        method=values.pop("method"),
+        declared=declared,
+        model=model,
+        blueprint=blueprint,
+        clients=clients,
+        rounds=values.pop("rounds"),
+        every=values.pop("every"),
+        work=values.pop("work"),
+        sampler=values.pop("sampler"),
+        evaluate=values.pop("evaluate", None),
+        summarise=values.pop("summarise", None),
+        target=values.pop("target", None),
+        stop=values.pop("stop", False),
+        tune=values.pop("tune"),
+        grid=values.pop("grid"),
+        pick=values.pop("pick", None),
+        values=values,
+        recipe=frozenset(recipe),
+        given=frozenset(given),
+        regression=regression,
+        following=following,
+    )
+    return _with_own_lists(cell)
+
+
+def _note_unusable(label: str, usual: Mapping[str, Any], resolved: Mapping[str, Resolved]) -> None:
+    """Names the usual values of a method that cannot reach its clients."""
+    lost = [name for name in usual if resolved[name].receiver == "nobody" and resolved[name].value is not None]
+    if lost:
+        messages.note(f"{label} trains without its usual {', '.join(sorted(lost))}.")
+
+
+def _with_threat(cell: Cell, given: Values, claimed: Set[str]) -> Cell:
+    """Adds what the cell's attack and its aggregator by name need to know."""
+    values = {**cell.values, "tune": cell.tune, "grid": cell.grid}
+    names_aggregator = "aggregator" not in _values.named_by_users(given)
+    knows_cohort = "cohort" in _by_name.takes(cell.sampler)
+    threat = _threat.threat(values, claimed, names_aggregator, cell.clients, knows_cohort=knows_cohort)
+    every = cell.every
+    if threat is not None and "every" not in cell.given:
+        every = _threat.every_for(threat, values | {"rounds": cell.rounds}, every)
+    return dataclasses.replace(cell, threat=threat, every=every)
+
+
+def _with_own_lists(cell: Cell) -> Cell:
+    """Keeps the lists of the values that a cell takes."""
+    tunable, every = cell.tunable, cell.every
+    tune, grid = ({name: list(x) for name, x in lists.items() if name in tunable} for lists in (cell.tune, cell.grid))
+    if grid and "every" not in cell.given:  # runs side by side have no shorter last part
+        every = max(n for n in range(1, every + 1) if cell.rounds % n == 0)
+    return dataclasses.replace(cell, tune=tune, grid=grid, every=every)
+
+
+def _first_examples(train: Any) -> Any:
+    """The examples or the population of seed 0."""
+    if isinstance(train, data.Images | data.Table | str):
+        raise ValueError(
+            "compare(settings): only the shared `train` may be a name, a file, images or a table; give its examples, "
+            "or call compare once for each data set."
+        )
+    if train is None:
+        raise ValueError("compare(train=None): there is nothing to train on; give examples, or a name such as 'mnist'.")
+    if not callable(train):
+        return train
+    population = train(0)
+    if not isinstance(population, Population):
+        raise ValueError(f"compare(train): its function returned a {type(population).__name__}; return a Population.")
+    return population
+
+
+def _clients(given: Values, train: Any, *, pooled: bool) -> Clients:
+    test = given["test"]
+    number, partition, validation = (
+        given.get(name, OPTIONS[name].default) for name in ("num_clients", "partition", "validation")
+    )
+    if isinstance(train, Population):
+        if given.get("num_clients", len(train.size)) != len(train.size) or "partition" in given:
+            raise ValueError(
+                f"compare(train): it has its {len(train.size)} clients already; leave out partition and num_clients, "
+                "or give plain examples."
+            )
+        number, partition = len(train.size), None
+    _validate.at_least_one("compare", "num_clients", number, "100 is usual")
+    if test is None and given.get("evaluate") is None:
+        raise ValueError("compare(test=None): there is nothing to test on; give examples, or a share such as 0.2.")
+    for name, share in (("test", test), ("validation", given.get("validation"))):
+        if isinstance(share, str | int | float) and not (isinstance(share, float) and 0 < share < 1):
+            raise ValueError(
+                f"compare({name}={share}): a share of each client's examples lies in (0, 1); 0.2 is usual."
+            )
+    return Clients(given["train"], test, number, partition, validation, pooled)
+
+
+def _check_fair(cell: Cell, shared: Values) -> None:
+    """Refuses a shared uplink, aggregator, sum or server that a method would not get."""
+    for_all = {name for name in names(for_all=True) if shared.get(name) is not None}
+    if left_out := for_all - cell.tunable - getattr(cell.method, "keywords", {}).keys():
+        raise ValueError(
+            f"compare({min(left_out)}=...): {cell.label} does not take it, and others would; let it pass **options on "
+            "to algorithms.federated, or give the value to single methods."
+        )

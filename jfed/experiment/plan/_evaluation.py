@@ -1,0 +1,115 @@
+"""Evaluates the model that a method's paper tests: the global one, personal ones, adapted ones, or those of peers.
+
+Notation: N clients.
+"""
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jfed import clients, declare
+from jfed.core import Algorithm, Population, Tree
+from jfed.experiment.plan import _by_name
+from jfed.experiment.plan._clients import examples_of, length
+from jfed.run.evaluation import evaluate, evaluate_adapted, evaluate_clients
+
+Means = dict[str, jax.Array]
+Tested = Literal["global", "personal", "adapted", "peers", "function"]
+
+
+class Evaluation(NamedTuple):
+    """How the state of a method is evaluated; functions take `(state, test examples, training population)`."""
+
+    tested: Tested  # "function" is one of the user's
+    means: Callable[[Tree, Tree, Population], Means]
+    by_client: Callable[[Tree, Tree, Population], Means] | None = None  # leaves [N]
+
+
+def global_model(
+    algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], state: Tree, population: Population
+) -> Tree:
+    """The global model of a state, after the stage that its method has after training, if it has one."""
+    params = algorithm.params(state)
+    if declared.before_test is None:
+        return params
+    return _by_name.call(declared.before_test, {**values, "params": params, "population": population})
+
+
+def of_metrics(
+    algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], own_tests: bool
+) -> Evaluation:
+    """Makes the evaluation of a method by `values["metrics"]`.
+
+    Args:
+      algorithm: the method.
+      declared: its declaration.
+      values: those of its cell, by name.
+      own_tests: whether each client is tested on examples of its own.
+
+    Returns:
+      The evaluation. A mean over clients' own examples is all their totals over all their counts.
+    """
+    metrics, tested = values["metrics"], _tested(algorithm, declared, own_tests)
+    adapting = _by_name.call(declared.adapt, values) if declared.adapt and tested == "adapted" else None
+
+    model_of = functools.partial(global_model, algorithm, declared, values)
+
+    def of_clients(state: Tree, examples: Population, population: Population, *, pooled: bool = False) -> Means:
+        if adapting is not None:
+            given = model_of(state, population), population, examples, jax.random.key(0)
+            return evaluate_adapted(metrics, adapting, *given, pooled=pooled)
+        if tested == "global":
+            return evaluate_clients(metrics, model_of(state, population), examples, pooled=pooled)
+        return evaluate_clients(metrics, state, examples, personal=algorithm.personal, pooled=pooled)
+
+    def of_peers(state: Tree, examples: Tree, peers: int) -> Means:
+        size = length(examples)
+        everyone = Population(examples, jnp.zeros(peers, jnp.int32), jnp.full(peers, size, jnp.int32))
+        options: dict[str, Any] = {"batch_size": min(size, 256), "client_map": _ONE_AT_A_TIME}
+        return evaluate_clients(metrics, state, everyone, personal=algorithm.personal, **options)
+
+    def means(state: Tree, examples: Tree, population: Population) -> Means:
+        def of_global(prefix: str = "") -> Means:
+            found = evaluate(metrics, model_of(state, population), examples_of(examples))
+            return {prefix + name: x for name, x in _with_root(found).items()}
+
+        if tested == "peers":
+            each = _with_root(of_peers(state, examples_of(examples), len(population.size)))
+            return jax.tree.map(jnp.mean, each) | of_global("averaged_")
+        if tested == "global" or not isinstance(examples, Population):  # validation examples may have no clients
+            return of_global()
+        found = _with_root(of_clients(state, examples, population, pooled=True))
+        return found | (of_global("global_") if declared.global_model else {})
+
+    def by_client(state: Tree, examples: Tree, population: Population) -> Means:
+        if tested == "peers":
+            return of_peers(state, examples, len(population.size))
+        return of_clients(state, examples if isinstance(examples, Population) else population, population)
+
+    return Evaluation(tested, means, by_client)
+
+
+_ONE_AT_A_TIME = clients.lanes(1)  # a batch of 256 test examples fills a device
+
+
+def _tested(algorithm: Algorithm, declared: declare.Method, own_tests: bool) -> Tested:
+    if declared.tested == "adapted":
+        return "adapted" if own_tests else "global"
+    if declared.tested == "global" or algorithm.personal is None:
+        return "global"
+    if own_tests:
+        return "personal"
+    if declared.tested == "peers":
+        return "peers"
+    raise ValueError(
+        "compare(test): a method has personal models, which need each client's own test examples; give test=0.2, "
+        "to hold out that share of them."
+    )
+
+
+def _with_root(means: Means) -> Means:
+    """Adds the root of a mean squared error, which is no mean over examples."""
+    return means | {"rmse": jnp.sqrt(means["mse"])} if "mse" in means and "rmse" not in means else means

@@ -1,0 +1,109 @@
+"""Checks the values that are given to `compare`: each is read by something, and means what its words say."""
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+from jfed import _validate, declare
+from jfed.experiment.cell import FUNCTIONS, Cell
+from jfed.experiment.options import OPTIONS, Owner, names
+from jfed.experiment.plan import _by_name
+from jfed.experiment.plan._by_name import Values
+
+_CHECKED: tuple[Owner, ...] = ("cell", "parts", "sgd", "method")  # the other owners check their values themselves
+_NUMBERS = names(*_CHECKED, kind="number") + names(*_CHECKED, kind="whole")
+_OF_METHODS = (
+    "aggregator memory is_local message broadcast decode duration staleness compressor optimizer trains adapts"
+)
+_OBJECTS = (*names(kind="object"), *FUNCTIONS, *_OF_METHODS.split())  # which no word or number can stand for
+
+
+def understood(given: Values) -> Values:
+    """Gives the words among a cell's values the meaning that they have for the functions which take them."""
+    functions = [given.get(name) for name in FUNCTIONS]
+    defaults: Values = dict.fromkeys(_NUMBERS + names("recipe"))
+    of_users = named_by_users(given)
+    defaults |= {name: False for name in names("cell", "model", kind="flag") if name != "remat" or name not in of_users}
+    for function in reversed(functions):
+        for name, parameter in _by_name.named(function).items():
+            default = _by_name.default_of(parameter)
+            if default is not parameter.empty:
+                defaults[name] = default
+    usual = _by_name.declaration(given["method"]).usual
+    defaults |= {name: x for name, x in usual.items() if isinstance(x, int | float)}
+
+    of_kit = _by_name.takes(given["method"]) | {*names("cell", "parts")}
+    of_kit |= set() if "work" in given else {*_NUMBERS}
+
+    def one(name: str, value: Any) -> Any:
+        value = _by_name.meant(name, value, defaults.get(name, inspect.Parameter.empty))
+        if name in of_users or name not in of_kit:
+            return value
+        return _checked(name, value, is_number=isinstance(defaults.get(name), float))
+
+    found = {name: one(name, value) for name, value in given.items()}
+    for kind in ("tune", "grid"):
+        found[kind] = {name: [one(name, x) for x in tried] for name, tried in given[kind].items()}
+    return found
+
+
+def named_by_users(given: Values) -> set[str]:
+    """The values that a function of the user's has as arguments of its own, and so gets as they are."""
+    functions = (given.get(name) for name in FUNCTIONS)
+    return set().union(*(_by_name.named(function) for function in functions if not is_of_jfed(function)))
+
+
+def is_of_jfed(function: Any) -> bool:
+    """Whether a function is one of jfed's own methods."""
+    return declare.of(function) is not None and str(getattr(function, "__module__", "")).startswith("jfed.")
+
+
+def _checked(name: str, value: Any, *, is_number: bool) -> Any:
+    """A value that the kit takes, refused if it is of another type; 1e3 is a whole number too."""
+    is_name = name == "aggregator" and isinstance(value, str)
+    if name in _OBJECTS and isinstance(value, str | int | float) and not is_name:
+        raise ValueError(
+            f"compare({name}={value!r}): it must be a function or an object of jfed, which no word can stand for; "
+            "give it to run.compare in Python, or build it into a method of your own."
+        )
+    if (is_number or name in _NUMBERS) and isinstance(value, str | bool | tuple | list):
+        cure = "decimals have a point, and a space parts several values"
+        raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; {cure}.")
+    if name == "cohort" and isinstance(value, float) and not value.is_integer():
+        raise ValueError(f"compare(cohort={value}): it is the number of clients in a round, and no share; give that.")
+    return (
+        int(value)
+        if name in names(*_CHECKED, kind="whole") and isinstance(value, float) and value.is_integer()
+        else value
+    )
+
+
+def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bool = False) -> None:
+    """Refuses a value or a list that none of the cells reads; shared values may be mistyped arguments of `compare`."""
+    read, tunable = set().union(*(cell.reads for cell in cells)), set().union(*(cell.tunable for cell in cells))
+    for kind in ("tune", "grid"):
+        if odd := given.get(kind, {}).keys() - tunable:
+            hint = _hint(min(odd), (tunable | {*names("recipe")}) - {*_OBJECTS})
+            hint = "give its values as `settings`." if min(odd) in names("attack", "threat", "model") else hint
+            raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
+    if given.get("pick") and not any(cell.grid for cell in cells):
+        raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
+    if odd := {name for name, value in given.items() if value is not None} - read:
+        name = min(odd)
+        if name in names("call"):
+            raise ValueError(f"compare({name}=...): it is the same for all methods and settings; give it beside them.")
+        if name in names("attack", "threat"):
+            needed = (
+                "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
+            )
+            raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
+        known = read | {*names("recipe", "model"), "attack"} - {*names(help="")}
+        known |= {*names("call"), "epsilon"} if is_shared else set()
+        if isinstance(given[name], str | int | float):
+            known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}
+        raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")
+
+
+def _hint(name: str, known: set[str]) -> str:
+    others = {other: own for own in known & OPTIONS.keys() for other in OPTIONS[own].also_called}
+    return _by_name.hint(name, {one: one for one in known} | others)

@@ -1,0 +1,138 @@
+"""Traces a cell before anything is written or trained, so that mistakes show at once."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax.extend.core import ClosedJaxpr
+
+from jfed import _validate, clients, messages
+from jfed._distributed import _processes
+from jfed._programs import _jaxpr
+from jfed.core import Population, Tree
+from jfed.experiment import registry
+from jfed.experiment.cell import Cell
+from jfed.experiment.folder import _described
+from jfed.experiment.folder._changes import CALLS_HOST
+from jfed.experiment.folder._described import described
+from jfed.experiment.plan import _by_name, _futile
+from jfed.experiment.plan._clients import checksums, examples_of, length
+from jfed.experiment.plan._evaluation import Tested
+
+_OF_A_RUN = ("algorithm", "state", "examples", "population")
+
+
+class Traced(NamedTuple):
+    """What tracing a cell shows."""
+
+    program: str  # the checksum of all that its runs compute
+    tested: Tested
+    has_personal: bool
+    parameters: int  # of the model
+    examples: tuple[int, int]  # to train and to test on, in seed 0
+
+
+def traced(cell: Cell, metric: str, last: float) -> Traced:
+    """Checks a cell, and traces the initial model, a round and an evaluation of each of its programs."""
+    _check_values(cell, metric, last)
+    population, test = cell.clients.of_seed(0)
+    _check_validation(cell, test)
+    first = cell.first()
+    if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
+        first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
+    for name, tried in cell.fractions({**cell.tune, **cell.grid}).items():
+        for value in tried[1:]:  # which share the program of the first, but may be out of bounds
+            first.with_values({name: value}).made()
+    digests, suffix = [], ""
+    for values in cell.programs({**cell.tune, **cell.grid}):
+        one = first.with_values(values)
+        _check_declared(one)
+        _check_augment(one, population)
+        made = one.made()
+        if one.threat is not None:
+            _futile.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
+
+        def run(key: jax.Array, t: jax.Array, population: Population, test: Tree, made: Any = made) -> Tree:
+            state = made.algorithm.init(cell.model.init(key))
+            state, log = made.algorithm.round(state, made.sampler(population, key, t), key)
+            return state, log, made.evaluation.means(state, test, population)
+
+        program, (_, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+        _check_devices(program)
+        if metric not in means:
+            raise ValueError(
+                f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, [*means])}"
+            )
+        with _jaxpr.reading("A resumed comparison notices changes of its values only"):
+            digests.append([_jaxpr.digest(program), sorted(means)])
+        suffix = CALLS_HOST if _jaxpr.primitives(program.jaxpr) & {"pure_callback", "io_callback"} else suffix
+    parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
+    tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
+    has_personal = made.algorithm.personal is not None
+    examples = int(population.size.sum()), tested
+    return Traced(_described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples)
+
+
+def _check_devices(program: ClosedJaxpr) -> None:
+    """Refuses a program that would wait for processes which train other runs."""
+    if not _processes.is_apart():
+        return
+    meshes = [eqn.params["mesh"] for eqn in _jaxpr.operations(program.jaxpr) if "mesh" in eqn.params]
+    is_local = all(getattr(x, "is_fully_addressable", True) for x in program.consts)
+    if not is_local or any(mesh.size > _processes.device_count() for mesh in meshes):
+        raise ValueError(
+            "compare: each process trains runs of its own, but a mesh here spans processes; leave out the mesh, or "
+            "train on it by experiment.record."
+        )
+
+
+def _check_values(cell: Cell, metric: str, last: float) -> None:
+    if metric == "accuracy" and (cell.target or 0) > 1:
+        raise ValueError(f"compare(target={cell.target}): accuracy is a share; write {(cell.target or 0) / 100:g}.")
+    _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")
+    if cell.grid and cell.rounds % cell.every:
+        raise ValueError(f"compare(every={cell.every}): with a grid it must divide the {cell.rounds} rounds.")
+    if cell.grid and cell.summarise:
+        raise ValueError("compare(summarise=...): runs of a grid keep no state; compute the results in `evaluate`.")
+    for name, function in (("evaluate", cell.evaluate), ("summarise", cell.summarise)):
+        known = {*cell.first().by_name(), *_OF_A_RUN} if function else set()
+        if any(argument not in known for argument in _by_name.required(function)[1:]):  # the first may be the work
+            unknown = [argument for argument in _by_name.required(function) if argument not in known]
+            raise ValueError(
+                f"compare({name}): arguments are passed by name, and no value is called {', '.join(unknown)}; name "
+                f"them among {', '.join(_OF_A_RUN)} and the values of the comparison."
+            )
+    if cell.stop and (cell.grid or cell.target is None or last != 1):
+        raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
+
+
+def _check_validation(cell: Cell, test: Tree) -> None:
+    validation = cell.clients.validation
+    if isinstance(validation, float):
+        return
+    if described(validation) == described(cell.clients.test):
+        raise ValueError("compare(validation=test): tuning on the test examples flatters methods; leave it out.")
+    if cell.tune and test is not None:
+        shared = np.isin(checksums(examples_of(validation)), checksums(examples_of(test)))
+        if shared.any():
+            messages.warn(
+                messages.DoubtfulComparison,
+                f"compare(validation): {shared.sum()} of its {shared.size} examples equal a test example, which "
+                "flatters tuned methods",
+                "Leave it out to tune on a share of the training examples",
+            )
+
+
+def _check_declared(cell: Cell) -> None:
+    """Calls the method's own check, if the cell reads all values that it names."""
+    check, values = cell.declared.check, cell.by_name()
+    if check is not None and _by_name.takes(check) <= cell.reads & values.keys():
+        _by_name.call(check, values)
+
+
+def _check_augment(cell: Cell, population: Population) -> None:
+    """Traces the augmentation alone, whose errors are clearer there."""
+    augment = registry.augment(cell.values.get("augment")) if "augment" in cell.recipe else None
+    if augment is not None and isinstance(population.examples, Mapping) and "x" in population.examples:
+        jax.eval_shape(augment, jax.random.key(0), jax.tree.map(lambda x: x[:2], population.examples["x"]))

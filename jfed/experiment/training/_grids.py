@@ -1,0 +1,283 @@
+"""Grids of a comparison's values, which run side by side: to tune on validation data, or to keep all their curves.
+
+    tuned.json, tuning.json     in the folder of a cell: the values that tuning chose, and how it chose them
+    grid.json                   the curves of all settings in the first seeds
+    grid_4.json                 those of a seed that a job has run before all earlier ones were done
+
+Notation: S settings of a grid, K seeds, P evaluations.
+"""
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import clients, mesh, report
+from jfed._storage import _files
+from jfed.core import Algorithm, Population, Tree
+from jfed.experiment._released import _format1
+from jfed.experiment.cell import Cell, Lists, Made, has_diverged, initial
+from jfed.experiment.folder import _folder
+from jfed.experiment.plan._by_name import Values
+from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
+from jfed.experiment.training._beginning import with_own_memory
+from jfed.experiment.training._training import Goal
+from jfed.report._cells import final_summary, seed_folder
+from jfed.report._folder import _plain
+from jfed.report._numbers import best_index, diverged, ending
+from jfed.report.comparison import Grid, read_grid
+from jfed.run import client_state, iterate
+
+
+def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, int]:
+    """The values of `tune` that end best on validation data in seed 0, and the rounds of those runs.
+
+    They are found once; the caller holds the lock of the cell.
+    """
+    order = (goal.order or max).__name__
+    if not (run.folder / "tuned.json").exists():
+        with report.progress(1, f"{title}, tuning", unit="grids") as advance:
+            best = _plain(best_on_validation(cell, goal), "tuned", nonfinite=str)
+            report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best)
+            advance(1)
+    if not (run.folder / "tuning.json").exists():
+        ran = [row["round"] for row in report.rows(seed_folder(run.folder, 0))[-1:] if not cell.stop]
+        is_done = (seed_folder(run.folder, 0) / "summary.json").exists()
+        rounds = ran[0] if ran and is_done else cell.rounds
+        report.save(run, tuning={"rounds": rounds, "order": _format1.order(goal.metric).__name__})
+    tuning = _files.read_json(run.folder / "tuning.json")
+    if tuning["order"] != order:
+        raise ValueError(
+            f"compare: {cell.label} has changed (it was tuned for the {tuning['order']} of {goal.metric}, not the "
+            f"{order}); remove {run.folder} to tune it anew, or give order={tuning['order']}."
+        )
+    return _as_given(_files.read_json(run.folder / "tuned.json"), cell.tune), tuning["rounds"]
+
+
+def _as_given(chosen: Values, lists: Lists) -> Values:
+    """The values of `lists` that JSON holds as `chosen`, such as the members of an enum."""
+    return {
+        name: next((one for one in lists.get(name, ()) if _plain(one, name, nonfinite=str) == value), value)
+        for name, value in chosen.items()
+    }
+
+
+def best_on_validation(cell: Cell, goal: Goal) -> Values:
+    """Runs all combinations of `tune`, and returns the best."""
+    population, validation = cell.clients.for_tuning()
+    every = cell.every if goal.last != 1 and cell.rounds % cell.every == 0 else cell.rounds
+    grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
+    best = _best(grid, cell, goal, lambda: (population, validation))
+    if best is None:
+        raise ValueError(f"compare(tune={cell.tune}): no run ended with a finite {goal.metric}; try lower rates.")
+    return grid.settings[best]
+
+
+def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: str, *, wait: bool) -> bool:
+    """Runs a cell's `grid` for those of the seeds that lack it; returns whether all have it."""
+
+    def is_mine(seed: int, locks: contextlib.ExitStack, wait: bool) -> bool:
+        lock = _folder.locked_cell(run.folder, seed, wait=wait)
+        return seed in seeds and locks.enter_context(lock) and not _has(run, cell, seed)
+
+    done = sum(_has(run, cell, seed) for seed in seeds)
+    with report.progress(len(seeds), f"{title}, grid", start=done, unit="seeds") as advance:
+        for seed in seeds:
+            with contextlib.ExitStack() as locks:
+                if not is_mine(seed, locks, wait):
+                    continue
+                count = 1
+                while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
+                    count += 1
+                options: Values = {"every": cell.every, "seeds": count, "first_seed": seed}
+                grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
+                for i in range(count):
+                    curves = {name: curve[:, i : i + 1] for name, curve in grid.curves.items()}
+                    report.save(
+                        run, **{f"grid_{seed + i}": grid._replace(curves=curves, seconds=grid.seconds[i : i + 1])}
+                    )
+                advance(count)
+    return all(_has(run, cell, seed) for seed in seeds)
+
+
+def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None:
+    """Picks a setting of the grid and records its runs; None while seeds are missing; needs the cell's lock."""
+    grid = _gathered(run, cell)
+    if grid is None or len(grid.seconds) < seeds:
+        return None
+    grid = read_grid(run.folder / "grid.json", seeds)
+    best = cell.pick(grid) if cell.pick else _best(grid, cell, goal, lambda: cell.clients.of_seed(0)) or 0
+    if not isinstance(best, int | np.integer) or not 0 <= best < len(grid.settings):
+        raise ValueError(f"compare(pick): it returned {best!r}; return an index into the grid's `settings`.")
+    for seed in range(seeds):
+        _record(_folder.open_seed(run, seed), grid, int(best), seed)
+    return grid.settings[best]
+
+
+def _read(path: Path, cell: Cell) -> Grid | None:
+    """A file of a grid, unless it is missing or has fewer rounds than the cell."""
+    with contextlib.suppress(FileNotFoundError):
+        grid = read_grid(path)
+        return grid if grid.rounds[-1] == cell.rounds else None
+    return None
+
+
+def _has(run: report.Run, cell: Cell, seed: int) -> bool:
+    if _read(run.folder / f"grid_{seed}.json", cell) is not None:  # first, since it moves into the other file
+        return True
+    grid = _read(run.folder / "grid.json", cell)
+    return grid is not None and seed < len(grid.seconds)
+
+
+def _gathered(run: report.Run, cell: Cell) -> Grid | None:
+    """Moves the files of single seeds into that of the first seeds, as far as none is missing."""
+    grid = _read(run.folder / "grid.json", cell)
+    while True:
+        path = run.folder / f"grid_{0 if grid is None else len(grid.seconds)}.json"
+        more = _read(path, cell)
+        if more is None:
+            return grid
+        if grid is not None:
+            curves = {name: np.concatenate([x, more.curves[name]], 1) for name, x in grid.curves.items()}
+            more = more._replace(curves=curves, seconds=np.append(grid.seconds, more.seconds))
+        grid = more
+        report.save(run, grid=grid)
+        path.unlink()
+
+
+def _record(run: report.Run, grid: Grid, setting: int, seed: int) -> None:
+    """Writes the rows of one run of a grid, unless the folder has them."""
+    if (run.summary or {}).get("picked") == grid.settings[setting] and final_summary(
+        run.folder, grid.rounds[-1]
+    ) is not None:
+        return
+    (run.folder / "summary.json").unlink(missing_ok=True)
+    report.rewind(run, 0)
+    curves = {name: curve[setting, seed] for name, curve in grid.curves.items()}
+    for point, t in enumerate(grid.rounds):
+        row = {"round": int(t)} | {name: curve[point] for name, curve in curves.items() if name != "diverged"}
+        report.log(run, row)
+    summary = {"seconds": grid.seconds[seed], "picked": grid.settings[setting], "diverged": bool(diverged(curves))}
+    report.finish(run, row | summary, show=False)
+
+
+def _best(
+    grid: Grid, cell: Cell, goal: Goal, clients_and_examples: Callable[[], tuple[Population, Tree]]
+) -> int | None:
+    """The best setting. If nothing says whether more is better, that is refused where training lowers the metric."""
+    if goal.order is None and len(grid.settings) > 1:
+        population, examples = clients_and_examples()
+        made = cell.first().made()
+        state = client_state.init(made.algorithm, initial(cell, 0)[0], client_state=goal.client_state)
+        untrained = made.evaluation.means(state, examples, population)[goal.metric]
+        ends = ending(grid.curves[goal.metric], goal.last).mean(1)
+        if np.sum(ends < untrained) > np.sum(ends > untrained):
+            raise ValueError(
+                f"compare(metric={goal.metric!r}): training lowers it, and nothing says whether less of it is better; "
+                "give order=min if it is, or order=max."
+            )
+    return best_index(grid.curves, goal.metric, goal.order or max, goal.last)
+
+
+def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, place: str, **options: Any) -> Grid:
+    """Runs all combinations of `lists` and evaluates them on `examples`.
+
+    `place` is a value of `client_state`, and options are those of `sweep`.
+    """
+    traced = cell.fractions(lists) or {"nothing": [0.0]}
+    settings, curves, began = [], [], time.monotonic()
+    for fixed in cell.programs(lists):
+        given = cell.with_values(fixed), traced, population, examples
+        if _is_on_device(cell.first().with_values(fixed), place):
+            found = _side_by_side(*given, options)
+        else:
+            found = _one_by_one(*given, place, **options)
+        settings += [{name: (fixed | setting)[name] for name in lists} for setting in found.settings]
+        curves.append(found.curves)
+    seeds = options.get("seeds", 1)
+    seconds = np.full(seeds, (time.monotonic() - began) / seeds)
+    return Grid(settings, found.rounds, jax.tree.map(lambda *parts: np.concatenate(parts), *curves), seconds)
+
+
+def _is_on_device(cell: Cell, place: str) -> bool:
+    state = jax.eval_shape(lambda: cell.made().algorithm.init(initial(cell, 0)[0]))
+    place, _ = client_state.parsed("compare", place)
+    if place == "auto":
+        place = client_state.fitting(state, mesh.make())  # a sweep has a state on each device
+    return place == "device" or not client_state.of_clients(state)
+
+
+def _one_by_one(
+    cell: Cell,
+    lists: Lists,
+    population: Population,
+    examples: Tree,
+    place: str,
+    *,
+    every: int,
+    seeds: int = 1,
+    first_seed: int = 0,
+) -> Sweep:
+    """What `_side_by_side` returns, for client states of which the device has no room for several."""
+
+    def curves_of(made: Made, seed: int) -> dict[str, np.ndarray]:
+        params, key = initial(cell, seed)
+        older = jax.live_arrays()
+        state = with_own_memory(client_state.init(made.algorithm, params, client_state=place), older)
+        points, given = [], (made.algorithm, made.sampler, population, state, key)
+        for _, state, log in iterate(*given, rounds=cell.rounds, every=every, donate=True):
+            points.append(jax.device_get((_training(log) | _evaluated(made, state, examples, population), _costs(log))))
+        means, costs = _stacked(points)
+        return {name: np.cumsum(x, dtype=float) for name, x in costs.items()} | means
+
+    settings, curves = _product(lists), []
+    for setting in settings:
+        made = cell.with_values(setting).made()
+        curves.append(_stacked([curves_of(made, first_seed + i) for i in range(seeds)]))
+    return Sweep(settings, np.arange(every, cell.rounds + 1, every), _stacked(curves), (), len(settings))
+
+
+def _stacked(trees: list[Tree]) -> Tree:
+    return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
+
+
+def _evaluated(made: Made, state: Tree, examples: Tree, population: Population) -> dict[str, jax.Array]:
+    flag = {"diverged": has_diverged(made.algorithm, state).astype(float)}
+    return flag | made.evaluation.means(state, examples, population)
+
+
+def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: Tree, options: Values) -> Sweep:
+    devices = min(jax.local_device_count(), int(np.prod([len(x) for x in traced.values()])))
+    if jax.local_device_count() > 1:
+        cell = cell.with_values({"client_map": clients.lanes("auto"), **cell.values})
+
+    def make(**setting: Any) -> Algorithm:
+        return cell.with_values(setting).made().algorithm
+
+    def evaluate(state: Tree, **setting: Any) -> dict[str, jax.Array]:
+        return _evaluated(cell.with_values(setting).made(), state, examples, population)
+
+    try:
+        return sweep(
+            make,
+            traced,
+            init=cell.model.init,
+            sampler=cell.with_values({name: x[0] for name, x in traced.items()}).made().sampler,
+            population=population,
+            evaluate=evaluate,
+            rounds=cell.rounds,
+            mesh=mesh.make((devices,)) if devices > 1 else None,
+            progress=False,
+            costs=True,
+            of_state=True,
+            **options,
+        )
+    except jax.errors.JAXTypeError as error:
+        raise ValueError(
+            f"compare({traced}): a value decides a shape or a branch, so runs cannot share a program; vary it in "
+            "`settings`."
+        ) from error

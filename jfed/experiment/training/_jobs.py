@@ -1,0 +1,65 @@
+"""Which runs of a comparison a job trains."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jfed import _validate, messages
+from jfed.experiment.cell import Cell
+from jfed.experiment.options import OPTIONS
+from jfed.experiment.plan import _by_name
+
+_PARTS = ("seed", "method", "setting", "cell")
+_SEEDS = OPTIONS["seeds"].default
+
+
+def of_options(job: Any, seed: Any) -> Any:
+    """The job that the options `job` and `seed` stand for; None trains all runs."""
+    if seed is None:
+        return job
+    if job is not None and (not isinstance(job, Mapping) or "seed" in job):
+        raise ValueError(f"compare(job={job!r}, seed={seed!r}): the job names its seed already; leave one out.")
+    return {**(job or {}), "seed": seed}
+
+
+def number_of_seeds(job: Any, seeds: int | None) -> int:
+    """The number of seeds that is given; else 3, or as many as the seed of a job needs."""
+    if not isinstance(job, Mapping) or "seed" not in job:
+        return seeds or _SEEDS
+    seed = job["seed"]
+    _validate.whole_number("compare", "seed", seed, "a job takes one seed, and `seeds` is their number")
+    if seeds is not None and seed >= seeds:
+        raise ValueError(f"compare(seed={seed}): seeds count from 0; give one below {seeds}, or more `seeds`.")
+    if seeds is None and seed >= _SEEDS:
+        messages.note(f"seeds count from 0, so with seed {seed} the comparison has {seed + 1} of them")
+    return seeds or max(_SEEDS, seed + 1)
+
+
+def chosen(job: Any, cells: Sequence[Cell], seeds: int) -> dict[int, list[int]]:
+    """The seeds that a job trains, by the place of their cell; `run.compare` documents `job`."""
+    if job is None:
+        return {place: list(range(seeds)) for place in range(len(cells))}
+    if not isinstance(job, Mapping):
+        runs = len(cells) * seeds
+        if not _validate.is_whole(job) or job >= runs:
+            raise ValueError(f"compare(job={job!r}): there are {runs} runs; give a number from 0 to {runs - 1}.")
+        return {job // seeds: [job % seeds]}
+    if odd := job.keys() - {*_PARTS}:
+        raise ValueError(f"compare(job={dict(job)}): it has no {min(odd)}; {_by_name.hint(min(odd), _PARTS)}")
+    places = set(range(len(cells)))
+    if "cell" in job:
+        places &= {_place("cell", job["cell"], [cell.title for cell in cells])}
+    for part, labels in (("method", [cell.label for cell in cells]), ("setting", [cell.setting for cell in cells])):
+        if part in job:
+            distinct = list(dict.fromkeys(labels))
+            label = distinct[_place(part, job[part], distinct)]
+            places &= {place for place, one in enumerate(labels) if one == label}
+    return {place: [job["seed"]] if "seed" in job else list(range(seeds)) for place in sorted(places)}
+
+
+def _place(part: str, given: Any, labels: list[str]) -> int:
+    """The place of a label, which is given by itself or by its number."""
+    if str(given) in labels:
+        return labels.index(str(given))
+    if _validate.is_whole(given) and given < len(labels):
+        return given
+    raise ValueError(f"compare(job): there is no {part} {given!r}; give 0 to {len(labels) - 1}, or one of {labels}.")

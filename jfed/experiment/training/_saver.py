@@ -1,0 +1,183 @@
+"""Decides when a run writes a checkpoint, and writes it beside the next rounds where it can."""
+
+import contextlib
+import copy
+import signal
+import sys
+import time
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jfed import _machine, _offload, checkpoint, messages
+from jfed._checkpoints import shards
+from jfed._distributed import _processes, _sigterm
+from jfed._storage import _files
+from jfed.core import Tree
+from jfed.experiment.training._beginning import is_large
+from jfed.run.client_state import of_clients, to_save
+
+_PAUSE = 10.0  # seconds between two checkpoints, at least
+_ROOM = 0.25  # of the host's memory may be taken by the copies of a state
+_ACCELERATORS = 8  # of a host, which may each have a process
+_SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
+
+
+class Saver:
+    """Saves checkpoints during a run: the first state, required ones, and others by time or `every` rounds.
+
+    Each process copies its shards of the state to the host, and a thread writes them while the next rounds train. A
+    state for whose copy the host has no room is written before the run continues. Leaving its `with` block waits for
+    the checkpoint in flight. A run that is interrupted, or left by its caller, first saves its last state. If running
+    rounds have deleted that, the first Ctrl-C waits for them, and saves their state.
+
+    After SIGTERM to any process, all save the next state that they are shown, and stop.
+    """
+
+    def __init__(self, folder: Path, every: int | None, *, donated: bool = False):
+        self._folder, self._every, self._donated = folder, every, donated
+        self._thread = ThreadPoolExecutor(1, _processes.thread_name("checkpoint"))
+        self._writing: Future[None] | None = None
+        self._saved: int | None = None
+        self._next = 0.0
+        self._unsaved: tuple[int, Tree] | None = None
+        self._is_interrupted = self._is_terminated = self._is_paused = self._has_stopped = False
+        self._sigterm = _sigterm.handled(self._terminate)
+
+    def __enter__(self) -> "Saver":
+        self._sigterm.__enter__()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *error: Any) -> None:
+        self._stop_deferring()
+        self._is_paused = False
+        try:
+            # With several processes the others may not have been interrupted, and would not take part in saving.
+            left = kind is not None and not issubclass(kind, Exception) and _processes.count() == 1
+            if left and self._unsaved is not None and not sys.is_finalizing():
+                self._save(*self._unsaved)
+            self._wait()
+        finally:
+            self._thread.shutdown()
+            self._sigterm.__exit__(kind, *error)
+        came_after_last_row = self._is_terminated and not self._has_stopped
+        if came_after_last_row and kind in (None, GeneratorExit):
+            signal.raise_signal(signal.SIGTERM)
+
+    def show(self, step: int, tree: Tree, *, must: bool = False) -> None:
+        """Saves `tree` as `step` if a checkpoint is due; with `must`, always, and returns once it is on disk."""
+        self._stop_deferring()
+        if self._is_interrupted:
+            self._unsaved = step, tree
+            raise KeyboardInterrupt
+        stops, is_early = _processes.any_of(self._is_terminated or _processes.any_stopped(), not self._is_due(step))
+        if stops:
+            self._unsaved = step, tree
+            self._stop()
+        if must or self._saved is None:  # the first at once, so that a state that cannot be saved is an early error
+            self._save(step, tree)
+        elif not is_early:
+            self._save(step, tree, behind=not any(_processes.any_of(not self._has_room(tree))))
+        else:
+            self._unsaved = step, tree
+
+    def pauses(self) -> None:
+        """Notes that the caller of the run goes on, who may never ask for another row."""
+        if _processes.count() == 1:
+            self._is_paused = True
+            if self._is_terminated:
+                self._stop()
+
+    def goes_on(self) -> None:
+        """Notes that the next rounds begin, which delete a donated state."""
+        self._is_paused = False
+        if not self._donated or self._unsaved is None:
+            return
+        may_defer = _sigterm.may_handle() and _processes.count() == 1
+        if may_defer and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, self._defer)
+        self._unsaved = None
+
+    def _terminate(self) -> None:
+        if self._is_paused:
+            self._stop()
+        if not self._is_terminated and _processes.index() == 0:
+            _say("SIGTERM; stopping after the next evaluation, to save the run")
+        self._is_terminated = True
+
+    def _stop(self) -> None:
+        self._is_paused, self._is_terminated = False, True
+        if self._unsaved is not None:
+            self._save(*self._unsaved)
+        self._wait()
+        if _processes.index() == 0:
+            _say(f"{self._folder.parent} is saved at round {self._saved}; --resume continues it")
+        self._has_stopped = True
+        raise _sigterm.Stopped
+
+    def _defer(self, *_: object) -> None:
+        self._stop_deferring()
+        self._is_interrupted = True
+        _say("stopping after the next evaluation, to save the run; Ctrl-C again stops now")
+
+    def _stop_deferring(self) -> None:
+        if signal.getsignal(signal.SIGINT) == self._defer:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    def _is_due(self, step: int) -> bool:
+        if self._every is not None:
+            return step // self._every > (self._saved or 0) // self._every
+        if self._writing is not None and not self._writing.done():
+            return False
+        self._wait()
+        return time.monotonic() >= self._next
+
+    def _has_room(self, tree: Tree) -> bool:
+        """Whether a copy fits on the host. On a CPU, client states that are held once are not copied."""
+        arrays = [x for x in of_clients(tree) if isinstance(x, jax.Array)]
+        if self._donated and jax.default_backend() == "cpu" and is_large(arrays):
+            return False
+        neighbours = min(_processes.joined(), max(_ACCELERATORS // jax.local_device_count(), 1))
+        return neighbours * sum(map(shards.own_bytes, jax.tree.leaves(tree))) <= _ROOM * _machine.host_memory()
+
+    def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
+        self._wait()
+        self._saved, self._unsaved = step, None
+        if behind:
+            self._writing = self._thread.submit(self._write, step, _on_host(tree))
+        else:
+            self._write(step, to_save(tree) if self._donated and not _files.in_bucket(self._folder) else tree)
+
+    def _write(self, step: int, tree: Tree) -> None:
+        began = time.monotonic()
+        checkpoint.save(self._folder, step, tree)
+        now = time.monotonic()
+        self._next = now + max(_PAUSE, (now - began) / _SHARE)
+
+    def _wait(self) -> None:
+        if self._writing is not None:
+            wait([self._writing])  # if this is interrupted, the last save waits for the same future
+            writing, self._writing = self._writing, None
+            writing.result()
+
+
+def _say(text: str) -> None:
+    with contextlib.suppress(RuntimeError, OSError):  # a signal came within another write, or ended the pipe's reader
+        messages.note(text)
+
+
+def _on_host(tree: Tree) -> Tree:
+    """Copies a state, because the run may donate the original."""
+    stores: dict[int, Any] = {}
+
+    def copied(leaf: Any) -> Any:
+        if isinstance(leaf, _offload.Offloaded):
+            return copy.deepcopy(leaf, stores)
+        if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
+            return jnp.copy(leaf)
+        return shards.on_host(leaf)
+
+    return jax.tree.map(copied, tree)

@@ -1,0 +1,1 @@
+"""Calls, initialises and inspects flax modules, for `from_nnx` and `from_linen`."""

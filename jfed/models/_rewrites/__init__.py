@@ -1,0 +1,1 @@
+"""Rewrites the program of any model for mixed precision and gradient checkpointing."""

@@ -1,0 +1,1 @@
+"""Image classifiers: the CNNs of papers, ResNets, MobileNetV2 and a small ViT."""
