@@ -17,6 +17,7 @@ os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + (
 if tuple(map(int, metadata.version("jaxlib").split(".")[:2])) < (0, 11):  # these have a second, quicker code generator
     os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes longer than a run gains
+os.environ["JFED_STRICT"] = "1"
 # Scripts run in a home of their own, where Matplotlib would look for all fonts again.
 os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matplotlib-{os.getuid()}")
 
@@ -35,6 +36,11 @@ MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
 def group_of(item):
     """Returns the name of the programs that a test shares with others, if it does."""
     return next((mark.args[0] for mark in item.iter_markers("xdist_group")), "")
+
+
+def pytest_configure(config):
+    """Makes tests strict, as `JFED_STRICT` does for the programs that they start."""
+    config.addinivalue_line("filterwarnings", "error::jfed.messages.ResultInDoubt")
 
 
 def pytest_addoption(parser):

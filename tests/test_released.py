@@ -17,6 +17,7 @@ from released import comparisons, runs
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, models, report, run
+from jfed.experiment._released import _checksums
 from jfed.experiment.folder import _described
 
 RELEASED = Path(__file__).parent / "released"
@@ -195,7 +196,7 @@ def test_a_pretrained_model_and_its_lora_have_the_checksums_that_released_folder
     model, params = tiny.load(name)
     model = dataclasses.replace(model, name=name)
     work = local.sgd(models.cross_entropy(models.lora(model, params)), optax.sgd(0.1), batch_size=2)
-    assert [_described.described(value).split()[1] for value in (work, model)] == checksums
+    assert [_checksums.described(value).split()[1] for value in (work, model)] == checksums
 
 
 @pytest.mark.slow
@@ -214,7 +215,7 @@ def test_wrappers_for_meshes_keep_the_checksums_that_released_folders_hold():
         "all_reduce eafa1314": collectives.compressed.ring(compress.sign()),
         "map_fn 34485e4b": clients.sharded(mesh.make(1), clients.lanes(1)),
     }
-    assert list(map(_described.described, values.values())) == list(values)
+    assert list(map(_checksums.described, values.values())) == list(values)
 
 
 def test_a_users_wrapper_has_a_checksum_of_its_own():

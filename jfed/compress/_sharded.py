@@ -59,7 +59,7 @@ def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transfor
     The unpacked payload of an earlier link has more leading axes than the packed one. A compressor to which that makes
     a difference sets `after_others` to False.
     """
-    plain = compressor.update.computes_as
+    plain: Any = _marks.of(compressor.update).computes_as
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         if not _may_be_sharded(updates) or (nodes(updates) and not after_others):
