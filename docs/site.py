@@ -37,7 +37,7 @@ GUIDES = (
         "decentralised",
         "accelerators",
     ),
-    *("scale_out", "processes", "large_models", "mesh", "slow_links", "clusters", "deployment"),
+    *("scale_out", "processes", "large_models", "mesh", "slow_links", "clusters", "options", "warnings", "deployment"),
 )
 REFERENCE = ("methods", "reference/index", "limits", "support", "architecture", "contributing", "changelog")
 TOUR = (

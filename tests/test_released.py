@@ -1,4 +1,4 @@
-"""A program written against a released commit (17a483d, 32eecbb, 3ddd1f5) finds what it used, and its runs go on."""
+"""A program written against any of the four releases finds what it used, and its runs go on."""
 
 import dataclasses
 import functools
@@ -13,14 +13,20 @@ import optax
 import problem
 import pytest
 import tiny
+from cases import cases
 from released import comparisons, runs
 from released.surface import described
 
-from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, models, report, run
+from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, messages, models, report, run
 from jfed.experiment._released import _checksums
 from jfed.experiment.folder import _described
 
 RELEASED = Path(__file__).parent / "released"
+RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa"]
+RUNS = [(name, release) for name in runs.RECORDED for release in RELEASES]
+FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:]]
+FOLDERS += [(name, "a63d3aa") for name in (*comparisons.SINCE_A63D3AA, "rows_killed")]
+QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa")]
 NAMES = json.loads((RELEASED / "names.json").read_text())
 
 
@@ -54,7 +60,8 @@ def lost(module):
         for part, text in released.items():
             if part == "fields":
                 fields = now.get(part, "").split()
-                if fields[: len(text.split())] != text.split():
+                is_unpacked = issubclass(getattr(here, name), tuple)
+                if fields[: None if is_unpacked else len(text.split())] != text.split():
                     found[name] = f"fields {fields}, were {text}"
             elif part not in now:
                 found[name] = f"{part} is gone"
@@ -84,7 +91,7 @@ def test_a_parameter_lost_moved_or_newly_required_is_noticed(now, wrong):
     assert bool(missing("loss optimizer * batch_size epochs=", now)) == wrong
 
 
-@pytest.fixture(params=["17a483d", "32eecbb", "3ddd1f5"])
+@pytest.fixture(params=RELEASES)
 def left(request, tmp_path):
     """Runs of a released commit, stopped after two rounds of four, and the models that it ended with."""
     shutil.unpack_archive(RELEASED / f"runs_{request.param}.zip", tmp_path)
@@ -99,8 +106,7 @@ def same(params, end):
         np.testing.assert_allclose(found[name], values, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", runs.RECORDED)
+@pytest.mark.parametrize(("name", "left"), cases(RUNS[0], RUNS[-1], further=RUNS[1:-1]), indirect=["left"])
 def test_a_run_folder_of_the_released_kit_opens_and_resumes(name, left):
     folder, ends = left
     before = report.rows(folder / name)
@@ -131,9 +137,9 @@ def test_a_checkpoint_of_the_released_kit_trains_on(name, left):
 
 
 @pytest.fixture
-def compared(tmp_path):
-    """Folders of `run.compare` at 3ddd1f5, and by name the results that it ended with, also with one more seed."""
-    shutil.unpack_archive(RELEASED / "comparisons_3ddd1f5.zip", tmp_path)
+def compared(release, tmp_path):
+    """Folders of `run.compare` of a release, and by name the results that it ended with, also with one more seed."""
+    shutil.unpack_archive(RELEASED / f"comparisons_{release}.zip", tmp_path)
     return tmp_path, json.loads((tmp_path / "ends.json").read_text())
 
 
@@ -153,7 +159,7 @@ def finished_rows(folder):
     return {path.read_text() for path in runs}
 
 
-@pytest.mark.parametrize("name", comparisons.FOLDERS)
+@pytest.mark.parametrize(("name", "release"), FOLDERS)
 def test_a_comparison_of_the_released_kit_opens(name, compared):
     folder, ends = compared
     page = report.write_page(folder / name).read_text(encoding="utf-8")
@@ -165,13 +171,8 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
             report.read_comparison(folder / name)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[pytest.mark.slow] * (name not in ("two_seeds", "grid")))
-        for name in comparisons.FOLDERS
-    ],
-)
+@pytest.mark.filterwarnings("ignore:compare. the runs of .* were made with")  # under another version of JAX
+@pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in FOLDERS if one not in QUICK]))
 def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, compared):
     folder, ends = compared
     before = finished_rows(folder / name)
@@ -180,13 +181,22 @@ def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", comparisons.FOLDERS)
+@pytest.mark.parametrize(("name", "release"), FOLDERS)
+@pytest.mark.filterwarnings("ignore:compare. the runs of .* were made with")
 def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
     same_results(comparisons.compare(folder / name, more_seeds=1), longer)
     same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
     assert before <= finished_rows(folder / name) or not same_pick
+
+
+@pytest.mark.parametrize("release", ["a63d3aa"])
+def test_a_released_comparison_refuses_other_values_and_doubts_other_objects(compared):
+    with pytest.raises(ValueError, match="decay was 0.9, is 0.8"):
+        comparisons.compare(compared[0] / "rows", decay=0.8)
+    with pytest.raises(messages.RunChanged, match="the uplink of scaffold may differ"):
+        comparisons.compare(compared[0] / "objects", uplink=compress.top_k(0.1))
 
 
 @pytest.mark.parametrize(

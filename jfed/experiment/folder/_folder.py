@@ -115,6 +115,7 @@ def read_cell(folder: Path) -> Held | None:
     """Reads the config of a cell; None if it has no folder yet."""
     if not (folder / "config.json").exists():
         return None
+    _formats.check_file(folder / "config.json", _formats.RUN)
     try:
         whole = _files.read_json(folder / "config.json")
         if "cell" not in whole:

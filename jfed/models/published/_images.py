@@ -46,7 +46,7 @@ def settings_in(folder: Path) -> Settings:
     path, config = folder / "preprocessor_config.json", folder / "config.json"
     found = {name: value for name, value in _hub.settings(path).items() if value is not None}
     if "crop_size" in found and config.is_file():
-        # Commit 3ddd1f5 saved `side` as crop_size alone, in a file of one line beside an indented config.json.
+        # Version 0.3 saved `side` as crop_size alone, in a file of one line beside an indented config.json.
         if b"\n" not in path.read_bytes() and config.read_bytes().startswith((b"{\n  ", b"{\r\n  ")):
             found.setdefault("do_center_crop", True)
     return found

@@ -1,0 +1,66 @@
+"""One table of options, and the function that resolves their values."""
+
+import inspect
+import runpy
+
+import pytest
+from compared import cells_of
+from started import HOUSE
+
+from jfed import algorithms, declare, messages, run
+from jfed.experiment import command, options, registry
+from jfed.experiment.plan import _ambiguous, _recipe
+from jfed.experiment.plan._resolving import resolve
+
+
+def test_the_manual_and_the_help_have_the_rows_of_the_table(capsys):
+    assert runpy.run_path(HOUSE / "docs" / "option_table.py")["PAGE"] == (HOUSE / "docs" / "options.md").read_text()
+    with pytest.raises(SystemExit):
+        command.compare(["--help"])
+    shown = capsys.readouterr().out
+    assert all(f"--{name.replace('_', '-')}" in shown for name in options.names("call", "recipe", "reader"))
+
+
+def test_each_row_has_its_use():
+    assert {*options.names("sgd", "recipe"), "loss"} == inspect.signature(_recipe.sgd).parameters.keys()
+    assert {*options.names("call")} - inspect.signature(run.compare).parameters.keys() == {"seed"}
+
+
+def test_each_value_has_its_source_and_its_receiver():
+    given = {"method": algorithms.heterofl, "tune": {"decay": [0.9]}, "grid": {}, "epochs": 3, "remat": True}
+    found = resolve(given, asked={"decay"}, of_protocol={"batch_size": 7}, of_data={"standardise": True, "epochs": 2})
+    assert {name: found[name] for name in found.keys() - {"method", "tune", "grid"}} == {
+        "learning_rate": (0.05, "default", "by name"),
+        "clip": (1.0, "declared", "recipe"),
+        "standardise": (True, "data", "recipe"),
+        "epochs": (3, "given", "by name"),
+        "remat": (True, "given", "nobody"),
+        "decay": (None, "tried", "recipe"),
+        "batch_size": (7, "protocol", "by name"),
+    }
+
+
+def test_a_repeated_list_to_tune_adds_its_values(monkeypatch):
+    def stop(**arguments):
+        raise ValueError(arguments["tune"])
+
+    monkeypatch.setattr(command, "run_comparison", stop)
+    with pytest.raises(SystemExit, match=r"'mu': \[1, 2, 3\], 'epochs': \[4\]"):
+        command.compare("--methods fedprox --tune mu=1,2 --tune epochs=4 mu=2,3".split())
+
+
+def test_a_declaration_that_gives_the_servers_rate_to_the_clients_is_warned_of():
+    def check(**declared):
+        _ambiguous.warn(cells_of([declare.method("Mine", **declared)(lambda work, learning_rate=1.0: None)]), {})
+
+    with pytest.warns(messages.DoubtfulComparison, match="at_server"):
+        check()
+    check(at_server=())
+    check(at_server=("learning_rate",))
+    _ambiguous.warn(cells_of(list(registry.spellings("method")), momentum=0.9), {})
+
+
+def test_an_epsilon_that_is_not_that_of_privacy_is_warned_of():
+    with pytest.warns(messages.NoPrivacyGuarantee, match="fedkseed:epsilon"):
+        _ambiguous.warn(cells_of(["fedavg", "fedkseed"], epsilon=8.0), {"epsilon": 8.0})
+    _ambiguous.warn(cells_of(["fedavg"], epsilon=8.0), {"epsilon": 8.0})

@@ -1,0 +1,92 @@
+"""Warnings have categories, and those that put a result in doubt stay with the run."""
+
+import json
+import logging
+import re
+import warnings
+
+import pytest
+from compared import TEST, TRAIN, compared
+from started import HOUSE
+
+from jfed import algorithms, data, experiment, messages, report
+from jfed.experiment import command
+
+TEXT = "<b>$5_a</b> is odd. Check it."
+
+
+def doubt():
+    messages.warn(messages.DoubtfulTraining, "<b>$5_a</b> is odd", "check it")
+
+
+@pytest.fixture
+def totals(tmp_path):
+    rows = [(10 + i % 7, 100.5 + 3 * i) for i in range(20)]
+    lines = [("a", "y"), *rows, map(sum, zip(*rows, strict=True))]
+    (path := tmp_path / "totals.csv").write_text("".join(f"{a},{y}\n" for a, y in lines))
+    return path
+
+
+def test_every_warning_and_note_goes_through_this_module():
+    direct = re.compile(r'warnings\.warn\(|print\(\s*f?"jfed:')
+    assert [path.name for path in (HOUSE / "jfed").rglob("*.py") if direct.search(path.read_text())] == ["messages.py"]
+
+
+def test_a_warning_points_to_the_line_of_the_user(totals):
+    with pytest.warns(messages.DoubtfulData, match="sums of those above") as caught:
+        data.read_table(totals, label="y")
+    assert caught[0].filename == __file__
+
+
+def test_the_logger_hides_notes(capsys, caplog):
+    messages.note("100 % shown")
+    with caplog.at_level(logging.WARNING, "jfed"):
+        messages.note("hidden")
+    assert capsys.readouterr().err == "jfed: 100 % shown\n"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_comparison_shows_hidden_doubts_wherever_it_shows_results(totals, tmp_path):
+    def mine(work, **options):
+        doubt()
+        messages.warn(messages.SlowOrLarge, "It is slow")
+        return algorithms.fedavg(work, **options)
+
+    table = data.read_table(totals, label="y")
+    compared([mine], tmp_path / "out", model="mlp:2", train=table, test=None, rounds=2)
+    result = report.read_comparison(tmp_path / "out")
+    assert [one.category for one in result.warnings] == ["DoubtfulData", "DoubtfulTraining"]
+    assert str(result).endswith(TEXT) and r"\$5\_a" in result.table(style="latex")
+    assert "&lt;b&gt;$5_a" in report.write_page(result.folder).read_text()
+    assert TEXT in json.loads((result.folder / "summary.json").read_text())["jfed_warnings"][1]
+    assert result.run.summary == result.summary
+    assert messages.doubts_of(data.population(table.examples, [21])) == result.warnings[:1]
+    assert not messages.doubts_of((TRAIN, TEST))
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_strict_comparison_refuses_before_it_writes_and_leaves_the_filters(totals, tmp_path):
+    out, filters = tmp_path / "out", list(warnings.filters)
+    with pytest.raises(messages.DoubtfulData):
+        compared(["fedavg"], out, model="mlp:2", train=data.read_table(totals, label="y"), test=None, strict=True)
+    with pytest.raises(SystemExit, match="error: .*sums of those above"):
+        command.compare(f"--methods fedavg --data {totals} --label y --out {out} --strict".split())
+    assert not out.exists()
+    doubt()
+    assert warnings.filters[-len(filters) :] == filters
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_script_keeps_what_it_doubted_before_it_had_a_folder(tmp_path, monkeypatch, capsys):
+    def main(options):
+        doubt()
+        whole, summary = experiment.over_seeds("mine", options, lambda run, key: {"accuracy": 1.0})
+        experiment.conclude(whole, "Mine", {}, summary)
+
+    monkeypatch.setattr("sys.argv", ["mine.py", "--out", str(tmp_path)])
+    experiment.cli(main, experiment.Options, smoke={})
+    *_, below_table, summary = capsys.readouterr().out.splitlines()
+    assert TEXT in below_table and json.loads(summary)["jfed_warnings"] == [below_table]
+    monkeypatch.setattr("sys.argv", ["mine.py", "--strict"])
+    with pytest.raises(SystemExit, match="is odd"):
+        experiment.cli(main, experiment.Options, smoke={})
