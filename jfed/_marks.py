@@ -7,6 +7,8 @@ names of results still holds, since such a wrapper has the same ones.
 
 import dataclasses
 import functools
+import inspect
+import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -30,7 +32,8 @@ class Interface:
 class Marks(Interface):
     """All marks of a function."""
 
-    function: Any = None  # for which they were made
+    owner: Callable[[], Any] = lambda: None  # returns the function for which they were made
+    copied_from: Callable | None = None  # the function whose marks this wrapper had copied
     features_and_logits: Callable | None = None  # computes a classifier's `apply` and the input of its head
     scales_bytes: bool = False  # a model divides bytes by 255
     independent: bool = False  # the examples of a batch do not influence each other
@@ -44,17 +47,32 @@ class Marks(Interface):
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 
 
+class _Owner:
+    """A weak reference that can be pickled; a cycle would keep the arrays of a function until the next collection."""
+
+    def __init__(self, function: Callable):
+        self._get = weakref.ref(function) if type(function).__weakrefoffset__ else lambda: function
+
+    def __call__(self) -> Any:
+        return self._get()
+
+    def __reduce__(self) -> tuple:
+        return _Owner, (self(),)
+
+
 def of(function: Any) -> Marks:
     """The marks that hold for a function."""
     marks = _held(function)
-    if marks.function is function:
+    if marks.owner() is function:
         return marks
-    return Marks(**{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)})
+    return Marks(
+        copied_from=marks.owner(), **{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)}
+    )
 
 
 def add(function: _Function, **marks: Any) -> _Function:
     """Declares fields of `Marks` for a function, and returns it."""
-    setattr(function, _ATTRIBUTE, dataclasses.replace(of(function), function=function, **marks))
+    setattr(function, _ATTRIBUTE, dataclasses.replace(of(function), owner=_Owner(function), **marks))
     return function
 
 
@@ -66,14 +84,17 @@ def carry(inner: Callable, wrapper: _Function, *names: str) -> _Function:
 def in_place_of(inner: Callable, wrapper: _Function) -> _Function:
     """Declares that a wrapper computes the same as the function inside it, so all marks hold; returns the wrapper."""
     marks = of(inner)
-    setattr(wrapper, _ATTRIBUTE, dataclasses.replace(marks, function=wrapper, computes_as=marks.computes_as or inner))
+    setattr(
+        wrapper, _ATTRIBUTE, dataclasses.replace(marks, owner=_Owner(wrapper), computes_as=marks.computes_as or inner)
+    )
     return wrapper
 
 
-def copied_from(function: Any) -> Callable | None:
-    """The function whose marks a wrapper has copied; None if it has its own, or none."""
-    owner = _held(function).function
-    return None if owner is function else owner
+def with_signature(inner: Callable, wrapper: _Function) -> _Function:
+    """Like `in_place_of`, for the decorator of a public function, whose name, text and defaults tools may read."""
+    functools.update_wrapper(wrapper, inner, (*functools.WRAPPER_ASSIGNMENTS, "__defaults__", "__kwdefaults__"))
+    vars(wrapper)["__signature__"] = inspect.signature(inner)
+    return in_place_of(inner, wrapper)
 
 
 def behind_partial(function: Any) -> Any:

@@ -4,6 +4,7 @@ import contextvars
 import dataclasses
 import functools
 import inspect
+import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -19,13 +20,12 @@ class Origin(NamedTuple):
     factory: Callable
     args: tuple
     kwargs: dict[str, Any]
-    result: Any
+    others: tuple  # the fields of its result, with None for those that have this origin
 
 
 def recorded(factory: _Function) -> _Function:
     """Marks the functions that a public factory makes with its call; the factories that it calls are not recorded."""
 
-    @functools.wraps(factory)
     def make(*args: Any, **kwargs: Any) -> Any:
         if _is_inside.get():
             return factory(*args, **kwargs)
@@ -35,24 +35,46 @@ def recorded(factory: _Function) -> _Function:
         finally:
             _is_inside.reset(outside)
         given = {id(function) for argument in (*args, *kwargs.values()) for function in _functions(argument)}
-        for function in _functions(result):
-            if id(function) not in given and _is_new(function):
-                _marks.add(function, origin=Origin(make, args, kwargs, result))
+        made = {id(one): one for one in _functions(result) if id(one) not in given and _is_new(one)}
+        others = tuple(None if id(part) in made else part for part in _fields(result))
+        origin = Origin(make, _copied(args), _copied(kwargs), others)
+        for function in made.values():
+            _marks.add(function, origin=origin)
         return result
 
-    return cast(_Function, _marks.in_place_of(factory, make))
+    return cast(_Function, _marks.with_signature(factory, make))
 
 
 def of(value: Any) -> Origin | None:
     """The call that made a function, or a record of functions that has not been changed since."""
-    origins = (_marks.of(function).origin for function in _functions(value))
-    return next((origin for origin in origins if origin and (origin.result is value or callable(value))), None)
+    if callable(value):
+        return _marks.of(value).origin
+    fields = _fields(value)
+    origins = [_marks.of(part).origin if callable(part) else None for part in fields]
+    for origin in filter(None, origins):
+        others = [None if own is origin else part for part, own in zip(fields, origins, strict=True)]
+        if len(others) == len(origin.others) and all(map(operator.is_, others, origin.others)):
+            return origin
+    return None
+
+
+def _copied(value: Any) -> Any:
+    """Copies lists and dicts, which their owner may change later."""
+    if isinstance(value, dict):
+        return {name: _copied(x) for name, x in value.items()}
+    if isinstance(value, list):
+        return list(map(_copied, value))
+    return tuple(map(_copied, value)) if type(value) is tuple else value
+
+
+def _fields(value: Any) -> tuple:
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return tuple(getattr(value, "__dict__", {}).values())
+    return value if isinstance(value, tuple) else (value,)
 
 
 def _functions(value: Any) -> list[Callable]:
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        value = tuple(getattr(value, "__dict__", {}).values())
-    return [part for part in (value if isinstance(value, tuple) else [value]) if callable(part)]
+    return list(filter(callable, _fields(value)))
 
 
 def _is_new(function: Callable) -> bool:

@@ -131,10 +131,11 @@ def metrics(**orders: Callable) -> Callable[[_Function], _Function]:
 
     It decorates the `metrics`, `evaluate` or `summarise` of a comparison.
 
-    >>> @metrics(brier=min)
-    ... def calibration(params, batch): ...
-    >>> orders_of(calibration)
-    {'brier': <built-in function min>}
+    >>> @metrics(miss=min)
+    ... def misses(params, batch):
+    ...     return {"miss": (abs(batch["x"] @ params - batch["y"]), 1.0)}  # the total and the count of each example
+    >>> orders_of(misses)
+    {'miss': <built-in function min>}
     """
     for name, order in orders.items():
         if order not in (min, max):

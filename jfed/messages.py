@@ -7,13 +7,12 @@ Notes say what jfed has chosen. They go to stderr through the logger "jfed"; its
 """
 
 import contextlib
-import functools
 import logging
 import os
 import sys
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar, cast
 
 import jax
@@ -147,7 +146,6 @@ def collected(on_each: Callable[[Doubt], None] = lambda doubt: None) -> Iterator
 def passes_doubts_on(function: _Function) -> _Function:
     """Lets the arrays that a function returns keep its doubts, and those of its arguments, for a later run."""
 
-    @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         with collected() as raised:
             result = function(*args, **kwargs)
@@ -157,7 +155,7 @@ def passes_doubts_on(function: _Function) -> _Function:
                 weakref.finalize(array, _of_arrays.pop, id(array), None)
         return result
 
-    return cast(_Function, _marks.in_place_of(function, call))
+    return cast(_Function, _marks.with_signature(function, call))
 
 
 def doubts_of(tree: Any) -> list[Doubt]:
@@ -167,6 +165,9 @@ def doubts_of(tree: Any) -> list[Doubt]:
 
 
 def _arrays(tree: Any) -> list[Any]:
+    """Any dict counts, also one whose keys JAX cannot sort."""
+    if isinstance(tree, Mapping | list | tuple):
+        return [x for part in (tree.values() if isinstance(tree, Mapping) else tree) for x in _arrays(part)]
     return [x for x in jax.tree.leaves(tree) if getattr(x, "ndim", 0)]
 
 

@@ -3,6 +3,7 @@
 import gc
 import os
 import tempfile
+import time
 from importlib import metadata
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
@@ -22,11 +23,13 @@ os.environ["JFED_STRICT"] = "1"
 os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matplotlib-{os.getuid()}")
 
 import jax
+import pytest
 
 jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_traceback_in_locations_limit", 0)  # only profilers read them
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
+BEGAN = time.monotonic()
 collect_ignore = ["accelerators.py"]  # a script that sets its own environment
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
@@ -45,6 +48,12 @@ def pytest_configure(config):
 
 def pytest_addoption(parser):
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
+    parser.addoption("--seconds", type=float, help="skip the tests that have not begun after this time")
+
+
+def pytest_runtest_setup(item):
+    if item.config.option.seconds and time.monotonic() - BEGAN > item.config.option.seconds:
+        pytest.skip("--seconds are over")
 
 
 def runs_slow_cases(config):

@@ -1529,7 +1529,7 @@ FAULTS = [
     ),
     Fault(
         "profile: layers inside a jit or a scan share one row",
-        "jfed/_programs/_scopes.py",
+        "jfed/models/_rewrites/_scopes.py",
         "if reads_parameter and eqn.primitive.name in _HOLD_PROGRAMS:",
         "if False:",
         "tests/experiment/test_profiling.py -k calls_and_loops",
@@ -3142,8 +3142,12 @@ def is_found(fault: Fault) -> bool:
     with tempfile.TemporaryDirectory() as name:
         planted(fault, Path(name))
         command = [sys.executable, "-m", "pytest", "-x", "-q", *fault.tests.split()]
-        ran = subprocess.run(command, cwd=name, env=os.environ | {"PYTHONPATH": name}, capture_output=True, text=True)
-    if ran.returncode not in (0, 1):
+        env = os.environ | {"PYTHONPATH": name}
+        for cases in ("not slow", "slow"):
+            ran = subprocess.run([*command, "-m", cases], cwd=name, env=env, capture_output=True, text=True)
+            if ran.returncode not in (0, 5):  # 5: there is no such case
+                break
+    if ran.returncode not in (0, 1, 5):
         raise RuntimeError(f"{fault.name}: pytest did not run its tests:\n{ran.stdout[-2000:]}{ran.stderr[-2000:]}")
     return ran.returncode == 1
 

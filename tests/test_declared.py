@@ -56,7 +56,9 @@ def test_undeclared_matrices_named_a_and_b_are_a_guess_that_is_shown(rank, guess
 
 def test_negated_scores_rise_and_other_negatives_keep_their_order():
     assert {*map(known_order, "neg_cross_entropy negMSE val_neg_kl minus_distance negative_recall".split())} == {max}
-    assert {*map(known_order, "negative_loss false_negative_rate negative_log_likelihood".split())} == {min}
+    assert {
+        *map(known_order, "neg_log_prob_loss negative_error false_negative_rate negative_log_likelihood".split())
+    } == {min}
 
 
 def test_an_infinite_test_loss_is_divergence_only_beside_a_huge_training_loss():

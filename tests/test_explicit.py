@@ -191,7 +191,8 @@ expected = functools.cache(lambda name: result(name, "automatic"))  # which othe
 @pytest.mark.parametrize("in_context", cases(True, further=[False]))
 @pytest.mark.parametrize("name", cases("data_parallel", further=[name for name in USES if name != "data_parallel"]))
 def test_explicit_axes_give_the_result_of_automatic_ones(name, in_context):
-    axes.assert_close(result(name, "explicit", in_context), expected(name))
+    wanted = expected(name)  # first, so that no model is loaded and cached on an explicit mesh
+    axes.assert_close(result(name, "explicit", in_context), wanted)
 
 
 ON_HOST = {"split_model", "stream preassigned", "sweep", "pretrained"}  # loops and loaders, which are never traced

@@ -141,7 +141,7 @@ FEWER = models.mlp(4, 2)
 
 @pytest.mark.parametrize("call", [lambda: train(FEWER), lambda: evaluate(models.metrics(FEWER), FEWER)])
 def test_fewer_outputs_than_classes_are_warned_of_once_before_compiling(call):
-    with pytest.warns(UserWarning, match="labels go up to 2.*give the model 3 outputs") as warned:
+    with pytest.warns(UserWarning, match="labels go up to 2.*Give the model 3 outputs") as warned:
         call()
     assert len(warned) == 1
 
@@ -150,7 +150,7 @@ def test_fewer_outputs_than_classes_are_warned_of_once_before_compiling(call):
 def test_iterate_warns_of_fewer_outputs_too():
     method = algorithms.fedavg(local.sgd(models.cross_entropy(FEWER), optax.sgd(0.1), batch_size=4))
     clients = data.population({"x": X, "y": Y}, [2, 4])
-    with pytest.raises(UserWarning, match="give the model 3 outputs"):
+    with pytest.raises(UserWarning, match="Give the model 3 outputs"):
         next(run.iterate(method, SAMPLER, clients, method.init(zeros(FEWER)), KEY, rounds=1))
 
 

@@ -10,7 +10,6 @@ import pytest
 
 from jfed import mesh, models, tree
 from jfed._programs import _jaxpr, _probe
-from jfed._training import _influence
 from jfed.experiment.folder._described import described
 
 
@@ -22,7 +21,7 @@ def test_a_name_in_the_text_of_a_program_is_no_dtype():
 
 
 def test_a_probe_that_cannot_run_a_program_warns_and_finds_nothing(monkeypatch):
-    monkeypatch.setattr(_influence, "jaxpr_as_fun", None)
+    monkeypatch.setattr(_probe, "jaxpr_as_fun", None)
     with pytest.warns(UserWarning, match="cannot examine this program.*`real`"):
         assert not _probe.influence_each_other(lambda w, x: x - 0.123 * jnp.mean(x), 1.0, jnp.ones(4))
 

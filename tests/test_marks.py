@@ -26,7 +26,9 @@ def traced(function, model):
 
 @pytest.mark.parametrize("around", AROUND)
 def test_features_never_bypass_a_wrapper_but_pass_through_jit(around):
-    halved, jitted = (around(models.Model(PLAIN.init, apply)) for apply in (HALVED, jax.jit(PLAIN.apply)))
+    halved, jitted = (
+        around(models.Model(PLAIN.init, apply)) for apply in (HALVED, jax.jit(jax.checkpoint(PLAIN.apply)))
+    )
     with pytest.raises(ValueError, match="models.classifier"):
         traced(halved.features_and_logits, halved)
     assert traced(jitted.features_and_logits, jitted) == traced(around(PLAIN).features_and_logits, jitted)

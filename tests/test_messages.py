@@ -5,11 +5,12 @@ import logging
 import re
 import warnings
 
+import optax
 import pytest
 from compared import TEST, TRAIN, compared
 from started import HOUSE
 
-from jfed import algorithms, data, experiment, messages, report
+from jfed import algorithms, data, experiment, local, messages, privacy, report
 from jfed.experiment import command
 
 TEXT = "<b>$5_a</b> is odd. Check it."
@@ -90,3 +91,12 @@ def test_a_script_keeps_what_it_doubted_before_it_had_a_folder(tmp_path, monkeyp
     monkeypatch.setattr("sys.argv", ["mine.py", "--strict"])
     with pytest.raises(SystemExit, match="is odd"):
         experiment.cli(main, experiment.Options, smoke={})
+
+
+def test_labels_are_checked_also_in_a_grid_and_behind_the_probe_of_dp_sgd(tmp_path):
+    def work(loss, learning_rate):
+        return privacy.private_examples(local.sgd(loss, optax.sgd(learning_rate), batch_size=4), clip=1.0, noise=1.0)
+
+    signs, grid = TRAIN | {"y": TRAIN["y"] % 2 * 2 - 1}, {"learning_rate": [0.1, 0.2]}
+    with pytest.raises(messages.DoubtfulData, match="-1 and 1"):
+        compared(["fedavg"], tmp_path, model="mlp:2", train=signs, test=0.2, work=work, grid=grid)

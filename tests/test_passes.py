@@ -68,6 +68,7 @@ def test_a_single_pass_has_the_program_of_jax():
     assert program(statistics.vjp) == program(jax.vjp)
 
 
+@pytest.mark.slow
 def test_workers_on_devices_take_the_mean_of_their_passes():
     def loss(params, batch, key):
         return forward(params, batch[0]) + forward(params, 3 * batch[0])

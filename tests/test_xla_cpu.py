@@ -120,6 +120,7 @@ print(sum("XLAEigen" in name.read_text() for name in pathlib.Path("/proc/self/ta
 
 @pytest.mark.skipif(sys.platform != "linux" or jax.__version_info__ < (0, 10), reason="needs named threads in /proc")
 @pytest.mark.parametrize(("chosen", "threads"), [({}, 2), ({"NPROC": "3"}, 3)])
+@pytest.mark.slow
 def test_on_one_core_xla_gets_two_threads_unless_the_user_chooses(chosen, threads):
     env = {"JAX_PLATFORMS": "cpu", "PYTHONPATH": os.pathsep.join(sys.path)} | chosen
     done = subprocess.run([sys.executable, "-c", ON_ONE_CORE], env=env, capture_output=True, text=True, check=True)

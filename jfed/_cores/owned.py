@@ -5,6 +5,7 @@ closes over them instead, and the algorithm's `round` holds the program.
 """
 
 import functools
+import inspect
 import threading
 import weakref
 from collections.abc import Callable
@@ -19,6 +20,8 @@ _KEPT = 256  # programs of one algorithm, which may get a new sampler in each ca
 
 
 class _Programs(dict[tuple, Jitted]):
+    owner: Any = None  # since `functools.wraps` copies them to a wrapper
+
     def __reduce__(self) -> tuple:
         return _Programs, ()  # a pickled function compiles again
 
@@ -44,7 +47,7 @@ class OwnedJit:
 
     def _program(self, static: tuple) -> Jitted:
         with self._lock:
-            held = getattr(_owner(static), "__dict__", vars(self)).setdefault("_jfed_programs", _Programs())
+            held = self._held_by(_owner(static))
             program = held.pop((self, static), None)
             if program is None:
                 program = jit(functools.partial(self._function, *static), donate=self._donate)
@@ -53,6 +56,16 @@ class OwnedJit:
             if len(held) > _KEPT:
                 del held[next(iter(held))]
         return program
+
+    def _held_by(self, owner: Any) -> _Programs:
+        owner = owner.__self__ if inspect.ismethod(owner) else owner
+        if not isinstance(getattr(owner, "__dict__", None), dict):
+            owner = self
+        held = vars(owner).get("_jfed_programs")
+        if held is None or held.owner is not owner:
+            held = vars(owner)["_jfed_programs"] = _Programs()
+            held.owner = owner
+        return held
 
 
 def _owner(static: tuple) -> Any:

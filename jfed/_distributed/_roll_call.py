@@ -48,7 +48,8 @@ def _call(host: str, port: int, checksum: bytes, others: int) -> bool:
             while len(checksums) < others:
                 server.settimeout(max(deadline - time.monotonic(), _PAUSE))
                 task = open_sockets.enter_context(server.accept()[0])
-                checksums[task] = _received(task, len(checksum), deadline)
+                if len(greeting := _received(task, len(checksum), deadline)) == len(checksum):  # or it is no task
+                    checksums[task] = greeting
         if set(checksums.values()) != {checksum}:
             return False
         for task in checksums:
@@ -61,7 +62,7 @@ def _answer(host: str, port: int, checksum: bytes) -> bool:
     while time.monotonic() < deadline:
         try:
             first = socket.create_connection((host, port), timeout=PATIENCE)
-        except ConnectionRefusedError:
+        except OSError:
             time.sleep(_PAUSE)
             continue
         with first:

@@ -236,10 +236,11 @@ def scanned_with(parameters: Mapping[str, Any], inputs: int) -> tuple[int, int]:
     return consts, carry
 
 
-def digest(closed: ClosedJaxpr) -> str:
+def digest(closed: ClosedJaxpr, *, up_to_rounding: bool = False) -> str:
     """A checksum of what a program computes, with all its constants, which is the same in every process.
 
     It does not depend on names, on the order of operations, on calls, or on operations whose results are not used.
+    With `up_to_rounding`, neither does it depend on `jax.checkpoint` or on the precision of products.
 
     >>> half, third = (digest(jax.make_jaxpr(lambda x: x / n)(1.0)) for n in (2, 3))
     >>> half == digest(jax.make_jaxpr(jax.jit(lambda y: y / 2))(1.0)) != third
@@ -261,7 +262,10 @@ def digest(closed: ClosedJaxpr) -> str:
     def of_operation(eqn: JaxprEqn, operands: list[str]) -> list[str]:
         if (body := callee(eqn)) is not None:
             return of_results(body, operands)
-        parameters = sorted((name, described(x)) for name, x in eqn.params.items() if name != "name")
+        if up_to_rounding and eqn.primitive.name.startswith(("remat", "checkpoint")) and "jaxpr" in eqn.params:
+            return of_results(eqn.params["jaxpr"], operands)
+        ignored = ("name", "precision") if up_to_rounding else ("name",)
+        parameters = sorted((name, described(x)) for name, x in eqn.params.items() if name not in ignored)
         whole = hashed(eqn.primitive.name, parameters, operands)
         return [f"{whole}{place}" for place in range(len(eqn.outvars))]
 
@@ -286,7 +290,7 @@ def digest(closed: ClosedJaxpr) -> str:
 def compute_the_same(functions: Sequence[Callable], *args: Any) -> bool:
     """Whether functions have one program for these arguments; False if one of them cannot take them."""
     try:
-        return len({digest(jax.make_jaxpr(function)(*args)) for function in functions}) == 1
+        return len({digest(jax.make_jaxpr(function)(*args), up_to_rounding=True) for function in functions}) == 1
     except (TypeError, ValueError, LookupError):
         return False
 

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _machine, _marks
+from jfed import _machine, _marks, messages
 from jfed._programs import _jaxpr
 from jfed._programs._content import content
 from jfed.core import Tree
@@ -83,6 +83,8 @@ def _traced(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tupl
         try:
             # A function of its own, since JAX would keep the trace, with values of a surrounding one.
             return jax.make_jaxpr(lambda *args: function(*args))(params, some, *rest)
+        except messages.ResultInDoubt:  # which may be raised only once
+            raise
         except Exception:  # the caller's own trace fails too, and says so in its own place
             pass
     return None

@@ -151,6 +151,7 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
     return part(to_train, kept), part(~to_train, size - kept)
 
 
+@messages.passes_doubts_on
 def client(population: Population, i: int) -> Tree:
     """Returns the examples of client `i`: a tree of numpy arrays [size_i, ...] on the host.
 
@@ -182,6 +183,7 @@ def owner(population: Population) -> np.ndarray:
     return out
 
 
+@messages.passes_doubts_on
 def align(*parts: tuple[Population, Sequence[str]]) -> tuple[Any, ...]:
     """Gives all parts of a data set the same clients in the same order.
 
@@ -220,6 +222,7 @@ def align(*parts: tuple[Population, Sequence[str]]) -> tuple[Any, ...]:
     return *aligned, names
 
 
+@messages.passes_doubts_on
 def few_of_each(key: jax.Array, examples: Any, *, each: int, label: str = "y") -> dict[str, Any]:
     """Draws the same number of examples of every class, without replacement, class by class.
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jfed import messages
 from jfed._storage import _files, _formats
 from jfed.core import Tree
 from jfed.data._checks import MOST_ROWS, native, row_of, rows_like, sizes, stored, unmasked
@@ -37,6 +38,7 @@ class Source(NamedTuple):
     load: Callable[[int], Tree]
 
 
+@messages.passes_doubts_on
 def on_host(examples: Tree, size: Any) -> Source:
     """Makes a source from arrays in client order, in host memory or memory-mapped, without a copy.
 

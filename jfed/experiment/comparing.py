@@ -17,11 +17,11 @@ from jfed import _validate, declare, messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment import protocols
+from jfed.experiment import _released, protocols
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder, _repeat, _stamped
 from jfed.experiment.options import OPTIONS, names, table
-from jfed.experiment.plan import _alone, _ambiguous, _by_name, _data, _design, _following, _models
+from jfed.experiment.plan import _alone, _by_name, _data, _design, _following, _metrics, _models
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.training import _jobs, _running
 from jfed.experiment.training._beginning import in_folder
@@ -180,17 +180,20 @@ def _compared(design: _design.Design, options: Values, doubts: list[messages.Dou
             "or give `seeds`, their number, to train them all."
         )
 
+    folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.stored(out)
+    resumes = options["resume"] or job is not None or isinstance(out, report.Run)
+    if resumes and folder is not None and "words" in _data.reader_options(options["train"]):
+        options = _released.with_categories(options, folder)
     followed = protocols.named(options["protocol"]) if "protocol" in options else None
     with messages.collected() as of_cells:
         design, cells, examples = _resolved(design, options, followed)
         goal, orders = _goal(cells, options, followed)
     seeds = _jobs.number_of_seeds(job, options["seeds"])
+    shared = collections.ChainMap(*design.settings.values(), design.shared)
     chosen = _jobs.chosen(job, cells, seeds)
-    folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.stored(out)
-    resumes = options["resume"] or job is not None or isinstance(out, report.Run)
     with _processes.apart():
         _check_storage(folder, job, goal)
-        tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples)
+        tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples, shared)
     with messages.collected() as of_goal:
         _show_guessed_order(cells, goal, orders)
 
@@ -242,9 +245,8 @@ def _resolved(
     cells = _design.cells(design, examples, protocol)
     if protocol is not None and (with_alone := _alone.added(design, cells)) is not None:
         design, cells = with_alone, _design.cells(with_alone, examples, protocol)
-    _ambiguous.warn(cells, collections.ChainMap(*design.settings.values(), design.shared))
     _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
-    return design, cells, examples
+    return design, [_metrics.added(cell, options["metric"]) for cell in cells], examples
 
 
 def _goal(

@@ -87,7 +87,7 @@ _ROWS = (
     Option("client_state", "any", "call", "device, sharded, host or disk; by default the first that has room",
            single=True, **_OF_THIS_CALL),
     Option("protocol", "any", "call", "a paper's clients, test set, recipe and model, such as pfllib or moon"),
-    Option("metric", "text", "call", "to tune by and to show; by default accuracy, or rmse for a regression",
+    Option("metric", "text", "call", "to tune by and show, such as top5_accuracy; by default accuracy or rmse",
            single=True),
     Option("order", "any", "call", "min if less of the metric is better, max if more is"),
     Option("last", "number", "call", "the number, or the share, of evaluations whose mean is a run's result",

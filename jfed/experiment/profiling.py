@@ -14,13 +14,13 @@ import jax
 import numpy as np
 
 from jfed import _marks, clients, models
-from jfed._programs._scopes import Layers
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import protocols
 from jfed.experiment.cell import Cell, initial
 from jfed.experiment.options import OPTIONS
 from jfed.experiment.plan import _by_name, _data, _design, _following
 from jfed.experiment.plan._by_name import Values
+from jfed.models._rewrites._scopes import Layers
 from jfed.models.losses import criterion_of
 from jfed.models.precision import _transformed
 from jfed.run.rounds import sampled_round

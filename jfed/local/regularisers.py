@@ -34,7 +34,7 @@ def clip_gradient(max_norm: float | jax.Array) -> optax.GradientTransformation:
         factor = jnp.minimum(max_norm / (norm + _EPSILON), 1.0)
         return jax.tree.map(lambda g: (g * factor).astype(g.dtype), gradient)
 
-    return _with_switch(clipped)
+    return with_switch(clipped)
 
 
 def decay_weights(strength: float | jax.Array) -> optax.GradientTransformation:
@@ -43,7 +43,7 @@ def decay_weights(strength: float | jax.Array) -> optax.GradientTransformation:
     def decayed(gradient: Tree, params: Tree) -> Tree:
         return jax.tree.map(lambda g, w: (g + strength * w).astype(g.dtype), gradient, params)
 
-    return _with_switch(decayed)
+    return with_switch(decayed)
 
 
 def switched_off(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
@@ -59,7 +59,9 @@ def switched_off(optimizer: optax.GradientTransformation) -> optax.GradientTrans
     return optimizer._replace(init=init_fn)
 
 
-def _with_switch(change: Callable[[Tree, Tree], Tree]) -> optax.GradientTransformation:
+def with_switch(change: Callable[[Tree, Tree], Tree]) -> optax.GradientTransformation:
+    """Makes a regulariser of `change(gradient, params) -> gradient`."""
+
     def update_fn(updates: Tree, state: Switch, params: Tree = None) -> tuple[Tree, Switch]:
         return change(updates, params) if state.on else updates, state
 

@@ -80,7 +80,7 @@ def _features_and_logits_of(model: Model) -> Callable:
     head_path(model)
     if declared := _marks.of(model.apply).features_and_logits:
         return declared
-    inner = _marks.copied_from(model.apply)
+    inner = _marks.of(model.apply).copied_from
 
     def checked(params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> Tree:
         both = [functools.partial(_with_real, apply) for apply in (model.apply, inner) if apply is not None]

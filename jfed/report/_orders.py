@@ -42,11 +42,7 @@ def known_order(metric: str) -> Callable | None:
             return max
         falls = orders != {max}
         negated = bool(words & {"neg", "negative"}) and bool(words & {"likelihood", "loglikelihood", "elbo"})
-        # As scikit-learn names its scores; but "negative_loss" is often that of the negative pairs.
-        is_score = re.match(
-            "(val_|test_|train_)?(neg|negative|negated|minus)(?![a-z])", metric[:1].lower() + metric[1:]
-        )
-        negated |= bool(is_score) and falls and ("loss" not in words or "log" in words)
+        negated |= falls and _is_negated(metric, words)
         return min if falls != (negated or bool(words & _REVERSING)) else max
     return None
 
@@ -62,6 +58,16 @@ def order_of(where: str, metric: str, order: Callable | None = None) -> Callable
     if order not in (max, min):
         raise ValueError(f"{where}(order={order!r}): order must be max or min; max if more of it is better.")
     return order
+
+
+def _is_negated(metric: str, words: set[str]) -> bool:
+    """Whether a name is that of a score of scikit-learn; a "negative" loss or error is often that of a class."""
+    sign = re.match("(?:val_|test_|train_)?(neg|negative|negated|minus)(?![a-z])", metric[:1].lower() + metric[1:])
+    if "loss" in words:
+        return metric.lower().endswith("neg_log_loss")
+    if "error" in words:
+        return metric.lower().startswith("neg_")
+    return sign is not None and not words & {"class", "pair", "pairs"}
 
 
 def _phrases(name: str) -> list[set[str]]:

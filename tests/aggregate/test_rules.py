@@ -236,6 +236,7 @@ def with_liars(size):
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.slow if "bucketed" in name else ()) for name in ROBUST]
 )
+@pytest.mark.slow
 def test_liars_cannot_drive_a_robust_rule_away(name, size):
     assert np.linalg.norm(combined(ROBUST[name], with_liars(size))) < 1.5
 

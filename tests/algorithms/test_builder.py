@@ -54,6 +54,7 @@ def with_penalty(batch, context):
     return batch.loss + 0.3 * jnp.sum(batch.features**2, 1)
 
 
+@pytest.mark.slow
 def test_features_and_a_loss_of_the_kit_share_one_pass_and_a_loss_of_ones_own_is_kept():
     def passes(method):
         return str(traced(method, START, ON_NET)).count("tanh")
@@ -125,6 +126,7 @@ def by_parity(**options):
     )
 
 
+@pytest.mark.slow
 def test_a_node_is_sent_its_own_part_and_nothing_else_of_the_server():
     nodes, sent = deploy.here(by_parity, PARAMS, problem.POPULATION), []
 
@@ -144,6 +146,7 @@ def test_a_node_is_sent_its_own_part_and_nothing_else_of_the_server():
 
 
 @pytest.mark.parametrize("option", cases("uplink", further=["summed_as"]))
+@pytest.mark.slow
 def test_shares_pass_through_an_uplink_with_state_and_a_secure_sum(option):
     coded = {"uplink": compress.error_feedback(compress.top_k(1.0)), "summed_as": privacy.secure_sum()}[option]
     state, metrics = after(by_parity(num_clients=12, **{option: coded}))
@@ -304,6 +307,7 @@ def manual():
 
 
 @pytest.mark.parametrize("name", cases("fedproto", further=["moon", "scaffold"]))
+@pytest.mark.slow
 def test_the_methods_of_the_manual_are_those_of_the_kit(name):
     given, options = (ON_NET,) if name == "scaffold" else (ON_NET, NET), {"num_clients": 12, "client_map": lanes(1)}
     own, kits = (make(*given, **options) for make in (manual()[name], getattr(algorithms, name)))

@@ -150,7 +150,7 @@ def test_seeds_run_side_by_side_as_they_run_alone(method):
         problem.close(tree.take(together, i), whole_run(keys[i]))
 
 
-@over(METHODS)
+@over(METHODS, default=MECHANISMS)
 def test_a_run_saved_and_restored_goes_on_in_the_same_bits(method, tmp_path):
     algorithm, one_round, _ = compiled(method, "lanes(3)")
     cohort = cohort_of(IDS, METHODS[method][0])

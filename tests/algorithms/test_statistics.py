@@ -147,7 +147,7 @@ def test_fedbn_warns_if_its_default_shares_weights_of_batch_normalisation(layout
         }
         jax.eval_shape(algorithms.fedbn(WORK, **ALL, **mask).init, params[layout])
 
-    with pytest.warns(UserWarning, match=r"\['(params/)?bn/scale'\].*give is_local"):
+    with pytest.warns(UserWarning, match=r"\['(params/)?bn/scale'\].*Give is_local"):
         init("bn")
     init("bn", is_local=lambda path: "bn" in path)
     init("BatchNorm_0")

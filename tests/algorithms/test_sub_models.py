@@ -131,7 +131,7 @@ def test_heterofl_trains_nested_slices_of_the_widest_model_that_a_client_holds()
     widest = [np.zeros_like(x) for x in whole]
     for n, place in enumerate(places(np.arange(6), np.arange(4))):
         widest[n][place] = whole[n][place]
-    assert_agree(*two_rounds(algorithms.heterofl, rates="0.75-c-b"), widest, sent)
+    assert_agree(*two_rounds(algorithms.heterofl, rates="0.75-c-b", rescale=False), widest, sent)
 
 
 def test_fedrolex_trains_a_window_that_moves_at_rates_that_are_drawn_in_each_round():

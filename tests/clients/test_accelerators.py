@@ -198,7 +198,7 @@ def test_a_run_on_one_of_several_accelerators_says_once_how_to_use_all(capsys):
 
     cores._say_how_to_use.cache_clear()
     assert "to use all" not in printed(sharded(mesh.make(), cores.by_default()))
-    assert "1 of 8 accelerators; to use all" in printed(cores.by_default())
+    assert "1 of 8 accelerators. To use all" in printed(cores.by_default())
     assert "to use all" not in printed(cores.by_default())
 
 
@@ -223,7 +223,7 @@ def test_a_node_on_a_gpu_and_a_server_on_a_cpu_see_the_same_private_work():
         plain = local.sgd(problem.loss, optax.sgd(0.1), batch_size=4)
         work = privacy.private_examples(plain, clip=1.0, noise=1.0, batch_size=4)
         shared = core.Shared(problem.PARAMS, problem.POPULATION.examples, KEY, jnp.int32(0))
-        return node._content(node._first_step(work, shared, tree.take(cohort_of([1]), 0))[0])
+        return node._content.summary(node._first_step(work, shared, tree.take(cohort_of([1]), 0))[0])
 
     with jax.default_device("cpu"):
         on_cpu = seen()

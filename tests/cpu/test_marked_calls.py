@@ -132,6 +132,7 @@ def test_a_round_of_a_tiny_model_has_no_kernels():
 
 
 @pytest.mark.parametrize("kind", ["jfed", "flax"])
+@pytest.mark.slow
 def test_outside_a_round_xla_counts_the_operations_of_a_model_and_of_its_gradient(kind):
     x = np.ones((4, 16, 16, 32), np.float32)
     model = models.lenet_gn(x.shape[1:]) if kind == "jfed" else models.from_linen(linen.Conv(16, (5, 5)), x)
@@ -168,6 +169,7 @@ def test_a_client_that_is_not_finite_leaves_the_others_under_vmap_alone(kernels,
 
 
 @needs_a_compiler
+@pytest.mark.slow
 def test_clients_adapt_to_their_examples_with_kernels():
     model = models.from_pair(lambda key: KERNEL, net)
     work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
@@ -233,6 +235,7 @@ def test_the_differences_of_all_pairs_are_not_stored(reduce):
 
 
 @pytest.mark.parametrize(("kernel", "groups"), [((1, 32, 24), 1), ((3, 1, 32), 32), ((3, 4, 32), 8)])
+@pytest.mark.slow
 def test_without_kernels_a_large_batch_is_summed_in_slabs_or_group_by_group(kernel, groups, monkeypatch):
     monkeypatch.setenv("JFED_KERNELS", "0")
 

@@ -110,7 +110,7 @@ def test_parties_get_leaves_of_their_own(tmp_path):
         ("age,state,town\n" + "".join(f"{i},${i}00,Rome\n" for i in range(20)), "'state' has values like"),
         (CLEAN.replace("sugar", ""), "column 2 has no name"),
         (CLEAN.replace("well", '"well', 1), "is a quotation mark missing"),
-        ("age,pay,state,town\n" + "".join(f"{i},${i}0,ill,Rome\n" for i in range(20)), "no plain numbers"),
+        ("age,pay,state,town\n" + "".join(f"{i},USD {i}0,ill,Rome\n" for i in range(20)), "no plain numbers"),
         ("age,sugar,state,town\n", "no rows below the header"),
         (b"", "the file is empty"),
         (codecs.BOM_UTF8, "the file is empty"),

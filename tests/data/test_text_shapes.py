@@ -175,7 +175,7 @@ def test_labels_become_classes_or_scores(labels, options, y, classes):
     [(["1.5", "2.5"] * 10, {"classes": 1}), (["1,5", "2,5"], {"decimal": ","})],
 )
 def test_a_few_repeated_fractions_and_numbers_with_commas_are_classes(labels, for_scores):
-    with pytest.warns(UserWarning, match=f"read as classes, .* give {min(for_scores)}="):
+    with pytest.warns(UserWarning, match=f"read as classes, .* Give {min(for_scores)}="):
         assert labelled(labels).classes == labels[:2]
     assert labelled(labels, **for_scores).examples["y"][:2].tolist() == [[1.5], [2.5]]
 

@@ -25,7 +25,7 @@ def linear(scale=1.0, **options):
 def text_of(part, x=POPULATION.examples["x"]):
     gradient = jax.grad(lambda params, x: jax.jit(part.apply)(params, x).sum())
     program = jax.make_jaxpr(gradient)(jax.eval_shape(part.init, KEY), x)
-    return _frozen.of(program, [False] * (len(program.in_avals) - 1) + [True]).text
+    return _frozen.of(program, [False] * (len(program.in_avals) - 1) + [True], models.parts.frozen_paths()).text
 
 
 def reports(at_server, at_node, **options):
@@ -46,16 +46,14 @@ def test_a_node_with_equal_weights_or_without_the_check_trains():
     assert reports(linear(), linear()) == reports(linear(), linear(2.0), check_frozen=False) == 1
 
 
-def test_one_matrix_may_be_a_nodes_own_but_two_layers_are_another_model():
+def test_matrices_outside_a_peft_module_may_be_a_nodes_own():
     def model(first, second):
         width = POPULATION.examples["x"].shape[1]
         up, down = (np.resize(TABLE, shape) / 30 for shape in ((width, 1024), (1024, width)))
         return models.from_pair(lambda key: PARAMS, lambda p, x: problem.logits(p, x @ (first * up) @ (second * down)))
 
     with pytest.warns(UserWarning, match="if it is this node's own"):
-        assert reports(model(1, 1), model(2, 1)) == 1
-    with pytest.raises(ValueError, match="another frozen model"):
-        reports(model(1, 1), model(2, 2))
+        assert reports(model(1, 1), model(2, 2)) == 1
 
 
 def test_a_request_is_a_tuple_of_four_whose_copies_keep_the_frozen_model():

@@ -45,6 +45,7 @@ def simulated(rounds, answered):
         pytest.param(100, [*random.Random(0).choices([0, SERVER, 1, 2], k=9), SERVER], marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_a_run_whose_processes_are_killed_is_the_simulation_with_the_same_absences(rounds, killed, tmp_path):
     processes, (port,), moments = multiprocessing.get_context("forkserver"), free_ports(1), random.Random(1)
     processes.set_forkserver_preload(["jfed.experiment", "jfed.deploy", "jfed.algorithms", "orbax.checkpoint.v1"])

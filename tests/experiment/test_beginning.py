@@ -41,6 +41,7 @@ def test_client_states_stay_in_one_buffer_also_after_resuming(tmp_path):
     assert (tmp_path / "checkpoints/step_00000006/clients/0/rows").stat().st_size == (1 + 12) * 37 * 4
 
 
+@pytest.mark.slow
 def test_the_arrays_of_the_caller_outlast_the_run(tmp_path):
     own = killed.METHOD.init(PARAMS)
     method = killed.METHOD._replace(init=lambda params: own)
@@ -95,6 +96,7 @@ GRID = {"grid": {"learning_rate": [0.1, 0.3]}, "seeds": 2}
         further=[("scaffold", GRID), ("ditto", {"test": 0.2, "client_map": ..., "tune": {"strength": [0.1, 9.0]}})],
     ),
 )
+@pytest.mark.slow
 def test_a_comparison_puts_states_that_do_not_fit_on_disk(method, values, tmp_path, monkeypatch):
     values = values | ({} if "grid" in values else {"summarise": lambda state: {"on_disk": "disk" in str(state)}})
     wanted = compared([method], tmp_path / "device", **values)

@@ -58,7 +58,7 @@ def folder(first, tmp_path):
 )
 def test_a_constant_or_a_helper_that_has_changed_is_refused(name, value, folder, monkeypatch):
     monkeypatch.setitem(globals(), name, value)
-    with pytest.raises(ValueError, match=r"ours has changed \(its rounds .*; remove .*ours to train it anew"):
+    with pytest.raises(ValueError, match=r"ours has changed \(its rounds .* remove .*ours to train it anew"):
         ours_in(folder)
 
 

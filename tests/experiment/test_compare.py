@@ -82,7 +82,7 @@ def test_a_killed_comparison_resumes_to_the_same_bits_and_takes_more_seeds(resul
     assert (tmp_path / "fedavg/metrics.jsonl").exists()  # one seed needs no folder
     again = compared(["fedavg"], tmp_path, resume=True, seeds=2, **given)
     np.testing.assert_array_equal(again["fedavg"]["loss"], result["FedAvg"]["loss"])
-    with pytest.raises(ValueError, match=r"fedavg has changed \(train.y was .*; remove .*fedavg to train it anew"):
+    with pytest.raises(ValueError, match=r"fedavg has changed \(train.y was .* remove .*fedavg to train it anew"):
         compared(["fedavg"], tmp_path, resume=True, train=TRAIN | {"y": Y[1:241]}, **given)
 
 
@@ -165,6 +165,7 @@ def test_topologies_by_name_have_a_peer_for_each_client(name):
 
 
 @pytest.mark.parametrize("name", registry.spellings("model").values())
+@pytest.mark.slow
 def test_models_by_name_fit_the_data(name):
     text = name.startswith(("char", "transformer"))
     x = np.arange(14).reshape(2, 7) if text else np.zeros((2, 28, 28, 1), np.float32)
@@ -321,6 +322,7 @@ def test_an_option_of_compare_goes_to_a_function_that_has_an_argument_of_its_nam
         compared([mine], tmp_path, order=2, job="a", seed=7, epsilon=0.5)
 
 
+@pytest.mark.slow
 def test_a_schedule_as_the_learning_rate_warns_and_one_as_decay_counts_rounds(tmp_path):
     with (
         pytest.warns(UserWarning, match="starts anew in every round"),

@@ -61,6 +61,8 @@ def test_a_change_is_named_and_one_flag_accepts_and_records_it(out):
     assert change in with_share(out, 0.25, "moved.py").caption
     with pytest.raises(ValueError, match="rounds was 2, is 1.*METHOD.$"):
         with_share(out, 0.25, "moved.py", rounds=1, accept_changes=True)
+    with pytest.raises(ValueError, match="model was .*METHOD.$"):
+        with_share(out, 0.25, "moved.py", model="mlp:2", accept_changes=True)
 
 
 def test_another_version_with_other_private_functions_and_programs_refuses_no_folder(out, monkeypatch):

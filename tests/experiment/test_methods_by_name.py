@@ -149,6 +149,7 @@ def not_shared(personal):
 
 
 @pytest.mark.parametrize("name", RUNNING)
+@pytest.mark.slow
 def test_every_parameter_moves_unless_the_paper_freezes_it_and_the_loss_falls(name):
     run = trained(name)
     for model in run.personal or [run.params]:
@@ -223,7 +224,7 @@ def test_all_clients_of_cfl_take_part_unless_a_cohort_is_given():
 
 
 def test_fedbuff_warns_if_no_update_can_be_stale():
-    with pytest.warns(UserWarning, match="this is FedAvg; write fedbuff:concurrency=20"):
+    with pytest.warns(UserWarning, match="this is FedAvg. Write fedbuff:concurrency=20"):
         _checks._check_declared(cell_of("fedbuff", num_clients=20, cohort=...))
     with warnings.catch_warnings(action="error"):
         _checks._check_declared(cell_of("fedbuff", num_clients=20, cohort=..., concurrency=20))

@@ -48,7 +48,7 @@ def files_of(folder):
 def migrated(folder):
     """Whether each cell of the comparison has been taken over."""
     cells = report.read_comparison(folder).cells
-    return [json.loads((cell.folder / "config.json").read_text())["cell"]["format"] == 1 for cell in cells]
+    return [json.loads((cell.folder / "config.json").read_text())["cell"]["begun_in"] == 1 for cell in cells]
 
 
 def test_a_finished_run_ends_with_its_summary_and_changes_nothing(tmp_path):
@@ -84,6 +84,7 @@ def test_only_the_cell_that_had_not_finished_is_trained(tmp_path):
     assert resumed(folder) == found
 
 
+@pytest.mark.slow
 def test_a_migration_that_is_killed_again_and_again_ends_like_one_that_is_not(tmp_path, monkeypatch):
     (whole, _), (folder, _) = left("niid_bench", tmp_path / "whole"), left("niid_bench", tmp_path / "killed")
     for name, steps in (("rename", 1), ("replace", 3), ("replace", 9)):

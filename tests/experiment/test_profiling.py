@@ -10,8 +10,8 @@ import pytest
 
 from jfed import models, run
 from jfed.__main__ import main
-from jfed._programs._scopes import Layers
 from jfed.experiment import profiling
+from jfed.models._rewrites._scopes import Layers
 
 X = np.random.default_rng(0).normal(size=(32, 48)).astype(np.float32)
 EXAMPLES = {"x": X, "y": np.arange(32) % 3}

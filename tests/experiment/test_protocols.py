@@ -206,6 +206,7 @@ def test_mistakes_are_refused(values, message, tmp_path):
         compared(["fedavg"], tmp_path, **values)
 
 
+@pytest.mark.slow
 def test_a_command_shows_the_best_round_and_its_file_resumes_it(tmp_path, monkeypatch):
     monkeypatch.setattr(experiment.script, "as_script", lambda main: main())
     monkeypatch.setattr(report.Comparison, "figure", lambda self, path: path)

@@ -12,7 +12,8 @@ import pytest
 from jfed import algorithms, clients, data, local, models, run
 from jfed.experiment import registry
 from jfed.experiment._released._checksums import described
-from jfed.experiment.plan import _by_name, _design, _models, _recipe
+from jfed.experiment.options import names
+from jfed.experiment.plan import _by_name, _design, _models
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)
@@ -114,7 +115,7 @@ def ours(work, decay, **options):
 
 
 def taken_by_work(cells):
-    return [_by_name.takes(cell.work) & {*_recipe.OF_WORK} for cell in cells]
+    return [_by_name.takes(cell.work) & {*names("recipe")} for cell in cells]
 
 
 def test_a_value_that_a_function_names_goes_to_no_recipe():
@@ -184,7 +185,7 @@ def test_the_model_standardises_by_the_training_examples_alone(name):
         ("fedavg", {"augment": data.augment.crop_flip}, "call it, or give its name"),
         ("fedavg", {"augment": "crop_flip"}, r"images are \[B, H, W\]"),
         ("fedavg", {"standardise": "yes"}, "must be True or False"),
-        ("fedavg", {"standardise": True, "loss": quadratic}, "hold the model as it was"),
+        ("fedavg", {"standardise": True, "loss": quadratic}, "a custom loss"),
         ("fedavg", {"clip": 1.0, "work": lambda loss: local.gradient(loss)}, "has its own work"),
         ("fedsgd", {"decay": 0.9}, "has its own work"),
         ("fedkseed", {"clip": 1e6}, "leave the directions"),

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from convolution import Sum
 
-from jfed import models
+from jfed import _marks, models
 from jfed._programs import _probe
 from jfed.models.vision import _units
 from jfed.statistics import is_running
@@ -177,7 +177,7 @@ def test_the_probe_agrees_that_examples_do_not_influence_each_other_and_still_se
     centred = functools.wraps(loss)(
         lambda params, batch, key: loss(params, batch | {"x": batch["x"] - batch["x"].mean(0)[None]}, key)
     )
-    assert loss.independent is loss
+    assert _marks.of(loss).independent
     assert not _probe.influence_each_other(lambda *args: loss(*args), *given)
     assert _probe.influence_each_other(centred, *given)
 

@@ -69,7 +69,7 @@ def test_impossible_sizes_are_refused_with_the_cure(make, message):
 def test_images_of_bytes_are_warned_of():
     model = models.two_nn()
     images = jnp.zeros((2, 28, 28, 1), jnp.uint8)
-    with pytest.warns(UserWarning, match="divide by 255"):
+    with pytest.warns(UserWarning, match="Divide by 255"):
         jax.eval_shape(model.apply, jax.eval_shape(model.init, jax.random.key(0)), images)
 
 

@@ -174,7 +174,7 @@ def test_a_merged_model_and_an_adapter_never_share_a_folder_and_neither_is_lost(
 def test_merging_into_bfloat16_says_when_it_rounds_the_change_away(tmp_path):
     part = models.lora(*tiny.load("llama", dtype=jnp.bfloat16))
     params = jax.tree.map(lambda x: 0.01 * x, tiny.trained(part))
-    with pytest.warns(UserWarning, match="give dtype=jnp.float32"):
+    with pytest.warns(UserWarning, match="Give dtype=jnp.float32"):
         models.save_pretrained(tmp_path, part, params)
     _, saved = models.pretrained(models.save_pretrained(tmp_path, part, params, dtype=jnp.float32))
     change = saved["block_0"]["query"]["kernel"] - part.frozen["block_0"]["query"]["kernel"]

@@ -48,11 +48,13 @@ def test_bfloat16_halves_the_model_and_stays_near():
 
 
 @pytest.mark.parametrize("name", ["distilbert", "gpt2"])
+@pytest.mark.slow
 def test_padding_changes_no_class(name):
     (model, params), (x, _) = tiny.load(name, classes=4), tiny.expected(name)
     tiny.assert_same_logits(logits(model, params, x)[1:], np.asarray(logits(model, params, x[1:, :5])))
 
 
+@pytest.mark.slow
 def test_grey_bytes_are_images_too():
     model, params = tiny.load("vit")
     grey = np.random.default_rng(0).integers(0, 256, (2, 6, 6, 1), np.uint8)

@@ -81,7 +81,7 @@ def normalised(w, batch, key, real):
 
 
 REFUSED = {
-    "a mean over tokens": (over_tokens, r"return a pair \(total, count\)"),
+    "a mean over tokens": (over_tokens, r"[Rr]eturn a pair \(total, count\)"),
     "a norm of the batch": (centred, "examples influence each other.*separate=True"),
     "a norm of the real rows": (normalised, "examples influence each other.*separate=True"),
     "a sum over examples": (lambda w, batch, key: jnp.sum(errors(w, batch)), "returns a sum over examples"),

@@ -147,7 +147,9 @@ def pulls(port, number, *, until=None, timeout=60.0, described=None):
 def test_the_others_go_on_without_a_lost_worker_in_lockstep_too():
     port = free_port()
     stays, goes = beside(pulls, port, 0), beside(pulls, port, 1, until=3)
-    with pytest.warns(UserWarning, match=r"worker 1 was lost after \d+ of 20 gradients; going on with 1 of 2"):
+    with pytest.warns(
+        UserWarning, match=r"worker 1 was lost after \d+ of 20 gradients. The server is going on with 1 of 2"
+    ):
         result = beside(serve_here, port, params=PULL, rounds=20, bound=0)()
     assert isinstance(goes(), _transport.LOST)
     assert result.lost == (1,) and np.bincount(result.trace.worker).tolist() == [17, 3] and stays() == 17

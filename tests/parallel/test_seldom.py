@@ -59,6 +59,7 @@ def mean(trees):
         (2, lambda **given: parallel.diloco(loss, completed=lambda t: [H, H], **given)),
     ],
 )
+@pytest.mark.slow
 def test_a_successor_reduces_to_diloco(n, make):
     given = {"inner": SGD, "workers": n, "steps": H}
     close(ends(make(**given), n=n), ends(parallel.diloco(loss, **given), n=n))
@@ -137,6 +138,7 @@ def test_muloco_takes_orthogonal_steps_in_blocks_and_adams_in_other_arrays():
     close(np.abs(change["out"]), np.full(4, 0.01))
 
 
+@pytest.mark.slow
 def test_an_absent_worker_counts_for_nothing_and_keeps_its_error():
     given = {"inner": SGD, "steps": H, "fraction": 0.5}
     method = parallel.sparseloco(loss, workers=2, completed=lambda t: jnp.array([H, H * (t == 0)]), **given)
@@ -219,6 +221,7 @@ def test_eight_devices_train_as_one_does(name):
 
 
 @pytest.mark.parametrize("name", cases("muon"))
+@pytest.mark.slow
 def test_workers_whose_models_are_split_over_devices_train_as_one_device_does(name):
     specs = {"block_0": {"kernel": P(None, "tensor")}, "block_1": {"kernel": P("tensor")}, "out": P()}
     islands = parallel.islands(mesh.make((4, 2), ("workers", "tensor")), PARAMS, specs)

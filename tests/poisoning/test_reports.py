@@ -42,7 +42,7 @@ def test_a_run_is_evaluated_when_its_attack_ends(values, every):
     [
         ({"attack": "backdoor", "cohort": 2, "attack_start": 1, "attack_end": 3}, "44 % of runs", {"cohort": 6}),
         ({"attack": "dba", "attackers": [0, 1, 4, 5]}, "2 of the trigger's 4 parts", {"attackers": 4}),
-        ({"aggregator": "rlr:7"}, "take threshold=3", {"aggregator": "rlr:threshold=3"}),
+        ({"aggregator": "rlr:7"}, "Use threshold=3", {"aggregator": "rlr:threshold=3"}),
         ({"aggregator": "bucketing:3+rlr", "attackers": 2}, "with threshold=3", {"aggregator": "bucketing:3+rlr:1"}),
         ({"attack": "alie", "attackers": 2}, "z is 0, so", {"attack": "alie:z=1.5"}),
         ({"aggregator": "bucketing+multi_krum:keep=4"}, "gets 3 messages", {"aggregator": "multi_krum:keep=4"}),

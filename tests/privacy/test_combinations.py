@@ -137,7 +137,7 @@ def test_one_client_does_not_decide_about_others(name):
 @pytest.mark.parametrize("name", REFUSED)
 def test_noise_warns_of_clients_that_decide_about_others(name):
     method = algorithms.fedavg(SGD, summed_as=SUMS["gaussian"], client_map=lanes(1))
-    with pytest.warns(UserWarning, match="which the DP guarantee does not cover; no epsilon holds unless"):
+    with pytest.warns(UserWarning, match="which the DP guarantee does not cover, so no epsilon holds"):
         jax.eval_shape(lambda: run(REFUSED[name], method, problem.POPULATION))
 
 
@@ -164,7 +164,7 @@ def test_correlated_noise_warns_of_samplers_that_draw_a_client_again_too_soon():
     in_turns = sampling.in_turns(5, steps=STEPS)  # each client in every third round
     for sampler, apart, holds in ((in_turns, 3, True), (in_turns, 4, False), (SOME, 2, False), (SOME, 1, True)):
         drawn = jax.eval_shape(sampler, problem.POPULATION, KEY, jnp.int32(0)).drawn
-        with contextlib.nullcontext() if holds else pytest.warns(UserWarning, match="take sampling.in_turns"):
+        with contextlib.nullcontext() if holds else pytest.warns(UserWarning, match="Use sampling.in_turns"):
             drawn.check(cancelling(CLIP, Z)._replace(apart=apart), SGD)
 
 
@@ -259,7 +259,7 @@ def with_tiny_clip(name):
 
 @pytest.mark.parametrize("name", sorted(REFUSE))
 def test_methods_of_the_builder_that_read_examples_beside_the_loss_refuse_noise_for_them(name):
-    with pytest.raises(ValueError, match="which the noise of privacy.private_examples does not cover"):
+    with pytest.raises(ValueError, match="which DP-SGD does not protect"):
         method = with_tiny_clip(name)
         jax.eval_shape(lambda: method.round(method.init(PARAMS), cohort_of([3], TINY), KEY))
 
@@ -268,7 +268,7 @@ def test_methods_of_the_builder_that_read_examples_beside_the_loss_refuse_noise_
 def test_methods_that_use_examples_otherwise_refuse_noise_for_them_or_warn(name):
     bypasses = name in ("qfedavg", "afl", "ifca", "mime", "mimelite", "fedkseed")
     expect, kind = (pytest.raises, ValueError) if bypasses else (pytest.warns, UserWarning)
-    with expect(kind, match="which the noise of privacy.private_examples does not cover"):
+    with expect(kind, match="which DP-SGD does not protect"):
         METHODS[name][1](TINY)
 
 

@@ -73,7 +73,7 @@ def surface(before):
     found = {}
     for name in sorted({*modules(), *before}):
         module = importlib.import_module(name)
-        items = sorted({*public(module), *before.get(name, {})})
+        items = sorted({*(public(module) if hasattr(module, "__file__") else ()), *before.get(name, {})})
         found[name] = {item: described(getattr(module, item)) for item in items}
     return found
 

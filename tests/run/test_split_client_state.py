@@ -61,6 +61,7 @@ def test_offloaded_states_of_a_split_model_are_never_made_whole():
 
 
 @pytest.mark.parametrize("copied", cases(copy.deepcopy, further=[lambda state: pickle.loads(pickle.dumps(state))]))
+@pytest.mark.slow
 def test_a_copy_of_a_state_on_disk_is_a_branch_of_its_own(copied, tmp_path):
     state = trained(PLAIN, run.init(PLAIN, PARAMS, client_state=f"disk:{tmp_path}"), rounds=1)
     other = copied(state)

@@ -192,7 +192,7 @@ def test_asynchronous_methods_read_the_same_fleet():
     for name, message in (
         ("seconds", "asynchronous ones take"),
         ("late", "metric 'late', which clocked adds"),
-        ("paid", "put incentives.paying around clocked"),
+        ("paid", "Put incentives.paying around clocked"),
     ):
         method = METHOD._replace(round=lambda *given, name=name: (given[0], noted(*given)[1] | {name: 1.0}))
         with pytest.warns(UserWarning, match=message) if name == "paid" else pytest.raises(ValueError, match=message):

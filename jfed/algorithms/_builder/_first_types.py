@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import tree
-from jfed.algorithms._builder import _at_client, _at_server
+from jfed.algorithms._builder import _at_client
 from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._builder._at_server import AtServer, Server, Stack
 from jfed.core import Tree
@@ -27,23 +27,45 @@ def typed(at_client: AtClient, at_server: AtServer, down: Callable | None) -> tu
       Both parts. Their Python integers are floats where a trace of `up` or `update` returns floats.
     """
 
-    def first(name: str, make: Callable, params: Tree) -> Tree:
-        start = make(params)
-        if not any(type(x) is int for x in jax.tree.leaves(start)):
-            return start
-        stored: dict[str, Tree] = {}
-        with contextlib.suppress(Exception):  # a function may need examples; the round then warns of what it cuts
-            jax.eval_shape(functools.partial(_trace, at_client, at_server, down, stored), params)
-        if name not in stored or jax.tree.structure(stored[name]) != jax.tree.structure(start):  # type: ignore[operator]
-            return start
-        return jax.tree.map(lambda x, is_float: float(x) if type(x) is int and is_float else x, start, stored[name])
+    def first(name: str, params: Tree) -> Tree:
+        makers: dict[str, Any] = {"memory": at_client.memory, "state": at_server.state}
+        own = makers.pop(name)(params)
+        if not _whole_numbers(own):
+            return own
+        starts = {name: own} | {kind: make(params) for kind, make in makers.items() if make is not None}
+        while count := _whole_numbers(starts):  # a float may make another in the next round
+            stored: dict[str, Tree] = {}
+            with contextlib.suppress(Exception):  # a function may need examples; the round then warns of what it cuts
+                jax.eval_shape(functools.partial(_trace, at_client, at_server, down, starts, stored), params)
+            with contextlib.suppress(ValueError):  # the round refuses a state of another structure
+                starts |= {
+                    kind: jax.tree.map(_as_stored, starts[kind], stored[kind]) for kind in starts if kind in stored
+                }
+            if _whole_numbers(starts) == count:
+                break
+        return starts[name]
 
-    memory = None if at_client.memory is None else functools.partial(first, "memory", at_client.memory)
-    state = None if at_server.state is None else functools.partial(first, "state", at_server.state)
+    memory = None if at_client.memory is None else functools.partial(first, "memory")
+    state = None if at_server.state is None else functools.partial(first, "state")
     return at_client._replace(memory=memory), at_server._replace(state=state)
 
 
-def _trace(at_client: Any, at_server: AtServer, down: Callable | None, stored: dict[str, Tree], params: Tree) -> None:
+def _whole_numbers(values: Tree) -> int:
+    return sum(type(x) is int for x in jax.tree.leaves(values))
+
+
+def _as_stored(start: Any, is_float: bool) -> Any:
+    return float(start) if type(start) is int and is_float else start
+
+
+def _trace(
+    at_client: Any,
+    at_server: AtServer,
+    down: Callable | None,
+    starts: dict[str, Tree],
+    stored: dict[str, Tree],
+    params: Tree,
+) -> None:
     """Notes in `stored` which leaves of both states are floats after one round of one client."""
 
     def up(first: Tree, last: Tree, context: Tree, client: Any) -> tuple[Tree, Tree]:
@@ -51,8 +73,9 @@ def _trace(at_client: Any, at_server: AtServer, down: Callable | None, stored: d
         stored["memory"] = _are_floats(memory)
         return message, client.memory
 
-    state, zero = jax.tree.map(jnp.asarray, _at_server.first_state(at_server, params)), jnp.int32(0)
-    watched = at_client if at_client.memory is None else at_client._replace(up=up)
+    memory, state = jax.tree.map(jnp.asarray, (starts.get("memory"), starts.get("state", ())))
+    watched = at_client if at_client.memory is None else at_client._replace(up=up, memory=lambda params: memory)
+    zero = jnp.int32(0)
     message = _at_client.without_examples(
         watched, params if down is None else down(params, state, zero), params
     ).message

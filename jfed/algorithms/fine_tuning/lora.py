@@ -217,7 +217,7 @@ def _are_lora(where: str, pairs: dict[str, Pair]) -> bool:
     shapes = {f"{path}/{name}": jnp.shape(pair[name]) for path, pair in pairs.items() for name in "ab"}
     if parts.are_trained(shapes):
         return True
-    has_low_rank = any(len(pair["b"]) <= min(len(pair["a"]), pair["b"].shape[1]) for pair in pairs.values())
+    has_low_rank = any(len(pair["b"]) <= max(len(pair["a"]), pair["b"].shape[1]) for pair in pairs.values())
     messages.warn(
         messages.DoubtfulTraining,
         f'{where}: the matrices "a" and "b" of {min(pairs)!r} are taken for '

@@ -7,6 +7,7 @@ of narrow models, but each client computes with whole arrays, and `deploy` sends
 Notation: r the rate of a client, U units of a layer, K classes; t the round, from 0.
 """
 
+import functools
 from typing import Any, NamedTuple
 
 import jax
@@ -14,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, models, tree
+from jfed import _validate, declare, messages, models, tree
 from jfed.algorithms.builder import Client, Forward, Server, Share, build
 from jfed.algorithms.sub_models import _rates
 from jfed.algorithms.sub_models._rates import Rates
@@ -71,6 +72,9 @@ def heterofl(
     plan = _Plan("heterofl", layers, levels, max(levels), "first", dynamic, scaler, masked_loss, draw_seed)
     method = _on_sub_models(work, model, plan, options)
 
+    if rescale and max(levels) < 1:
+        _note_rescaling(max(levels))
+
     def init_fn(params: Tree) -> Tree:
         if rescale and max(levels) < 1:
             params = submodels.as_if_narrow(
@@ -124,6 +128,11 @@ def fedrolex(
     layers, levels = submodels.layers_of("fedrolex", model), _rates.levels("fedrolex", rates)
     plan = _Plan("fedrolex", layers, levels, 1.0, units, dynamic, scaler, masked_loss, draw_seed)
     return _on_sub_models(work, model, plan, options)
+
+
+@functools.cache
+def _note_rescaling(rate: float) -> None:
+    messages.note(f"heterofl scales the initial weights to the rate {rate:g}. For trained weights, give rescale=False.")
 
 
 class _Plan(NamedTuple):

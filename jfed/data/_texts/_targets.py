@@ -3,6 +3,7 @@
 Notation: E rows.
 """
 
+import math
 import re
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -131,12 +132,19 @@ def _sign_of_classes(counts: Counter[str], are_strings: bool) -> str:
     """What suggests that labels with fractions are classes; "" if nothing does."""
     if len(counts) <= min(_names.FEW, counts.total() / 10):
         return f"only {len(counts)} different values"
-    if are_strings and min(counts.values()) >= _OFTEN:
+    if are_strings and min(counts.values()) >= _OFTEN and not _is_scale(counts):
         return "strings that all recur"
-    if _OFTEN * len(counts) <= counts.total() and all(map(_DIAGNOSIS.fullmatch, counts)):
+    if _OFTEN * len(counts) <= counts.total() and all(map(_DIAGNOSIS.fullmatch, counts)) and not _is_scale(counts):
         return f"recurring codes such as {min(counts)}"
     sections = [label for label in counts if re.fullmatch(r"\d+\.[1-9]", label) and f"{label}0" in counts]
     return f"both {sections[0]} and {sections[0]}0" if sections else ""
+
+
+def _is_scale(labels: Collection[str]) -> bool:
+    """Whether numbers take a third or more of the steps between their ends, as ratings and measurements do."""
+    values = {round(1000 * value) for label in labels if (value := _cells.number(label, ".")) is not None}
+    lowest = min(values, default=0)
+    return max(values, default=0) - lowest <= 3 * len(values) * math.gcd(*(value - lowest for value in values))
 
 
 def _numbers(labels: Collection[str], classes: Sequence[str]) -> dict[str, int]:

@@ -11,7 +11,11 @@ from jfed.data._tables import _cells, _encodings, _limits
 SUFFIXES = (".txt", ".md")
 
 _NOTES = ("readme", "license", "licence")
-_ABOUT = ("about", "citation", "classes", "description", "index", "info", "labels", "notes", "sources", "urls", "vocab")
+_ABOUT = """
+    about authors card changelog changes citation classes copying copyright credits dataset description errata files
+    index info labels list log manifest metadata note notes notice overview requirements source sources split splits
+    stats stopwords summary test todo train urls val version vocab
+""".split()
 _UNLABELLED = ("unsup", "unlabeled", "unlabelled")  # IMDB has the first beside "pos" and "neg"
 
 

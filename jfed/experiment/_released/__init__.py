@@ -4,14 +4,17 @@ Formats 1 and 2 describe objects by checksums of their closures. A cell of such 
 resumed, and then has the current format.
 """
 
+import contextlib
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import declare, messages
+from jfed import _validate, algorithms, declare, messages
+from jfed._storage import _files
 from jfed.experiment._released import _checksums, _format1
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _described
 from jfed.experiment.folder._changes import Held
+from jfed.experiment.plan import _by_name
 from jfed.report._folder import _plain
 
 LAST_FORMAT = 2
@@ -35,7 +38,26 @@ def as_begun(cell: Cell, held: Held, folder: Path) -> Cell:
     Returns:
       The cell that continues these runs.
     """
+    is_heterofl = getattr(cell.method, "func", cell.method) is algorithms.heterofl
+    if held.begun_in <= LAST_FORMAT and is_heterofl and "rescale" in _by_name.takes(cell.method) - cell.given:
+        cell = cell.with_values({"rescale": False})
     return _format1.as_begun(cell, folder) if held.begun_in == 1 else cell
+
+
+def with_categories(options: dict[str, Any], out: Path) -> dict[str, Any]:
+    """Adds to the option `words` those columns of amounts, such as "10%", that a folder's runs read as categories."""
+    from jfed.data._tables import _names
+
+    held = []
+    with contextlib.suppress(OSError, *_files.MISFIT):
+        for name, learned in _files.read_json(out / "rules.json")["columns"].items():
+            if isinstance(learned, list) and _names.no_plain_numbers(out, name, learned):
+                held.append(name)
+    words = _validate.listed(options.get("words") or ())
+    added = [name for name in held if name not in (*words, *_validate.listed(options.get("leave_out") or ()))]
+    if added:
+        messages.note(f"The columns {added} stay categories, as in the runs of {out}.")
+    return options | {"words": [*words, *added]} if added else options
 
 
 def former(cell: Cell) -> dict[str, Former]:
@@ -82,5 +104,7 @@ def translated(held: Held, now: Held, cell: Cell, described: dict[str, Former]) 
         )
     if "whole_model" in cell.values and held.begun_in == 1:
         config["whole_model"] = True
+    if "rescale" in cell.values.keys() - config.keys():
+        config["rescale"] = False
     read = now.fingerprint.read | {name: x for name, x in held.fingerprint.read.items() if isinstance(x, int | float)}
     return held._replace(config=config, fingerprint=held.fingerprint._replace(read=read))

@@ -38,13 +38,11 @@ def described(value: Any, seen: set[int] | None = None) -> Any:
     return f"{name} {checksum(parts)}" if parts else name
 
 
-def is_private(value: Any, seen: set[int] | None = None) -> bool:
+def is_private(value: Any, seen: frozenset[int] = frozenset()) -> bool:
     """Whether the description of a value depends on a function of jfed."""
-    seen = set() if seen is None else seen
-    if callable(value):
-        if id(value) in seen:
-            return False
-        seen.add(id(value))
+    if id(value) in seen:
+        return False
+    seen = seen | {id(value)}
     if inspect.isfunction(value) and value.__globals__.get("__name__", "").startswith("jfed."):
         return True
     parts = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else _parts(value)
@@ -70,7 +68,7 @@ def _parts(value: Any) -> Sequence[Any]:
     if (
         value is _marks.of(local.sgd).computes_as
     ):  # folders hold its checksum without `augment`, whose default changes nothing
-        return [{name: x for name, x in (value.__kwdefaults__ or {}).items() if name != "augment"}]
+        return [{name: x for name, x in (local.sgd.__kwdefaults__ or {}).items() if name != "augment"}]
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
     parts: list[Any] = [x for x in (value.__defaults__, value.__kwdefaults__) if x]

@@ -43,7 +43,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[The target is {target}.][ Runs end {stop}.]",
     "[Tuned on {validation}][, for each method that takes it: {tuned}].",
     "[Chosen {chosen}][, for each method that takes it: {grid}].",
-    "[Runs were continued after a change: {accepted}.]",
+    "[Some or all results precede a change: {accepted}.]",
     "[An earlier call says: {caption}]",
 )
 _LISTS = ("tuned", "grid", "hyperparameters")  # facts that are several, each with its own methods

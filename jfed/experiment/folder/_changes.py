@@ -20,6 +20,7 @@ from jfed._storage import _formats
 from jfed.experiment.cell import FUNCTIONS, STRUCTURE, Cell
 from jfed.experiment.folder import _described
 from jfed.experiment.folder._described import described
+from jfed.experiment.options import names
 from jfed.experiment.plan import _by_name
 from jfed.experiment.plan._models import Blueprint
 from jfed.report._folder import _flat, _plain
@@ -38,6 +39,7 @@ class Fingerprint(NamedTuple):
     traced_with: str  # the versions and the machine on which `program` depends
     clients: dict[str, str]  # a checksum of the examples of each seed, if a function of the user's makes them
     read: dict[str, Any]  # what `summarise` and callbacks, which are not traced, read from their modules
+    state: str = ""  # a checksum of the shapes and dtypes in its checkpoints
 
 
 class Held(NamedTuple):
@@ -92,7 +94,8 @@ def check(cell: Cell, folder: Path, held: Held, now: Held, *, accept: bool) -> l
     """
     changes = differences(cell, held, now)
     old, new, fix = held.fingerprint, now.fingerprint, f"remove {folder} to train it anew"
-    can_continue = not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
+    keeps_shapes = old.state == new.state if old.state else all(one.startswith(names("sgd")) for one in changes)
+    can_continue = keeps_shapes and not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
     if changes and not (accept and can_continue):
         accepting = " To continue its runs all the same, give --accept-changes or accept_changes=True."
         raise ValueError(

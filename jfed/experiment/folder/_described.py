@@ -23,7 +23,7 @@ import numpy as np
 
 from jfed import _origins, models
 from jfed._programs import _jaxpr
-from jfed.core import Tree
+from jfed.core import Population, Tree
 
 _LIBRARIES = ("jfed", "jax", "optax", "flax")
 _LONGEST = 160  # characters of an argument
@@ -56,7 +56,7 @@ def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
         return "itself"
     seen = seen | {id(value)}
     if isinstance(value, Mapping):
-        return {str(key): described(x, seen) for key, x in value.items() if isinstance(key, str | int)}
+        return {key: described(x, seen) for key, x in value.items() if isinstance(key, str)}
     if type(value) in (list, tuple):
         return [described(x, seen) for x in value]
     if origin := _origins.of(value):
@@ -69,7 +69,8 @@ def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
     if _is_private(value):
         return "jfed"
     parts = [described(x, seen) for x in _parts(value)]
-    return f"{name} {checksum(parts)}" if parts else name
+    text = parts if isinstance(value, Population) else _canonical(parts)  # data are compared with older folders
+    return f"{name} {checksum(text)}" if parts else name
 
 
 def checksum(value: Any) -> str:
@@ -78,20 +79,22 @@ def checksum(value: Any) -> str:
 
 
 def read_by(function: Any, seen: set[int] | None = None) -> dict[str, Any]:
-    """Describes the constants and helpers that a user's function finds in its module, and those that they find.
+    """Describes the constants and helpers that a user's function finds in its module and in objects, recursively.
 
     Lists and sets are left out, since functions collect results in them.
     """
     function, seen = getattr(function, "func", function), set() if seen is None else seen
+    method = _method_of(function)
+    function = function if method is None else method.__func__
     if not inspect.isfunction(function) or not _is_users(function) or id(function) in seen:
         return {}
     seen.add(id(function))
     names = sorted(set(_names_in(function.__code__)))
     found = {name: function.__globals__[name] for name in names if name in function.__globals__}
-    for owner, value in list(found.items()):  # such as `config.threshold`
-        if not callable(value):
-            attributes = getattr(value, "__dict__", {})
-            found |= {f"{owner}.{name}": attributes[name] for name in names if name in attributes}
+    owners = {name: x for name, x in (found | _closure(function)).items() if not callable(x)}
+    for owner, value in (owners if method is None else owners | {"self": method.__self__}).items():
+        attributes = getattr(value, "__dict__", {})  # such as `config.threshold`
+        found |= {f"{owner}.{name}": attributes[name] for name in names if name in attributes}
     read = {name: described(x) for name, x in found.items() if not isinstance(x, list | set)}
     for value in found.values():
         read |= read_by(value, seen)
@@ -137,9 +140,17 @@ def _call(origin: _origins.Origin, seen: frozenset[int]) -> str:
         default = signature.parameters[name].default
         if value is default or (is_plain(value) and value == default):
             continue
-        found = described(value, seen)
-        words.append(f"{name}={_short(str(dict(sorted(found.items())) if isinstance(found, dict) else found))}")
+        words.append(f"{name}={_short(str(_canonical(described(value, seen))))}")
     return f"{origin.factory.__module__.split('.')[1]}.{origin.factory.__name__}({', '.join(words)})"
+
+
+def _canonical(found: Any) -> Any:
+    """One spelling of a description: 10.0 is 10, and dicts are sorted."""
+    if isinstance(found, dict):
+        return {name: _canonical(found[name]) for name in sorted(found)}
+    if isinstance(found, list):
+        return list(map(_canonical, found))
+    return (int(found) if found.is_integer() else float(found)) if isinstance(found, float) else found
 
 
 def _short(text: str) -> str:
@@ -155,7 +166,13 @@ def _held_by_library(value: Any, seen: frozenset[int]) -> Iterator[str]:
         if is_within and not is_plain(part) and not _origins.of(part) and id(part) not in seen:
             yield from _held_by_library(part, seen | {id(part)})
         elif part is not None:
-            yield f"{name}={described(part, seen)}".removeprefix("=")
+            yield f"{name}={_canonical(described(part, seen))}".removeprefix("=")
+
+
+def _method_of(value: Any) -> types.MethodType | None:
+    """The user's method that a value is, or by which it is called."""
+    method = value if inspect.ismethod(value) or not callable(value) else value.__call__
+    return method if inspect.ismethod(method) and _is_users(method) and not hasattr(value, "__wrapped__") else None
 
 
 def _closure(function: types.FunctionType) -> dict[str, Any]:
@@ -174,6 +191,10 @@ def _parts(value: Any) -> Sequence[Any]:
         return value.model, value.into, _sample(value.frozen)
     if isinstance(value, tuple):
         return value
+    if isinstance(value, range | frozenset):
+        return [repr(value)] if isinstance(value, range) else sorted(repr(x) for x in value if is_plain(x))
+    if method := _method_of(value):
+        return [method.__func__]
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
     if not inspect.isfunction(value):

@@ -9,22 +9,27 @@ from jfed.experiment.options import names
 from jfed.experiment.plan import _by_name, _private, _values
 
 
-def warn(cells: Sequence[Cell], shared: Mapping[str, Any]) -> None:
-    """Checks the cells of a comparison, and the values that are given to all of its methods."""
-    for cell in {cell.label: cell for cell in cells}.values():
-        _check_server(cell)
-        _check_names(cell, shared, cells)
-        if _marks.copied_from(cell.method) and _marks.of(cell.method).method:
-            messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
-    for cell in cells:
-        if callable(cell.values["learning_rate"]) and "learning_rate" in _by_name.takes(cell.work):
-            messages.warn(
-                messages.DoubtfulComparison,
-                f"compare(learning_rate): the schedule of {cell.label} counts a client's local steps, and starts anew "
-                "in every round",
-                "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
-            )
-            return
+def warn(cell: Cell, cells: Sequence[Cell], shared: Mapping[str, Any]) -> None:
+    """Checks the values of a cell.
+
+    Args:
+      cell: the one to check.
+      cells: all of the comparison.
+      shared: the values that are given to all methods.
+
+    Returns:
+      Nothing.
+    """
+    _check_server(cell)
+    _check_names(cell, shared, cells)
+    if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
+        messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
+    if callable(cell.values["learning_rate"]) and "learning_rate" in _by_name.takes(cell.work):
+        messages.warn(
+            messages.DoubtfulComparison,
+            "compare(learning_rate): the schedule counts a client's local steps, and starts anew in every round",
+            "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
+        )
 
 
 def _check_server(cell: Cell) -> None:

@@ -31,6 +31,7 @@ class Traced(NamedTuple):
     has_personal: bool
     parameters: int  # of the model
     examples: tuple[int, int]  # to train and to test on, in seed 0
+    state: str = ""  # the checksum of the shapes of its state
 
 
 def traced(cell: Cell, metric: str, last: float) -> Traced:
@@ -58,7 +59,11 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             state, log = made.algorithm.round(state, made.sampler(population, key, t), key)
             return state, log, made.evaluation.means(state, test, population)
 
-        program, (_, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+        before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make
+        try:
+            program, (state, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+        finally:
+            _validate.EXAMPLES.reset(before)
         _check_devices(program)
         if metric not in means:
             raise ValueError(
@@ -71,7 +76,10 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
     has_personal = made.algorithm.personal is not None
     examples = int(population.size.sum()), tested
-    return Traced(_described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples)
+    shapes = _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
+    return Traced(
+        _described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples, shapes
+    )
 
 
 def _check_devices(program: ClosedJaxpr) -> None:

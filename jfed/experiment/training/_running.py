@@ -14,6 +14,7 @@ from jfed.experiment import _released
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _caption, _changes, _folder
 from jfed.experiment.folder._changes import Held
+from jfed.experiment.plan import _ambiguous
 from jfed.experiment.plan._data import Data
 from jfed.experiment.training import _checks, _grids, _training
 from jfed.experiment.training._beginning import in_folder
@@ -51,7 +52,12 @@ class Call(NamedTuple):
 
 
 def tasks(
-    out: Path | None, cells: Sequence[Cell], chosen: Mapping[int, list[int]], goal: Goal, examples: Data
+    out: Path | None,
+    cells: Sequence[Cell],
+    chosen: Mapping[int, list[int]],
+    goal: Goal,
+    examples: Data,
+    shared: Mapping[str, Any],
 ) -> dict[int, Task]:
     """Checks the chosen cells, each as it continues the runs that `out` has of it; nothing is written."""
     index = [] if out is None else _folder.read_index(out)[0]
@@ -62,6 +68,7 @@ def tasks(
     begun, doubts = {}, {}
     for place in chosen:
         with messages.collected() as doubts[place]:
+            _ambiguous.warn(cells[place], cells, shared)
             begun[place] = _begun(cells[place], folder_of[place], same_test)
     others += [held for _, held in begun.values()]
     has_released = any(held is not None and held.format <= _released.LAST_FORMAT for held in others)
@@ -93,7 +100,7 @@ def _task(cell: Cell, held: Held | None, config: dict, seeds: list[int], goal: G
         traced = _checks.traced(cell, goal.metric, goal.last)
     now = Held(
         config=config,
-        fingerprint=_changes.fingerprint(cell, traced.program, {0, *seeds}),
+        fingerprint=_changes.fingerprint(cell, traced.program, {0, *seeds})._replace(state=traced.state),
         begun_in=_formats.COMPARISON if held is None else held.begun_in,
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,
@@ -164,8 +171,7 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         known = {key_of(plan): plan for plan in index}
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
         _write_index(whole, call, plans)
-        with _doubts.kept(whole.folder, writer=True):
-            _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
+        _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
     return plans, runs, {plan.method for plan in taken.values()}
 
 
@@ -175,7 +181,8 @@ def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, rep
     for wait in (False, True):
         for place in list(left):
             title = f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
-            plan = _trained(runs[place], call.tasks[place], plans[place], call, title, wait=wait)
+            with _doubts.kept(runs[place].folder, writer=True):
+                plan = _trained(runs[place], call.tasks[place], plans[place], call, title, wait=wait)
             if plan is not None:
                 plans[place] = plan
                 left.remove(place)
@@ -235,6 +242,9 @@ def _verified(task: Task, folder: Path, accept: bool) -> Task:
     fingerprint = fingerprint._replace(clients=held.fingerprint.clients | now.fingerprint.clients)
     now = now._replace(fingerprint=fingerprint, accepted=(*held.accepted, *changes))
     facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})
+    if changes:
+        text = f"{task.cell.label} was resumed after a change that was accepted: {', '.join(changes)}."
+        doubts.append(messages.Doubt(messages.RunChanged.__name__, text))
     return task._replace(held=now, facts=facts, doubts=task.doubts + doubts)
 
 
@@ -347,8 +357,9 @@ def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
             )
         else:
             continue
-        messages.warn(
-            messages.DoubtfulComparison,
-            f"compare: {plan.method}, from an earlier call, is tested on other examples",
-            cure,
-        )
+        with _doubts.kept(plan.folder, writer=True):
+            messages.warn(
+                messages.DoubtfulComparison,
+                f"compare: {plan.method}, from an earlier call, is tested on other examples",
+                cure,
+            )

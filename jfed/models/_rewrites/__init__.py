@@ -1,1 +1,1 @@
-"""Rewrites the program of any model for mixed precision and gradient checkpointing."""
+"""Rewrites the program of any model for mixed precision, gradient checkpointing and profiles."""
