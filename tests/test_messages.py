@@ -95,7 +95,9 @@ def test_a_script_keeps_what_it_doubted_before_it_had_a_folder(tmp_path, monkeyp
 
 def test_labels_are_checked_also_in_a_grid_and_behind_the_probe_of_dp_sgd(tmp_path):
     def work(loss, learning_rate):
-        return privacy.private_examples(local.sgd(loss, optax.sgd(learning_rate), batch_size=4), clip=1.0, noise=1.0)
+        return privacy.private_examples(
+            local.sgd(loss, optax.sgd(learning_rate), batch_size=4), batch_size=4, clip=1.0, noise=1.0
+        )
 
     signs, grid = TRAIN | {"y": TRAIN["y"] % 2 * 2 - 1}, {"learning_rate": [0.1, 0.2]}
     with pytest.raises(messages.DoubtfulData, match="-1 and 1"):

@@ -180,6 +180,21 @@ def test_a_few_repeated_fractions_and_numbers_with_commas_are_classes(labels, fo
     assert labelled(labels, **for_scores).examples["y"][:2].tolist() == [[1.5], [2.5]]
 
 
+@pytest.mark.parametrize("names", [[f"{250 + i}.{i % 9 + 1}" for i in range(13)], ["1.1", "1.2", "2.1", "other"]])
+def test_decimal_codes_that_recur_are_classes_and_a_scale_is_not(names):
+    with pytest.warns(UserWarning, match="classes="):
+        assert labelled(names * 10).classes == names
+    assert labelled([str(150 + i / 2) for i in range(20)] * 10).classes == []
+
+
+def test_a_file_beside_the_folders_of_classes_is_a_class(tmp_path):
+    (tmp_path / "ham").mkdir()
+    for name in ("ham/1.txt", "eggs.txt"):
+        (tmp_path / name).write_text("a")
+    with pytest.warns(UserWarning, match="read as a class each"):
+        assert labelled(tmp_path).classes == ["eggs", "ham"]
+
+
 def test_a_test_part_has_the_kind_of_labels_of_the_first():
     assert labelled([2, 3], like=labelled([0.5])).examples["y"].tolist() == [[2], [3]]
     with pytest.warns(UserWarning, match="counts as no label"):

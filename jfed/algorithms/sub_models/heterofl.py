@@ -184,8 +184,8 @@ def _on_sub_models(work: ClientWork, model: Any, plan: _Plan, options: dict[str,
     _validate.parts(where, work=work)
     if plan.masked_loss and work.by_example:
         raise ValueError(
-            f"{where}(masked_loss=True): it reads a client's labels, which the noise of privacy.private_examples does "
-            "not cover; give masked_loss=False."
+            f"{where}(masked_loss=True): it reads a client's labels, which DP-SGD does not protect. Give "
+            "masked_loss=False."
         )
 
     def narrowed(params: Tree, held: dict[str, jax.Array]) -> Tree:
