@@ -14,12 +14,15 @@ import problem
 import pytest
 import tiny
 from cases import cases
+from compared import cells_of
 from released import comparisons, runs
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, messages, models, report, run
+from jfed.experiment import _released
 from jfed.experiment._released import _checksums
 from jfed.experiment.folder import _described
+from jfed.experiment.folder._changes import Held
 
 RELEASED = Path(__file__).parent / "released"
 RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa"]
@@ -232,3 +235,17 @@ def test_a_users_wrapper_has_a_checksum_of_its_own():
     update = compress.sign().update
     scaled = [functools.wraps(update)(lambda x, state, by=by: update(by * x, state)) for by in (1, 2)]
     assert len({*map(_described.described, scaled)}) == 2
+
+
+@pytest.mark.parametrize(
+    ("method", "begun_in", "pinned"),
+    [("fedit", 1, {"whole_model": True}), ("fedit", 2, {}), ("heterofl", 2, {"rescale": False}), ("heterofl", 3, {})],
+)
+def test_a_further_seed_runs_the_method_with_which_its_folder_began(method, begun_in, pinned, tmp_path):
+    (cell,) = cells_of([method])
+    assert _released.as_begun(cell, Held({}, None, begun_in=begun_in), tmp_path).values == cell.values | pinned
+
+
+def test_amounts_that_a_folder_read_as_categories_stay_so(tmp_path):
+    (tmp_path / "rules.json").write_text(json.dumps({"columns": {"a": 0.5, "dose": ["10%", "5%"], "town": ["Rome"]}}))
+    assert _released.with_categories({}, tmp_path) == {"words": ["dose"]}

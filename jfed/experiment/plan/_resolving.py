@@ -42,7 +42,7 @@ def resolve(given: Values, *, asked: Set[str], of_protocol: Values, of_data: Val
     }
     chosen = {name: (value, source) for source, values in sources.items() for name, value in values.items()}
     values = {name: value for name, (value, _) in chosen.items()}
-    tried = {*given["tune"], *given["grid"]} - of_protocol.keys()
+    tried = {*given["tune"], *given["grid"]} - {*given, *of_protocol}
     for name in sorted(tried & {*names("recipe", "model")}):  # a list to try is given too
         chosen[name] = values.get(name), "tried"
     of_given, of_all = named_in(given), named_in(values)
