@@ -175,6 +175,7 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
 
 
 @pytest.mark.filterwarnings("ignore:compare. the runs of .* were made with")  # under another version of JAX
+@pytest.mark.filterwarnings("ignore:compare. the runs of fedrep have no epoch")  # as 3ddd1f5 began them
 @pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in FOLDERS if one not in QUICK]))
 def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, compared):
     folder, ends = compared
@@ -186,6 +187,7 @@ def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "release"), FOLDERS)
 @pytest.mark.filterwarnings("ignore:compare. the runs of .* were made with")
+@pytest.mark.filterwarnings("ignore:compare. the runs of fedrep have no epoch")  # as 3ddd1f5 began them
 def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
