@@ -3224,7 +3224,7 @@ FAULTS = [
     Fault(
         "house: a value for another method goes to the recipe",
         "jfed/experiment/plan/_resolving.py",
-        '"recipe" if name in asked else "nobody"',
+        '"recipe" if name in asked else "unused"',
         '"recipe"',
         "tests/experiment/test_options.py -k its_source",
     ),

@@ -12,8 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from started import until
 
-from jfed import compress, core, experiment, mesh, parallel, report
+from jfed import checkpoint, compress, core, experiment, mesh, parallel, report
 
 N, H, KEY = 8, 4, jax.random.key(0)
 _draw = np.random.default_rng(0)
@@ -55,6 +56,7 @@ def recorded(folder, name, workers, killed_at=None):
     run, sampler = report.open_run(folder, {}, resume=True), parallel.batches(N * H * 2, key=KEY)
     for row, params in experiment.record(run, method, sampler, *given, rounds=5, save_every=2):
         if row["round"] == killed_at and jax.process_index() == 1:
+            until(lambda: checkpoint.is_intact(run.checkpoints, 2))  # which is written while training goes on
             os.kill(os.getpid(), signal.SIGKILL)
     return jax.tree.map(lambda x: np.asarray(x.addressable_data(0)), params)
 

@@ -38,12 +38,14 @@ def test_floats_in_a_state_of_a_stated_integer_type_are_warned_of():
         after_a_round(jnp.int32(0), jax.eval_shape)
 
 
-@pytest.mark.parametrize("rescale", [True, False])
-def test_heterofl_starts_with_the_variance_of_its_widest_sub_model(rescale):
+@pytest.mark.parametrize(("rescale", "bias", "factor"), [(None, 0, 2), (None, 1, 1), (True, 1, 2), (False, 0, 1)])
+def test_heterofl_gives_untrained_weights_the_variance_of_its_widest_sub_model(rescale, bias, factor):
     model = models.mlp(3, 16, 2)
-    ones = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), jax.eval_shape(model.init, KEY))
-    params = jax.jit(algorithms.heterofl(WORK, model, rates=[0.25], rescale=rescale).init)(ones).params
-    assert [float(x.max()) for x in jax.tree.leaves(params)] == [1, 1, 1, 2 if rescale else 1]
+    given = jax.tree.map(
+        lambda x: np.full(x.shape, 1 if x.ndim > 1 else bias, x.dtype), jax.eval_shape(model.init, KEY)
+    )
+    params = jax.jit(algorithms.heterofl(WORK, model, rates=[0.25], rescale=rescale).init)(given).params
+    assert [float(x.max()) for x in jax.tree.leaves(params)] == [bias, 1, bias, factor]
 
 
 @pytest.mark.parametrize(("rank", "guess"), [(2, "LoRA matrices"), (5, "ordinary weights")])

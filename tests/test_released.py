@@ -251,3 +251,14 @@ def test_a_further_seed_runs_the_method_with_which_its_folder_began(method, begu
 def test_amounts_that_a_folder_read_as_categories_stay_so(tmp_path):
     (tmp_path / "rules.json").write_text(json.dumps({"columns": {"a": 0.5, "dose": ["10%", "5%"], "town": ["Rome"]}}))
     assert _released.with_categories({}, tmp_path) == {"words": ["dose"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["3ddd1f5"])
+def test_a_users_arguments_may_have_the_names_of_later_options(compared):
+    def mine(work, rescale, whole_model, strict):
+        assert (rescale, whole_model, strict) == (2, 3, None)
+        return comparisons.halved(work)
+
+    given = {"methods": ["fedavg", mine], "rescale": 2, "whole_model": 3, "strict": None}
+    assert comparisons.compare(compared[0] / "one_seed", **given).finished

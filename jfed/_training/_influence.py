@@ -1,4 +1,4 @@
-"""Who may influence whom: clients and examples under noise for privacy.
+"""Who may influence whom: clients and examples under differential privacy.
 
 Noise for clients covers what one client adds to the sum, so none may decide whether or how much another counts:
 whatever chooses clients notes it in `Cohort.drawn`, which each round checks. Noise for examples covers one gradient a

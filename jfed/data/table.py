@@ -230,9 +230,8 @@ def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | Non
         cure = "save them as such, or name the column in words= or leave_out="
         if _names.are_no_categories(kinds, rows):
             raise ValueError(f"{found}; {cure}.")
-        messages.warn(
-            messages.DoubtfulData, f"{found}, and are read as words", cure
-        )  # a few may be categories, as doses are
+        # A few may be categories, as doses are.
+        messages.warn(messages.DoubtfulData, f"{found}, and are read as words", cure)
     return kinds
 
 

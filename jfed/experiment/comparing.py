@@ -56,8 +56,6 @@ def compare(
     protocol: str | protocols.Protocol | None = None,
     result: protocols.Result | None = None,
     client_state: str | None = None,
-    strict: bool | None = None,
-    accept_changes: bool | None = None,
     **values: Any,
 ) -> report.Comparison:
     """Trains methods in several settings over several seeds, and returns their curves, figure and table.
@@ -78,8 +76,8 @@ def compare(
     trains it on its own devices.
 
     If a function has an argument with the name of an option of the recipe, such as `decay` or `precision`, or with the
-    name `epsilon`, `attack`, `seed` or that of an argument from `job` on, a shared value of that name goes only to such
-    functions. To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
+    name `epsilon`, `attack`, `seed`, `strict` or that of an argument from `job` on, only such functions get a shared
+    value of that name. To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
 
     A `protocol` replaces the defaults above. The usual values of a method come before it, so FedRep keeps its epoch for
     the head, and all that you give comes before both.
@@ -136,11 +134,9 @@ def compare(
       client_state: where the states of clients are, as in `run.init`: "device", "sharded", "host" or "disk". By default
         it is the first of these that has room. Elsewhere than on the device, the values of `tune` and `grid` run one
         after another.
-      strict: whether a warning that puts a result in doubt is an error, as after `jfed.messages.strict()`. Otherwise
-        the folder keeps such warnings, and its tables show them.
-      accept_changes: whether to continue runs although their values, data or functions have changed. Finished runs
-        stay as they are; the folder and the caption record the changes.
-      **values: the other options, and the arguments of methods.
+      **values: the other options, and the arguments of methods. `strict=True` makes a warning that puts a result in
+        doubt an error; otherwise the folder keeps it, and its tables show it. `accept_changes=True` continues runs
+        whose values, data or functions have changed, and records that in the folder and the caption.
 
     Returns:
       The results of all methods in the folder. After a job, `result.finished` tells whether all runs are done.
@@ -160,8 +156,8 @@ def compare(
         design = _design.design(methods, settings, shared)
     options: Values = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
     options |= {"protocol": protocol, "result": result, "client_state": client_state}
-    options |= {"strict": strict, "accept_changes": accept_changes}
-    design, options = _design.with_options(design, options | {"seed": values.get("seed")}, _data.reader_options(train))
+    options |= {name: values[name] for name in names("call") if name in values}
+    design, options = _design.with_options(design, options, _data.reader_options(train))
     options |= {"train": train, "settings": settings, "seeds": seeds, "metric": metric, "last": last}
     doubts += messages.doubts_of((train, test))
     with _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():

@@ -122,7 +122,7 @@ def test_the_command_learns_from_a_folder_and_resumes(tmp_path):
     __main__.main(arguments)
     assert json.loads((tmp_path / "out" / "fedavg" / "summary.json").read_text())["accuracy"] == 1
     caption = (tmp_path / "out" / "caption.txt").read_text()
-    assert all(word in caption for word in ("augmentation flip", "0.001", "0.998", "norm 10", "standardised", "20 %"))
+    assert all(word in caption for word in ("Augmentation: flip", "0.001", "0.998", "norm 10", "standardised", "20 %"))
     __main__.main([*arguments, "--resume"])
     with pytest.raises(SystemExit):
         __main__.main([*arguments, "--resume", "--momentum", "0.9"])

@@ -29,7 +29,11 @@ def test_the_manual_and_the_help_have_the_rows_of_the_table(capsys):
 
 def test_each_row_has_its_use():
     assert {*options.names("sgd", "recipe"), "loss"} == inspect.signature(_recipe.sgd).parameters.keys()
-    assert {*options.names("call")} - inspect.signature(run.compare).parameters.keys() == {"seed"}
+    assert {*options.names("call")} - inspect.signature(run.compare).parameters.keys() == {
+        "seed",
+        "strict",
+        "accept_changes",
+    }
 
 
 def test_each_value_has_its_source_and_its_receiver():
@@ -40,7 +44,7 @@ def test_each_value_has_its_source_and_its_receiver():
         "clip": (1.0, "declared", "recipe"),
         "standardise": (True, "data", "recipe"),
         "epochs": (3, "given", "by name"),
-        "remat": (True, "given", "nobody"),
+        "remat": (True, "given", "unused"),
         "decay": (None, "tried", "recipe"),
         "batch_size": (7, "protocol", "by name"),
     }

@@ -38,7 +38,7 @@ def heterofl(
     scaler: bool = True,
     masked_loss: bool = True,
     draw_seed: int = 0,
-    rescale: bool = True,
+    rescale: bool | None = None,
     **options: Any,
 ) -> Algorithm:
     """HeteroFL: a client of rate r trains the first `ceil(r U)` units of each hidden layer.
@@ -62,7 +62,8 @@ def heterofl(
         count in the mean. It reads labels beside the loss, so DP-SGD needs False.
       draw_seed: of the draws, which server and clients both know.
       rescale: whether, if the largest rate is below 1, `init` gives each kernel the variance for its fewer inputs,
-        as if the widest sub-model had been initialised by itself. Give False for trained parameters.
+        as if the widest sub-model had been initialised by itself. By default it does unless the parameters
+        are trained, which shows in arrays that start as constants, such as biases; without these, give False.
       **options: those of `federated`, except `server`, `aggregator` and user-level DP.
 
     Returns:
@@ -72,14 +73,14 @@ def heterofl(
     plan = _Plan("heterofl", layers, levels, max(levels), "first", dynamic, scaler, masked_loss, draw_seed)
     method = _on_sub_models(work, model, plan, options)
 
-    if rescale and max(levels) < 1:
+    if rescale is None and max(levels) < 1:
         _note_rescaling(max(levels))
 
     def init_fn(params: Tree) -> Tree:
-        if rescale and max(levels) < 1:
-            params = submodels.as_if_narrow(
-                layers, params, _rates.counts(max(levels), submodels.widths(layers, params))
-            )
+        if (rescale or rescale is None) and max(levels) < 1:
+            counts = _rates.counts(max(levels), submodels.widths(layers, params))
+            scaled = submodels.as_if_narrow(layers, params, counts)
+            params = scaled if rescale else tree.select(_is_untrained(model, params), scaled, params)
         widest = _rates.first_units([max(levels)], 0, submodels.widths(layers, params))
         return method.init(submodels.masked(params, submodels.masks(layers, params, widest)))
 
@@ -130,9 +131,16 @@ def fedrolex(
     return _on_sub_models(work, model, plan, options)
 
 
+def _is_untrained(model: Any, params: Tree) -> jax.Array:
+    """Whether the arrays that are the same in any initial model, such as biases, still have these values."""
+    first, second = (model.init(jax.random.key(seed)) for seed in (0, 1))
+    unmoved = jax.tree.map(lambda x, a, b: jnp.array_equal(x, a) | ~jnp.array_equal(a, b), params, first, second)
+    return jnp.all(jnp.array(jax.tree.leaves(unmoved)))
+
+
 @functools.cache
 def _note_rescaling(rate: float) -> None:
-    messages.note(f"heterofl scales the initial weights to the rate {rate:g}. For trained weights, give rescale=False.")
+    messages.note(f"heterofl scales untrained weights to the rate {rate:g}. Give rescale=False to keep them.")
 
 
 class _Plan(NamedTuple):

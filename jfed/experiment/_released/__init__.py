@@ -102,9 +102,9 @@ def translated(held: Held, now: Held, cell: Cell, described: dict[str, Former]) 
             f"compare: the {' and '.join(unknown)} of {cell.label} may differ from what an earlier jfed ran",
             "If you have changed it, remove the method's folder to train it anew",
         )
-    if "whole_model" in cell.values and held.begun_in == 1:
+    if "whole_model" in now.config.keys() - config.keys() and held.begun_in == 1:
         config["whole_model"] = True
-    if "rescale" in cell.values.keys() - config.keys():
+    if "rescale" in now.config.keys() - config.keys():
         config["rescale"] = False
     read = now.fingerprint.read | {name: x for name, x in held.fingerprint.read.items() if isinstance(x, int | float)}
     return held._replace(config=config, fingerprint=held.fingerprint._replace(read=read))

@@ -281,7 +281,7 @@ def _cell(
 
 def _note_unusable(label: str, usual: Mapping[str, Any], resolved: Mapping[str, Resolved]) -> None:
     """Names the usual values of a method that cannot reach its clients."""
-    lost = [name for name in usual if resolved[name].receiver == "nobody" and resolved[name].value is not None]
+    lost = [name for name in usual if resolved[name].receiver == "unused" and resolved[name].value is not None]
     if lost:
         messages.note(f"{label} trains without its usual {', '.join(sorted(lost))}.")
 

@@ -8,8 +8,8 @@ from jfed.experiment.plan import _by_name, _recipe
 from jfed.experiment.plan._by_name import Values
 
 Source = Literal["default", "declared", "data", "given", "tried", "protocol"]
-Receiver = Literal["by name", "recipe", "nobody"]
-"""Most values go to whatever names them. "nobody" gets a value of the recipe that is None or cannot reach the cell."""
+Receiver = Literal["by name", "recipe", "unused"]
+"""Most values go to whatever names them. A value of the recipe is "unused" if it is None or cannot apply."""
 
 
 class Resolved(NamedTuple):
@@ -55,11 +55,11 @@ def resolve(given: Values, *, asked: Set[str], of_protocol: Values, of_data: Val
         if name in (of_all if source == "declared" else of_given):
             return "by name"
         if source in ("given", "tried"):
-            return "recipe" if name in asked else "nobody"
+            return "recipe" if name in asked else "unused"
         if values[name] is None:
-            return "nobody"
+            return "unused"
         if source == "declared" and (name in names("model") or not _recipe.makes_work(values)):
-            return "nobody"
+            return "unused"
         return "recipe"
 
     return {name: Resolved(value, source, receiver(name, source)) for name, (value, source) in chosen.items()}
