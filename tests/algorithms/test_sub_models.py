@@ -274,7 +274,7 @@ def test_dp_sgd_is_refused_with_the_masked_loss_and_the_fix_works():
     model = models.mlp(4, 5, 3)
     work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=4)
     work = privacy.private_examples(work, clip=1.0, noise=1.0, batch_size=4)
-    with pytest.raises(ValueError, match="give masked_loss=False"):
+    with pytest.raises(ValueError, match="Give masked_loss=False"):
         algorithms.heterofl(work, model)
     assert algorithms.heterofl(work, model, masked_loss=False)
 
