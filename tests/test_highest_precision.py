@@ -21,8 +21,12 @@ from jfed.local import regularisers, unlabelled
 from jfed.run import probe
 
 KIT, TESTS = Path(jfed.__file__).parent, Path(__file__).parent
-MAY_ROUND = {"models/dense.py", "models/heads.py", "algorithms/_generator.py"}  # layers, which are the model's own
-MAY_ROUND |= {"_optimizer.py"}  # calls the user's optimizer, such as Muon
+MAY_ROUND = {
+    "models/dense.py",
+    "models/heads.py",
+    "algorithms/non_iid/_generator.py",
+}  # layers, which are the model's own
+MAY_ROUND |= {"_training/_optimizer.py"}  # calls the user's optimizer, such as Muon
 KEY, X, Y = jax.random.key(0), jnp.ones((6, 4)), jnp.arange(6) % 2
 
 
