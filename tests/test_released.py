@@ -15,7 +15,7 @@ import pytest
 import tiny
 from cases import cases
 from compared import cells_of
-from released import comparisons, runs
+from released import adapter, comparisons, runs
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, messages, models, report, run
@@ -137,6 +137,13 @@ def test_a_checkpoint_of_the_released_kit_trains_on(name, left):
     method, _, _, params = runs.CHECKPOINTED[name]()
     step, state = checkpoint.restore(folder / name, method.init(params))
     same(method.params(runs.train(name, state, step, runs.ROUNDS)), ends[name])
+
+
+@pytest.mark.parametrize("release", RELEASES[2:])
+def test_an_adapter_of_the_released_kit_gives_its_logits(release, tmp_path):
+    shutil.unpack_archive(RELEASED / f"adapter_{release}.zip", tmp_path)
+    part, params = models.load_adapter(tmp_path, base=tiny.FOLDER / "gpt2")
+    tiny.assert_same_logits(jax.jit(part.apply)(params, adapter.TOKENS), np.load(tmp_path / "logits.npy"))
 
 
 @pytest.fixture

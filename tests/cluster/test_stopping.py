@@ -7,6 +7,7 @@ import jax
 import numpy as np
 import pytest
 import started
+from cases import cases
 from started import COMPARE, ended, has_rows, process, results, tasks, until
 
 from jfed import _machine, checkpoint, mesh, report
@@ -78,8 +79,7 @@ STARTS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", STARTS)
+@pytest.mark.parametrize("name", cases("one_of_two_tasks", further=["alone", "launcher"]))
 def test_all_processes_save_the_last_row_and_resume_to_the_same_bits(name, tmp_path):
     cut, whole = tmp_path / "cut", tmp_path / "whole"
     running = STARTS[name](cut)

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from compared import TRAIN, cells_of, compared
+from compared import TEST, TRAIN, cells_of, compared
 
-from jfed import algorithms, availability, data, report, run
+from jfed import algorithms, availability, data, models, report, run
 from jfed.experiment.training import _grids
 from jfed.report.comparison import ending
 
@@ -128,3 +128,12 @@ def test_a_method_has_values_of_its_own_in_one_setting():
 def test_a_share_of_the_evaluations_is_at_least_one():
     curves = np.arange(8.0)[None]
     assert [ending(curves, last).item() for last in (0.25, 0.01, 1, 3)] == [6.5, 7.0, 7.0, 6.0]
+
+
+@pytest.mark.slow
+def test_an_infinite_test_loss_is_no_divergence_in_a_saved_grid(tmp_path):
+    inner = models.mlp(4, 4)
+    model = models.from_pair(inner.init, lambda params, x: inner.apply(params, x) + np.float32([[0, 0, 0, -np.inf]]))
+    test = TEST | {"y": np.append(TEST["y"][:-1], np.int32(3))}
+    found = compared(["fedavg"], tmp_path, model=model, test=test, grid=GRID["grid"])
+    assert found.cell("fedavg").tuned == {"learning_rate": 0.1} and not found.diverged("fedavg").any()

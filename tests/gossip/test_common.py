@@ -9,18 +9,20 @@ import peer_methods
 import problem
 import pytest
 import together
+from cases import cases
 from peer_methods import KEY, METHODS, MIXES, TRAINS, WORK, N
 
 from jfed import _cores, checkpoint, mesh, run, sampling, tree
 from jfed.clients import lanes, on_cores, vectorised
 from jfed.gossip import mix
 
+ON_EIGHT = "a device for two"
 HOW = {
     "as it comes": lambda: {},
     "at once": lambda: {"client_map": vectorised()},
     "dense": lambda: {"mixing": mix.dense(), "client_map": vectorised()},
     "on 3 cores": lambda: {"client_map": on_cores(lanes(1), 3)},
-    "a device for two": lambda: peer_methods.on(mesh.make((8,), ("peers",))),
+    ON_EIGHT: lambda: peer_methods.on(mesh.make((8,), ("peers",))),
     "a device for four": lambda: peer_methods.on(mesh.make((4,), ("peers",))),
 }
 ALWAYS = "gradient_tracking"  # it has memory, an optimizer and two trees to mix; test_rough.py runs all methods
@@ -53,8 +55,7 @@ def reference(method):
     return jax.device_get(peer_methods.rounds(algorithm, one_round))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("how", list(HOW)[1:])
+@pytest.mark.parametrize("how", cases(ON_EIGHT, further=[how for how in list(HOW)[1:] if how != ON_EIGHT]))
 @over(MIXES)
 def test_every_way_to_mix_gives_the_same_state_and_metrics_from_one_program(method, how):
     algorithm, one_round, traces = compiled(method, how)
@@ -121,7 +122,6 @@ def test_a_method_does_train(method):
     assert jax.tree.map(jnp.shape, own) == jax.tree.map(jnp.shape, problem.PARAMS)
 
 
-@pytest.mark.slow
 @over(METHODS)
 def test_a_run_saved_and_restored_goes_on_in_the_same_bits(method, tmp_path):
     algorithm, one_round, _ = compiled(method, "at once")

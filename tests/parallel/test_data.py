@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import cases
 from reduces import ALL
 
 from jfed import collectives, compress, core, local, mesh, parallel, run, sampling
@@ -70,8 +71,7 @@ def devices(n):
     return mesh.make((n,), ("data",))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", cases("ring", further=[name for name in ALL if name != "ring"]))
 def test_devices_train_as_one_does_on_the_whole_batch(name):
     method = parallel.data_parallel(loss, optax.adam(0.05), workers=devices(6), all_reduce=ALL[name])
     assert_trains_as_alone(method)

@@ -97,9 +97,7 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, tit
                 grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
                 for i in range(count):
                     curves = {name: curve[:, i : i + 1] for name, curve in grid.curves.items()}
-                    report.save(
-                        run, **{f"grid_{seed + i}": grid._replace(curves=curves, seconds=grid.seconds[i : i + 1])}
-                    )
+                    _save(run, f"grid_{seed + i}", grid._replace(curves=curves, seconds=grid.seconds[i : i + 1]))
                 advance(count)
     return all(_has(run, cell, seed) for seed in seeds)
 
@@ -116,6 +114,12 @@ def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None
     for seed in range(seeds):
         _record(_folder.open_seed(run, seed), grid, int(best), seed)
     return grid.settings[best]
+
+
+def _save(run: report.Run, name: str, grid: Grid) -> None:
+    """Writes a grid; infinity stays apart from NaN, since only NaN is sure to mean divergence."""
+    curves = _plain(grid.curves, name, nonfinite=lambda x: "inf" if x > 0 else None)
+    report.save(run, **{name: grid._replace(curves=curves)})
 
 
 def _read(path: Path, cell: Cell) -> Grid | None:
@@ -145,7 +149,7 @@ def _gathered(run: report.Run, cell: Cell) -> Grid | None:
             curves = {name: np.concatenate([x, more.curves[name]], 1) for name, x in grid.curves.items()}
             more = more._replace(curves=curves, seconds=np.append(grid.seconds, more.seconds))
         grid = more
-        report.save(run, grid=grid)
+        _save(run, "grid", grid)
         path.unlink()
 
 
