@@ -185,6 +185,7 @@ def test_one_program_serves_any_number_present(name):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:training in half precision")  # FLTrust trains
 @aggregators
 def test_dtypes_come_back_and_half_precision_is_summed_in_single(name):
     # One leaf stays in single precision; the other rounds its messages, and once more the result.
