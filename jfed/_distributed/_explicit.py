@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
+from jax.interpreters import batching
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
 
 from jfed import _marks, _validate
@@ -209,3 +210,21 @@ def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Call
     wanted = mirrored_specs(found, ()) if specs is None else specs(found)
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.tree.map(lambda x, spec: typed(x, spec, mesh), found, wanted)
+
+
+def _batch_convolutions_on_meshes() -> None:
+    """JAX 0.7 cannot `vmap` the gradient of a convolution inside `shard_map`, where it names a sharding of no axis."""
+    rules: Any = batching.primitive_batchers
+    rule = rules.get(jax.lax.conv_general_dilated_p) if isinstance(rules, dict) else None
+    if rule is None:
+        return
+
+    def batch(operands: Any, axes: Any, **of: Any) -> Any:
+        is_whole = of.get("out_sharding") is not None and not any(of["out_sharding"].spec)
+        return rule(operands, axes, **of | {"out_sharding": None} if is_whole else of)
+
+    rules[jax.lax.conv_general_dilated_p] = batch
+
+
+if jax.__version_info__ < (0, 9):
+    _batch_convolutions_on_meshes()
