@@ -28,6 +28,7 @@ GUIDES = (
     *(
         "data",
         "images",
+        "pytorch",
         "cpu",
         "texts",
         "pretrained",
@@ -41,7 +42,7 @@ GUIDES = (
 )
 REFERENCE = ("methods", "reference/index", "limits", "support", "architecture", "contributing", "changelog")
 TOUR = (
-    *("quickstart", "your_own_model", "your_own_method", "three_methods"),
+    *("quickstart", "your_own_model", "pytorch_model", "your_own_method", "three_methods"),
     *("send_less", "rings_and_pipelines", "without_a_server", "privacy", "fine_tune", "check_your_accelerator"),
 )
 

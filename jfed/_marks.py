@@ -25,6 +25,7 @@ class Interface:
     head: str | None = None  # the path of a classifier's head in its parameters
     units: Any = None  # a model's `submodels.Layers`, or the reason why it has no sub-models
     normalises_images: bool = False  # so its inputs must not be standardised
+    torch: Any = None  # the converted PyTorch module of a model, whose weights have their outputs first
     traits: Any = None  # of an aggregator's `update`
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import messages
+from jfed import _torch, messages
 
 EXAMPLES: contextvars.ContextVar[Any] = contextvars.ContextVar("examples", default=None)
 """The examples of the program that is being called. Its trace sees no values, so it looks for wrong labels here."""
@@ -24,9 +24,10 @@ _PARTS: dict[str, tuple[Callable[[Any], bool], int, str]] = {
     "loss": (callable, 3, "it must be a function of (params, batch, key), such as models.cross_entropy(model)"),
     "metrics": (callable, 2, "they must be a function of (params, batch), such as models.metrics(model)"),
     "model": (
-        lambda x: hasattr(x, "apply"),
+        lambda x: hasattr(x, "apply") and not _torch.is_a(x, "nn.Module"),
         0,
-        "it must be a Model; call its maker, as in models.two_nn(), or adapt it with models.from_nnx or from_pair",
+        "it must be a Model; call its maker, as in models.two_nn(), or adapt it with models.from_nnx or from_pair, "
+        "or from_torch",
     ),
     "params": (
         lambda x: not any(map(inspect.isfunction, x if isinstance(x, tuple) else [x])),

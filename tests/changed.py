@@ -1,5 +1,6 @@
 """Prints the test files of what has changed since a commit: python tests/changed.py COMMIT."""
 
+import importlib.util
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ ROOT = Path(__file__).parents[1]
 def files_for(changed):
     """Changed tests and those that are named after a changed module; then the others of the modules' packages."""
     tests = [path.relative_to(ROOT) for path in sorted(ROOT.glob("tests/**/test_*.py"))]
+    tests = [path for path in tests if path.parts[1] != "pytorch" or importlib.util.find_spec("torch")]
     changed = list(map(Path, changed))
     modules = [path for path in changed if path.parts[0] == "jfed"]
     names = {f"test_{part.lstrip('_')}" for path in modules for part in path.with_suffix("").parts}

@@ -6,6 +6,7 @@
 Run it before and after you make tests shorter: no fault that they found may be missed afterwards.
 """
 
+import importlib.util
 import os
 import shutil
 import subprocess
@@ -480,7 +481,7 @@ FAULTS = [
     Fault(
         "baseline heterofl: a flattened image has its channels first",
         "jfed/models/submodels.py",
-        "jnp.tile(held[name],",
+        "spread(held[name],",
         "jnp.repeat(held[name],",
         "tests/models/test_units.py",
     ),
@@ -3284,6 +3285,153 @@ FAULTS = [
         "else automatic(argument)",
         "tests/test_explicit.py -k same[zero1-automatic]",
     ),
+    Fault(
+        "pytorch: padding counts in BatchNorm",
+        "jfed/models/_from_torch/operations/norms.py",
+        "_moments(_over_rows, x, real)",
+        "_moments(_over_rows, x, None)",
+        "tests/pytorch/test_modules.py -k padding",
+    ),
+    Fault(
+        "pytorch: the running variance is biased",
+        "jfed/models/_from_torch/operations/norms.py",
+        "jnp.maximum(count - 1, 1)",
+        "jnp.maximum(count, 1)",
+        "tests/pytorch/test_modules.py -k padding",
+    ),
+    Fault(
+        "pytorch: the variance has half its gradient",
+        "jfed/models/_from_torch/operations/norms.py",
+        "2 * mean_of(",
+        "mean_of(",
+        "tests/pytorch/test_operations.py -k norms",
+    ),
+    Fault(
+        "pytorch: a transposed convolution is not flipped",
+        "jfed/models/_from_torch/operations/windows.py",
+        "range(2, n + 2))",
+        "())",
+        "tests/pytorch/test_operations.py -k convolutions",
+    ),
+    Fault(
+        "pytorch: an average always counts its padding",
+        "jfed/models/_from_torch/operations/windows.py",
+        "p * counts_padding",
+        "p",
+        "tests/pytorch/test_operations.py -k pools",
+    ),
+    Fault(
+        "pytorch: the padding token is trained",
+        "jfed/models/_from_torch/operations/indexing.py",
+        "rows if padding < 0",
+        "rows if padding < 99",
+        "tests/pytorch/test_operations.py -k indexing",
+    ),
+    Fault(
+        "pytorch: both directions run forward",
+        "jfed/models/_from_torch/operations/sequences.py",
+        "reverse=reverse",
+        "reverse=False",
+        "tests/pytorch/test_operations.py -k sequences",
+    ),
+    Fault(
+        "pytorch: all draws have one key",
+        "jfed/models/_from_torch/graph.py",
+        "keys.__next__",
+        "lambda: key",
+        "tests/pytorch/test_operations.py -k draws",
+    ),
+    Fault(
+        "pytorch: tied parameters are apart",
+        "jfed/models/_from_torch/graph.py",
+        "first.setdefault(id(x), name)",
+        "name",
+        "tests/pytorch/test_modules.py -k tied",
+    ),
+    Fault(
+        "pytorch: a parameter in a list is constant",
+        "jfed/models/_from_torch/graph.py",
+        "name := _registered_as(constant, caller, node)",
+        "name := None",
+        "tests/pytorch/test_modules.py -k list",
+    ),
+    Fault(
+        "pytorch: no_grad is forgotten",
+        "jfed/models/_from_torch/exporting.py",
+        "if torch.is_grad_enabled():",
+        "if True:",
+        "tests/pytorch/test_modules.py -k no_grad",
+    ),
+    Fault(
+        "pytorch: a custom gradient is dropped",
+        "jfed/models/_from_torch/probe.py",
+        "    _check_gradients(first)",
+        "    pass",
+        "tests/pytorch/test_modules.py -k Reversal",
+    ),
+    Fault(
+        "pytorch: loaded weights are drawn anew",
+        "jfed/models/_from_torch/initial.py",
+        "x.requires_grad and is_unchanged and",
+        "x.requires_grad and",
+        "tests/pytorch/test_modules.py -k loaded",
+    ),
+    Fault(
+        "pytorch: all seeds start alike",
+        "jfed/models/_from_torch/converted.py",
+        "seeded(int(seed))",
+        "seeded(0)",
+        "tests/pytorch/test_modules.py -k a_seed",
+    ),
+    Fault(
+        "pytorch: frozen parameters are trained",
+        "jfed/models/_from_torch/converted.py",
+        "named_parameters() if x.requires_grad",
+        "named_parameters()",
+        "tests/pytorch/test_modules.py -k tied",
+    ),
+    Fault(
+        "pytorch: class weights do not count in the mean",
+        "jfed/models/_from_torch/criteria.py",
+        "jnp.where(left_out, 0, weights)",
+        "jnp.where(left_out, 0, 1)",
+        "tests/pytorch/test_losses.py -k pixels",
+    ),
+    Fault(
+        "pytorch: the head is not transposed",
+        "jfed/models/heads.py",
+        "else kernel.T",
+        "else kernel",
+        "tests/pytorch/test_modules.py -k dense_head",
+    ),
+    Fault(
+        "pytorch: flattened images have channels last",
+        "jfed/models/submodels.py",
+        "jnp.repeat if",
+        "jnp.tile if",
+        "tests/pytorch/test_training.py -k sub_model",
+    ),
+    Fault(
+        "pytorch: random transforms go unnoticed",
+        "jfed/data/pytorch.py",
+        "if has_drawn or ",
+        "if ",
+        "tests/pytorch/test_datasets.py -k random",
+    ),
+    Fault(
+        "pytorch: other initial weights resume",
+        "jfed/experiment/folder/_changes.py",
+        "= converted.checksum",
+        '= ""',
+        "tests/pytorch/test_training.py -k resumes",
+    ),
+    Fault(
+        "house: a grid forgets infinity",
+        "jfed/experiment/training/_grids.py",
+        '"inf" if x > 0 else None',
+        "None",
+        "tests/experiment/test_compare_grid.py -k infinite",
+    ),
 ]
 
 
@@ -3316,6 +3464,9 @@ def is_found(fault: Fault) -> bool:
 def main(words: list[str]) -> int:
     """Prints a line for each fault; returns the number of those that no test finds."""
     chosen = [f for f in FAULTS if not words or any(word in f"{f.name} {f.file}" for word in words)]
+    if not importlib.util.find_spec("torch"):
+        chosen = [fault for fault in chosen if not fault.tests.startswith("tests/pytorch")]
+        print("PyTorch is not installed, so the faults of its models are left out")
     missed = 0
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for fault, found in zip(chosen, pool.map(is_found, chosen), strict=True):

@@ -131,3 +131,9 @@ def test_layers_are_timed_inside_a_loop(tmp_path):
     assert [result["error"] for result in found.values()] == [None] * 7
     assert all(name in shown and result["seconds"][0] > 0 for name, result in found.items())
     assert found["U-Net transposed 2x2/2"]["outputs"] == 64 * 64 * 64
+
+
+def test_a_converted_module_is_timed_and_compared():
+    pytest.importorskip("timm"), pytest.importorskip("transformers")
+    assert "PyTorch / converted" in smoke("converted.py", "--models", "logistic_60")
+    assert float(smoke("torch_architectures.py").split()[-1]) < 1e-8

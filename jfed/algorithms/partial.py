@@ -21,6 +21,7 @@ from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import training_only
+from jfed.models.pytorch import origin_of
 from jfed.statistics import is_running
 
 Mask = Callable[[str], bool]
@@ -130,13 +131,24 @@ def lg_fedavg(work: ClientWork, *, is_local: Mask, num_clients: int, **options) 
     return _partially_local("lg_fedavg", work, is_local, num_clients, options)
 
 
-@declare.method("FedBN", paper="Li et al. 2021, arXiv:2102.07623", tested="personal", global_model=False)
+def _norms_of(model: object) -> Mask:
+    converted = origin_of(model)
+    return is_normalisation if converted is None else converted.is_normalisation
+
+
+@declare.method(
+    "FedBN",
+    paper="Li et al. 2021, arXiv:2102.07623",
+    usual={"is_local": declare.Derived(_norms_of, "the norms")},
+    tested="personal",
+    global_model=False,
+)
 def fedbn(work: ClientWork, *, num_clients: int, is_local: Mask = is_normalisation, **options) -> Algorithm:
     """FedBN: normalisation layers are local.
 
     By default these are the leaves that have `norm` in their path; running statistics are always local. For layers of
     other names, such as `bn`, give `is_local`; `init` warns if the default shares scale or bias of a layer with running
-    statistics. Arguments are those of `partially_local`.
+    statistics. `run.compare` finds those of a PyTorch model by their classes. Arguments are those of `partially_local`.
     """
     return _partially_local("fedbn", work, is_local, num_clients, options, local_statistics=True)
 
@@ -202,4 +214,4 @@ def _beside_statistics(params: Tree) -> list[str]:
             for inner, _ in jax.tree.leaves_with_path(node.value):
                 layers.add((*path[:-1], jax.tree_util.DictKey("params"), *inner[:-1]) if inner else path[:-1])
     paths = [path for path, _ in jax.tree.leaves_with_path(params) if path[:-1] in layers]
-    return [tree.name_of(path) for path in paths if tree.name_of(path[-1:]) in ("scale", "bias")]
+    return [tree.name_of(path) for path in paths if tree.name_of(path[-1:]) in ("scale", "weight", "bias")]

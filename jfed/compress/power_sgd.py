@@ -3,6 +3,7 @@
 Notation of the paper: M a matrix [n, m], P [n, r], Q [m, r], r the rank.
 """
 
+import functools
 import math
 
 import jax
@@ -11,15 +12,19 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _origins, _validate, tree
+from jfed import _origins, _validate, messages, tree
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded
 from jfed.core import Tree
 from jfed.statistics import is_running
 
+_WIDEST_WINDOW = 7  # of usual convolutions
+
 
 @_origins.recorded
-def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> optax.GradientTransformationExtraArgs:
+def power_sgd(
+    rank: int, *, axis_name: str | None = None, seed: int = 0, outputs_first: bool = False
+) -> optax.GradientTransformationExtraArgs:
     """Compresses each matrix to rank r by one step of power iteration (PowerSGD).
 
     The step is P = M Q, made orthonormal, then Q = M^T P, from which the next update starts. An array of two or more
@@ -33,8 +38,16 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
 
     On the wire: 32 r (n + m) bits a matrix.
 
-    It must be the first compressor of a chain. Without `axis_name` each sender has a message of its own. `seed` is that
-    of the first Q.
+    It must be the first compressor of a chain.
+
+    Args:
+      rank: r.
+      axis_name: without one, each sender has a message of its own.
+      seed: that of the first Q.
+      outputs_first: whether the rows of a matrix are the first axis instead, for PyTorch's convolutions.
+
+    Returns:
+      An optax transform whose state is Q.
 
     >>> thin = power_sgd(1)
     >>> m = jnp.ones((8, 8))
@@ -45,12 +58,12 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
     _validate.at_least_one("power_sgd", "rank", rank, "1 to 4 are usual")
 
     def init_fn(params: Tree) -> Tree:
-        draw = np.random.default_rng(seed)  # equal on all senders
+        if any(x.ndim > 2 and x.shape[-1] <= _WIDEST_WINDOW < x.shape[0] for x in jax.tree.leaves(params)):
+            _note_layout()
+        return _first_q(params, rank, seed, slice(-1, None))
 
-        def first(x):
-            return jnp.asarray(draw.normal(size=(x.shape[-1], rank)), tree.wide_dtype(x)) if _pays(x, rank) else ()
-
-        return jax.tree.map(first, params, is_leaf=is_running)
+    def init_with_outputs_first_fn(params: Tree) -> Tree:
+        return _first_q(params, rank, seed, slice(1, None))
 
     def update_fn(updates, state, params=None, **extra_args):
         del params, extra_args
@@ -61,7 +74,8 @@ def power_sgd(rank: int, *, axis_name: str | None = None, seed: int = 0) -> opta
         done = [_one(x, q, rank, axis_name) for x, q in zip(leaves, starts, strict=True)]
         return jax.tree.unflatten(structure, [d[0] for d in done]), jax.tree.unflatten(structure, [d[1] for d in done])
 
-    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
+    init = init_with_outputs_first_fn if outputs_first else init_fn
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init, update_fn))
 
 
 @_origins.recorded
@@ -98,9 +112,9 @@ def _one(x, q, rank, axis_name):
 
     if is_running(x):
         return jax.tree.map(mean, x), q
-    if not _pays(x, rank):
+    if isinstance(q, tuple):
         return (mean(x) if jnp.issubdtype(x.dtype, jnp.floating) else x), q
-    m = tree.wide(x.reshape(-1, x.shape[-1]))
+    m = tree.wide(x.reshape(-1, q.size // rank))
     p = _orthonormal(mean(_product(m, q)))
     new = mean(_product(m.T, p))
     decoder = Decoder("power_sgd", _outer, (x.shape, jnp.dtype(x.dtype).name), contraction=True, linear=False)
@@ -135,9 +149,26 @@ def _orthonormal(p: jax.Array) -> jax.Array:
     return jnp.stack(columns, axis=1)
 
 
-def _pays(x, rank: int) -> bool:
+def _first_q(params: Tree, rank: int, seed: int, columns: slice) -> Tree:
+    """Draws Q for each matrix, whose columns are these axes."""
+    draw = np.random.default_rng(seed)  # equal on all senders
+
+    def first(x: jax.Array) -> Tree:
+        if not _pays(x, rank, columns):
+            return ()
+        return jnp.asarray(draw.normal(size=(math.prod(x.shape[columns]), rank)), tree.wide_dtype(x))
+
+    return jax.tree.map(first, params, is_leaf=is_running)
+
+
+@functools.cache
+def _note_layout() -> None:
+    messages.note("power_sgd takes the last axis as outputs. For PyTorch's convolutions, give outputs_first=True.")
+
+
+def _pays(x, rank: int, columns: slice) -> bool:
     """Returns whether a leaf is a matrix that gets smaller at this rank."""
     if is_running(x) or x.ndim < 2 or not jnp.issubdtype(x.dtype, jnp.floating):
         return False
-    n, m = math.prod(x.shape[:-1]), x.shape[-1]
+    n, m = math.prod(x.shape[: columns.start]), math.prod(x.shape[columns])
     return 0 < rank * (n + m) < n * m

@@ -33,6 +33,7 @@ _LAZY = {
     "read_images": "images",
     "read_pfllib": "pfllib",
     "from_hugging_face": "readers",
+    "from_torch": "pytorch",
     "downscale": "sets",
     "fashion_small": "sets",
     "fashion_mnist": "sets",

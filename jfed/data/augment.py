@@ -17,7 +17,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate, tree
+from jfed import _origins, _validate, messages, tree
 
 Augment = Callable[[jax.Array, jax.Array], jax.Array]
 """`(key, x [B, ...]) -> x [B, ...]`."""
@@ -163,4 +163,10 @@ def _sides(where: str, x: jax.Array) -> tuple[int, int, int]:
     """The number of images, their height and their width."""
     if x.ndim not in (3, 4):
         raise ValueError(f"{where}(x of shape {x.shape}): images are [B, H, W] or [B, H, W, channels]; reshape them.")
+    if x.ndim == 4 and x.shape[1] in (1, 3) and x.shape[2] == x.shape[3] > 4:
+        messages.warn(
+            messages.DoubtfulData,
+            f"{where}: images of shape {x.shape[1:]} seem to have their channels first, and it takes them as last",
+            "Transpose them, or give channels_last=True to data.from_torch and models.from_torch",
+        )
     return x.shape[0], x.shape[1], x.shape[2]

@@ -91,6 +91,7 @@ def compare(
         `{"method": "fedadam", "tune": {"server_rate": [0.01, 0.1]}}`. Under `"settings"` it may have dicts of
         values that hold in one setting only, by the setting's label; None leaves a setting out.
       model: a `models.Model`, or the name of one, such as `"mlp:64"` or `"resnet18:norm=batch"`, sized for the data.
+        A PyTorch module or class is converted, as are a `Dataset` for `train` or `test` and a criterion for `loss`.
         None is the model of the protocol if it has one for the data, or else a small one for vectors or for text.
       train: examples, which are partitioned anew for each seed, a `Population`, which stays fixed, or a function from
         the number of a seed to its `Population`. Or the name of a data set, the path of a table or of images, or the

@@ -4,6 +4,7 @@ A name is that of a function of the kit, or `file.py:function`. Arguments follow
 `fedprox:mu=0.1`, `mlp:64,32`.
 """
 
+import functools
 import inspect
 import math
 import re
@@ -44,7 +45,7 @@ KINDS = {
         (models,),
         "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 fedproto_cnn heterofl_cnn "
         "resnet10 resnet18 resnet20 resnet32 resnet34 resnet50 resnet56 vgg11 vgg16 mobilenet_v2 vit "
-        "char_lstm char_gru transformer",
+        "char_lstm char_gru transformer timm:resnet18 torchvision:resnet18",
         "num_features num_classes image_shape vocabulary_size context",
     ),
     "data": Kind(
@@ -145,10 +146,26 @@ def made(kind: str, given: str | Callable, supplied: Values) -> Any:
     Returns:
       What the function returns.
     """
+    return maker(kind, given, supplied)()
+
+
+def maker(kind: str, given: str | Callable, supplied: Values) -> Callable[[], Any]:
+    """Checks the call that `made` makes.
+
+    Args:
+      kind: a key of `KINDS`.
+      given: a function, or a text that names one.
+      supplied: the values that the comparison knows, by name.
+
+    Returns:
+      A function that makes that call, without running a user's file again.
+    """
     function, unnamed, named = found(kind, given) if isinstance(given, str) else Found(given, [], {})
     parameters = _by_name.named(function)
     own = _with_names(given, unnamed, [name for name in parameters if name not in supplied], named)
-    if odd := named.keys() - _by_name.takes(function):
+    passes_on = kind == "model" and _by_name.takes(function) != parameters.keys()  # it has **options
+    further = {name: x for name, x in named.items() if passes_on and name not in parameters}
+    if odd := named.keys() - _by_name.takes(function) - further.keys():
         free = parameters.keys() - set(KINDS[kind].supplied.split())
         cure = _by_name.hint(min(odd), free) if free else "leave it out."
         raise ValueError(f"compare({kind}={given!r}): it has no {min(odd)}; {cure}")
@@ -158,13 +175,17 @@ def made(kind: str, given: str | Callable, supplied: Values) -> Any:
         raise ValueError(f"compare({kind}={given!r}): it needs {', '.join(missing)}; write {cure}")
     for name in own.keys() & parameters.keys():
         own[name] = _by_name.meant(name, own[name], _by_name.default_of(parameters[name]))
-    try:
-        return _by_name.call(function, supplied | own)
-    except TypeError as error:
-        if not isinstance(given, str) or ".py:" in given or not own:
-            raise
-        usual = spellings(kind).get(_by_name.name_of(function), given.partition(":")[0])
-        raise ValueError(f"compare({kind}={given!r}): a value does not fit ({error}); {usual} works.") from error
+
+    def make() -> Any:
+        try:
+            return _by_name.call(functools.partial(function, **further) if further else function, supplied | own)
+        except TypeError as error:
+            if not isinstance(given, str) or ".py:" in given or not own:
+                raise
+            usual = spellings(kind).get(_by_name.name_of(function), given.partition(":")[0])
+            raise ValueError(f"compare({kind}={given!r}): a value does not fit ({error}); {usual} works.") from error
+
+    return make
 
 
 def method(given: Any) -> tuple[str, Values]:

@@ -3,7 +3,7 @@
 Notation: D features, K classes.
 """
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from jfed import _validate, tree
 from jfed.core import Tree
 from jfed.models.parts import AnyModel
+from jfed.models.pytorch import origin_of
 
 
 class DenseHead(NamedTuple):
@@ -42,7 +43,7 @@ def dense_head(model: AnyModel, params: Tree) -> DenseHead:
     (32, 10)
     """
     leaves = {path: x for path, x in tree.by_path(params).items() if model.is_head(path)}
-    kernels = [x for x in leaves.values() if x.ndim == 2]
+    kernels = [_turned(model, x) for x in leaves.values() if x.ndim == 2]
     biases = [x for x in leaves.values() if x.ndim != 2]
     if len(kernels) != 1 or [x.shape for x in biases] not in ([], [kernels[0].shape[1:]]):
         shapes = _validate.shown({path: x.shape for path, x in leaves.items()})
@@ -68,6 +69,13 @@ def with_dense_head(model: AnyModel, params: Tree, head: DenseHead) -> Tree:
     def one(path: tuple, x: jax.Array) -> jax.Array:
         if not model.is_head(tree.name_of(path)):
             return x
-        return jnp.asarray(head.kernel if x.ndim == 2 else head.bias, x.dtype)
+        return jnp.asarray(_turned(model, head.kernel) if x.ndim == 2 else head.bias, x.dtype)
 
     return jax.tree.map_with_path(one, params)
+
+
+def _turned(model: AnyModel, kernel: Any) -> Any:
+    """Converts a matrix, or its shape, between [D, K] and the model's own layout, which in PyTorch is [K, D]."""
+    if origin_of(model) is None:
+        return kernel
+    return jax.eval_shape(jnp.transpose, kernel) if isinstance(kernel, jax.ShapeDtypeStruct) else kernel.T

@@ -70,7 +70,8 @@ def head_path(model: Model) -> str:
     if path is None:
         raise ValueError(
             "This model does not say which layer is its head; name it, as in models.from_nnx(make, head='fc') or "
-            "models.from_linen(module, x, head='Dense_1'), or build the model with models.classifier."
+            "models.from_linen(module, x, head='Dense_1') or models.from_torch(module, x, head='fc'), or build the "
+            "model with models.classifier."
         )
     return path
 

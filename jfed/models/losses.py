@@ -200,6 +200,8 @@ def _score(where: str, logits: jax.Array | _Logits, y: jax.Array) -> tuple[jax.A
     if logits.shape[:-1] != y.shape:
         alike = y.ndim == len(logits.shape) and y.shape[:-1] == logits.shape[:-1]
         cure = "take y.argmax(-1) of one-hot rows, y[..., 0] of a column" if alike else "use -100 where there is none"
+        if y.ndim > 1 and logits.shape[2:] == y.shape[1:]:
+            cure = "put the classes last, as models.from_torch(channels_last=True) does"
         raise ValueError(
             f"{where}(y of shape {y.shape}): y must have the shape {logits.shape[:-1]} of the predictions, one integer "
             f"label a prediction; {cure}."

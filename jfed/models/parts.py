@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _origins, _validate, messages, tree
+from jfed import _marks, _origins, _validate, messages, tree
 from jfed._distributed import _closures
 from jfed._programs._frozen import SCALE
 from jfed.core import Tree
@@ -188,6 +188,10 @@ def lora(
             "Give float32 parameters, jfed.tree.wide(params)",
         )
 
+    converted = _marks.of(model.apply).torch
+    turned = {path: matrices[path].T for path in paths if converted and converted.has_outputs_first(path)}
+    matrices |= turned
+
     def init(key: jax.Array) -> Arrays:
         found = {}
         for i, (layer, path) in enumerate(layers.items()):
@@ -211,7 +215,11 @@ def lora(
                 changes[path] = jnp.matmul(a, b, precision="highest") + (0 if added is None else added)
         return _changed(whole, changes, lambda x, change: _plus(x, alpha / rank * change))
 
-    return _part("lora", model, params, init, into, trains)
+    def into_turned(whole: Tree, own: Arrays) -> Tree:
+        inputs_first = _changed(whole, turned, lambda x, _: x.T)
+        return _changed(into(inputs_first, own), turned, lambda x, _: x.T)
+
+    return _part("lora", model, params, init, into_turned if turned else into, trains)
 
 
 @_origins.recorded

@@ -26,8 +26,12 @@ _COLLECTIONS = ("params/", "batch_stats/value/")  # in which `from_linen` keeps 
 _TRIALS = 4  # random sub-models on which a declaration is tried
 
 
+class _OutputsFirst(dict):
+    """The layers of a PyTorch model, whose weights are [outputs, inputs, ...] and whose images have channels first."""
+
+
 class _Axes(NamedTuple):
-    """The units on the last two axes of an array."""
+    """The units on the axes of an array."""
 
     inputs: str | None
     outputs: str | None
@@ -40,6 +44,7 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
 
     Give each hidden layer's units a name of your choice; both sides of a residual sum have the same name. An axis that
     is a multiple of the units is read as a flattened image with channels last. jfed's classifiers declare their own.
+    For a model of `from_torch`, weights and flattened images have PyTorch's layouts.
 
     Args:
       model: any `Model`.
@@ -66,6 +71,7 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
         names = entry if isinstance(entry, tuple) and len(entry) == 2 else (entry,)
         if not all(name is None or isinstance(name, str) for name in names):
             raise ValueError(f"with_units(layers={{{path!r}: {entry!r}}}): give (inputs, outputs), one name, or None.")
+    layers = dict(layers) if _marks.of(model.apply).torch is None else _OutputsFirst(layers)
     _try_out(model, layers, sample)
 
     @functools.wraps(model.apply)
@@ -75,7 +81,7 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
     _marks.carry(model.apply, apply_fn, "independent", "scales_bytes")
     if _marks.of(model.apply).head is not None:
         _marks.add(apply_fn, features_and_logits=model.features_and_logits)
-    return declared(Model(model.init, apply_fn), dict(layers))
+    return declared(Model(model.init, apply_fn), layers)
 
 
 def declared(model: Model, layers: Layers | str) -> Model:
@@ -145,8 +151,9 @@ def masks(layers: Layers, params: Tree, held: Mapping[str, jax.Array], *, inputs
     def one(path: tuple, x: jax.Array) -> jax.Array:
         mask = jnp.ones((1,) * x.ndim, bool)
         for axis, name in _named_axes(layers, tree.name_of(path), x).items():
-            if name in held and not (inputs_only and axis == x.ndim - 1):
-                along = jnp.tile(held[name], x.shape[axis] // len(held[name]))
+            if name in held and not (inputs_only and axis == places(layers, x)[1]):
+                spread: Any = jnp.repeat if isinstance(layers, _OutputsFirst) else jnp.tile
+                along = spread(held[name], x.shape[axis] // len(held[name]))
                 mask &= jnp.expand_dims(along, [other for other in range(x.ndim) if other != axis])
         return mask
 
@@ -172,7 +179,7 @@ def as_if_narrow(layers: Layers, params: Tree, counts: Mapping[str, int]) -> Tre
     whole = widths(layers, params)
 
     def one(path: tuple, x: jax.Array) -> jax.Array:
-        inputs = _named_axes(layers, tree.name_of(path), x).get(x.ndim - 2)
+        inputs = _named_axes(layers, tree.name_of(path), x).get(places(layers, x)[0])
         return x if inputs is None else x * math.sqrt(whole[inputs] / counts[inputs])
 
     return jax.tree.map_with_path(one, params)
@@ -246,10 +253,15 @@ def _axes(layers: Layers, path: str) -> _Axes:
     return _Axes(*entry, is_linear=True) if isinstance(entry, tuple) else _Axes(None, entry, is_linear=False)
 
 
+def places(layers: Layers, x: jax.Array) -> tuple[int, int]:
+    """The axes of an array's inputs and outputs; a bias has only the second."""
+    return (1, 0) if isinstance(layers, _OutputsFirst) else (x.ndim - 2, x.ndim - 1)
+
+
 def _named_axes(layers: Layers, path: str, x: jax.Array) -> dict[int, str]:
     axes = _axes(layers, path)
-    named = {x.ndim - 2: axes.inputs, x.ndim - 1: axes.outputs}
-    return {axis: name for axis, name in named.items() if axis >= 0 and name is not None}
+    named = dict(zip(places(layers, x), (axes.inputs, axes.outputs), strict=True))
+    return {axis: name for axis, name in named.items() if 0 <= axis < x.ndim and name is not None}
 
 
 def _try_out(model: Model, layers: Layers, sample: Tree) -> None:

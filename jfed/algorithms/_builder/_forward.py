@@ -90,11 +90,15 @@ class Forward:
     def loss(self) -> jax.Array:
         """The loss of the work, [B]."""
         if self._criterion is not None:
-            return self._criterion(self.logits, self["y"])
+            return self.loss_of(self.logits)
         loss: Any = self._setting.loss
         real = {"real": self.real} if _validate.takes(loss, "real") else {}
         with self._naming_other_parameters():
             values = loss(self.params, self.examples, self.key, **real)
+        return self._of_each(values)
+
+    def _of_each(self, values: Any) -> jax.Array:
+        """The loss of each example, also from a pair of totals and counts."""
         if not (isinstance(values, tuple) and len(values) == 2):
             return values
         total, count = values
@@ -107,7 +111,7 @@ class Forward:
         A loss of your own cannot be given logits, so the change of the cross-entropy is added to it.
         """
         if self._criterion is not None:
-            return self._criterion(logits, self["y"])
+            return self._of_each(self._criterion(logits, self["y"]))
         change = models.cross_entropy_of(logits, self["y"]) - models.cross_entropy_of(self.logits, self["y"])
         return self.loss + change
 

@@ -235,9 +235,12 @@ def _on_sub_models(work: ClientWork, model: Any, plan: _Plan, options: dict[str,
 
 def _only_classes(model: Any, params: Tree, masks: Tree, classes: jax.Array) -> Tree:
     """Takes the head's weights of other classes out of the masks."""
-    models.dense_head(model, params)  # refuses a head whose last axis might not be the classes
+    models.dense_head(model, params)  # refuses a head whose outputs might not be the classes
 
     def one(path: tuple, mask: jax.Array) -> jax.Array:
-        return mask & jnp.expand_dims(classes, range(mask.ndim - 1)) if model.is_head(tree.name_of(path)) else mask
+        if not model.is_head(tree.name_of(path)):
+            return mask
+        _, outputs = submodels.places(submodels.layers_of("heterofl", model), mask)
+        return mask & jnp.expand_dims(classes, [axis for axis in range(mask.ndim) if axis != outputs])
 
     return jax.tree.map_with_path(one, masks)

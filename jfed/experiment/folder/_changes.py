@@ -23,6 +23,7 @@ from jfed.experiment.folder._described import described
 from jfed.experiment.options import names
 from jfed.experiment.plan import _by_name
 from jfed.experiment.plan._models import Blueprint
+from jfed.models.pytorch import origin_of
 from jfed.report._folder import _flat, _plain
 
 _NOT_TRACED = STRUCTURE - {"method", "model"}
@@ -76,6 +77,9 @@ def fingerprint(cell: Cell, program: str, seeds: Iterable[int]) -> Fingerprint:
     untraced = values.values() if program.endswith(CALLS_HOST) else [cell.summarise]
     read = {name: x for function in untraced for name, x in _described.read_by(function).items()}
     traced_with = f"{_versions()}, {_machine.usable_cores()} cores"  # which the default client map depends on
+    if converted := origin_of(cell.model):
+        read["the checksum of the initial weights"] = converted.checksum
+        traced_with += f", torch {metadata.version('torch')}"
     return Fingerprint(program, traced_with, clients, _plain(read, "read", nonfinite=str))
 
 

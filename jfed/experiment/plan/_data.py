@@ -13,6 +13,7 @@ from jfed._storage import _files
 from jfed.core import Population, Tree
 from jfed.experiment import registry
 from jfed.experiment.options import OPTIONS, of_reader
+from jfed.experiment.plan import _pytorch
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
 
@@ -75,6 +76,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
       The data, whose `test` is None only if `train` are arrays and `test` is None.
     """
     own_test, data_set = None, ""
+    train, test = _pytorch.examples(train), _pytorch.examples(test)
     if isinstance(train, str | os.PathLike):
         options = {name: x for name, x in options.items() if name in reader_options(train)}
         download = options.pop("download", False)
@@ -143,7 +145,7 @@ def _data_set(given: str, *, download: bool) -> tuple[Any, Any]:
         return found[2], found[1]
     if function is data.adult:
         found = [{"x": np.hstack([part["person"], part["work"]]), "y": part["y"]} for part in found[:2]]
-    return found[0], found[1]
+    return _pytorch.examples(found[0]), _pytorch.examples(found[1])
 
 
 def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:

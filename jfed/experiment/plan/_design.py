@@ -5,6 +5,7 @@ method in one setting. A protocol lies below all of them, and below the usual va
 """
 
 import dataclasses
+import functools
 import itertools
 from collections.abc import Callable, KeysView, Mapping, Sequence, Set
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from jfed.core import ClientWork, Population, Sampler
 from jfed.experiment import registry
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS, names
-from jfed.experiment.plan import _by_name, _data, _following, _models, _recipe, _threat, _values
+from jfed.experiment.plan import _by_name, _data, _following, _models, _pytorch, _recipe, _threat, _values
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import Clients
 from jfed.experiment.plan._resolving import Resolved, for_recipe, named_in, resolve
@@ -90,6 +91,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
     shared = design.shared | {"train": examples.train, "test": examples.test}
     claimed = design.claimed
     found: list[Cell] = []
+    build = functools.partial(_models.built, converted={})
     for (setting, of_setting), (label, own) in itertools.product(design.settings.items(), design.methods.items()):
         own = dict(own)
         by_setting = own.pop("settings", {})
@@ -100,7 +102,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
             continue
         given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
         for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
-        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol)
+        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol, build)
         cell = _with_threat(cell, given, claimed)
         for level in (own, here):
             _values.check_read(level, [cell], label)
@@ -192,10 +194,17 @@ def _lists(*levels: Values) -> Values:
 
 
 def _cell(
-    label: str, setting: str, given: Values, asked: Set[str], examples: _data.Data, protocol: Protocol | None
+    label: str,
+    setting: str,
+    given: Values,
+    asked: Set[str],
+    examples: _data.Data,
+    protocol: Protocol | None,
+    build: Callable,
 ) -> Cell:
-    """Makes the cell of one method in one setting; `asked` is that of `resolve`."""
-    given = _values.understood(given)
+    """Makes the cell of one method in one setting; `asked` is that of `resolve`, and `build` makes its model."""
+    criterion = given["loss"] if _pytorch.is_criterion(given.get("loss")) else None
+    given = _values.understood({name: x for name, x in given.items() if name != "loss" or criterion is None})
     if examples.kind != "arrays":
         given = _data.pooled_for_partition(given)
     train, has_shared_data = _first_examples(given["train"]), given["train"] is examples.train
@@ -226,7 +235,7 @@ def _cell(
     values |= {"cohort": min(clients.number, max(10, clients.number // 10)), "every": max(1, given["rounds"] // 20)}
 
     has_own_metrics = given.get("metrics") is not None or given.get("evaluate") is not None
-    regression = not has_own_metrics and _models.is_regression(train, has_loss="loss" in given)
+    regression = not has_own_metrics and _models.is_regression(train, has_loss="loss" in given or criterion is not None)
     regression = regression or (examples.kind == "regression" and "loss" not in given)
     blueprint = _models.blueprint(
         _models.usual_name(train) if given["model"] is None else given["model"],
@@ -240,9 +249,13 @@ def _cell(
         blueprint = blueprint._replace(inputs=[[0.5], [0.5]])
     precision, remat = _recipe.arithmetic(given, recipe)
     blueprint = blueprint._replace(precision=precision, remat=remat)
-    model = _models.built(blueprint, given["model"])
+    if criterion is not None and blueprint.targets:  # its outputs may be logits
+        blueprint = blueprint._replace(targets=[0.0, 1.0])
+    model = build(blueprint, given["model"])
+    if criterion is not None:
+        chosen["loss"] = models.torch_loss(model, criterion)
     if regression:
-        loss = given.get("loss") or _models.regression_loss(model, blueprint)
+        loss = chosen.get("loss") or _models.regression_loss(model, blueprint)
         values |= {"loss": loss, "metrics": _models.regression_metrics(model, loss)}
     else:
         values |= {"loss": models.cross_entropy(model), "metrics": models.metrics(model)}

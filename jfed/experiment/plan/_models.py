@@ -12,21 +12,23 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, messages, models
+from jfed import _marks, _torch, _validate, messages, models
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import registry
+from jfed.experiment.plan import _pytorch
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
 from jfed.models.images import conv_net
 from jfed.models.inputs import normalises_itself, scales_bytes
 from jfed.models.interface import head_path, with_head
+from jfed.models.pytorch import origin_of
 
 _CHUNK = 2**22  # numbers that become floats at once
 _FOR_ALL_LABELS = (  # with a logit for the test labels too; other models keep the shapes that their folders have
     *(models.resnet10, models.resnet18, models.resnet20, models.resnet32, models.resnet34, models.resnet50),
     *(models.resnet56, models.vgg11, models.vgg16, models.pfllib_cnn, models.tff_cnn, models.lenet5),
-    *(models.fedproto_cnn, models.heterofl_cnn, models.mobilenet_v2, models.vit),
+    *(models.fedproto_cnn, models.heterofl_cnn, models.mobilenet_v2, models.vit, models.timm, models.torchvision),
 )
 
 USUAL: dict[Callable, Values] = {models.transformer: {"width": 64, "layers": 2, "heads": 4}}
@@ -46,6 +48,7 @@ class Blueprint(NamedTuple):
     target_shape: Sequence[int] = ()
     precision: str = "float32"  # of `models.mixed_precision`
     remat: bool = False
+    dtype: str = "float32"  # of the inputs
 
 
 def blueprint(
@@ -65,15 +68,23 @@ def blueprint(
       The blueprint, for `built`.
     """
     inputs = [x.tolist() for x in moments(train)] if standardise else None
+    examples, tested = examples_of(train), examples_of(test)
+    if _pytorch.is_model(given):
+        if not isinstance(examples, Mapping) or not all(hasattr(examples.get(name), "shape") for name in "xy"):
+            raise ValueError("compare(model): the examples are no arrays 'x' and 'y'. Convert it by models.from_torch.")
+        x, y = examples["x"], examples["y"]
+        plan = Blueprint(None, x.shape[1:], inputs=inputs, dtype=x.dtype.name)
+        if regression:
+            return plan._replace(outputs=math.prod(y.shape[1:]), targets=[0.0, 1.0], target_shape=y.shape[1:])
+        return plan._replace(outputs=int(np.max(y)) + 1)
     if not isinstance(given, str):
         return Blueprint(inputs=inputs)
-    examples, tested = examples_of(train), examples_of(test)
     if not isinstance(examples, Mapping) or not {"x", "y"} <= examples.keys():
         raise ValueError(
             f"compare(model={given!r}): a model by name needs examples {{'x': ..., 'y': ...}}; give a model."
         )
     x, y = examples["x"], examples["y"]
-    plan = Blueprint(given, x.shape[1:], of_images=of_images, inputs=inputs)
+    plan = Blueprint(given, x.shape[1:], of_images=of_images, inputs=inputs, dtype=x.dtype.name)
     if regression:
         targets = [float(np.mean(y, dtype=float)), float(np.std(y, dtype=float)) or 1.0]
         return plan._replace(outputs=math.prod(y.shape[1:]), targets=targets, target_shape=y.shape[1:])
@@ -85,13 +96,26 @@ def blueprint(
     return plan._replace(outputs=classes, vocabulary=vocabulary)
 
 
-def built(plan: Blueprint, given: Any = None) -> Any:
-    """Makes the model of a blueprint; `given` is the user's model, if the blueprint names none."""
-    model = given if plan.name is None else _named(plan.name, plan)
+def built(plan: Blueprint, given: Any = None, converted: dict | None = None) -> Any:
+    """Makes the model of a blueprint.
+
+    Args:
+      plan: the blueprint.
+      given: the user's model, if the blueprint names none.
+      converted: keeps models from PyTorch for the next call, since their graphs take seconds to export.
+
+    Returns:
+      The model, with its precision and standardisation.
+    """
+    converted = {} if converted is None else converted
+    key = plan.name or id(given), tuple(plan.shape), plan.dtype, plan.outputs, plan.vocabulary
+    model = converted[key] if key in converted else _plain(plan, given)
+    if origin_of(model) is not None:
+        converted[key] = model
     if not hasattr(model, "init"):
         raise ValueError(
             f"compare(model): a {type(model).__name__} is no model of jfed; give a name such as 'two_nn', or wrap it "
-            "with models.from_nnx, from_linen or from_pair."
+            "with models.from_nnx, from_linen, from_torch or from_pair."
         )
     model = models.mixed_precision(model, plan.precision)
     if plan.remat:
@@ -203,6 +227,15 @@ def _inputs(train: Tree) -> np.ndarray:
     raise ValueError('compare(standardise=True): it needs an array "x" of floats, or of images as bytes; leave it out.')
 
 
+def _plain(plan: Blueprint, given: Any) -> Any:
+    if plan.name is not None:
+        return _named(plan.name, plan)
+    if not _pytorch.is_model(given):
+        return given
+    module = given if _torch.is_a(given, "nn.Module") else registry.maker("model", given, _sizes(plan))
+    return _pytorch.converted(module, plan.shape, plan.dtype, plan.outputs)
+
+
 def _named(name: str, plan: Blueprint) -> models.Model:
     projection = re.fullmatch(r"(.+)[:,] *projection=(\d+)", name)
     if projection and ".py:" not in name:  # a user's function may have such an argument itself
@@ -217,10 +250,18 @@ def _named(name: str, plan: Blueprint) -> models.Model:
         if named or not all(map(_validate.is_whole, unnamed)):
             raise ValueError(f"compare(model={name!r}): give the hidden layers' sizes without names, as in mlp:64,32.")
         return models.mlp(features, *(unnamed or [64]), plan.outputs)
-    supplied: Values = {"num_features": features, "num_classes": plan.outputs, "image_shape": shape}
-    if plan.vocabulary is not None:
-        supplied |= {"vocabulary_size": plan.vocabulary, "context": shape[0]}
-    return registry.made("model", name, supplied | USUAL.get(function, {}))
+    make = registry.maker("model", name, _sizes(plan) | USUAL.get(function, {}))
+    model: Any = function if _pytorch.is_module(function) else make()
+    if _torch.is_a(function, "nn.Module"):  # the file has made it
+        make = function
+    return _pytorch.converted(make, shape, plan.dtype, plan.outputs) if _pytorch.is_module(model) else model
+
+
+def _sizes(plan: Blueprint) -> Values:
+    """What the function or class of a model may ask for."""
+    shape = tuple(plan.shape)
+    sizes: Values = {"num_features": math.prod(shape), "num_classes": plan.outputs, "image_shape": shape}
+    return sizes if plan.vocabulary is None else sizes | {"vocabulary_size": plan.vocabulary, "context": shape[0]}
 
 
 def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int, ...]) -> models.Model:
@@ -244,7 +285,7 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
 
     _marks.carry(model.apply, apply_fn, "independent")
     scaled = models.Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
-    _marks.carry(model.apply, scaled.apply, "units")
+    _marks.carry(model.apply, scaled.apply, "units", "torch")
     if _marks.of(model.apply).head is not None:
         with_head(scaled, features_and_predictions, head_path(model))
     return scaled

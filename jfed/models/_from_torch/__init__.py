@@ -1,0 +1,10 @@
+"""Runs PyTorch modules in JAX; `jfed.models.pytorch` is the interface. These modules import PyTorch.
+
+initial     where the weights of each seed come from
+probe       runs the module in PyTorch, and refuses what a graph would lose
+exporting   makes a graph without mutation by `torch.export`
+graph       computes a graph by the table in `operations`
+converted   the `Model`: parameters, inputs, outputs, and a graph for each mode and shape
+criteria    losses
+libraries   models of timm and torchvision
+"""

@@ -1,0 +1,331 @@
+"""A PyTorch module as pure functions of its parameters.
+
+PyTorch exports a graph for each mode and each shape of the inputs, when JAX first traces these. So Python code that
+depends on shapes, the batch size among them, computes what it does in PyTorch.
+"""
+
+import dataclasses
+import functools
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import torch
+
+from jfed import _cpu, _marks, _torch, _validate, messages, tree
+from jfed.core import Tree
+from jfed.models._from_torch import calling, exporting, graph, initial, lines, probe
+from jfed.models._from_torch.operations import TABLE, Operation
+from jfed.models.interface import Model, with_head
+from jfed.statistics import Running, is_running, measure
+
+Shapes = tuple[tuple[int, ...], ...]
+
+_NORMS = (torch.nn.modules.batchnorm._NormBase, torch.nn.GroupNorm, torch.nn.LayerNorm, torch.nn.RMSNorm)
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """The arguments of `from_torch` that have defaults."""
+
+    head: str | None
+    output: Any
+    channels_last: bool
+    pretrained: bool | None
+    operations: Mapping[str, Callable]
+
+
+class _Exported(NamedTuple):
+    graph: graph.Graph
+    structure: Any  # of its outputs, (features, predictions)
+
+
+class Converted:
+    """A copy of a module, and its graphs.
+
+    Attributes:
+      module: as made with the seed 0. It gives the frozen parameters and the constant buffers of all seeds.
+      options: as the user gave them.
+    """
+
+    def __init__(self, given: Any, example: Tree, options: Options):
+        self.options = options
+        self._table = TABLE | {exporting.name_of(name): Operation(f) for name, f in options.operations.items()}
+        self._make = initial.maker(given, options.pretrained)
+        self._graphs: dict[tuple[bool, Shapes], _Exported] = {}
+        with _torch.seeded(0):
+            made = self._make()
+            probe.check_layers(given if isinstance(given, torch.nn.Module) else made)
+            self._example, self._structure = _example_for(made, example, options.channels_last)
+            self.module = self._materialised(initial.copied(made))
+        _note_modes(self.module)
+        probe.check_training(self.module, self._predictions, self._example)
+        self._head = self._last_dense_layer() if options.head is None else self._named(options.head)
+        self._training = self._exported(True, tuple(tuple(x.shape) for x in self._example)).graph
+        self._first_names = graph.first_names(self.module)
+        tensors = {name: x for name, x in graph.tensors_of(self.module).items() if self._first_names[name] == name}
+        trained = {name for name, x in self.module.named_parameters() if x.requires_grad}
+        if changed := trained & self._training.updates.keys():
+            what = f"the module changes its parameter {min(changed)} in place. Compute the new value without storing it"
+            raise lines.refusal(what, lines.of_node(self._training.updates[min(changed)]))
+        self._own = {name: x for name, x in tensors.items() if name in trained or name in self._training.updates}
+        self._fixed = {name: _torch.array(x) for name, x in tensors.items() if name not in self._own}
+        self._check_frozen_copies()
+
+    def model(self) -> Model:
+        """The model, with its marks."""
+        run = _cpu.without_slow_ways(self._run)
+
+        def both_fn(params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> tuple[Tree, Tree]:
+            arrays = self._arrays(params)
+            old = {name: arrays[name] for name in self._training.updates}
+            found, new = run(arrays | jax.lax.stop_gradient(old), x, key, real)
+            return found if key is None or not old else measure(found, old, old | new)
+
+        def apply_fn(params: Tree, x: Tree, key: jax.Array | None = None) -> Tree:
+            return both_fn(params, x, key)[1]
+
+        def apply_to_real_fn(params: Tree, x: Tree, key: jax.Array | None = None, real: Any = None) -> Tree:
+            return both_fn(params, x, key, real)[1]
+
+        def init_fn(key: jax.Array) -> Tree:
+            seed = jax.random.bits(key, dtype=jnp.uint32)
+            if _validate.is_concrete(seed):
+                return self.params(self._drawn(seed))
+            shapes = {name: jax.ShapeDtypeStruct(x.shape, graph.dtype_of(x)) for name, x in self._own.items()}
+            return self.params(jax.pure_callback(self._drawn, shapes, seed, vmap_method="sequential"))
+
+        model = Model(init_fn, apply_to_real_fn if self._training.needs_real else apply_fn)
+        _marks.add(model.apply, torch=self, scales_bytes=True)
+        return model if self._head is None else with_head(model, both_fn, _path(self._head))
+
+    # Parameters
+
+    def params(self, arrays: Mapping[str, Any]) -> Tree:
+        """Nests the trained parameters and the running statistics among arrays that have PyTorch's names."""
+        own = {name: jnp.asarray(arrays[name], graph.dtype_of(x)) for name, x in self._own.items()}
+        return tree.nested(
+            {_path(name): Running(x) if name in self._training.updates else x for name, x in own.items()}
+        )
+
+    def from_state_dict(self, state: Mapping[str, Any]) -> Tree:
+        """The parameters of a copy of the module that has loaded a state."""
+        module = initial.copied(self.module)
+        try:
+            module.load_state_dict(state)
+        except RuntimeError as error:
+            raise ValueError(f"from_state_dict: {' '.join(str(error).split()):.400}") from None
+        arrays = {name: _torch.array(x) for name, x in graph.tensors_of(module).items()}
+        for name, x in self._fixed.items():
+            if name not in self._training.counters and x.tobytes() != arrays[name].tobytes():
+                raise ValueError(
+                    f"from_state_dict: {name} is frozen in the model, and has other values in this state. Load the "
+                    "state into the module, and convert that with pretrained=True."
+                )
+        return self.params(arrays)
+
+    def state_dict(self, params: Tree) -> dict[str, Any]:
+        """That of a copy of the module with these parameters."""
+        module = initial.copied(self.module)
+        tensors = graph.tensors_of(module)
+        for name, x in self._arrays(params).items():
+            tensors[name].data.copy_(_torch.tensor(x))
+        return module.state_dict()
+
+    @functools.cached_property
+    def checksum(self) -> str:
+        """Of the initial weights, which a traced program does not show."""
+        return f"{zlib.crc32(b''.join(_torch.array(x).ravel()[:1000].tobytes() for x in self._own.values())):08x}"
+
+    def is_normalisation(self, path: str) -> bool:
+        """Whether the parameter at a path belongs to one of PyTorch's normalisation layers."""
+        layers = (name for name, layer in self.module.named_modules() if isinstance(layer, _NORMS))
+        return any(path.startswith(f"{_path(name)}/") for name in layers)
+
+    def has_outputs_first(self, path: str) -> bool:
+        """Whether the matrix at a path is [outputs, inputs], as those of dense, recurrent and attention layers are."""
+        layer = self.module.get_submodule(path.rpartition("/")[0].replace("/", "."))
+        return isinstance(
+            layer, torch.nn.Linear | torch.nn.RNNBase | torch.nn.RNNCellBase | torch.nn.MultiheadAttention
+        )
+
+    def _arrays(self, params: Tree) -> dict[str, Any]:
+        found = {path: x.value if is_running(x) else x for path, x in tree.by_path(params, is_running).items()}
+        for name, x in self._own.items():
+            shape = getattr(found.get(_path(name)), "shape", None)
+            if shape != tuple(x.shape):
+                raise ValueError(
+                    f"{name} has the shape {shape} in the params, and {tuple(x.shape)} in the PyTorch module. Give the "
+                    "params of this model, such as method.params(state) or models.from_state_dict(model, state_dict)."
+                )
+        return {name: found[_path(name)] for name in self._own}
+
+    def _drawn(self, seed: Any) -> dict[str, np.ndarray]:
+        with _torch.seeded(int(seed)):
+            tensors = graph.tensors_of(self._materialised(self._make()))
+        return {name: _torch.array(tensors[name]) for name in self._own}
+
+    def _check_frozen_copies(self) -> None:
+        """Warns if a constant, such as a teacher's weight, starts as a copy of a parameter that each seed draws."""
+        frozen = {x.flat[:100].tobytes(): name for name, x in self._fixed.items() if x.size and np.any(x != x.flat[0])}
+        starts = {name: _torch.array(x.flatten()[:100]).tobytes() for name, x in self._own.items()}
+        copies = {name: frozen[start] for name, start in starts.items() if start in frozen}
+        drawn = self._drawn(1) if copies else {}
+        if apart := [name for name in copies if drawn[name].flat[:100].tobytes() != starts[name]]:
+            messages.warn(
+                messages.DoubtfulModel,
+                f"from_torch: {copies[apart[0]]} is a frozen copy of {apart[0]}, but each seed draws only the latter",
+                "Give a module instead of its class, with pretrained=True",
+            )
+
+    def _materialised(self, module: torch.nn.Module) -> torch.nn.Module:
+        """Lets lazy layers find their shapes."""
+        if any(map(torch.nn.parameter.is_lazy, graph.tensors_of(module).values())):
+            module.eval()
+            with torch.no_grad(), exporting.OnTheCpu():
+                self._predictions(module, *self._example)
+        return module
+
+    # The head
+
+    def _named(self, head: str) -> str:
+        layers = [name for name, layer in self.module.named_modules() if name and list(layer.parameters())]
+        if str(head).replace("/", ".") not in layers:
+            raise ValueError(
+                f"from_torch(head={head!r}): the module has no such submodule with parameters. Name the one that takes "
+                f"the features as input, such as one of {', '.join(layers[-6:])}."
+            )
+        return head.replace("/", ".")
+
+    def _last_dense_layer(self) -> str | None:
+        """The `Linear` whose output is the prediction, also after `log_softmax`."""
+        module = initial.copied(self.module)
+        module.eval()
+        names = graph.first_names(module)
+        dense = {name: layer for name, layer in module.named_modules() if isinstance(layer, torch.nn.Linear)}
+        untied = {name: layer for name, layer in dense.items() if names.get(f"{name}.weight") == f"{name}.weight"}
+        with calling.watching(untied) as calls:
+            predictions = probe.forward(module, self._predictions, self._example)
+        if len(predictions) != 1 or not calls:
+            return None
+        name, features = calls[-1]
+        logits = dense[name](features)
+        return name if any(torch.equal(x, predictions[0]) for x in (logits, logits.log_softmax(-1))) else None
+
+    # Graphs
+
+    def _predictions(self, module: torch.nn.Module, *tensors: torch.Tensor) -> list[torch.Tensor]:
+        return jax.tree.leaves(calling.called(module, self._structure.unflatten(tensors), self.options.output))
+
+    def _exported(self, training: bool, shapes: Shapes) -> _Exported:
+        if (training, shapes) in self._graphs:
+            return self._graphs[training, shapes]
+        structures = []
+
+        def call(module: torch.nn.Module, *tensors: torch.Tensor) -> list[torch.Tensor]:
+            with calling.watching({self._head: module.get_submodule(self._head)} if self._head else {}) as calls:
+                x = self._structure.unflatten([x.clone() for x in tensors])
+                predictions = calling.called(module, x, self.options.output)
+            if self._head and not calls:
+                raise lines.refusal(f"the module did not call head={self._head!r}. Name the layer that it calls last")
+            leaves, structure = jax.tree.flatten((calls[-1][1] if calls else None, predictions))
+            structures.append(structure)
+            return leaves
+
+        tensors = [torch.empty(shape, dtype=x.dtype) for shape, x in zip(shapes, self._example, strict=True)]
+        with _torch.seeded(0):  # it also keeps other threads from changing the mode
+            self.module.train(training)
+            found = graph.Graph(exporting.Caller(self.module, call), tensors, self._table)
+        if not training and found.reading_rows:
+            name = found.reading_rows[0]
+            what = f"the buffer {name} keeps inputs in eval() mode, and evaluation has no state. Make it an input"
+            raise lines.refusal(what, lines.of_node(found.updates[name]))
+        return self._graphs.setdefault((training, shapes), _Exported(found, structures[-1]))
+
+    def _takes_one_row(self, training: bool, shapes: Shapes) -> bool:
+        """False if BatchNorm refuses a single row, or `squeeze` removes its axis."""
+        try:
+            return all(1 in shape for shape in self._exported(training, shapes).graph.shapes)
+        except lines.NotConverted:
+            return False
+
+    def _run(self, arrays: dict[str, Any], x: Tree, key: jax.Array | None, real: Any) -> tuple[Tree, dict[str, Any]]:
+        """Returns `(features, predictions)`, and the new running statistics."""
+        inputs, training = self._inputs(x), key is not None
+        real = None if real is None else real | ~jnp.any(real)
+        is_doubled = len(inputs[0]) == 1 and not self._takes_one_row(training, _shapes(inputs))
+        if is_doubled:
+            inputs, real = [jnp.concatenate([x, x]) for x in inputs], jnp.array([True, False])
+        exported = self._exported(training, _shapes(inputs))
+        outputs, new = exported.graph(self._fixed | arrays, inputs, key, real)
+        if is_doubled:
+            outputs = [y[:1] if y.shape[:1] == (2,) else y for y in outputs]
+        outputs = [jnp.moveaxis(y, 1, -1) if self.has_channels_last(y) else y for y in outputs]
+        return exported.structure.unflatten(outputs), new
+
+    def has_channels_last(self, x: Any) -> bool:
+        """Whether the channels of an input or output are its last axis in JAX, and its second in PyTorch."""
+        return self.options.channels_last and x.ndim == _image_rank(self._example)
+
+    def _inputs(self, x: Tree) -> list[jax.Array]:
+        leaves = jax.tree.leaves(calling.plain(x))
+        given, wanted = (
+            list(tree.by_path(one)) for one in (calling.plain(x), self._structure.unflatten(self._example))
+        )
+        if given != wanted and (len(given), len(wanted)) != (1, 1):
+            raise ValueError(f"The PyTorch model gets the inputs {given}, and its example had {wanted}. Give those.")
+        return list(map(self._input, leaves, self._example))
+
+    def _input(self, x: Any, like: torch.Tensor) -> jax.Array:
+        x = jnp.asarray(_torch.array(x) if torch.is_tensor(x) else x)
+        if any(map(jax.export.is_symbolic_dim, x.shape)):
+            raise ValueError("A PyTorch model needs known sizes. Export it for one size, or use models.to_state_dict.")
+        if x.dtype == jnp.uint8 and like.is_floating_point() and x.ndim > 2:
+            x = x.astype(graph.dtype_of(like)) / 255
+        if jnp.issubdtype(x.dtype, jnp.floating) and not like.is_floating_point():
+            raise ValueError("The PyTorch model gets floats where its example had integers. Give an example of floats.")
+        x = jnp.moveaxis(x, -1, 1) if self.has_channels_last(x) else x
+        if x.ndim == like.ndim > 3 and x.shape[1] != like.shape[1] and sorted(x.shape[1:]) == sorted(like.shape[1:]):
+            raise ValueError(
+                f"The PyTorch module would get images {list(x.shape)}, and its example was {list(like.shape)}. Convert "
+                f"it with channels_last={not self.options.channels_last}."
+            )
+        return x
+
+
+def _path(name: str) -> str:
+    return name.replace(".", "/")
+
+
+def _shapes(arrays: Sequence[Any]) -> Shapes:
+    return tuple(tuple(x.shape) for x in arrays)
+
+
+def _image_rank(example: Sequence[torch.Tensor]) -> int:
+    return max(x.ndim for x in example)
+
+
+def _example_for(module: torch.nn.Module, example: Tree, channels_last: bool) -> tuple[list[torch.Tensor], Any]:
+    """The tensors of an example, and its structure."""
+    leaves, structure = jax.tree.flatten(calling.plain(example))
+    if not leaves or len(leaves) < len(jax.tree.leaves(example)):
+        raise ValueError(
+            "from_torch(example): give a batch of inputs, such as torch.zeros(2, 3, 32, 32), or a tuple or dict of "
+            "batches. Other arguments need a default in forward."
+        )
+    dtypes = [x.dtype for x in (*module.parameters(), *leaves) if torch.is_tensor(x) and x.is_floating_point()]
+    tensors = [calling.example_tensor(x, dtypes[0] if dtypes else torch.float32) for x in leaves]
+    if channels_last and _image_rank(tensors) < 3:
+        raise ValueError("from_torch(channels_last=True): the example has no channels and positions. Leave it out.")
+    return tensors, structure
+
+
+def _note_modes(module: torch.nn.Module) -> None:
+    """Says so if layers that the user has put into evaluation mode will train."""
+    evaluating = {name: layer for name, layer in module.named_modules() if module.training and not layer.training}
+    module.train()
+    if names := [name for name, layer in evaluating.items() if layer.training]:
+        messages.note(f"{names[0]} is in eval() mode, and training calls train(). To keep it so, override train().")

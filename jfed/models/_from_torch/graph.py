@@ -1,0 +1,194 @@
+"""Computes an exported graph in JAX, operation by operation, while JAX traces."""
+
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import torch
+from torch.export.graph_signature import InputKind, OutputKind
+from torch.fx import Node
+
+from jfed import _torch
+from jfed.models import layers
+from jfed.models._from_torch import exporting, lines
+from jfed.models._from_torch.operations import Call, Operation, Unsupported
+
+_OF_THE_RESULT = {"dtype", "layout", "device", "pin_memory", "memory_format", "non_blocking", "generator"}
+_MUTATIONS = (OutputKind.BUFFER_MUTATION, OutputKind.PARAMETER_MUTATION)
+
+
+def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Parameters and buffers under each of their names."""
+    return dict(module.named_parameters(remove_duplicate=False)) | dict(module.named_buffers(remove_duplicate=False))
+
+
+def held_by(module: torch.nn.Module) -> list[torch.Tensor]:
+    """The tensors in any attributes of a module's layers, also in lists and dicts."""
+    attributes = torch.utils._pytree.tree_leaves([vars(layer) for layer in module.modules()])
+    return list(filter(torch.is_tensor, attributes))
+
+
+def first_names(module: torch.nn.Module) -> dict[str, str]:
+    """For each name of a tensor the first one, which differs if the tensor is tied."""
+    first: dict[int, str] = {}
+    return {name: first.setdefault(id(x), name) for name, x in tensors_of(module).items()}
+
+
+def dtype_of(tensor: torch.Tensor) -> Any:
+    """The dtype in which JAX holds a tensor."""
+    return jax.dtypes.canonicalize_dtype(_torch.numpy_dtype(tensor.dtype))
+
+
+class Graph:
+    """The graph of a call for one mode and one shape of inputs.
+
+    Attributes:
+      updates: the nodes of the new values of the floating buffers that it changes, by their names.
+      counters: the names of the other buffers that it changes, which nothing may read.
+      reading_rows: the names of the updates that depend on the inputs, except those of BatchNorm.
+      needs_real: whether the padding rows of a short batch would count in statistics.
+    """
+
+    def __init__(self, caller: exporting.Caller, tensors: Sequence[torch.Tensor], table: Mapping[str, Operation]):
+        program = exporting.exported(caller, tensors, table)
+        signature, nodes = program.graph_signature, {node.name: node for node in program.graph.nodes}
+        names = {name: first.removeprefix("module.") for name, first in first_names(caller).items()}
+        self._table = table
+        self._inputs = [nodes[name] for name in signature.user_inputs]
+        self._outputs = [nodes[name] for name in signature.user_outputs]
+        changed = {names[s.target]: nodes[s.arg.name] for s in signature.output_specs if s.kind in _MUTATIONS}
+        self.updates = {name: node for name, node in changed.items() if node.meta["val"].is_floating_point()}
+        needed = _ancestors([*self._outputs, *self.updates.values()])  # without assertions and counts of batches
+        self._nodes = [node for node in nodes.values() if node in needed and node.op != "get_attr"]
+        self._names: dict[Node, str] = {}
+        self._constants: dict[Node, Any] = {}
+        for spec in signature.input_specs:
+            node = nodes[spec.arg.name]
+            if spec.target in names:
+                self._names[node] = names[spec.target]
+            elif spec.kind != InputKind.USER_INPUT and node in needed:
+                constant = program.constants[spec.target]
+                if name := _registered_as(constant, caller, node):
+                    self._names[node] = names[name]
+                else:
+                    self._constants[node] = _torch.array(constant)
+        self.counters = changed.keys() - self.updates.keys()
+        for node in self._nodes:
+            self._check(node)
+        self.reading_rows = [name for name, node in self.updates.items() if self._reads_rows(node)]
+        self.needs_real = bool(self.reading_rows) or any(map(self._mixes_rows, self._nodes))
+
+    @property
+    def shapes(self) -> list[tuple[int, ...]]:
+        """Those of the outputs."""
+        return [tuple(node.meta["val"].shape) for node in self._outputs]
+
+    @property
+    def draws(self) -> bool:
+        """Whether it may need a key."""
+        return any(torch.Tag.nondeterministic_seeded in getattr(node.target, "tags", ()) for node in self._nodes)
+
+    def __call__(
+        self, arrays: Mapping[str, Any], inputs: Sequence[Any], key: jax.Array | None, real: jax.Array | None
+    ) -> tuple[list[jax.Array], dict[str, jax.Array]]:
+        """Computes the outputs and the new buffers from the inputs, and from parameters and buffers by name."""
+        if real is not None and self.reading_rows:
+            what = (
+                f"the buffer {self.reading_rows[0]} is computed from the batch, and the padding rows of a short batch "
+                "cannot be excluded. Use a BatchNorm layer, or keep the buffer fixed"
+            )
+            raise lines.refusal(what, lines.of_node(self.updates[self.reading_rows[0]]))
+        given = self._constants | {node: arrays[name] for node, name in self._names.items()}
+        given |= dict(zip(self._inputs, inputs, strict=True))
+        values: dict[Node, Any] = {}
+        keys = layers.keys_from(0 if key is None else key)
+        with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
+            for node in self._nodes:
+                try:
+                    found = given[node] if node in given else self._computed(node, values, keys.__next__, real)
+                    values[node] = _conforming(found, node.meta["val"])
+                except Unsupported as error:
+                    source = node.args[0] if node.target is operator.getitem else node
+                    what = f"the operation {exporting.name_of(source.target)} cannot be converted: {error}"
+                    raise lines.refusal(what, lines.of_node(source)) from None
+        return [values[node] for node in self._outputs], {name: values[node] for name, node in self.updates.items()}
+
+    def _computed(self, node: Node, values: Mapping[Node, Any], key: Callable, real: jax.Array | None) -> Any:
+        args, named = torch.fx.map_arg((node.args, node.kwargs), values.__getitem__)
+        if node.target is operator.getitem:
+            results, place = args
+            if place >= len(results) or results[place] is None:
+                raise Unsupported(f"jfed does not compute its result {place}. Give a function for it in operations=")
+            return results[place]
+        row, result = self._table[exporting.name_of(node.target)], _results(node)[0]
+        args = [list(x) if isinstance(x, list) else x for x in args]  # PyTorch's own lists are no pytrees
+        if row.promotes:
+            args = [x.astype(dtype_of(result)) if isinstance(x, jax.Array) else x for x in args]
+        if row.takes_call:
+            args = [Call(node.target, tuple(result.shape), dtype_of(result), key, real), *args]
+        return row.function(*args, **{name: x for name, x in named.items() if name not in _OF_THE_RESULT})
+
+    def _check(self, node: Node) -> None:
+        if self._names.get(node) in self.counters:
+            what = f"the module reads the count {self._names[node]}, and clients share no integers. Make it a float"
+            raise lines.refusal(what, lines.of_node(next(iter(node.users))))
+        if node.op == "placeholder" or node.target is operator.getitem:
+            return
+        name = exporting.name_of(node.target)
+        if not all(torch.is_tensor(x) and all(type(n) is int for n in x.shape) for x in _results(node)):
+            raise lines.refusal(f"in the operation {name}, {exporting.DEPENDS_ON_DATA}", lines.of_node(node))
+        if name not in self._table:
+            what = f"the operation {name} is not known. Give a JAX function for it, as in operations={{{name!r}: f}}"
+            raise lines.refusal(what, lines.of_node(node))
+
+    def _mixes_rows(self, node: Node) -> bool:
+        row = self._table.get(exporting.name_of(node.target)) if node.op == "call_function" else None
+        return row is not None and row.mixes_rows
+
+    def _reads_rows(self, update: Node) -> bool:
+        """Whether the new value of a buffer depends on the inputs, and is no running statistic of a BatchNorm."""
+        if update.target is operator.getitem and self._mixes_rows(update.args[0]):
+            return False
+        return not _ancestors([update]).isdisjoint(self._inputs)
+
+
+def _registered_as(constant: torch.Tensor, module: torch.nn.Module, node: Node) -> str | None:
+    """The name of a parameter or buffer that the exporter took for a constant, since it was read from a list."""
+
+    def is_it(x: torch.Tensor) -> bool:
+        return x.layout == constant.layout == torch.strided and x.is_set_to(constant)
+
+    name = next((name for name, x in tensors_of(module).items() if is_it(x)), None)
+    if name is None and any(x.requires_grad and is_it(x) for x in (constant, *held_by(module))):
+        what = (
+            "a tensor has a gradient but is no parameter of the module, so it would stay fixed. Register it, as by "
+            "nn.ModuleList, or compute it in forward, or detach it"
+        )
+        raise lines.refusal(what, lines.of_node(next(iter(node.users))))
+    return name
+
+
+def _ancestors(nodes: Iterable[Node]) -> set[Node]:
+    found, waiting = set(), list(nodes)
+    while waiting:
+        node = waiting.pop()
+        if node not in found:
+            found.add(node)
+            waiting += node.all_input_nodes
+    return found
+
+
+def _results(node: Node) -> Sequence[Any]:
+    value = node.meta.get("val")
+    return value if isinstance(value, list | tuple) else [value]
+
+
+def _conforming(found: Any, wanted: Any) -> Any:
+    """A result in PyTorch's dtype; one of several is converted when it is read."""
+    if not torch.is_tensor(wanted):
+        return found
+    if jnp.shape(found) != tuple(wanted.shape):
+        raise Unsupported(f"it gives the shape {jnp.shape(found)} in JAX and {tuple(wanted.shape)} in PyTorch")
+    return jnp.asarray(found, dtype_of(wanted))

@@ -1,0 +1,114 @@
+"""Recurrent layers, as one `scan` for each layer and direction, and attention.
+
+Notation: T steps, B sequences. A cell takes the shares of its gates from the input and from the state, with biases.
+"""
+
+import functools
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+
+from jfed.models import layers
+from jfed.models._from_torch.operations.reductions import linear
+from jfed.models._from_torch.operations.table import Call, operation, operations
+
+
+def _lstm(of_input: Array, of_state: Array, h: Array, c: Array) -> tuple[Array, ...]:
+    i, f, g, o = jnp.split(of_input + of_state, 4, -1)
+    c = jax.nn.sigmoid(f) * c + jax.nn.sigmoid(i) * jnp.tanh(g)
+    return jax.nn.sigmoid(o) * jnp.tanh(c), c
+
+
+def _gru(of_input: Array, of_state: Array, h: Array) -> tuple[Array, ...]:
+    (x_r, x_z, x_n), (h_r, h_z, h_n) = jnp.split(of_input, 3, -1), jnp.split(of_state, 3, -1)
+    reset, update = jax.nn.sigmoid(x_r + h_r), jax.nn.sigmoid(x_z + h_z)
+    return ((1 - update) * jnp.tanh(x_n + reset * h_n) + update * h,)
+
+
+def _direction(
+    cell: Callable, x: Array, state: tuple, weights: Sequence[Array], has_biases: bool, reverse: bool
+) -> tuple[tuple, Array]:
+    """The last state, and the outputs [T, B, ...]."""
+    of_input, of_state, *rest = weights
+    input_bias, state_bias, *projection = rest if has_biases else [None, None, *rest]
+
+    def step(state: tuple, x_t: Array) -> tuple[tuple, Array]:
+        h, *memory = cell(linear(x_t, of_input, input_bias), linear(state[0], of_state, state_bias), *state)
+        h = linear(h, *projection) if projection else h
+        return (h, *memory), h
+
+    # Inside `shard_map` a carry must vary over devices from the start, as the input and the weights do.
+    zero = jnp.zeros_like(x.ravel()[0] + of_state[0, 0])
+    return lax.scan(step, tuple(part + zero for part in state), x, reverse=reverse)
+
+
+def _recurrent(
+    cell: Callable,
+    call: Call,
+    x: Array,
+    initial: Any,
+    weights: Sequence[Array],
+    has_biases: bool,
+    depth: int,
+    dropout: float,
+    train: bool,
+    bidirectional: bool,
+    batch_first: bool,
+) -> tuple[Array, ...]:
+    directions = (False, True) if bidirectional else (False,)
+    states = zip(*(initial if isinstance(initial, Sequence) else [initial]), strict=True)
+    unused, count = iter(weights), len(weights) // (depth * len(directions))
+    x, finals = x.swapaxes(0, 1) if batch_first else x, []
+    for layer in range(depth):
+        if layer and train and dropout:
+            x = layers.dropout(call.key(), dropout, x)
+        outputs = []
+        for reverse in directions:
+            final, y = _direction(cell, x, next(states), list(itertools.islice(unused, count)), has_biases, reverse)
+            finals.append(final)
+            outputs.append(y)
+        x = jnp.concatenate(outputs, -1)
+    return x.swapaxes(0, 1) if batch_first else x, *map(jnp.stack, zip(*finals, strict=True))
+
+
+operations(
+    {
+        "lstm.input": functools.partial(_recurrent, _lstm),
+        "gru.input": functools.partial(_recurrent, _gru),
+        "rnn_tanh.input": functools.partial(_recurrent, lambda a, b, h: (jnp.tanh(a + b),)),
+        "rnn_relu.input": functools.partial(_recurrent, lambda a, b, h: (jax.nn.relu(a + b),)),
+    },
+    takes_call=True,
+)
+
+
+@operation("scaled_dot_product_attention", takes_call=True)
+def _attention(
+    call: Call,
+    query: Array,
+    key: Array,
+    value: Array,
+    mask: Array | None = None,
+    dropout: float = 0.0,
+    is_causal: bool = False,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+) -> Array:
+    if enable_gqa:
+        key, value = (jnp.repeat(x, query.shape[-3] // x.shape[-3], -3) for x in (key, value))
+    scale = query.shape[-1] ** -0.5 if scale is None else scale
+    scores = jnp.einsum("...qd,...kd->...qk", query * scale, key)
+    if is_causal:
+        scores = jnp.where(jnp.tri(query.shape[-2], key.shape[-2], dtype=bool), scores, -math.inf)
+    if mask is None:
+        weights = jax.nn.softmax(scores)
+    else:
+        scores = jnp.where(mask, scores, -math.inf) if mask.dtype == bool else scores + mask
+        sees_none = jnp.all(scores == -math.inf, -1, keepdims=True)  # such a query gets zeros
+        weights = jnp.where(sees_none, 0, jax.nn.softmax(jnp.where(sees_none, 0, scores)))
+    return (layers.dropout(call.key(), dropout, weights) if dropout else weights) @ value
