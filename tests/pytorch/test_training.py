@@ -107,7 +107,7 @@ FURTHER = sorted(registry.spellings("method").keys() - NEEDS.keys() - {*QUICK} |
 def test_every_method_traces_its_round_and_evaluation_with_a_converted_model(name):
     model = with_units(nn.BatchNorm2d if name in QUICK else nn.Identity)
     with warnings.catch_warnings(action="ignore"):
-        traced = _checks.traced(*cells_of([name], model=model, train=ROWS, test=0.25), "accuracy", 1)
+        traced = _checks.traced(*cells_of([name], model=model, train=ROWS, test=0.25, cohort=...), "accuracy", 1)
     assert traced.parameters == (255 if name in QUICK else 239)
 
 
