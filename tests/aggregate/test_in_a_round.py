@@ -149,4 +149,4 @@ def test_attackers_may_depend_on_the_round_and_are_counted_in_it():
     for _ in range(3):
         state, _ = round_fn(state, cohort_of(IDS, WORK), KEY)
         found.append([float(share) for share in aggregate.shares_left_out(state).values()])
-    np.testing.assert_allclose(found, [[1 / 7, 0], [1 / 13, 1], [2 / 20, 1]], rtol=1e-6)
+    np.testing.assert_allclose(found, [[1 / 7, np.nan], [1 / 13, 1], [2 / 20, 1]], rtol=1e-6)

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from double import enable_x64
 from flax import linen, nnx
 
 from jfed import models
@@ -78,8 +79,11 @@ def test_vmap_over_clients_equals_one_client_at_a_time_in_value_and_gradient(nam
     def total(p):
         return jnp.sum(jnp.sin(row.model.apply(p, x, jax.random.key(1))))
 
-    many, one = jax.jit(jax.vmap(jax.value_and_grad(total)))(seeds), jax.jit(jax.value_and_grad(total))(first)
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a[0], b, rtol=1e-4, atol=1e-4), many, one)
+    with enable_x64(name == "mobilenet_v2"):  # in float32, rounding moves some of its activations across a kink
+        seeds, first = jax.tree.map(lambda w: w.astype(float), (seeds, first))
+        x = x if len(row.outputs) == 3 else x.astype(float)
+        many, one = jax.jit(jax.vmap(jax.value_and_grad(total)))(seeds), jax.jit(jax.value_and_grad(total))(first)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(np.asarray(a)[0], b, rtol=1e-4, atol=1e-4), many, one)
 
 
 def test_a_chain_is_the_composition():
