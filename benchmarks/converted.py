@@ -82,6 +82,7 @@ TASKS = {
     ),
     **{name: of_users(name) for name in ("mobilenet", "vit", "lstm")},
     "pfllib_cnn": Task(pfllib_cnn, lambda: models.pfllib_cnn((28, 28, 1)), (28, 28, 1), 20, 10, 10),
+    "2nn": Task(lambda: torch_models.MLP(784, 200, 200, 10), models.two_nn, (784,), 20, 10, 10),
     "logistic_784": logistic(784, clients=20, batches=100),
     "logistic_60": logistic(60, clients=1000, batches=1),
 }

@@ -135,6 +135,7 @@ def reductions(r):
         yield torch.linalg.vector_norm(r(*shape), order, dim, keep)
     yield r(9, 2).relu().norm(dim=1), r(9, 2).relu().std(1), F.normalize(r(a, b)), torch.cdist(r(a, b), r(c, b))
     yield *r(*shape).sort(dim, r.flag()), *r.kinks(*shape).sort(dim=dim, stable=True, descending=r.flag())
+    yield F.linear(r(a, c), r(b, c), r(b))
     yield r(*shape).topk(2, dim, r.flag())
     yield r(a, b).mm(r(b, c)), r(*shape) @ r(c), torch.einsum("abc,adc->dab", r(*shape), r(*shape))
     yield torch.addmm(r(c), r(a, b), r(b, c), beta=0.5, alpha=2), F.linear(r(*shape), r(a, c), r(a) if keep else None)

@@ -13,18 +13,9 @@ from jfed.models._from_torch.operations.table import operation, operations
 
 
 @operation("linear")
-def linear(x: Array, weight: Array, bias: Array | None = None) -> Array:
-    """Applies a dense layer.
-
-    Args:
-      x: [..., inputs].
-      weight: [outputs, inputs].
-      bias: [outputs], or None.
-
-    Returns:
-      [..., outputs].
-    """
-    y = jnp.inner(x, weight)
+def _linear(x: Array, weight: Array, bias: Array | None = None) -> Array:
+    # With the weight on the left, XLA transposes the few rows of a batch, and neither the weight nor its gradient.
+    y = jnp.inner(weight, x).T if x.ndim == 2 else jnp.inner(x, weight)
     return y if bias is None else y + bias
 
 

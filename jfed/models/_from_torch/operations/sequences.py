@@ -14,7 +14,6 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from jfed.models import layers
-from jfed.models._from_torch.operations.reductions import linear
 from jfed.models._from_torch.operations.table import Call, operation, operations
 
 
@@ -35,11 +34,11 @@ def _direction(
 ) -> tuple[tuple, Array]:
     """The last state, and the outputs [T, B, ...]."""
     of_input, of_state, *rest = weights
-    input_bias, state_bias, *projection = rest if has_biases else [None, None, *rest]
+    input_bias, state_bias, *projection = rest if has_biases else [0, 0, *rest]
 
     def step(state: tuple, x_t: Array) -> tuple[tuple, Array]:
-        h, *memory = cell(linear(x_t, of_input, input_bias), linear(state[0], of_state, state_bias), *state)
-        h = linear(h, *projection) if projection else h
+        h, *memory = cell(jnp.inner(x_t, of_input) + input_bias, jnp.inner(state[0], of_state) + state_bias, *state)
+        h = jnp.inner(h, projection[0]) if projection else h
         return (h, *memory), h
 
     # Inside `shard_map` a carry must vary over devices from the start, as the input and the weights do.
