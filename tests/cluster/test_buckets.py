@@ -200,7 +200,7 @@ commit = steps.commit
 steps.commit = lambda folder, step, body: os.kill(os.getpid(), 9) if step == 50 else commit(folder, step, body)
 runpy.run_path({started.__file__!r}, run_name="__main__")
 """
-FETCHED = "import sys; from jfed import _files; _files.copy_files(*map(_files.stored, sys.argv[1:]))"
+FETCHED = "import sys; from jfed._storage import _files; _files.copy_files(*map(_files.stored, sys.argv[1:]))"
 
 
 @pytest.mark.slow
