@@ -5,7 +5,7 @@ client on each core.
 
 Command: python benchmarks/converted.py  # needs `pip install torch`
 
-Expected: see docs/results/speed.md.
+Expected: `converted / JAX` near 1, and `PyTorch / converted` above 1. It takes about ten minutes.
 """
 
 import argparse
