@@ -34,7 +34,8 @@ def _direction(
 ) -> tuple[tuple, Array]:
     """The last state, and the outputs [T, B, ...]."""
     of_input, of_state, *rest = weights
-    input_bias, state_bias, *projection = rest if has_biases else [0, 0, *rest]
+    input_bias, state_bias = (rest[0], rest[1]) if has_biases else (0, 0)
+    projection = rest[2:] if has_biases else rest
 
     def step(state: tuple, x_t: Array) -> tuple[tuple, Array]:
         h, *memory = cell(jnp.inner(x_t, of_input) + input_bias, jnp.inner(state[0], of_state) + state_bias, *state)
