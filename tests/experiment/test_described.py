@@ -33,6 +33,8 @@ def test_every_factory_records_its_call(package):
     module = getattr(jfed, package)
     functions = filter(inspect.isfunction, (getattr(module, name) for name in module.__all__))
     factories = [one for one in functions if one.__annotations__.get("return") in (*made, models.Model)]
+    # Its program describes a converted model; its call holds a random example, which would refuse a resume.
+    factories = [factory for factory in factories if factory is not models.from_torch]
     assert factories and not [one for one in factories if _marks.of(one).computes_as is None]
 
 
