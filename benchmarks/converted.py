@@ -5,7 +5,7 @@ client on each core.
 
 Command: python benchmarks/converted.py  # needs `pip install torch`
 
-Expected: `converted / JAX` near 1, and `PyTorch / converted` above 1. It takes about ten minutes.
+Expected: `converted / JAX` near 1, and `PyTorch / converted` above 1.
 """
 
 import argparse

@@ -26,8 +26,8 @@ _PARTS: dict[str, tuple[Callable[[Any], bool], int, str]] = {
     "model": (
         lambda x: hasattr(x, "apply") and not _torch.is_a(x, "nn.Module"),
         0,
-        "it must be a Model; call its maker, as in models.two_nn(), or adapt it with models.from_nnx or from_pair, "
-        "or from_torch",
+        "it must be a Model; call its maker, as in models.two_nn(), or adapt it with models.from_nnx, "
+        "from_torch or from_pair",
     ),
     "params": (
         lambda x: not any(map(inspect.isfunction, x if isinstance(x, tuple) else [x])),

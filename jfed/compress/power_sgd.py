@@ -41,7 +41,7 @@ def power_sgd(
     It must be the first compressor of a chain.
 
     Args:
-      rank: r.
+      rank: r, the rank of each compressed matrix.
       axis_name: without one, each sender has a message of its own.
       seed: that of the first Q.
       outputs_first: whether the rows of a matrix are the first axis instead, for PyTorch's convolutions.
@@ -58,7 +58,7 @@ def power_sgd(
     _validate.at_least_one("power_sgd", "rank", rank, "1 to 4 are usual")
 
     def init_fn(params: Tree) -> Tree:
-        if any(x.ndim > 2 and x.shape[-1] <= _WIDEST_WINDOW < x.shape[0] for x in jax.tree.leaves(params)):
+        if any(jnp.ndim(x) > 2 and x.shape[-1] <= _WIDEST_WINDOW < x.shape[0] for x in jax.tree.leaves(params)):
             _note_layout()
         return _first_q(params, rank, seed, slice(-1, None))
 

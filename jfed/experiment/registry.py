@@ -45,8 +45,9 @@ KINDS = {
         (models,),
         "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 fedproto_cnn heterofl_cnn "
         "resnet10 resnet18 resnet20 resnet32 resnet34 resnet50 resnet56 vgg11 vgg16 mobilenet_v2 vit "
-        "char_lstm char_gru transformer timm:resnet18 torchvision:resnet18",
+        "char_lstm char_gru transformer from_timm:resnet18 from_torchvision:resnet18",
         "num_features num_classes image_shape vocabulary_size context",
+        {"timm": "from_timm", "torchvision": "from_torchvision"},
     ),
     "data": Kind(
         (data,),

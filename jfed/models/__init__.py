@@ -18,7 +18,7 @@ from jfed.models.published.inference import Classified, classify, complete, embe
 from jfed.models.published.loading import Pretrained, pretrained
 from jfed.models.published.peft import load_adapter
 from jfed.models.published.saving import save_adapter, save_pretrained
-from jfed.models.pytorch import from_state_dict, from_torch, timm, to_state_dict, torch_loss, torchvision
+from jfed.models.pytorch import from_state_dict, from_timm, from_torch, from_torchvision, to_state_dict, torch_loss
 from jfed.models.speed import with_cpu_kernels
 from jfed.models.submodels import with_units
 from jfed.models.substitute import fast_convolutions
@@ -53,7 +53,9 @@ __all__ = [
     "from_nnx",
     "from_pair",
     "from_state_dict",
+    "from_timm",
     "from_torch",
+    "from_torchvision",
     "generate",
     "heterofl_cnn",
     "lenet5",
@@ -86,11 +88,9 @@ __all__ = [
     "squared_error",
     "standardised",
     "tff_cnn",
-    "timm",
     "to_state_dict",
     "together",
     "torch_loss",
-    "torchvision",
     "transformer",
     "two_nn",
     "vgg11",

@@ -94,7 +94,7 @@ def torch_loss(model: AnyModel, criterion: Callable) -> Callable:
 
 
 @_origins.recorded
-def timm(
+def from_timm(
     name: str,
     num_classes: int = 10,
     image_shape: Sequence[int] = (32, 32, 3),
@@ -122,7 +122,7 @@ def timm(
 
 
 @_origins.recorded
-def torchvision(
+def from_torchvision(
     name: str,
     num_classes: int = 10,
     image_shape: Sequence[int] = (32, 32, 3),

@@ -167,8 +167,8 @@ def test_topologies_by_name_have_a_peer_for_each_client(name):
 @pytest.mark.parametrize("name", registry.spellings("model").values())
 @pytest.mark.slow
 def test_models_by_name_fit_the_data(name):
-    if name.startswith(("timm", "torchvision")):
-        pytest.importorskip(name.partition(":")[0])
+    if name.startswith("from_"):
+        pytest.importorskip(name.partition(":")[0].removeprefix("from_"))
     text = name.startswith(("char", "transformer"))
     x = np.arange(14).reshape(2, 7) if text else np.zeros((2, 28, 28, 1), np.float32)
     model = _models.built(_models.blueprint(name, {"x": x, "y": x if text else np.array([0, 13])}, None))

@@ -56,3 +56,10 @@ def test_a_loss_that_is_no_mean_over_examples_is_doubted():
         jax.eval_shape(models.torch_loss(IDENTITY, nn.MSELoss(reduction="sum")), (), {"x": LOGITS, "y": LOGITS})
     with pytest.warns(messages.DoubtfulTraining, match="ignored labels"):
         models.torch_loss(IDENTITY, lambda z, y: F.cross_entropy(z, y, ignore_index=255))((), {"x": X[:8], "y": MASKS})
+
+
+def test_labels_may_lack_an_axis_of_one_but_are_never_rearranged():
+    loss = models.torch_loss(IDENTITY, nn.BCEWithLogitsLoss())
+    np.testing.assert_allclose(loss((), {"x": LOGITS[:, :1], "y": np.zeros(8)}), np.logaddexp(0, LOGITS[:, 0]), 1e-5)
+    with pytest.raises(ValueError, match="torch_loss"):
+        loss((), {"x": X[:2], "y": X[:2].swapaxes(1, 3)})

@@ -28,7 +28,14 @@ _CHUNK = 2**22  # numbers that become floats at once
 _FOR_ALL_LABELS = (  # with a logit for the test labels too; other models keep the shapes that their folders have
     *(models.resnet10, models.resnet18, models.resnet20, models.resnet32, models.resnet34, models.resnet50),
     *(models.resnet56, models.vgg11, models.vgg16, models.pfllib_cnn, models.tff_cnn, models.lenet5),
-    *(models.fedproto_cnn, models.heterofl_cnn, models.mobilenet_v2, models.vit, models.timm, models.torchvision),
+    *(
+        models.fedproto_cnn,
+        models.heterofl_cnn,
+        models.mobilenet_v2,
+        models.vit,
+        models.from_timm,
+        models.from_torchvision,
+    ),
 )
 
 USUAL: dict[Callable, Values] = {models.transformer: {"width": 64, "layers": 2, "heads": 4}}

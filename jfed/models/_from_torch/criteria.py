@@ -43,7 +43,7 @@ def per_example(given: Any, converted: Converted | None) -> Callable[[jax.Array,
         elif is_of_classes and predictions.shape[:-1] == y.shape:  # its classes may come last
             fits_as_it_is = converted is not None and predictions.shape[2:] == y.shape[1:]
             predictions = predictions if fits_as_it_is else jnp.moveaxis(predictions, -1, 1)
-        if getattr(given, "__module__", "").startswith("torch.") and y.size == predictions.size:
+        if getattr(given, "__module__", "").startswith("torch.") and y.squeeze().shape == predictions.squeeze().shape:
             y = y.reshape(predictions.shape)  # [B] would broadcast against [B, 1]
         if is_of_classes and given.reduction == "mean" and jnp.issubdtype(y.dtype, jnp.integer):
             return criterion.of_classes(predictions, y)

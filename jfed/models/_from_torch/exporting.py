@@ -92,7 +92,7 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
 
     Args:
       caller: in training or evaluation mode.
-      tensors: its inputs, of which only shapes and dtypes matter.
+      tensors: its inputs; only their shapes and dtypes matter.
       known: the operations that PyTorch must not decompose.
 
     Returns:

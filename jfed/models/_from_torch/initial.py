@@ -12,7 +12,7 @@ from jfed import _torch, messages
 from jfed.models._from_torch import exporting, graph
 
 _SAMPLE = 2**16  # entries of a tensor that are compared with a new draw
-# Two samples of one distribution pass each of these bounds but for a chance of 1e-12.
+# Two samples of one distribution exceed each of these bounds with a probability of about 1e-12.
 _KOLMOGOROV_SMIRNOV = 3.8
 _BEYOND_ALL = 40
 
