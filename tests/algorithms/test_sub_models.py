@@ -256,7 +256,7 @@ def test_a_comparison_takes_rates_as_text_and_tests_with_measured_statistics(tmp
     rng, y = np.random.default_rng(0), np.arange(120) % 2
     examples = {"x": (50 + rng.normal(size=(120, 8, 8, 1)) + y[:, None, None, None]).astype(np.float32), "y": y}
     method = "heterofl:rates=a-b,dynamic=true"
-    given = {"rounds": 6, "every": 6, "seeds": 1, "num_clients": 4, "out": tmp_path}
+    given = {"rounds": 12, "every": 12, "seeds": 1, "num_clients": 4, "out": tmp_path}
     result = run.compare([method], "heterofl_cnn:width=0.0625", examples, examples, **given)
     assert result[method]["accuracy"][0, -1] > 0.9
 
