@@ -75,8 +75,11 @@ class Graph:
                 else:
                     self._constants[node] = _torch.array(constant)
         self.counters = changed.keys() - self.updates.keys()
+        self._channels_last: set[Node] = set()
         for node in self._nodes:
             self._check(node)
+            if self._has_channels_last(node):
+                self._channels_last.add(node)
         self.reading_rows = [name for name, node in self.updates.items() if self._reads_rows(node)]
         self.needs_real = bool(self.reading_rows) or any(map(self._mixes_rows, self._nodes))
 
@@ -128,7 +131,22 @@ class Graph:
             args = [x.astype(dtype_of(result)) if isinstance(x, jax.Array) else x for x in args]
         if row.takes_call:
             args = [Call(node.target, tuple(result.shape), dtype_of(result), key, real), *args]
-        return row.function(*args, **{name: x for name, x in named.items() if name not in _OF_THE_RESULT})
+        named = {name: x for name, x in named.items() if name not in _OF_THE_RESULT}
+        if node in self._channels_last and not row.channels_last:
+            args, named = jax.tree.map(lambda x: jnp.moveaxis(x, 1, -1) if getattr(x, "ndim", 0) else x, (args, named))
+            return jnp.moveaxis(row.function(*args, **named), -1, 1)
+        return row.function(*args, **named)
+
+    def _has_channels_last(self, node: Node) -> bool:
+        """Elementwise operations keep the layout of their inputs, so that a CPU merges their passes over memory."""
+        follows = not self._channels_last.isdisjoint(node.all_input_nodes)
+        if node.op == "placeholder" or node.target is operator.getitem:
+            return follows and node.args[1] == 0
+        row = self._table[exporting.name_of(node.target)]
+        if not follows or row.takes_call or torch.Tag.pointwise not in node.target.tags:
+            return row.channels_last
+        ranks = {_results(one)[0].ndim for one in node.all_input_nodes}
+        return len(_results(node)) == len(ranks - {0}) == 1
 
     def _check(self, node: Node) -> None:
         if self._names.get(node) in self.counters:

@@ -33,7 +33,7 @@ def _normalised(x: Array, mean: Array, variance: Array, weight: Array | None, bi
     return y if bias is None else y + bias
 
 
-@operation("_native_batch_norm_legit_no_training")
+@operation("_native_batch_norm_legit_no_training", channels_last=True)
 def _fixed_norm(
     x: Array, weight: Array | None, bias: Array | None, mean: Array, variance: Array, momentum: float, eps: float
 ) -> tuple[Array]:
@@ -59,7 +59,7 @@ def _over_rows(x: Array, real: Array | None) -> Array:
     return by_row.mean(0, keepdims=True, where=None if real is None else jnp.expand_dims(real, range(1, x.ndim)))
 
 
-@operation("_native_batch_norm_legit.no_stats", takes_call=True, mixes_rows=True)
+@operation("_native_batch_norm_legit.no_stats", takes_call=True, mixes_rows=True, channels_last=True)
 def _without_running_statistics(
     call: Call, x: Array, weight: Array | None, bias: Array | None, training: bool, momentum: float, eps: float
 ) -> tuple[Array]:
@@ -68,7 +68,7 @@ def _without_running_statistics(
     return _fixed_norm(x, weight, bias, mean, variance, momentum, eps)
 
 
-@operation("_native_batch_norm_legit_functional", takes_call=True, mixes_rows=True)
+@operation("_native_batch_norm_legit_functional", takes_call=True, mixes_rows=True, channels_last=True)
 def _batch_norm(
     call: Call,
     x: Array,
@@ -94,7 +94,7 @@ def _layer_norm(x: Array, shape: Sequence[int], weight: Array | None, bias: Arra
     return (_normalised(x, *_moments(mean_of, x), weight, bias, eps),)
 
 
-@operation("native_group_norm")
+@operation("native_group_norm", channels_last=True)
 def _group_norm(
     x: Array, weight: Array | None, bias: Array | None, rows: int, channels: int, pixels: int, groups: int, eps: float
 ) -> tuple[Array]:

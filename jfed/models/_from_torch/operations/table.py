@@ -32,6 +32,7 @@ class Operation(NamedTuple):
     takes_call: bool = False  # a `Call` comes before its arguments
     promotes: bool = False  # its arrays are first converted to the dtype of the result
     mixes_rows: bool = False  # it reads `Call.real`
+    channels_last: bool = False  # it computes its result [B, C, ...] as [B, ..., C]
 
 
 TABLE: dict[str, Operation] = {}

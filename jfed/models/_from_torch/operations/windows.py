@@ -24,7 +24,7 @@ def _each(sizes: Sizes | int, n: int) -> tuple[int, ...]:
     return tuple(np.broadcast_to(sizes, n).tolist())
 
 
-@operation("convolution")
+@operation("convolution", channels_last=True)
 def _convolution(
     x: Array,
     weight: Array,
