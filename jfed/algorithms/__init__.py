@@ -47,6 +47,10 @@ from jfed.algorithms.non_iid.fedsam import fedsam
 from jfed.algorithms.non_iid.fedspeed import fedspeed
 from jfed.algorithms.non_iid.fedvarp import fedvarp
 from jfed.algorithms.non_iid.moon import moon
+from jfed.algorithms.over_time.ewc import fedewc
+from jfed.algorithms.over_time.fedosd import fedosd
+from jfed.algorithms.over_time.lwf import fedlwf, fedreplay, task_finetune
+from jfed.algorithms.over_time.unlearning import gradient_ascent, retrain
 from jfed.algorithms.partial import fedbn, fedper, fedrep, lg_fedavg, partially_local
 from jfed.algorithms.perfedavg import perfedavg, perfedavg_fo, perfedavg_hf
 from jfed.algorithms.personal.cfl import cfl
@@ -102,6 +106,7 @@ __all__ = [
     "feddyn",
     "fedema",
     "federated",
+    "fedewc",
     "fedex_lora",
     "fedexp",
     "fedgen",
@@ -109,15 +114,18 @@ __all__ = [
     "fedit",
     "fedkseed",
     "fedlc",
+    "fedlwf",
     "fedmatch",
     "fedmd",
     "fednova",
     "fedntd",
+    "fedosd",
     "fedpac",
     "fedper",
     "fedproto",
     "fedprox",
     "fedrep",
+    "fedreplay",
     "fedrod",
     "fedrolex",
     "fedrs",
@@ -132,6 +140,7 @@ __all__ = [
     "fine_tune",
     "flexlora",
     "flora",
+    "gradient_ascent",
     "heterofl",
     "hetlora",
     "hierarchical",
@@ -150,10 +159,12 @@ __all__ = [
     "pfedme",
     "pooled",
     "qfedavg",
+    "retrain",
     "scaffold",
     "semifl",
     "splitfed_v1",
     "splitfed_v2",
+    "task_finetune",
 ]
 
 _moved.old_paths(__name__)

@@ -7,6 +7,7 @@ seconds. All of these are data of one compiled program, whichever clients take p
     stragglers   wrappers of a sampler: dropping out, the rules of FedAvg and FedProx, partial work
     conditions   devices that train only at certain times, and a sampler of those available
     views        populations that grow, drift, or gain clients from round to round
+    stages       tasks one after another, and clients that leave
     durations    the time that each client takes, and the simulated time of a round
 
 Guarantees:
@@ -18,6 +19,7 @@ Guarantees:
 
 from jfed import _moved
 from jfed.availability.conditions import Condition, all_of, available, bernoulli, diurnal, periodic
+from jfed.availability.stages import Stages
 from jfed.availability.stragglers import (
     Duration,
     distributed_steps,
@@ -37,6 +39,7 @@ from jfed.availability.views import View, arriving, growing, over_time, sliding
 __all__ = [
     "Condition",
     "Duration",
+    "Stages",
     "View",
     "all_of",
     "arriving",

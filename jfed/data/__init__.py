@@ -1,7 +1,8 @@
 """Client populations, partitioners, data sets and file readers.
 
 `population` builds the `Population` that a round reads. The modules `partition`, `shift` and `skew` assign rows to
-clients, change their contents, and measure how much clients differ; `augment` has random augmentations for training.
+clients, change their contents, and measure how much clients differ; `augment` has random augmentations for training,
+and `changes` makes domain shift, noisy labels and long tails.
 Names that read files are loaded on first use, so that importing this package stays light.
 """
 
@@ -9,9 +10,10 @@ import importlib
 from typing import Any
 
 from jfed import _moved
-from jfed.data import augment, partition, shift, skew
+from jfed.data import augment, changes, partition, shift, skew
 from jfed.data._checks import check, check_labels
 from jfed.data.population import align, by_owner, client, few_of_each, from_clients, owner, population, split
+from jfed.data.series import in_stages, split_by_time, windows
 from jfed.data.shots import of_own_classes, ways_and_shots
 from jfed.data.source import Source, from_loader, memory_mapped, on_host, save_memory_mapped
 from jfed.data.synthetic import quadratic_loss, quadratics, synthetic, synthetic_iid
@@ -39,6 +41,7 @@ _LAZY = {
     "fashion_mnist": "sets",
     "mnist": "sets",
     "mnist_writers": "sets",
+    "rotated_mnist": "domains",
     "emnist": "sets",
     "cifar10": "sets",
     "cifar100": "sets",
@@ -64,12 +67,14 @@ __all__ = [
     "align",
     "augment",
     "by_owner",
+    "changes",
     "check",
     "check_labels",
     "client",
     "few_of_each",
     "from_clients",
     "from_loader",
+    "in_stages",
     "memory_mapped",
     "of_own_classes",
     "on_host",
@@ -82,9 +87,11 @@ __all__ = [
     "shift",
     "skew",
     "split",
+    "split_by_time",
     "synthetic",
     "synthetic_iid",
     "ways_and_shots",
+    "windows",
     *_LAZY,
 ]
 

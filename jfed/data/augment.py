@@ -1,6 +1,7 @@
 """Random augmentations of images and text, for `local.sgd(augment=...)` and for learning from few labels or none.
 
     shift  crop  flip  hole  brighten     images [B, H, W] or [B, H, W, channels], floats or bytes
+    resized_crop  colour_jitter  grey     those of domain generalisation; floats must lie between 0 and 1
     crop_flip                             the usual one for CIFAR
     blank  replace                        text, as tokens [B, T]
     chain                                 one after another
@@ -18,6 +19,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _origins, _validate, messages, tree
+from jfed.data import _looks
 
 Augment = Callable[[jax.Array, jax.Array], jax.Array]
 """`(key, x [B, ...]) -> x [B, ...]`."""
@@ -77,6 +79,64 @@ def crop(smallest: float = 0.5) -> Augment:
             return _as_pixels(moved, image.dtype)
 
         return jax.vmap(cut)(x, share[:, 0], corner)
+
+    return augmented
+
+
+@_origins.recorded
+def resized_crop(smallest: float = 0.7, *, ratio: float = 4 / 3) -> Augment:
+    """Cuts out a random area of each image, and enlarges it, as torchvision's `RandomResizedCrop` does.
+
+    The share of the area is uniform between `smallest` and 1. The aspect ratio, relative to that of the image, is
+    log-uniform between `1 / ratio` and `ratio`. The first of ten draws that fits counts, or else the whole image.
+    """
+    _validate.within("resized_crop", "smallest", smallest, 0.001, 1.0, "0.7 is usual for PACS, and 0.08 for ImageNet")
+    _validate.positive("resized_crop", "ratio", ratio, "1.33 is usual")
+
+    def cut(key: jax.Array, image: jax.Array) -> jax.Array:
+        area_key, ratio_key, corner_key = jax.random.split(key, 3)
+        area = jax.random.uniform(area_key, (10,), minval=smallest)
+        aspect = ratio ** jax.random.uniform(ratio_key, (10,), minval=-1.0)
+        shares = jnp.vstack([jnp.sqrt(jnp.stack([area / aspect, area * aspect], 1)), jnp.ones((1, 2))])
+        share = shares[jnp.argmax(jnp.all(shares <= 1, 1))]
+        corner = jax.random.uniform(corner_key, (2,)) * (1 - share) * jnp.array(image.shape[:2], float)
+        moved = jax.image.scale_and_translate(image, image.shape, (0, 1), 1 / share, -corner / share, "linear", False)
+        return _as_pixels(moved, image.dtype)
+
+    return lambda key, x: jax.vmap(cut)(jax.random.split(key, _sides("resized_crop", x)[0]), x)
+
+
+@_origins.recorded
+def colour_jitter(strength: float = 0.4, *, hue: float | None = None) -> Augment:
+    """Changes brightness, contrast, saturation and hue as torchvision's `ColorJitter`, but always in this order.
+
+    The first three are multiplied by `1 ± strength`. The hue turns by `± hue`, by default `strength` up to 0.5.
+    """
+    _validate.within("colour_jitter", "strength", strength, 0.0, 1.0, "0.4 is usual")
+    turns = min(strength, 0.5) if hue is None else hue
+    _validate.within("colour_jitter", "hue", turns, 0.0, 0.5, "0.1 is usual")
+
+    def augmented(key: jax.Array, x: jax.Array) -> jax.Array:
+        *drawn, of_hue = jax.random.uniform(key, (4, _sides("colour_jitter", x)[0]), minval=-1.0)
+
+        def jittered(images: jax.Array) -> jax.Array:
+            for change, amount in zip((_looks.brightness, _looks.contrast, _looks.saturation), drawn, strict=True):
+                images = change(images, 1 + strength * amount)
+            return _looks.hue(images, turns * of_hue)
+
+        return _looks.on_pixels("colour_jitter", jittered, x)
+
+    return augmented
+
+
+@_origins.recorded
+def grey(probability: float = 0.1) -> Augment:
+    """Makes a share of the images grey, with the channels that they had."""
+    _validate.within("grey", "probability", probability, 0.0, 1.0, "0.1 is usual")
+
+    def augmented(key: jax.Array, x: jax.Array) -> jax.Array:
+        is_chosen = jax.random.bernoulli(key, probability, _sides("grey", x)[:1])
+        return tree.select(is_chosen, _looks.on_pixels("grey", _looks.grey, x), x)
 
     return augmented
 

@@ -7,18 +7,20 @@ import textwrap
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jfed import declare
+from jfed import declare, metrics
 from jfed.experiment import protocols, registry
 from jfed.experiment.plan import _by_name, _models
 
 KINDS = {"methods": "method", "models": "model", "data": "data", "partitions": "partition", "topologies": "topology"}
-KINDS |= {"attacks": "attack", "aggregators": "aggregator"}
+KINDS |= {"attacks": "attack", "aggregators": "aggregator", "shifts": "shift", "clocks": "clock"}
 _TITLES = {
     "methods": "Methods, for --methods NAME or NAME:value=X",
     "models": "Models, for --model; they are sized for the data",
     "data": "Data sets, for --data",
     "partitions": "Partitions, for --partition",
     "topologies": "Topologies, for --topology",
+    "shifts": "Changes of examples, for --shift, --tests and --tasks; + joins several, and none is no change",
+    "clocks": "Durations of a client's round in seconds, for --clock",
     "attacks": "Attacks, for --attack; none is no attack",
     "aggregators": "Aggregators, for --aggregator; nnm and bucketing stand before another, as in nnm+median",
 }
@@ -30,6 +32,10 @@ def table(kind: str) -> str:
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     if kind == "protocols":
         return _protocols(width)
+    if kind == "metrics":
+        rows = (f"  {name}".ljust(21) + metric.text for name, metric in metrics.NAMED.items())
+        filled = (textwrap.fill(row, max(width, 42), subsequent_indent=" " * 21) for row in rows)
+        return "\n".join(["Metrics, for --metric and --metrics, beside loss and accuracy", *filled])
     functions, spellings = registry.functions(KINDS[kind]), registry.spellings(KINDS[kind])
     indent, lines = max(map(len, functions)) + 4, [_TITLES[kind]]
     for name, function in functions.items():

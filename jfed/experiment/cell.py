@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import aggregate, declare, tree
+from jfed import aggregate, availability, declare, tree
 from jfed._programs._head import head_of
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import registry
@@ -17,7 +17,11 @@ from jfed.experiment.options import names
 from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _threat
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import Clients, examples_of
+from jfed.experiment.plan._metrics import Scored
 from jfed.experiment.plan._models import Blueprint
+from jfed.experiment.plan.scenario import staging, testing
+from jfed.experiment.plan.scenario.records import Scenario
+from jfed.report._orders import order_of
 
 Lists = Mapping[str, list[Any]]
 
@@ -68,6 +72,9 @@ class Cell:
     regression: bool = False
     following: _following.Followed | None = None  # what a protocol has given to it
     threat: _threat.Threat | None = None  # if it names an attack or an aggregator
+    scored: Scored = Scored()  # noqa: RUF009
+    clock: Callable | None = None  # the duration of a client's round, if `clock` gives it
+    orders: Mapping[str, Callable] = dataclasses.field(default_factory=dict)  # those that are declared or given
 
     @property
     def title(self) -> str:
@@ -86,6 +93,8 @@ class Cell:
         results = (_by_name.takes(self.evaluate) if self.evaluate else {"metrics"}) | _by_name.takes(self.summarise)
         stages = _by_name.takes(self.declared.adapt) | _by_name.takes(self.declared.before_test)
         parts = self.recipe | (frozenset() if self.threat is None else self.threat.names)
+        parts |= {*(self.clients.scenario.given if self.clients.scenario else ()), *["clock"] * bool(self.clock)}
+        parts |= {"metrics"} if self.scored.shown else set()
         return {*STRUCTURE, *FUNCTIONS} | self.tunable | results | parts | stages & self.declared.usual.keys()
 
     def with_values(self, values: Mapping[str, Any]) -> "Cell":
@@ -127,6 +136,11 @@ class Cell:
         known = {name: value for name, value in self.by_name().items() if name not in _NOT_PASSED}
         if "topology" in known:
             known["topology"] = registry.topology(known["topology"], self.clients.number)
+        scenario = self.clients.scenario
+        if scenario is not None and scenario.stages is not None:
+            known["stages"] = scenario.stages
+        if self.clock is not None:
+            known["duration"] = self.clock
         if self.clients.pooled:
             del known["num_clients"]
         known["work"] = self.work if isinstance(self.work, ClientWork) else _by_name.call(self.work, known)
@@ -137,25 +151,62 @@ class Cell:
                 f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
                 "algorithms.federated(work, ...)."
             )
+        if self.clock is not None and "duration" not in _by_name.takes(self.method):
+            algorithm = availability.timed(algorithm, self.clock)
 
         def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
             given = {"algorithm": algorithm, "state": state, "examples": examples, "population": population}
             return {} if function is None else _by_name.call(function, known | given)
 
         if self.evaluate is None:
-            evaluation = _evaluation.of_metrics(algorithm, self.declared, known, self.clients.have_own_tests)
+            evaluation = _evaluation.of_metrics(algorithm, self.declared, known, self.clients, self.scored)
         else:
             evaluation = _evaluation.Evaluation("function", functools.partial(with_state, self.evaluate))
-        evaluation = _following.with_mean_over_clients(evaluation, self.following)
+        evaluation = _following.with_mean_over_clients(evaluation, self.following, self.scored.metrics)
         if counts:
             evaluation = _with_counts(evaluation, counts)
         sampler = _by_name.call(self.sampler, known)
         global_model = functools.partial(_evaluation.global_model, algorithm, self.declared, known)
-        return Made(algorithm, sampler, evaluation, functools.partial(with_state, self.summarise), global_model)
+        made = Made(algorithm, sampler, evaluation, functools.partial(with_state, self.summarise), global_model)
+        return made if scenario is None else self._in_scenario(scenario, made)
+
+    def _in_scenario(self, scenario: Scenario, inner: Made) -> Made:
+        """What takes a scenario's `Tests`, and runs through its stages."""
+        stages, algorithm, sampler = scenario.stages, inner.algorithm, inner.sampler
+        if stages is not None:
+            view = staging.view(stages, unlearns="stages" in _by_name.takes(self.method), pooled=self.clients.pooled)
+            algorithm, sampler = staging.counted(algorithm), availability.over_time(sampler, view)
+
+        def now(state: Tree, population: Population) -> tuple[Tree, Population, Any]:
+            """The method's own state, and the clients and the stage of the last round."""
+            if stages is None:
+                return state, population, 0
+            return state.method, view(population, state.round - 1), stages.at(state.round - 1)
+
+        def means(state: Tree, tests: Tree, population: Population) -> dict[str, Any]:
+            state, population, stage = now(state, population)
+            return testing.means(scenario, inner.evaluation, self._order, state, tests, population, stage)
+
+        def on_main(function: Callable, state: Tree, tests: Tree, population: Population) -> dict[str, Any]:
+            state, population, stage = now(state, population)
+            return function(state, testing.until(scenario, stage, tests.main), population)
+
+        def global_model(state: Tree, population: Population) -> Tree:
+            state, population, _ = now(state, population)
+            return inner.global_model(state, population)
+
+        by_client = inner.evaluation.by_client and functools.partial(on_main, inner.evaluation.by_client)
+        evaluation = inner.evaluation._replace(means=means, by_client=by_client)
+        return Made(algorithm, sampler, evaluation, functools.partial(on_main, inner.summarise), global_model)
+
+    def _order(self, metric: str) -> Callable:
+        return order_of("compare", metric, self.orders.get(metric))
 
     def _under_attack(self, known: Values) -> _armed.Armed:
         if self.threat is None:
             return _armed.Armed(known, known)
+        if self.clients.pooled and self.clients.scenario and self.clients.scenario.leaving:
+            return _armed.measured(self.threat, known)
         has_own_work = "work" in self.given or "work" in self.declared.usual
         return _armed.armed(self.label, self.threat, known, self.method, has_own_work=has_own_work)
 
@@ -180,6 +231,28 @@ def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
     """The initial model of a seed, and the key of its rounds; they are those of `sweep`."""
     init_key, run_key = jax.random.split(jax.random.key(seed))
     return cell.model.init(init_key), run_key
+
+
+def evaluates_on_host(cell: Cell, made: Made, population: Population, examples: Tree) -> bool:
+    """Whether a user's `evaluate` cannot be traced, as one that calls numpy or scikit-learn.
+
+    Args:
+      cell: with one value of each hyperparameter.
+      made: what it runs.
+      population: its clients.
+      examples: to evaluate on.
+
+    Returns:
+      True for any error; one with another cause shows when the function is called with arrays.
+    """
+    if cell.evaluate is None:
+        return False
+    state = jax.eval_shape(lambda: made.algorithm.init(initial(cell, 0)[0]))
+    try:
+        jax.eval_shape(made.evaluation.means, state, examples, population)
+    except Exception:  # libraries turn JAX's errors into their own
+        return True
+    return False
 
 
 def has_diverged(algorithm: Algorithm, state: Tree) -> jax.Array:

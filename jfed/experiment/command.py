@@ -58,7 +58,20 @@ class List:
 
     kinds: tyro.conf.Positional[
         tuple[
-            Literal["methods", "models", "data", "partitions", "topologies", "attacks", "aggregators", "protocols"], ...
+            Literal[
+                "methods",
+                "models",
+                "data",
+                "partitions",
+                "topologies",
+                "attacks",
+                "aggregators",
+                "shifts",
+                "clocks",
+                "metrics",
+                "protocols",
+            ],
+            ...,
         ]
     ] = ()
     """By default all."""
@@ -118,7 +131,7 @@ def compare(arguments: Sequence[str]) -> None:
 def list_names(arguments: Sequence[str]) -> None:
     """Prints the methods, models, data sets, partitions, topologies, attacks, aggregators and protocols by name."""
     asked: Sequence[str] = _parser.parsed(List, arguments, "jfed list").kinds
-    kinds = asked or [*_listing.KINDS, "protocols"]
+    kinds = asked or [*_listing.KINDS, "metrics", "protocols"]
     script.as_script(lambda: print("\n\n".join(map(_listing.table, kinds))))
 
 

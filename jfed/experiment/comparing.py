@@ -6,6 +6,7 @@ A call goes through these modules in turn: `_data` reads, `_design` makes a `Cel
 
 import collections
 import contextlib
+import dataclasses
 import inspect
 import os
 import warnings
@@ -21,13 +22,13 @@ from jfed.experiment import _released, protocols
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder, _repeat, _stamped
 from jfed.experiment.options import OPTIONS, names, table
-from jfed.experiment.plan import _alone, _by_name, _data, _design, _following, _metrics, _models
+from jfed.experiment.plan import _alone, _by_name, _contents, _data, _design, _following, _metrics, _models
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.training import _jobs, _running
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report._numbers import known_order
-from jfed.report._orders import OF_ATTACKS
+from jfed.report._orders import OF_ATTACKS, base_of
 from jfed.run.client_state import parsed
 
 _ORDERS = {min: min, max: max, "min": min, "max": max}
@@ -44,7 +45,7 @@ def compare(
     settings: Mapping[str, Any] | None = None,
     tune: Mapping[str, Sequence[Any]] | None = None,
     grid: Mapping[str, Sequence[Any]] | None = None,
-    metric: str | None = None,
+    metric: str | Callable | None = None,
     last: float = 1,
     out: str | os.PathLike | report.Run | None = None,
     resume: bool = False,
@@ -76,8 +77,9 @@ def compare(
     trains it on its own devices.
 
     If a function has an argument with the name of an option of the recipe, such as `decay` or `precision`, or with the
-    name `epsilon`, `attack`, `seed`, `strict` or that of an argument from `job` on, only such functions get a shared
-    value of that name. To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
+    name `epsilon`, `attack`, `seed`, `strict`, that of an argument from `job` on, or of an option from `split` to
+    `horizon` or from `clock` to `stage_rounds`, only such functions get a shared value of that name.
+    To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
 
     A `protocol` replaces the defaults above. The usual values of a method come before it, so FedRep keeps its epoch for
     the head, and all that you give comes before both.
@@ -111,7 +113,9 @@ def compare(
       grid: lists of values, for papers that show a whole grid or choose on the test set. After tuning, which takes
         the first of each list, all combinations run with all seeds, floats side by side. `result.grid(method)` has
         their evaluations, bytes and simulated seconds. Figure and table show one of them, and the caption says so.
-      metric: the one to tune by and to show; by default "accuracy", and "rmse" for a regression.
+      metric: the one to tune by and to show; by default "accuracy", and "rmse" for a regression. It may be a name of
+        `metrics.NAMED`, such as "auc"; a function of labels and predictions, as in `metrics.of`; or a result over
+        named test sets, such as "worst_accuracy".
       last: the number, or the share, of evaluations whose mean is the result of a run.
       out: the folder; by default a new one under `runs/`.
       resume: continues the comparison in `out` to the same bits, and adds methods, settings, seeds and rounds. The
@@ -132,6 +136,7 @@ def compare(
         examples, it adds the method `local_only`.
       result: "best" makes each run's best evaluation its result, which is chosen on the test examples; tuning and grids
         still decide by the end of a run. By default it is "last", unless the protocol says otherwise and `last` is 1.
+        "validation" takes the evaluation that is best on validation data, on which no client trains.
       client_state: where the states of clients are, as in `run.init`: "device", "sharded", "host" or "disk". By default
         it is the first of these that has room. Elsewhere than on the device, the values of `tune` and `grid` run one
         after another.
@@ -185,6 +190,7 @@ def _compared(design: _design.Design, options: Values, doubts: list[messages.Dou
     with messages.collected() as of_cells:
         design, cells, examples = _resolved(design, options, followed)
         goal, orders = _goal(cells, options, followed)
+    cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
     seeds = _jobs.number_of_seeds(job, options["seeds"])
     shared = collections.ChainMap(*design.settings.values(), design.shared)
     chosen = _jobs.chosen(job, cells, seeds)
@@ -215,12 +221,13 @@ def _compared(design: _design.Design, options: Values, doubts: list[messages.Dou
         plans, runs, relabelled = _running.registered(whole, call)
     if is_first and not isinstance(out, report.Run):
         saved = {name: x for name, x in options.items() if name not in names(saved=False)}
-        arguments = design.shared | saved | {"seeds": seeds, "metric": goal.metric}
+        arguments = design.shared | saved | {"seeds": seeds, "metric": options["metric"] or goal.metric}
         arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
             _folder.set_config(whole.folder, whole.config | {"rounds": design.shared["rounds"]})
             _repeat.save(whole.folder, arguments, design.as_given, relabelled, is_job=call.is_job)
             report.save(whole, **({"rules": examples.rules} if examples.rules else {}))
+            report.save(whole, **({"data": _contents.contents(examples)} if examples.kind != "arrays" else {}))
     if is_first and any(cell.threat for cell in cells):
         with _folder.locked(whole.folder, "+files"):
             _stamped.draw(cells, whole.folder)
@@ -239,23 +246,27 @@ def _resolved(
         rounds = ({} if protocol is None else protocol.values).get("rounds", OPTIONS["rounds"].default)
         design = design._replace(shared=design.shared | {"rounds": rounds})
     examples = _following.read(protocol, options["train"], design.shared["test"], options)
+    if examples.kind != "arrays":
+        messages.note(_contents.text(examples.name, _contents.contents(examples)))
+    validates = _kind_of_result(options.get("result"), options["last"], protocol) == "validation"
+    design = _design.with_each_held_out(design, examples)._replace(metric=options["metric"], validates=validates)
     cells = _design.cells(design, examples, protocol)
     if protocol is not None and (with_alone := _alone.added(design, cells)) is not None:
         design, cells = with_alone, _design.cells(with_alone, examples, protocol)
     _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
-    return design, [_metrics.added(cell, options["metric"]) for cell in cells], examples
+    return design, cells, examples
 
 
 def _goal(
     cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | None
 ) -> tuple[Goal, dict[str, Callable]]:
     """What the comparison is decided by, and the orders of metrics that are declared or given."""
-    metric = options["metric"] or ("rmse" if cells[0].regression else "accuracy")
+    metric = _metrics.name_of(options["metric"]) or ("rmse" if cells[0].regression else "accuracy")
     orders = _orders(cells, metric, options.get("order"))
     goal = Goal(
         metric=metric,
         last=options["last"],
-        order=orders.get(metric, known_order(metric)),
+        order=orders.get(metric, known_order(base_of(metric) if cells[0].clients.scenario else metric)),
         keep_models=options.get("keep_models"),
         result=_kind_of_result(options.get("result"), options["last"], protocol),
         client_state=str(options.get("client_state", "auto")),
@@ -302,11 +313,11 @@ def _check_storage(folder: Path | None, job: Any, goal: Goal) -> None:
 def _kind_of_result(given: Any, last: float, protocol: protocols.Protocol | None) -> str:
     if given is None:
         return protocol.result if protocol is not None and last == 1 else "last"
-    if given not in ("last", "best"):
-        raise ValueError(f"compare(result={given!r}): choose last or best.")
-    if given == "best" and last != 1:
+    if given not in ("last", "best", "validation"):
+        raise ValueError(f"compare(result={given!r}): choose last, validation or best.")
+    if given != "last" and last != 1:
         raise ValueError(
-            f"compare(result='best', last={last}): the best round is one evaluation; leave one of them out."
+            f"compare(result={given!r}, last={last}): the best round is one evaluation; leave one of them out."
         )
     return str(given)
 
@@ -316,6 +327,7 @@ def _orders(cells: Sequence[Cell], metric: str, given: Any) -> dict[str, Callabl
     found: dict[str, Callable] = {}
     for cell in cells:
         found |= {} if cell.threat is None else OF_ATTACKS
+        found |= {name: one.order for name, one in cell.scored.metrics.items() if one.order is not None}
         for function in (cell.evaluate or cell.values["metrics"], cell.summarise):
             found |= declare.orders_of(function)
     named: Values = dict(given) if isinstance(given, Mapping) else {} if given is None else {metric: given}
@@ -323,12 +335,16 @@ def _orders(cells: Sequence[Cell], metric: str, given: Any) -> dict[str, Callabl
         if order not in list(_ORDERS):
             raise ValueError(f"compare(order={order!r}): give min if less of {name} is better, or max if more is.")
         found[name] = _ORDERS[order]
+    stated = found.get(metric, found.get(base_of(metric)))
+    if stated is not None and any(cell.clients.scenario for cell in cells):
+        found = {metric: stated, base_of(metric): stated} | found
     return found
 
 
 def _show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, Callable]) -> None:
     decides = any(cell.tune or cell.target is not None or (cell.grid and not cell.pick) for cell in cells)
-    has_own_metrics = any(cell.given & {"metrics", "evaluate"} for cell in cells)
+    decides = decides or goal.result == "validation"
+    has_own_metrics = any(cell.given & {"metrics", "evaluate"} or cell.scored.metrics for cell in cells)
     if decides and has_own_metrics and goal.order is not None and goal.metric not in (*stated, "accuracy", "loss"):
         messages.note(f"By its name, {goal.metric} has order={goal.order.__name__}. Give `order` if that is wrong.")
     if goal.order is None and decides:

@@ -18,6 +18,7 @@ Owner = Literal[
     "model",  # a field of the model's `Blueprint`
     "attack",  # `_threat.py`, beside an attack
     "threat",  # `_threat.py`, beside an attack or an aggregator
+    "scenario",  # `scenario/reading.py`, unless a function of the comparison takes that name
     "method",  # an argument of the methods that take it
     "reader",  # an argument of the reader of `data`
 ]
@@ -87,12 +88,17 @@ _ROWS = (
     Option("client_state", "any", "call", "device, sharded, host or disk; by default the first that has room",
            single=True, **_OF_THIS_CALL),
     Option("protocol", "any", "call", "a paper's clients, test set, recipe and model, such as pfllib or moon"),
-    Option("metric", "text", "call", "to tune by and show, such as top5_accuracy; by default accuracy or rmse",
+    Option("metric", "text", "call", "to tune by and show, such as auc, f1 or dice; by default accuracy or rmse",
            single=True),
+    Option("metrics", "list", "parts", "further ones, by name or as functions; or one function like models.metrics"),
     Option("order", "any", "call", "min if less of the metric is better, max if more is"),
     Option("last", "number", "call", "the number, or the share, of evaluations whose mean is a run's result",
            default=1, single=True),
-    Option("result", "any", "call", "best shows each run's best round, chosen on the test data, instead of its last"),
+    Option("result", "any", "call", "last; validation, the round that is best on such data; or best, on the test data"),
+    Option("split", "text", "call", "time takes each client's last rows to test and validate on, and not random ones"),
+    Option("time", "text", "call", "the column of a table that orders its rows; it implies such a split"),
+    Option("window", "whole", "call", "forecasts the label of a time series from so many earlier rows"),
+    Option("horizon", "whole", "call", "the rows that a window forecasts", default=1),
     Option("data_name", "text", "call", "the name of the data set in the caption", single=True),
 
     Option("method", "function", "cell", ""),
@@ -100,7 +106,7 @@ _ROWS = (
     Option("model", "any", "cell", "such as two_nn, mlp:64, resnet20 or resnet18:norm=batch", last_counts=True),
     Option("test", "any", "cell", "a share of each client's examples, a part of a folder, or a second table",
            last_counts=True),
-    Option("validation", "any", "cell", "the share of each client's training examples to tune on, or examples",
+    Option("validation", "any", "cell", "the share of each client's training examples to validate on, or examples",
            default=0.1),
     Option("partition", "any", "cell", "such as iid, dirichlet:0.1 or classes:2", default="iid", last_counts=True),
     Option("num_clients", "whole", "cell", "the number of clients", default=100, last_counts=True),
@@ -112,6 +118,17 @@ _ROWS = (
     Option("target", "number", "cell", "of the metric, such as 0.8, for the rounds and bytes until it is reached",
            last_counts=True),
     Option("stop", "flag", "cell", "ends a run at the target; its curves then repeat their last point"),
+    Option("clock", "any", "parts", "the seconds of a client's round, for all methods, such as lognormal:1,0.5"),
+
+    Option("shift", "any", "scenario", "changes the examples, such as rotate:0,75, noisy_labels:0.4 or long_tail:0.01"),
+    Option("shifted", "list", "scenario", "the clients that it changes: names, numbers or a share; by default all"),
+    Option("tests", "list", "scenario", "a column for each: clients, domains, changes such as blur:1, or sets by name"),
+    Option("hold_out", "any", "scenario", "clients that only test: a name, a list, a share, or each in turn"),
+    Option("clients_per_domain", "whole", "scenario", "deals the examples of each client of the data to so many"),
+    Option("tasks", "list", "scenario", "a number of class-incremental tasks, their classes, changes, or stage"),
+    Option("replay", "whole", "scenario", "the examples of earlier tasks that each client keeps"),
+    Option("forget", "list", "scenario", "the clients to unlearn: names, numbers or a share"),
+    Option("stage_rounds", "list", "scenario", "of each task, or of training, unlearning and recovery"),
 
     Option("epochs", "whole", "sgd", "local epochs in a round",
            default=1, caption="Local epochs: {}.", also_called=("local_epochs",), last_counts=True),
@@ -120,13 +137,14 @@ _ROWS = (
     Option("learning_rate", "number", "sgd", "of the clients' SGD",
            default=0.05, caption="Learning rate: {}.", also_called=("lr", "local_lr", "client_lr"), last_counts=True),
     Option("momentum", "number", "sgd", "of the clients' SGD", caption="Momentum: {}."),
+    Option("local_steps", "whole", "recipe", "in a round, in place of epochs", caption="Local steps: {}."),
     Option("weight_decay", "number", "recipe", "as in PyTorch's SGD; it is added to the gradient after clip",
            caption="Weight decay: {}.", also_called=("wd",)),
     Option("clip", "number", "recipe", "the largest global norm of a local gradient, with a method's terms",
            caption="Gradients are clipped to norm {}."),
     Option("decay", "number", "recipe", "round t, from 0, multiplies the learning rate by decay^t, or by decay(t)",
            caption="The learning rate decays by a factor of {}."),
-    Option("augment", "any", "recipe", "of training batches: crop_flip, shift:2, or a function (key, x) -> x",
+    Option("augment", "any", "recipe", "of training batches: crop_flip, shift:2+grey, or a function (key, x) -> x",
            caption="Augmentation: {}."),
     Option("standardise", "flag", "model", "standardises inputs by channel, with the moments of the training data"),
     Option("standardize", "flag", "model", ""),
@@ -172,7 +190,6 @@ _ROWS = (
     Option("server", "object", "method", "the server's optimizer", for_all=True),
     Option("client_map", "object", "method", "how the clients of a round run, such as clients.lanes(4)"),
     Option("loss", "object", "parts", "by default cross-entropy, or squared error for float labels"),
-    Option("metrics", "object", "parts", "by default accuracy, or mse, rmse and mae for float labels"),
     Option("work", "function", "parts", "returns the local training; by default SGD"),
     Option("sampler", "function", "parts", "returns the client sampler; by default a uniform one"),
     Option("evaluate", "function", "parts", "replaces the evaluation; each number that it returns becomes a curve"),

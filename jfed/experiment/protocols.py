@@ -15,7 +15,7 @@ from jfed import _validate
 from jfed.data import augment
 from jfed.experiment.plan import _by_name
 
-Result = Literal["last", "best"]
+Result = Literal["last", "best", "validation"]
 """Which evaluation is the result of a run."""
 
 

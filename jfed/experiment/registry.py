@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import aggregate, algorithms, data, declare, gossip, messages, models, poisoning
+from jfed import aggregate, algorithms, availability, data, declare, gossip, messages, models, poisoning
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment.plan import _by_name, _private
@@ -52,7 +52,7 @@ KINDS = {
     "data": Kind(
         (data,),
         "fashion_small fashion_mnist mnist mnist_by_writer emnist femnist cifar10 cifar100 svhn tiny_imagenet "
-        "shakespeare heart adult synthetic:alpha=1,beta=1 synthetic_iid",
+        "rotated_mnist shakespeare heart adult synthetic:alpha=1,beta=1 synthetic_iid",
         "key download",
     ),
     "partition": Kind(
@@ -71,9 +71,17 @@ KINDS = {
     ),
     "augment": Kind(
         (data.augment,),
-        "crop_flip shift:2 crop flip hole:8 brighten:0.4 blank:0.1,token=0 replace:0.1,num_tokens=2",
+        "crop_flip shift:2 crop flip hole:8 brighten:0.4 blank:0.1,token=0 replace:0.1,num_tokens=2 "
+        "resized_crop colour_jitter grey",
         "",
+        {"color_jitter": "colour_jitter", "gray": "grey"},
     ),
+    "shift": Kind(
+        (data.changes,),
+        "rotate:30 hue:0.5 saturation:0 brightness:0.5 contrast:0.4 blur:1 noise:0.2 noisy_labels:0.4 long_tail:0.01",
+        "num_classes",
+    ),
+    "clock": Kind((availability,), "exponential:1 half_normal:1 lognormal:1,1 per_step:0.01", ""),
     "attack": Kind(
         (poisoning, aggregate),
         "label_flip backdoor model_replacement dba neurotoxin sign_flip ipm alie mimic min_max min_sum "
@@ -134,6 +142,11 @@ def found(kind: str, text: str) -> Found:
             _ONE_VALUE,
         )
     return Found(function, unnamed, named)
+
+
+def parts_of(text: str) -> list[str]:
+    """The names that a text joins by +, as "nnm+median" does."""
+    return re.split(r"\+(?=[A-Za-z./~])", text)  # not at the + of 1e+3
 
 
 def made(kind: str, given: str | Callable, supplied: Values) -> Any:
@@ -260,7 +273,8 @@ def augment(given: Any) -> Callable | None:
     if not isinstance(given, str):
         return given
     if ".py:" not in given:
-        return made("augment", given, {})
+        chained = [made("augment", part, {}) for part in parts_of(given)]
+        return chained[0] if len(chained) == 1 else data.augment.chain(*chained)
     function, unnamed, named = found("augment", given)
     _bound("augment", given, function, "key", "x", *unnamed, **named)
     return lambda key, x: function(key, x, *unnamed, **named)

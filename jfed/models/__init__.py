@@ -10,6 +10,7 @@ from jfed.models.interface import Model, chain, classifier, from_pair
 from jfed.models.layers import max_pool
 from jfed.models.losses import cross_entropy, cross_entropy_of, metrics, squared_error
 from jfed.models.model import from_linen, from_nnx
+from jfed.models.multilabel import binary_cross_entropy, binary_metrics
 from jfed.models.parts import Part, adapters, lora, only, soft_prompt, together
 from jfed.models.precision import mixed_precision, rematerialised
 from jfed.models.projection import projected
@@ -35,6 +36,8 @@ __all__ = [
     "Part",
     "Pretrained",
     "adapters",
+    "binary_cross_entropy",
+    "binary_metrics",
     "chain",
     "char_gru",
     "char_lstm",

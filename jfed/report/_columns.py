@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from jfed.report import _sets
 from jfed.report._cells import Cell, column_of, key_of, until_divergence
 from jfed.report._numbers import reached
 from jfed.report._orders import OF_ATTACKS
@@ -46,6 +47,10 @@ def having(result: "Comparison", name: str) -> list[Cell]:
 
 def label_of(result: "Comparison", name: str) -> tuple[str, float]:
     """The label of a column of the metrics with its unit, and the factor to that unit."""
+    return _sets.label_of(result, name, lambda metric: _label_of_metric(result, metric))
+
+
+def _label_of_metric(result: "Comparison", name: str) -> tuple[str, float]:
     words = name.replace("_", " ")
     if not name.endswith("accuracy") and not (name in OF_ATTACKS and _has_threat(result)):
         return _LABELS.get(name, (words, 1.0))
@@ -55,7 +60,7 @@ def label_of(result: "Comparison", name: str) -> tuple[str, float]:
 
 def usual(result: "Comparison") -> list[str]:
     """The names of the columns that a table has by default."""
-    names = [result.metric]
+    names = _sets.usual(result)
     if all(cell.target is not None for cell in result.plans or result.cells):
         costs = [cost for cost in ("round", "bytes_up") if any(cost in cell.curves for cell in result.cells)]
         names += [cost + _TO_TARGET for cost in costs]
@@ -83,6 +88,9 @@ def named(result: "Comparison", name: str) -> Column:
         return _dropped(result)
     if not is_metric and name in OF_ATTACKS and any("attack" in plan.facts for plan in result.plans):
         return Column(label_of(result, name)[0], [""] * len(keys_of(result)))  # no attack here has a target
+    if not is_metric and name == "chosen_round":
+        rounds = {key: result.chosen_round(*key) for key in map(key_of, having(result, result.metric))}
+        return _over_seeds(result, "chosen round", rounds, None)._replace(decimals=1)
     if not is_metric and name in ("best", "best_round"):
         return _best(result, name)
     if not is_metric and re.fullmatch("last(_[1-9][0-9]*)?", name):
@@ -93,8 +101,9 @@ def named(result: "Comparison", name: str) -> Column:
         known = [*result.cells[0].curves, "best", "best_round", "last_5", "tuned"]
         raise ValueError(f"comparison: {result.cells[0].method} has no {name!r}; choose among {', '.join(known)}.")
     column = _final(result, name, None)
-    if name in OF_ATTACKS and _has_threat(result):  # a success rate near 0 would give all others four decimals
-        column = column._replace(missing=_NOT_COUNTED[name], decimals=1)
+    if _sets.metric_of(result, name) in OF_ATTACKS and _has_threat(result):
+        # A success rate near 0 would give all others four decimals.
+        column = column._replace(missing=_NOT_COUNTED[_sets.metric_of(result, name)], decimals=1)
     is_best = result.result == "best" and name == result.metric
     return column._replace(title=f"best {column.title}") if is_best else column
 

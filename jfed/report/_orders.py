@@ -24,6 +24,15 @@ OF_ATTACKS: dict[str, Callable] = {"attack_success": min, "honest_left_out": min
 """The shares that `compare` measures under attack, and which end of each a defender wants."""
 
 
+def base_of(column: str) -> str:
+    """The metric of a column that a comparison with several test sets has made.
+
+    >>> base_of("auc/photo"), base_of("validation_worst_f1"), base_of("average_precision")
+    ('auc', 'f1', 'average_precision')
+    """
+    return re.sub("^(validation_|seen_|forgotten_)?(mean_|worst_)?", "", column.partition("/")[0])
+
+
 def known_order(metric: str) -> Callable | None:
     """`min` if less of a metric is better, `max` if more is, and None if its name has no word in common use.
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate, plot
+from jfed import _validate, messages, plot
 from jfed._storage import _files, _formats
 from jfed.messages import Doubt
-from jfed.report import _columns, _doubts, _tables
+from jfed.report import _columns, _doubts, _sets, _tables
 from jfed.report._cells import (
     Cell,
     Grid,
@@ -59,7 +59,8 @@ class Comparison:
       orders: `"min"` or `"max"` for the metrics that declare whether less or more is better.
       finished: False if jobs are still working on it; `cells` then has only the finished seeds, and no empty cell.
       plans: all cells that are to run, each with its number of `seeds`.
-      result: "best" if the result of a run is its best evaluation on the test examples, and else "last".
+      result: "best" if the result of a run is its best evaluation on the test examples, "validation" if it is the best
+        on validation data, and else "last".
     """
 
     run: Run
@@ -116,6 +117,7 @@ class Comparison:
     def order(self, metric: str | None = None) -> Callable:
         """`min` if less of a metric or cost is better, `max` if more is: as declared, or else as its name says."""
         metric = metric or self.metric
+        metric = metric if metric in self.orders else _sets.metric_of(self, metric)
         if metric in self.orders:
             return _ORDERS[self.orders[metric]]
         return min if is_cost(metric) else order_of("comparison", metric)
@@ -152,8 +154,7 @@ class Comparison:
     ) -> np.ndarray:
         """The result of each seed: the mean of the last evaluations of a metric, or the total of a cost.
 
-        If the comparison's `result` is "best" and `last` is not given, every metric is taken at the evaluation at which
-        the comparison's metric is best.
+        If the comparison's `result` is not "last" and `last` is not given, every metric is taken in the `chosen_round`.
 
         Args:
           method: its label.
@@ -165,7 +166,7 @@ class Comparison:
           [K], with NaN for the metric of a seed that has diverged.
         """
         cell, metric = self.cell(method, setting), metric or self.metric
-        if self.result == "best" and last is None and not is_cost(metric) and self.metric in cell.curves:
+        if self.result != "last" and last is None and not is_cost(metric) and self.metric in cell.curves:
             return self._at_best(cell, metric)
         last = 1 if is_cost(metric) else last or self.last
         lengths = cell.curves["round"].argmax(1) + 1  # a run that has stopped at the target repeats its last point
@@ -190,6 +191,20 @@ class Comparison:
         chosen = np.arange(len(curves)), np.where(counts, rising, -np.inf).argmax(1)
         rounds = cell.curves["round"][:, -curves.shape[1] :]
         return Best(*(np.where(counts[chosen], x[chosen], np.nan) for x in (curves, rounds)))
+
+    def chosen_round(self, method: str, setting: str = "") -> np.ndarray:
+        """The round whose evaluation is each seed's result, [K]: the best on validation or test data, or the last."""
+        curves = self.cell(method, setting).curves
+        decides = {"best": self.metric, "validation": f"validation_{self.metric}"}.get(self.result)
+        return self.best(method, setting, metric=decides).rounds if decides in curves else curves["round"][:, -1]
+
+    def by_task(self, method: str, setting: str = "") -> np.ndarray:
+        """The metric of task j after task t, [K, t, j]; NaN for a task that is still to come."""
+        cell = self.cell(method, setting)
+        (plan,) = (plan for plan in self.plans if key_of(plan) == key_of(cell))
+        if "tasks" not in plan.facts:
+            raise ValueError(f"comparison.by_task({method!r}): it has no tasks. Give compare(..., tasks=5).")
+        return _sets.by_task(cell, plan, _sets.metric_of(self, self.metric))
 
     def to_target(self, method: str, setting: str = "", *, cost: str = "round") -> np.ndarray:
         """The rounds, or a `cost` such as `"bytes_up"`, until each seed reaches the target, [K]; NaN if it does not.
@@ -238,6 +253,12 @@ class Comparison:
         metric = metric or self.metric
         with_x = {key_of(cell) for cell in having(self, x)}
         drawn = [cell for cell in having(self, metric) if key_of(cell) in with_x]
+        asked = [c for c in having(self, metric) if c.method in (methods or [c.method])]
+        asked = [c for c in asked if settings is None or c.setting in settings]
+        if left_out := dict.fromkeys(cell.method for cell in asked if key_of(cell) not in with_x):
+            timed = "Give compare(clock='exponential:1') to time all methods alike"
+            fix = timed if x == "simulated_seconds" else "Name the others as `methods`"
+            messages.warn(messages.Notice, f"figure(x={x!r}): it is not recorded for {', '.join(left_out)}", fix)
         panels = {}
         for setting in dict.fromkeys(setting for _, setting in keys_of(self)) if settings is None else settings:
             if cells := self._chosen(drawn, setting, methods):
@@ -271,6 +292,10 @@ class Comparison:
         | `"success_at_attack_end"` | the attack's success rate at the first evaluation from `attack_end` on |
         | `"lifespan"` | the rounds from `attack_end` until the attack's success rate has fallen to 50 % |
         | `"dropped_in_all"` | the messages of a run that were dropped because they were not finite |
+        | `"accuracy/photo"`, `"mean_accuracy"`, `"worst_accuracy"` | a metric on a named test set, or over all |
+        | `"accuracy/average"`, `"forgetting"`, `"backward_transfer"` | the results of tasks |
+        | `"accuracy/trained"`, `"accuracy/unlearned"` | a metric after the first two stages of unlearning |
+        | `"chosen_round"` | the round of each seed's result |
         | `"tuned"` | the values that tuning chose |
 
         Args:
@@ -289,7 +314,8 @@ class Comparison:
         found += [_columns.own(self, title, values) for title, values in (beside or {}).items()]
         if style == "csv":
             found += _columns.notes(self)
-        text = _tables.written(style, keys_of(self), found, self.description, _doubts.lines(self.warnings))
+        keys, found = _sets.with_summaries(self, keys_of(self), found)
+        text = _tables.written(style, keys, found, self.description, _doubts.lines(self.warnings))
         if path is not None and self.run.writer:
             file = _files.stored(path).absolute()
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -297,9 +323,9 @@ class Comparison:
         return text
 
     def _at_best(self, cell: Cell, metric: str) -> np.ndarray:
-        """A metric in the best round of each seed, [K]; a result of a run's end stays what it is."""
+        """A metric in the chosen round of each seed, [K]; a result of a run's end stays what it is."""
         curves = until_divergence(cell, metric)
-        rounds = self.best(*key_of(cell)).rounds
+        rounds = self.chosen_round(*key_of(cell))
         points = (cell.curves["round"] == rounds[:, None]).argmax(1).clip(max=curves.shape[1] - 1)
         return np.where(np.isnan(rounds), np.nan, curves[np.arange(len(curves)), points])
 
@@ -352,6 +378,9 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
         orders = {name: _ORDERS[order].__name__ for name, order in index.get("orders", {}).items()}
         result = Comparison(run, cells, index["metric"], index["last"], index["caption"], orders, finished, plans)
         result = dataclasses.replace(result, result=index.get("result", "last"))
+        metric, planned = _sets.metric_of(result, result.metric), {key_of(plan): plan for plan in plans}
+        cells = [_sets.with_stages(cell, planned[key_of(cell)], metric, result.order()) for cell in cells]
+        result = dataclasses.replace(result, cells=cells)
     except _files.MISFIT as error:
         raise ValueError(f"read_comparison({folder}): a file is damaged ({error}); restore it.") from error
     if not (finished or partial):

@@ -7,6 +7,7 @@ from jfed.run.client_state import init
 from jfed.run.evaluation import Scores, evaluate, evaluate_adapted, evaluate_clients, evaluate_peers
 from jfed.run.probe import linear_probe
 from jfed.run.rounds import Moment, iterate, scan_rounds, step
+from jfed.run.scoring import score, score_clients
 from jfed.run.stream import stream, stream_clients
 
 __all__ = [
@@ -29,6 +30,8 @@ __all__ = [
     "profile",
     "quickest_setting",
     "scan_rounds",
+    "score",
+    "score_clients",
     "step",
     "stream",
     "stream_clients",

@@ -3,14 +3,13 @@
 import inspect
 import runpy
 
-import numpy as np
 import pytest
 from compared import cells_of
 from started import HOUSE
 
-from jfed import algorithms, declare, messages, models, run
+from jfed import algorithms, declare, messages, run
 from jfed.experiment import command, options, registry
-from jfed.experiment.plan import _ambiguous, _metrics, _recipe
+from jfed.experiment.plan import _ambiguous, _recipe
 from jfed.experiment.plan._resolving import resolve
 
 
@@ -74,10 +73,3 @@ def test_an_epsilon_that_is_not_that_of_privacy_is_warned_of():
     with pytest.warns(messages.NoPrivacyGuarantee, match="fedkseed:epsilon"):
         checked(cells_of(["fedavg", "fedkseed"], epsilon=8.0), {"epsilon": 8.0})
     checked(cells_of(["fedavg"], epsilon=8.0), {"epsilon": 8.0})
-
-
-def test_a_metric_by_name_counts_labelled_examples_beside_the_usual_metrics():
-    (cell,) = cells_of(["fedavg"], model=models.from_pair(lambda key: (), lambda params, x: x))
-    rows = {"x": np.tile(np.arange(7, dtype=np.float32), (5, 1)), "y": np.array([6, 2, 1, 3, -1])}
-    found = run.evaluate(_metrics.added(cell, "top5_accuracy").values["metrics"], (), rows)
-    assert (found["top5_accuracy"], found["accuracy"]) == (0.75, 0.25)

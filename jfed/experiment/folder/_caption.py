@@ -4,6 +4,7 @@ Each cell has facts, which are short texts by name. The index keeps them, so a c
 calls. Where the facts of methods differ, the caption says whose they are.
 """
 
+import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -11,9 +12,11 @@ from typing import Any
 from jfed import declare
 from jfed.core import Population
 from jfed.experiment.cell import Cell
+from jfed.experiment.folder._described import described
 from jfed.experiment.options import OPTIONS, names
 from jfed.experiment.plan import _armed, _by_name, _private, _recipe
 from jfed.experiment.plan._data import Data
+from jfed.experiment.plan.scenario import facts as of_scenario
 from jfed.experiment.training._checks import Traced
 from jfed.report._cells import Plan
 
@@ -25,6 +28,13 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[{rounds} rounds][ with {clients} clients][, {cohort} a round].",
     "[Clients in a round: {cohorts}.]",
     "[The partition is {partition}.]",
+    "[Each domain has {per_domain} clients.]",
+    "[The examples are changed by {shift}][ at {shifted}].",
+    "[Held out from training: {held_out}.]",
+    "[Tasks: {tasks}.][ A client keeps up to {replay} examples of earlier tasks.]",
+    "[The stages are training, unlearning of {forget}, and recovery.]",
+    "[Rounds of each stage: {stage_rounds}.]",
+    "[The simulated seconds of a client's round are {clock}.]",
     *(
         "[" + OPTIONS[name].caption.format(f"{{{name}}}") + "]"
         for name in names("sgd", "recipe")
@@ -40,6 +50,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Bulyan tolerates only {bulyan}.]",
     "[The server of a defence that trains has {root}.]",
     "[Tested: {tested}][, on {test}].",
+    "[{definitions}]",
     "[The target is {target}.][ Runs end {stop}.]",
     "[Tuned on {validation}][, for each method that takes it: {tuned}].",
     "[Chosen {chosen}][, for each method that takes it: {grid}].",
@@ -48,12 +59,13 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
 )
 _LISTS = ("tuned", "grid", "hyperparameters")  # facts that are several, each with its own methods
 _OF_THREATS = ("attackers", "attack_start", "attack_end", "attack_values", "byzantine", "bulyan", "root")
-_WHERE_THEY_APPLY = ("validation", "chosen", "note", *_OF_THREATS)
+_WHERE_THEY_APPLY = ("validation", "chosen", "note", "definitions", *_OF_THREATS)
 _TESTED = {
     "global": "the global model",
     "personal": "each client's personal model",
     "adapted": "the global model after its adaptation on each client",
     "peers": "each peer's own model, as a mean over peers",
+    "everyone": "each client's personal model, as a mean over clients",
 }
 
 
@@ -82,7 +94,10 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
         "target": "" if cell.target is None else _word(cell.target),
         "stop": "at the target" if cell.stop else "",
     }
-    found |= _training(cell, values) | _choice(cell)
+    found |= _training(cell, values) | _choice(cell) | _metrics(cell)
+    found["clock"] = "" if cell.clock is None else str(described(values["clock"]))
+    if cell.clients.scenario is not None:
+        found |= of_scenario.facts(cell.clients.scenario, has_own_tests=cell.clients.domains_have_tests)
     if cell.threat is not None:
         found |= _armed.facts(cell.threat, values)
     if cell.method is _private.dp_fedavg:
@@ -99,13 +114,13 @@ def tuned_with(cell: Cell, rounds: int) -> dict[str, str]:
     return {"validation": f"validation data, {what}" + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
 
 
-def caption(plans: Sequence[Plan], last: float, *, best: bool = False) -> str:
+def caption(plans: Sequence[Plan], last: float, *, kind: str = "last") -> str:
     """Writes the caption of a comparison.
 
     Args:
       plans: its cells.
       last: the number, or the share, of evaluations whose mean is the result of a run.
-      best: whether the result is the best evaluation instead.
+      kind: "best" or "validation" if the result is the best evaluation instead.
 
     Returns:
       The sentences of all cells whose facts are known.
@@ -123,7 +138,9 @@ def caption(plans: Sequence[Plan], last: float, *, best: bool = False) -> str:
         having = [(plan, plan.facts[name]) for plan in known if plan.facts.get(name)]
         return f"{before}{_fact(name, having, known)}{after}" if having else ""
 
-    if best:
+    if kind == "validation":
+        result = "A result is that of the round that is best[ on {validated}][; rounds between evaluations: {every}]."
+    elif kind == "best":
         result = "A result is that of the best round, chosen on the test data[; rounds between evaluations: {every}]."
     elif last == 1:
         result = "A result is that of the last round."
@@ -203,6 +220,8 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
         return {}
     taken = (*names("sgd"), *cell.recipe.intersection(names("recipe")))
     found = {name: _word(values[name]) for name in sorted(taken) if values.get(name) is not None}
+    if "local_steps" in cell.recipe:
+        found.pop("epochs", None)
     if "decay" in found:
         found["decay"] += "(t) in round t" if callable(values["decay"]) else " a round"
     return found
@@ -243,6 +262,8 @@ def _test(cell: Cell, traced: Traced) -> str:
 
 def _test_examples(cell: Cell, traced: Traced) -> str:
     test, count = cell.clients.test, traced.examples[1]
+    if cell.clients.scenario and cell.clients.scenario.held_out:
+        return "all examples of those that are held out"
     if cell.clients.test_shots is not None:
         return f"up to {cell.clients.test_shots} test examples of each of a client's own classes"
     if isinstance(test, float):
@@ -258,8 +279,19 @@ def _choice(cell: Cell) -> dict[str, str]:
     tuned = [name.replace("_", " ") for name in cell.tune]
     grid = [name.replace("_", " ") for name, tried in cell.grid.items() if len(tried) > 1]
     how = "among all runs, without validation data" if cell.pick or cell.evaluate else "on the test data"
-    found = {"tuned": "; ".join(tuned), "grid": "; ".join(grid), "chosen": how if grid else ""}
+    found = {"tuned": "; ".join(tuned), "grid": "; ".join(grid)}
+    if cell.clients.scenario and cell.clients.scenario.validates:
+        share, how = cell.clients.validation, "among all runs" if cell.pick else "on validation data"
+        what = f"{100 * share:g} % of each client's training examples" if isinstance(share, float) else "given examples"
+        found["validated"] = f"validation data, {what}"
+    found["chosen"] = how if grid else ""
     return found | (tuned_with(cell, cell.rounds) if tuned else {})
+
+
+def _metrics(cell: Cell) -> dict[str, str]:
+    """The definitions of the metrics that the host computes, and the names of those for the table."""
+    sentences = [f"{name} is {one.text[:1].lower()}{one.text[1:]}" for name, one in cell.scored.metrics.items()]
+    return {"definitions": " ".join(sentences), "metrics": json.dumps(cell.scored.shown) if cell.scored.shown else ""}
 
 
 def _word(value: Any) -> str:

@@ -27,7 +27,7 @@ from jfed.models.pytorch import origin_of
 from jfed.report._folder import _flat, _plain
 
 _NOT_TRACED = STRUCTURE - {"method", "model"}
-_OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid was", "grid.")  # which would not fit
+_OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid was", "grid.", "scenario.")
 
 CALLS_HOST = "+callback"
 """Ends the checksum of a program that calls Python functions, whose changes it cannot show."""
@@ -65,6 +65,11 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     found = {name: described(value) for name, value in chosen.items() if name in read}
     if cell.following is not None:
         found["protocol"] = cell.following.protocol.name
+    found |= {f"metric {name}": described(one.function) for name, one in cell.scored.metrics.items()}
+    if cell.clients.gap is not None:
+        found["split"] = "time"
+    if (scenario := cell.clients.scenario) is not None:
+        found["scenario"] = {"validates": scenario.validates, "stage_ends": scenario.stages and scenario.stages.ends}
     return _plain(found | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
 
 
@@ -72,6 +77,8 @@ def fingerprint(cell: Cell, program: str, seeds: Iterable[int]) -> Fingerprint:
     """The fingerprint of a cell whose runs have this checksum of their program."""
     partition = cell.clients.partition
     by_function = callable(cell.clients.train) or callable(partition) or ".py:" in str(partition)
+    of_scenario = cell.clients.scenario.given if cell.clients.scenario else {}
+    by_function = by_function or not _described.is_plain(of_scenario) or ".py:" in str(of_scenario)
     clients = {str(seed): _described.checksum(described(cell.clients.of_seed(seed))) for seed in seeds if by_function}
     values = cell.first().by_name()
     untraced = values.values() if program.endswith(CALLS_HOST) else [cell.summarise]

@@ -22,6 +22,9 @@ def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
     shown.figure(folder / f"{name}.png")
     if any("attack_success" in cell.curves for cell in shown.cells):
         shown.figure(folder / "attack_success.png", metric="attack_success")
+    if any("clock" in plan.facts for plan in shown.plans):
+        shown.figure(folder / f"{name}_over_time.png", x="simulated_seconds")
+        print(f"over simulated time: {shown.figure(folder / f'{name}_over_time.pdf', x='simulated_seconds')}")
     if _attacks.by_attack(result):
         for ending in ("tex", "md"):
             report.attack_table(result, folder / f"attacks.{ending}", columns=columns)

@@ -56,18 +56,27 @@ def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_o
     if all(isinstance(one, optax.GradientTransformation) and aggregate.is_filter(one) for one in (aggregator, *rivals)):
         aggregator = aggregate.counting(aggregator, is_malicious)
         counts = ("honest_left_out",) if attack is None else ("honest_left_out", "malicious_left_out")
-    training, testing = dict(values), dict(values)
+    training, testing = dict(values), _with_success(values, attack)
     if attack is not None:
         _check_method(label, attack, method, values)
     if isinstance(attack, poisoning.Attack):
         training["work"] = poisoning.malicious(values["work"], is_malicious, attack)
-        if attack.goal is not None:
-            testing["metrics"] = poisoning.with_success(values["metrics"], attack)
     elif attack is not None:
         aggregator = aggregate.attacked(aggregator or aggregate.mean(), attack, is_malicious)
     if "aggregator" in values or aggregator is not None:
         training["aggregator"] = aggregator
     return Armed(training, testing, counts)
+
+
+def measured(threat: Threat, values: Values) -> Armed:
+    """Measures the success of an attack on a method that trains without the attackers."""
+    return Armed(values, _with_success(values, attack_of(threat, values)))
+
+
+def _with_success(values: Values, attack: Any) -> Values:
+    if not isinstance(attack, poisoning.Attack) or attack.goal is None:
+        return dict(values)
+    return values | {"metrics": poisoning.with_success(values["metrics"], attack)}
 
 
 def _own_aggregator(method: Callable) -> optax.GradientTransformation | None:

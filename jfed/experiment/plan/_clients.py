@@ -15,8 +15,10 @@ from jfed import algorithms, data
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import registry
+from jfed.experiment.plan.scenario import drawing
+from jfed.experiment.plan.scenario.records import Scenario
 
-_PARTITION, _TEST, _VALIDATION = 2, 3, 4  # streams of a seed's key; 0 and 1 draw the model and the rounds
+_PARTITION, _TEST, _VALIDATION, _SCENARIO = 2, 3, 4, 5  # streams of a seed's key; 0 and 1 draw the model and the rounds
 
 
 class Clients(NamedTuple):
@@ -24,55 +26,92 @@ class Clients(NamedTuple):
 
     train: Any  # examples, a `Population`, or a function from the number of a seed to one
     test: Any  # examples, a `Population` of the same clients, or the share of each client's examples to hold out
-    number: int
+    number: int  # of those that train
     partition: str | Callable | None  # None if `train` has its clients
     validation: Any = 0.1  # the share of each client's training examples to tune on, or examples
     pooled: bool = False  # whether one client trains on the examples of all
     same_test: bool = False  # whether all seeds hold out the rows that seed 0 does, so that tuning sees none of them
     test_shots: int | None = None  # if given, each client draws so many of the test examples for each of its classes
+    gap: int | None = None  # if given, a share is split off by time, after a gap of so many rows
+    scenario: Scenario | None = None
 
     @property
     def have_own_tests(self) -> bool:
         """Whether each client is tested on examples of its own."""
+        return self.domains_have_tests and not (self.scenario and self.scenario.held_out)
+
+    @property
+    def domains_have_tests(self) -> bool:
+        """Whether the clients of the data or the partition have test examples of their own."""
         return isinstance(self.test, float | Population) or self.test_shots is not None
 
     @property
     def are_fixed(self) -> bool:
         """Whether all seeds have the same training and test examples at the same clients."""
         is_drawn = self.test_shots is not None or (isinstance(self.test, float) and not self.same_test)
-        return isinstance(self.train, Population) and not is_drawn
+        return isinstance(self.train, Population) and not is_drawn and self.scenario is None
 
     def of_seed(self, seed: int) -> tuple[Population, Tree]:
-        """The clients of a seed, and the examples to test on."""
-        population, test = self._population(seed), self.test
-        if isinstance(test, float) and self.same_test and seed:
-            population, test = self._split_like_seed_0(population, seed)
-        elif isinstance(test, float):
-            population, test = data.split(population, 1 - test, key=_key(seed, _TEST))
-        elif self.test_shots is not None:
-            test = data.of_own_classes(_key(seed, _TEST), population, test, shots=self.test_shots)
+        """The clients of a seed, and the examples to test on; in a scenario these are its `Tests`."""
+        if self.scenario is not None:
+            return self._in_scenario(self.scenario, seed, validates=self.scenario.validates)
+        population, test = self._domains(seed)
         if self.pooled:
             population = algorithms.pooled(population)
         return jax.tree.map(jnp.asarray, (population, test))
 
     def for_tuning(self) -> tuple[Population, Tree]:
         """The clients of seed 0 without their validation examples, and these."""
-        population, _ = self.of_seed(0)
+        if self.scenario is None:
+            return self._without_validation(self.of_seed(0)[0], 0)
+        population, tests = self._in_scenario(self.scenario, 0, validates=True)
+        return population, tests.beside["validation"]
+
+    def _in_scenario(self, scenario: Scenario, seed: int, *, validates: bool) -> tuple[Population, Tree]:
+        key = _key(seed, _SCENARIO)
+        population, test, beside = drawing.clients(scenario, key, *self._domains(seed))
+        if validates:
+            population, beside["validation"] = self._without_validation(population, seed)
+        beside = {name: drawing.tests(scenario, key, part, is_beside=True) for name, part in beside.items()}
+        tests = drawing.tests(scenario, key, test)._replace(beside=beside)
+        return jax.tree.map(jnp.asarray, (drawing.training(scenario, key, population, pooled=self.pooled), tests))
+
+    def _domains(self, seed: int) -> tuple[Population, Tree]:
+        population, test = self._population(seed), self.test
+        if isinstance(test, float) and self.same_test and seed:
+            return self._split_like_seed_0(population, seed)
+        if isinstance(test, float):
+            return self._split(population, test, _key(seed, _TEST))
+        if self.test_shots is not None:
+            test = data.of_own_classes(_key(seed, _TEST), population, test, shots=self.test_shots)
+        return population, test
+
+    def _without_validation(self, population: Population, seed: int) -> tuple[Population, Tree]:
         if not isinstance(self.validation, float):
             return population, self.validation
-        population, held = data.split(population, 1 - self.validation, key=_key(0, _VALIDATION))
+        population, held = self._split(population, self.validation, _key(seed, _VALIDATION))
         return population, held if self.have_own_tests else held.examples
+
+    def _split(self, population: Population, share: float, key: jax.Array) -> tuple[Population, Population]:
+        if self.gap is None:
+            return data.split(population, 1 - share, key=key)
+        return data.split_by_time(population, 1 - share, gap=self.gap)
+
+    @property
+    def _parts(self) -> int:
+        """The number of clients that the partition makes."""
+        return self.number if self.scenario is None else len(self.scenario.domains)
 
     def _population(self, seed: int) -> Population:
         if isinstance(self.train, Population):
             return self.train
         if callable(self.train):
             return self.train(seed)
-        return data.by_owner(self.train, self._owners(seed), num_clients=self.number)
+        return data.by_owner(self.train, self._owners(seed), num_clients=self._parts)
 
     def _owners(self, seed: int) -> np.ndarray:
         assert self.partition is not None
-        return registry.owners(self.partition, _key(seed, _PARTITION), self.train, self.number)
+        return registry.owners(self.partition, _key(seed, _PARTITION), self.train, self._parts)
 
     def _split_like_seed_0(self, population: Population, seed: int) -> tuple[Population, Population]:
         """Holds out the examples that seed 0 holds out; those that it does not have are split at random."""
@@ -90,9 +129,9 @@ class Clients(NamedTuple):
         return part(~is_test), part(is_test)
 
     def _split_rows(self, population: Population, seed: int) -> list[np.ndarray]:
-        """The rows that `data.split` trains on, and those that it holds out."""
+        """The rows that a seed trains on, and those that it holds out."""
         numbered = population._replace(examples=np.arange(length(population.examples)))
-        return [np.asarray(part.examples) for part in data.split(numbered, 1 - self.test, key=_key(seed, _TEST))]
+        return [np.asarray(part.examples) for part in self._split(numbered, self.test, _key(seed, _TEST))]
 
     def _identities(self, population: Population, seed: int) -> np.ndarray:
         """A number for each row of a seed's population, [E], by which the same example is found in another seed."""

@@ -1,7 +1,7 @@
 """The data of a comparison: a data set by name, images or a table in files, or arrays; and their test part."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -38,6 +38,10 @@ class Data(NamedTuple):
     rules: "Rules | None" = None  # of a table, by which `data.read_table` reads the next one for its models
     own_test: Any = None  # the test part that the data have, also if `test` was given in its place
     data_set: str = ""  # the name by which the kit's data set was given
+    classes: Sequence[str] = ()  # their names, if files have them
+    clients: Sequence[str] = ()
+    gap: int | None = None  # the rows between training and test, if they are split by time
+    window: int | None = None  # the time steps of an input, if it is a window of a series
 
     @property
     def usual(self) -> Values:
@@ -76,6 +80,14 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
       The data, whose `test` is None only if `train` are arrays and `test` is None.
     """
     own_test, data_set = None, ""
+    in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
+    time = options.get("time")
+    if time is not None:
+        if reader_options(train) != of_reader("table"):
+            raise ValueError(
+                f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
+            )
+        in_time.setdefault("split", "time")
     train, test = _pytorch.examples(train), _pytorch.examples(test)
     if isinstance(train, str | os.PathLike):
         options = {name: x for name, x in options.items() if name in reader_options(train)}
@@ -83,17 +95,51 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
         if _is_path(train):
             path = _files.located(train)
             name = name or path.absolute().name
-            train, test = _table(path, test, options) if _is_table(path) else _images(path, test, options)
+            if _is_table(path):
+                train, test = _table(path, test, options, time, are_series="window" in in_time)
+            else:
+                train, test = _images(path, test, options)
         else:
             name = name or os.fspath(train).rpartition(".py:")[2]
             data_set = _name_in(os.fspath(train))
             train, own_test = _data_set(os.fspath(train), download=download)
             test = own_test if test is None else test
     if isinstance(train, data.Images):
-        return _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
-    if isinstance(train, data.Table):
-        return _of_table(train, test, options.get("task"))._replace(name=name or "")
-    return Data(train, test, name or "", own_test=own_test, data_set=data_set)
+        found = _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
+    elif isinstance(train, data.Table):
+        task = options.get("task", "regression" if "window" in in_time else None)
+        found = _of_table(train, test, task, by_client="window" in in_time)._replace(name=name or "")
+    else:
+        found = Data(train, test, name or "", own_test=own_test, data_set=data_set)
+    if in_time and time is None:
+        messages.note("The rows are taken to be in the order of time. For a table, `time` names a column to sort by.")
+    found = _in_time(found, **in_time)
+    return _with_held_out(found) if found.test is None and found.kind != "arrays" else found
+
+
+def _in_time(whole: Data, split: str | None = None, window: int | None = None, horizon: int | None = None) -> Data:
+    """Cuts windows, and holds out the last rows unless there are test examples; both precede any partition."""
+    if split not in (None, "time"):
+        raise ValueError(f"compare(split={split!r}): give 'time', or leave it out for a random split.")
+    if horizon is not None and window is None:
+        raise ValueError(f"compare(horizon={horizon}): it has no effect by itself. Give window too, such as 24.")
+    if split is None and window is None:
+        return whole
+    if callable(whole.train):
+        raise ValueError(
+            "compare(train): a function makes its clients. Let it call data.windows or data.split_by_time."
+        )
+    train, test, horizon, notes = whole.train, whole.test, 1 if horizon is None else horizon, []
+    is_split = test is None or isinstance(test, float)
+    if window is not None:
+        train = data.windows(train, past=window, horizon=horizon)
+        test = test if is_split else data.windows(test, past=window, horizon=horizon)
+        notes.append(f"Windows of {window} rows forecast the next {horizon}.")
+    if is_split:
+        share = _HELD_OUT if test is None else test
+        train, test = data.split_by_time(train, 1 - share, gap=horizon - 1)
+        notes.append(f"The last {100 * share:g} % of each series are held out.")
+    return whole._replace(train=train, test=test, note=" ".join(notes), gap=horizon - 1, window=window)
 
 
 def _name_in(given: str) -> str:
@@ -157,8 +203,8 @@ def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
     return data.read_images(path, **own), test
 
 
-def _table(path: Path, test: Any, options: Values) -> tuple["Table", Any]:
-    """Reads a table; a `test` that is a path is a second one, with the same columns."""
+def _table(path: Path, test: Any, options: Values, time: Any, *, are_series: bool) -> tuple["Table", Any]:
+    """Reads a table, in the order of a column `time`; a `test` that is a path is a second one, with the same columns."""
     own = {name: x for name, x in options.items() if name != "task" and x is not None}
     own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
     own |= {name: str(own[name]) for name in own.keys() & {"label", "client"}}
@@ -166,11 +212,23 @@ def _table(path: Path, test: Any, options: Values) -> tuple["Table", Any]:
         raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
     if "label" not in own:
         raise ValueError(f"compare({path}): name the column to predict, as in --label COLUMN.")
-    table = data.read_table(path, **own)
+    of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
+
+    def in_order(file: Any, table: "Table") -> "Table":
+        from jfed.data._tables._times import order_of
+
+        if time is None:
+            return table
+        order = order_of(file, str(time), table.owner, are_series=are_series, **of_file)
+        examples, owner = jax.tree.map(lambda x: x[order], (table.examples, table.owner))
+        return table._replace(examples=examples, owner=owner)
+
+    if time is not None:
+        own["leave_out"] = [*own.get("leave_out", ()), str(time)]
+    table = in_order(path, data.read_table(path, **own))
     if not isinstance(test, str | os.PathLike):
         return table, test
-    of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
-    return table, data.read_table(test, like=table, **of_file)
+    return table, in_order(test, data.read_table(test, like=table, **of_file))
 
 
 def _of_images(images: "Images", test: Any) -> Data:
@@ -179,13 +237,12 @@ def _of_images(images: "Images", test: Any) -> Data:
             "compare(test): images that are read apart may number their classes differently; read the folder that "
             "holds both train/ and test/, and give test=None."
         )
-    if test is not None or images.test is not None:
-        return Data(images.train, images.test if test is None else test, kind="images")
-    return _with_held_out(Data(images.train, None, kind="images"))
+    test = images.test if test is None else test
+    return Data(images.train, test, kind="images", classes=images.classes, clients=images.clients)
 
 
-def _of_table(table: "Table", test: Any, task: str | None) -> Data:
-    """Numbers the classes from 0, or makes the labels floats for a regression."""
+def _of_table(table: "Table", test: Any, task: str | None, *, by_client: bool) -> Data:
+    """Numbers the classes from 0, or makes the labels floats; a second table may keep its clients."""
     if "x" not in table.examples:
         raise ValueError("compare(train): the table has a leaf for each party; give table.examples and your model.")
     if isinstance(test, data.Table) and "y" not in test.examples:
@@ -199,7 +256,7 @@ def _of_table(table: "Table", test: Any, task: str | None) -> Data:
             return {**examples, "y": examples["y"].astype(np.float32)}
         return {**examples, "y": np.searchsorted(classes, examples["y"]).astype(np.int32)}
 
-    rules = table.rules
+    rules, names = table.rules, []
     if rules is not None and kind == "classes":
         names = [table.classes[one] if table.classes else str(one) for one in classes]
         rules = rules._replace(classes=names)
@@ -208,9 +265,15 @@ def _of_table(table: "Table", test: Any, task: str | None) -> Data:
     train: Tree = labelled(table.examples)
     if table.owner is not None:
         train = data.by_owner(train, table.owner)
-    if test is None:
-        return _with_held_out(Data(train, None, kind=kind, rules=rules))
-    return Data(train, labelled(test.examples) if isinstance(test, data.Table) else test, kind=kind, rules=rules)
+    if isinstance(test, data.Table) and test.owner is not None and by_client:
+        if strangers := set(test.clients) - set(table.clients):
+            raise ValueError(
+                f"compare(test): it has the series {min(strangers)!r}. Put it in the first table, and give hold_out."
+            )
+        owner = np.array([table.clients.index(name) for name in test.clients])[test.owner]
+        test = data.by_owner(labelled(test.examples), owner, num_clients=len(table.clients), allow_empty=True)
+    test = labelled(test.examples) if isinstance(test, data.Table) else test
+    return Data(train, test, kind=kind, rules=rules, classes=names, clients=table.clients)
 
 
 def _task(table: "Table", task: str | None) -> Literal["classes", "regression"]:
@@ -235,12 +298,12 @@ def _task(table: "Table", task: str | None) -> Literal["classes", "regression"]:
 
 
 def _with_held_out(whole: Data) -> Data:
-    """Holds out a share of each class, or for a regression of all rows, the same for all methods and seeds."""
+    """Holds out a share of each class, or else of all rows, the same for all methods and seeds."""
     examples, has_clients = examples_of(whole.train), isinstance(whole.train, Population)
     y = np.asarray(examples["y"])
     owner = data.owner(whole.train) if has_clients else np.zeros(len(y), np.int32)
-    is_regression, unit = whole.kind == "regression", "images" if whole.kind == "images" else "rows"
-    held = _held_out(np.zeros(len(y), int) if is_regression else y, owner, keep_clients=has_clients)
+    by_class, unit = whole.kind != "regression" and y.ndim == 1, "images" if whole.kind == "images" else "rows"
+    held = _held_out(y if by_class else np.zeros(len(y), int), owner, keep_clients=has_clients)
     if not held.any():
         cure = "add a folder test/" if whole.kind == "images" else "give a second table as --test FILE"
         raise ValueError(f"compare(train): it has no test part, and too few {unit} to hold some out; {cure}.")
@@ -252,7 +315,7 @@ def _with_held_out(whole: Data) -> Data:
         return data.by_owner(rows, owner[chosen], num_clients=len(whole.train.size), allow_empty=True)
 
     note = (
-        f"The data have no test part, so {100 * _HELD_OUT:g} % of {'the rows' if is_regression else 'each class'} "
+        f"The data have no test part, so {100 * _HELD_OUT:g} % of {'each class' if by_class else f'the {unit}'} "
         f"({held.sum()} of {held.size} {unit}) are held out, the same for all methods and seeds."
     )
     messages.note(note)

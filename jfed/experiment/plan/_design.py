@@ -7,21 +7,34 @@ method in one setting. A protocol lies below all of them, and below the usual va
 import dataclasses
 import functools
 import itertools
+import math
 from collections.abc import Callable, KeysView, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import numpy as np
 import optax
 
-from jfed import _validate, data, local, messages, models, sampling
-from jfed.core import ClientWork, Population, Sampler
+from jfed import _validate, local, messages, sampling
+from jfed.core import ClientWork, Sampler
 from jfed.experiment import registry
 from jfed.experiment.cell import Cell
-from jfed.experiment.options import OPTIONS, names
-from jfed.experiment.plan import _by_name, _data, _following, _models, _pytorch, _recipe, _threat, _values
+from jfed.experiment.options import names
+from jfed.experiment.plan import (
+    _by_name,
+    _data,
+    _following,
+    _metrics,
+    _models,
+    _objective,
+    _population,
+    _pytorch,
+    _recipe,
+    _threat,
+    _values,
+)
 from jfed.experiment.plan._by_name import Values
-from jfed.experiment.plan._clients import Clients
 from jfed.experiment.plan._resolving import Resolved, for_recipe, named_in, resolve
+from jfed.experiment.plan.scenario.facts import label_of
 from jfed.experiment.protocols import Protocol
 
 _LISTS = names("cell", kind="list")
@@ -44,6 +57,8 @@ class Design(NamedTuple):
     settings: dict[str, Values]  # by label
     shared: Values
     as_given: dict[str, Any]  # each method by its label
+    metric: Any = None  # the argument of `compare`
+    validates: bool = False  # whether validation data choose the round
 
     @property
     def claimed(self) -> set[str]:
@@ -77,6 +92,21 @@ def with_options(design: Design, options: Values, of_reader: Sequence[str]) -> t
     return design._replace(shared=shared), own
 
 
+def with_each_held_out(design: Design, examples: _data.Data) -> Design:
+    """Makes a setting for each client where `hold_out` is "each"."""
+    settings = {}
+    for label, own in design.settings.items():
+        given = design.shared | {"train": examples.train, "test": examples.test, "method": None} | own
+        if str(given.get("hold_out")) != "each" or "hold_out" in design.claimed:
+            settings[label] = own
+            continue
+        given = given if examples.kind == "arrays" else _data.pooled_for_partition(given)
+        clients = _population.clients(given, _population.first_examples(given["train"]))
+        for name in _population.domains(clients, examples):
+            settings[", ".join(filter(None, (label, label_of(name))))] = own | {"hold_out": name}
+    return design._replace(settings=settings)
+
+
 def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None) -> list[Cell]:
     """Makes a cell of every method in every setting.
 
@@ -102,8 +132,8 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
             continue
         given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
         for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
-        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol, build)
-        cell = _with_threat(cell, given, claimed)
+        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol, build, design)
+        cell = _with_stage_ends(_with_threat(cell, given, claimed))
         for level in (own, here):
             _values.check_read(level, [cell], label)
         _check_fair(cell, shared | of_setting)
@@ -113,6 +143,8 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
     for level in (shared, *(design.settings[cell.setting] for cell in found)):
         _values.check_read(level, found, "any method", is_shared=level is shared)
     _note_ignored(shared, found)
+    for name in sorted(claimed & shared.keys() & {*names("scenario"), "clock"}):
+        messages.note(f"{name} goes to the function that takes it, and is not the option of compare with that name.")
     same_test = any(cell.tune or (cell.threat and cell.threat.root) for cell in found)
     return [dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test)) for cell in found]
 
@@ -201,13 +233,17 @@ def _cell(
     examples: _data.Data,
     protocol: Protocol | None,
     build: Callable,
+    design: Design,
 ) -> Cell:
     """Makes the cell of one method in one setting; `asked` is that of `resolve`, and `build` makes its model."""
     criterion = given["loss"] if _pytorch.is_criterion(given.get("loss")) else None
+    names_metrics = _metrics.are_named(given.get("metrics")) and "metrics" not in _values.named_by_users(given)
+    named = {"metrics": given["metrics"]} if names_metrics else {}
+    given = {name: x for name, x in given.items() if name not in named}
     given = _values.understood({name: x for name, x in given.items() if name != "loss" or criterion is None})
     if examples.kind != "arrays":
         given = _data.pooled_for_partition(given)
-    train, has_shared_data = _first_examples(given["train"]), given["train"] is examples.train
+    train, has_shared_data = _population.first_examples(given["train"]), given["train"] is examples.train
     following, of_protocol = None, {}
     if protocol is not None:
         own = asked | named_in(given)
@@ -224,42 +260,34 @@ def _cell(
     _validate.at_least_one("compare", "rounds", given["rounds"], "100 is a good start")
     declared = _by_name.declaration(given["method"])
     _note_unusable(label, declared.usual, resolved)
-    clients = _clients(given, train, pooled=declared.clients == "pooled")
+    clients = _population.clients(given, train)
     if following is not None:
         clients = clients._replace(test_shots=following.test_shots)
+    clients = _population.in_scenario(clients, chosen, train, examples, design.claimed, design.validates)
 
     values: Values = {"work": _sgd, "sampler": _uniform}
     if recipe & {*names("recipe")}:
         _recipe.check_has_default_work(label, recipe, chosen)
         values["work"] = _recipe.work(recipe)
+    if "local_steps" in recipe and resolved["epochs"].source == "given":
+        messages.note(f"{label} takes local_steps in place of epochs.")
     values |= {"cohort": min(clients.number, max(10, clients.number // 10)), "every": max(1, given["rounds"] // 20)}
 
-    has_own_metrics = given.get("metrics") is not None or given.get("evaluate") is not None
-    regression = not has_own_metrics and _models.is_regression(train, has_loss="loss" in given or criterion is not None)
-    regression = regression or (examples.kind == "regression" and "loss" not in given)
-    blueprint = _models.blueprint(
-        _models.usual_name(train) if given["model"] is None else given["model"],
+    if clients.scenario and clients.scenario.leaving:
+        values |= {"cohort": clients.number, "attackers": list(clients.scenario.leaving)}
+    objective = _objective.objective(
+        given,
+        recipe,
         train,
-        given["test"],
-        of_images=examples.kind == "images",
-        standardise=_recipe.standardises(given, recipe),
-        regression=regression,
+        clients,
+        examples,
+        build=build,
+        loss=chosen.get("loss"),
+        criterion=criterion,
+        symmetric_pixels=following is not None and following.symmetric_pixels,
     )
-    if following is not None and following.symmetric_pixels and blueprint.inputs:
-        blueprint = blueprint._replace(inputs=[[0.5], [0.5]])
-    precision, remat = _recipe.arithmetic(given, recipe)
-    blueprint = blueprint._replace(precision=precision, remat=remat)
-    if criterion is not None and blueprint.targets:  # its outputs may be logits
-        blueprint = blueprint._replace(targets=[0.0, 1.0])
-    model = build(blueprint, given["model"])
-    if criterion is not None:
-        chosen["loss"] = models.torch_loss(model, criterion)
-    if regression:
-        loss = chosen.get("loss") or _models.regression_loss(model, blueprint)
-        values |= {"loss": loss, "metrics": _models.regression_metrics(model, loss)}
-    else:
-        values |= {"loss": models.cross_entropy(model), "metrics": models.metrics(model)}
-    values |= chosen
+    values |= {"metrics": objective.metrics} | chosen | {"loss": objective.loss}
+    scored = _metrics.scored(design.metric, named.get("metrics"), objective, chosen)
     if declared.clients != "sampled":  # also beside methods that sample
         values["cohort"] = None
     for name in ("model", "train", "test", "partition", "num_clients", "validation"):
@@ -269,8 +297,8 @@ def _cell(
         setting=setting,
         method=values.pop("method"),
         declared=declared,
-        model=model,
-        blueprint=blueprint,
+        model=objective.model,
+        blueprint=objective.blueprint,
         clients=clients,
         rounds=values.pop("rounds"),
         every=values.pop("every"),
@@ -286,10 +314,36 @@ def _cell(
         values=values,
         recipe=frozenset(recipe),
         given=frozenset(given),
-        regression=regression,
+        regression=objective.regression,
         following=following,
+        scored=scored,
+        clock=None if "clock" in design.claimed else _clock(given),
     )
     return _with_own_lists(cell)
+
+
+def _clock(given: Values) -> Callable | None:
+    """The duration that `clock` names."""
+    clock = given.get("clock")
+    if clock is not None and "duration" in given:
+        raise ValueError("compare(clock=..., duration=...): the clock is the duration of all methods. Leave one out.")
+    if not (clock is None or isinstance(clock, str) or callable(clock)):
+        raise ValueError(f"compare(clock={clock!r}): this is no duration. Give a name such as 'exponential:1'.")
+    return registry.made("clock", clock, {}) if isinstance(clock, str) else clock
+
+
+def _with_stage_ends(cell: Cell) -> Cell:
+    """Lets an evaluation fall on the end of each stage."""
+    stages = cell.clients.scenario.stages if cell.clients.scenario else None
+    if stages is None:
+        return cell
+    _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")
+    every = max(n for n in range(1, cell.every + 1) if math.gcd(*stages.rounds) % n == 0)
+    if every != cell.every and "every" in cell.given:
+        raise ValueError(f"compare(every={cell.every}): it must divide the rounds of each stage. Give every={every}.")
+    if cell.stop:
+        raise ValueError("compare(stop=True): a run must pass through all its stages. Leave it out.")
+    return dataclasses.replace(cell, every=every)
 
 
 def _note_unusable(label: str, usual: Mapping[str, Any], resolved: Mapping[str, Resolved]) -> None:
@@ -318,46 +372,6 @@ def _with_own_lists(cell: Cell) -> Cell:
     if grid and "every" not in cell.given:  # runs side by side have no shorter last part
         every = max(n for n in range(1, every + 1) if cell.rounds % n == 0)
     return dataclasses.replace(cell, tune=tune, grid=grid, every=every)
-
-
-def _first_examples(train: Any) -> Any:
-    """The examples or the population of seed 0."""
-    if isinstance(train, data.Images | data.Table | str):
-        raise ValueError(
-            "compare(settings): only the shared `train` may be a name, a file, images or a table; give its examples, "
-            "or call compare once for each data set."
-        )
-    if train is None:
-        raise ValueError("compare(train=None): there is nothing to train on; give examples, or a name such as 'mnist'.")
-    if not callable(train):
-        return train
-    population = train(0)
-    if not isinstance(population, Population):
-        raise ValueError(f"compare(train): its function returned a {type(population).__name__}; return a Population.")
-    return population
-
-
-def _clients(given: Values, train: Any, *, pooled: bool) -> Clients:
-    test = given["test"]
-    number, partition, validation = (
-        given.get(name, OPTIONS[name].default) for name in ("num_clients", "partition", "validation")
-    )
-    if isinstance(train, Population):
-        if given.get("num_clients", len(train.size)) != len(train.size) or "partition" in given:
-            raise ValueError(
-                f"compare(train): it has its {len(train.size)} clients already; leave out partition and num_clients, "
-                "or give plain examples."
-            )
-        number, partition = len(train.size), None
-    _validate.at_least_one("compare", "num_clients", number, "100 is usual")
-    if test is None and given.get("evaluate") is None:
-        raise ValueError("compare(test=None): there is nothing to test on; give examples, or a share such as 0.2.")
-    for name, share in (("test", test), ("validation", given.get("validation"))):
-        if isinstance(share, str | int | float) and not (isinstance(share, float) and 0 < share < 1):
-            raise ValueError(
-                f"compare({name}={share}): a share of each client's examples lies in (0, 1); 0.2 is usual."
-            )
-    return Clients(given["train"], test, number, partition, validation, pooled)
 
 
 def _check_fair(cell: Cell, shared: Values) -> None:

@@ -9,15 +9,19 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jfed import clients, declare
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment.plan import _by_name
-from jfed.experiment.plan._clients import examples_of, length
+from jfed.experiment.plan._clients import Clients, examples_of, length
+from jfed.experiment.plan._metrics import Scored
+from jfed.run import scoring
 from jfed.run.evaluation import evaluate, evaluate_adapted, evaluate_clients
 
 Means = dict[str, jax.Array]
-Tested = Literal["global", "personal", "adapted", "peers", "function"]
+Tested = Literal["global", "personal", "adapted", "peers", "everyone", "function"]
+"""With "everyone", as with "peers", each client's own model is tested on the same examples."""
 
 
 class Evaluation(NamedTuple):
@@ -39,7 +43,7 @@ def global_model(
 
 
 def of_metrics(
-    algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], own_tests: bool
+    algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], who: Clients, scored: Scored
 ) -> Evaluation:
     """Makes the evaluation of a method by `values["metrics"]`.
 
@@ -47,45 +51,64 @@ def of_metrics(
       algorithm: the method.
       declared: its declaration.
       values: those of its cell, by name.
-      own_tests: whether each client is tested on examples of its own.
+      who: its clients.
+      scored: further metrics, for the host.
 
     Returns:
       The evaluation. A mean over clients' own examples is all their totals over all their counts.
     """
-    metrics, tested = values["metrics"], _tested(algorithm, declared, own_tests)
+    metrics, tested = values["metrics"], _tested(algorithm, declared, who)
     adapting = _by_name.call(declared.adapt, values) if declared.adapt and tested == "adapted" else None
 
     model_of = functools.partial(global_model, algorithm, declared, values)
 
+    def scores(params: Tree, examples: Population, **options: Any) -> Means:
+        return (
+            scoring.score_clients(scored.metrics, scored.model, params, examples, **options) if scored.metrics else {}
+        )
+
     def of_clients(state: Tree, examples: Population, population: Population, *, pooled: bool = False) -> Means:
         if adapting is not None:
-            given = model_of(state, population), population, examples, jax.random.key(0)
-            return evaluate_adapted(metrics, adapting, *given, pooled=pooled)
-        if tested == "global":
-            return evaluate_clients(metrics, model_of(state, population), examples, pooled=pooled)
-        return evaluate_clients(metrics, state, examples, personal=algorithm.personal, pooled=pooled)
+            params, key = model_of(state, population), jax.random.key(0)
+            found = evaluate_adapted(metrics, adapting, params, population, examples, key, pooled=pooled)
+            return found | scores(
+                (params, population, key), examples, personal=scoring.adapted(adapting), pooled=pooled
+            )
+        params, personal = (model_of(state, population), None) if tested == "global" else (state, algorithm.personal)
+        options: dict[str, Any] = {"personal": personal, "pooled": pooled}
+        return evaluate_clients(metrics, params, examples, **options) | scores(params, examples, **options)
 
     def of_peers(state: Tree, examples: Tree, peers: int) -> Means:
         size = length(examples)
         everyone = Population(examples, jnp.zeros(peers, jnp.int32), jnp.full(peers, size, jnp.int32))
-        options: dict[str, Any] = {"batch_size": min(size, 256), "client_map": _ONE_AT_A_TIME}
-        return evaluate_clients(metrics, state, everyone, personal=algorithm.personal, **options)
+        options: dict[str, Any] = {"batch_size": min(size, 256), "personal": algorithm.personal}
+        found = evaluate_clients(metrics, state, everyone, client_map=_ONE_AT_A_TIME, **options)
+        known: Any = np.full(peers, size, np.int32)  # also in a compiled program
+        return found | scores(state, everyone._replace(size=known), **options)
 
     def means(state: Tree, examples: Tree, population: Population) -> Means:
         def of_global(prefix: str = "") -> Means:
-            found = evaluate(metrics, model_of(state, population), examples_of(examples))
-            return {prefix + name: x for name, x in _with_root(found).items()}
+            given = model_of(state, population), examples_of(examples)
+            found = evaluate(metrics, *given)
+            found |= scoring.score(scored.metrics, scored.model, *given) if scored.metrics else {}
+            return {prefix + name: x for name, x in with_root(found).items()}
 
+        has_clients = isinstance(examples, Population)
+        if who.scenario is not None and tested in ("personal", "everyone") and not has_clients:
+            each = with_root(of_peers(state, examples, len(population.size)))
+            stays = ~np.isin(np.arange(len(population.size)), who.scenario.leaving)
+            found = {name: jnp.mean(x, where=stays) for name, x in each.items()}
+            return found | (of_global("global_") if declared.global_model else {})
         if tested == "peers":
-            each = _with_root(of_peers(state, examples_of(examples), len(population.size)))
+            each = with_root(of_peers(state, examples_of(examples), len(population.size)))
             return jax.tree.map(jnp.mean, each) | of_global("averaged_")
-        if tested == "global" or not isinstance(examples, Population):  # validation examples may have no clients
+        if tested == "global" or not has_clients:  # validation examples may have no clients
             return of_global()
-        found = _with_root(of_clients(state, examples, population, pooled=True))
+        found = with_root(of_clients(state, examples, population, pooled=True))
         return found | (of_global("global_") if declared.global_model else {})
 
     def by_client(state: Tree, examples: Tree, population: Population) -> Means:
-        if tested == "peers":
+        if tested in ("peers", "everyone"):
             return of_peers(state, examples, len(population.size))
         return of_clients(state, examples if isinstance(examples, Population) else population, population)
 
@@ -95,7 +118,8 @@ def of_metrics(
 _ONE_AT_A_TIME = clients.lanes(1)  # a batch of 256 test examples fills a device
 
 
-def _tested(algorithm: Algorithm, declared: declare.Method, own_tests: bool) -> Tested:
+def _tested(algorithm: Algorithm, declared: declare.Method, who: Clients) -> Tested:
+    own_tests = who.have_own_tests
     if declared.tested == "adapted":
         return "adapted" if own_tests else "global"
     if declared.tested == "global" or algorithm.personal is None:
@@ -104,12 +128,14 @@ def _tested(algorithm: Algorithm, declared: declare.Method, own_tests: bool) -> 
         return "personal"
     if declared.tested == "peers":
         return "peers"
+    if who.scenario is not None and who.scenario.given:
+        return "everyone"
     raise ValueError(
         "compare(test): a method has personal models, which need each client's own test examples; give test=0.2, "
         "to hold out that share of them."
     )
 
 
-def _with_root(means: Means) -> Means:
+def with_root(means: Means) -> Means:
     """Adds the root of a mean squared error, which is no mean over examples."""
     return means | {"rmse": jnp.sqrt(means["mse"])} if "mse" in means and "rmse" not in means else means

@@ -4,7 +4,7 @@ The order of precedence is: the defaults of `compare`, the protocol, the usual v
 """
 
 import os
-from collections.abc import Mapping, Set
+from collections.abc import Collection, Mapping, Set
 from typing import Any, NamedTuple
 
 import jax
@@ -142,7 +142,9 @@ def _is_same(given: Any, wanted: Any) -> bool:
     return given is wanted or (isinstance(given, str | int | float) and given == wanted)
 
 
-def with_mean_over_clients(evaluation: Evaluation, following: Followed | None) -> Evaluation:
+def with_mean_over_clients(
+    evaluation: Evaluation, following: Followed | None, scored: Collection[str] = ()
+) -> Evaluation:
     """Lets each client with test examples of its own count the same, if the protocol does."""
     by_client = evaluation.by_client
     if following is None or not following.protocol.mean_over_clients or by_client is None:
@@ -153,6 +155,11 @@ def with_mean_over_clients(evaluation: Evaluation, following: Followed | None) -
         if not isinstance(examples, Population):
             return pooled
         each = by_client(state, examples, population)
-        return pooled | {name: jnp.mean(x, where=examples.size > 0) for name, x in each.items()}
+        return pooled | {name: jnp.mean(x, where=_counts(name, x, examples, scored)) for name, x in each.items()}
 
     return evaluation._replace(means=means)
+
+
+def _counts(name: str, by_client: jax.Array, examples: Population, scored: Collection[str]) -> jax.Array:
+    """The clients that have a metric; one of the host, such as AUC, may not be defined for all that have examples."""
+    return ~jnp.isnan(by_client) if name in scored else examples.size > 0

@@ -1,47 +1,77 @@
-"""The metrics that `metric=` adds to loss and accuracy by their name, one row each.
+"""The metrics that the options `metric` and `metrics` add to the usual ones of a cell."""
 
-Notation: K classes.
-"""
-
-from collections.abc import Callable
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import jax
-import jax.numpy as jnp
+from jfed import _validate, declare, metrics
+from jfed.experiment import registry
+from jfed.experiment.plan._objective import Objective
+from jfed.metrics.named import Metric, by_name
+from jfed.report._orders import base_of
 
-from jfed import declare
-from jfed.core import Tree
-from jfed.experiment.cell import Cell
-
-
-class Metric(NamedTuple):
-    """A metric of a classifier that is a mean over labels."""
-
-    of_each: Callable[[jax.Array, jax.Array], jax.Array]  # (logits [..., K], labels [...]) -> [...]
-    order: Callable  # `min` if less is better, `max` if more is
+_OF_REGRESSIONS = ("mae", "mse", "rmse")
 
 
-def _in_top_five(logits: jax.Array, y: jax.Array) -> jax.Array:
-    _, best = jax.lax.top_k(logits, min(5, logits.shape[-1]))
-    return jnp.any(best == y[..., None], -1)
+class Scored(NamedTuple):
+    """The metrics that the host computes."""
+
+    metrics: Mapping[str, Metric] = {}
+    model: Any = None  # as `run.score` takes it
+    shown: tuple[str, ...] = ()  # the names of all that were asked for, which the table shows
 
 
-METRICS = {
-    "top5_accuracy": Metric(_in_top_five, max),
-}
+def are_named(given: Any) -> bool:
+    """Whether a value of `metrics` names metrics, and is no function of parameters and batch."""
+    return isinstance(given, str | list | tuple | Mapping)
 
 
-def added(cell: Cell, name: str | None) -> Cell:
-    """Lets a cell with the default metrics of a classifier also compute the one of this name, if there is one."""
-    if name not in METRICS or cell.regression or cell.given & {"metrics", "evaluate"}:
-        return cell
-    metric, usual = METRICS[name], cell.values["metrics"]
+def name_of(metric: Any) -> str | None:
+    """The column of the argument `metric`."""
+    if metric is None or (isinstance(metric, str) and ".py:" not in metric):
+        return metric
+    if type(metric) in (list, tuple, dict):
+        raise ValueError("compare(metric=...): it takes the one metric that decides. Give the others as `metrics`.")
+    return min(by_name(_loaded(metric)))
 
-    @declare.metrics(**{name: metric.order})
-    def metrics_fn(params: Tree, batch: Tree) -> dict[str, Any]:
-        y = batch["y"]
-        each = metric.of_each(cell.model.apply(params, batch["x"]).astype(float), jnp.maximum(y, 0))
-        total, count = (jnp.reshape(x, (len(y), -1)).sum(1, dtype=float) for x in (jnp.where(y >= 0, each, 0), y >= 0))
-        return usual(params, batch) | {name: (total, count)}
 
-    return cell.with_values({"metrics": metrics_fn})
+def scored(metric: Any, others: Any, objective: Objective, values: Mapping[str, Any]) -> Scored:
+    """Finds the metrics that a cell adds to its usual ones.
+
+    Args:
+      metric: the argument of `compare`.
+      others: the value of `metrics` if it names some, or else None.
+      objective: of the cell.
+      values: of the cell. If they have `metrics` or `evaluate`, a name refers to the results of these.
+
+    Returns:
+      The metrics.
+    """
+    has_own = values.get("metrics") is not None or values.get("evaluate") is not None
+    usual = ("loss", *(_OF_REGRESSIONS if objective.regression else ["accuracy"]))
+    if isinstance(others, Mapping):
+        found = by_name({name: _loaded(one) for name, one in others.items()})
+        shown = list(found)
+    else:
+        listed = [others] if isinstance(others, Metric) else _validate.listed(others or ())
+        found = by_name([_loaded(one) for one in listed if one not in usual])
+        shown = [str(name_of(one)) for one in listed]
+    if metric is not None and name_of(metric) != metric:
+        found |= by_name(_loaded(metric))
+    elif metric is not None and not has_own and base_of(metric) in metrics.NAMED.keys() - {*usual, *found}:
+        found |= by_name(base_of(metric))
+    if found and values.get("evaluate") is not None:
+        raise ValueError(f"compare(evaluate=...): it replaces all metrics. Let it compute {min(found)} by run.score.")
+    return Scored(found, objective.outputs, tuple(shown))
+
+
+def _loaded(given: Any) -> Any:
+    """A function as a metric, with the order that it declares; "file.py:function" may have arguments."""
+    named: dict[str, Any] = {}
+    if isinstance(given, str) and ".py:" in given:
+        function, unnamed, named = registry.found("metric", given)
+        if unnamed:
+            raise ValueError(f"compare(metric={given!r}): a value has no name. Write it as in average=macro.")
+        given = function
+    if not callable(given):
+        return given
+    return metrics.of(given, **{"order": next(iter(declare.orders_of(given).values()), None)} | named)

@@ -58,9 +58,7 @@ class Blueprint(NamedTuple):
     dtype: str = "float32"  # of the inputs
 
 
-def blueprint(
-    given: Any, train: Tree, test: Any, *, of_images: bool = False, standardise: bool = False, regression: bool = False
-) -> Blueprint:
+def blueprint(given: Any, train: Tree, test: Any, *, of_images: bool = False, regression: bool = False) -> Blueprint:
     """Measures the data for the model that `given` is or names.
 
     Args:
@@ -68,30 +66,28 @@ def blueprint(
       train: examples or a `Population`.
       test: the same, or a share.
       of_images: whether they are those of a `data.Images`.
-      standardise: whether the model standardises its inputs.
       regression: whether the labels are numbers to predict.
 
     Returns:
       The blueprint, for `built`.
     """
-    inputs = [x.tolist() for x in moments(train)] if standardise else None
     examples, tested = examples_of(train), examples_of(test)
     if _pytorch.is_model(given):
         if not isinstance(examples, Mapping) or not all(hasattr(examples.get(name), "shape") for name in "xy"):
             raise ValueError("compare(model): the examples are no arrays 'x' and 'y'. Convert it by models.from_torch.")
         x, y = examples["x"], examples["y"]
-        plan = Blueprint(None, x.shape[1:], inputs=inputs, dtype=x.dtype.name)
+        plan = Blueprint(None, x.shape[1:], dtype=x.dtype.name)
         if regression:
             return plan._replace(outputs=math.prod(y.shape[1:]), targets=[0.0, 1.0], target_shape=y.shape[1:])
         return plan._replace(outputs=int(np.max(y)) + 1)
     if not isinstance(given, str):
-        return Blueprint(inputs=inputs)
+        return Blueprint()
     if not isinstance(examples, Mapping) or not {"x", "y"} <= examples.keys():
         raise ValueError(
             f"compare(model={given!r}): a model by name needs examples {{'x': ..., 'y': ...}}; give a model."
         )
     x, y = examples["x"], examples["y"]
-    plan = Blueprint(given, x.shape[1:], of_images=of_images, inputs=inputs, dtype=x.dtype.name)
+    plan = Blueprint(given, x.shape[1:], of_images=of_images, dtype=x.dtype.name)
     if regression:
         targets = [float(np.mean(y, dtype=float)), float(np.std(y, dtype=float)) or 1.0]
         return plan._replace(outputs=math.prod(y.shape[1:]), targets=targets, target_shape=y.shape[1:])
@@ -139,7 +135,9 @@ def built(plan: Blueprint, given: Any = None, converted: dict | None = None) -> 
 def usual_name(train: Tree) -> str:
     """The model of a comparison that names none: for a label at each position a recurrent one."""
     y = examples_of(train)["y"]
-    return "char_gru:8,128" if y.ndim > 1 and np.issubdtype(y.dtype, np.integer) else "two_nn"
+    x = examples_of(train).get("x")
+    are_tokens = getattr(x, "ndim", 0) == 2 and np.issubdtype(x.dtype, np.integer)
+    return "char_gru:8,128" if are_tokens and y.ndim > 1 and np.issubdtype(y.dtype, np.integer) else "two_nn"
 
 
 def note_bytes(models_and_data: Sequence[tuple[Any, Tree]]) -> None:
@@ -200,15 +198,15 @@ def regression_metrics(model: Any, loss: Callable) -> Callable:
     return metrics_fn
 
 
-def moments(train: Tree) -> tuple[np.ndarray, np.ndarray]:
+def moments(train: Tree, *, of_windows: bool = False) -> tuple[np.ndarray, np.ndarray]:
     """Computes the mean and the standard deviation of each channel, of bytes on the scale [0, 1].
 
-    The channels of images [E, H, W, C] and of features [E, C] are the last axis; grey images [E, H, W] have one. A
-    constant channel gets the deviation 1.
+    The channels of images [E, H, W, C] and of features [E, C] are the last axis; grey images [E, H, W] have one,
+    unlike windows of a series [E, T, C]. A constant channel gets the deviation 1.
     """
     x = _inputs(train)
     rows = owned_rows("compare", train)[1] if isinstance(train, Population) else np.arange(len(x))
-    channels = 1 if x.ndim in (1, 3) else x.shape[-1]
+    channels = 1 if x.ndim in (1, 3) and not of_windows else x.shape[-1]
     origin = x[rows[0]].reshape(-1, channels).mean(0, dtype=float)  # squares far from the mean would cancel
     origins = np.resize(origin, x[0].size)
     sums = np.zeros((2, origins.size))

@@ -38,6 +38,7 @@ def sgd(
     weight_decay: Any = None,
     decay: Any = None,
     clip: Any = None,
+    local_steps: int | None = None,
 ) -> ClientWork:
     """Makes the work of a cell with a recipe; its arguments are the values of `compare`, and floats may be traced."""
     links = []
@@ -57,7 +58,19 @@ def sgd(
         if _validate.is_concrete(decay) and not 0 < decay <= 1:
             raise ValueError(f"compare(decay={decay}): it must lie in (0, 1]; 0.998 is usual, and 1 keeps the rate.")
         links.append(local.scale_by_round(lambda rounds: jnp.asarray(decay, float) ** rounds))
-    return local.sgd(loss, optax.chain(*links), batch_size=batch_size, epochs=epochs, augment=registry.augment(augment))
+    work = local.sgd(loss, optax.chain(*links), batch_size=batch_size, epochs=epochs, augment=registry.augment(augment))
+    if local_steps is None:
+        return work
+    _validate.at_least_one("compare", "local_steps", local_steps, "leave it out to train whole epochs")
+    return _with_steps(work, local_steps)
+
+
+def _with_steps(work: Any, steps: int) -> ClientWork:
+    """A work in which every client takes so many steps, through as many epochs as that needs."""
+    return work._replace(
+        steps=lambda size: jnp.full_like(jnp.asarray(size), steps),
+        remake=lambda change: _with_steps(work.remake(change), steps),
+    )
 
 
 def _check_number(name: str, value: Any) -> None:

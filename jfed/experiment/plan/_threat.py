@@ -7,7 +7,6 @@ Notation: N clients, m of them in a round; f attackers in a round.
 """
 
 import math
-import re
 from collections.abc import Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
@@ -120,7 +119,7 @@ def numbers_of(threat: Threat, values: Values) -> Numbers:
 
 def rules_in(text: str) -> list[str]:
     """The rules of an aggregator's name, such as "nnm+median"."""
-    return [] if is_none(text) else re.split(r"\+(?=[A-Za-z./~])", text)  # not at the + of 1e+3
+    return [] if is_none(text) else registry.parts_of(text)
 
 
 def is_none(given: Any) -> bool:

@@ -13,7 +13,7 @@ from jfed.experiment.plan._by_name import Values
 _CHECKED: tuple[Owner, ...] = ("cell", "parts", "sgd", "method")  # the other owners check their values themselves
 _NUMBERS = names(*_CHECKED, kind="number") + names(*_CHECKED, kind="whole")
 _OF_METHODS = (
-    "aggregator memory is_local message broadcast decode duration staleness compressor optimizer trains adapts"
+    "metrics aggregator memory is_local message broadcast decode duration staleness compressor optimizer trains adapts"
 )
 _OBJECTS = (*names(kind="object"), *FUNCTIONS, *_OF_METHODS.split())  # which no word or number can stand for
 
@@ -60,7 +60,7 @@ def is_of_jfed(function: Any) -> bool:
 
 def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     """A value that the kit takes, refused if it is of another type; 1e3 is a whole number too."""
-    is_name = name == "aggregator" and isinstance(value, str)
+    is_name = name in ("aggregator", "metrics") and isinstance(value, str)
     if name in _OBJECTS and isinstance(value, str | int | float) and not is_name:
         raise ValueError(
             f"compare({name}={value!r}): it must be a function or an object of jfed, which no word can stand for; "
@@ -84,7 +84,9 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
     for kind in ("tune", "grid"):
         if odd := given.get(kind, {}).keys() - tunable:
             hint = _hint(min(odd), (tunable | {*names("recipe")}) - {*_OBJECTS})
-            hint = "give its values as `settings`." if min(odd) in names("attack", "threat", "model") else hint
+            hint = (
+                "give its values as `settings`." if min(odd) in names("attack", "threat", "model", "scenario") else hint
+            )
             raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
     if given.get("pick") and not any(cell.grid for cell in cells):
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
@@ -97,7 +99,7 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
                 "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
             )
             raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
-        known = read | {*names("recipe", "model"), "attack"} - {*names(help="")}
+        known = read | {*names("recipe", "model", "scenario"), "attack", "clock"} - {*names(help="")}
         known |= {*names("call"), "epsilon"} if is_shared else set()
         if isinstance(given[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}

@@ -1,24 +1,28 @@
 """Traces a cell before anything is written or trained, so that mistakes show at once."""
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _validate, clients, messages
+from jfed import _validate, clients, messages, metrics
 from jfed._distributed import _processes
 from jfed._programs import _jaxpr
 from jfed.core import Population, Tree
 from jfed.experiment import registry
-from jfed.experiment.cell import Cell
+from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
 from jfed.experiment.folder import _described
 from jfed.experiment.folder._changes import CALLS_HOST
 from jfed.experiment.folder._described import described
 from jfed.experiment.plan import _by_name, _futile
 from jfed.experiment.plan._clients import checksums, examples_of, length
 from jfed.experiment.plan._evaluation import Tested
+from jfed.experiment.plan.scenario.records import main_of
+from jfed.report._orders import base_of
+from jfed.run import client_state
 
 _OF_A_RUN = ("algorithm", "state", "examples", "population")
 
@@ -38,7 +42,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     """Checks a cell, and traces the initial model, a round and an evaluation of each of its programs."""
     _check_values(cell, metric, last)
     population, test = cell.clients.of_seed(0)
-    _check_validation(cell, test)
+    _check_validation(cell, main_of(test), metric)
     first = cell.first()
     if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
         first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
@@ -53,25 +57,19 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         made = one.made()
         if one.threat is not None:
             _futile.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
-
-        def run(key: jax.Array, t: jax.Array, population: Population, test: Tree, made: Any = made) -> Tree:
-            state = made.algorithm.init(cell.model.init(key))
-            state, log = made.algorithm.round(state, made.sampler(population, key, t), key)
-            return state, log, made.evaluation.means(state, test, population)
-
         before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make
         try:
-            program, (state, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+            program, state, means, calls_host = _run(one, made, population, test)
         finally:
             _validate.EXAMPLES.reset(before)
         _check_devices(program)
         if metric not in means:
-            raise ValueError(
-                f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, [*means])}"
-            )
+            known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
+            raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
         with _jaxpr.reading("A resumed comparison notices changes of its values only"):
             digests.append([_jaxpr.digest(program), sorted(means)])
-        suffix = CALLS_HOST if _jaxpr.primitives(program.jaxpr) & {"pure_callback", "io_callback"} else suffix
+        suffix = CALLS_HOST if calls_host else suffix
+    test = main_of(test)
     parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
     has_personal = made.algorithm.personal is not None
@@ -79,6 +77,29 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     shapes = _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
     return Traced(
         _described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples, shapes
+    )
+
+
+def _run(cell: Cell, made: Made, population: Population, test: Tree) -> tuple[ClosedJaxpr, Tree, list[str], bool]:
+    """The program of a run, the shapes of its state, the names of its metrics, and whether it calls the host."""
+    on_host = evaluates_on_host(cell, made, population, test)
+
+    def run(key: jax.Array, t: jax.Array, population: Population, test: Tree) -> Tree:
+        state = made.algorithm.init(cell.model.init(key))
+        state, log = made.algorithm.round(state, made.sampler(population, key, t), key)
+        return state, log, {} if on_host else made.evaluation.means(state, test, population)
+
+    program, (state, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+    if on_host:
+        first = client_state.init(made.algorithm, initial(cell, 0)[0], client_state="auto")
+        means = made.evaluation.means(first, test, population)
+    if on_host and (cell.tune or cell.grid):
+        messages.note("evaluate cannot be compiled, so the values to try run one after another. See run.score.")
+    return (
+        program,
+        state,
+        list(means),
+        on_host or bool(_jaxpr.primitives(program.jaxpr) & {"pure_callback", "io_callback"}),
     )
 
 
@@ -115,13 +136,21 @@ def _check_values(cell: Cell, metric: str, last: float) -> None:
         raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
 
 
-def _check_validation(cell: Cell, test: Tree) -> None:
-    validation = cell.clients.validation
+def _check_validation(cell: Cell, test: Tree, metric: str) -> None:
+    validation, scenario = cell.clients.validation, cell.clients.scenario
+    validates = cell.tune or (scenario is not None and scenario.validates)
+    if validates and scenario is not None and scenario.set_names and metric != base_of(metric):
+        _, held = cell.clients.for_tuning()
+        has_sets = held.named or (scenario.columns == "clients" and isinstance(held.main, Population))
+        if not has_sets or ("/" in metric and scenario.validates):
+            raise ValueError(
+                f"compare(metric={metric!r}): validation data do not have it. Give metric={base_of(metric)!r}."
+            )
     if isinstance(validation, float):
         return
     if described(validation) == described(cell.clients.test):
         raise ValueError("compare(validation=test): tuning on the test examples flatters methods; leave it out.")
-    if cell.tune and test is not None:
+    if validates and test is not None:
         shared = np.isin(checksums(examples_of(validation)), checksums(examples_of(test)))
         if shared.any():
             messages.warn(
@@ -144,3 +173,19 @@ def _check_augment(cell: Cell, population: Population) -> None:
     augment = registry.augment(cell.values.get("augment")) if "augment" in cell.recipe else None
     if augment is not None and isinstance(population.examples, Mapping) and "x" in population.examples:
         jax.eval_shape(augment, jax.random.key(0), jax.tree.map(lambda x: x[:2], population.examples["x"]))
+        if np.ndim(population.examples.get("y", 0)) > 2 and _moves_pixels(augment, population.examples["x"]):
+            messages.warn(
+                messages.DoubtfulTraining,
+                "compare(augment): it moves the pixels of the images, and their masks stay where they are",
+                "Choose one such as colour_jitter, or augment both in your loss",
+            )
+
+
+def _moves_pixels(augment: Callable, x: jax.Array) -> bool:
+    """Whether one bright pixel of a black image ends up elsewhere."""
+    images = np.zeros((16, *x.shape[1:]), x.dtype)
+    images[:, x.shape[1] // 4, x.shape[2] // 4] = 255 if x.dtype == np.uint8 else 1
+    after = np.asarray(augment(jax.random.key(0), jnp.asarray(images)))
+    return after.shape != images.shape or bool(
+        np.any(after.reshape(16, -1).max(1) > after[images > 0].reshape(16, -1).max(1))
+    )

@@ -20,7 +20,7 @@ from jfed import clients, mesh, report
 from jfed._storage import _files
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment._released import _format1
-from jfed.experiment.cell import Cell, Lists, Made, has_diverged, initial
+from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial
 from jfed.experiment.folder import _folder
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
@@ -108,6 +108,8 @@ def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None
     if grid is None or len(grid.seconds) < seeds:
         return None
     grid = read_grid(run.folder / "grid.json", seeds)
+    if goal.result == "validation":
+        goal = goal._replace(metric=f"validation_{goal.metric}")
     best = cell.pick(grid) if cell.pick else _best(grid, cell, goal, lambda: cell.clients.of_seed(0)) or 0
     if not isinstance(best, int | np.integer) or not 0 <= best < len(grid.settings):
         raise ValueError(f"compare(pick): it returned {best!r}; return an index into the grid's `settings`.")
@@ -196,7 +198,8 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
     settings, curves, began = [], [], time.monotonic()
     for fixed in cell.programs(lists):
         given = cell.with_values(fixed), traced, population, examples
-        if _is_on_device(cell.first().with_values(fixed), place):
+        first = cell.first().with_values(fixed)
+        if _is_on_device(first, place) and not evaluates_on_host(first, first.made(), population, examples):
             found = _side_by_side(*given, options)
         else:
             found = _one_by_one(*given, place, **options)
@@ -226,7 +229,7 @@ def _one_by_one(
     seeds: int = 1,
     first_seed: int = 0,
 ) -> Sweep:
-    """What `_side_by_side` returns, for client states of which the device has no room for several."""
+    """What `_side_by_side` returns, for a user's evaluation on the host, or for large client states."""
 
     def curves_of(made: Made, seed: int) -> dict[str, np.ndarray]:
         params, key = initial(cell, seed)

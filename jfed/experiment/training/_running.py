@@ -290,7 +290,7 @@ def _write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
 
 
 def _save_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any]) -> None:
-    caption = _caption.caption(plans, about["last"], best=about.get("result") == "best")
+    caption = _caption.caption(plans, about["last"], kind=about.get("result", "last"))
     _folder.write_index(whole, plans, about | {"caption": caption})
 
 

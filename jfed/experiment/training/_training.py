@@ -33,7 +33,7 @@ class Goal(NamedTuple):
     last: float
     order: Callable | None  # `min` or `max`; None if nothing says which
     keep_models: bool | None = None
-    result: str = "last"  # or "best", the evaluation that tables show
+    result: str = "last"  # or "best" or "validation", the evaluation that tables show
     client_state: str = "auto"
 
 

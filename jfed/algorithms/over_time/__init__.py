@@ -1,0 +1,1 @@
+"""Methods for runs in stages: continual learning and unlearning."""

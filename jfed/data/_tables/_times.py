@@ -1,0 +1,53 @@
+"""Orders the rows of a table by a column of times."""
+
+from typing import Any
+
+import numpy as np
+
+from jfed import messages
+from jfed.data._tables import _cells, _frames
+
+
+def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bool, **form: Any) -> np.ndarray:
+    """Reads a column of numbers or ISO 8601 dates.
+
+    Args:
+      path: of the table.
+      column: its name.
+      owner: the client of each row, if there are clients.
+      are_series: whether each client should have one row for each time step.
+      **form: the arguments of `read_table` that describe the file.
+
+    Returns:
+      The indices of the rows, from the oldest to the newest.
+    """
+    import pandas as pd
+
+    asked = _cells.Asked("compare", [column], [column], [""], some=False, leave_out=[], others=False)
+    cells = _frames.read(path, asked, _frames.checked("compare", _cells.Format(**form)))
+    written = cells.frame[column].astype(str).str.strip()
+    times = pd.to_numeric(written.str.replace(cells.decimal, "."), errors="coerce").to_numpy(float)
+    if np.isnan(times[0]) or written.str.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d").all():
+        dates = pd.to_datetime(written, format="ISO8601", utc=True, errors="coerce")
+        times = (dates - pd.Timestamp(0, tz="UTC")).dt.total_seconds().to_numpy(float)
+    if np.isnan(times).any():
+        raise cells.error(column, np.isnan(times), ". Write times as numbers, or as in 2024-12-31 23:59.")
+    if are_series:
+        _check_steps(cells, column, times, np.zeros(len(times), int) if owner is None else owner)
+    return np.argsort(times, kind="stable")
+
+
+def _check_steps(cells: _cells.Cells, column: str, times: np.ndarray, owner: np.ndarray) -> None:
+    order = np.lexsort((times, owner))
+    steps = np.full(len(times), np.nan)
+    steps[order[1:]] = np.where(np.diff(owner[order]) == 0, np.diff(times[order]), np.nan)
+    if np.any(steps == 0):
+        fix = "Name the column that tells the series apart as --client, or remove one of the rows"
+        raise cells.error(column, steps == 0, f", which its series has twice. {fix}.")
+    is_late = steps > 1.5 * np.nanmedian(np.append(steps, np.inf))  # months differ by less
+    if is_late.any():
+        messages.warn(
+            messages.DoubtfulData,
+            f"{cells.describe(column, is_late)}, after missing time steps, and windows span such gaps",
+            "Fill in the rows if the gaps matter",
+        )

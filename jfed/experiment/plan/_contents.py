@@ -1,0 +1,41 @@
+"""What a comparison has read from files: parts, classes and clients, with their names and counts."""
+
+from typing import Any
+
+import numpy as np
+
+from jfed.core import Population, Tree
+from jfed.experiment.plan._clients import examples_of, length
+from jfed.experiment.plan._data import Data
+
+_MOST_NAMES = 12  # in a line; the file has all
+
+
+def contents(read: Data) -> dict[str, Any]:
+    """The content of `data.json`. The lists are in the order of the classes' and clients' numbers."""
+    parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if not isinstance(part, float)}
+    found: dict[str, Any] = {"parts": {name: length(examples_of(part)) for name, part in parts.items()}}
+    of_classes = {name: _by_class(examples_of(part), len(read.classes)) for name, part in parts.items() if read.classes}
+    of_clients = {name: np.asarray(part.size) for name, part in parts.items() if isinstance(part, Population)}
+    for kind, names, counts in (("classes", read.classes, of_classes), ("clients", read.clients, of_clients)):
+        counts = {part: x for part, x in counts.items() if len(x) >= len(names)}
+        found[kind] = [{"name": name} | {part: int(x[i]) for part, x in counts.items()} for i, name in enumerate(names)]
+    return found
+
+
+def text(name: str, found: dict[str, Any]) -> str:
+    """The contents in a few lines."""
+    parts = " and ".join(f"{count:,} to {part} on" for part, count in found["parts"].items())
+    lines = [f"{name or 'The data'}: examples, {parts}."]
+    for kind in ("classes", "clients"):
+        named = [f"{one['name']!r} ({one['train']:,})" for one in found[kind]]
+        more = ", ...; data.json has all" * (len(named) > _MOST_NAMES)
+        lines += [f"  {len(named)} {kind}, with their training counts: {', '.join(named[:_MOST_NAMES])}{more}"] * bool(
+            named
+        )
+    return "\n".join(lines)
+
+
+def _by_class(examples: Tree, classes: int) -> np.ndarray:
+    y = np.asarray(examples["y"])
+    return np.sum(y == 1, 0) if y.ndim == 2 else np.bincount(y[y >= 0], minlength=classes)

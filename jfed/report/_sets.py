@@ -1,0 +1,168 @@
+"""Results over several test sets: named sets, stages, and domains that are held out in turn.
+
+With a[t, j] a metric of task j after task t of T, and more of it being better:
+
+    average       the mean over t of the metric on all tasks up to t
+    forgetting    the mean over j < T of (the largest a[t, j] over t, T included) - a[T, j]
+    transfer      the mean over j < T of a[T, j] - a[j, j]
+
+Notation: K seeds, P evaluations, T stages.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from jfed.report._cells import Cell, Plan, key_of
+from jfed.report._orders import base_of
+from jfed.report._tables import Column
+
+if TYPE_CHECKING:
+    from jfed.report.comparison import Comparison
+
+_Key = tuple[str, str]  # method and setting
+_MOST_COLUMNS = 12  # of named sets in the usual table
+_OF_STAGES = {"trained": "{} after training", "unlearned": "{} after unlearning", "average": "average {}"}
+_DIFFERENCES = ("forgetting", "backward_transfer")  # of the comparison's metric
+
+
+def listed(plans: Sequence[Plan], fact: str) -> list[Any]:
+    """The entries of a fact that is a list, from all plans."""
+    return list(dict.fromkeys(one for plan in plans for one in json.loads(plan.facts.get(fact, "[]"))))
+
+
+def facts_of(result: "Comparison") -> set[str]:
+    """The names of the facts of any cell."""
+    return {fact for plan in result.plans for fact in plan.facts}
+
+
+def metric_of(result: "Comparison", column: str) -> str:
+    """The metric that a column holds for some test set or stage; the column itself if it is a user's own."""
+    if not facts_of(result) & {"sets", "stage_ends", "held_out", "validated"}:
+        return column
+    names = base_of(column), column.partition("/")[0]
+    return next((name for name in names if any(name in cell.curves for cell in result.cells)), column)
+
+
+def label_of(result: "Comparison", column: str, of_metric: Callable[[str], tuple[str, float]]) -> tuple[str, float]:
+    """The label and the factor of a column.
+
+    Args:
+      result: the comparison.
+      column: its name.
+      of_metric: gives both for a metric.
+
+    Returns:
+      Those of its metric, with the name of its set.
+    """
+    metric, (before, _, name) = metric_of(result, column), column.partition("/")
+    if "tasks" in facts_of(result) and column in _DIFFERENCES:
+        metric, name = metric_of(result, result.metric), column.replace("_", " ")
+    elif metric == column:
+        return of_metric(column)
+    label, factor = of_metric(metric)
+    words = before.replace("_", " ")
+    if name in _OF_STAGES and "stage_ends" in facts_of(result):
+        words = _OF_STAGES[name].format(words)
+    elif name:
+        words = name if metric == metric_of(result, result.metric) and not name.isdecimal() else f"{words} on {name}"
+    return words + ", %" * label.endswith(", %"), factor
+
+
+def at_stage_ends(cell: Cell, plan: Plan, name: str) -> np.ndarray:
+    """A curve at the end of each stage, [K, T]."""
+    return cell.curves[name][:, np.searchsorted(cell.curves["round"][0], listed([plan], "stage_ends"))]
+
+
+def by_task(cell: Cell, plan: Plan, metric: str) -> np.ndarray:
+    """The matrix a of each seed, [K, T, T]."""
+    return np.stack([at_stage_ends(cell, plan, f"{metric}/{task}") for task in listed([plan], "sets")], -1)
+
+
+def with_stages(cell: Cell, plan: Plan, metric: str, order: Callable) -> Cell:
+    """Adds the results of a cell's stages to its curves, as [K, 1].
+
+    Args:
+      cell: as its folder has it.
+      plan: its entry in the index.
+      metric: that of the comparison, without a set.
+      order: `min` or `max`.
+
+    Returns:
+      The cell.
+    """
+    found = {}
+    if "forget" in plan.facts:
+        for name in cell.curves.keys() & {metric, "attack_success"}:
+            found[f"{name}/trained"], found[f"{name}/unlearned"], _ = at_stage_ends(cell, plan, name).T
+    elif "tasks" in plan.facts and f"mean_{metric}" in cell.curves:
+        found[f"{metric}/average"] = at_stage_ends(cell, plan, metric).mean(1)
+        earlier = by_task(cell, plan, metric)[..., :-1] * (1 if order is max else -1)
+        if earlier.size:
+            found["forgetting"] = np.mean(np.fmax.reduce(earlier, 1) - earlier[:, -1], 1)
+            found["backward_transfer"] = np.mean(earlier[:, -1] - earlier.diagonal(0, 1, 2), 1)
+    return cell._replace(
+        curves=cell.curves | {name: x[:, None] for name, x in found.items() if name not in cell.curves}
+    )
+
+
+def usual(result: "Comparison") -> list[str]:
+    """The first columns of the usual table."""
+    facts, metric = facts_of(result), metric_of(result, result.metric)
+    names, sets = [result.metric], listed(result.plans, "sets")
+    if "forget" in facts:
+        names = [name + stage for name in (metric, "attack_success") for stage in ("/trained", "/unlearned", "")]
+        names += [result.metric, f"forgotten_{metric}"]
+    elif "tasks" in facts:
+        names += [f"{metric}/average", "forgetting"]
+    elif "sets" in facts:
+        names = [f"{metric}/{name}" for name in sets if len(sets) <= _MOST_COLUMNS]
+        names += [f"mean_{metric}", f"worst_{metric}", result.metric]
+    elif "held_out" in facts and not _held_out_in_turn(result):
+        names.append(f"seen_{metric}")
+    names += listed(result.plans, "metrics")
+    measured = {name for cell in result.cells for name in cell.curves} | {result.metric}
+    return [name for name in dict.fromkeys(names) if name in measured]
+
+
+def with_summaries(result: "Comparison", keys: list[_Key], columns: list[Column]) -> tuple[list[_Key], list[Column]]:
+    """Adds the settings "mean" and "worst" to a table whose settings hold out one domain each.
+
+    Args:
+      result: the comparison.
+      keys: method and setting of each row.
+      columns: of the table.
+
+    Returns:
+      Both, with the rows of those methods that have all such settings.
+    """
+    groups = _held_out_in_turn(result)
+    for (method, others), members in groups.items():
+        if len(members) < max(map(len, groups.values())):
+            continue
+        rows = [keys.index(key) for key in members]
+        keys = keys + [(method, ", ".join(filter(None, (others, name)))) for name in ("mean", "worst")]
+        columns = [_summarised(column, rows) for column in columns]
+    return keys, columns
+
+
+def _held_out_in_turn(result: "Comparison") -> dict[_Key, list[_Key]]:
+    """The cells of each method whose settings differ only in the domain that they hold out."""
+    groups: dict[_Key, list[_Key]] = {}
+    for plan in result.plans if result.finished else ():
+        before, domain, after = f", {plan.setting}, ".rpartition(f", {plan.facts.get('held_out')}, ")
+        if domain:
+            groups.setdefault((plan.method, f"{before}, {after}".strip(", ")), []).append(key_of(plan))
+    return {group: members for group, members in groups.items() if len(members) > 1}
+
+
+def _summarised(column: Column, rows: list[int]) -> Column:
+    """A column with two more rows, for each seed's mean and worst of some rows."""
+    each, added, lost = [column.values[row] for row in rows], list[Any](["", ""]), np.zeros(0, bool)
+    if column.diverged and all(isinstance(x, np.ndarray) for x in each) and len({*map(len, each)}) == 1:
+        worst = np.min(each, 0) if column.order is max else np.max(each, 0)
+        added = [np.mean(each, 0), worst if column.order else ""]
+        lost = np.any([column.diverged[row] for row in rows], 0)
+    return column._replace(values=column.values + added, diverged=column.diverged and [*column.diverged, lost, lost])
