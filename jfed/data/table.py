@@ -64,6 +64,7 @@ def read_table(
     like: Table | Rules | str | os.PathLike | None = None,
     column_names: Sequence[str] | None = None,
     quoted: bool | None = None,
+    needs_features: bool = True,
 ) -> Table:
     """Reads a `pandas.DataFrame`, or a CSV, TSV, JSON, Excel or Parquet file, with one row for each example.
 
@@ -98,6 +99,7 @@ def read_table(
       like: the first table or its rules, which then stand for `label`, `parties`, `leave_out`, `words` and `missing`.
       column_names: the names of all columns, for a file without a header.
       quoted: whether quotation marks enclose cells, or are ordinary characters; by default what fits all rows.
+      needs_features: False accepts a table without other columns than label and client, such as a time series.
 
     Returns:
       The examples, their clients, the names of columns, classes and clients, and the rules for a next table.
@@ -134,12 +136,12 @@ def read_table(
     plain = [name for name, one in known.items() if name is not None and isinstance(one, bool | list)]
     marks = ["", *(one for mark in map(str, missing) for one in (mark, mark.lower(), mark.upper()))]
     what = _cells.Asked(
-        "read_table", asked, plain, marks, some=rules is not None, leave_out=leave_out, others=not features
+        "read_table", asked, plain, marks, some=rules is not None, leave_out=leave_out, others=not leaves
     )
     cells = _frames.read(path, what, form)
-    features = features or [name for name in cells.frame if name not in ends]
+    features = features if leaves else [name for name in cells.frame if name not in ends]
     leaves = leaves or {"x": features}
-    if not all(leaves.values()):
+    if needs_features and not all(leaves.values()):
         raise ValueError(f"{cells.where}: no column is left to learn from; leave out fewer.")
     absent = {name: np.nan for name in features if name not in cells.frame}
     cells = cells._replace(frame=cells.frame.assign(**absent))
@@ -168,7 +170,9 @@ def read_table(
     for leaf, own in leaves.items():
         made = [pair for name in own for pair in _features(cells, name, found[name], name in rules.gaps)]
         names[leaf] = [name for name, _ in made]
-        examples[leaf] = _side_by_side([one for _, one in made])
+        examples[leaf] = (
+            _side_by_side([one for _, one in made]) if made else np.zeros((len(cells.frame), 0), np.float32)
+        )
     if label in found:
         y = found[label].value
         whole = np.all(y == np.round(y)) and np.abs(y).max() < 2**31

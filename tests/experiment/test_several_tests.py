@@ -27,7 +27,7 @@ def probabilities(folder, method, x, setting="", **whose):
 
 def test_validation_chooses_the_round_and_named_sets_have_their_mean_and_worst(tmp_path):
     wrong = TEST | {"y": (TEST["y"] + 1) % 3}
-    validation = {"x": X[:60], "y": (TRAIN["y"][:60] + 1) % 3}  # on which training makes things worse
+    validation = {"x": -X[:60], "y": TRAIN["y"][:60]}  # on which training makes things worse
     given = {"tests": {"z/right": TEST, "mean": wrong}, "validation": validation, "keep_models": True}
     result = compared(["fedavg"], tmp_path, metric="auc", result="validation", **given)
     curves, p = result["fedavg"], probabilities(tmp_path, "fedavg", TEST["x"])

@@ -24,6 +24,7 @@ def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     import pandas as pd
 
     asked = _cells.Asked("compare", [column], [column], [""], some=False, leave_out=[], others=False)
+    form = dict.fromkeys(_cells.Format._fields) | {"sheet": 0} | form
     cells = _frames.read(path, asked, _frames.checked("compare", _cells.Format(**form)))
     written = cells.frame[column].astype(str).str.strip()
     times = pd.to_numeric(written.str.replace(cells.decimal, "."), errors="coerce").to_numpy(float)

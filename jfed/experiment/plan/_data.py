@@ -204,7 +204,7 @@ def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
 
 
 def _table(path: Path, test: Any, options: Values, time: Any, *, are_series: bool) -> tuple["Table", Any]:
-    """Reads a table, in the order of a column `time`; a `test` that is a path is a second one, with the same columns."""
+    """Reads a table, in the order of a column `time`; a `test` that is a path is a second one like it."""
     own = {name: x for name, x in options.items() if name != "task" and x is not None}
     own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
     own |= {name: str(own[name]) for name in own.keys() & {"label", "client"}}
@@ -225,10 +225,10 @@ def _table(path: Path, test: Any, options: Values, time: Any, *, are_series: boo
 
     if time is not None:
         own["leave_out"] = [*own.get("leave_out", ()), str(time)]
-    table = in_order(path, data.read_table(path, **own))
+    table = in_order(path, data.read_table(path, needs_features=not are_series, **own))
     if not isinstance(test, str | os.PathLike):
         return table, test
-    return table, in_order(test, data.read_table(test, like=table, **of_file))
+    return table, in_order(test, data.read_table(test, like=table, needs_features=not are_series, **of_file))
 
 
 def _of_images(images: "Images", test: Any) -> Data:
