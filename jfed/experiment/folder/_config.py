@@ -19,6 +19,7 @@ FILE = "config.yaml"
 """The name under which a run saves its options."""
 
 _MOST_BYTES = 2**20
+_SWITCHES = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
 
 def read(path: str | os.PathLike) -> list[Values]:
@@ -49,6 +50,18 @@ def read(path: str | os.PathLike) -> list[Values]:
     if list(map(len, found)) != list(map(len, documents)):
         raise ValueError(f"--config {path}: an option is given twice, with a dash and with an underscore; keep one.")
     return found
+
+
+def switch(value: Any) -> bool | None:
+    """The boolean that a value spells, as true, yes, on and 1 do in any case; None if it spells none."""
+    return _SWITCHES.get(str(value).lower())
+
+
+def flag(name: str, value: Any) -> bool:
+    """The value of an option that is on or off; null is off, and any other value raises a `ValueError`."""
+    if switch(value) is None and str(value) != "None":
+        raise ValueError(f"{name}={value!r:.60}: {name} must be True or False; write true or false.")
+    return bool(switch(value))
 
 
 def write(folder: Path, documents: Sequence[Values]) -> None:

@@ -9,11 +9,12 @@ import numpy as np
 
 from jfed import _validate
 from jfed.experiment.folder import _config
-from jfed.experiment.options import OPTIONS, names
+from jfed.experiment.options import OPTIONS, Option, names
 from jfed.experiment.plan import _by_name, _data, _design
 from jfed.experiment.plan._by_name import Values
 
 _LISTS = names("cell", kind="list")
+_SWITCH_OR_MORE = ("quoted", "labels", "masks")  # options of readers that take True, False and other values
 
 
 def arguments(options: Values) -> Values:
@@ -29,10 +30,9 @@ def arguments(options: Values) -> Values:
         elif name in _LISTS:
             found[name] = _lists(name, value)
         elif _data.is_list(source, name):
-            found[name] = value
+            found[name] = [_text(name, x) for x in value] if isinstance(value, list) else value
         elif name in names(single=True) or name in of_reader:
-            is_text = OPTIONS["train_part" if name == "train" else name].kind == "text"
-            found[name] = _single(name, value) if is_text else _value(_single(name, value))
+            found[name] = _typed(OPTIONS["train_part" if name == "train" else name], _single(name, value))
         elif isinstance(value, list) and len(value) != 1:
             settings[name] = _value(value)
         elif name != "settings":
@@ -155,6 +155,26 @@ def _lists(kind: str, given: Any) -> Values:
     return found
 
 
+def _typed(option: Option, value: Any) -> Any:
+    """The value of an option that no function of a cell interprets, by the option's kind."""
+    if option.kind == "flag":
+        return _config.flag(option.name, value)
+    if option.kind == "text":
+        return None if value is None else _text(option.name, value)
+    if option.name in _SWITCH_OR_MORE and _config.switch(value) is not None:
+        return _config.switch(value)
+    if option.kind in ("whole", "number"):
+        return _by_name.meant(option.name, _value(value), None)
+    return _value(value)
+
+
+def _text(name: str, value: Any) -> str:
+    if value is None or isinstance(value, Mapping | list):
+        shown = "null" if value is None else _validate.shown(value)
+        raise ValueError(f"compare({name}: {shown}): the file gives no text here; write the value in quotation marks.")
+    return str(value)
+
+
 def _single(name: str, value: Any) -> Any:
     if not isinstance(value, list):
         return value
@@ -168,7 +188,12 @@ def _single(name: str, value: Any) -> Any:
 def _values(given: Any) -> Values:
     if not isinstance(given, Mapping):
         raise ValueError(f"compare({_validate.shown(given)}): this must be a table of values by name.")
-    return {name if isinstance(x, Mapping) else str(name).replace("-", "_"): _value(x) for name, x in given.items()}
+    found = {name if isinstance(x, Mapping) else str(name).replace("-", "_"): _value(x) for name, x in given.items()}
+    if len(found) < len(given):
+        raise ValueError(
+            f"compare({list(given)}): a name is given twice, with a dash and with an underscore; keep one."
+        )
+    return found
 
 
 def _value(value: Any) -> Any:

@@ -1,0 +1,38 @@
+"""A value in a file for `--config` means what it says, or is refused."""
+
+import pytest
+
+from jfed.experiment.folder import _config, _repeat
+
+
+def arguments(folder, text, name="c.yaml"):
+    (folder / name).write_text(text)
+    [options] = _config.read(folder / name)
+    return _repeat.arguments({"data": "table.csv"} | options)
+
+
+@pytest.mark.parametrize("name", ["download", "keep_models", "resume", "quoted"])
+def test_every_spelling_of_a_flag_is_its_boolean(tmp_path, name):
+    for meaning, words in {False: "no OFF False 0 'no' [no]", True: "Yes on true 1"}.items():
+        for word in words.split():
+            assert arguments(tmp_path, f"{name}: {word}")[name] is meaning
+
+
+def test_texts_and_numbers_have_the_type_of_their_option(tmp_path):
+    found = arguments(tmp_path, 'out = 2024\nlabel = "no"\nseeds = "010"', "c.toml")
+    assert (found["out"], found["label"], found["seeds"]) == ("2024", "no", 10)
+
+
+@pytest.mark.parametrize(
+    "text, message",
+    [
+        ("download: never", "write true or false"),
+        ("keep_models: {fedavg: no}", "write true or false"),
+        ("missing: [NA, null]", "quotation marks"),
+        ("out: {date}", "quotation marks"),
+        ("tune: {batch-size: [1], batch_size: [2]}", "given twice"),
+    ],
+)
+def test_a_value_that_would_mean_something_else_is_refused(tmp_path, text, message):
+    with pytest.raises(ValueError, match=message):
+        arguments(tmp_path, text)
