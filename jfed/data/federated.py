@@ -23,6 +23,7 @@ import numpy as np
 from jfed._storage import _files
 from jfed.core import Population
 from jfed.data._columns import MOST_EXPANSION, column, join, select
+from jfed.data._tables import _limits
 
 _LEAF_FILE = re.compile(r"[^.].*\.json(\.(gz|bz2|xz))?", re.I)  # macOS leaves "._name.json" on other disks
 
@@ -99,6 +100,7 @@ def _quoted_numbers(values: np.ndarray) -> np.ndarray | None:
 
 
 def _leaf_users(file: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    _limits.check_compressed_json(file)
     content = _files.read_json(file)
     content = content if isinstance(content, dict) else {}
     users, counts, data = content.get("users"), content.get("num_samples"), content.get("user_data")
@@ -191,7 +193,7 @@ def h5_clients(
             keys = select(f"{path}: client {name!r}", dict.fromkeys(group), features)
             yield name, convert({key: read(member(group, key, h5py.Dataset)) for key in keys})
 
-    with _files.unpacked(path) as plain:
+    with _files.unpacked(path, _limits.most_unpacked(path, _files.MOST_UNPACKED)) as plain:
         left = plain.stat().st_size * MOST_EXPANSION
         try:
             with h5py.File(plain, "r") as file:

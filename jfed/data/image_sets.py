@@ -94,7 +94,8 @@ def tiny_imagenet(*, download: bool = False) -> Images:
         if (place / archive).is_file():
             listing = _tiny_archive(place / archive)
         elif (place / "wnids.txt").is_file() or (place.name == _TINY_FOLDER and place.is_dir()):
-            listing = _folders.listing(place, None, Parts())
+            images, _ = _folders.files_in(place)
+            listing = _folders.of_files(place, images, None, Parts())
         else:
             return None
         _check_rows((len(listing.train), len(listing.test)), _TINY_ROWS)

@@ -1,11 +1,13 @@
-"""Reads a data set of images: folders by class or by client and class, Parquet files, or PFLlib's files by client.
+"""Reads images: folders of classes, images with a table or with masks, Parquet files, or PFLlib's files.
 
 Images stay bytes, which take a quarter of the memory of floats; a model converts each batch.
 
 Notation: E examples of H rows, W columns and C channels.
 """
 
+import functools
 import os
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,27 +17,51 @@ from jfed import _validate, messages
 from jfed._storage import _files
 from jfed.core import Population
 from jfed.data import pfllib
-from jfed.data._images import _folders, _parquet, _pixels
-from jfed.data._images._listing import Example, Listing, Parts
+from jfed.data._images import _label_tables, _masks, _parquet, _pixels, _sources
+from jfed.data._images._listing import Example, Listing, Part, Parts
 from jfed.data.cifar import Split
 from jfed.data.population import population
 
 
-class Images(NamedTuple):
-    """A data set of images.
-
-    Attributes:
-      train: "x", uint8 [E, H, W, C], and "y", int32 [E]: a dict of numpy arrays, or a `Population` with these examples
-        if the source names clients.
-      test: the same for the test part, or None if there is none. It has the same clients, some of which may be empty.
-      classes: the names of classes 0, 1, ...
-      clients: the names of clients or domains 0, 1, ...; empty if the source has none.
-    """
-
+class _Fields(NamedTuple):
     train: Split | Population
     test: Split | Population | None
     classes: list[str]
     clients: list[str]
+
+
+class Images(_Fields):
+    """A data set of images, which unpacks as `train, test, classes, clients`.
+
+    Attributes:
+      train: "x", uint8 [E, H, W, C], and "y", int32: [E] for classes, [E, H, W] for masks, or [E, classes] of 0 and 1
+        for several labels. It is a dict of numpy arrays, or a `Population` with these examples if the source names
+        clients.
+      test: the same for the test part, or None if there is none. It has the same clients, some of which may be empty;
+        a test part that all clients share is a dict.
+      classes: the names of classes 0, 1, ...
+      clients: the names of clients or domains 0, 1, ...; empty if the source has none.
+      parts: `(name, role, images)` for each part that `read_images` found: its name in the source, or "." for the
+        images outside all named parts; "train", "test", "validation" or "left out"; and its number of images.
+    """
+
+    parts: tuple[Part, ...] = ()
+    _read_validation: Callable[[], Split | Population] | None = None
+
+    @functools.cached_property
+    def validation(self) -> Split | Population | None:
+        """The validation part, in the form of `test`, with -100 for new classes. It is decoded on first use."""
+        return None if self._read_validation is None else self._read_validation()
+
+
+class _Decoding(NamedTuple):
+    """What the training and test parts have decided for all parts."""
+
+    shape: tuple[int, ...]  # H, W, C
+    side: int | None
+    bits: int
+    legend: _masks.Legend | None
+    num_clients: int
 
 
 @messages.passes_doubts_on
@@ -48,8 +74,14 @@ def read_images(
     train: str | None = None,
     test: str | None = None,
     image: str | None = None,
-    label: str | None = None,
+    label: str | Sequence[str] | None = None,
     client: str | None = None,
+    validation: str | None = None,
+    labels: Any = None,
+    part: str | None = None,
+    masks: str | bool | None = None,
+    ignore: int | str | Sequence[int | str] | None = None,
+    bits: int | None = None,
 ) -> Images:
     """Reads labelled images, with their test part and their clients if the source has them.
 
@@ -58,17 +90,21 @@ def read_images(
     | CLASS/a.png | torchvision's `ImageFolder` |
     | CLIENT/CLASS/a.png, CLIENT/images/CLASS/a.png | the domains of PACS, Office-Home and Office-31 |
     | these below train/ and test/ or val/, or CLIENT/train/CLASS/a.png | most sets with a test part |
+    | CLIENT/CLASS/a.png beside test/CLASS/a.png | clients with one common test set |
+    | images in any folders, and a table with their names and labels | Kaggle, ISIC, Hugging Face's metadata.csv |
+    | images/a.jpg and masks/a.png, or a.jpg and a_mask.png; also below parts and clients | segmentation |
     | train/CLASS/images/, val/images/, val/val_annotations.txt | Tiny-ImageNet |
     | a Parquet file, or a folder with train-00000-of-00002.parquet, ... in it or in data/ | Hugging Face |
     | train/0.npz, test/0.npz, ... | PFLlib |
 
     **Numbers.** Classes are the folders with images in either part of any client, sorted as text, so "10" comes before
     "2", as in `ImageFolder`. Clients are sorted likewise, and rows by client, class and path. Parquet files and PFLlib
-    keep their own labels and each client's order of rows; a row without a label gets -100.
+    keep their own labels and each client's order of rows; a row without a label gets -100. The classes of a table are
+    its sorted labels, and those of masks their sorted values, palette indices or colours.
 
     **Pixels.** Pillow decodes PNG, JPEG, BMP, TIFF, WebP, PPM and the first frame of a GIF. The EXIF orientation is
-    applied, transparent pixels become white, and 16 bits keep their high byte. PFLlib's floats in [-1, 1] or [0, 1]
-    become the bytes that they were made of; `read_pfllib` keeps them.
+    applied. Transparent pixels become white, or black around a drawing that is all white. PFLlib's floats in [-1, 1] or
+    [0, 1] become the bytes that they were made of; `read_pfllib` keeps them.
 
     **Left out** are files that are no images, the copies that tools make (._a.jpg, `__MACOSX`, .ipynb_checkpoints), and
     a test part without labels beside a validation part. A warning names any other images that are left out.
@@ -77,21 +113,33 @@ def read_images(
     allocated for pixels. For PFLlib the limit is 4 GiB a file. A long read reports its progress on stderr.
 
     Args:
-      source: a folder, or a Parquet file. Parquet needs `pip install "jfed[tables]"`.
+      source: a folder, or a Parquet file. Parquet and tables need `pip install "jfed[tables]"`.
       side: resizes every image to `side` x `side`, bilinearly with antialiasing and without a crop, as torchvision's
-        `Resize((side, side))` does. Without it all images must have one size.
+        `Resize((side, side))` does; masks take the nearest pixel. Without it all images must have one size.
       channels: 1 for grey or 3 for RGB; by default 1 if all images are stored as grey.
       layout: what the levels of folders mean, from "part", "client", "class" and "*" for nothing, such as
         "class/client". Deeper folders belong to the last level. A lone folder named images is not a level. By default
         the layouts of the table are recognised, and any other raises an error.
       train: the name of the training part; by default the one with the word train.
       test: the name of the test part; by default the one with the word test or, if that has no labels, val.
-      image: Parquet's column of images; by default "image", or the only one.
-      label: Parquet's column of classes; by default "label", or the only `ClassLabel`.
-      client: Parquet's column that names the client of each row.
+      image: the column of images or of their file names; by default the one that fits. With `masks`, the name of the
+        folders of images.
+      label: the column of classes; by default one such as "label", or the only one that fits. For a table also several
+        columns of 0 and 1, as a list or with commas.
+      client: the column that names the client of each row.
+      validation: the name of the validation part; by default the one with the word val, unless it is the test part.
+      labels: the table of labels: a path in `source` or from the current folder, a list of paths, or a pandas frame.
+        True finds the tables, and False ignores them. By default they are read if the folders cannot be classes.
+      part: the table's column that names the part of each row; by default one with values such as train and test.
+      masks: the name of the folders of masks, or the end of their names, such as "_outline". True finds usual names,
+        and False leaves the masks out. By default they are found, with a warning if folders may be classes.
+      ignore: the values or colours of masks that become -100, such as 255 or "#ff0000", or "none". By default it is
+        255 beside values that count up, with a warning.
+      bits: how many bits of 16-bit images are in use, from 8 to 16; larger values become white. By default it is the
+        first of 8, 10, 12, 14 and 16 that holds all values of the training and test parts.
 
     Returns:
-      `Images(train, test, classes, clients)`.
+      `Images(train, test, classes, clients)`, which also has the attributes `parts` and `validation`.
 
     Raises:
       FileNotFoundError: if there is no such source.
@@ -111,6 +159,9 @@ def read_images(
         _validate.at_least_one("read_images", "side", side, "32 is CIFAR's")
     if channels is not None and not (_validate.is_whole(channels) and channels in (1, 3)):
         raise ValueError(f"read_images(channels={channels!r}): channels must be 1 for grey or 3 for colour.")
+    if bits is not None and not (_validate.is_whole(bits) and 8 <= bits <= 16):
+        raise ValueError(f"read_images(bits={bits!r}): bits must be a whole number from 8 to 16.")
+    ignored = None if ignore is None else _masks.ignored_codes(ignore)
     if not isinstance(source, str | os.PathLike):
         raise ValueError(
             f"read_images({type(source).__name__}): source must be the path of a folder or of a Parquet file; "
@@ -119,45 +170,84 @@ def read_images(
     path = _files.located(source)
     if not path.exists():
         raise FileNotFoundError(f"read_images({str(path)!r}): there is no such folder or file.")
-    parts, columns = Parts(train, test), _parquet.Columns(image, label, client)
+    parts = Parts(train, test, validation)
+    for_files = {"layout": layout, "labels": labels, "part": part, "masks": masks}
 
     if pfllib.is_pfllib(path):
-        _refuse(path, "PFLlib's files", layout=layout, **parts._asdict(), **columns._asdict())
+        others = {"image": image, "label": label, "client": client, "ignore": ignore, "bits": bits}
+        _sources.refuse(path, "PFLlib's files", **for_files, **parts._asdict(), **others)
         return _of_pfllib(path, side, channels)
     if files := _parquet_files(path):
-        _refuse(path, "Parquet files", layout=layout)
-        listing = _parquet.listing(path, files, columns, parts)
+        _sources.refuse(path, "Parquet files", **for_files)
+        if not isinstance(label, str | None):
+            raise ValueError(f"{path}: holds Parquet files, of which one column has the classes; name it by label=.")
+        listing = _parquet.listing(path, files, _parquet.Columns(image, label, client), parts)
     else:
-        _refuse(path, "image files", **columns._asdict())
-        listing = _folders.listing(path, layout, parts)
+        columns = _label_tables.Columns(label, client, part)
+        listing = _sources.listing(path, _sources.Asked(layout, parts, image, columns, labels, masks))
+    if not _has_masks(listing):
+        _sources.refuse(path, "images without masks", ignore=ignore)
     for note in listing.notes:
         messages.warn(messages.DoubtfulData, f"{path}: {note}")
-    return decoded(listing, side, channels)
+    return decoded(listing, side, channels, bits=bits, ignored=ignored)
 
 
-def decoded(listing: Listing, side: int | None = None, channels: int | None = None) -> Images:
+def decoded(
+    listing: Listing,
+    side: int | None = None,
+    channels: int | None = None,
+    *,
+    bits: int | None = None,
+    ignored: set[int] | None = None,
+) -> Images:
     """Decodes the images of both parts, which get one shape.
 
     Args:
       listing: the examples, in the order of their clients.
       side: as in `read_images`.
       channels: as in `read_images`.
+      bits: as in `read_images`.
+      ignored: the values of masks that are no class; by default as in `read_images`.
 
     Returns:
       The data set.
     """
-    x = _pixels.decode([example.picture for example in listing.train + listing.test], side, channels)
+    both, count = listing.train + listing.test, len(listing.train)
+    x, bits = _pixels.decode([example.picture for example in both], side, channels, bits)
+    legend = _masks.legend([example.label for example in both], ignored) if _has_masks(listing) else None
+    decoding = _Decoding(x.shape[1:], side, bits, legend, len(listing.clients))
+    train = _labelled(listing.train, x[:count], decoding)
+    test = _labelled(listing.test, x[count:], decoding) if listing.test else None
+    images = Images(train, test, legend.classes if legend else listing.classes, listing.clients)
+    images.parts = listing.parts
+    if listing.validation:
+        images._read_validation = functools.partial(_validation, listing.validation, decoding)
+    return images
 
-    def part(examples: list[Example], pixels: np.ndarray) -> Split | Population:
-        arrays = {"x": pixels, "y": np.array([example.label for example in examples], np.int32)}
-        if not listing.clients:
-            return arrays
-        size = np.bincount([example.client for example in examples], minlength=len(listing.clients))
-        return population(arrays, size, allow_empty=True)
 
-    count = len(listing.train)
-    test = part(listing.test, x[count:]) if listing.test else None
-    return Images(part(listing.train, x[:count]), test, listing.classes, listing.clients)
+def _has_masks(listing: Listing) -> bool:
+    return isinstance(listing.train[0].label, _pixels.Picture)
+
+
+def _labelled(examples: Sequence[Example], x: np.ndarray, decoding: _Decoding) -> Split | Population:
+    labels = [example.label for example in examples]
+    if decoding.legend is None:
+        y = np.array(labels, np.int32)
+    else:
+        height, width, _ = decoding.shape
+        y = _masks.decode(labels, decoding.legend, (height, width), resizes=decoding.side is not None)
+    if not decoding.num_clients or any(example.client < 0 for example in examples):
+        return {"x": x, "y": y}
+    size = np.bincount([example.client for example in examples], minlength=decoding.num_clients)
+    return population({"x": x, "y": y}, size, allow_empty=True)
+
+
+def _validation(examples: Sequence[Example], decoding: _Decoding) -> Split | Population:
+    pictures = [example.picture for example in examples]
+    x, _ = _pixels.decode(pictures, decoding.side, decoding.shape[-1], decoding.bits)
+    if x.shape[1:] != decoding.shape:
+        raise ValueError(f"{pictures[0].name}: has another size than the training images; give side= to resize all.")
+    return _labelled(examples, x, decoding)
 
 
 def _parquet_files(path: Path) -> list[Path]:
@@ -169,16 +259,14 @@ def _parquet_files(path: Path) -> list[Path]:
     return [path]
 
 
-def _refuse(path: Path, kind: str, **options: Any) -> None:
-    for name, value in options.items():
-        if value is not None:
-            raise ValueError(f"{path}: holds {kind}, to which {name}={value!r} does not apply; leave it out.")
-
-
 def _of_pfllib(folder: Path, side: int | None, channels: int | None) -> Images:
     train, test = pfllib.read_bytes(folder, side, channels)
     largest = max(int(np.asarray(part.examples["y"]).max(initial=0)) for part in (train, test) if part is not None)
     if largest >= _parquet.MOST_CLASSES:
         raise ValueError(f"{folder}: its labels go up to {largest}; count classes from 0, or use data.read_pfllib.")
     classes = [str(number) for number in range(largest + 1)]
-    return Images(train, test, classes, [str(number) for number in range(len(train.size))])
+    images = Images(train, test, classes, [str(number) for number in range(len(train.size))])
+    images.parts = (Part("train", "train", int(train.size.sum())),)
+    if test is not None:
+        images.parts += (Part("test", "test", int(test.size.sum())),)
+    return images

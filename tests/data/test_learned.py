@@ -81,7 +81,7 @@ def test_a_prompt_opens_the_reasoning_if_the_template_does(tmp_path):
 def test_a_completion_or_a_weight_chooses_among_the_answers(tmp_path):
     tokenizer, messages = chat_model(tmp_path, TEMPLATES["headers"]), chat("q", "x", "q", "y")
     assert learned(tokenizer, messages[:3], messages[3:]) == learned(tokenizer, "q", messages[3:]) == ["y<end>"]
-    assert learned(tokenizer, messages[:3], "y") == ["x<end>", "y<end>"]
+    assert learned(tokenizer, messages[:3], "y") == ["y<end>"]
     assert learned(tokenizer, [*messages[:3], messages[3] | {"weight": 0}]) == ["x<end>"]
 
 

@@ -2,11 +2,13 @@
 
 import io
 import json
+import tracemalloc
 
 import pytest
 from PIL import Image
 
 from jfed import data
+from jfed.data._images import _pixels
 
 pa = pytest.importorskip("pyarrow")
 pq = pytest.importorskip("pyarrow.parquet")
@@ -154,3 +156,26 @@ def test_a_pointer_of_git_lfs_is_named_with_its_fix(tmp_path):
     (tmp_path / "train.parquet").write_text("version https://git-lfs.github.com/spec/v1\n")
     with pytest.raises(ValueError, match="train.parquet: is no Parquet file.*git lfs pull"):
         data.read_images(tmp_path)
+
+
+def test_a_file_that_may_be_a_test_part_is_not_trained_on_in_silence(tmp_path):
+    for value, name in enumerate(["a/trainset", "a/testset", "b/mnisttrain", "b/mnisttest"]):
+        put(tmp_path / f"{name}.parquet", [value], label=[0])
+    assert rows(data.read_images(tmp_path / "a").test) == ([1], [0])
+    with pytest.warns(UserWarning, match="'mnisttest' is trained on"):
+        data.read_images(tmp_path / "b")
+    assert rows(data.read_images(tmp_path / "b", train="mnisttrain", test="mnisttest").test) == ([3], [0])
+
+
+def test_only_a_few_encoded_images_are_in_memory_at_a_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(_pixels, "_IMAGES_A_TASK", 1)
+    count, size = 250, 40_000
+    path = put(tmp_path / "a.parquet", [png(value) + bytes(size) for value in range(count)], label=[0] * count)
+    data.read_images(put(tmp_path / "b.parquet", [0], label=[0]))  # imports take memory too
+    tracemalloc.start()
+    try:
+        train = data.read_images(path).train
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert rows(train)[0] == list(range(count)) and peak < count * size / 2

@@ -2,6 +2,7 @@
 
 import io
 import os
+import pickle
 import re
 import struct
 import unicodedata
@@ -36,9 +37,10 @@ def rows(images, part):
     """Each image of `tree` as "number client/class"."""
     if part is None:
         return None
-    examples = part.examples if images.clients else part
+    has_clients = not isinstance(part, dict)
+    examples = part.examples if has_clients else part
     assert examples["x"].dtype == np.uint8 and examples["y"].dtype == np.int32
-    owners = [f"{images.clients[i]}/" for i in data.owner(part)] if images.clients else [""] * len(examples["y"])
+    owners = [f"{images.clients[i]}/" for i in data.owner(part)] if has_clients else [""] * len(examples["y"])
     found = zip(np.asarray(examples["x"]), owners, examples["y"].tolist(), strict=True)
     return ", ".join(f"{x[0, 0, 0]} {owner}{images.classes[y]}" for x, owner, y in found)
 
@@ -69,8 +71,18 @@ def pixels(root, **options):
         ("train/p/a/0.png train/q/a/0.png train/q/b/0.png test/q/b/0.png", "0 p/a, 1 q/a, 2 q/b", "3 q/b"),
         ("p/train/a/0.png q/train/a/0.png q/train/b/0.png q/test/b/0.png", "0 p/a, 1 q/a, 2 q/b", "3 q/b"),
         ("a/train/0.png b/train/0.png b/test/0.png", "0 a, 1 b", "2 b"),
+        ("TrainingSet/a/0.png TrainingSet/b/0.png TestSet/b/0.png", "0 a, 1 b", "2 b"),
+        ("traindata/a/0.png traindata/b/0.png valset/b/0.png", "0 a, 1 b", "2 b"),
+        ("BulletTrain/0.png FreightTrain/0.png TestTube/0.png", "0 BulletTrain, 1 FreightTrain, 2 TestTube", None),
+        ("p/Train/a/0.png q/train/b/0.png q/train/a/0.png q/test/b/0.png", "0 p/a, 2 q/a, 1 q/b", "3 q/b"),
+        ("mask/0.png no_mask/0.png", "0 mask, 1 no_mask", None),
+        ("p/a/0.png q/a/0.png q/b/0.png test/b/0.png", "0 p/a, 1 q/a, 2 q/b", "3 b"),
+        ("train/p/a/0.png train/q/a/0.png train/q/b/0.png val/b/0.png", "0 p/a, 1 q/a, 2 q/b", "3 b"),
+        ("p/train/a/0.png q/train/a/0.png q/train/b/0.png test/b/0.png", "0 p/a, 1 q/a, 2 q/b", "3 b"),
+        ("s/c/p/a/0.png s/c/q/a/0.png s/c/q/b/0.png s/global_test/b/0.png", "0 p/a, 1 q/a, 2 q/b", "3 b"),
     ],
 )
+@pytest.mark.filterwarnings("error")
 def test_a_usual_layout_is_recognised(tmp_path, paths, train, test):
     assert read(tree(tmp_path, paths)) == (train, test)
 
@@ -127,7 +139,7 @@ def test_a_layout_may_have_classes_above_clients(tmp_path):
         ("train/0.png test/0.png", {}, "lie in no folder of a class"),
         ("data/0.png", {}, "only class would be 'data'"),
         ("a/0.png b/x/0.png", {}, "as deep as b/x, but also in a"),
-        ("train/p/a/0.png train/q/a/0.png test/a/0.png", {}, "as deep as p/a, but also in a"),
+        ("train/p/a/0.png train/q/a/0.png test/b/0.png", {}, "as deep as p/a, but also in b"),
         ("p_train/a/0.png q_train/a/0.png", {}, "choose one, as in train='p_train'"),
         ("train/a/0.png test/a/0.png", {"test": "val"}, "test='val' is no part"),
         ("train/a/0.png test/a/0.png", {"train": "test", "test": "test"}, "are both 'test'"),
@@ -178,6 +190,35 @@ def test_stray_files_are_passed_over_but_no_image_whatever_its_name(tmp_path):
     for name in (".DS_Store", "a/Thumbs.db", "a/._0.jpg", "README", "b/b_boxes.txt", "b/desktop.ini"):
         (tmp_path / name).write_bytes(b"P1 is the first patient\0")
     assert read(tmp_path) == ("0 a, 1 a, 2 b, 3 b", None)
+
+
+@pytest.mark.parametrize("name", ["holdout", "XrayTest", "eval_set"])
+def test_a_client_that_is_named_like_a_test_part_gets_a_warning_and_can_be_one(tmp_path, name):
+    tree(tmp_path, f"p/a/0.png q/a/0.png q/b/0.png {name}/b/0.png")
+    with pytest.warns(UserWarning, match=f"'{name}' is trained on.*test="):
+        read(tmp_path)
+    assert read(tmp_path, test=name) == ("0 p/a, 1 q/a, 2 q/b", "3 b")
+
+
+@pytest.mark.parametrize("other", ["Sea_lion", "sea_lion ", "sea lion", "SeaLion", "\uff53ea_lion"])
+@pytest.mark.parametrize("kind, path", [("classes", "{}/p/{}/0.png"), ("clients", "{}/{}/a/0.png")])
+def test_two_spellings_of_a_name_get_a_warning(tmp_path, other, kind, path):
+    for part, name in (("train", "sea_lion"), ("train", "x"), ("test", other), ("test", "x")):
+        put(tmp_path / path.format(part, name), COLOURS)
+    with pytest.warns(UserWarning, match=f"are read as two {kind}"):
+        data.read_images(tmp_path, layout="part/client/class")
+
+
+def test_the_parts_are_named_and_validation_changes_nothing_in_the_others(tmp_path):
+    tree(tmp_path, "train/b/0.png train/c/0.png test/b/0.png val/c/0.png extra/b/0.png new/0.png")
+    put(tmp_path / "val/a/0.png", np.full((2, 3, 3), 9, np.uint8))
+    with pytest.warns(UserWarning, match="left out"):
+        images = pickle.loads(pickle.dumps(data.read_images(tmp_path)))
+    left_out = ("extra", "left out", 1), ("new", "left out", 1)
+    assert images.parts == (*left_out, ("test", "test", 1), ("train", "train", 2), ("val", "validation", 2))
+    assert images.classes == ["b", "c"] and images.validation["y"].tolist() == [-100, 1]
+    assert images.validation["x"][:, 0, 0].tolist() == [[9], [3]]
+    assert data.Images(*images).validation is None
 
 
 def test_a_name_is_one_class_however_its_accents_are_stored(tmp_path):
@@ -238,6 +279,35 @@ def palette():
 def test_every_mode_gives_the_colour_that_a_viewer_shows_on_white(tmp_path, image, options, colour):
     put(tmp_path / "a/0.png", image, **options)
     assert pixels(tmp_path).ravel().tolist() == colour
+
+
+def test_a_white_drawing_on_a_clear_ground_stays_visible(tmp_path):
+    put(tmp_path / "a/0.png", np.array([[[255, 255], [255, 0]]], np.uint8))
+    assert pixels(tmp_path).ravel().tolist() == [255, 0]
+
+
+@pytest.mark.parametrize("bits", [8, 10, 12, 14, 16])
+def test_all_16_bit_images_get_the_scale_of_the_bits_in_use(tmp_path, bits):
+    put(tmp_path / "a/0.png", np.array([[7, 2**bits // 8]], np.uint16), transparency=7)
+    put(tmp_path / "a/1.png", np.array([[0, 2**bits - 1]], np.uint16))
+    assert pixels(tmp_path).ravel().tolist() == [255, 32, 0, 255]
+
+
+def test_one_bright_pixel_that_darkens_all_images_is_named_and_can_be_clipped(tmp_path):
+    put(tmp_path / "a/0.png", np.array([[1600]], np.uint16))
+    put(tmp_path / "a/1.png", np.array([[0x8000]], np.uint16))
+    with pytest.warns(UserWarning, match="0.png are nearly black, since .*1.png needs 16 bits"):
+        pixels(tmp_path)
+    assert pixels(tmp_path, bits=12).ravel().tolist() == [100, 255]
+
+
+def test_colours_of_12_bits_keep_all_their_levels(tmp_path):
+    lines = b"".join(b"\0" + line.tobytes() for line in (COLOURS.astype(int) * 16).astype(">u2"))
+    chunks = [b"IHDR" + struct.pack(">II5B", 6, 4, 16, 2, 0, 0, 0), b"IDAT" + zlib.compress(lines), b"IEND"]
+    framed = (struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/0.png").write_bytes(b"\x89PNG\r\n\x1a\n" + b"".join(framed))
+    np.testing.assert_array_equal(pixels(tmp_path)[0], COLOURS)
 
 
 def test_pixels_whose_range_is_unknown_are_refused(tmp_path):

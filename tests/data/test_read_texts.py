@@ -11,6 +11,7 @@ import pytest
 import tiny
 
 from jfed import data
+from jfed.data._tables import _limits
 
 ROWS = [{"who": "ann", "text": "to be,\nor"}, {"who": "bob", "text": "not"}, {"who": "ann", "text": "12"}]
 
@@ -146,3 +147,31 @@ def test_minus_a_hundred_is_no_class():
 def test_a_chat_template_cannot_reach_python(tmp_path):
     with pytest.raises(ValueError, match="the chat template failed.*unsafe"):
         with_template(tmp_path, "{{ messages.__class__.__mro__ }}").encode([{"role": "user", "content": "a"}])
+
+
+@pytest.mark.parametrize("lost", ["cy/1.json", "ann/2.text", "cy.txt.gz", "broken", "ann/loop"])
+def test_linked_clients_are_read_and_what_is_left_out_is_named(tmp_path, lost):
+    links = {"bob": "../elsewhere", "broken": "nowhere", "ann/loop": ".."}
+    for name in ("ann/1.txt", "../elsewhere/1.txt", "bob", lost):
+        path = tmp_path / "texts" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if name in links:
+            path.symlink_to(links[name])
+        else:
+            path.write_text("to")
+    with pytest.warns(UserWarning, match=f"1 files or links are left out.*{lost}"):
+        texts = data.read_texts(tmp_path / "texts", tokenizer(), length=4)
+    assert texts.clients == ["ann", "bob"] and texts.owner.tolist() == [0, 1]
+
+
+def test_whole_labels_that_a_file_writes_with_a_point_are_sorted_as_numbers(tmp_path):
+    (tmp_path / "a.csv").write_text("text,y\na,1.0\nb,10.0\nc,2.0\nd,-100.0\n")
+    texts = data.read_texts(tmp_path / "a.csv", tokenizer(), length=4, label="y")
+    assert texts.examples["y"].tolist() == [0, 2, 1, -100]
+
+
+def test_a_text_file_past_the_limit_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(_limits, "TEXT_FILE", 4)
+    (tmp_path / "ann.txt").write_text("to be")
+    with pytest.raises(ValueError, match="ann.txt: it has more than 4 bytes"):
+        data.read_texts(tmp_path, tokenizer(), length=4)

@@ -2,13 +2,16 @@
 
 import os
 import unicodedata
-from collections.abc import Collection, Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from jfed._storage import _files
-from jfed.data._images import _listing, _pixels
-from jfed.data._images._listing import Example, Listing, Parts
+from jfed._training import _labels
+from jfed.data._images import _listing, _pixels, _words
+from jfed.data._images._listing import Entry, Listing, Parts
+from jfed.data._tables import _limits
 
 Folders = tuple[str, ...]
 """The names of the folders from the root to an image."""
@@ -16,7 +19,7 @@ Folders = tuple[str, ...]
 ANNOTATIONS = "val_annotations.txt"
 
 # Files with these endings must be decoded, so that one that is damaged or in a foreign format is reported.
-_ENDINGS = {
+ENDINGS = {
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".bmp", ".gif", ".tif", ".tiff", ".webp"),
     *(".ppm", ".pgm", ".pbm", ".pnm", ".jp2", ".avif", ".heic", ".heif", ".jxl", ".dcm", ".tga", ".exr"),
 }
@@ -24,72 +27,75 @@ _FOLDERS_OF_TOOLS = {"__MACOSX", "@eaDir", ".AppleDouble", ".ipynb_checkpoints",
 _LEVELS = ("part", "client", "class")
 
 
-class _File(NamedTuple):
+class File(NamedTuple):
+    """An image file."""
+
     folders: Folders
     path: Path
 
+    @property
+    def picture(self) -> _pixels.Picture:
+        """The image to decode."""
+        return _pixels.Picture(str(self.path), self.path)
 
-def listing(root: Path, layout: str | None, asked: Parts) -> Listing:
-    """Lists the images below a folder.
+
+def files_in(root: Path) -> tuple[list[File], list[str]]:
+    """The images below a folder in sorted order, and a warning if some may be missing."""
+    lost: list[Path] = []
+    files = list(_walk(root, (), (root.resolve(),), lost))
+    if not files:
+        raise ValueError(f"{root}: holds no images; unpack archives, and name the folder with a folder for each class.")
+    if lost:
+        return files, [f"{len(lost)} broken links or hidden folders of images are left out, such as {lost[0]}"]
+    return files, []
+
+
+def of_files(root: Path, files: Sequence[File], layout: str | None, asked: Parts) -> Listing:
+    """Lists images whose folders are their classes.
 
     Args:
-      root: the folder.
+      root: the folder of the data set.
+      files: the images below it.
       layout: as in `read_images`; None finds it.
       asked: the parts that the user chose.
 
     Returns:
       Examples in the order of their clients, classes and paths.
     """
-    levels = None if layout is None else _parsed(layout)
-    lost: list[Path] = []
-    files = list(_walk(root, (), (root.resolve(),), lost))
-    if not files:
-        raise ValueError(f"{root}: holds no images; unpack archives, and name the folder with a folder for each class.")
-    levels = levels or _guessed(root, {file.folders for file in files}, asked)
-    if "part" not in levels and asked != Parts():
-        raise ValueError(f"{root}: has no parts for train= or test= to choose; its layout is {'/'.join(levels)!r}.")
-
-    def name(file: _File, level: str) -> str:
-        return dict(zip(levels, file.folders, strict=False)).get(level, "")
-
-    labelled = [file for file in files if len(file.folders) >= len(levels)]
-    loose = [file for file in files if len(file.folders) < len(levels)]
+    levels, meanings = _meanings(root, {file.folders for file in files}, layout, asked)
+    spelled = "/".join(levels)
+    named = ((file.picture, meanings[file.folders]) for file in files)
+    entries = [
+        Entry(image, own.get("part", _listing.WHOLE), own.get("client", ""), own.get("class")) for image, own in named
+    ]
+    labelled = sorted((entry for entry in entries if entry.label), key=lambda entry: entry.label)
     if not labelled:
         raise ValueError(
             f"{root}: images such as {files[0].path} lie in no folder of a class; make a folder for each class, or "
-            f"give another layout= than {'/'.join(levels)!r}."
+            f"give another layout= than {spelled!r}."
         )
-    parts = Parts("", None)
-    notes: list[str] = []
-    if "part" in levels:
-        with_labels = {name(file, "part") for file in labelled}
-        without = {name(file, "part") for file in loose} - with_labels - {""}
-        parts, notes = _listing.choose(root, with_labels, without, asked)
-        loose = [file for file in loose if name(file, "part") not in without]
-    if loose:
-        notes.append(f"{len(loose)} images in no folder of a class are left out, such as {loose[0].path}")
-    if lost:
-        notes.append(f"{len(lost)} broken links or hidden folders of images are left out, such as {lost[0]}")
-
-    train, test = ([file for file in labelled if name(file, "part") == part] for part in parts)
-    classes, clients = (_numbered({name(file, level) for file in train + test}) for level in ("class", "client"))
-
+    with_labels = {entry.part for entry in labelled} | {_listing.WHOLE}
+    unlabelled = Counter(entry.part for entry in entries if entry.part not in with_labels)
+    choice = _listing.choose(root, labelled, unlabelled, asked)
+    classes = _numbered({entry.label for entry in choice.used(labelled)})
     if layout is None and len(classes) == 1:
         raise ValueError(
             f"{root}: its only class would be {next(iter(classes))!r}; name the folder with a folder for each class, "
-            f"or give layout={'/'.join(levels)!r} if there is one class."
+            f"or give layout={spelled!r} if there is one class."
         )
-    if test and {name(file, "class") for file in train}.isdisjoint(name(file, "class") for file in test):
+    found = _listing.numbered(labelled, choice, list(classes), lambda name: classes.get(name, _labels.NO_LABEL))
+
+    notes, parts = found.notes, choice.names
+    if loose := [entry for entry in entries if not entry.label and entry.part in with_labels]:
+        notes.append(f"{len(loose)} images in no folder of a class are left out, such as {loose[0].picture.name}")
+    if found.test and {one.label for one in found.train}.isdisjoint(one.label for one in found.test):
         notes.append(f"no class of {parts.test!r} is in {parts.train!r}; name their folders alike if they are the same")
-
-    def example(file: _File) -> Example:
-        picture = _pixels.Picture(str(file.path), file.path)
-        return Example(picture, classes[name(file, "class")], clients[name(file, "client")])
-
-    def examples(part: list[_File]) -> list[Example]:
-        return sorted(map(example, part), key=lambda one: (one.client, one.label))
-
-    return Listing(examples(train), examples(test), list(classes), list(clients) if "client" in levels else [], notes)
+    may_be_parts = len(classes) == 2 and any("train" in name.lower() for name in classes)
+    doubtful = _words.maybe_held_out(found.clients + (found.classes if may_be_parts else []))
+    if doubtful and layout is None and not found.test:
+        fix = f"name the test part by test= and a training part by train=, or give layout={spelled!r} if it is none"
+        notes.append(f"{doubtful[0]!r} is trained on, but is named like a test part; {fix}")
+    return found
 
 
 def annotations(text: bytes) -> dict[str, str]:
@@ -102,7 +108,7 @@ def _numbered(names: Collection[str]) -> dict[str, int]:
     return {name: number for number, name in enumerate(sorted(names))}
 
 
-def _walk(folder: Path, names: Folders, above: tuple[Path, ...], lost: list[Path]) -> Iterator[_File]:
+def _walk(folder: Path, names: Folders, above: tuple[Path, ...], lost: list[Path]) -> Iterator[File]:
     """Yields the images below a folder, in sorted order.
 
     Args:
@@ -114,7 +120,7 @@ def _walk(folder: Path, names: Folders, above: tuple[Path, ...], lost: list[Path
     images, subfolders = _entries(folder, lost)
     # A link to a folder that holds this one would never end.
     subfolders = [path for path in subfolders if not any(one.is_relative_to(path.resolve()) for one in above)]
-    below: dict[Path, list[_File]] = {}
+    below: dict[Path, list[File]] = {}
     for path in subfolders:
         # macOS stores an accent apart from its letter, and other systems do not.
         own_name = unicodedata.normalize("NFC", path.name)
@@ -123,11 +129,11 @@ def _walk(folder: Path, names: Folders, above: tuple[Path, ...], lost: list[Path
             lost.append(path)
         elif found:
             below[path] = found
-    files = [_File(names, path) for path in images]
+    files = [File(names, path) for path in images]
     for path, found in below.items():
-        is_repeated = path.name == folder.name and _listing.is_part(path.name)
+        is_repeated = path.name == folder.name and _words.is_part(path.name)
         if len(below) == 1 and (path.name.lower() == "images" or is_repeated):
-            found = [_File((*names, *file.folders[len(names) + 1 :]), file.path) for file in found]
+            found = [File((*names, *file.folders[len(names) + 1 :]), file.path) for file in found]
         files += found
     if (folder / ANNOTATIONS).is_file():
         files = _annotated(files, names, folder / ANNOTATIONS)
@@ -144,25 +150,76 @@ def _entries(folder: Path, lost: list[Path]) -> tuple[list[Path], list[Path]]:
         if path.is_dir():
             subfolders.append(path)
         elif path.is_file():
-            if path.suffix.lower() in _ENDINGS or _pixels.is_image(path):
+            if path.suffix.lower() in ENDINGS or _pixels.is_image(path):
                 images.append(path)
         elif path.is_symlink():
             lost.append(path)
     return images, subfolders
 
 
-def _annotated(files: list[_File], names: Folders, table: Path) -> list[_File]:
+def _annotated(files: list[File], names: Folders, table: Path) -> list[File]:
     """Gives the images that lie in no folder of a class the class that Tiny-ImageNet's table has for them."""
+    _limits.check_text_file(table, _limits.DOCUMENT)
     classes = annotations(_files.content(table))
     labelled = []
     for file in files:
         if file.folders != names:
             labelled.append(file)
         elif file.path.name in classes:
-            labelled.append(_File((*names, classes[file.path.name]), file.path))
+            labelled.append(File((*names, classes[file.path.name]), file.path))
         else:
             raise ValueError(f"{table}: has no line for {file.path}; add its name and class, or remove the image.")
     return labelled
+
+
+def _meanings(
+    root: Path, folders: set[Folders], layout: str | None, asked: Parts
+) -> tuple[list[str], dict[Folders, dict[str, str]]]:
+    """The levels, and the "part", "client" and "class" of the images in each folder, as far as they have them."""
+    levels, common = _with_common_test(root, folders, layout, asked) or (_levels(root, folders, layout, asked), set())
+    if "part" not in levels and not common and asked != Parts():
+        raise ValueError(f"{root}: has no parts for train= or test= to choose; its layout is {'/'.join(levels)!r}.")
+    meanings = {names: dict(zip(("part", "class"), names[-2:], strict=True)) for names in common}
+    for names in folders - common:
+        meanings[names] = dict(zip(levels, names, strict=False))
+        if len(names) < len(levels):
+            meanings[names].pop("class", None)
+    if "part" in levels and {"client", "class"}.intersection(levels[: levels.index("part")]):
+        # Each site names its own folders, so north/Test and south/test are one part.
+        spelled = {_words.spelling(name): name for name in asked if name}
+        for own in (meanings[names] for names in sorted(folders) if "part" in meanings[names]):
+            own["part"] = spelled.setdefault(_words.spelling(own["part"]), own["part"])
+    return levels, meanings
+
+
+def _levels(root: Path, folders: set[Folders], layout: str | None, asked: Parts) -> list[str]:
+    return _guessed(root, folders, asked) if layout is None else _parsed(layout)
+
+
+def _with_common_test(
+    root: Path, folders: set[Folders], layout: str | None, asked: Parts
+) -> tuple[list[str], set[Folders]] | None:
+    """If clients lie beside test/CLASS, returns their levels and the held-out folders that belong to no client."""
+    top = len(os.path.commonprefix(sorted(folders - {()})))
+    shallow = {names[top] for names in folders if len(names) == top + 2}
+    held_out = shallow & {asked.test, asked.validation}
+    if held_out or layout is None or "part" in _parsed(layout):
+        held_out |= {name for name in shallow if _words.is_only(name, _words.TEST | _words.VALIDATION)}
+    common = {names for names in folders if len(names) == top + 2 and names[top] in held_out}
+    if not common:
+        return None
+    try:
+        levels = _levels(root, folders - common, layout, asked)
+    except ValueError:
+        return None
+    others = [dict(zip(levels, names, strict=False)) for names in folders - common if len(names) >= len(levels)]
+    parts = {one["part"] for one in others if "part" in one}
+    has_own_test = asked.test not in held_out and any(_words.has(part, _words.TEST) for part in parts)
+    may_be_a_client = not parts and asked == Parts() and {name.lower() for name in held_out} == {"val"}
+    if "client" not in levels or has_own_test or may_be_a_client or parts & held_out:
+        return None
+    shares_classes = {one["class"] for one in others} & {names[-1] for names in common}
+    return (levels, common) if shares_classes else None
 
 
 def _parsed(layout: str) -> list[str]:
@@ -187,7 +244,7 @@ def _guessed(root: Path, folders: set[Folders], asked: Parts) -> list[str]:
         folders = {names[1:] for names in folders} - {()}
     part = next((depth for depth in (0, 1) if _are_parts(folders, depth, asked)), None)
     if part is not None:
-        chosen = [names for names in folders if len(names) > part and _is_known(names[part], asked)]
+        chosen = [names for names in folders if len(names) > part and asked.knows(names[part])]
         folders = {names[:part] + names[part + 1 :] for names in chosen} - {()}
     if part == 1 and max(map(len, folders)) > 1:  # CLIENT/test may hold images without labels
         folders = {names for names in folders if len(names) > 1}
@@ -202,7 +259,7 @@ def _guessed(root: Path, folders: set[Folders], asked: Parts) -> list[str]:
         shortest, longest = (pick(sorted(folders), key=len) for pick in (min, max))
         cause = f"images lie as deep as {'/'.join(longest)}"
         cause += f", but also in {'/'.join(shortest)}" if len(depths) > 1 else ""
-    elif parts := sorted({client for client, _ in folders if _listing.is_part(client)}):
+    elif parts := sorted({client for client, _ in folders if _words.is_part(client)}):
         cause = f"{parts[0]} may be a client or a part (which train= and test= name)"
     elif len({name for _, name in folders}) == len(folders):
         cause = f"no two folders have a subfolder of the same name, as in {'/'.join(min(folders))}"
@@ -215,17 +272,13 @@ def _guessed(root: Path, folders: set[Folders], asked: Parts) -> list[str]:
     )
 
 
-def _is_known(name: str, asked: Parts) -> bool:
-    return name in asked or _listing.is_part(name)
-
-
 def _are_parts(folders: set[Folders], depth: int, asked: Parts) -> bool:
     """Whether the folders at a depth are parts. One named "train" does not suffice: CIFAR-100 has such a class."""
     names = {one[depth] for one in folders if len(one) > depth}
-    train = {name for name in names if name == asked.train or _listing.is_train(name)}
+    train = {name for name in names if name == asked.train or _words.is_train(name)}
     if not train:
         return False
-    if asked.train in names or all(_is_known(name, asked) for name in names):
+    if asked.train in names or all(asked.knows(name) for name in names):
         return True
     has_subfolders = any(len(one) > depth + 1 and one[depth] in train for one in folders)
-    return has_subfolders and any(_is_known(name, asked) for name in names - train)
+    return has_subfolders and any(asked.knows(name) for name in names - train)

@@ -1,22 +1,41 @@
-"""What folders and Parquet files of images have in common: a list of examples, and parts such as train and test."""
+"""What all sources of images have in common: a list of examples, and parts such as train and test."""
 
-import re
-from collections.abc import Collection
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
 
+from jfed.data._images import _words
 from jfed.data._images._pixels import Picture
 
-_TRAIN = {"train", "training"}
-_TEST = {"test", "testing"}
-_VALIDATION = {"val", "valid", "validation"}
+Role = Literal["train", "test", "validation", "left out"]
+
+WHOLE = "."
+"""The name of the training part if no folder, file or column names it."""
+
+
+class Part(NamedTuple):
+    """A part of a data set, and what became of it."""
+
+    name: str  # of its folder or files, or in a table's column; "." for the images outside all named parts
+    role: Role
+    images: int  # their number
+
+
+class Entry(NamedTuple):
+    """An image, with the names that its source gives it."""
+
+    picture: Picture
+    part: str
+    client: str  # "" for none
+    label: Any  # as the source has it
 
 
 class Example(NamedTuple):
     """An image that is not decoded yet."""
 
     picture: Picture
-    label: int
-    client: int  # 0 if there are no clients
+    label: Any  # the number of a class, a 0 or 1 for each class, or the `Picture` of a mask
+    client: int  # -1 for none
 
 
 class Listing(NamedTuple):
@@ -26,74 +45,124 @@ class Listing(NamedTuple):
     test: list[Example]
     classes: list[str]
     clients: list[str]
-    notes: list[str]  # on images that are left out, for warnings
+    notes: list[str]  # on images that are left out, and on doubtful names, for warnings
+    validation: Sequence[Example] = ()
+    parts: tuple[Part, ...] = ()
 
 
 class Parts(NamedTuple):
-    """The names of the training part and the test part, where they are known."""
+    """The names of the training, test and validation parts, where they are known."""
 
     train: str | None = None
     test: str | None = None
+    validation: str | None = None
+
+    def knows(self, name: str) -> bool:
+        """Whether a name is one of these, or the usual name of a part."""
+        return name in self or _words.is_part(name)
 
 
-def is_train(name: str) -> bool:
-    """Whether a name is that of a training part.
+class Choice(NamedTuple):
+    """The parts that are read, the role of all parts, and warnings of those that the user may miss."""
 
-    >>> is_train("Training"), is_train("seg_train"), is_train("trainers")
-    (True, True, False)
-    """
-    return _has_word(name, _TRAIN)
+    names: Parts
+    parts: tuple[Part, ...]
+    notes: list[str]
 
-
-def is_held_out(name: str) -> bool:
-    """Whether a name is that of a test or validation part."""
-    return _has_word(name, _TEST | _VALIDATION)
+    def used(self, entries: Sequence[Entry]) -> list[Entry]:
+        """The entries of the training and test parts, which alone decide the classes and clients."""
+        return [entry for entry in entries if entry.part in (self.names.train, self.names.test)]
 
 
-def is_part(name: str) -> bool:
-    """Whether a name is that of a training, test or validation part."""
-    return is_train(name) or is_held_out(name)
-
-
-def choose(
-    where: object, labelled: Collection[str], unlabelled: Collection[str], asked: Parts
-) -> tuple[Parts, list[str]]:
-    """Chooses the training part and the test part.
+def choose(where: object, entries: Sequence[Entry], unlabelled: Mapping[str, int], asked: Parts) -> Choice:
+    """Chooses the training, test and validation parts.
 
     Args:
       where: the source, for messages.
-      labelled: the names of the parts that have labels.
-      unlabelled: the names of the other parts.
+      entries: the images of the parts that have labels.
+      unlabelled: the number of images in each other part.
       asked: the user's choice.
 
     Returns:
-      The choice, and a note if parts are left out that the user may miss.
+      The choice.
     """
-    names = sorted(labelled)
-    for option, name in asked._asdict().items():
-        if name is not None and name not in names:
-            raise ValueError(f"{where}: {option}={name!r} is no part with labels; those are {names}.")
-    if asked.train is not None and asked.train == asked.test:
-        raise ValueError(f"{where}: train= and test= are both {asked.train!r}; name two of {names}.")
+    sizes = Counter(entry.part for entry in entries)
+    names = sorted(sizes)
+    _check(where, names, asked)
 
-    def only(option: str, words: set[str], taken: str | None) -> str | None:
-        found = [name for name in names if _has_word(name, words) and name != taken]
+    def named(words: frozenset[str], *taken: str | None) -> list[str]:
+        found = [name for name in names if _words.has(name, words) and name not in (*asked, *taken)]
+        return [name for name in found if words.intersection(_words.of(name))] or found  # "test" before "testset"
+
+    def only(option: str, found: list[str]) -> str | None:
         if len(found) > 1:
             raise ValueError(f"{where}: {found} may all be the {option} part; choose one, as in {option}={found[0]!r}.")
         return found[0] if found else None
 
-    train = asked.train or only("train", _TRAIN, asked.test)
-    if train is None:
+    train = asked.train or only("train", named(_words.TRAIN)) or WHOLE
+    if train not in names:
         raise ValueError(f"{where}: no training part has labels; name one of the parts {names} by train=.")
-    test = asked.test or only("test", _TEST, train) or only("test", _VALIDATION, train)
+    test = asked.test or only("test", named(_words.TEST, train) or named(_words.VALIDATION, train))
+    spare = named(_words.VALIDATION, train, test)
+    validation = asked.validation or (spare[0] if len(spare) == 1 else None)
+
     notes = []
-    if asked.test is None and (others := [name for name in names if name not in (train, test)]):
-        notes.append(f"the parts {others} are left out, and the test part is {test!r}; choose it by test=")
+    if asked.test is None and (others := [name for name in names if name not in (train, test, asked.validation)]):
+        fix = "choose it by test=" + (f", or give validation={validation!r}" if validation in others else "")
+        notes.append(f"the parts {others} are left out, and the test part is {test!r}; {fix}")
     # A test part without labels beside a validation part is how benchmarks are published.
-    if missed := sorted(name for name in unlabelled if test is None or not is_held_out(name)):
+    if missed := sorted(name for name in unlabelled if test is None or not _words.is_held_out(name)):
         notes.append(f"the parts {missed} have no labels and are left out")
-    return Parts(train, test), notes
+    roles: dict[str | None, Role] = {train: "train", test: "test", validation: "validation"}
+    parts = (Part(name, roles.get(name, "left out"), size) for name, size in sorted({**sizes, **unlabelled}.items()))
+    return Choice(Parts(train, test, validation), tuple(parts), notes)
 
 
-def _has_word(name: str, words: set[str]) -> bool:
-    return not words.isdisjoint(re.findall(r"[^\W\d_]+", name.lower()))
+def numbered(
+    entries: Sequence[Entry],
+    choice: Choice,
+    classes: list[str],
+    label: Callable[[Any], Any],
+    order: Callable[[set[str]], list[str]] = sorted,
+) -> Listing:
+    """Replaces the names of clients and classes by numbers.
+
+    Args:
+      entries: the images of all parts.
+      choice: the parts to keep.
+      classes: the names of classes 0, 1, ...
+      label: makes the label of an example from that of an entry.
+      order: sorts the names of the clients.
+
+    Returns:
+      Examples in the order of their clients, and then in that of `entries`.
+    """
+    clients = order({entry.client for entry in choice.used(entries)} - {""})
+    number = {name: i for i, name in enumerate(clients)}
+
+    def examples(part: str | None) -> list[Example]:
+        own = (entry for entry in entries if entry.part == part)
+        found = [Example(entry.picture, label(entry.label), number.get(entry.client, -1)) for entry in own]
+        return sorted(found, key=lambda example: example.client)
+
+    train, test, validation = map(examples, choice.names)
+    if clients and train[0].client < 0:
+        raise ValueError(f"{train[0].picture.name}: belongs to none of the clients {clients!r:.200}; move it to one.")
+    notes = choice.notes + _words.two_spellings("classes", classes) + _words.two_spellings("clients", clients)
+    return Listing(train, test, classes, clients, notes, validation, choice.parts)
+
+
+def in_order(names: Collection[str]) -> list[str]:
+    """Sorts names as numbers if all are, and else as text."""
+    return sorted(sorted(names), key=int) if all(name.isdecimal() for name in names) else sorted(names)
+
+
+def _check(where: object, names: list[str], asked: Parts) -> None:
+    options: dict[str, str] = {}
+    for option, name in asked._asdict().items():
+        if name is None:
+            continue
+        if name not in names:
+            raise ValueError(f"{where}: {option}={name!r} is no part with labels; those are {names}.")
+        if options.setdefault(name, option) != option:
+            raise ValueError(f"{where}: {options[name]}= and {option}= are both {name!r}; name two of {names}.")

@@ -5,6 +5,7 @@ column, in which -1 is no label. A part is cut into shards such as train-00000-o
 """
 
 import contextlib
+import functools
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -14,8 +15,9 @@ from typing import Any, NamedTuple
 from jfed import _machine
 from jfed._storage import _files
 from jfed._training import _labels
-from jfed.data._images import _listing, _pixels
-from jfed.data._images._listing import Example, Listing, Parts
+from jfed.data._images import _listing, _pixels, _words
+from jfed.data._images._listing import Entry, Listing, Parts
+from jfed.data._tables import _limits
 
 MOST_CLASSES = 1_000_000
 
@@ -66,34 +68,40 @@ def listing(source: Path, files: Sequence[Path], columns: Columns, asked: Parts)
     labelled = {part for part, own in shards.items() if any(y is not None for shard in own for y in shard.labels)}
     if not labelled:
         raise ValueError(f"{source}: no image has a label; name the column by label=, or read a part that has labels.")
-    parts, notes = _listing.choose(source, labelled, shards.keys() - labelled, asked)
-    train, test = (shards[part] if part else [] for part in parts)
+    entries = [entry for part in sorted(labelled) for shard in shards[part] for entry in _entries(part, shard)]
+    unlabelled = {part: sum(len(shard.labels) for shard in shards[part]) for part in shards.keys() - labelled}
+    choice = _listing.choose(source, entries, unlabelled, asked)
+    train, test, _ = (shards[part] if part else [] for part in choice.names)
     classes = _classes(source, train + test)
     number_of_class = {name: number for number, name in enumerate(classes)}
-    clients = _in_order({client for shard in train + test for client in shard.clients})
-    number_of_client = {name: number for number, name in enumerate(clients)}
+    stems = {_part(source, shard.path) for shard in train}
+    if len(stems) > 1 and (doubtful := _words.maybe_held_out(stems)):
+        choice.notes.append(
+            f"{doubtful[0]!r} is trained on; if it is the test part, name the parts by train= and test="
+        )
 
-    def label(shard: _Shard, value: Any) -> int:
+    def label(stored: tuple[Any, list[str]]) -> int:
+        value, own_classes = stored
         if value is None:
             return _labels.NO_LABEL
-        if shard.classes == classes:  # two classes may have one name, as ImageNet's two cranes have
+        if own_classes == classes:  # two classes may have one name, as ImageNet's two cranes have
             return value
-        return number_of_class[shard.classes[value] if shard.classes else str(value)]
+        return number_of_class.get(own_classes[value] if own_classes else str(value), _labels.NO_LABEL)
 
-    def examples(part: list[_Shard]) -> list[Example]:
-        found = []
-        for shard in part:
-            for row, picture in enumerate(_pictures(shard)):
-                client = number_of_client[shard.clients[row]] if clients else 0
-                found.append(Example(picture, label(shard, shard.labels[row]), client))
-        return sorted(found, key=lambda example: example.client)
+    return _listing.numbered(entries, choice, classes, label, _listing.in_order)
 
-    return Listing(examples(train), examples(test), classes, clients, notes)
+
+def _entries(part: str, shard: _Shard) -> Iterator[Entry]:
+    """Yields the rows of a file, whose images stay on the disk."""
+    rows = functools.partial(_pictures, shard.path, shard.image)
+    for row, value in enumerate(shard.labels):
+        picture = _pixels.Picture(f"{shard.path}, row {row}", _pixels.Packed(rows, row))
+        yield Entry(picture, part, shard.clients[row] if shard.clients else "", (value, shard.classes))
 
 
 def _part(source: Path, path: Path) -> str:
     """The name of a file's folder if that is a part, and else its own name without the number of a shard."""
-    if path.parent != source and _listing.is_part(path.parent.name):
+    if path.parent != source and _words.is_part(path.parent.name):
         return path.parent.name
     shard = _SHARD.fullmatch(path.stem)
     return shard["part"] if shard else re.sub(r"(?<=\D)[-_.]\d+$", "", path.stem)
@@ -105,7 +113,7 @@ def _by_part(source: Path, files: Sequence[Path], asked: Parts) -> dict[str, lis
     for path in files:
         parts.setdefault(_part(source, path), []).append(path)
     has_splits = len(parts) > 1 and any(_SHARD.fullmatch(path.stem) for path in files)
-    if asked == Parts() and not has_splits and not any(map(_listing.is_part, parts)):
+    if asked == Parts() and not has_splits and not any(map(_words.is_part, parts)):
         parts = {"train": list(files)}
     for part, paths in parts.items():
         if len(folders := sorted({path.parent for path in paths})) > 1:
@@ -125,7 +133,7 @@ def _opened(path: Path) -> Iterator[Any]:
     arrow, parquet = _machine.optional("pyarrow", "tables"), _machine.optional("pyarrow.parquet", "tables")
     with open(path, "rb") as file:
         try:
-            yield parquet.ParquetFile(file)
+            yield parquet.ParquetFile(file, buffer_size=_limits.BLOCK, pre_buffer=False)  # or it holds whole columns
         except (arrow.ArrowException, OSError) as error:
             raise ValueError(
                 f"{path}: is no Parquet file, or is damaged ({error}); fetch it again, in a clone by `git lfs pull`."
@@ -194,6 +202,8 @@ def _shard(path: Path, columns: Columns) -> _Shard:
         stored = sum(file.metadata.row_group(i).total_byte_size for i in range(file.num_row_groups))
         if stored > _pixels.MOST_BYTES:
             raise ValueError(f"{path}: unpacks to more than {_pixels.MOST_BYTES / 2**30:g} GiB; write fewer rows.")
+        _limits.check(path, file.metadata.num_rows, _limits.ROWS, "rows")
+        _limits.check_unpacked(path, _limits.TEXTS, 0, file.metadata.num_rows, "write it as several files")
         table = file.read(list(dict.fromkeys(wanted))).to_pydict()
     classes = names.get(label, [])
     labels = [_label(f"{path}, row {row}", value, classes) for row, value in enumerate(table[label])]
@@ -237,18 +247,13 @@ def _classes(source: Path, shards: list[_Shard]) -> list[str]:
     return sorted(set(map(str, values)))
 
 
-def _in_order(names: set[str]) -> list[str]:
-    return sorted(sorted(names), key=int) if all(name.isdecimal() for name in names) else sorted(names)
-
-
-def _pictures(shard: _Shard) -> Iterator[_pixels.Picture]:
-    with _opened(shard.path) as file:
-        batches = file.iter_batches(_ROWS_A_BATCH, columns=[shard.image])
-        cells = [cell for batch in batches for cell in batch.column(0).to_pylist()]
-    for row, cell in enumerate(cells):
-        content, path = (cell["bytes"], cell.get("path")) if isinstance(cell, dict) else (cell, None)
-        name = f"{shard.path}, row {row}" + (f" ({path})" if path else "")
-        if content is None and not path:
-            raise ValueError(f"{name}: has no image; leave the row out.")
-        # `datasets` stores only the path of an image that is a local file.
-        yield _pixels.Picture(name, shard.path.parent / str(path) if content is None else content)
+def _pictures(source: Path, column: str) -> Iterator[_pixels.Picture]:
+    with _opened(source) as file:
+        batches = file.iter_batches(_ROWS_A_BATCH, columns=[column])
+        for row, cell in enumerate(cell for batch in batches for cell in batch.column(0).to_pylist()):
+            content, path = (cell["bytes"], cell.get("path")) if isinstance(cell, dict) else (cell, None)
+            name = f"{source}, row {row}" + (f" ({path})" if path else "")
+            if content is None and not path:
+                raise ValueError(f"{name}: has no image; leave the row out.")
+            # `datasets` stores only the path of an image that is a local file.
+            yield _pixels.Picture(name, source.parent / str(path) if content is None else content)

@@ -6,6 +6,7 @@ memory is allocated.
 Notation: E images of H rows, W columns and C channels.
 """
 
+import collections
 import contextlib
 import functools
 import io
@@ -13,7 +14,7 @@ import itertools
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -21,6 +22,7 @@ import numpy as np
 
 from jfed import _machine
 from jfed.data import download
+from jfed.data._images import _depth
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -50,50 +52,65 @@ _MOST_THREADS = 16
 Result = TypeVar("Result")
 
 
+class Packed(NamedTuple):
+    """The place of an image in a file of many, which can only be read in order."""
+
+    rows: Callable[[], Iterator["Picture"]]  # one object for all images of the file
+    row: int
+
+
 class Picture(NamedTuple):
     """An encoded image."""
 
     name: str  # for messages
-    content: Path | bytes
+    content: Path | bytes | Packed
 
 
 class _Header(NamedTuple):
     size: tuple[int, int]  # width and height, before the EXIF orientation is applied
     is_grey: bool
+    is_deep: bool  # with 16 bits a channel
 
 
-def decode(pictures: Sequence[Picture], side: int | None = None, channels: int | None = None) -> np.ndarray:
+def decode(
+    pictures: Sequence[Picture], side: int | None = None, channels: int | None = None, bits: int | None = None
+) -> tuple[np.ndarray, int]:
     """Decodes images by the rules that `read_images` states.
 
     Args:
       pictures: at least one.
       side: H and W, to which every image is resized; by default all must have one size.
       channels: C, 1 or 3; by default 1 if all images are grey.
+      bits: how many bits of 16-bit images are in use; by default their largest value decides.
 
     Returns:
-      uint8 [E, H, W, C], in the order of `pictures`.
+      uint8 [E, H, W, C], in the order of `pictures`, and the bits.
     """
     first = pictures[0]
-    with warnings.catch_warnings():
-        # Pillow warns of odd metadata and of large images, without their names. Damaged pixels raise errors.
-        warnings.filterwarnings("ignore", module=r"PIL\.")
-        headers = _in_threads("images opened", len(pictures), lambda i: _header(pictures[i]))
-        for picture, header in zip(pictures, headers, strict=True):
-            if side is None and sorted(header.size) != sorted(headers[0].size):
-                raise _unequal(first, headers[0].size, picture, header.size)
-        if channels is None:
-            channels = 1 if all(header.is_grey for header in headers) else 3
-        width, height = (side, side) if side else _decoded(first, None, channels).size
-        x = allocated((len(pictures), height, width, channels))
+    if side:
+        width = height = side
+    else:
+        [(width, height)] = each("images opened", [first], lambda _, picture: _decoded(picture, None, 1, 16).size)
+    allocated((len(pictures), height, width, channels or 1))  # refuses a huge set before all its files are opened
+    headers = each("images opened", pictures, lambda _, picture: _header(picture))
+    for picture, header in zip(pictures, headers, strict=True):
+        if side is None and sorted(header.size) != sorted(headers[0].size):
+            raise _unequal(first, headers[0].size, picture, header.size)
+    if channels is None:
+        channels = 1 if all(header.is_grey for header in headers) else 3
+    x = allocated((len(pictures), height, width, channels))
+    if bits is None:
+        deep = [picture for picture, header in zip(pictures, headers, strict=True) if header.is_deep]
+        bits = _depth.bits_in_use(dict(each("images measured", deep, lambda _, one: (one.name, _brightest(one)))))
 
-        def fill(i: int) -> None:
-            image = _decoded(pictures[i], side, channels)
-            if image.size != (width, height):
-                raise _unequal(first, (width, height), pictures[i], image.size)
-            x[i] = np.asarray(image).reshape(x.shape[1:])
+    def fill(i: int, picture: Picture) -> None:
+        image = _decoded(picture, side, channels, bits)
+        if image.size != (width, height):
+            raise _unequal(first, (width, height), picture, image.size)
+        x[i] = np.asarray(image).reshape(x.shape[1:])
 
-        _in_threads("images decoded", len(pictures), fill)
-    return x
+    each("images decoded", pictures, fill)
+    return x, bits
 
 
 def resized(images: np.ndarray, side: int | None, channels: int | None) -> np.ndarray:
@@ -137,18 +154,55 @@ def is_image(path: Path) -> bool:
         return False
 
 
-def _in_threads(what: str, count: int, work: Callable[[int], Result]) -> list[Result]:
-    """Lists `work(i)` for each i below `count`. If several calls raise an error, that of the smallest i is raised."""
+def each(what: str, pictures: Sequence[Picture], work: Callable[[int, Picture], Result]) -> list[Result]:
+    """Works on images in threads, with only a few encoded images in memory at a time.
 
-    def task(start: int) -> list[Result]:
-        return [work(i) for i in range(start, min(start + _IMAGES_A_TASK, count))]
+    Args:
+      what: for the lines of progress.
+      pictures: the images.
+      work: takes the place of an image in `pictures`, and the image with a path or bytes as its content.
 
-    pool = ThreadPoolExecutor(min(_machine.usable_cores(), _MOST_THREADS))
-    try:
-        results = itertools.chain.from_iterable(pool.map(task, range(0, count, _IMAGES_A_TASK)))
-        return list(download.with_progress(results, count, what))
-    finally:
-        pool.shutdown(cancel_futures=True)
+    Returns:
+      The results in the order of `pictures`. Of several errors, that of the image which is read first is raised.
+    """
+    threads = min(_machine.usable_cores(), _MOST_THREADS)
+    pool = ThreadPoolExecutor(threads)
+
+    def task(some: list[tuple[int, Picture]]) -> list[tuple[int, Result]]:
+        return [(i, work(i, picture)) for i, picture in some]
+
+    def results() -> Iterator[tuple[int, Result]]:
+        waiting = _unpacked(pictures)
+        running: collections.deque[Future] = collections.deque()
+        while some := list(itertools.islice(waiting, _IMAGES_A_TASK)):
+            running.append(pool.submit(task, some))
+            if len(running) > threads:
+                yield from running.popleft().result()
+        for future in running:
+            yield from future.result()
+
+    with warnings.catch_warnings():
+        # Pillow warns of odd metadata and of large images, without their names. Damaged pixels raise errors.
+        warnings.filterwarnings("ignore", module=r"PIL\.")
+        try:
+            found = dict(download.with_progress(results(), len(pictures), what))
+        finally:
+            pool.shutdown(cancel_futures=True)
+    return [found[i] for i in range(len(pictures))]
+
+
+def _unpacked(pictures: Sequence[Picture]) -> Iterator[tuple[int, Picture]]:
+    """Yields each image with its place; packed ones come in the order of their files, each of which is read once."""
+    places: dict[Callable[[], Iterator[Picture]], dict[int, int]] = {}
+    for i, picture in enumerate(pictures):
+        if isinstance(picture.content, Packed):
+            places.setdefault(picture.content.rows, {})[picture.content.row] = i
+        else:
+            yield i, picture
+    for rows, place in places.items():
+        for row, picture in enumerate(itertools.islice(rows(), max(place) + 1)):
+            if row in place:
+                yield place[row], picture
 
 
 @functools.cache
@@ -160,11 +214,12 @@ def _formats() -> list[str]:
 
 
 @contextlib.contextmanager
-def _opened(picture: Picture) -> Iterator["Image"]:
+def opened(picture: Picture) -> Iterator["Image"]:
     """Opens an image, and names it in every error that its use raises."""
     from PIL import Image
 
     content = picture.content
+    assert not isinstance(content, Packed)  # `each` has read it
     try:
         # Given a path, Pillow maps the file into memory, and then scrambles a TIFF that has an orientation.
         file = io.BytesIO(content) if isinstance(content, bytes) else open(content, "rb")
@@ -183,20 +238,34 @@ def _opened(picture: Picture) -> Iterator["Image"]:
 
 
 def _header(picture: Picture) -> _Header:
-    with _opened(picture) as image:
-        return _Header(image.size, image.mode in _GREY_MODES)
+    with opened(picture) as image:
+        return _Header(image.size, image.mode in _GREY_MODES, _is_deep(image))
 
 
-def _decoded(picture: Picture, side: int | None, channels: int) -> "Image":
-    with _opened(picture) as image:
-        image.load()
-        return _fitted(_opaque(_in_bytes(_upright(image))), side, channels)
+def _is_deep(image: "Image") -> bool:
+    return _depth.is_deep_grey(image) or _depth.is_deep_colour(image)
 
 
-def _upright(image: "Image") -> "Image":
+def _brightest(picture: Picture) -> int:
+    with opened(picture) as image:
+        values, alpha = _deep_values(picture, image)
+    return int((values if alpha is None else values[alpha > 0]).max(initial=0))
+
+
+def _decoded(picture: Picture, side: int | None, channels: int, bits: int) -> "Image":
+    with opened(picture) as image:
+        if _is_deep(image):
+            return _fitted(_opaque(_depth.in_bytes(*_deep_values(picture, image), bits)), side, channels)
+        if image.mode.startswith(("I", "F")):
+            raise ValueError("its pixels are signed or have 32 bits, so that white is unknown; 8 and 16 bits are read")
+        return _fitted(_opaque(upright(image)), side, channels)
+
+
+def upright(image: "Image") -> "Image":
     """Applies the EXIF orientation. `ImageOps.exif_transpose` also writes the other tags, and fails on odd ones."""
     from PIL import Image
 
+    image.load()
     try:
         turn = _TURNS.get(image.getexif().get(_ORIENTATION, 1))
     except Exception:  # damaged metadata do not harm the pixels
@@ -204,25 +273,30 @@ def _upright(image: "Image") -> "Image":
     return image.transpose(Image.Transpose[turn]) if turn else image
 
 
-def _in_bytes(image: "Image") -> "Image":
-    """Keeps the high byte of 16-bit grey, as Pillow does of 16-bit colour; `convert` would clip it at 255."""
-    from PIL import Image
-
-    if not image.mode.startswith(("I", "F")):
-        return image
-    is_16_bits = image.mode.startswith("I;16") or (image.mode, image.format) == ("I", "PPM")
-    if not is_16_bits:
-        raise ValueError("its pixels are signed or have 32 bits, so that white is unknown; 8 and 16 bits are read")
-    return Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+def _deep_values(picture: Picture, image: "Image") -> tuple[np.ndarray, np.ndarray | None]:
+    """The values [H, W] or [H, W, 3] of an opened 16-bit image, and its alpha channel uint8 [H, W] if it has one."""
+    values = np.asarray(upright(image))
+    alpha = values[..., 3] if image.mode == "RGBA" else None
+    if values.ndim == 3:
+        with opened(picture) as again:
+            _depth.keep_low_bytes(again)
+            values = (values.astype(np.uint16) << 8 | np.asarray(upright(again)))[..., :3]
+    if "transparency" in image.info:
+        alpha = 255 * np.any(np.atleast_3d(values != image.info["transparency"]), axis=-1).astype(np.uint8)
+    return values, alpha
 
 
 def _opaque(image: "Image") -> "Image":
-    """Lays an image on white. Without its alpha channel, a black drawing on a clear ground would be all black."""
+    """Lays an image on white, or a white drawing on black. Without its alpha channel, a drawing may have one colour."""
     from PIL import Image
 
     if not image.has_transparency_data:
         return image
-    return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    image = image.convert("RGBA")
+    on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
+    if np.asarray(on_white).min() < 255 or np.ptp(np.asarray(image)[..., 3]) == 0:
+        return on_white
+    return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image)
 
 
 def _fitted(image: "Image", side: int | None, channels: int) -> "Image":

@@ -24,7 +24,7 @@ def learned_tokens(
     Args:
       tokenizer: of the model.
       text: a text, a question, or a conversation. A message with "weight": 0 or "loss": false is not learned.
-      answer: None; a text, which is one more message of the assistant; or messages, and then only these are learned.
+      answer: None, or what alone is learned: messages, or a text, which is one more message of the assistant.
       tools: for the chat template.
       limit: the most tokens to return.
 
@@ -44,7 +44,7 @@ def learned_tokens(
     else:
         given = as_messages(text, "user")
         following = [] if answer is None else as_messages(answer, "assistant")
-        first = 0 if answer is None or isinstance(answer, str) else len(given)
+        first = 0 if answer is None else len(given)
         tokens, spans = _conversation(tokenizer, [*given, *following], first, tools, limit)
     tokens = tokens[:limit]
     found = np.array([tokens, [_labels.NO_LABEL] * len(tokens)], np.int32)

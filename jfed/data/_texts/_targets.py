@@ -71,6 +71,8 @@ def read(cells: _cells.Cells, column: str, known: Known) -> tuple[np.ndarray, li
     else:
         _warn_of_classes(cells, column, labels)
         classes = _sorted(names if len(names) == len(found) else found)  # as written, unless 1 stands beside 1.0
+        if cells.unit == "line" and all(map(_WHOLE.fullmatch, found)):  # pandas writes the number 10 as 10.0
+            classes.sort(key=lambda name: int(class_name(name)))
         number = {class_name(name): i for i, name in enumerate(classes)}
     if not number and not known.is_like and not any(_WHOLE.fullmatch(class_name(name)) for name in classes):
         number = {str(i): i for i in range(len(classes))}

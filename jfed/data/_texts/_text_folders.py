@@ -1,15 +1,17 @@
 """Reads a folder with one text a file, whose entries are clients or classes."""
 
+import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from jfed import messages
-from jfed.data._images import _listing
+from jfed.data._images import _words
 from jfed.data._tables import _cells, _encodings, _limits
 
 SUFFIXES = (".txt", ".md")
 
+_OTHER_TEXT = re.compile(r".*\.(text|markdown|rst|tex|html?|rtf|docx?|odt|pdf|eml|(txt|md)\.\w+)", re.IGNORECASE)
 _NOTES = ("readme", "license", "licence")
 _ABOUT = """
     about authors card changelog changes citation classes copying copyright credits dataset description errata files
@@ -21,13 +23,37 @@ _UNLABELLED = ("unsup", "unlabeled", "unlabelled")  # IMDB has the first beside 
 
 def files_in(folder: Path) -> list[Path]:
     """Lists the text files below a folder, relative to it, without hidden files, README and LICENSE."""
-    files = []
-    for path in sorted(folder.rglob("*")):
-        file = path.relative_to(folder)
-        is_hidden = any(part.startswith((".", "__MACOSX", "README", "LICENSE")) for part in file.parts)
-        if path.is_file() and path.suffix.lower() in SUFFIXES and not is_hidden:
-            files.append(file)
+    found = [path.relative_to(folder) for path in _walk(folder, (folder.resolve(),))]
+    files = [file for file in found if file.suffix.lower() in SUFFIXES and (folder / file).is_file()]
+    entries = {file.parts[0] for file in files}
+
+    def is_missed(file: Path) -> bool:
+        is_of_lost_entry = len(file.parts) > 1 and file.parts[0] not in entries
+        is_text = not file.suffix or bool(_OTHER_TEXT.fullmatch(file.name))
+        return is_of_lost_entry or is_text or not (folder / file).is_file()
+
+    if files and (missed := sorted(filter(is_missed, {*found} - {*files}))):
+        what = f"{folder}: {len(missed)} files or links are left out, such as {[*map(str, missed[:3])]}"
+        messages.warn(messages.DoubtfulData, what, "save them as .txt or .md files to read them, or move them away")
     return files
+
+
+def _walk(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:
+    """Yields the visible files in sorted order, and the links that are broken or would repeat texts.
+
+    `above` has the real paths of the folders that lead to this one, and its own.
+    """
+    for path in sorted(folder.iterdir()):
+        if path.name.startswith((".", "__MACOSX", "README", "LICENSE")):
+            continue
+        if path.is_dir() and os.access(path, os.R_OK) and not (path.is_symlink() and _overlaps(path.resolve(), above)):
+            yield from _walk(path, (*above, path.resolve()))
+        else:
+            yield path
+
+
+def _overlaps(target: Path, folders: Sequence[Path]) -> bool:
+    return any(folder.is_relative_to(target) or target.is_relative_to(folder) for folder in folders)
 
 
 def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> None:
@@ -44,7 +70,7 @@ def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> lis
     subfolders = sorted({_entry(file) for file in files if len(file.parts) > 1})
     if not subfolders:
         return files
-    if all(map(_listing.is_part, subfolders)) and any(len(file.parts) > 2 for file in files) and not classes:
+    if all(map(_words.is_part, subfolders)) and any(len(file.parts) > 2 for file in files) and not classes:
         raise ValueError(f"{folder}: {subfolders} are splits, not classes; name one, as {folder / subfolders[-1]}.")
     kept = {_cells.folded(name) for name in subfolders} - {*_UNLABELLED} | {*map(_cells.folded, classes)}
     loose = [file for file in files if len(file.parts) == 1 and not classes and not _is_note(file, subfolders)]
@@ -61,9 +87,13 @@ def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> lis
 
 def read(folder: Path, files: list[Path], columns: tuple[str, str], encoding: str | None) -> _cells.Cells:
     """Makes a table with two `columns`: the text of each file that has one, and the name of its entry in the folder."""
+    for path in (folder / file for file in files):
+        _limits.check(path, path.stat().st_size, _limits.TEXT_FILE, "bytes")
     texts = {file: text for file in files if (text := _text(folder / file, encoding)).strip()}
     if not texts:
         raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")
+    if empty := sorted({*map(_entry, files)} - {*map(_entry, texts)}):
+        messages.warn(messages.Notice, f"{folder}: {empty!r:.200} have only empty texts, and are left out")
     frame = _cells.frame_of([texts.values(), map(_entry, texts)], list(texts))
     return _cells.Cells(folder, frame.set_axis(list(columns), axis=1), unit="file")
 

@@ -1,0 +1,217 @@
+"""Lists images whose labels, and perhaps clients and parts, are in tables."""
+
+import os
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jfed import messages
+from jfed._training import _labels
+from jfed.data._images import _listing, _table_files, _words
+from jfed.data._images._folders import File
+from jfed.data._images._listing import Entry, Listing, Parts
+from jfed.data._images._table_files import Index, Table
+from jfed.data._tables import _cells, _names
+from jfed.data._texts._targets import class_name
+
+_LABELS = ("label", "labels", "class", "classname", "classid", "category", "target", "diagnosis", "dx", "y")
+_BINARY = {"0": 0, "1": 1, "false": 0, "true": 1}
+_NO_LABEL = ("", str(_labels.NO_LABEL))
+
+
+class Columns(NamedTuple):
+    """The names of the columns, where the user gave them."""
+
+    label: str | Sequence[str] | None = None
+    client: str | None = None
+    part: str | None = None
+
+
+def listing(
+    root: Path, files: Sequence[File], index: Index, tables: Sequence[Table], columns: Columns, asked: Parts
+) -> Listing:
+    """Lists the images that tables name.
+
+    Args:
+      root: the folder of the data set.
+      files: all images below it.
+      index: of these images.
+      tables: at least one. Those without labels are passed over; the folders of the others are parts or clients.
+      columns: the columns that the user chose.
+      asked: the parts that the user chose.
+
+    Returns:
+      Examples in the order of their clients, tables and rows.
+    """
+    labelled = [(table, names) for table in tables if (names := label_columns(table, columns))]
+    if not labelled:
+        where, others = tables[0].cells.where, tables[0].others
+        raise ValueError(f"{where}: give label=, the column of classes or several of 0 and 1, from {others!r:.300}.")
+    first, names = labelled[0]
+    owners = [[name for name in table.path[:-1] if not asked.knows(name)] for table, _ in labelled]
+    wrappers = len(os.path.commonprefix(owners))
+    entries: list[Entry] = []
+    for (table, own), owner in zip(labelled, owners, strict=True):
+        if len(own + names) > 2 and {*own} != {*names}:
+            raise ValueError(f"{first.cells.where} and {table.cells.where}: have other columns; choose them by label=.")
+        if columns.label is None:
+            messages.note(f"{table.cells.where}: the labels are read from {own!r:.200}. Give label= for others.")
+        labels = _classes(table, *own) if len(own) == 1 else _flags(table, names)
+        entries += _entries(table, index, labels, "/".join(owner[wrappers:]), columns, asked)
+    entries = _once_each(entries)
+
+    with_labels = {entry.part for entry in entries if entry.label not in _NO_LABEL}
+    named = {entry.picture.content for entry in entries}
+    rest = {file: _part_among(file.folders, asked) for file in files if file.path not in named}
+    all_parts = [*(entry.part for entry in entries), *filter(None, rest.values())]
+    unlabelled = Counter(part for part in all_parts if part not in with_labels and not _words.is_train(part))
+    entries = [entry for entry in entries if entry.part in with_labels]
+    choice = _listing.choose(root, entries, unlabelled, asked)
+    if unnamed := [file for file, part in rest.items() if part not in unlabelled]:
+        choice.notes.append(f"{len(unnamed)} images that no row names are left out, such as {unnamed[0].path}")
+    return _numbered(entries, choice, names, are_guessed=columns.label is None)
+
+
+def label_columns(table: Table, columns: Columns) -> list[str]:
+    """The columns that are given; or one with a usual name, the only one, or all if they hold 0 and 1; or none."""
+    if columns.label is not None:
+        given = columns.label
+        if isinstance(given, str):
+            given = [given] if _table_files.column_named(table.cells, given) else given.split(",")
+        found = [_table_files.column_named(table.cells, name) or "" for name in given]
+        return found if all(found) else []
+    taken = {_cells.folded(name) for name in (columns.client, columns.part or _part_column(table)) if name}
+    others = [name for name in _plain_columns(table) if _cells.folded(name) not in taken]
+    if usual := [name for word in _LABELS for name in others if _words.spelling(name) == word]:
+        return usual[:1]
+    are_flags = all(class_name(word).lower() in _BINARY for name in others for word in {*table.words(name)})
+    return others if len(others) == 1 or are_flags else []
+
+
+def contradicts(table: Table, index: Index, by_folder: Listing) -> bool:
+    """Whether a table seems to have classes, and none of its columns groups the images as their folders do."""
+    class_of = {example.picture.content: example.label for example in by_folder.train + by_folder.test}
+    matches = [index.find(name, table.path) for name in table.words(table.image)]
+    rows = {row: class_of[own[0].path] for row, own in enumerate(matches) if len(own) == 1 and own[0].path in class_of}
+    columns = [name for name in _plain_columns(table) if name != _part_column(table)]
+    usual = [name for name in columns if _words.spelling(name) in _LABELS]
+    has_classes = False
+    for name in usual or columns:
+        words = table.words(name)
+        values = {words[row] for row in rows}
+        pairs = {(words[row], label) for row, label in rows.items()}
+        if len(pairs) == len(values) == len({*rows.values()}):
+            return False
+        has_classes |= bool(usual) or 1 < len(values) < len(rows)
+    return has_classes
+
+
+def _numbered(entries: list[Entry], choice: _listing.Choice, columns: list[str], *, are_guessed: bool) -> Listing:
+    if len(columns) == 1:
+        classes = _listing.in_order({entry.label for entry in choice.used(entries)} - {*_NO_LABEL})
+        number = {name: i for i, name in enumerate(classes)}
+        return _listing.numbered(entries, choice, classes, lambda y: number.get(y, _labels.NO_LABEL), _listing.in_order)
+    is_one_hot = are_guessed and all(sum(entry.label) == 1 for entry in entries)
+    return _listing.numbered(entries, choice, columns, np.argmax if is_one_hot else tuple, _listing.in_order)
+
+
+def _entries(
+    table: Table, index: Index, labels: Sequence[Any], owner: str, columns: Columns, asked: Parts
+) -> list[Entry]:
+    """The rows of a table whose images exist; `owner` is their client unless a column names it."""
+    clients = _filled(table, "client", columns.client) if columns.client else [owner] * len(labels)
+    column = columns.part or _part_column(table)
+    parts = _filled(table, "part", column) if column else [_part_among(table.path, asked)] * len(labels)
+    entries, is_absent = [], []
+    for row, (name, label, client, part) in enumerate(
+        zip(table.words(table.image), labels, clients, parts, strict=True)
+    ):
+        found = index.find(name, table.path, (part, client))
+        if len(found) > 1:
+            both = f"{found[0].path} or {found[1].path}"
+            raise ValueError(f"{table.cells.place(row)}: {name!r} may be {both}; write its folder and ending too.")
+        is_absent.append(not found)
+        for file in found:
+            entries.append(
+                Entry(file.picture, part or _part_among(file.folders, asked) or _listing.WHOLE, client, label)
+            )
+    if not entries:
+        raise table.cells.error(table.image, is_absent, ", which is no image; name the column of files by image=.")
+    if any(is_absent):
+        absent = f"{table.cells.describe(table.image, is_absent)}, which is no image, and such rows are left out"
+        messages.warn(messages.DoubtfulData, absent, "correct or delete them")
+    return entries
+
+
+def _once_each(entries: Sequence[Entry]) -> list[Entry]:
+    """Drops repeated rows, and refuses an image with two labels or in two parts. Clients may share an image."""
+    first: dict[str, Entry] = {}
+    for entry in entries:
+        other = first.setdefault(entry.picture.name, entry)
+        if (other.label, other.part) != (entry.label, entry.part):
+            both = f"labels {other.label!r} and {entry.label!r}"
+            both = both if other.part == entry.part else f"parts {other.part!r} and {entry.part!r}"
+            raise ValueError(f"{entry.picture.name}: has the {both}; keep one row, or choose the tables by labels=.")
+    return list(dict.fromkeys(entries))
+
+
+def _part_among(names: Sequence[str], asked: Parts) -> str:
+    """The last name that is a part's, or "". A name such as train_test_split is none."""
+    parts = (name for name in reversed(names) if name in asked or _words.is_train(name) != _words.is_held_out(name))
+    return next(parts, "")
+
+
+def _plain_columns(table: Table) -> list[str]:
+    return [name for name in table.others if not any(map(_cells.is_nested, table.cells.frame[name].tolist()))]
+
+
+def _part_column(table: Table) -> str | None:
+    """The first column most of whose different values are the names of parts."""
+    for name in _plain_columns(table):
+        values = {*table.words(name)} - {""}
+        parts = {*filter(_words.is_train, values), *_words.maybe_held_out(values)} if len(values) <= _names.FEW else ()
+        if _words.spelling(name) not in _LABELS and 2 * len(parts) > len(values):
+            return name
+    return None
+
+
+def _filled(table: Table, option: str, name: str) -> list[str]:
+    column = _table_files.column_named(table.cells, name)
+    if column is None:
+        raise ValueError(f"{table.cells.where}: there is no column {option}={name!r}; it has {table.others!r:.300}.")
+    words = table.words(column)
+    if "" in words:
+        raise table.cells.error(column, [not word for word in words], "; fill it in, or delete the row.")
+    _names.warn_of_marks(table.cells.where, column, {*words}, "delete such rows if it does")
+    return words
+
+
+def _classes(table: Table, column: str) -> list[str]:
+    words = table.words(column)
+    names = {word: class_name(word) for word in {*words}}
+    _names.warn_of_marks(table.cells.where, column, {*names.values()}, "write -100 for no label")
+    if "" in names and len(names) > 1:
+        found = f"{table.cells.describe(column, [not word for word in words])}, so its image has no label"
+        messages.warn(messages.DoubtfulData, found, "fill it in, or write -100 for no label")
+    if len(names) > max(_names.FEW, len(words) / 2) or any("|" in name for name in names):
+        found = (
+            f"{table.cells.where}: each of the {len(names)} values of {column!r}, such as {max(names, key=len)!r:.60}"
+        )
+        messages.warn(messages.DoubtfulData, f"{found}, is one class", "name other columns by label= if that is wrong")
+    return [names[word] for word in words]
+
+
+def _flags(table: Table, columns: Sequence[str]) -> list[tuple[int | None, ...]]:
+    found = []
+    for column in columns:
+        words = table.words(column)
+        flag_of = {word: _BINARY.get(class_name(word).lower()) for word in {*words}}
+        flags = [flag_of[word] for word in words]
+        if None in flags:
+            fix = ", but several columns of labels must hold 0 or 1; correct it, or name one column by label=."
+            raise table.cells.error(column, [flag is None for flag in flags], fix)
+        found.append(flags)
+    return list(zip(*found, strict=True))

@@ -1,0 +1,186 @@
+"""Decides whether the labels of image files are their folders, masks or a table, and warns if two readings fit."""
+
+import contextlib
+import os
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jfed._storage import _files
+from jfed.data._images import _folders, _label_tables, _masks, _pairs, _table_files, _words
+from jfed.data._images._folders import File
+from jfed.data._images._label_tables import Columns
+from jfed.data._images._listing import Listing, Parts
+from jfed.data._images._table_files import Index, Table
+
+_LARGEST_UNASKED = 2**25  # bytes of a table that is read only to check the folders
+_OF_TABLES = frozenset("label labels metadata annotation annotations truth groundtruth train".split())
+_STORAGE = frozenset({"images", "imgs", "jpegimages"})
+_OBJECTS = {"mask", "label", "target", "ground", "truth", "ann"}  # which classes and clients are called too
+_AS_FRAME = "read_images has no options for a table's format; give a pandas frame as labels= if it needs one."
+
+
+class Asked(NamedTuple):
+    """The arguments of `read_images` that say where labels are."""
+
+    layout: str | None
+    parts: Parts
+    image: str | None
+    columns: Columns
+    labels: Any
+    masks: str | bool | None
+
+
+class _Tables(NamedTuple):
+    images: Index
+    read: list[Table]
+    unread: dict[Path, str]  # with the cause
+
+
+def refuse(path: Path, kind: str, **options: Any) -> None:
+    """Raises a `ValueError` if an option is given that a kind of source does not take."""
+    for name, value in options.items():
+        if value is not None and value is not False:
+            raise ValueError(f"{path}: holds {kind}, to which {name}={value!r:.60} does not apply; leave it out.")
+
+
+def listing(root: Path, asked: Asked) -> Listing:
+    """Lists the image files below a folder with their labels."""
+    files, notes = _folders.files_in(root)
+    names_table = asked.labels is not None and asked.labels is not False
+    wants_table = names_table or asked.columns != Columns() or asked.image is not None
+    if asked.masks:
+        found = _by_masks(root, files, asked)
+    elif not (paired := _pairs.find(root, files, None, None)):
+        found = _by_table(root, files, asked) if wants_table else _by_folders(root, files, asked)
+    elif wants_table:
+        found = _by_table(root, [pair.image for pair in paired.pairs], asked)
+    elif asked.masks is False:
+        found = _by_folders(root, [File(pair.folders, pair.image.path) for pair in paired.pairs], asked)
+    else:
+        found = _beside_masks(root, files, paired, asked)
+    return found._replace(notes=found.notes + notes)
+
+
+def _by_masks(root: Path, files: Sequence[File], asked: Asked) -> Listing:
+    refuse(root, "images with masks", layout=asked.layout, labels=asked.labels, **asked.columns._asdict())
+    paired = _pairs.find(root, files, asked.image, None if asked.masks is True else str(asked.masks).strip("/"))
+    if paired is None:
+        raise ValueError(
+            f"{root}: masks={asked.masks!r} finds no masks that are named like images; give the names of their "
+            "folders, as in image='ct', masks='outlines', or the end of a mask's name, as in masks='_outline'."
+        )
+    return _pairs.listing(root, paired, asked.parts)
+
+
+def _beside_masks(root: Path, files: Sequence[File], paired: _pairs.Paired, asked: Asked) -> Listing:
+    """Reads a folder in which files are named as masks, if the user has not said what they are."""
+    mask = paired.masks[0]
+    fix = "give masks=True for segmentation, or masks=False to leave the masks out"
+    with contextlib.suppress(ValueError):  # the masks may lie outside the parts that have folders of classes
+        found = _folders.of_files(root, files, asked.layout, asked.parts)
+        if {file.picture for file in paired.masks}.isdisjoint(one.picture for one in found.train + found.test):
+            return found
+    folders = {pair.folders for pair in paired.pairs if not any(map(_words.is_held_out, pair.folders))}
+    are_strays = 2 * len({pair.folders for pair in paired.pairs if pair.masks}) <= len(folders)
+    if asked.layout is not None or are_strays or not _masks.is_mask(mask.picture):
+        found = _by_folders(root, files, asked)
+        found.notes.append(f"files such as {mask.path} are read as images, but are named as masks; {fix}")
+        return found
+    found = _pairs.listing(root, paired, asked.parts)
+    if found.clients:
+        found.notes.append(f"the masks are the labels, and {found.clients!r:.200} are clients and not classes; {fix}")
+    return found
+
+
+def _by_table(root: Path, files: Sequence[File], asked: Asked) -> Listing:
+    if asked.labels is None or isinstance(asked.labels, bool):
+        sources: list[Any] = [] if asked.labels is False else _table_files.beside(root)
+    else:
+        sources = _named(root, asked.labels)
+    if not sources:
+        refuse(root, "image files without a table", labels=asked.labels, image=asked.image, **asked.columns._asdict())
+    refuse(root, "images with a table of labels", layout=asked.layout)
+    tables = _read(root, files, sources, asked.image)
+    if tables.unread and (not tables.read or asked.labels is not None and asked.labels is not True):
+        raise ValueError(f"{next(iter(tables.unread.values()))} {_AS_FRAME}")
+    if not tables.read:
+        raise ValueError(
+            f"{root}: no table has a column with the names of its images, such as {files[0].path.name}; name the table "
+            "by labels=, and that column by image=."
+        )
+    return _of_tables(root, files, tables, asked)
+
+
+def _by_folders(root: Path, files: Sequence[File], asked: Asked) -> Listing:
+    """Takes folders for classes; a table takes their place only where they cannot be classes."""
+    if asked.layout is not None:
+        return _folders.of_files(root, files, asked.layout, asked.parts)
+    paths = [] if asked.labels is False else _table_files.beside(root)
+    try:
+        found = _folders.of_files(root, files, None, asked.parts)
+    except ValueError as error:
+        tables = _read(root, files, paths, None)
+        if tables.read:
+            return _of_tables(root, files, tables, asked)
+        if paths:
+            raise ValueError(
+                f"{error} If a table such as {paths[0].name} has the labels, name it by labels=."
+            ) from None
+        raise
+
+    small = [path for path in paths if path.stat().st_size <= _LARGEST_UNASKED]
+    with warnings.catch_warnings(action="ignore"):  # of tables that may have nothing to do with the images
+        tables = _read(root, files, small, None)
+    if tables.read and all(_words.is_only(name, _STORAGE) for name in found.classes):
+        return _of_tables(root, files, tables, asked)
+    rivals = [table.cells.where for table in tables.read if _label_tables.contradicts(table, tables.images, found)]
+    rivals += [path for path in paths if (path in tables.unread or path not in small) and _may_have_labels(path)]
+    if rivals:
+        found.notes.append(
+            f"its classes are the folders {found.classes!r:.200}, but {rivals[0]} may have other labels; give "
+            "labels=True to read tables, or labels=False if the folders are right"
+        )
+    no_classes = _STORAGE | _words.MASKS - _OBJECTS
+    if odd := [name for name in found.classes + found.clients if "".join(_words.of(name)) in no_classes]:
+        found.notes.append(
+            f"the folders {odd!r:.200} are read as classes or clients; give masks= and image= if they hold masks and "
+            "their images, or else say by layout= what the folders mean"
+        )
+    return found
+
+
+def _of_tables(root: Path, files: Sequence[File], tables: _Tables, asked: Asked) -> Listing:
+    found = _label_tables.listing(root, files, tables.images, tables.read, asked.columns, asked.parts)
+    causes = [cause for path, cause in tables.unread.items() if _may_have_labels(path) or _words.is_part(path.stem)]
+    return found._replace(notes=found.notes + [f"a table is left out: {cause} {_AS_FRAME}" for cause in causes])
+
+
+def _may_have_labels(path: Path) -> bool:
+    return path.suffix.lower() != ".txt" and not _OF_TABLES.isdisjoint(_words.of(path.name))
+
+
+def _named(root: Path, labels: Any) -> list[Any]:
+    """The paths that `labels` names, from the folder of the images or the current one; or else the table itself."""
+    given = list(labels) if isinstance(labels, list | tuple) else [labels]
+    if not all(isinstance(name, str | os.PathLike) for name in given):
+        return [labels]
+    paths = [root / name if (root / name).is_file() else _files.located(name) for name in given]
+    if absent := [path for path in paths if not path.is_file()]:
+        raise FileNotFoundError(f"read_images(labels={str(absent[0])!r}): there is no such file, nor is it in {root}.")
+    return paths
+
+
+def _read(root: Path, files: Sequence[File], sources: Sequence[Any], image: str | None) -> _Tables:
+    tables = _Tables(Index(root, files if sources else ()), [], {})
+    for source in sources:
+        try:
+            table = _table_files.read(root, source, tables.images, image)
+        except (ValueError, OSError, ImportError) as error:
+            if not isinstance(source, Path):
+                raise
+            tables.unread[source] = str(error)
+        else:
+            tables.read.extend([table] if table else [])
+    return tables

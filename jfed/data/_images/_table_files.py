@@ -1,0 +1,149 @@
+"""Finds the tables beside images, reads their cells as words, and finds the image that each row names."""
+
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jfed.data._images import _folders, _words
+from jfed.data._images._folders import File, Folders
+from jfed.data._tables import _cells, _encodings, _frames, _names
+
+_TABLE = re.compile(r"[^.~].*\.([ct]sv|jsonl?|ndjson|xlsx?|parquet|txt)(\.(gz|bz2|xz))?", re.IGNORECASE)
+_MOST_IN_A_FOLDER = 20  # more files of one ending describe an image each
+_SAMPLE = 200  # rows by which the column of file names is found
+_LONGEST_LINE = 4096
+
+
+class Table(NamedTuple):
+    """A table whose rows name images."""
+
+    cells: _cells.Cells
+    path: Folders  # from the folder of the data set, with the table's own name without its ending
+    image: str  # the column of file names
+
+    @property
+    def others(self) -> list[str]:
+        """The names of the other columns."""
+        return [name for name in self.cells.frame if name != self.image]
+
+    def words(self, column: str) -> list[str]:
+        """The cells of a column; "" where one is empty."""
+        return _names.words(self.cells, column)
+
+
+class Index:
+    """Finds images by the names that tables give them: whole paths or their ends, with or without the ending."""
+
+    def __init__(self, root: Path, files: Iterable[File]) -> None:
+        """Indexes the images below a folder."""
+        self._by_path: dict[Folders, list[File]] = {}
+        self._by_end: dict[Folders, list[File]] = {}
+        for file in files:
+            path = file.path.relative_to(root)
+            for steps in {_steps(str(path)), _steps(str(path.with_suffix("")))}:
+                self._by_path.setdefault(steps, []).append(file)
+                for start in range(len(steps)):
+                    self._by_end.setdefault(steps[start:], []).append(file)
+
+    def find(self, name: str, table: Folders, hints: Sequence[str] = ()) -> list[File]:
+        """Finds the images that a row may mean.
+
+        Args:
+          name: the cell with the name of the file.
+          table: the path of the table, as in `Table`.
+          hints: the part and the client of the row, whose folders decide among images of one name.
+
+        Returns:
+          The images that fit best.
+        """
+        steps = _steps(name)
+        found = self._by_path.get(_steps("/".join(table[:-1])) + steps) or self._by_end.get(steps, [])
+        for start in range(1, len(steps)):  # a path from further up, or of another machine
+            found = found or self._by_path.get(steps[start:], [])
+        for hint in (*table, *hints):
+            if len(found) > 1:
+                found = [file for file in found if any(_are_alike(hint, one) for one in file.folders)] or found
+        return [file for file in found if file.path.stem in name] or found  # a.png beside A.png
+
+
+def beside(root: Path) -> list[Path]:
+    """The files that may be tables, down to two folders below the root, without Kaggle's sample submissions."""
+    groups: dict[tuple[Path, str], list[Path]] = {}
+    for pattern in ("*", "[!.]*/*", "[!.]*/[!.]*/*"):
+        for path in root.glob(pattern):
+            if _TABLE.fullmatch(path.name) and "submission" not in path.name.lower() and path.is_file():
+                groups.setdefault((path.parent, path.suffix), []).append(path)
+    paths = sorted(path for group in groups.values() if len(group) <= _MOST_IN_A_FOLDER for path in group)
+    return [path for path in paths if path.suffix.lower() != ".txt" or path.parent == root]
+
+
+def read(root: Path, source: Any, index: Index, image: str | None) -> Table | None:
+    """Reads a table.
+
+    Args:
+      root: the folder of the data set.
+      source: the path of a table, a frame, or rows.
+      index: the images.
+      image: the column of file names; by default the one that names most images.
+
+    Returns:
+      The table; None if it has no such column.
+    """
+    cells = _as_words(source)
+    place: Folders = ()
+    if isinstance(source, Path):
+        folders = source.parent.relative_to(root).parts if source.is_relative_to(root) else ()
+        place = (*folders, source.stem)
+    if image is not None:
+        column = column_named(cells, image)
+        return None if column is None else Table(cells, place, column)
+
+    def fit(column: str) -> tuple[int, int]:
+        sample = cells.frame[column].iloc[:_SAMPLE].tolist()
+        names = {_names.word(cell) for cell in sample if not _cells.is_nested(cell)}
+        known = [name for name in names if index.find(name, place)]
+        if 2 * len(known) < len(names):
+            return 0, 0
+        return sum(not name.isdecimal() for name in known), len(known)  # labels and row numbers may fit 1.png too
+
+    best = max(cells.frame, key=fit, default=None)
+    return Table(cells, place, best) if best is not None and any(fit(best)) else None
+
+
+def column_named(cells: _cells.Cells, name: str) -> str | None:
+    """The column of a name, exactly or in another case."""
+    alike = (column for column in cells.frame if _cells.folded(column) == _cells.folded(name))
+    return name if name in cells.frame else next(alike, None)
+
+
+def _as_words(source: Any) -> _cells.Cells:
+    """Reads all named columns as they are written, so that the id 007 keeps its zeros."""
+    asked = _cells.Asked("read_images", [], [], [], leave_out=[""], others=True)
+    form = _format(source)
+    columns = list(_frames.read(source, asked, form).frame)
+    return _frames.read(source, asked._replace(words=columns), form)
+
+
+def _format(source: Any) -> _cells.Format:
+    """Names the columns of a list without a header, whose first line is like "cat/1.jpg 0"."""
+    form = _cells.Format(encoding=None, separator=None, decimal=".", sheet=0, column_names=None, quoted=None)
+    if not isinstance(source, Path) or source.suffix.lower() not in (".txt", ".csv", ".tsv"):
+        return form
+    with _encodings.opened(source, _encodings.detect(source, None)) as text:
+        row = re.fullmatch(r'[^,;\t]+(\.\w+)"?([,;\t ])[^,;\t]+', text.readline(_LONGEST_LINE).strip())
+    if row and row[1].lower() in _folders.ENDINGS:
+        return form._replace(separator=row[2], column_names=["image", "label"])
+    return form
+
+
+def _steps(path: str) -> Folders:
+    steps = re.split(r"[/\\]", unicodedata.normalize("NFC", path).casefold())
+    return tuple(step for step in steps if step not in ("", ".", ".."))
+
+
+def _are_alike(first: str, second: str) -> bool:
+    """Whether two names are the same, or those of one part, as train_labels and train_images are."""
+    parts = (_words.TRAIN, _words.TEST, _words.VALIDATION)
+    return first.casefold() == second.casefold() or any(_words.has(first, x) and _words.has(second, x) for x in parts)
