@@ -85,6 +85,7 @@ def test_columns_of_0_and_1_are_several_labels_or_one_hot_classes(tmp_path):
         ("a,x", "1 images that no row names.*b.png"),
         ("a,x\nb,y\nelse/b,y", "line 4: 'id' is 'else/b', which is no image"),
         ("a,x\nb,", "line 3: .*has no label"),
+        ("a,1.5\nb,2", "such as '1.5', is one class"),
         ("a,cat\nb,Cat", "two classes"),
     ],
 )
@@ -99,6 +100,7 @@ def test_a_warning_names_what_is_missing(tmp_path, text, message):
         ("id,y\na,x", {}, "line 2: 'a' may be .*a.png or"),
         ("id,y\nb,x\nb,y", {}, "has the labels 'x' and 'y'"),
         ("id,y,split\nb,x,train\nb,x,test", {}, "has the parts 'train' and 'test'"),
+        ("id,y\nb,", {}, "'y' has no labels"),
         ("id,age,sex\nb,3,f", {}, "give label="),
         ("id,u,v\nb,1,-1", {"label": ["u", "v"]}, "must hold 0 or 1"),
         ("id,y\nb,x", {"client": "site"}, "no column client='site'"),

@@ -115,7 +115,14 @@ def test_two_masks_of_an_image_are_refused_until_one_is_chosen(tmp_path):
     np.testing.assert_array_equal(data.read_images(tmp_path, masks="labels").train["y"], [2 - Y])
 
 
-def test_photographs_in_folders_that_are_named_like_masks_stay_classes(tmp_path):
-    write(tmp_path, [np.arange(100, dtype=np.uint8).reshape(10, 10)], "raw/{}.png", "ground/{}.png")
-    with pytest.warns(UserWarning, match="are named as masks"):
-        assert data.read_images(tmp_path).classes == ["ground", "raw"]
+@pytest.mark.parametrize("name, pixels", [("labels", np.arange(100, dtype=np.uint8).reshape(10, 10)), ("ann", Y)])
+def test_photographs_and_common_names_stay_classes_with_a_warning(tmp_path, name, pixels):
+    with pytest.warns(UserWarning, match="masks="):
+        assert data.read_images(write(tmp_path, [pixels], "raw/{}.png", name + "/{}.png")).classes == [name, "raw"]
+
+
+def test_a_table_beside_masks_is_named_and_can_be_chosen(tmp_path):
+    (write(tmp_path, [Y, Y]) / "metadata.csv").write_text("id,dx\n0,nv\n1,mel")
+    with pytest.warns(UserWarning, match="metadata.csv is not read; give masks=True or labels=True"):
+        data.read_images(tmp_path)
+    assert data.read_images(tmp_path, labels=True).train["y"].tolist() == [1, 0]

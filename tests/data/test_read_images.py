@@ -273,6 +273,7 @@ def palette():
         (Image.new("CMYK", (1, 1), (255, 0, 0, 0)), {"format": "JPEG", "quality": 100}, [0, 255, 255]),
         (np.full((1, 1), 0x4321, np.uint16), {}, [0x43]),
         (np.full((1, 1), 0x4321, ">u2"), {"format": "TIFF"}, [0x43]),
+        (np.full((1, 1), 0x4321, np.uint16), {"format": "TIFF", "tiffinfo": {262: 0}}, [255 - 0x43]),
         (np.full((1, 1), 0x4321, np.int32), {"format": "PPM"}, [0x43]),
     ],
 )

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 _USUAL_BITS = (8, 10, 12, 14, 16)
 _NEARLY_BLACK = 16
+_PHOTOMETRIC = 262  # the TIFF tag
 _OTHER_ORDER = {"B": "L", "L": "B", "N": "B" if sys.byteorder == "little" else "L"}
 _SWAPPED = {f"{mode};16{a}": f"{mode};16{b}" for mode in ("RGB", "RGBA", "RGBX") for a, b in _OTHER_ORDER.items()}
 
@@ -30,6 +31,11 @@ def is_deep_grey(image: "Image") -> bool:
 def is_deep_colour(image: Any) -> bool:
     """Whether an image that is not loaded yet has colours of 16 bits, of which Pillow keeps the high bytes."""
     return image.format in ("PNG", "TIFF") and any(_arguments(tile)[0] in _SWAPPED for tile in image.tile)
+
+
+def is_negative(image: Any) -> bool:
+    """Whether a TIFF says that 0 is white, which Pillow heeds only up to 8 bits."""
+    return image.format == "TIFF" and image.tag_v2.get(_PHOTOMETRIC) == 0
 
 
 def keep_low_bytes(image: Any) -> None:

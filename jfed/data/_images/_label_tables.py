@@ -64,6 +64,8 @@ def listing(
     entries = _once_each(entries)
 
     with_labels = {entry.part for entry in entries if entry.label not in _NO_LABEL}
+    if not with_labels:
+        raise ValueError(f"{first.cells.where}: {names[0]!r} has no labels; name another column by label=.")
     named = {entry.picture.content for entry in entries}
     rest = {file: _part_among(file.folders, asked) for file in files if file.path not in named}
     all_parts = [*(entry.part for entry in entries), *filter(None, rest.values())]
@@ -84,7 +86,7 @@ def label_columns(table: Table, columns: Columns) -> list[str]:
         found = [_table_files.column_named(table.cells, name) or "" for name in given]
         return found if all(found) else []
     taken = {_cells.folded(name) for name in (columns.client, columns.part or _part_column(table)) if name}
-    others = [name for name in _plain_columns(table) if _cells.folded(name) not in taken]
+    others = [name for name in table.others if _cells.folded(name) not in taken]
     if usual := [name for word in _LABELS for name in others if _words.spelling(name) == word]:
         return usual[:1]
     are_flags = all(class_name(word).lower() in _BINARY for name in others for word in {*table.words(name)})
@@ -96,7 +98,7 @@ def contradicts(table: Table, index: Index, by_folder: Listing) -> bool:
     class_of = {example.picture.content: example.label for example in by_folder.train + by_folder.test}
     matches = [index.find(name, table.path) for name in table.words(table.image)]
     rows = {row: class_of[own[0].path] for row, own in enumerate(matches) if len(own) == 1 and own[0].path in class_of}
-    columns = [name for name in _plain_columns(table) if name != _part_column(table)]
+    columns = {*table.others} - {_part_column(table)}
     usual = [name for name in columns if _words.spelling(name) in _LABELS]
     has_classes = False
     for name in usual or columns:
@@ -164,13 +166,9 @@ def _part_among(names: Sequence[str], asked: Parts) -> str:
     return next(parts, "")
 
 
-def _plain_columns(table: Table) -> list[str]:
-    return [name for name in table.others if not any(map(_cells.is_nested, table.cells.frame[name].tolist()))]
-
-
 def _part_column(table: Table) -> str | None:
     """The first column most of whose different values are the names of parts."""
-    for name in _plain_columns(table):
+    for name in table.others:
         values = {*table.words(name)} - {""}
         parts = {*filter(_words.is_train, values), *_words.maybe_held_out(values)} if len(values) <= _names.FEW else ()
         if _words.spelling(name) not in _LABELS and 2 * len(parts) > len(values):
@@ -196,7 +194,8 @@ def _classes(table: Table, column: str) -> list[str]:
     if "" in names and len(names) > 1:
         found = f"{table.cells.describe(column, [not word for word in words])}, so its image has no label"
         messages.warn(messages.DoubtfulData, found, "fill it in, or write -100 for no label")
-    if len(names) > max(_names.FEW, len(words) / 2) or any("|" in name for name in names):
+    has_lists_or_scores = any("|" in name or (_cells.number(name, ".") or 0) % 1 for name in names)
+    if has_lists_or_scores or len(names) > max(_names.FEW, len(words) / 2):
         found = (
             f"{table.cells.where}: each of the {len(names)} values of {column!r}, such as {max(names, key=len)!r:.60}"
         )

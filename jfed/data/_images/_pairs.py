@@ -44,26 +44,23 @@ def find(root: Path, files: Sequence[File], image: str | None, masks: str | None
     """
     words = _words.IMAGES | _words.MASKS
 
-    def has(name: str, some: frozenset[str]) -> bool:
-        return _words.without(name, some) != _words.without(name, ())
-
     @functools.cache
     def holds_masks(folder: Path) -> bool:
         for name in reversed(folder.relative_to(root).parts):  # lung_segmentation/images holds images
-            if name != image and (name == masks if masks else has(name, _words.MASKS)):
+            if name != image and (name == masks if masks else _words.mentions(name, _words.MASKS)):
                 return True
-            if name == image or (not masks and has(name, _words.IMAGES)):
+            if name == image or (not masks and _words.mentions(name, _words.IMAGES)):
                 break
         return False
 
     def is_named_as_mask(path: Path) -> bool:
-        return path.stem.endswith(masks) if masks else has(path.stem, _words.MASKS)
+        return path.stem.endswith(masks) if masks else _words.mentions(path.stem, _words.MASKS)
 
     @functools.cache
     def plain(name: str) -> str:
         if name in (image, masks):
             return ""
-        return _words.without(name, words) if has(name, words) else name
+        return _words.without(name, words) if _words.mentions(name, words) else name
 
     def key(file: File) -> Folders:
         stem = _words.without(file.path.stem.removesuffix(masks or ""), words)

@@ -255,7 +255,10 @@ def _brightest(picture: Picture) -> int:
 def _decoded(picture: Picture, side: int | None, channels: int, bits: int) -> "Image":
     with opened(picture) as image:
         if _is_deep(image):
-            return _fitted(_opaque(_depth.in_bytes(*_deep_values(picture, image), bits)), side, channels)
+            shown = _depth.in_bytes(*_deep_values(picture, image), bits)
+            if _depth.is_negative(image):
+                shown = shown.point(lambda value: 255 - value)
+            return _fitted(_opaque(shown), side, channels)
         if image.mode.startswith(("I", "F")):
             raise ValueError("its pixels are signed or have 32 bits, so that white is unknown; 8 and 16 bits are read")
         return _fitted(_opaque(upright(image)), side, channels)

@@ -17,7 +17,8 @@ from jfed.data._images._table_files import Index, Table
 _LARGEST_UNASKED = 2**25  # bytes of a table that is read only to check the folders
 _OF_TABLES = frozenset("label labels metadata annotation annotations truth groundtruth train".split())
 _STORAGE = frozenset({"images", "imgs", "jpegimages"})
-_OBJECTS = {"mask", "label", "target", "ground", "truth", "ann"}  # which classes and clients are called too
+_SURELY_MASKS = _words.MASKS - {"ann", "ground", "target"}  # which clients and domains are called too
+_NO_CLASSES = _STORAGE | (_SURELY_MASKS - {"mask", "label", "truth"})
 _AS_FRAME = "read_images has no options for a table's format; give a pandas frame as labels= if it needs one."
 
 
@@ -82,28 +83,39 @@ def _beside_masks(root: Path, files: Sequence[File], paired: _pairs.Paired, aske
         found = _folders.of_files(root, files, asked.layout, asked.parts)
         if {file.picture for file in paired.masks}.isdisjoint(one.picture for one in found.train + found.test):
             return found
-    folders = {pair.folders for pair in paired.pairs if not any(map(_words.is_held_out, pair.folders))}
-    are_strays = 2 * len({pair.folders for pair in paired.pairs if pair.masks}) <= len(folders)
-    if asked.layout is not None or are_strays or not _masks.is_mask(mask.picture):
+    if asked.layout is not None or not _is_segmentation(root, paired):
         found = _by_folders(root, files, asked)
         found.notes.append(f"files such as {mask.path} are read as images, but are named as masks; {fix}")
         return found
     found = _pairs.listing(root, paired, asked.parts)
     if found.clients:
         found.notes.append(f"the masks are the labels, and {found.clients!r:.200} are clients and not classes; {fix}")
+    if asked.labels is None and (tables := [*filter(_may_have_labels, _table_files.beside(root))]):
+        found.notes.append(f"the masks are the labels, and {tables[0]} is not read; give masks=True or labels=True")
     return found
 
 
+def _is_segmentation(root: Path, paired: _pairs.Paired) -> bool:
+    """Whether the name, the number and the pixels of the masks all speak against folders of classes."""
+    mask = next(pair.masks[0] for pair in paired.pairs if pair.masks)
+    training = [pair for pair in paired.pairs if not any(map(_words.is_held_out, pair.folders))]
+    are_few = 2 * sum(bool(pair.masks) for pair in training) < len(training)
+    if are_few and len({pair.folders for pair in training}) > 1:
+        return False
+    return _words.mentions(str(mask.path.relative_to(root)), _SURELY_MASKS) and _masks.is_mask(mask.picture)
+
+
 def _by_table(root: Path, files: Sequence[File], asked: Asked) -> Listing:
-    if asked.labels is None or isinstance(asked.labels, bool):
-        sources: list[Any] = [] if asked.labels is False else _table_files.beside(root)
-    else:
+    are_named = not isinstance(asked.labels, bool | None)
+    if are_named:
         sources = _named(root, asked.labels)
+    else:
+        sources = [] if asked.labels is False else _table_files.beside(root)
     if not sources:
         refuse(root, "image files without a table", labels=asked.labels, image=asked.image, **asked.columns._asdict())
     refuse(root, "images with a table of labels", layout=asked.layout)
     tables = _read(root, files, sources, asked.image)
-    if tables.unread and (not tables.read or asked.labels is not None and asked.labels is not True):
+    if tables.unread and (are_named or not tables.read):
         raise ValueError(f"{next(iter(tables.unread.values()))} {_AS_FRAME}")
     if not tables.read:
         raise ValueError(
@@ -142,8 +154,7 @@ def _by_folders(root: Path, files: Sequence[File], asked: Asked) -> Listing:
             f"its classes are the folders {found.classes!r:.200}, but {rivals[0]} may have other labels; give "
             "labels=True to read tables, or labels=False if the folders are right"
         )
-    no_classes = _STORAGE | _words.MASKS - _OBJECTS
-    if odd := [name for name in found.classes + found.clients if "".join(_words.of(name)) in no_classes]:
+    if odd := [name for name in found.classes + found.clients if "".join(_words.of(name)) in _NO_CLASSES]:
         found.notes.append(
             f"the folders {odd!r:.200} are read as classes or clients; give masks= and image= if they hold masks and "
             "their images, or else say by layout= what the folders mean"

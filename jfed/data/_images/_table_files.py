@@ -25,8 +25,8 @@ class Table(NamedTuple):
 
     @property
     def others(self) -> list[str]:
-        """The names of the other columns."""
-        return [name for name in self.cells.frame if name != self.image]
+        """The names of the other columns that have one value in each row."""
+        return [name for name in _plain_columns(self.cells) if name != self.image]
 
     def words(self, column: str) -> list[str]:
         """The cells of a column; "" where one is empty."""
@@ -101,14 +101,13 @@ def read(root: Path, source: Any, index: Index, image: str | None) -> Table | No
         return None if column is None else Table(cells, place, column)
 
     def fit(column: str) -> tuple[int, int]:
-        sample = cells.frame[column].iloc[:_SAMPLE].tolist()
-        names = {_names.word(cell) for cell in sample if not _cells.is_nested(cell)}
+        names = {*map(_names.word, cells.frame[column].iloc[:_SAMPLE].tolist())}
         known = [name for name in names if index.find(name, place)]
         if 2 * len(known) < len(names):
             return 0, 0
         return sum(not name.isdecimal() for name in known), len(known)  # labels and row numbers may fit 1.png too
 
-    best = max(cells.frame, key=fit, default=None)
+    best = max(_plain_columns(cells), key=fit, default=None)
     return Table(cells, place, best) if best is not None and any(fit(best)) else None
 
 
@@ -116,6 +115,10 @@ def column_named(cells: _cells.Cells, name: str) -> str | None:
     """The column of a name, exactly or in another case."""
     alike = (column for column in cells.frame if _cells.folded(column) == _cells.folded(name))
     return name if name in cells.frame else next(alike, None)
+
+
+def _plain_columns(cells: _cells.Cells) -> list[str]:
+    return [name for name, one in cells.frame.items() if one.dtype.kind == "U" or not any(map(_cells.is_nested, one))]
 
 
 def _as_words(source: Any) -> _cells.Cells:

@@ -91,6 +91,11 @@ def without(name: str, words: Collection[str]) -> str:
     return re.sub(r"[-_. ]+", "_", _LETTERS.sub(kept, name)).strip("_")
 
 
+def mentions(name: str, words: Collection[str]) -> bool:
+    """Whether a name has a word that `without` removes."""
+    return without(name, words) != without(name, ())
+
+
 def spelling(name: str) -> str:
     """A name without its case, its Unicode form, and the separators between its words."""
     return re.sub(r"(?<=[^\W\d_])[-_ ]+(?=\w)", "", _cells.folded(name))
