@@ -202,6 +202,8 @@ def _of_folder(
     files = _text_folders.files_in(folder)
     if label:
         files = _text_folders.with_a_class(folder, files, classes)
+    else:
+        _text_folders.warn_of_parts(folder, files)
     _text_folders.warn_of_notes(folder, files, classes)
     return _text_folders.read(folder, files, (names.texts[0], label or client or ""), form.encoding)
 

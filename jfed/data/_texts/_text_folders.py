@@ -65,6 +65,14 @@ def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> No
             messages.warn(messages.DoubtfulData, f"{folder / file}: it is read as a text like the others", fix)
 
 
+def warn_of_parts(folder: Path, files: list[Path]) -> None:
+    """Warns if a training and a test split would become two clients."""
+    entries = {*map(_entry, files)}
+    if any(map(_words.is_train, entries)) and (held_out := _words.maybe_held_out(entries)):
+        found = f"{folder}: {held_out[0]!r} is read as a client, but is named like a test split"
+        messages.warn(messages.DoubtfulData, found, "read each split from a folder of its own")
+
+
 def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
     """Leaves out notes beside the subfolders of classes, and unlabelled texts, unless `classes` names them."""
     subfolders = sorted({_entry(file) for file in files if len(file.parts) > 1})
