@@ -3,7 +3,7 @@
 import dataclasses
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar, get_type_hints
+from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
 from jfed.experiment.folder import _config
 from jfed.experiment.plan import _by_name
@@ -79,16 +79,28 @@ def _of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[
         if isinstance(value, Mapping) and dataclasses.is_dataclass(types[name]):
             found += _of_file(types[name], value, f"{prefix}{name}.")
         elif types[name] is bool:
-            is_on = _by_name.meant(name, _by_name.literal(str(value)), False)
+            is_on = _config.flag(name, value)
             found += flags([f"--{flag}" if is_on else f"--{prefix}no-{name}".replace("_", "-")])
+        elif value is None and types[name] is str:
+            raise ValueError(f"--config: {prefix}{name} has no value; give it a text, or leave it out.")
         else:
-            found += flags([f"--{flag}", *_as_words(value)])
+            found += flags([f"--{flag}", *_as_words(value, _plain_types(types[name]))])
     return found
 
 
-def _as_words(value: Any) -> list[str]:
+def _plain_types(annotation: Any) -> set[Any]:
+    """The types inside unions, tuples and literals."""
+    if get_args(annotation):
+        return set().union(*map(_plain_types, get_args(annotation)))
+    return {annotation if isinstance(annotation, type) else type(annotation)}
+
+
+def _as_words(value: Any, types: set[Any]) -> list[str]:
     if isinstance(value, Mapping):
-        return _as_words(list(value.items()))
+        return _as_words(list(value.items()), types)
     if isinstance(value, list | tuple):
-        return [word for x in value for word in _as_words(x)]
-    return [str(value).capitalize() if value in ("true", "false") else str(value)]
+        return [word for x in value for word in _as_words(x, types)]
+    is_switch = str(value).isalpha() and _config.switch(value) is not None
+    if is_switch and bool in types and (str not in types or value in ("true", "false")):
+        return [str(_config.switch(value))]
+    return [str(value)]
