@@ -65,6 +65,7 @@ from jfed.models import submodels
 SGD = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4, epochs=2)
 WORK = local.full_batch(problem.loss, optax.sgd(0.2), epochs=2, chunk_size=5)  # compiles in half of the time
 MOMENTUM = local.sgd(problem.loss, optax.sgd(0.1, momentum=0.9), batch_size=3, epochs=1)
+KEEPING = local.sgd(problem.loss, optax.sgd(0.1, momentum=0.9), batch_size=3, keep_optimizer=True)
 FULL = local.full_batch(problem.loss, optax.adam(0.05), epochs=2, chunk_size=5)
 BYOL = local.full_batch(
     local.unlabelled.byol(
@@ -287,6 +288,7 @@ def kernel(path):
 METHODS = {
     "fedavg": (SGD, fedavg),
     "fedavg, client momentum": (MOMENTUM, fedavg),
+    "fedavg, kept optimizer": (KEEPING, functools.partial(fedavg, num_clients=12)),
     "fedavg, full batch": (FULL, fedavg),
     "fedavg, noise in the client optimizer": (NOISY, fedavg),
     "fedsgd": (

@@ -13,7 +13,9 @@ import optax
 from jfed import _validate, compress, messages, tree
 from jfed._training import _keys, _optimizer
 from jfed._xla_cpu import computed_once
+from jfed.algorithms import _kept_optimizer
 from jfed.core import ClientWork, Cohort, Shared, Summation, Traffic, Tree
+from jfed.local._keeping import KeepingWork
 
 
 class FederatedState(NamedTuple):
@@ -23,7 +25,7 @@ class FederatedState(NamedTuple):
       params: the global model, w.
       server: state of the server optimizer.
       aggregator: state of the aggregator, or of the summation; () for the weighted mean.
-      uplink: leaves [N, ...], each client's uplink state.
+      uplink: leaves [N, ...], each client's uplink state; with `keep_optimizer=True`, also that of its optimizer.
       memory: leaves [N, ...], what a method remembers of each client.
       round: [] int32, rounds completed.
       known: the model as clients have it, where that is not `params`.
@@ -64,10 +66,13 @@ def first_state(options: Options, params: Tree) -> FederatedState:
     if any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(like)):  # frozen parameters are not sent
         _optimizer.check_precision(params)
     one = {"uplink": options.uplink.init(like), "memory": () if options.memory is None else options.memory(params)}
+    uplink = one["uplink"]
+    if isinstance(options.work, KeepingWork):
+        one["uplink"] = _kept_optimizer.first(uplink, lambda: _first_carry(options, params, one["memory"]))
     if jax.tree.leaves(one) and options.num_clients is None:
         raise ValueError(
-            "federated(num_clients=None): something is remembered of every client, by the method or the uplink; "
-            "pass num_clients, the number of clients in the population."
+            "federated(num_clients=None): something is remembered of every client, by the method, the uplink or "
+            "keep_optimizer; pass num_clients, the number of clients in the population."
         )
     all_clients = jax.tree.map(
         lambda x: jnp.broadcast_to(x, (options.num_clients, *jnp.shape(x))), _optimizer.strongly_typed(one)
@@ -76,7 +81,7 @@ def first_state(options: Options, params: Tree) -> FederatedState:
         shared = Shared(params, (), jax.random.key(0), jnp.int32(0))
 
         def seen(update: Tree, key: jax.Array) -> Tree:
-            message, _ = options.uplink.update(update, one["uplink"], like, key=key, round=jnp.int32(0))
+            message, _ = options.uplink.update(update, uplink, like, key=key, round=jnp.int32(0))
             return _decoded(options, message, shared)
 
         if options.summed_as is None or options.sent_as_is:
@@ -90,6 +95,17 @@ def first_state(options: Options, params: Tree) -> FederatedState:
         **all_clients,
         round=jnp.zeros((), jnp.int32),
     )
+
+
+def _first_carry(options: Options, params: Tree, memory: Tree) -> Tree:
+    """The carry of a client without examples, for its shapes."""
+    zero = jnp.int32(0)
+    shared = Shared(params, None, jax.random.key(0), zero)
+    client = Cohort(zero, zero, zero, zero, jnp.ones(()), state=_optimizer.strongly_typed(memory))
+    if options.broadcast is not None:
+        clients = jax.tree.map(lambda x: x[None], client)
+        shared = shared._replace(extra=options.broadcast(options.server.init(params), shared, clients))
+    return options.work.start(shared, client)
 
 
 def broadcast(options: Options, state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[Shared, Cohort]:
@@ -136,6 +152,9 @@ def client_work(options: Options) -> ClientWork:
     """
     work = options.work
 
+    def start(shared: Shared, client: Cohort) -> Tree:
+        return _kept_optimizer.resumed(work.start(shared, _for_work(client)), client.state["uplink"])
+
     def finish(shared: Shared, client: Cohort, carry: Tree) -> tuple[dict, dict]:
         sent, memory = _send(options, shared, client, carry)
         kept, added = _receive(options, shared, client, sent)
@@ -145,7 +164,7 @@ def client_work(options: Options) -> ClientWork:
     return ClientWork(
         work.steps,
         # Client maps trace both several times; behind `jit` the work itself is traced once.
-        start=jax.jit(lambda shared, client: work.start(shared, _for_work(client))),
+        start=jax.jit(start),
         step=lambda shared, client, carry, t: work.step(shared, _for_work(client), carry, t),
         finish=jax.jit(finish),
         send=(lambda shared, client, carry: _send(options, shared, client, carry)[0]) if apart else None,
@@ -163,9 +182,10 @@ def _send(options: Options, shared: Shared, client: Cohort, carry: Tree) -> tupl
     update, trained = options.work.finish(shared, _for_work(client), carry)
     update, memory = (update, client.state["memory"]) if options.memory is None else update
     key = jax.random.fold_in(jax.random.fold_in(shared.key, _keys.UPLINK), client.ids)
-    held, like = _keys.with_own_keys(client.state["uplink"], key), options.message(shared.params)
+    before = _kept_optimizer.uplink_of(client.state["uplink"])
+    held, like = _keys.with_own_keys(before, key), options.message(shared.params)
     message, uplink = options.uplink.update(update, held, like, key=key, round=shared.round)
-    remembered = {"uplink": uplink, "memory": memory}
+    remembered = {"uplink": _kept_optimizer.stored(client.state["uplink"], uplink, carry), "memory": memory}
     warn_if_cut("federated", "client state", remembered, {name: client.state[name] for name in remembered})
     # A message that is not finite is not finite weighted either; without an uplink the update is the message.
     finite = tree.all_finite(remembered if options.sent_as_is else (update, remembered))

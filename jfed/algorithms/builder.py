@@ -185,8 +185,7 @@ def _federated(at_client: AtClient, at_server: AtServer, down: _down.Down | None
     if at_server.stacked:
         own |= {"aggregator": _at_server.stacking()}
     if down is not None:
-        is_own = at_server.update is not None
-        own["broadcast"] = lambda held, shared, clients: _down.Source(held.state if is_own else (), down)
+        own["broadcast"] = lambda held, shared, clients: _down.Source(_at_server.state_in(at_server, held), down)
     given = {name: value for name, value in options.items() if value is not None}
     return specialised(at_client.where, _at_client.client_work(at_client, kept), given, memory=at_client.memory, **own)
 

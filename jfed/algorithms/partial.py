@@ -73,8 +73,11 @@ def _partially_local(
         kept, added = whole.finish(shared, client, carry)
         return (split(kept)[0], split(carry.params)[1]), added
 
-    # `init_fn` sets the memory.
-    inner = specialised(where, whole._replace(finish=finish_fn), options, num_clients=num_clients, memory=lambda _: ())
+    def starting_with(own: Tree) -> Algorithm:
+        training = whole._replace(finish=finish_fn)
+        return specialised(where, training, options, num_clients=num_clients, memory=lambda _: own)
+
+    inner = starting_with(())  # `init_fn` sets the memory
 
     def init_fn(params: Tree) -> FederatedState:
         shared, own = split(jax.tree.map(jnp.asarray, params))
@@ -91,8 +94,7 @@ def _partially_local(
                 "'norm' in their path and are shared",
                 "Give is_local, such as lambda path: 'bn' in path",
             )
-        all_clients = jax.tree.map(lambda x: jnp.broadcast_to(x, (num_clients, *x.shape)), own)
-        return inner.init(shared)._replace(memory=all_clients)
+        return starting_with(own).init(shared)
 
     return inner._replace(
         init=init_fn,

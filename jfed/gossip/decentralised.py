@@ -23,6 +23,7 @@ from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic,
 from jfed.gossip import mix
 from jfed.gossip.mix.weights import senders
 from jfed.gossip.topology import graph
+from jfed.local import _keeping
 
 
 class PeersState(NamedTuple):
@@ -302,6 +303,7 @@ def of_peers(work: ClientWork) -> ClientWork:
 
     It keeps the pseudo-gradient, whether that is finite, and the client's mean loss.
     """
+    _keeping.refuse("a decentralised method", work)
 
     def of(shared: Shared, client: Cohort) -> tuple[Shared, Cohort]:
         return shared._replace(params=client.state), client._replace(state=())

@@ -18,6 +18,7 @@ from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _optimizer
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
+from jfed.local._keeping import keeping
 from jfed.local.gradients import Batch, Gradient, Loss, Sums, client_rows, num_batches, of_loss, places, whole
 from jfed.local.links import accumulates, client_optimizer
 
@@ -52,6 +53,7 @@ def sgd(
     batch_size: int,
     epochs: int = 1,
     augment: Callable[[jax.Array, jax.Array], jax.Array] | None = None,
+    keep_optimizer: bool = False,
 ) -> ClientWork:
     """Local SGD: epochs of mini-batch training with any optax optimizer.
 
@@ -61,7 +63,7 @@ def sgd(
 
     Args:
       loss: `(params, batch, key) -> [B]`; `jfed.local` lists other forms.
-      optimizer: the client optimizer; its state starts anew each round, with random keys of the client's own.
+      optimizer: the client optimizer; by default its state starts anew each round. Its random keys are the client's.
         `jfed.local.links` lists the extra arguments it may take. `optax.MultiSteps` adds up batches; what is left over
         makes a client's last step.
       batch_size: examples a local step, B.
@@ -70,6 +72,9 @@ def sgd(
         is one array, before the gradient, so all terms of a loss and of a method see the same view. Each step, client
         and round draws a new view, by another key than the loss's. `work.whole`, the training loss over all examples
         that Mime, q-FedAvg and others read, draws a view of its own in each round. Evaluation is never augmented.
+      keep_optimizer: whether each client continues with the optimizer state of its last round, such as its momentum and
+        the count of a schedule. The method then needs `num_clients`; one that cannot keep the state raises an error.
+        Training outside rounds, such as `local.train` or fine-tuning before a test, starts anew.
 
     Returns:
       The work of a client, for any method of `jfed.algorithms` or `jfed.gossip`.
@@ -86,6 +91,9 @@ def sgd(
     if augment is not None and not callable(augment):
         raise ValueError(f"sgd(augment={_validate.shown(augment)}): give a function, such as data.augment.crop_flip().")
     plain = _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batch_size, epochs)
+    _validate.flags("sgd", keep_optimizer=keep_optimizer)
+    if keep_optimizer:
+        plain = keeping("sgd", plain)
     if augment is None:
         return plain
 
@@ -149,7 +157,12 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size:
 
 @_origins.recorded
 def full_batch(
-    loss: Loss, optimizer: optax.GradientTransformation, *, epochs: int = 1, chunk_size: int = 64
+    loss: Loss,
+    optimizer: optax.GradientTransformation,
+    *,
+    epochs: int = 1,
+    chunk_size: int = 64,
+    keep_optimizer: bool = False,
 ) -> ClientWork:
     """Full-batch training (B = infinity): one optimizer step a pass over the client's examples.
 
@@ -157,12 +170,23 @@ def full_batch(
     `epochs * ceil(n / chunk_size)` local steps, and one stopped in the middle of a pass keeps the
     passes it completed.
 
-    `loss` and `optimizer` are those of `sgd`. `chunk_size`, the examples computed at once, does not change the result
-    of a loss that draws nothing and treats examples one by one.
+    Args:
+      loss: `(params, batch, key) -> [B]`; `jfed.local` lists other forms.
+      optimizer: the client optimizer.
+      epochs: passes over the client's examples.
+      chunk_size: the examples computed at once. It does not change the result of a loss that draws nothing and treats
+        examples one by one.
+      keep_optimizer: whether each client continues with the optimizer state of its last round; the method then needs
+        `num_clients`. With one epoch, an Adam that starts anew is sign descent.
+
+    Returns:
+      The work of a client.
     """
     _validate.at_least_one("full_batch", "epochs", epochs, "a straggler does less by its cohort's `steps`")
     _validate.at_least_one("full_batch", "chunk_size", chunk_size, "a good start is 64")
-    return _full_batch(of_loss(loss), client_optimizer("full_batch", optimizer), epochs, chunk_size)
+    _validate.flags("full_batch", keep_optimizer=keep_optimizer)
+    work = _full_batch(of_loss(loss), client_optimizer("full_batch", optimizer), epochs, chunk_size)
+    return keeping("full_batch", work) if keep_optimizer else work
 
 
 def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epochs: int, chunk_size: int) -> ClientWork:

@@ -14,6 +14,7 @@ from jfed.algorithms._builder._forward import Client, Forward, Setting, no_loss
 from jfed.algorithms._stages import warn_if_cut
 from jfed.algorithms._work import measured, per_array, remade
 from jfed.core import ClientWork, Cohort, Shared, Tree
+from jfed.local._keeping import KeepingWork
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 from jfed.local.training import Carry, _finish
 
@@ -94,7 +95,8 @@ def client_work(method: AtClient, packed: Callable[[Result, Tree], Tree]) -> Cli
             result = result._replace(statistics=optax.tree.sub(running(shared.params), running(last)))
         return packed(result, shared.params), added
 
-    return ClientWork(method.work.steps, start_fn, step_fn, finish_fn, by_example=method.work.by_example)
+    kind = KeepingWork if isinstance(method.work, KeepingWork) else ClientWork
+    return kind(method.work.steps, start_fn, step_fn, finish_fn, by_example=method.work.by_example)
 
 
 def _last(method: AtClient, carry: Tree, first: Tree, change: Tree) -> Tree:

@@ -180,6 +180,13 @@ def first_state(method: AtServer, params: Tree) -> Tree:
     return () if method.state is None else method.state(params)
 
 
+def state_in(method: AtServer, held: Tree) -> Tree:
+    """The method's own state in that of the server optimizer, within a round or before the first."""
+    if method.update is None:
+        return ()
+    return held.state if isinstance(held, Updated) else held
+
+
 def with_model(message: Tree, params: Tree) -> Tree:
     """Makes the `params` of an uplink from a message's shapes: the global model in each part like it, else zeros."""
 

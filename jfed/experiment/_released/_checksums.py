@@ -65,10 +65,9 @@ def _parts(value: Any) -> Sequence[Any]:
         return value
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
-    if (
-        value is _marks.of(local.sgd).computes_as
-    ):  # folders hold its checksum without `augment`, whose default changes nothing
-        return [{name: x for name, x in (local.sgd.__kwdefaults__ or {}).items() if name != "augment"}]
+    if any(value is _marks.of(factory).computes_as for factory in (local.sgd, local.full_batch)):
+        # Folders hold their checksums without these arguments, whose defaults change nothing.
+        return [{name: x for name, x in value.__kwdefaults__.items() if name not in ("augment", "keep_optimizer")}]
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
     parts: list[Any] = [x for x in (value.__defaults__, value.__kwdefaults__) if x]

@@ -1,0 +1,61 @@
+"""Marks the client optimizer of `keep_optimizer=True`, whose state `algorithms.federated` stores between rounds."""
+
+from typing import Any, NamedTuple
+
+import optax
+
+from jfed.core import ClientWork, Tree
+from jfed.local.links import accumulates
+
+
+class Kept(NamedTuple):
+    """The state of an optimizer that outlives the round, wherever a method has put it in a client's carry."""
+
+    state: Tree
+
+
+class KeepingWork(ClientWork):
+    """A work whose carry holds `Kept` nodes; `_replace` preserves this type."""
+
+    __slots__ = ()
+
+
+def keeping(where: str, work: ClientWork) -> ClientWork:
+    """The same local training, which asks its method to keep the state of its optimizer."""
+    assert work.remake is not None
+    return _marked(work.remake(lambda gradient, optimizer: (gradient, _with_kept_state(where, optimizer))))
+
+
+def refuse(where: str, work: ClientWork) -> None:
+    """Raises a `ValueError` if a work asks to keep its optimizer."""
+    if isinstance(work, KeepingWork):
+        raise ValueError(cannot_keep(where))
+
+
+def cannot_keep(where: str) -> str:
+    """The error of something that starts the client optimizer anew, or does not use it."""
+    return (
+        f"keep_optimizer=True: {where} cannot keep the state of a client's optimizer between rounds. Leave out "
+        "keep_optimizer, or take another method, such as fedavg."
+    )
+
+
+def _marked(work: Any) -> ClientWork:
+    return KeepingWork(*work)._replace(remake=lambda change: _marked(work.remake(change)))
+
+
+def _with_kept_state(where: str, optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
+    def init_fn(params: Tree) -> Kept:
+        state = optimizer.init(params)
+        if accumulates(state):
+            raise ValueError(
+                f"{where}(keep_optimizer=True): optax.MultiSteps and schedule-free optimizers end with a client's last "
+                "step, and cannot continue. Leave out keep_optimizer, or take another optimizer."
+            )
+        return Kept(state)
+
+    def update_fn(updates: Tree, kept: Kept, params: Tree = None, **extra_args: Any) -> tuple[Tree, Kept]:
+        updates, state = optimizer.update(updates, kept.state, params, **extra_args)
+        return updates, Kept(state)
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
