@@ -40,6 +40,13 @@ class FederatedState(NamedTuple):
     known: Tree = ()
 
 
+class WithMetrics(NamedTuple):
+    """What a server optimizer may return in place of its state, to add numbers to the round's metric `"server"`."""
+
+    state: Tree
+    metrics: dict[str, jax.Array]
+
+
 class Options(NamedTuple):
     """The arguments of `federated`, checked, with defaults filled in."""
 

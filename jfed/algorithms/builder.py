@@ -2,18 +2,22 @@
 
 A round, with the functions in their order:
 
-    server   got = down(params, state, id)
+    server   chosen, state = select(cohort, params, state, server)
+             got = down(params, state, id)
     client   first, context = begin(got, client)
              each local step descends loss(batch, context), plus gradient_term(gradient, params, context)
+             params, context = after_step(batch, params, context)
              message, memory = up(first, last, context, client)
     server   params, state = update(mean of the messages, params, state, server)
 
 The page "Write a method" of the manual has examples, and so has each file of `jfed.algorithms` that calls `build`.
 
-Notation: N clients, B examples in a batch.
+Notation: N clients, C of them in the cohort, B examples in a batch.
 """
 
+import difflib
 import functools
+import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -22,13 +26,14 @@ import jax.numpy as jnp
 
 from jfed import _cores, _offload, _validate, tree
 from jfed.algorithms import _stages
-from jfed.algorithms._builder import _at_client, _at_server, _down, _first_types
+from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection
 from jfed.algorithms._builder._at_client import AtClient, Result
 from jfed.algorithms._builder._at_server import AtServer, Server, Stack, Updated
 from jfed.algorithms._builder._forward import Client, Forward
 from jfed.algorithms._builder._shares import Share
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms._work import equally_weighted, specialised
+from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
 
 __all__ = ["Client", "Forward", "Server", "Share", "Stack", "build"]
@@ -39,14 +44,14 @@ def build(
     model: Any = None,
     *,
     name: str = "build",
-    state: Callable[[Tree], Tree] | None = None,
-    memory: Callable[[Tree], Tree] | None = None,
+    state: Callable[..., Tree] | None = None,
+    memory: Callable[..., Tree] | None = None,
     down: Callable[[Tree, Tree, jax.Array], Tree] | None = None,
     begin: Callable[[Tree, Client], tuple[Tree, Tree]] | None = None,
     loss: Callable[[Forward, Tree], jax.Array] | None = None,
     gradient_term: Callable[[Tree, Tree, Tree], Tree] | None = None,
     up: Callable[[Tree, Tree, Tree, Client], Tree] | None = None,
-    update: Callable[[Tree, Tree, Tree, Server], tuple[Tree, Tree]] | None = None,
+    update: Callable[[Tree, Tree, Tree, Server], tuple[Tree, Tree] | tuple[Tree, Tree, dict]] | None = None,
     personal: Callable[[Tree, Tree], Tree] | None = None,
     nbytes: Callable[[Tree, jax.Array, jax.Array], tuple[Any, Any]] | None = None,
     compressed: Sequence[str] | None = None,
@@ -55,6 +60,9 @@ def build(
     needs_mean: bool = False,
     path_length: bool = False,
     global_model: bool = True,
+    after_step: Callable[[Forward, Tree, Tree], tuple[Tree, Tree]] | None = None,
+    select: Callable[[Cohort, Tree, Tree, Server], tuple[jax.Array, Tree]] | None = None,
+    tested_model: Callable[[Tree, Tree], Tree] | None = None,
     **options: Any,
 ) -> Algorithm:
     """Builds a federated method; it works with every option of `federated`, or refuses it with the reason.
@@ -67,8 +75,10 @@ def build(
       work: the local training, such as `local.sgd(...)`.
       model: the model of the work's loss, if a function reads features or logits.
       name: of the method, for errors.
-      state: `params -> tree`, the server's state before the first round; it needs `update`.
-      memory: `params -> tree`, what a client remembers before its first round; it needs `num_clients`.
+      state: `params -> tree`, the server's state before the first round; it needs `update`. A function
+        `(params, key)` also gets a key that is derived from the initial model, and so differs by seed if that does.
+      memory: `params -> tree`, what a client remembers before its first round; it needs `num_clients`. It may take a
+        `key` too, which is the same for all clients.
       down: `(params, state, id) -> got`, what the server sends to a client; by default the global model.
       begin: `(got, client) -> (first, context)`, once a round at each `Client`: the parameters that it trains, and any
         tree for the next three functions. By default both are `got`.
@@ -81,6 +91,7 @@ def build(
         hold a `Share`; without `update` it must have the shape of the model.
       update: `(mean, params, state, server) -> (params, state)`, from the weighted mean of the messages; `server` is a
         `Server`. It is skipped if no client reports. By default the option `server`, an optimizer, descends the mean.
+        A third result `{name: number}` is the round's metric `"server"`, and a recorded run's columns `server_NAME`.
       personal: `(got, memory) -> params`, the model of a client, from what it would be sent now.
       nbytes: `(params, id, round) -> (down, up)`, the bytes of a client whose arrays hold more than would travel, as
         masked sub-models do. An uplink or a secure sum sends whole arrays, and replaces the second.
@@ -94,6 +105,12 @@ def build(
       path_length: whether `up` may read `client.path_length`; the optimizer must then be linear in the gradients.
       global_model: if False, `params` of the method is the mean of the personal models, which the noise of
         user-level DP does not cover.
+      after_step: `(batch, params, context) -> (params, context)`, after each step of the client optimizer, which leads
+        from `batch.params` to `params`. Later steps and `up` get the new context. It cannot change running statistics,
+        and under DP-SGD it may read only `params` and `step` of the batch.
+      select: `(cohort, params, state, server) -> (chosen, state)`, where `chosen` [C] bool says which of the sampled
+        clients take part. The `Cohort` has no examples. It needs `update`, and voids user-level DP with a warning.
+      tested_model: `(params, state) -> tree`, the global model to test, which is `params` of the method.
       **options: `num_clients`, `client_map`, `uplink`, `aggregator`, `summed_as`, `normalise_by` and `server`, as in
         `federated`.
 
@@ -111,11 +128,19 @@ def build(
     2.0
     """
     _validate.parts(name, work=work, **({} if model is None else {"model": model}))
-    at_client = AtClient(name, work, model, memory, begin, loss, gradient_term, up, path_length)
+    _check_names(name, options)
+    state, memory = _first_keys.with_key(state, _first_keys.STATE), _first_keys.with_key(memory, _first_keys.MEMORY)
+    at_client = AtClient(name, work, model, memory, begin, loss, gradient_term, up, path_length, after_step)
     if compressed is not None:
         compressed = (compressed,) if isinstance(compressed, str) else tuple(compressed)
     at_server = AtServer(name, state, update, stacked, compressed, options, has_down=down is not None)
     _check(at_client, at_server, has_personal=personal is not None, global_model=global_model)
+    if select is not None and update is None:
+        raise ValueError(f"{name}(select=...): it shares the server's state with `update`; give that function too.")
+    if tested_model is not None and not global_model:
+        raise ValueError(
+            f"{name}(tested_model=...): global_model=False says that there is none; leave out one of them."
+        )
     if needs_mean:
         _at_server.check_mean(name, options)
     inner = _federated(*_first_types.typed(at_client, at_server, down), down)
@@ -126,6 +151,8 @@ def build(
         if update is None or not isinstance(before, FederatedState):
             after, metrics = inner.round(before, cohort, key)
         else:
+            if select is not None:
+                before, cohort = _selection.selected(at_server, select, before, cohort, key)
             after, metrics = inner.round(before._replace(server=Updated(before.params, before.server)), cohort, key)
             after = after._replace(params=after.server.params, server=after.server.state)
         traffic, is_known = metrics["traffic"], _stages.knows_model(before)
@@ -147,7 +174,10 @@ def build(
         each = jax.vmap(personal_fn, (None, 0))(state, jnp.arange(options["num_clients"]))
         return jax.tree.map(lambda x: jnp.mean(x, 0), each)
 
-    params_fn = inner.params if update is None else lambda state: state.params
+    def params_fn(state: FederatedState) -> Tree:
+        params = inner.params(state) if update is None else state.params
+        return params if tested_model is None else tested_model(params, _at_server.state_in(at_server, state.server))
+
     method = Algorithm(
         init=inner.init,
         round=_cores.jit_round(round_fn),
@@ -195,6 +225,16 @@ def _codes_messages(options: dict[str, Any]) -> bool:
     return options.get("uplink") is not None or getattr(options.get("summed_as"), "by_clients", False)
 
 
+def _check_names(where: str, options: dict[str, Any]) -> None:
+    """Refuses an option that neither `build` nor `federated` has, as Python would."""
+    known = [*inspect.signature(build).parameters, *inspect.signature(federated).parameters]
+    for name, value in options.items():
+        if name not in known and value is not None:
+            close = difflib.get_close_matches(name, known, n=1)
+            fix = f"Do you mean {close[0]}?" if close else "Leave it out."
+            raise TypeError(f"{where}() got an unexpected keyword argument {name!r}. {fix}")
+
+
 def _check(at_client: AtClient, at_server: AtServer, *, has_personal: bool, global_model: bool) -> None:
     """Refuses arguments that do not fit together, and options that the method cannot honour."""
     where, options = at_client.where, at_server.options
@@ -208,6 +248,11 @@ def _check(at_client: AtClient, at_server: AtServer, *, has_personal: bool, glob
     if at_client.up is None and (at_client.memory is not None or at_client.path_length):
         name = "path_length" if at_client.path_length else "memory"
         raise ValueError(f"{where}({name}=...): only `up` could use it; give that function too.")
+    if at_client.after_step is not None and at_client.path_length:
+        raise ValueError(
+            f"{where}(path_length=True): `after_step` may change the steps, so their length is not known; leave out "
+            "one of them."
+        )
     if at_client.up is not None and at_client.work.remake is None:
         raise ValueError(f"{where}(work): this work takes no steps; make it with local.sgd or local.full_batch.")
     if at_server.stacked and (odd := sorted(given & {"aggregator", "summed_as", "normalise_by"})):

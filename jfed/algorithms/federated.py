@@ -164,6 +164,11 @@ def federated(
         if fixed is None:  # differential privacy covers the sum of messages alone
             given |= {"value": loss, "reports": added["reports"], "weight": added["weight"]}
         updates, server = options.server.update(mean, state.server, state.params, **given)
+        of_server = {}
+        if isinstance(server, _stages.WithMetrics):
+            server, numbers = server
+            has_stepped = fixed is not None or added["reports"] > 0
+            of_server["server"] = {name: jnp.where(has_stepped, x, jnp.nan) for name, x in numbers.items()}
         after = optax.apply_updates(state.params, updates), server, aggregator
         if fixed is None:  # else a model without noise would show that no client reported
             after = tree.select(added["reports"] > 0, after, (state.params, state.server, state.aggregator))
@@ -176,6 +181,7 @@ def federated(
             "steps": jnp.sum(clients.steps),
             "traffic": _stages.traffic(options, state, shared, clients, message, kept.get("bytes")),
             **of_sum,
+            **of_server,
         }
         if "answered" in kept:  # by nodes; the traffic must not depend on it, since a clock reads that before the round
             metrics |= {"answered": kept["answered"], "steps": jnp.sum(clients.steps * kept["answered"])}

@@ -69,6 +69,7 @@ def record(
     | `round` | rounds completed |
     | those of `evaluate` | its results, also if another column has the name |
     | `train_loss` | the algorithm's last `loss` |
+    | `server_NAME` | the last value of each metric that the `update` of `algorithms.build` returns |
     | `reports`, `dropped`, `steps` | sums since the previous row, if the algorithm has these metrics |
     | `saturated`, `too_few` | the same, for secure sums and noise at the clients |
     | `epsilon` | so far, for delta = clients^-1.1, with noise from `jfed.privacy` and `sampling.poisson` or `full` |
@@ -352,4 +353,8 @@ def _totals(metrics: dict) -> dict[str, Any]:
     for name in ("clusters", "mean_norm", "max_norm"):  # of CFL
         if name in metrics and np.ndim(metrics[name]) == 1:
             last[name] = float(np.asarray(metrics[name])[-1])
+    if isinstance(metrics.get("server"), dict):
+        last |= {
+            f"server_{name}": float(x[-1]) for name, x in jax.device_get(metrics["server"]).items() if np.ndim(x) == 1
+        }
     return last | {name: int(np.asarray(metrics[name]).sum()) for name in SUMMED if name in metrics}

@@ -1,6 +1,7 @@
 """Makes the work of a client from the functions of a method of `build`."""
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -9,9 +10,9 @@ import jax.numpy as jnp
 import optax
 
 from jfed import statistics, tree
-from jfed.algorithms._builder import _down
-from jfed.algorithms._builder._forward import Client, Forward, Setting, no_loss
-from jfed.algorithms._stages import warn_if_cut
+from jfed.algorithms._builder import _after_step, _down
+from jfed.algorithms._builder._forward import Client, Forward, Setting, no_loss, of_step
+from jfed.algorithms._builder._returned import check_term, explaining, like_before, pair
 from jfed.algorithms._work import measured, per_array, remade
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local._keeping import KeepingWork
@@ -31,6 +32,7 @@ class AtClient(NamedTuple):
     gradient_term: Callable | None
     up: Callable | None
     path_length: bool
+    after_step: Callable | None
 
 
 class Result(NamedTuple):
@@ -39,6 +41,7 @@ class Result(NamedTuple):
     message: Tree
     memory: Tree
     statistics: list  # the `Running` nodes of the global model, minus those of the trained one
+    sends_model: bool = False  # whether the message is the trained model itself
 
 
 class _Carry(NamedTuple):
@@ -60,28 +63,36 @@ def client_work(method: AtClient, packed: Callable[[Result, Tree], Tree]) -> Cli
     if method.path_length:
         training, _ = measured(method.where, training)
 
-    def with_loss(seen: Shared, shared: Shared, applied: list[bool]) -> Shared:
+    def with_loss(seen: Shared, shared: Shared, applied: list[bool], t: jax.Array | int = 0) -> Shared:
         if method.loss is None:
             return seen
-        return seen._replace(objective=_objective(method, jax.tree.structure(shared.params), applied))
+        return seen._replace(objective=_objective(method, jax.tree.structure(shared.params), applied, t))
+
+    def with_hook(seen: Shared, client: Cohort, t: jax.Array | int) -> ClientWork:
+        if method.after_step is None:
+            return training
+        return _after_step.hooked(method.where, training, seen.extra, _hook(method, seen, client, t))
 
     def start_fn(shared: Shared, client: Cohort) -> _Carry:
         first, context = _begin(method, _down.received(shared, client), shared, client)
         places = {id(x): place for place, x in enumerate(_inputs(shared, client))}
         begun = jax.tree.map(lambda x: _Input(places[id(x)]) if id(x) in places else jnp.asarray(x), (first, context))
         seen = with_loss(shared._replace(params=first, extra=context), shared, [])  # a work may take a gradient here
-        return _Carry(begun, training.start(seen, client))
+        if method.after_step is not None:  # the training holds the context
+            begun = begun[0], ()
+        return _Carry(begun, with_hook(seen, client, 0).start(seen, client))
 
     def step_fn(shared: Shared, client: Cohort, carry: _Carry, t: jax.Array) -> _Carry:
         applied = list[bool]()
-        seen = with_loss(_as_begun(shared, client, carry), shared, applied)
-        stepped = training.step(seen, client, carry.training, t)
+        seen = with_loss(_as_begun(method, shared, client, carry), shared, applied, t)
+        with explaining(_wrong_start(method, seen.params, shared.params) if method.loss is None else None):
+            stepped = with_hook(seen, client, t).step(seen, client, carry.training, t)
         if method.loss is not None and not applied:
             raise ValueError(no_loss(method.where))
         return _Carry(carry.begun, stepped)
 
     def finish_fn(shared: Shared, client: Cohort, carry: _Carry) -> tuple[Tree, Tree]:
-        seen = _as_begun(shared, client, carry)
+        seen = _as_begun(method, shared, client, carry)
         change, added = training.finish(seen, client, carry.training)
         length = None
         if method.path_length:
@@ -93,10 +104,57 @@ def client_work(method: AtClient, packed: Callable[[Result, Tree], Tree]) -> Cli
             result = _up(method, seen, client, last, length)
         if _starts_elsewhere(shared, seen.params):
             result = result._replace(statistics=optax.tree.sub(running(shared.params), running(last)))
-        return packed(result, shared.params), added
+        with explaining(_wrong_start(method, seen.params, shared.params) if method.up is None else None):
+            return packed(result, shared.params), added
 
     kind = KeepingWork if isinstance(method.work, KeepingWork) else ClientWork
     return kind(method.work.steps, start_fn, step_fn, finish_fn, by_example=method.work.by_example)
+
+
+def _wrong_start(method: AtClient, first: Tree, params: Tree) -> str | None:
+    """The slip of a method whose clients train another tree than the model, should that fail."""
+    if jax.tree.structure(first) == jax.tree.structure(params):  # type: ignore[operator]
+        return None
+    if method.begin is None:
+        return (
+            f"{method.where}(down): it sends another tree than the model, and without `begin` clients train all of it. "
+            "Give `begin`, which returns (the parameters to train, the context)."
+        )
+    return (
+        f"{method.where}(begin): its first result is another tree than the model. Return (the parameters to train, the "
+        "context), or give a `loss` and an `up` that take this tree."
+    )
+
+
+def _hook(method: AtClient, seen: Shared, client: Cohort, t: jax.Array | int) -> _after_step.Hook:
+    def hook(batch: Batch | None, before: Tree, after: Tree, context: Tree) -> tuple[Tree, Tree]:
+        assert method.after_step is not None
+        where = method.where
+        forward = of_step(Setting(where, method.model, step=t), method.work, seen, client, before, batch)
+        returned = method.after_step(forward, after, context)
+        params, changed = pair(where, "after_step", returned, "(the parameters, the context)")
+        params = like_before(where, "after_step", "model", params, after)
+        return params, like_before(where, "after_step", "context", changed, context)
+
+    return hook
+
+
+def _client(method: AtClient, shared: Shared, client: Cohort, stream: int, path_length: Tree = None) -> Client:
+    """The client of `begin` or `up`; each has its own `stream` of batches for further training."""
+    train = functools.partial(_trained_again, method, stream)
+    return Client(Setting(method.where, method.model), method.work, shared, client, path_length, train)
+
+
+def _trained_again(method: AtClient, stream: int, shared: Shared, client: Cohort, first: Tree, context: Tree) -> Tree:
+    """The parameters after another phase of the method's local training."""
+    phase = method._replace(
+        begin=lambda got, client: (first, context), up=lambda first, last, *_: last, memory=None, path_length=False
+    )
+    work = client_work(phase, lambda result, params: result.message)
+    shared = shared._replace(key=jax.random.fold_in(shared.key, stream))
+    carry = work.start(shared, client)
+    carry = jax.lax.fori_loop(0, client.steps, lambda t, carry: work.step(shared, client, carry, t), carry)
+    return work.finish(shared, client, carry)[0]
 
 
 def _last(method: AtClient, carry: Tree, first: Tree, change: Tree) -> Tree:
@@ -133,37 +191,19 @@ def without_examples(method: AtClient, got: Tree, params: Tree) -> Result:
 def _begin(method: AtClient, got: Tree, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
     if method.begin is None:
         return got, got
-    begun = method.begin(got, Client(Setting(method.where, method.model), method.work, shared, client))
-    return _pair(method.where, "begin", begun, "(the parameters to train, the context)")
+    begun = method.begin(got, _client(method, shared, client, stream=0))
+    return pair(method.where, "begin", begun, "(the parameters to train, the context)")
 
 
 def _up(method: AtClient, shared: Shared, client: Cohort, last: Tree, path_length: Tree) -> Result:
     assert method.up is not None
-    seen = Client(Setting(method.where, method.model), method.work, shared, client, path_length)
+    seen = _client(method, shared, client, stream=1, path_length=path_length)
     message, memory = method.up(shared.params, last, shared.extra, seen), client.state
     if method.memory is not None:
-        message, memory = _pair(method.where, "up", message, "(the message, the new memory), since it has `memory`")
+        message, memory = pair(method.where, "up", message, "(the message, the new memory), since it has `memory`")
         memory = like_before(method.where, "up", "memory", memory, client.state)
     change = optax.tree.sub(running(shared.params), running(last))
-    return Result(jax.tree.map(jnp.asarray, message), memory, change)
-
-
-def _pair(where: str, function: str, returned: Any, wanted: str) -> tuple[Tree, Tree]:
-    if type(returned) is not tuple or len(returned) != 2:
-        raise ValueError(f"{where}({function}): it returned a {type(returned).__name__}; return a pair {wanted}.")
-    return returned
-
-
-def like_before(where: str, function: str, name: str, new: Tree, old: Tree) -> Tree:
-    """Casts what a function has returned to the dtypes of the tree that it replaces, whose shapes it must have."""
-    found, wanted = ({path: jnp.shape(x) for path, x in tree.by_path(one).items()} for one in (new, old))
-    if found != wanted or jax.tree.structure(new) != jax.tree.structure(old):  # type: ignore[operator]
-        path = next((path for path in [*wanted, *found] if found.get(path) != wanted.get(path)), None)
-        given, needed = (f"shape {one[path]}" if path in one else "nothing" for one in (found, wanted))
-        detail = "other containers" if path is None else f"{given} at {path!r}, where the {name} has {needed}"
-        raise ValueError(f"{where}({function}): its result has {detail}; return a tree in the shapes of the {name}.")
-    warn_if_cut(f"{where}({function})", name, new, old)
-    return jax.tree.map(lambda x, before: jnp.asarray(x, jnp.asarray(before).dtype), new, old)
+    return Result(jax.tree.map(jnp.asarray, message), memory, change, sends_model=message is last)
 
 
 def running(params: Tree) -> list:
@@ -181,20 +221,22 @@ def _inputs(shared: Shared, client: Cohort) -> list[jax.Array]:
     return jax.tree.leaves((shared.params, shared.extra, client.state))
 
 
-def _as_begun(shared: Shared, client: Cohort, carry: _Carry) -> Shared:
+def _as_begun(method: AtClient, shared: Shared, client: Cohort, carry: _Carry) -> Shared:
     """The inputs of local training: the first parameters as the model, and the context as `extra`."""
     inputs = _inputs(shared, client)
     first, context = jax.tree.map(
         lambda x: inputs[x.place] if isinstance(x, _Input) else x, carry.begun, is_leaf=lambda x: isinstance(x, _Input)
     )
+    if method.after_step is not None:
+        context = _after_step.context_in(carry.training)
     return shared._replace(params=first, extra=context)
 
 
-def _objective(method: AtClient, structure: Any, applied: list[bool]) -> Callable:
+def _objective(method: AtClient, structure: Any, applied: list[bool], t: jax.Array | int) -> Callable:
     def objective(loss: Callable, shared: Shared, params: Tree, batch: Batch) -> Any:
         assert method.loss is not None
         applied.append(True)
-        setting = Setting(method.where, method.model, loss, structure)
+        setting = Setting(method.where, method.model, loss, structure, step=t)
         values = method.loss(Forward(setting, params, batch.examples, batch.real, batch.key), shared.extra)
         if not setting.counts or jnp.shape(values) != batch.real.shape:
             return values
@@ -207,7 +249,9 @@ def _with_gradient_term(method: AtClient) -> ClientWork:
     def gradient_fn(gradient: Gradient, shared: Shared, client: Cohort, params: Tree, batch: Callable) -> Sums:
         assert method.gradient_term is not None
         sums = gradient(shared, client, params, batch)
-        term = tree.without_running(method.gradient_term(mean_of(sums), params, shared.extra))
+        term = method.gradient_term(mean_of(sums), params, shared.extra)
+        check_term(method.where, term, params)
+        term = tree.without_running(term)
         total = jax.tree.map(lambda g, a: g + (sums.examples * a).astype(g.dtype), sums.gradient, term)
         return sums._replace(gradient=total)
 

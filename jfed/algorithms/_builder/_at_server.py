@@ -11,11 +11,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import messages, tree
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise
 from jfed.algorithms._builder import _shares
-from jfed.algorithms._builder._at_client import Result, like_before, running, shapes
+from jfed.algorithms._builder._at_client import Result, running, shapes
+from jfed.algorithms._builder._returned import like_before
+from jfed.algorithms._stages import WithMetrics
 from jfed.algorithms._work import SENDS_MORE, by_part
 from jfed.core import Shared, Tree
 from jfed.statistics import is_running
@@ -37,7 +39,7 @@ class Stack(NamedTuple):
 
 
 class Server:
-    """The server in one round, as `update` sees it.
+    """The server in one round, as `select` and `update` see it.
 
     Attributes:
       round: [] int32, rounds completed before this one.
@@ -53,6 +55,10 @@ class Server:
     def reports(self) -> jax.Array:
         """The number of clients whose messages count, [] int32. User-level DP hides it."""
         check_mean(self._method.where, self._method.options)
+        if "reports" not in self._given:
+            raise ValueError(
+                f"{self._method.where}(select): no client has reported yet; read server.reports in `update`."
+            )
         return self._given["reports"]
 
 
@@ -93,6 +99,13 @@ def packed(method: AtServer, result: Result, params: Tree) -> Tree:
     if _shares.has_shares(message):
         _check_shares(method)
     if method.update is None:
+        if result.sends_model and all(method.options.get(name) is None for name in ("server", "decode")):
+            messages.warn(
+                messages.DoubtfulTraining,
+                f"{method.where}(up): it sends the trained model, and without `update` the server subtracts the mean "
+                "message from the global model",
+                "Send optax.tree.sub(first, last), or give an `update` that returns the mean as the new model",
+            )
         message = like_before(method.where, "up", "model", message, params)
         if method.has_down or shapes(result.statistics) != shapes(running(params)):
             return message  # only `up` knows how the client's statistics relate to the global ones
@@ -155,24 +168,39 @@ def stacking() -> optax.GradientTransformationExtraArgs:
 def server_of(method: AtServer) -> optax.GradientTransformationExtraArgs:
     """The method's `update` as a server optimizer, which returns the new model in its state."""
 
-    def update_fn(mean: Tree, held: Updated, params: Tree = None, **given: Any) -> tuple[Tree, Updated]:
+    def update_fn(mean: Tree, held: Updated, params: Tree = None, **given: Any) -> tuple[Tree, Tree]:
         assert method.update is not None
         change = []
         if not method.stacked:
             change = _statistics_in(mean, params)
             mean = _shares.averaged(_map_statistics(tree.zeros, mean, params))
         returned = method.update(mean, params, held.state, Server(method, given))
-        if type(returned) is not tuple or len(returned) != 2:
-            raise ValueError(f"{method.where}(update): it must return a pair (the new model, the new state).")
+        if type(returned) is not tuple or len(returned) not in (2, 3):
+            raise ValueError(
+                f"{method.where}(update): it must return a pair (the new model, the new state), or these and a dict of "
+                "metrics."
+            )
         after = like_before(method.where, "update", "model", returned[0], params)
         state = like_before(method.where, "update", "state", returned[1], held.state)
         if change:
             changes = iter(change)
             moved = _map_statistics(lambda old: optax.tree.sub(old, next(changes)), params, params)
             after = optax.tree.cast_like(tree.with_running(after, moved), params)
+        if len(returned) == 3:
+            return tree.zeros(params), WithMetrics(Updated(after, state), _numbers(method.where, returned[2]))
         return tree.zeros(params), Updated(after, state)
 
     return optax.GradientTransformationExtraArgs(lambda params: first_state(method, params), update_fn)
+
+
+def _numbers(where: str, metrics: Any) -> dict[str, jax.Array]:
+    """The metrics of `update` as floats."""
+    if not isinstance(metrics, dict) or not all(isinstance(n, str) and jnp.isscalar(x) for n, x in metrics.items()):
+        raise ValueError(
+            f"{where}(update): its third result has the shapes {shapes(metrics)}. Return a dict with one number for "
+            "each name, such as {'rate': rate}."
+        )
+    return {name: jnp.asarray(x, float) for name, x in metrics.items()}
 
 
 def first_state(method: AtServer, params: Tree) -> Tree:

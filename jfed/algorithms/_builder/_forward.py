@@ -18,12 +18,14 @@ from jfed._training import _keys, _labels
 from jfed._training._influence import check_examples
 from jfed.algorithms._builder._shares import Share
 from jfed.core import ClientWork, Cohort, Shared, Tree
+from jfed.local import _keeping
 from jfed.local.gradients import Batch, client_rows, num_batches, places
 from jfed.models.interface import NoFeatures
 from jfed.models.losses import criterion_of
 
 _CHUNK = 32  # examples of a pass that `Client.sum` computes at once
 _OWN = 2**31 - 3  # the stream of a client's key that a method draws from; local steps fold in their numbers
+_PHASES = 2**31 - 1  # the stream of that one from which further phases of training draw
 
 
 @dataclasses.dataclass
@@ -35,6 +37,7 @@ class Setting:
     loss: Callable | None = None  # that of the work
     structure: Any = None  # of the global model, if it is known
     counts: list[jax.Array] = dataclasses.field(default_factory=list)  # [B], if the loss has returned a pair
+    step: jax.Array | int | None = None  # local steps completed in this round; None outside local training
 
     def needed_model(self) -> Any:
         """The model, which a function of the method has asked for."""
@@ -70,6 +73,16 @@ class Forward:
 
     def __getitem__(self, name: Any) -> Tree:
         return self.examples[name]
+
+    @property
+    def step(self) -> jax.Array:
+        """In `loss` and `after_step`, the local steps that the client has completed in this round, [] int32."""
+        if self._setting.step is None:
+            raise ValueError(
+                f"{self._setting.where}: batch.step counts local steps, and this batch is of none. Read it in `loss` "
+                "or `after_step`, or count in the value of client.fold."
+            )
+        return jnp.asarray(self._setting.step, jnp.int32)
 
     @property
     def features(self) -> jax.Array:
@@ -139,12 +152,19 @@ class Forward:
         try:
             yield
         except (LookupError, TypeError, ValueError, AttributeError) as error:
+            if self.params is None:
+                raise ValueError(
+                    f"{self._setting.where}: this batch has no parameters for its loss, logits or features. Give them "
+                    "as in client.sum(function, params) and client.fold(function, first, params), or return them "
+                    "first from `begin`."
+                ) from error
             known = self._setting.structure
             if known is None or known == jax.tree.structure(self.params):
                 raise
             raise ValueError(
                 f"{self._setting.where}(loss): batch.params is another tree than the model's parameters; read loss, "
-                "logits and features under a whole model, as in batch.at(batch.params['shared']).loss."
+                "logits and features under a whole model, as in batch.at(batch.params['shared']).loss, or let "
+                "`begin` take the model out of what `down` sends."
             ) from error
 
     @property
@@ -175,11 +195,32 @@ class _WithoutExamples(Forward):
         return features, head(features)
 
 
+class _Hidden(Forward):
+    """A batch of DP-SGD outside the clipping, of which only `params` and `step` may be read."""
+
+    def __init__(self, setting: Setting, work: ClientWork, params: Tree):
+        self._setting, self._work, self.params = setting, work, params
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("examples", "real", "key"):
+            check_examples(self._setting.where, self._work, "`after_step` reads the examples of its batch")
+        raise AttributeError(name)
+
+
+def of_step(
+    setting: Setting, work: ClientWork, shared: Shared, client: Cohort, params: Tree, batch: Batch | None
+) -> Forward:
+    """The batch of a local step as `after_step` sees it; `batch` is None under DP-SGD."""
+    if batch is None:
+        return _Hidden(setting, work, params)
+    return Forward(dataclasses.replace(setting, loss=_loss_of(setting.where, work, shared, client)), params, *batch)
+
+
 class Client:
     """One client in one round, as `begin` and `up` see it.
 
-    Its methods read all its examples, without augmentation. DP-SGD does not cover that, so they refuse a work of
-    `privacy.private_examples`.
+    Its methods read all its examples, and only `train` augments them. DP-SGD does not cover that, so they refuse a work
+    of `privacy.private_examples`.
 
     Attributes:
       id: [] int32, its row in the population.
@@ -190,7 +231,15 @@ class Client:
       memory: what it remembers from its last round.
     """
 
-    def __init__(self, setting: Setting, work: ClientWork, shared: Shared, client: Cohort, path_length: Tree = None):
+    def __init__(
+        self,
+        setting: Setting,
+        work: ClientWork,
+        shared: Shared,
+        client: Cohort,
+        path_length: Tree = None,
+        train: Callable | None = None,
+    ):
         """Is called by `build`; `shared.examples` are None if only shapes are wanted.
 
         Args:
@@ -199,9 +248,10 @@ class Client:
           shared: what all clients of the round share, such as the global model.
           client: this client's row of the cohort.
           path_length: the value of `client.path_length`; None if it was not measured.
+          train: `(shared, client, params, context) -> params`, the method's local training.
         """
         self._setting, self._work, self._shared, self._client = setting, work, shared, client
-        self._path_length = path_length
+        self._path_length, self._train, self._phases = path_length, train, 0
         self.id, self.round, self.size, self.steps = client.ids, shared.round, client.size, client.steps
         self.key, self.memory = jax.random.fold_in(_keys.of_client(shared, client), _OWN), client.state
 
@@ -269,6 +319,30 @@ class Client:
             return function(value, Forward(setting, params, examples, real, key))
 
         return jax.lax.fori_loop(0, -(-size // batch_size), step, first)
+
+    def train(self, params: Tree, context: Tree = (), *, steps: jax.Array | int | None = None) -> Tree:
+        """Runs another phase of the method's local training, with a new state of the work's optimizer.
+
+        It has the work's batch size and augmentation, and each call draws another order of the examples. The metrics
+        `"loss"` and `"steps"` of a round, and simulated clocks, do not count it.
+
+        Args:
+          params: the parameters to start from.
+          context: what `loss`, `gradient_term` and `after_step` get in this phase.
+          steps: the number of local steps; by default `client.steps`.
+
+        Returns:
+          The trained parameters.
+        """
+        assert self._train is not None
+        check_examples(self._setting.where, self._work, "client.train takes steps beyond the work's epochs")
+        _keeping.refuse("a method that calls client.train", self._work)
+        if self._shared.examples is None:
+            return params
+        self._phases += 1
+        key = jax.random.fold_in(jax.random.fold_in(self.key, _PHASES), self._phases)
+        client = self._client if steps is None else self._client._replace(steps=jnp.asarray(steps, jnp.int32))
+        return self._train(self._shared._replace(key=key), client, params, context)
 
     def label_counts(self, params: Tree) -> jax.Array:
         """Counts the client's examples of each class, [K] float; `params` only tell the number of classes."""

@@ -10,6 +10,8 @@ import jax.numpy as jnp
 from jfed import tree
 from jfed.core import Tree
 
+_ROUNDING = 1e-6  # a weight that is meant to be 0, such as 1 - cosine, may lie so far below it
+
 
 class Share(NamedTuple):
     """A part of a message that is averaged by row or by coordinate, over the clients that have a weight there.
@@ -20,7 +22,8 @@ class Share(NamedTuple):
     Attributes:
       value: any tree.
       weight: at least 0. One array, whose axes are the first axes of each array of `value`, or a tree of such arrays
-        like `value`. An axis of length 1 is repeated, also in `value`.
+        like `value`. An axis of length 1 is repeated, also in `value`. A client with a negative weight is left out of
+        the mean, and counted under `"dropped"`.
     """
 
     value: Tree
@@ -69,9 +72,16 @@ def weighted(message: Tree) -> Tree:
 
     def one(share: Share) -> Share:
         value = _by_array(lambda x, w: jnp.where(w > 0, x * w.astype(x.dtype), 0), share)
-        return Share(value, jax.tree.map(lambda w: jnp.asarray(w, float), share.weight))
+        return Share(value, jax.tree.map(_summable, share.weight))
 
     return _each(one, message)
+
+
+def _summable(weight: jax.Array) -> jax.Array:
+    """Weights as floats; negative ones become NaN, for which the round drops their client."""
+    if jnp.result_type(weight) == jnp.bool_:
+        return jnp.asarray(weight, float)
+    return jnp.where(weight < -_ROUNDING, jnp.nan, jnp.asarray(weight, float))
 
 
 def averaged(mean: Tree) -> Tree:
