@@ -11,6 +11,9 @@ from jfed.algorithms.apfl import apfl
 from jfed.algorithms.baselines import centralised, local_only, pooled
 from jfed.algorithms.builder import Client, Forward, Server, Share, Stack, build
 from jfed.algorithms.ditto import ditto
+from jfed.algorithms.domains.fed_ga import fed_ga
+from jfed.algorithms.domains.fedsr import fedsr
+from jfed.algorithms.domains.fpl import fpl
 from jfed.algorithms.downlink import DownlinkState, compressed_downlink
 from jfed.algorithms.fedasync import fedasync
 from jfed.algorithms.fedavg import fedavg, fedavgm, fedsgd
@@ -88,6 +91,7 @@ __all__ = [
     "cfl",
     "compressed_downlink",
     "ditto",
+    "fed_ga",
     "fedacg",
     "fedadagrad",
     "fedadam",
@@ -132,6 +136,7 @@ __all__ = [
     "fedsam",
     "fedsgd",
     "fedspeed",
+    "fedsr",
     "fedu",
     "fedvarp",
     "fedyogi",
@@ -140,6 +145,7 @@ __all__ = [
     "fine_tune",
     "flexlora",
     "flora",
+    "fpl",
     "gradient_ascent",
     "heterofl",
     "hetlora",
