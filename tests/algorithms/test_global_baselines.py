@@ -12,14 +12,16 @@ import numpy as np
 import optax
 import problem
 import pytest
+from cases import cases
 from compared import TEST, cells_of, compared
 from problem import CLASSES, CLIENTS, FEATURES, NET, SIZES
 
-from jfed import algorithms, core, experiment, local, models, shuffle
+from jfed import algorithms, core, data, experiment, local, models, shuffle
 from jfed._training import _keys
 from jfed.algorithms.non_iid.ccvr import _moments
 from jfed.algorithms.non_iid.fedgen import _GENERATE
 from jfed.clients import lanes
+from jfed.core import make_cohort
 
 RATE, BATCH, EPOCHS = 0.2, 4, 2
 WORK = local.sgd(models.cross_entropy(NET), optax.sgd(RATE), batch_size=BATCH, epochs=EPOCHS)
@@ -259,7 +261,7 @@ def test_feddc_tracks_drifts_and_control_variates():
         assert_same_rows(of_clients, rows)
 
 
-@pytest.mark.parametrize(("eps", "extrapolates"), [(0.002, True), pytest.param(5.0, False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("eps", "extrapolates"), cases((0.002, True), further=[(5.0, False), (0.0, True)]))
 def test_fedexp_extrapolates_and_offers_the_mean_of_its_last_two_models(eps, extrapolates):
     iterates, rates = [W0], []
     for t, ids in enumerate(COHORTS):
@@ -273,6 +275,14 @@ def test_fedexp_extrapolates_and_offers_the_mean_of_its_last_two_models(eps, ext
     assert_same(states[2].params, iterates[2])
     assert_same(offered(states[1]), iterates[1])
     assert_same(offered(states[2]), (iterates[1] + iterates[2]) / 2)
+
+
+@pytest.mark.slow
+def test_fedexp_without_eps_stays_where_updates_cancel():
+    work = local.full_batch(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1))
+    cohort = make_cohort(data.population(np.float32([-1, 1]), [1, 1]), np.arange(2), steps=work.steps)
+    method = algorithms.fedexp(work, eps=0)
+    assert method.round(method.init(0.0), cohort, jax.random.key(0))[0].params == 0
 
 
 def test_fedvarp_equals_a_server_that_stores_the_last_update_of_each_client():

@@ -17,7 +17,8 @@ def fedacg(work: ClientWork, *, momentum: float = 0.85, beta: float = 0.001, **o
     """FedACG: clients start at `theta + lambda m`, then `m <- lambda m + mean change` and `theta <- theta + m`.
 
     As in the authors' code, a client with the model v adds `beta |v - (theta + lambda m)|^2` to its loss, without a
-    factor 1/2, and clients weigh alike. Messages are as large as FedAvg's.
+    factor 1/2, and clients weigh alike. Messages are as large as FedAvg's. The authors also clip gradients to norm 10,
+    which is up to `work`.
 
     Args:
       work: the local training.

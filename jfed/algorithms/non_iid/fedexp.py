@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jfed import _validate, declare, tree
@@ -21,6 +22,7 @@ def fedexp(work: ClientWork, *, eps: float = 0.001, **options: Any) -> Algorithm
 
     The iterates oscillate, so from round 2 on `params` of the method is the mean of the last two global models.
     This and the factor m follow the authors' code, which also lets `eps` decay with the square of the clients' rate.
+    Their clients take 20 local steps and clip gradients to norm 10; both are up to `work`.
 
     Args:
       work: the local training.
@@ -30,7 +32,8 @@ def fedexp(work: ClientWork, *, eps: float = 0.001, **options: Any) -> Algorithm
     Returns:
       The method. The field `server` of its state is the global model of the round before.
     """
-    _validate.positive("fedexp", "eps", eps, "0.001 is usual")
+    _validate.at_least_zero("fedexp", "eps", eps, "0.001 is usual")
+    is_damped = _validate.is_concrete(eps) and bool(np.asarray(eps) > 0)
 
     def up(first: Tree, last: Tree, context: Tree, client: Client) -> Tree:
         change = optax.tree.sub(first, last)
@@ -38,6 +41,8 @@ def fedexp(work: ClientWork, *, eps: float = 0.001, **options: Any) -> Algorithm
 
     def update(mean: Tree, params: Tree, previous: Tree, server: Server) -> tuple[Tree, Tree]:
         damped = _squared_norm(mean["update"]) + server.reports * eps
+        if not is_damped:  # updates that cancel make no step, at any finite rate
+            damped = jnp.where(damped > 0, damped, 1)
         rate = jnp.maximum(1, mean["squared_norm"] / (2 * damped))
         return optax.tree.add_scale(params, -rate, mean["update"]), params
 

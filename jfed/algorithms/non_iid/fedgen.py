@@ -69,7 +69,8 @@ def fedgen(
     drawn from the classes of the round's clients. All runs start from the same generator.
 
     The authors' code counts the labels in a client's batches, starting at 1, and not in all its examples. It drops both
-    terms after 20 local steps, which are all that its experiments take; here they act in every step.
+    terms after 20 local steps, which are all that its experiments take; here they act in every step. It also
+    multiplies alpha by 32 / batch size; for batches of another size than 32, give that product as `alpha`.
 
     Args:
       work: the local training.

@@ -59,7 +59,8 @@ def fedpac(
 
     A personal model is the shared body with the client's mixed head; the authors also report the model after local
     training. Features are measured in evaluation mode, and only the training of the body moves running statistics. A
-    class that no client sends keeps its prototype, and one without a prototype adds no term.
+    class that no client sends keeps its prototype, and one without a prototype adds no term. The authors report the
+    plain mean accuracy of a round's clients, and a comparison tests all clients.
 
     Args:
       work: the training of the body; the authors take 5 epochs.

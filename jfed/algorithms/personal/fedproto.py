@@ -40,7 +40,7 @@ def fedproto(
     are a linear layer, `2 z P_c - |P_c|^2`, which is the head of a personal model; a client that has not trained yet
     keeps its own. Clients measure their class means after training, in evaluation mode, where the authors collect them
     during the last epoch. Their clients all take part in every round; here a class that no client sends keeps its
-    prototype.
+    prototype. A class without a prototype has the logit -10,000, so the test loss can be in the thousands.
 
     Args:
       work: the local training.

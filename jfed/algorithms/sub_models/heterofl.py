@@ -45,7 +45,8 @@ def heterofl(
 
     Each coordinate becomes the plain mean over the clients that hold it; the others stay. The global model is the
     widest sub-model, so `init` sets the weights of all further units to 0. The authors clip gradients to norm 1, which
-    is up to `work`, and usual in a comparison.
+    is up to `work`, and usual in a comparison. A comparison reports their "global" accuracy; their "local" one masks
+    the classes that a client lacks.
 
     Running statistics are sent and averaged too, where the authors keep none. They fit no width well, so a comparison
     calls `measure_statistics` before each test, without counting its bytes; do the same in a loop of your own.
