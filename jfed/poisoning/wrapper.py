@@ -206,7 +206,7 @@ class _Role(NamedTuple):
 
     def begin(self) -> Tree:
         begin = self.attack.begin
-        if begin is None:
+        if begin is None or self.shared.examples is None:  # `init` traces a start for the shapes of a kept optimizer
             return ()
 
         def context() -> Tree:

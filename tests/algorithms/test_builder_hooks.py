@@ -121,6 +121,7 @@ def with_norm(mean, params, state, server):
     return sub(params, mean), state, {"norm": optax.tree.norm(mean)}
 
 
+@pytest.mark.slow
 def test_the_servers_state_selects_clients_and_enters_the_tested_model_and_update_has_metrics():
     method = build(
         WORK,

@@ -12,7 +12,7 @@ from problem import NET, SIZES, cohort_of, examples_of
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.distance import cdist
 
-from jfed import algorithms
+from jfed import algorithms, core, data
 from jfed.algorithms.domains._first_neighbours import clustered
 from jfed.clients import lanes
 
@@ -131,6 +131,16 @@ def test_fpl_agrees_with_a_plain_loop():
         check_close(vector(state.params), w)
         check_bytes(metrics, up=[MODEL_BYTES + 16 * len(set(examples_of(i)["y"])) + 1 for i in ids], down=down)
     assert counts > {0, 1}  # classes had no cluster, one, and several
+
+
+@pytest.mark.slow
+def test_fpl_keeps_the_largest_of_too_many_clusters():
+    x = np.eye(4, dtype=np.float32)[[0, 0, 1, 1, 1]]
+    population = data.population({"x": x, "y": np.zeros(5, np.int32)}, [1] * 5)
+    cohort = core.make_cohort(population, np.arange(5), steps=np.zeros_like)
+    method = algorithms.fpl(WORK, NET, max_clusters=1, **OPTIONS)
+    state, _ = method.round(method.init(plain_net.PARAMS), cohort, jax.random.key(0))
+    check_close(state.server.value[0], features(FIRST, x[-1:]))
 
 
 @pytest.mark.slow

@@ -21,7 +21,6 @@ from jfed._training import _keys
 from jfed.algorithms.non_iid.ccvr import _moments
 from jfed.algorithms.non_iid.fedgen import _GENERATE
 from jfed.clients import lanes
-from jfed.core import make_cohort
 
 RATE, BATCH, EPOCHS = 0.2, 4, 2
 WORK = local.sgd(models.cross_entropy(NET), optax.sgd(RATE), batch_size=BATCH, epochs=EPOCHS)
@@ -280,7 +279,7 @@ def test_fedexp_extrapolates_and_offers_the_mean_of_its_last_two_models(eps, ext
 @pytest.mark.slow
 def test_fedexp_without_eps_stays_where_updates_cancel():
     work = local.full_batch(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1))
-    cohort = make_cohort(data.population(np.float32([-1, 1]), [1, 1]), np.arange(2), steps=work.steps)
+    cohort = core.make_cohort(data.population(np.float32([-1, 1]), [1, 1]), np.arange(2), steps=work.steps)
     method = algorithms.fedexp(work, eps=0)
     assert method.round(method.init(0.0), cohort, jax.random.key(0))[0].params == 0
 

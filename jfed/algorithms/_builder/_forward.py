@@ -179,7 +179,7 @@ class _WithoutExamples(Forward):
     def __getitem__(self, name: Any) -> Tree:
         if name != "y":
             raise ValueError(
-                f"{self._setting.where}(...): an uplink, aggregator or summation needs the message's shapes before "
+                f"{self._setting.where}(...): an uplink, aggregator, summation or kept optimizer needs shapes before "
                 f"the first round, and those of client.sum depend on batch[{name!r}]; take client.fold."
             )
         return jnp.zeros(self.real.shape, jnp.int32)
@@ -324,7 +324,8 @@ class Client:
         """Runs another phase of the method's local training, with a new state of the work's optimizer.
 
         It has the work's batch size and augmentation, and each call draws another order of the examples. The metrics
-        `"loss"` and `"steps"` of a round, and simulated clocks, do not count it.
+        `"loss"` and `"steps"` of a round, and simulated clocks, do not count it. Nor does the default message
+        `first - last` hold it, so give an `up` if the server should get its change.
 
         Args:
           params: the parameters to start from.
