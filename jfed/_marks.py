@@ -39,6 +39,7 @@ class Marks(Interface):
     scales_bytes: bool = False  # a model divides bytes by 255
     independent: bool = False  # the examples of a batch do not influence each other
     made_of: tuple[Callable, Callable] | None = None  # a loss is `criterion(apply(x), y)`: (apply, criterion)
+    masks: Callable | None = None  # `(logits, batch) -> logits`, which a loss applies before its criterion
     rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
     private: Any = None  # how a gradient of DP-SGD was made
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example

@@ -9,7 +9,7 @@ import optax
 import problem
 from problem import cohort_of
 
-from jfed import algorithms, compress, ledger, local, models, privacy, tree, vertical
+from jfed import algorithms, availability, compress, ledger, local, models, privacy, tree, vertical
 from jfed.algorithms import (
     Kind,
     afl,
@@ -81,6 +81,7 @@ WITH_UNITS = submodels.declared(  # `with_units` would compile at import
     models.classifier(problem.NET.init, problem._features_and_logits, head="head"),
     {"body": (None, "hidden"), "head": ("hidden", None)},
 )
+TASKS, LEAVING = availability.Stages((1, 1)), availability.Stages((1, 1, 1), leaving=[11])
 RANKS = [1, 2, 2] * 4
 NOISY = local.full_batch(problem.loss, optax.noisy_sgd(0.2, eta=0.1, key=0), epochs=2, chunk_size=5)
 
@@ -318,6 +319,13 @@ METHODS = {
     "fedntd": on_net(algorithms.fedntd, problem.NET),
     "fedgen": on_net(algorithms.fedgen, problem.NET, alpha=1.0, beta=1.0, generator_steps=2, generator_hidden=8),
     "feddecorr": on_net(algorithms.feddecorr, problem.NET),
+    "task_finetune": on_net(algorithms.task_finetune, problem.NET, stages=TASKS),
+    "fedlwf": on_net(algorithms.fedlwf, problem.NET, stages=TASKS),
+    "fedreplay": on_net(algorithms.fedreplay, problem.NET, stages=TASKS),
+    "fedewc": on_net(algorithms.fedewc, problem.NET, stages=TASKS, num_clients=12),
+    "retrain": (WORK, functools.partial(algorithms.retrain, stages=LEAVING)),
+    "gradient_ascent": (WORK, functools.partial(algorithms.gradient_ascent, stages=LEAVING)),
+    "fedosd": (WORK, functools.partial(algorithms.fedosd, stages=LEAVING)),
     "fedsr": on_net(algorithms.fedsr, problem.NET, num_clients=12),
     "fed_ga": on_net(algorithms.fed_ga, problem.NET, rounds=4, num_clients=12),
     "fpl": on_net(algorithms.fpl, problem.NET, temperature=0.5),

@@ -193,7 +193,7 @@ def h5_clients(
             keys = select(f"{path}: client {name!r}", dict.fromkeys(group), features)
             yield name, convert({key: read(member(group, key, h5py.Dataset)) for key in keys})
 
-    with _files.unpacked(path, _limits.most_unpacked(path, _files.MOST_UNPACKED)) as plain:
+    with _files.unpacked(path) as plain:
         left = plain.stat().st_size * MOST_EXPANSION
         try:
             with h5py.File(plain, "r") as file:

@@ -27,11 +27,9 @@ from jfed._storage import _files
 from jfed._training import _labels
 from jfed.core import Population
 from jfed.data._columns import join, select
-from jfed.data._tables import _limits
 
 _NDARRAY_OF_BYTES = 4  # FedJAX's own msgpack extension; the others are flax's
 _BLOCK = 1 << 20
-_MOST_UNPACKED = 16 * 2**30
 
 _SCHEMA = """
 name: "example.proto"
@@ -67,7 +65,7 @@ def read_sqlite(
     split: str | None = None,
     features: Sequence[str] | None = None,
     shapes: Mapping[str, tuple[int, ...]] | None = None,
-    max_unpacked: int | None = None,
+    max_unpacked: int = 16 * 2**30,
 ) -> tuple[Population, list[str]]:
     """Reads a federated SQLite database of TensorFlow Federated or FedJAX.
 
@@ -80,8 +78,7 @@ def read_sqlite(
       features: features to read; by default all.
       shapes: the shape of a feature in one example, as in `{"pixels": (28, 28)}`: TFF's records are flat. By default
         a feature with a single value per example has shape ().
-      max_unpacked: most bytes to which a compressed database may unpack; by default 200 times its size, but at least
-        512 MiB and at most 16 GiB.
+      max_unpacked: most bytes to which a compressed database may unpack; by default 16 GiB.
 
     Returns:
       `(population, names)`; TFF's clients in sorted order, FedJAX's in the order of the file. `align` the training and
@@ -101,8 +98,6 @@ def read_sqlite(
             f"{path}: its newest rows are still in {newest.name}; close the program that writes it, or run: "
             f"sqlite3 {path.name} 'PRAGMA journal_mode=DELETE'"
         )
-    if max_unpacked is None:
-        max_unpacked = _limits.most_unpacked(path, _MOST_UNPACKED)
     with contextlib.ExitStack() as stack:
         database = stack.enter_context(_files.unpacked(path, max_unpacked, "raise max_unpacked"))
         # Read-only and immutable: nothing is written beside the file, not even a journal.

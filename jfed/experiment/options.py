@@ -39,6 +39,7 @@ class Option:
     caption: str = ""  # for the owners "sgd" and "recipe": a sentence with {} for the value
     also_called: tuple[str, ...] = ()  # by other tools; an error then suggests this option
     readers: tuple[str, ...] = ()  # those that take it: "images", "table", "second table" or "name"
+    yields: bool = False  # the reader leaves it to a function of the comparison that takes this name
     for_all: bool = False  # a method without it would have an unfair advantage
     saved: bool = True  # in the file that repeats a comparison
     continues: bool = False  # a command that resumes with only such options takes the others from that file
@@ -50,6 +51,7 @@ class Option:
 _WORDS = tuple[str, ...]
 _TABLE, _FILE, _IMAGES = ("table",), ("table", "second table"), ("images",)
 _OF_THIS_CALL: dict[str, Any] = {"saved": False, "continues": True}
+_UNLESS_TAKEN: dict[str, Any] = {"readers": _IMAGES, "yields": True}
 
 # fmt: off
 _ROWS = (
@@ -106,7 +108,7 @@ _ROWS = (
     Option("model", "any", "cell", "such as two_nn, mlp:64, resnet20 or resnet18:norm=batch", last_counts=True),
     Option("test", "any", "cell", "a share of each client's examples, a part of a folder, or a second table",
            last_counts=True),
-    Option("validation", "any", "cell", "the share of each client's training examples to validate on, or examples",
+    Option("validation", "any", "cell", "a share of each client's training examples, examples, or a part of a folder",
            default=0.1),
     Option("partition", "any", "cell", "such as iid, dirichlet:0.1 or classes:2", default="iid", last_counts=True),
     Option("num_clients", "whole", "cell", "the number of clients", default=100, last_counts=True),
@@ -138,6 +140,9 @@ _ROWS = (
            default=0.05, caption="Learning rate: {}.", also_called=("lr", "local_lr", "client_lr"), last_counts=True),
     Option("momentum", "number", "sgd", "of the clients' SGD", caption="Momentum: {}."),
     Option("local_steps", "whole", "recipe", "in a round, in place of epochs", caption="Local steps: {}."),
+    Option("client_optimizer", "any", "recipe", "adam replaces the clients' SGD", caption="Client optimizer: {}."),
+    Option("keep_optimizer", "flag", "recipe", "each client keeps its optimizer state from round to round",
+           caption="Clients keep their optimizer state: {}."),
     Option("weight_decay", "number", "recipe", "as in PyTorch's SGD; it is added to the gradient after clip",
            caption="Weight decay: {}.", also_called=("wd",)),
     Option("clip", "number", "recipe", "the largest global norm of a local gradient, with a method's terms",
@@ -182,7 +187,12 @@ _ROWS = (
     Option("side", "whole", "reader", "resizes images to this side", readers=_IMAGES),
     Option("channels", "whole", "reader", "1 for grey images, 3 for colour", readers=_IMAGES),
     Option("layout", "text", "reader", "of a folder of images, such as client/class", readers=_IMAGES),
-    Option("image", "text", "reader", "the column of images in a Parquet file", readers=_IMAGES),
+    Option("image", "text", "reader", "the column of images or file names, or the folder beside masks", readers=_IMAGES),
+    Option("labels", "any", "reader", "the table of labels beside images; false ignores it", **_UNLESS_TAKEN),
+    Option("part", "text", "reader", "the column of that table that names train and test", **_UNLESS_TAKEN),
+    Option("masks", "any", "reader", "the folder of masks; true finds it, false leaves masks out", **_UNLESS_TAKEN),
+    Option("ignore", "list", "reader", "values of masks that are no class, such as 255, or none", **_UNLESS_TAKEN),
+    Option("bits", "whole", "reader", "the bits in use in 16-bit images, such as 12", **_UNLESS_TAKEN),
     Option("train_part", "text", "reader", "the part of a folder to train on; also --train", readers=_IMAGES),
 
     Option("uplink", "object", "method", "an optax transform of each client's update", for_all=True),

@@ -7,6 +7,7 @@ import pytest
 from scipy.special import softmax
 
 from jfed import algorithms, availability, clients, data, local, models, run, sampling
+from jfed.experiment.plan.scenario import staging
 
 RNG, RATE, SIZES = np.random.default_rng(0), 0.3, (5, 8, 6)
 FIRST = RNG.normal(size=(5, 6)) / 3
@@ -64,7 +65,9 @@ def continual(name):
     ],
 )
 def test_a_continual_method_equals_its_plain_loop(name, values):
-    method = getattr(algorithms, name)(WORK, MODEL, stages=TASKS, num_clients=3, client_map=clients.lanes(1), **values)
+    loss, _, _ = staging.with_seen_classes(MODEL, TASKS)  # that of `compare`
+    work = WORK if name == "fedlwf" else local.full_batch(loss, optax.sgd(RATE), epochs=2, chunk_size=8)
+    method = getattr(algorithms, name)(work, MODEL, stages=TASKS, num_clients=3, client_map=clients.lanes(1), **values)
     np.testing.assert_allclose(trained(method, TASKS), continual(name), atol=2e-6)
 
 

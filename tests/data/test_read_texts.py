@@ -178,7 +178,7 @@ def test_splits_that_become_clients_get_a_warning(tmp_path):
 
 
 def test_a_text_file_past_the_limit_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(_limits, "TEXT_FILE", 4)
+    monkeypatch.setattr(_limits._machine, "host_memory", lambda: 64)
     (tmp_path / "ann.txt").write_text("to be")
     with pytest.raises(ValueError, match="ann.txt: it has more than 4 bytes"):
         data.read_texts(tmp_path, tokenizer(), length=4)

@@ -1,28 +1,21 @@
-"""A small compressed file of federated data is refused long before it has unpacked to gigabytes."""
+"""A compressed LEAF file past a limit is refused before it is held in memory."""
 
 import gzip
 
 import pytest
 
-from jfed import data
-from jfed.data._tables import _limits
+from jfed import _machine, data
+from jfed._storage import _files
 
 
-@pytest.fixture(autouse=True)
-def low_limits(monkeypatch):
-    monkeypatch.setattr(_limits, "TABLE", _limits.Unpacked(100_000, 100))
-
-
-@pytest.mark.parametrize("reader", ["read_leaf", "read_h5", "read_sqlite"])
-def test_a_file_may_unpack_to_200_times_its_size(tmp_path, reader):
-    if reader == "read_h5":
-        pytest.importorskip("h5py")
-    size = (tmp_path / "a.gz").write_bytes(gzip.compress(b" " * 10**6))
-    with pytest.raises(ValueError, match=f"more than ({200 * size}|{200 * size:,}) bytes"):
-        getattr(data, reader)(tmp_path / "a.gz")
-
-
-def test_the_lists_of_a_leaf_file_are_counted_before_they_are_parsed(tmp_path):
-    (tmp_path / "a.json.gz").write_bytes(gzip.compress(b"[]," * 10**4))
-    with pytest.raises(ValueError, match="lists and objects when unpacked"):
+@pytest.mark.parametrize(
+    ("content", "words"),
+    [(b"[]," * 200, "100 lists and objects"), (b" " * 901, "900 bytes when")],
+    ids=["lists", "bytes"],
+)
+def test_bytes_and_lists_are_counted_before_they_are_parsed(tmp_path, monkeypatch, content, words):
+    monkeypatch.setattr(_machine, "host_memory", lambda: 6400)
+    monkeypatch.setattr(_files, "MOST_UNPACKED", 900)
+    (tmp_path / "a.json.gz").write_bytes(gzip.compress(content))
+    with pytest.raises(ValueError, match=words):
         data.read_leaf(tmp_path / "a.json.gz")

@@ -1,8 +1,13 @@
 """A value in a file for `--config` means what it says, or is refused."""
 
-import pytest
+import dataclasses
 
+import pytest
+from compared import cells_of
+
+from jfed.experiment import _parser
 from jfed.experiment.folder import _config, _repeat
+from jfed.experiment.plan import _by_name
 
 
 def arguments(folder, text, name="c.yaml"):
@@ -36,3 +41,11 @@ def test_texts_and_numbers_have_the_type_of_their_option(tmp_path):
 def test_a_value_that_would_mean_something_else_is_refused(tmp_path, text, message):
     with pytest.raises(ValueError, match=message):
         arguments(tmp_path, text)
+
+
+def test_no_is_false_for_an_optional_flag_of_a_method_or_a_script():
+    def ours(work, flag: bool | None = None): ...
+
+    assert cells_of([ours], flag=_by_name.Word("no"))[0].values["flag"] is False
+    script = dataclasses.make_dataclass("Options", [("flag", bool | None), ("name", str)])
+    assert [one.values for one in _parser._of_file(script, {"flag": "no", "name": "true"})] == [["False"], ["true"]]

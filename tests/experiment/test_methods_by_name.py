@@ -56,6 +56,8 @@ NEEDS = {
     "splitfed_v1": "optimizer",
     "splitfed_v2": "optimizer",
     "decentralised": "step",
+    **dict.fromkeys(("task_finetune", "fedlwf", "fedewc", "fedreplay"), "tasks=5"),
+    **dict.fromkeys(("retrain", "gradient_ascent", "fedosd"), "forget=0"),
 }
 """Methods that need objects of the user's, with words of their error."""
 

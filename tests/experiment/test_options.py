@@ -66,7 +66,7 @@ def test_a_declaration_that_gives_the_servers_rate_to_the_clients_is_warned_of()
         check()
     check(at_server=())
     check(at_server=("learning_rate",))
-    checked(cells_of(list(registry.spellings("method")), momentum=0.9), {})
+    checked(cells_of(list(registry.spellings("method")), momentum=0.9, tasks=2), {})
 
 
 def test_an_epsilon_that_is_not_that_of_privacy_is_warned_of():

@@ -147,3 +147,9 @@ def test_times_that_are_missing_repeated_or_ambiguous_are_named(tmp_path):
         series(tmp_path, range(1, 12), client=None)
     with pytest.raises(ValueError, match="as in 2024-12-31"):
         series(tmp_path, range(1, 12), "{}/01/2024")
+
+
+def test_adam_with_a_kept_state_has_moments_for_each_client():
+    cell = cell_of("fedavg:keep_optimizer=yes", client_optimizer="adam", local_steps=1)
+    state = jax.eval_shape(lambda key: cell.made().algorithm.init(cell.model.init(key)), jax.random.key(0))
+    assert [x.shape for x in jax.tree.leaves(state)].count((4, 4, 3)) == 2

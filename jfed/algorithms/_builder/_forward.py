@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, models, shuffle, tree
+from jfed import _marks, _validate, models, shuffle, tree
 from jfed._programs._head import declares_head
 from jfed._training import _keys, _labels
 from jfed._training._influence import check_examples
@@ -123,9 +123,11 @@ class Forward:
 
         A loss of your own cannot be given logits, so the change of the cross-entropy is added to it.
         """
+        logits = _masked(self._setting.loss, logits, self.examples)
         if self._criterion is not None:
             return self._of_each(self._criterion(logits, self["y"]))
-        change = models.cross_entropy_of(logits, self["y"]) - models.cross_entropy_of(self.logits, self["y"])
+        own = _masked(self._setting.loss, self.logits, self.examples)
+        change = models.cross_entropy_of(logits, self["y"]) - models.cross_entropy_of(own, self["y"])
         return self.loss + change
 
     def at(self, params: Tree, examples: Tree = None) -> "Forward":
@@ -389,7 +391,13 @@ class Client:
             told = {"real": real} if _validate.takes(found(), "real") else {}
             return found()(params, examples, key, **told)
 
+        _marks.add(loss, masks=lambda logits, examples: _masked(found(), logits, examples))
         return Setting(self._setting.where, self._setting.model, loss)
+
+
+def _masked(loss: Callable | None, logits: jax.Array, examples: Tree) -> jax.Array:
+    masks = _marks.of(loss).masks
+    return logits if masks is None else masks(logits, examples)
 
 
 def _one_hot(batch: Forward) -> jax.Array:

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jfed import _machine
 from jfed._storage import _files
 
 CHARACTERS = 2**26  # of a cell, and of a row in a CSV file
-TEXT_FILE = 2**30  # bytes of a file that is one text
 LINES = 1_000_000  # of a row in a CSV file
 COLUMNS = 1_000_000
 ROWS = 100_000_000
@@ -54,22 +54,22 @@ def check_unpacked_cells(path: Path, cells: int, fix: str) -> None:
     check(path, cells, max(UNPACKED_CELLS, BYTES_PER_BYTE * path.stat().st_size), "cells when unpacked", fix)
 
 
-def most_unpacked(path: Path, most: int) -> int:
-    """The bytes to which a compressed file of arrays may unpack, so that a small file is refused early."""
-    return min(most, max(TABLE.size, BYTES_PER_BYTE * path.stat().st_size))
+def check_one_text(path: Path) -> None:
+    """Refuses a file that is one text, if its characters and tokens would not fit in memory."""
+    check(path, path.stat().st_size, int(_machine.host_memory() // 16), "bytes")
 
 
 def check_compressed_json(path: Path) -> None:
     """Counts the bytes, lists and objects of a compressed JSON file of arrays, a block at a time."""
     size = objects = 0
-    most = most_unpacked(path, _files.MOST_UNPACKED)
+    most_objects = int(_machine.host_memory() // 64)  # the bytes of an empty list, and of its place in another
     with _files.opened(path) as file:
         while not isinstance(file, io.BufferedReader) and (block := file.read(BLOCK)):
             codes = np.frombuffer(block, np.uint8)
             size += len(block)
             objects += sum(int(np.count_nonzero(codes == bracket)) for bracket in b"[{")
-            check(path, size, most, "bytes when unpacked", UNPACK)
-            check_unpacked(path, TABLE, size, objects, UNPACK, "lists and objects")
+            check(path, size, _files.MOST_UNPACKED, "bytes when unpacked", UNPACK)
+            check(path, objects, most_objects, "lists and objects")
 
 
 def check_text_file(path: Path, allowed: Unpacked) -> None:

@@ -95,8 +95,8 @@ def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> lis
 
 def read(folder: Path, files: list[Path], columns: tuple[str, str], encoding: str | None) -> _cells.Cells:
     """Makes a table with two `columns`: the text of each file that has one, and the name of its entry in the folder."""
-    for path in (folder / file for file in files):
-        _limits.check(path, path.stat().st_size, _limits.TEXT_FILE, "bytes")
+    for file in files:
+        _limits.check_one_text(folder / file)
     texts = {file: text for file in files if (text := _text(folder / file, encoding)).strip()}
     if not texts:
         raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")

@@ -31,7 +31,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Each domain has {per_domain} clients.]",
     "[The examples are changed by {shift}][ at {shifted}].",
     "[Held out from training: {held_out}.]",
-    "[Tasks: {tasks}.][ A client keeps up to {replay} examples of earlier tasks.]",
+    "[Tasks: {tasks}.][ Examples of earlier tasks that a client may keep: {replay}.]",
     "[The stages are training, unlearning of {forget}, and recovery.]",
     "[Rounds of each stage: {stage_rounds}.]",
     "[The simulated seconds of a client's round are {clock}.]",

@@ -8,12 +8,14 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
+from jfed.experiment import registry
 from jfed.experiment.folder import _config
 from jfed.experiment.options import OPTIONS, Option, names
 from jfed.experiment.plan import _by_name, _data, _design
 from jfed.experiment.plan._by_name import Values
 
 _LISTS = names("cell", kind="list")
+_ONE_LIST = names("scenario", "parts", kind="list")  # their values are no settings
 _SWITCH_OR_MORE = ("quoted", "labels", "masks")  # options of readers that take True, False and other values
 
 
@@ -24,14 +26,17 @@ def arguments(options: Values) -> Values:
     source, found = _single("data", options["data"]), {}
     of_reader = {name.removesuffix("_part") for name in _data.reader_options(source)}
     settings = _values(options.get("settings") or {})
+    taken = _taken(options)
     for name, value in options.items():
         if name == "methods":
             found[name] = _methods(value)
         elif name in _LISTS:
             found[name] = _lists(name, value)
-        elif _data.is_list(source, name):
+        elif name in _ONE_LIST and name not in taken:
+            found[name] = _one_list(value)
+        elif _data.is_list(source, name) and name not in taken:
             found[name] = [_text(name, x) for x in value] if isinstance(value, list) else value
-        elif name in names(single=True) or name in of_reader:
+        elif name in names(single=True) or name in of_reader - taken:
             found[name] = _typed(OPTIONS["train_part" if name == "train" else name], _single(name, value))
         elif isinstance(value, list) and len(value) != 1:
             settings[name] = _value(value)
@@ -153,6 +158,22 @@ def _lists(kind: str, given: Any) -> Values:
         earlier = found.setdefault(name.replace("-", "_"), [])
         earlier += [x for x in map(_by_name.literal, filter(None, tried.split(","))) if x not in earlier]
     return found
+
+
+def _taken(options: Values) -> set[str]:
+    """The options that would be lists or the reader's, but that a method has as arguments of its own."""
+    doubtful, methods = options.keys() & {*_ONE_LIST, *names(yields=True)}, options.get("methods", ())
+    listed = methods.values() if isinstance(methods, Mapping) else _validate.listed(methods)
+    return {
+        name for name in doubtful if any(name in _by_name.named(registry.method(one)[1]["method"]) for one in listed)
+    }
+
+
+def _one_list(value: Any) -> Any:
+    """Words, one word such as "[0, 1]", or a table whose keys are names and keep their dashes."""
+    if isinstance(value, Mapping):
+        return {name: _value(x) for name, x in value.items()}
+    return _value(value[0] if isinstance(value, list) and len(value) == 1 and isinstance(value[0], str) else value)
 
 
 def _typed(option: Option, value: Any) -> Any:

@@ -137,6 +137,11 @@ def default_of(parameter: inspect.Parameter) -> Any:
     return parameter.default
 
 
+def is_switch(parameter: inspect.Parameter) -> bool:
+    """Whether an argument is annotated as True, False or None."""
+    return parameter.annotation in (bool | None, "bool | None", "Optional[bool]")
+
+
 def hint(name: str, known: Iterable[str] | Mapping[str, str]) -> str:
     """The fix for a name that is none of the known ones; a mapping has the text to write for each."""
     texts = dict(known) if isinstance(known, Mapping) else {one: one for one in known}

@@ -70,7 +70,9 @@ class Clients(NamedTuple):
     def _in_scenario(self, scenario: Scenario, seed: int, *, validates: bool) -> tuple[Population, Tree]:
         key = _key(seed, _SCENARIO)
         population, test, beside = drawing.clients(scenario, key, *self._domains(seed))
-        if validates:
+        if validates and isinstance(self.validation, Population) and self.partition is None:
+            beside["validation"] = drawing.own_part(scenario, key, self.validation)
+        elif validates:
             population, beside["validation"] = self._without_validation(population, seed)
         beside = {name: drawing.tests(scenario, key, part, is_beside=True) for name, part in beside.items()}
         tests = drawing.tests(scenario, key, test)._replace(beside=beside)
@@ -88,7 +90,8 @@ class Clients(NamedTuple):
 
     def _without_validation(self, population: Population, seed: int) -> tuple[Population, Tree]:
         if not isinstance(self.validation, float):
-            return population, self.validation
+            is_of_others = self.scenario is not None and self.partition is not None
+            return population, examples_of(self.validation) if is_of_others else self.validation
         population, held = self._split(population, self.validation, _key(seed, _VALIDATION))
         return population, held if self.have_own_tests else held.examples
 

@@ -15,6 +15,9 @@ def contents(read: Data) -> dict[str, Any]:
     """The content of `data.json`. The lists are in the order of the classes' and clients' numbers."""
     parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if not isinstance(part, float)}
     found: dict[str, Any] = {"parts": {name: length(examples_of(part)) for name, part in parts.items()}}
+    found["sources"] = [
+        {"name": name, "role": role, "images": count} for name, role, count in read.parts if name != "."
+    ]
     of_classes = {name: _by_class(examples_of(part), len(read.classes)) for name, part in parts.items() if read.classes}
     of_clients = {name: np.asarray(part.size) for name, part in parts.items() if isinstance(part, Population)}
     for kind, names, counts in (("classes", read.classes, of_classes), ("clients", read.clients, of_clients)):
@@ -25,8 +28,10 @@ def contents(read: Data) -> dict[str, Any]:
 
 def text(name: str, found: dict[str, Any]) -> str:
     """The contents in a few lines."""
-    parts = " and ".join(f"{count:,} to {part} on" for part, count in found["parts"].items())
-    lines = [f"{name or 'The data'}: examples, {parts}."]
+    parts = " and ".join(f"{count:,} examples to {part} on" for part, count in found["parts"].items())
+    lines = [f"{name or 'The data'}: {parts}."]
+    if sources := [f"{one['name']!r} is {one['role']} ({one['images']:,})" for one in found["sources"]]:
+        lines.append(f"  Parts: {', '.join(sources)}")
     for kind in ("classes", "clients"):
         named = [f"{one['name']!r} ({one['train']:,})" for one in found[kind]]
         more = ", ...; data.json has all" * (len(named) > _MOST_NAMES)

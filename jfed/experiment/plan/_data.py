@@ -40,6 +40,8 @@ class Data(NamedTuple):
     data_set: str = ""  # the name by which the kit's data set was given
     classes: Sequence[str] = ()  # their names, if files have them
     clients: Sequence[str] = ()
+    parts: Sequence[Any] = ()  # as in `data.Images`
+    validation: Any = None  # the validation part of images, if it is used
     gap: int | None = None  # the rows between training and test, if they are split by time
     window: int | None = None  # the time steps of an input, if it is a window of a series
 
@@ -81,7 +83,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
     """
     own_test, data_set = None, ""
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
-    time = options.get("time")
+    time, validates = options.get("time"), "validation" in options or options.get("result") == "validation"
     if time is not None:
         if reader_options(train) != of_reader("table"):
             raise ValueError(
@@ -90,7 +92,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
         in_time.setdefault("split", "time")
     train, test = _pytorch.examples(train), _pytorch.examples(test)
     if isinstance(train, str | os.PathLike):
-        options = {name: x for name, x in options.items() if name in reader_options(train)}
+        options = {name: x for name, x in options.items() if name in (*reader_options(train), "validation")}
         download = options.pop("download", False)
         if _is_path(train):
             path = _files.located(train)
@@ -106,6 +108,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
             test = own_test if test is None else test
     if isinstance(train, data.Images):
         found = _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
+        found = found._replace(parts=train.parts, validation=train.validation if validates else None)
     elif isinstance(train, data.Table):
         task = options.get("task", "regression" if "window" in in_time else None)
         found = _of_table(train, test, task, by_client="window" in in_time)._replace(name=name or "")

@@ -87,7 +87,9 @@ def with_options(design: Design, options: Values, of_reader: Sequence[str]) -> t
     """
     claimed, given = design.claimed, {name: x for name, x in options.items() if x is not None}
     own = {name: x for name, x in given.items() if name not in claimed}
-    own |= {name: x for name, x in design.shared.items() if name in of_reader}
+    own |= {name: x for name, x in design.shared.items() if name in {*of_reader} - (claimed & {*names(yields=True)})}
+    if "layout" in of_reader and type(design.shared.get("validation")) in (str, _by_name.Word):  # a part of a folder
+        own["validation"] = design.shared["validation"]
     shared = {name: x for name, x in (design.shared | given).items() if name not in own}
     return design._replace(shared=shared), own
 
@@ -119,6 +121,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
       The methods of the first setting, then those of the next.
     """
     shared = design.shared | {"train": examples.train, "test": examples.test}
+    shared = ({} if examples.validation is None else {"validation": examples.validation}) | shared
     claimed = design.claimed
     found: list[Cell] = []
     build = functools.partial(_models.built, converted={})

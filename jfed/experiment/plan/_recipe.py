@@ -39,6 +39,8 @@ def sgd(
     decay: Any = None,
     clip: Any = None,
     local_steps: int | None = None,
+    client_optimizer: str | None = None,
+    keep_optimizer: bool | None = None,
 ) -> ClientWork:
     """Makes the work of a cell with a recipe; its arguments are the values of `compare`, and floats may be traced."""
     links = []
@@ -50,7 +52,7 @@ def sgd(
         _check_number("weight_decay", weight_decay)
         _validate.at_least_zero("compare", "weight_decay", weight_decay, "0.001 is usual")
         links.append(regularisers.decay_weights(weight_decay))
-    links.append(optax.sgd(learning_rate, momentum))
+    links.append(_optimizer(client_optimizer, learning_rate, momentum))
     if callable(decay):
         links.append(local.scale_by_round(decay))
     elif decay is not None:
@@ -58,11 +60,28 @@ def sgd(
         if _validate.is_concrete(decay) and not 0 < decay <= 1:
             raise ValueError(f"compare(decay={decay}): it must lie in (0, 1]; 0.998 is usual, and 1 keeps the rate.")
         links.append(local.scale_by_round(lambda rounds: jnp.asarray(decay, float) ** rounds))
-    work = local.sgd(loss, optax.chain(*links), batch_size=batch_size, epochs=epochs, augment=registry.augment(augment))
+    work = local.sgd(
+        loss,
+        optax.chain(*links),
+        batch_size=batch_size,
+        epochs=epochs,
+        augment=registry.augment(augment),
+        keep_optimizer=keep_optimizer or False,
+    )
     if local_steps is None:
         return work
     _validate.at_least_one("compare", "local_steps", local_steps, "leave it out to train whole epochs")
     return _with_steps(work, local_steps)
+
+
+def _optimizer(name: str | None, learning_rate: Any, momentum: Any) -> optax.GradientTransformation:
+    if name == "adam":
+        return optax.adam(learning_rate, b1=0.9 if momentum is None else momentum)
+    if name not in (None, "sgd"):
+        raise ValueError(
+            f"compare(client_optimizer={_validate.shown(name)}): choose sgd or adam, or give your own `work`."
+        )
+    return optax.sgd(learning_rate, momentum)
 
 
 def _with_steps(work: Any, steps: int) -> ClientWork:

@@ -24,6 +24,7 @@ def understood(given: Values) -> Values:
     defaults: Values = dict.fromkeys(_NUMBERS + names("recipe"))
     of_users = named_by_users(given)
     defaults |= {name: False for name in names("cell", "model", kind="flag") if name != "remat" or name not in of_users}
+    defaults |= {name: False for name in names("recipe", kind="flag") if name not in of_users}
     for function in reversed(functions):
         for name, parameter in _by_name.named(function).items():
             default = _by_name.default_of(parameter)
@@ -35,7 +36,11 @@ def understood(given: Values) -> Values:
     of_kit = _by_name.takes(given["method"]) | {*names("cell", "parts")}
     of_kit |= set() if "work" in given else {*_NUMBERS}
 
+    switches = {name for f in functions for name, one in _by_name.named(f).items() if _by_name.is_switch(one)}
+
     def one(name: str, value: Any) -> Any:
+        if name in switches and str(value).lower() not in ("none", "null"):
+            return _by_name.meant(name, value, False)
         value = _by_name.meant(name, value, defaults.get(name, inspect.Parameter.empty))
         if name in of_users or name not in of_kit:
             return value

@@ -11,7 +11,8 @@ from jfed.data._checks import numpy_generator
 from jfed.data._parts import Rows, joined, ranks, rows_of
 from jfed.experiment.plan.scenario.records import Changes, Scenario, Tests
 
-_SHIFT, _TEST_SHIFT, _LABELS, _DOMAINS, _SETS, _TASKS, _REPLAY = range(7)  # streams of the scenario's key
+_STREAMS = 8  # of the scenario's key
+_SHIFT, _TEST_SHIFT, _LABELS, _DOMAINS, _SETS, _TASKS, _REPLAY, _VALIDATION = range(_STREAMS)
 
 
 def clients(scenario: Scenario, key: jax.Array, population: Population, test: Tree) -> tuple[Population, Tree, dict]:
@@ -26,7 +27,7 @@ def clients(scenario: Scenario, key: jax.Array, population: Population, test: Tr
     Returns:
       The clients that train, the test examples, and further ones for `Tests.beside`.
     """
-    keys, has_own_tests = jax.random.split(key, 7), isinstance(test, Population)
+    keys, has_own_tests = jax.random.split(key, _STREAMS), isinstance(test, Population)
     if has_own_tests and len(test.size) != len(population.size):
         raise ValueError("compare(test): it has other clients than `train`. Give test.examples, or use data.align.")
     of_inputs, of_labels = ([one for one in scenario.shift.each if one.tested == tested] for tested in (True, False))
@@ -48,6 +49,22 @@ def clients(scenario: Scenario, key: jax.Array, population: Population, test: Tr
     return population, test, {}
 
 
+def own_part(scenario: Scenario, key: jax.Array, part: Population) -> Population:
+    """Changes, holds out and divides the validation examples of the domains as their test examples are.
+
+    Args:
+      scenario: of the cell.
+      key: of the seed.
+      part: the examples of each domain.
+
+    Returns:
+      Those of the clients that train.
+    """
+    key = jax.random.split(key, _STREAMS)[_VALIDATION]
+    changed = _changed(key, [one for one in scenario.shift.each if one.tested], part, scenario.shifted)
+    return _divided(scenario, key, changed)
+
+
 def tests(scenario: Scenario, key: jax.Array, part: Tree, *, is_beside: bool = False) -> Tests:
     """Makes the named sets of test or validation examples.
 
@@ -60,7 +77,7 @@ def tests(scenario: Scenario, key: jax.Array, part: Tree, *, is_beside: bool = F
     Returns:
       The sets, with nothing beside them.
     """
-    key = jax.random.fold_in(jax.random.split(key, 7)[_SETS], is_beside)
+    key = jax.random.fold_in(jax.random.split(key, _STREAMS)[_SETS], is_beside)
     given = [one for one in scenario.sets.values() if not isinstance(one, Changes)]
     if part is None and given:
         part = joined(*map(rows_of, given)).examples
@@ -92,7 +109,7 @@ def training(scenario: Scenario, key: jax.Array, population: Population, *, pool
     """
     if not scenario.tasks and not pooled:
         return population
-    keys = jax.random.split(key, 7)
+    keys = jax.random.split(key, _STREAMS)
     rows = _in_tasks(scenario, keys[_TASKS], population) if scenario.tasks else rows_of(population)
     if scenario.replay:
         rows = _with_replay(scenario, keys[_REPLAY], rows)

@@ -59,11 +59,13 @@ def with_seen_classes(model: Any, stages: Stages) -> tuple[Callable, Callable, C
     takes_real = _validate.takes(model.apply, "real")
     of_logits = models.metrics(models.from_pair(lambda key: (), lambda params, logits: logits))
 
-    def logits_fn(params: Tree, batch: Tree, *key: Any, **real: Any) -> jax.Array:
-        logits = model.apply(params, batch["x"], *key, **real)
+    def masked(logits: jax.Array, batch: Tree) -> jax.Array:
         if "stage" not in batch:  # examples that a method has made
             return logits
         return stages.only(jax.vmap(stages.seen, (0, None))(batch["stage"], logits.shape[-1]), logits)
+
+    def logits_fn(params: Tree, batch: Tree, *key: Any, **real: Any) -> jax.Array:
+        return masked(model.apply(params, batch["x"], *key, **real), batch)
 
     def loss_fn(params: Tree, batch: Tree, key: jax.Array | None = None) -> jax.Array:
         return models.cross_entropy_of(logits_fn(params, batch, key), batch["y"])
@@ -74,4 +76,5 @@ def with_seen_classes(model: Any, stages: Stages) -> tuple[Callable, Callable, C
     def metrics_fn(params: Tree, batch: Tree) -> dict[str, Any]:
         return of_logits((), {"x": logits_fn(params, batch), "y": batch["y"]})
 
-    return loss_of_real_fn if takes_real else _marks.carry(model.apply, loss_fn, "independent"), metrics_fn, logits_fn
+    loss = loss_of_real_fn if takes_real else _marks.carry(model.apply, loss_fn, "independent")
+    return _marks.add(loss, made_of=(model.apply, models.cross_entropy_of), masks=masked), metrics_fn, logits_fn
