@@ -27,6 +27,8 @@ START = ("compare", "write_a_method", "coming_from", "glossary", "faq")
 GUIDES = (
     *(
         "data",
+        "evaluation",
+        "settings",
         "images",
         "pytorch",
         "cpu",

@@ -137,3 +137,7 @@ def test_a_converted_module_is_timed_and_compared():
     pytest.importorskip("timm"), pytest.importorskip("transformers")
     assert "PyTorch / converted" in smoke("converted.py", "--models", "logistic_60")
     assert float(smoke("torch_architectures.py").split()[-1]) < 1e-8
+
+
+def test_the_auc_is_timed_beside_an_equal_one():
+    assert abs(float(smoke("scoring.py").split()[-1])) < 1e-5

@@ -187,7 +187,7 @@ _ROWS = (
     Option("side", "whole", "reader", "resizes images to this side", readers=_IMAGES),
     Option("channels", "whole", "reader", "1 for grey images, 3 for colour", readers=_IMAGES),
     Option("layout", "text", "reader", "of a folder of images, such as client/class", readers=_IMAGES),
-    Option("image", "text", "reader", "the column of images or file names, or the folder beside masks", readers=_IMAGES),
+    Option("image", "text", "reader", "the column of images or file names, or their folder", readers=_IMAGES),
     Option("labels", "any", "reader", "the table of labels beside images; false ignores it", **_UNLESS_TAKEN),
     Option("part", "text", "reader", "the column of that table that names train and test", **_UNLESS_TAKEN),
     Option("masks", "any", "reader", "the folder of masks; true finds it, false leaves masks out", **_UNLESS_TAKEN),
