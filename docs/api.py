@@ -9,9 +9,11 @@ from types import ModuleType
 from typing import Any
 
 TOPICS = {
-    "Running and comparing": "run metrics experiment experiment.protocols report plot declare messages checkpoint ledger",
+    "Running and comparing": (
+        "run metrics experiment experiment.protocols report plot declare messages checkpoint ledger"
+    ),
     "Federated learning": "algorithms local local.gradients local.unlabelled sampling clients core",
-    "Data and models": "data data.partition data.skew data.shift data.changes data.augment models models.submodels",
+    "Data and models": ("data data.partition data.skew data.shift data.changes data.augment models models.submodels"),
     "Compression": "compress compress.lossless",
     "Privacy": "privacy privacy.secagg privacy.attacks",
     "Attacks and defences": "poisoning aggregate",

@@ -72,6 +72,21 @@ class TestData:
         assert page.table.classes == ["ill", "well"] and page.hospitals.size.tolist() == [2, 1]
 
 
+class TestEvaluation:
+    PAGE = "evaluation"
+
+    def test_the_metrics_of_scikit_learn_improve(self, page):
+        assert page.result.final("fedavg") < page.result["fedavg"]["brier_score_loss"][0, 0]
+        assert page.result.final("fedavg", metric="auc") > 0.7 and "cohen kappa" in page.result.table()
+
+
+class TestSettings:
+    PAGE = "settings"
+
+    def test_the_method_learns_its_first_task_and_keeps_some_of_it(self, page):
+        assert np.all(page.result.by_task("ours")[0, :, 0] > [0.7, 0.2])
+
+
 class TestCompression:
     PAGE = "compression"
 

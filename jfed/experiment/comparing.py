@@ -314,7 +314,7 @@ def _kind_of_result(given: Any, last: float, protocol: protocols.Protocol | None
     if given is None:
         return protocol.result if protocol is not None and last == 1 else "last"
     if given not in ("last", "best", "validation"):
-        raise ValueError(f"compare(result={given!r}): choose last, validation or best.")
+        raise ValueError(f"compare(result={given!r}): choose last or best, or validation.")
     if given != "last" and last != 1:
         raise ValueError(
             f"compare(result={given!r}, last={last}): the best round is one evaluation; leave one of them out."

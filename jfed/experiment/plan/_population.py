@@ -76,7 +76,7 @@ def in_scenario(plain: Clients, values: Values, train: Any, read: Data, claimed:
     own = {name: values[name] for name in names("scenario") if name not in claimed and values.get(name) is not None}
     if "stages" in _by_name.required(values["method"]) and not ("stages" in values or own.keys() & {"tasks", "forget"}):
         raise ValueError(
-            f"compare: {_by_name.name_of(values['method'])} trains in stages. Give tasks=5 for continual learning, or "
+            f"compare: {_by_name.name_of(values['method'])} needs stages. Give tasks=5 for continual learning, or "
             "forget=0 for unlearning."
         )
     scenario = reading.scenario(own, examples_of(train), domains(plain, read), values["rounds"], validates=validates)
