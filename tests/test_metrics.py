@@ -11,7 +11,7 @@ import pytest
 from scipy.special import expit, softmax
 from sklearn import metrics as sk
 
-from jfed import algorithms, local, mesh, metrics, models, run
+from jfed import algorithms, data, local, mesh, metrics, models, run
 from jfed.run import scoring
 
 pytestmark = pytest.mark.filterwarnings("ignore:y_pred contains classes not in y_true")
@@ -190,3 +190,10 @@ def test_binary_cross_entropy_is_the_log_loss_of_the_labels_that_count():
     expected = [sk.log_loss(a[a >= 0], expit(b[a >= 0])) for a, b in zip(y, z, strict=True)]
     close(jax.jit(models.binary_cross_entropy(model))((), {"x": z, "y": y}), expected, atol=1e-6)
     close(jax.jit(models.binary_metrics(model))((), {"x": z, "y": y})["accuracy"], [[1, 2], [2, 2]])
+
+
+def test_a_client_whose_targets_are_all_zero_is_still_scored_as_a_regression():
+    sites = data.population({"x": np.float32([0.2, 0.4, 3]), "y": np.float32([0, 0, 2.5])}, [2, 1])
+    close(
+        run.score_clients(sk.max_error, lambda params, batch: batch["x"], (), sites)["max_error"], [0.4, 0.5], atol=1e-6
+    )

@@ -154,6 +154,11 @@ def only(cohort: Cohort, stays: jax.Array) -> Cohort:
     return cohort._replace(steps=jnp.where(stays, cohort.steps, 0), weight=jnp.where(stays, cohort.weight, 0.0))
 
 
+def contacting(cohort: Cohort, chosen: jax.Array) -> Cohort:
+    """Like `only`, but the other clients are not even sent the model."""
+    return only(cohort, chosen)._replace(size=jnp.where(chosen, cohort.size, 0))
+
+
 def present(cohort: Cohort) -> jax.Array:
     """Which clients take part, [C] bool."""
     return (cohort.weight != 0) | (cohort.steps > 0)
@@ -253,13 +258,22 @@ def in_turn(*durations: Duration) -> Duration:
     return duration
 
 
-def timed(algorithm: Algorithm, duration: Duration) -> Algorithm:
+def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False) -> Algorithm:
     """Adds the simulated length of a round to the metrics of a synchronous method, as `"seconds"`.
 
     A round lasts as long as its slowest client, and 0 seconds if no client takes part. Clients dropped by the sampler
     do not prolong the round; one whose update turns out not to be finite does.
 
     Durations are drawn from a stream of the round's key that no client uses. States, models and other metrics stay.
+
+    Args:
+      algorithm: the method.
+      duration: the seconds of each client.
+      by_traffic: whether to leave out clients that neither receive nor send, as those that a method does not
+        select, unless none does.
+
+    Returns:
+      The method with that metric.
 
     Raises:
       ValueError: in a round, if the method's metrics already have `"seconds"`, as asynchronous ones do.
@@ -271,7 +285,12 @@ def timed(algorithm: Algorithm, duration: Duration) -> Algorithm:
         if "seconds" in metrics:
             raise ValueError("timed(algorithm): its metrics tell seconds already; give the duration to the method.")
         seconds = duration(jax.random.fold_in(_keys.portable(key), _keys.STOPWATCH), cohort)
-        return state, metrics | {"seconds": jnp.max(jnp.where(present(cohort), seconds, 0.0))}
+        waits = present(cohort)
+        if by_traffic and "traffic" in metrics:
+            ids, up, down = metrics["traffic"][:3]
+            is_contacted = (up > 0) | (down > 0)
+            waits &= jnp.isin(cohort.ids, jnp.where(is_contacted, ids, -1)) | ~is_contacted.any()
+        return state, metrics | {"seconds": jnp.max(jnp.where(waits, seconds, 0.0))}
 
     return algorithm._replace(round=round_fn)
 

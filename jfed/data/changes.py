@@ -75,7 +75,7 @@ def apply(key: jax.Array, change: Change, part: Tree, clients: Sequence[int] | N
     kept = np.asarray(changed["row"])
     new = _parts.Rows({name: changed[name] for name in rows.examples}, rows.owner[kept], rows.clients)
     order = np.argsort(np.append(kept, np.flatnonzero(~is_chosen)), kind="stable")
-    return _parts.joined(new, *[rows.at(~is_chosen)] * (not is_chosen.all())).at(order).part()
+    return (new if is_chosen.all() else _parts.joined(new, rows.at(~is_chosen))).at(order).part()
 
 
 @_origins.recorded
@@ -192,7 +192,15 @@ def _amounts(where: str, first: float, to: float | None, low: float = 0, high: f
     for amount in (first, last):
         if isinstance(amount, str) or not (math.isfinite(amount) and low <= amount <= high):
             raise ValueError(f"{where}({amount!r}): this amount is not possible. Give a number in [{low}, {high}].")
-    return lambda examples: (first + (last - first) * examples["place"]).astype(np.float32)
+
+    def of_each(examples: dict) -> np.ndarray:
+        if last != first and not examples["place"].any():
+            messages.note(
+                f"{where}({first}, {last}) gets the examples of one client or a common set, so it takes {first}."
+            )
+        return (first + (last - first) * examples["place"]).astype(np.float32)
+
+    return of_each
 
 
 def _of_images(where: str, function: Callable, amounts: Callable, channels: tuple[int, ...] = ()) -> Change:

@@ -93,7 +93,8 @@ class Cell:
         results = (_by_name.takes(self.evaluate) if self.evaluate else {"metrics"}) | _by_name.takes(self.summarise)
         stages = _by_name.takes(self.declared.adapt) | _by_name.takes(self.declared.before_test)
         parts = self.recipe | (frozenset() if self.threat is None else self.threat.names)
-        parts |= {*(self.clients.scenario.given if self.clients.scenario else ()), *["clock"] * bool(self.clock)}
+        parts |= set(self.clients.scenario.given if self.clients.scenario else ())
+        parts |= {"clock"} if self.clock else set()
         parts |= {"metrics"} if self.scored.shown else set()
         return {*STRUCTURE, *FUNCTIONS} | self.tunable | results | parts | stages & self.declared.usual.keys()
 
@@ -152,7 +153,7 @@ class Cell:
                 "algorithms.federated(work, ...)."
             )
         if self.clock is not None and "duration" not in _by_name.takes(self.method):
-            algorithm = availability.timed(algorithm, self.clock)
+            algorithm = availability.timed(algorithm, self.clock, by_traffic=self.declared.clients == "sampled")
 
         def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
             given = {"algorithm": algorithm, "state": state, "examples": examples, "population": population}

@@ -263,6 +263,10 @@ def _goal(
     """What the comparison is decided by, and the orders of metrics that are declared or given."""
     metric = _metrics.name_of(options["metric"]) or ("rmse" if cells[0].regression else "accuracy")
     orders = _orders(cells, metric, options.get("order"))
+    if any(cell.clients.stages for cell in cells):
+        if options.get("result", "last") != "last" or options["last"] != 1:
+            raise ValueError("compare: the result of stages is that of their end. Leave out `result` and `last`.")
+        protocol = None
     goal = Goal(
         metric=metric,
         last=options["last"],

@@ -18,6 +18,7 @@ from jfed.data._checks import owned_rows
 from jfed.experiment.throughput import Throughput
 from jfed.experiment.training import _beginning
 from jfed.experiment.training._saver import Saver
+from jfed.metrics import NAMED
 from jfed.report import _doubts
 from jfed.report._cells import SUMMED
 from jfed.run.rounds import Moment, iterate
@@ -211,7 +212,8 @@ def record(
                 ledger.write(sent, run.folder)
             now = {"state": moment.state, "key": key, "ledger": sent}
             saver.show(moment.round, now, must=moment.round == rounds)
-            shown: dict[str, Any] = {name: row[name] for name in ("loss", "accuracy", "dropped") if row.get(name)}
+            shown: dict[str, Any] = {name: row[name] for name in ("loss", "accuracy", *NAMED) if name in row}
+            shown |= {"dropped": row["dropped"]} if row.get("dropped") else {}
             shown |= {"tokens/s": rates["tokens_per_second"], "MFU": f"{100 * rates['mfu']:.1f} %"} if rates else {}
             advance(done, **shown)
             saver.pauses()

@@ -62,7 +62,7 @@ def of(function: Callable, *, reads: Reads | None = None, order: Callable | None
       function: runs on the host, once for each evaluation.
       reads: "classes", "probabilities" or "outputs". By default a second argument called `probabilities`, `scores` or
         `y_score` gets probabilities, one called `outputs` or `logits` the outputs, and any other the predicted classes,
-        or the outputs in a regression.
+        or the outputs if the labels are numbers other than 0 and 1 with one output each.
       order: `min` if less is better, `max` if more is.
       **arguments: passed on to the function, such as `average="macro"`.
 
@@ -80,8 +80,7 @@ def of(function: Callable, *, reads: Reads | None = None, order: Callable | None
     name, asked = _name_of(function), reads or _asked_by(function)
 
     def value_of(found: Predictions) -> float:
-        is_regression = found.y.dtype.kind == "f" and not np.isin(found.y, (0, 1)).all()
-        given = asked or ("outputs" if is_regression else "classes")
+        given = asked or ("outputs" if found.is_regression else "classes")
         try:
             value = function(*_arrays(found, given), **arguments)
         except ValueError as error:

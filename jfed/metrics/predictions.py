@@ -60,19 +60,32 @@ class Counts(NamedTuple):
 
 
 class Predictions:
-    """What a model has predicted for some examples; each attribute is computed when it is first read.
-
-    Args:
-      y: the labels, [E, ...].
-      outputs: those of the model; None if only the predicted classes are known.
-      classes: the result of `decided`, if there are no outputs.
-      shape: of the outputs of one example, if there are none.
-    """
+    """What a model has predicted for some examples; each attribute is computed when it is first read."""
 
     def __init__(self, y: Any, outputs: Any = None, classes: Any = None, shape: tuple[int, ...] = ()):
+        """Holds the predictions on the host.
+
+        Args:
+          y: the labels, [E, ...].
+          outputs: those of the model; None if only the predicted classes are known.
+          classes: the result of `decided`, if there are no outputs.
+          shape: of the outputs of one example, if there are none.
+        """
         self.y, self._classes = np.asarray(y), classes
         self.outputs: Any = None if outputs is None else np.asarray(outputs, float)
         self._shape = (len(self.y), *shape) if outputs is None else np.shape(outputs)
+
+    def between(self, first: int, end: int) -> "Predictions":
+        """Those of some examples, which are of a regression if all are."""
+        y, outputs, classes = (x if x is None else x[first:end] for x in (self.y, self.outputs, self._classes))
+        some = Predictions(y, outputs, classes, self._shape[1:])
+        some.is_regression = self.is_regression
+        return some
+
+    @functools.cached_property
+    def is_regression(self) -> bool:
+        """Whether each label has one output, and the labels are not just 0, 1 and those that do not count."""
+        return self.y.size == math.prod(self._shape) and not np.isin(self.y, (0, 1, -1, -100)).all()
 
     @functools.cached_property
     def layout(self) -> Layout:

@@ -100,7 +100,7 @@ def named(result: "Comparison", name: str) -> Column:
     if not is_metric and result.finished:
         known = [*result.cells[0].curves, "best", "best_round", "last_5", "tuned"]
         raise ValueError(f"comparison: {result.cells[0].method} has no {name!r}; choose among {', '.join(known)}.")
-    column = _final(result, name, None)
+    column = _final(result, name, None)._replace(note=_sets.note_of(result, name))
     if _sets.metric_of(result, name) in OF_ATTACKS and _has_threat(result):
         # A success rate near 0 would give all others four decimals.
         column = column._replace(missing=_NOT_COUNTED[_sets.metric_of(result, name)], decimals=1)

@@ -24,7 +24,12 @@ if TYPE_CHECKING:
 
 _Key = tuple[str, str]  # method and setting
 _MOST_COLUMNS = 12  # of named sets in the usual table
-_OF_STAGES = {"trained": "{} after training", "unlearned": "{} after unlearning", "average": "average {}"}
+_OF_STAGES = {"trained": "trained {}", "unlearned": "unlearned {}", "average": "average {}"}
+_NOTES = {
+    "trained": "Trained and unlearned are the results after these stages, and the others those after recovery.",
+    "average": "The average is over the results at the ends of the tasks.",
+    "forgetting": "Forgetting is the fall from a task's best result to its final one, as a mean over earlier tasks.",
+}
 _DIFFERENCES = ("forgetting", "backward_transfer")  # of the comparison's metric
 
 
@@ -106,6 +111,11 @@ def with_stages(cell: Cell, plan: Plan, metric: str, order: Callable) -> Cell:
     return cell._replace(
         curves=cell.curves | {name: x[:, None] for name, x in found.items() if name not in cell.curves}
     )
+
+
+def note_of(result: "Comparison", column: str) -> str:
+    """The definition of a result of stages, for the caption of a table."""
+    return _NOTES.get(column.rpartition("/")[2], "") if "stage_ends" in facts_of(result) else ""
 
 
 def usual(result: "Comparison") -> list[str]:

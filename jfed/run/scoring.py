@@ -167,15 +167,11 @@ def _scored(named: Mapping[str, Metric], shape: tuple[int, ...], pooled: bool, k
     kept, ends = jax.tree.map(np.asarray, kept), np.cumsum(np.asarray(sizes))
     if ends[-1] > len(kept["y"]):
         raise ValueError("score_clients(population): clients share rows. Close over the population, or leave out jit.")
-
-    def between(first: int, end: int) -> Predictions:
-        return Predictions(**{name: x[first:end] for name, x in kept.items()}, shape=shape)
-
-    everyone = between(0, ends[-1])
+    everyone = Predictions(**{name: x[: ends[-1]] for name, x in kept.items()}, shape=shape)
     if pooled:
         return {name: np.float64(metric.of_predictions(everyone)) for name, metric in named.items()}
     values = {name: np.full(len(ends), np.nan) for name in named}
-    for i, found in enumerate(map(between, [0, *ends], ends)):
+    for i, found in enumerate(map(everyone.between, [0, *ends], ends)):
         for name, metric in named.items():
             with contextlib.suppress(ValueError):  # a user's function may refuse a client that lacks a class
                 values[name][i] = metric.of_predictions(found)

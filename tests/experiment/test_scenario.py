@@ -44,7 +44,7 @@ def test_a_held_out_domain_is_tested_whole_with_true_labels_and_reaches_no_train
 
 
 def test_a_shift_changes_training_and_test_inputs_of_the_chosen_clients_only():
-    population, tests = drawn(shift="noise:1", shifted=[0, 2], tests="domains")
+    population, tests = drawn(shift="noise:1", shifted=[0, 2], tests="domains", clients_per_domain=2)
     for examples in (population.examples, tests.main.examples):
         assert np.array_equal(np.any(examples["x"] != TRAIN["x"][examples["id"]], 1), examples["id"] // 60 % 2 == 0)
     assert [set(part.examples["id"] // 60) for part in tests.named] == [{0}, {1}, {2}, {3}]
@@ -96,6 +96,15 @@ def test_local_steps_are_the_same_for_clients_of_any_size():
 def test_a_function_keeps_an_argument_with_the_name_of_an_option():
     cell = cell_of(lambda work, shift, tasks, clock: None, shift=0.5, tasks="a", clock=3)
     assert (cell.clients.scenario, cell.clock, cell.values["shift"]) == (None, None, 0.5)
+    _, baseline = cells_of([lambda work, replay=5: None, "fedreplay"], tasks=2)
+    assert baseline.clients.scenario.replay == 300
+
+
+def test_neither_tuning_nor_a_server_sees_what_any_seed_holds_out_or_forgets():
+    cell = cell_of(train=DOMAINS.examples, num_clients=4, hold_out=0, aggregator="fltrust", attackers=[2])
+    seen = ids(cell.threat.root.examples) | ids(cell.clients.for_tuning()[0])
+    assert not seen & ids(cell.clients.of_seed(2)[1].main) and cell.values["attackers"] == [1]
+    assert min(ids(cell_of(forget=0, rounds=10, aggregator="fltrust").threat.root.examples)) >= 60
 
 
 @pytest.mark.parametrize(
@@ -110,6 +119,9 @@ def test_a_function_keeps_an_argument_with_the_name_of_an_option():
         ({"tasks": [[0, 1], [1, 2]]}, "each class to one stage"),
         ({"tests": "clients", "test": TEST}, "Give test=0.2"),
         ({"method": "fedlwf"}, "Give tasks=5"),
+        ({"method": "fedrep", "model": "mlp:4", "local_steps": 3}, "counts epochs"),
+        ({"tasks": [1, 2]}, "one number of tasks"),
+        ({"metrics": lambda y_true, y_pred: 0}, "in a list"),
         ({"metrics": ["auk"]}, "among auc"),
     ],
 )

@@ -178,3 +178,17 @@ def test_the_command_shows_what_it_read_and_repeats_itself_from_its_file(tmp_pat
     shutil.copy("a/config.yaml", "b.yaml")
     command.compare(["--config", "b.yaml", "--out", "b"])
     assert (tmp_path / "b/table.csv").read_text() == table
+
+
+def test_a_result_that_would_come_from_an_earlier_stage_or_without_validation_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="that of their end"):
+        compared(["fedavg"], tmp_path, tasks=2, result="best")
+    with pytest.raises(ValueError, match="Give metric='accuracy'"):
+        compared(["fedavg"], tmp_path, hold_out=0, metric="seen_accuracy", result="validation")
+
+
+@pytest.mark.slow
+def test_a_round_does_not_wait_for_a_client_that_the_method_leaves_out(tmp_path):
+    clock = availability.per_step([9, 1, 1, 1, 1, 1])
+    result = compared(["retrain"], tmp_path, forget=0, cohort=..., rounds=3, every=1, clock=clock)
+    assert result["retrain"]["simulated_seconds"].tolist() == [[4, 8, 12]]

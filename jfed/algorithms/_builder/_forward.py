@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate, models, shuffle, tree
+from jfed import _marks, _validate, messages, models, shuffle, tree
 from jfed._programs._head import declares_head
 from jfed._training import _keys, _labels
 from jfed._training._influence import check_examples
@@ -132,6 +132,10 @@ class Forward:
 
     def at(self, params: Tree, examples: Tree = None) -> "Forward":
         """The batch under other parameters, with the same mode and key; `examples` [B, ...] replace its own."""
+        if examples is not None and _has_bytes(self.examples) and not _has_bytes(examples):
+            messages.note(
+                "batch['x'] holds bytes, and batch.at gets other inputs. jfed's models take floats as 0 to 1."
+            )
         return type(self)(self._setting, params, self.examples if examples is None else examples, self.real, self.key)
 
     def evaluated(self, params: Tree) -> "Forward":
@@ -393,6 +397,10 @@ class Client:
 
         _marks.add(loss, masks=lambda logits, examples: _masked(found(), logits, examples))
         return Setting(self._setting.where, self._setting.model, loss)
+
+
+def _has_bytes(examples: Tree) -> bool:
+    return isinstance(examples, dict) and getattr(examples.get("x"), "dtype", None) == jnp.uint8
 
 
 def _masked(loss: Callable | None, logits: jax.Array, examples: Tree) -> jax.Array:

@@ -13,7 +13,7 @@ from jfed._training import _keys
 from jfed.algorithms._builder._at_server import AtServer, Server
 from jfed.algorithms._builder._returned import like_before, pair
 from jfed.algorithms._stages import FederatedState
-from jfed.availability.stragglers import only
+from jfed.availability.stragglers import contacting
 from jfed.core import Cohort
 
 _SELECT = 2**31 - 1  # the stream of the server's key that selects; `update` draws from the key itself
@@ -48,5 +48,5 @@ def selected(
         )
     why = f"{where}(select=...): one client may decide whether another takes part"
     drawn = dataclasses.replace(cohort.drawn, why=why, cure="leave out select", by_sampler=False)
-    cohort = only(cohort, chosen)._replace(size=jnp.where(chosen, cohort.size, 0), drawn=drawn)
+    cohort = contacting(cohort, chosen)._replace(drawn=drawn)
     return before._replace(server=like_before(where, "select", "state", state, before.server)), cohort

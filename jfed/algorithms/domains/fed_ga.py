@@ -14,8 +14,8 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._training import _labels
+from jfed.algorithms._by_example import by_example
 from jfed.algorithms.builder import Client, Forward, Server, Stack, build
-from jfed.algorithms.domains._by_example import by_example
 from jfed.core import Algorithm, ClientWork, Tree
 
 

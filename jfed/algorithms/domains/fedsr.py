@@ -14,8 +14,8 @@ import optax
 
 from jfed import _validate, declare, models, tree
 from jfed._training import _labels
+from jfed.algorithms._by_example import by_example
 from jfed.algorithms.builder import Client, Forward, Server, build
-from jfed.algorithms.domains._by_example import by_example
 from jfed.core import Algorithm, ClientWork, Tree
 
 _DRAW = 2**31 - 4  # the stream of a batch's key that draws z; the model draws from the key itself

@@ -13,8 +13,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed.algorithms._by_example import by_example
 from jfed.algorithms.builder import Client, Forward, Server, Share, Stack, build
-from jfed.algorithms.domains._by_example import by_example
 from jfed.algorithms.domains._first_neighbours import clustered, cosines
 from jfed.algorithms.personal.fedproto import distance_to_prototype, no_prototypes
 from jfed.core import Algorithm, ClientWork, Tree

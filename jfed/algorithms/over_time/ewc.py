@@ -16,7 +16,7 @@ from jfed import _validate, declare, tree
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.algorithms.over_time import _earlier
 from jfed.algorithms.over_time._earlier import Earlier
-from jfed.algorithms.over_time.lwf import over_new, over_seen
+from jfed.algorithms.over_time._losses import over_new, over_seen
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, ClientWork, Tree
 

@@ -14,9 +14,11 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _validate, declare
+from jfed.algorithms._by_example import by_example
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.algorithms.over_time import _earlier
 from jfed.algorithms.over_time._earlier import Earlier
+from jfed.algorithms.over_time._losses import over_new, over_seen
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, ClientWork, Tree
 
@@ -92,22 +94,6 @@ def fedreplay(
     return _distilling("fedreplay", over_seen, work, model, stages, strength, temperature, options)
 
 
-def over_seen(stages: Stages, stage: jax.Array, batch: Forward) -> jax.Array:
-    """CE_seen, [B]."""
-    if not stages.classes:
-        return batch.loss
-    return batch.loss_of(stages.only(stages.seen(stage, batch.logits.shape[-1]), batch.logits))
-
-
-def over_new(stages: Stages, stage: jax.Array, batch: Forward) -> jax.Array:
-    """CE_new, [B]; a replayed example, whose class is not new, has CE_seen."""
-    if not stages.classes:
-        return batch.loss
-    new, seen = (classes(stage, batch.logits.shape[-1]) for classes in (stages.new, stages.seen))
-    classes = jnp.where(new[batch["y"]][:, None], new[None], seen[None])
-    return batch.loss_of(stages.only(classes, batch.logits))
-
-
 def _distilling(
     where: str,
     of_labels: Callable,
@@ -130,7 +116,7 @@ def _distilling(
         old = stages.seen(teacher.stage - 1, batch.logits.shape[-1])
         target = jax.nn.softmax(stages.only(old, batch.evaluated(teacher.params).logits) / temperature)
         each = -jnp.sum(target * jax.nn.log_softmax(stages.only(old, batch.logits) / temperature), -1)
-        distillation = jnp.where(teacher.stage > 0, each.reshape(len(each), -1).mean(1), 0)
+        distillation = jnp.where(teacher.stage > 0, by_example(each), 0)
         return of_labels(stages, teacher.stage, batch) + strength * distillation
 
     return build(work, model, name=where, begin=begin, loss=loss, **options | _earlier.sent_to_clients(stages))

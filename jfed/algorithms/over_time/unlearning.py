@@ -12,7 +12,7 @@ from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.over_time import _earlier
 from jfed.algorithms.over_time._earlier import Earlier
 from jfed.availability.stages import Stages
-from jfed.availability.stragglers import only
+from jfed.availability.stragglers import contacting
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
 
 
@@ -86,7 +86,6 @@ def _among(method: Algorithm, takes_part: Callable[[jax.Array, jax.Array], jax.A
     """A method that contacts only those clients of a cohort for which `takes_part(ids, round)` holds."""
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        stays = takes_part(cohort.ids, state.round)
-        return method.round(state, only(cohort, stays)._replace(size=jnp.where(stays, cohort.size, 0)), key)
+        return method.round(state, contacting(cohort, takes_part(cohort.ids, state.round)), key)
 
     return method._replace(round=round_fn)

@@ -102,7 +102,9 @@ def choose(where: object, entries: Sequence[Entry], unlabelled: Mapping[str, int
     train = asked.train or only("train", named(_words.TRAIN)) or WHOLE
     if train not in names:
         raise ValueError(f"{where}: no training part has labels; name one of the parts {names} by train=.")
-    test = asked.test or only("test", named(_words.TEST, train) or named(_words.VALIDATION, train))
+    held_out = [named(words, train) for words in (_words.TEST, _words.VALIDATION)]
+    plain = [found for found in held_out if found and (_words.TEST | _words.VALIDATION) & {*_words.of(found[0])}]
+    test = asked.test or only("test", next(filter(None, plain + held_out), []))  # "val" before "testset"
     spare = named(_words.VALIDATION, train, test)
     validation = asked.validation or (spare[0] if len(spare) == 1 else None)
 

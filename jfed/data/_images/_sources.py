@@ -97,7 +97,12 @@ def _beside_masks(root: Path, files: Sequence[File], paired: _pairs.Paired, aske
 
 def _is_segmentation(root: Path, paired: _pairs.Paired) -> bool:
     """Whether the name, the number and the pixels of the masks all speak against folders of classes."""
-    mask = next(pair.masks[0] for pair in paired.pairs if pair.masks)
+    image, mask = next((pair.image, pair.masks[0]) for pair in paired.pairs if pair.masks)
+    may_be_class = image.path.parent != mask.path.parent and not _words.mentions(
+        str(image.path.parent.relative_to(root)), _words.IMAGES
+    )
+    if may_be_class and _masks.is_mask(image.picture):  # drawings of "face" and "face_mask"
+        return False
     training = [pair for pair in paired.pairs if not any(map(_words.is_held_out, pair.folders))]
     are_few = 2 * sum(bool(pair.masks) for pair in training) < len(training)
     if are_few and len({pair.folders for pair in training}) > 1:

@@ -75,9 +75,10 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
     is_shared = cell.clients.train is examples.train or examples.kind != "arrays"
     name = f"{examples.name}, " if examples.name and is_shared else ""
     model = f"{cell.blueprint.name}, " if cell.blueprint.name else ""
+    kept = " with those for replay" if cell.clients.scenario and cell.clients.scenario.replay else ""
     found = {
         "protocol": _protocol(cell),
-        "data": f"{name}{traced.examples[0]:,} training examples",
+        "data": f"{name}{traced.examples[0]:,} training examples{kept}",
         "note": examples.note,
         "model": f"{model}{traced.parameters:,} parameters",
         "rounds": str(cell.rounds),
@@ -98,8 +99,12 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
     found["clock"] = "" if cell.clock is None else str(described(values["clock"]))
     if cell.clients.scenario is not None:
         found |= of_scenario.facts(cell.clients.scenario, has_own_tests=cell.clients.domains_have_tests)
+    if cell.clients.stages and cell.clients.stages.classes and not cell.given & {"metrics", "evaluate"}:
+        found["tasks"] += ", tested among all classes so far"
     if cell.threat is not None:
         found |= _armed.facts(cell.threat, values)
+    if found.get("forget") and "attackers" in found and "attackers" not in cell.given:
+        found["attackers"] = found["forget"]
     if cell.method is _private.dp_fedavg:
         delta = values.get("delta") or _private.delta_of(cell.clients.number)
         found["privacy"] = f"ε = {values['epsilon']:g} and δ = {delta:.2g}"
@@ -211,7 +216,8 @@ def _partition(cell: Cell) -> str:
     rule = cell.clients.partition
     if isinstance(cell.clients.train, Population):
         return "given with the data, the same for all seeds"
-    return "drawn anew for each seed" + (f" ({_word(rule)})" if rule is not None else "")
+    drawn = "the same for all seeds" if cell.clients.have_one_partition else "drawn anew for each seed"
+    return drawn + (f" ({_word(rule)})" if rule is not None else "")
 
 
 def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
@@ -263,7 +269,7 @@ def _test(cell: Cell, traced: Traced) -> str:
 def _test_examples(cell: Cell, traced: Traced) -> str:
     test, count = cell.clients.test, traced.examples[1]
     if cell.clients.scenario and cell.clients.scenario.held_out:
-        return "all examples of those that are held out"
+        return "all examples of the clients that are held out from training"
     if cell.clients.test_shots is not None:
         return f"up to {cell.clients.test_shots} test examples of each of a client's own classes"
     if isinstance(test, float):

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import algorithms, data
+from jfed.availability.stages import Stages
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import registry
@@ -46,6 +47,16 @@ class Clients(NamedTuple):
         return isinstance(self.test, float | Population) or self.test_shots is not None
 
     @property
+    def stages(self) -> Stages | None:
+        """Those of the scenario, if it has any."""
+        return None if self.scenario is None else self.scenario.stages
+
+    @property
+    def have_one_partition(self) -> bool:
+        """Whether all seeds take the partition of seed 0, so that they hold out the same clients' examples."""
+        return self.same_test and self.scenario is not None and bool(self.scenario.held_out)
+
+    @property
     def are_fixed(self) -> bool:
         """Whether all seeds have the same training and test examples at the same clients."""
         is_drawn = self.test_shots is not None or (isinstance(self.test, float) and not self.same_test)
@@ -62,6 +73,9 @@ class Clients(NamedTuple):
 
     def for_tuning(self) -> tuple[Population, Tree]:
         """The clients of seed 0 without their validation examples, and these."""
+        if self.scenario is None and self.pooled and self.gap is not None:  # each series has its own end
+            population, validation = self._replace(pooled=False).for_tuning()
+            return algorithms.pooled(population), validation
         if self.scenario is None:
             return self._without_validation(self.of_seed(0)[0], 0)
         population, tests = self._in_scenario(self.scenario, 0, validates=True)
@@ -69,7 +83,9 @@ class Clients(NamedTuple):
 
     def _in_scenario(self, scenario: Scenario, seed: int, *, validates: bool) -> tuple[Population, Tree]:
         key = _key(seed, _SCENARIO)
-        population, test, beside = drawing.clients(scenario, key, *self._domains(seed))
+        population, test, beside = drawing.clients(
+            scenario, key, *self._domains(0 if self.have_one_partition else seed)
+        )
         if validates and isinstance(self.validation, Population) and self.partition is None:
             beside["validation"] = drawing.own_part(scenario, key, self.validation)
         elif validates:

@@ -16,7 +16,13 @@ def contents(read: Data) -> dict[str, Any]:
     parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if not isinstance(part, float)}
     found: dict[str, Any] = {"parts": {name: length(examples_of(part)) for name, part in parts.items()}}
     found["sources"] = [
-        {"name": name, "role": role, "images": count} for name, role, count in read.parts if name != "."
+        {
+            "name": name,
+            "role": "left out" if role == "validation" and read.validation is None else role,
+            "images": count,
+        }
+        for name, role, count in read.parts
+        if name != "."
     ]
     of_classes = {name: _by_class(examples_of(part), len(read.classes)) for name, part in parts.items() if read.classes}
     of_clients = {name: np.asarray(part.size) for name, part in parts.items() if isinstance(part, Population)}
@@ -33,11 +39,11 @@ def text(name: str, found: dict[str, Any]) -> str:
     if sources := [f"{one['name']!r} is {one['role']} ({one['images']:,})" for one in found["sources"]]:
         lines.append(f"  Parts: {', '.join(sources)}")
     for kind in ("classes", "clients"):
-        named = [f"{one['name']!r} ({one['train']:,})" for one in found[kind]]
-        more = ", ...; data.json has all" * (len(named) > _MOST_NAMES)
-        lines += [f"  {len(named)} {kind}, with their training counts: {', '.join(named[:_MOST_NAMES])}{more}"] * bool(
-            named
-        )
+        named = ", ".join(f"{one['name']!r} ({one['train']:,})" for one in found[kind][:_MOST_NAMES])
+        more = ", ...; data.json has all" if len(found[kind]) > _MOST_NAMES else ""
+        if named:
+            counted = "labels" if kind == "classes" else "examples"
+            lines.append(f"  {len(found[kind])} {kind}, with their training {counted}: {named}{more}")
     return "\n".join(lines)
 
 

@@ -83,7 +83,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
     """
     own_test, data_set = None, ""
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
-    time, validates = options.get("time"), "validation" in options or options.get("result") == "validation"
+    time = options.get("time")
     if time is not None:
         if reader_options(train) != of_reader("table"):
             raise ValueError(
@@ -108,7 +108,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
             test = own_test if test is None else test
     if isinstance(train, data.Images):
         found = _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
-        found = found._replace(parts=train.parts, validation=train.validation if validates else None)
+        found = found._replace(parts=train.parts, validation=train.validation if "validation" in options else None)
     elif isinstance(train, data.Table):
         task = options.get("task", "regression" if "window" in in_time else None)
         found = _of_table(train, test, task, by_client="window" in in_time)._replace(name=name or "")
@@ -135,13 +135,16 @@ def _in_time(whole: Data, split: str | None = None, window: int | None = None, h
     train, test, horizon, notes = whole.train, whole.test, 1 if horizon is None else horizon, []
     is_split = test is None or isinstance(test, float)
     if window is not None:
+        label = whole.rules.label if whole.rules else "y"
         train = data.windows(train, past=window, horizon=horizon)
         test = test if is_split else data.windows(test, past=window, horizon=horizon)
-        notes.append(f"Windows of {window} rows forecast the next {horizon}.")
+        notes.append(f"Windows of {window} rows forecast {label} in the next {horizon}.")
     if is_split:
         share = _HELD_OUT if test is None else test
         train, test = data.split_by_time(train, 1 - share, gap=horizon - 1)
-        notes.append(f"The last {100 * share:g} % of each series are held out.")
+        notes.append(
+            f"The last {100 * share:g} % of the {'windows' if window else 'rows'} of each series are held out."
+        )
     return whole._replace(train=train, test=test, note=" ".join(notes), gap=horizon - 1, window=window)
 
 

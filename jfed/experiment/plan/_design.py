@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import optax
 
-from jfed import _validate, local, messages, sampling
+from jfed import _validate, declare, local, messages, sampling
 from jfed.core import ClientWork, Sampler
 from jfed.experiment import registry
 from jfed.experiment.cell import Cell
@@ -34,6 +34,7 @@ from jfed.experiment.plan import (
 )
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._resolving import Resolved, for_recipe, named_in, resolve
+from jfed.experiment.plan.scenario import reading
 from jfed.experiment.plan.scenario.facts import label_of
 from jfed.experiment.protocols import Protocol
 
@@ -266,14 +267,16 @@ def _cell(
     clients = _population.clients(given, train)
     if following is not None:
         clients = clients._replace(test_shots=following.test_shots)
-    clients = _population.in_scenario(clients, chosen, train, examples, design.claimed, design.validates)
+    of_method = {*design.methods[label], *declared.usual} - named_in(given)
+    for_functions = design.claimed - of_method
+    clients = _population.in_scenario(clients, chosen, train, examples, for_functions, design.validates)
 
     values: Values = {"work": _sgd, "sampler": _uniform}
     if recipe & {*names("recipe")}:
         _recipe.check_has_default_work(label, recipe, chosen)
         values["work"] = _recipe.work(recipe)
-    if "local_steps" in recipe and resolved["epochs"].source == "given":
-        messages.note(f"{label} takes local_steps in place of epochs.")
+    if "local_steps" in recipe:
+        _check_local_steps(label, declared, resolved)
     values |= {"cohort": min(clients.number, max(10, clients.number // 10)), "every": max(1, given["rounds"] // 20)}
 
     if clients.scenario and clients.scenario.leaving:
@@ -290,6 +293,8 @@ def _cell(
         symmetric_pixels=following is not None and following.symmetric_pixels,
     )
     values |= {"metrics": objective.metrics} | chosen | {"loss": objective.loss}
+    if clients.scenario and clients.scenario.held_out and np.ndim(given.get("attackers")):
+        values["attackers"] = list(reading.ids_of("attackers", given["attackers"], clients.scenario.clients))
     scored = _metrics.scored(design.metric, named.get("metrics"), objective, chosen)
     if declared.clients != "sampled":  # also beside methods that sample
         values["cohort"] = None
@@ -325,6 +330,15 @@ def _cell(
     return _with_own_lists(cell)
 
 
+def _check_local_steps(label: str, declared: declare.Method, resolved: Mapping[str, Resolved]) -> None:
+    if "epochs" in _by_name.takes(declared.check):
+        raise ValueError(f"compare(local_steps=...): {label} counts epochs. Give it local_steps=None after a colon.")
+    if declared.clients == "pooled":
+        messages.note(f"{label} takes the local_steps of one client. Give it more after a colon to match all clients.")
+    elif resolved["epochs"].source == "given":
+        messages.note(f"{label} takes local_steps in place of epochs.")
+
+
 def _clock(given: Values) -> Callable | None:
     """The duration that `clock` names."""
     clock = given.get("clock")
@@ -337,7 +351,7 @@ def _clock(given: Values) -> Callable | None:
 
 def _with_stage_ends(cell: Cell) -> Cell:
     """Lets an evaluation fall on the end of each stage."""
-    stages = cell.clients.scenario.stages if cell.clients.scenario else None
+    stages = cell.clients.stages
     if stages is None:
         return cell
     _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")

@@ -1,10 +1,12 @@
 """The metrics that the options `metric` and `metrics` add to the usual ones of a cell."""
 
+import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jfed import _validate, declare, metrics
 from jfed.experiment import registry
+from jfed.experiment.plan import _by_name
 from jfed.experiment.plan._objective import Objective
 from jfed.metrics.named import Metric, by_name
 from jfed.report._orders import base_of
@@ -22,6 +24,8 @@ class Scored(NamedTuple):
 
 def are_named(given: Any) -> bool:
     """Whether a value of `metrics` names metrics, and is no function of parameters and batch."""
+    if _by_name.required(given)[:1] in (["y_true"], ["labels"], ["y1"]):
+        raise ValueError("compare(metrics=...): this is a function of labels and predictions. Put it in a list.")
     return isinstance(given, str | list | tuple | Mapping)
 
 
@@ -48,15 +52,16 @@ def scored(metric: Any, others: Any, objective: Objective, values: Mapping[str, 
     """
     has_own = values.get("metrics") is not None or values.get("evaluate") is not None
     usual = ("loss", *(_OF_REGRESSIONS if objective.regression else ["accuracy"]))
+    load = functools.partial(_loaded, regression=objective.regression and not objective.may_be_logits)
     if isinstance(others, Mapping):
-        found = by_name({name: _loaded(one) for name, one in others.items()})
+        found = by_name({name: load(one) for name, one in others.items()})
         shown = list(found)
     else:
         listed = [others] if isinstance(others, Metric) else _validate.listed(others or ())
-        found = by_name([_loaded(one) for one in listed if one not in usual])
+        found = by_name([load(one) for one in listed if one not in usual])
         shown = [str(name_of(one)) for one in listed]
     if metric is not None and name_of(metric) != metric:
-        found |= by_name(_loaded(metric))
+        found |= by_name(load(metric))
     elif metric is not None and not has_own and base_of(metric) in metrics.NAMED.keys() - {*usual, *found}:
         found |= by_name(base_of(metric))
     if found and values.get("evaluate") is not None:
@@ -64,7 +69,7 @@ def scored(metric: Any, others: Any, objective: Objective, values: Mapping[str, 
     return Scored(found, objective.outputs, tuple(shown))
 
 
-def _loaded(given: Any) -> Any:
+def _loaded(given: Any, regression: bool = False) -> Any:
     """A function as a metric, with the order that it declares; "file.py:function" may have arguments."""
     named: dict[str, Any] = {}
     if isinstance(given, str) and ".py:" in given:
@@ -74,4 +79,5 @@ def _loaded(given: Any) -> Any:
         given = function
     if not callable(given):
         return given
-    return metrics.of(given, **{"order": next(iter(declare.orders_of(given).values()), None)} | named)
+    order = next(iter(declare.orders_of(given).values()), None)
+    return metrics.of(given, **{"order": order, "reads": "outputs" if regression else None} | named)

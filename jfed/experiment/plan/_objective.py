@@ -25,6 +25,7 @@ class Objective(NamedTuple):
     metrics: Callable
     outputs: Any  # as `run.score` takes a model
     regression: bool = False
+    may_be_logits: bool = False  # the labels of a regression are all 0 or 1, as for a binary loss of the user's
 
 
 def objective(
@@ -82,12 +83,19 @@ def objective(
     loss = loss if criterion is None else models.torch_loss(model, criterion)
     if regression:
         loss = loss or _models.regression_loss(model, blueprint)
-        return Objective(blueprint, model, loss, _models.regression_metrics(model, loss), model, regression=True)
-    stages = clients.scenario.stages if clients.scenario else None
+        is_binary = bool(np.isin(np.asarray(examples_of(train)["y"]), (0, 1)).all())
+        return Objective(blueprint, model, loss, _models.regression_metrics(model, loss), model, True, is_binary)
+    stages = clients.stages
     if binary is not None:
         usual, metrics, outputs = models.binary_cross_entropy(model), models.binary_metrics(model), model
     elif stages is not None and stages.classes:
         usual, metrics, outputs = staging.with_seen_classes(model, stages)
+        if loss is not None or has_own_metrics:
+            messages.warn(
+                messages.Notice,
+                "compare(tasks): your own loss or metrics also get the logits of classes that are still to come",
+                "Leave them out, or rule those classes out by batch['stage'], the number of the present task",
+            )
     else:
         usual, metrics, outputs = models.cross_entropy(model), models.metrics(model), model
     return Objective(blueprint, model, loss or usual, metrics, outputs)

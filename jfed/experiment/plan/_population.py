@@ -74,7 +74,9 @@ def in_scenario(plain: Clients, values: Values, train: Any, read: Data, claimed:
       The clients.
     """
     own = {name: values[name] for name in names("scenario") if name not in claimed and values.get(name) is not None}
-    if "stages" in _by_name.required(values["method"]) and not ("stages" in values or own.keys() & {"tasks", "forget"}):
+    if "stages" in _by_name.required(values["method"]) and not (
+        "stages" in {*values, *values["tune"], *values["grid"]} or own.keys() & {"tasks", "forget"}
+    ):
         raise ValueError(
             f"compare: {_by_name.name_of(values['method'])} needs stages. Give tasks=5 for continual learning, or "
             "forget=0 for unlearning."
@@ -89,4 +91,6 @@ def in_scenario(plain: Clients, values: Values, train: Any, read: Data, claimed:
         raise ValueError(f"compare(tests={scenario.columns!r}): they have no test examples of their own. {fix}.")
     if scenario and scenario.columns == "clients" and values.get("evaluate") is not None:
         raise ValueError("compare(tests='clients'): your evaluation takes all clients at once. Give tests='domains'.")
+    if scenario and scenario.columns == "domains" and scenario.per_domain == 1 and values.get("evaluate") is None:
+        return found._replace(scenario=scenario._replace(columns="clients"))  # which one program evaluates
     return found

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
@@ -148,6 +149,10 @@ def _of_classes(examples: Tree) -> Tree:
 
 def _root(clients: Clients) -> Root:
     population, _ = clients.of_seed(0)
+    if clients.stages is not None:  # neither a later task nor a client to forget
+        population = clients.stages.view(
+            population, jnp.int32(sum(clients.stages.rounds) if clients.stages.leaving else 0)
+        )
     _, rows = owned_rows("compare", population)
     drawn = np.random.default_rng(0).permutation(rows)[:_ROOT]
     examples = jax.tree.map(lambda x: np.asarray(x)[drawn], population.examples)

@@ -42,7 +42,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     """Checks a cell, and traces the initial model, a round and an evaluation of each of its programs."""
     _check_values(cell, metric, last)
     population, test = cell.clients.of_seed(0)
-    _check_validation(cell, main_of(test), metric)
+    _check_validation(cell, main_of(test))
     first = cell.first()
     if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
         first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
@@ -66,6 +66,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         if metric not in means:
             known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
             raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
+        _check_validated(one, made, metric, means)
         with _jaxpr.reading("A resumed comparison notices changes of its values only"):
             digests.append([_jaxpr.digest(program), sorted(means)])
         suffix = CALLS_HOST if calls_host else suffix
@@ -136,16 +137,9 @@ def _check_values(cell: Cell, metric: str, last: float) -> None:
         raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
 
 
-def _check_validation(cell: Cell, test: Tree, metric: str) -> None:
+def _check_validation(cell: Cell, test: Tree) -> None:
     validation, scenario = cell.clients.validation, cell.clients.scenario
     validates = cell.tune or (scenario is not None and scenario.validates)
-    if validates and scenario is not None and scenario.set_names and metric != base_of(metric):
-        _, held = cell.clients.for_tuning()
-        has_sets = held.named or (scenario.columns == "clients" and isinstance(held.main, Population))
-        if not has_sets or ("/" in metric and scenario.validates):
-            raise ValueError(
-                f"compare(metric={metric!r}): validation data do not have it. Give metric={base_of(metric)!r}."
-            )
     if isinstance(validation, float):
         return
     if described(validation) == described(cell.clients.test):
@@ -161,6 +155,19 @@ def _check_validation(cell: Cell, test: Tree, metric: str) -> None:
             )
 
 
+def _check_validated(cell: Cell, made: Made, metric: str, evaluated: list[str]) -> None:
+    """Refuses to choose by a metric of a test set for which validation data have no counterpart."""
+    scenario, plain = cell.clients.scenario, base_of(metric)
+    if scenario is None or plain == metric or plain not in evaluated:
+        return
+    is_missing = scenario.validates and f"validation_{metric}" not in evaluated
+    if cell.tune and not is_missing:
+        _, _, validated, _ = _run(cell, made, *cell.clients.for_tuning())
+        is_missing = metric not in validated
+    if is_missing:
+        raise ValueError(f"compare(metric={metric!r}): validation data do not have it. Give metric={plain!r}.")
+
+
 def _check_declared(cell: Cell) -> None:
     """Calls the method's own check, if the cell reads all values that it names."""
     check, values = cell.declared.check, cell.by_name()
@@ -173,6 +180,18 @@ def _check_augment(cell: Cell, population: Population) -> None:
     augment = registry.augment(cell.values.get("augment")) if "augment" in cell.recipe else None
     if augment is not None and isinstance(population.examples, Mapping) and "x" in population.examples:
         jax.eval_shape(augment, jax.random.key(0), jax.tree.map(lambda x: x[:2], population.examples["x"]))
+        x, is_jitter = population.examples["x"], "colour_jitter(" in str(described(augment))
+        if (
+            is_jitter
+            and isinstance(x, jax.Array)
+            and x.dtype != np.uint8
+            and not -1e-5 <= x.min() <= x.max() <= 1 + 1e-5
+        ):
+            messages.warn(
+                messages.DoubtfulTraining,
+                "compare(augment): colour_jitter clips floats to [0, 1], and these images have others",
+                "Give them unstandardised, with standardise=True",
+            )
         if np.ndim(population.examples.get("y", 0)) > 2 and _moves_pixels(augment, population.examples["x"]):
             messages.warn(
                 messages.DoubtfulTraining,

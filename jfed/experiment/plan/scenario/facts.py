@@ -34,7 +34,6 @@ def facts(scenario: Scenario, *, has_own_tests: bool) -> dict[str, str]:
         found["tasks"] = ", ".join(scenario.tasks)
         if scenario.stages.classes:
             found["tasks"] = "the classes " + "; ".join(map(_classes, scenario.stages.classes))
-            found["tasks"] += ", tested among all classes so far"
     return found
 
 

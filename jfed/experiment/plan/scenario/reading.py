@@ -13,11 +13,10 @@ from jfed.data.changes import Change
 from jfed.experiment import registry
 from jfed.experiment.plan import _by_name
 from jfed.experiment.plan._by_name import Values
-from jfed.experiment.plan._threat import rules_in
 from jfed.experiment.plan.scenario.records import Changes, Scenario
 
 _NEEDS = {"shifted": ("shift",), "replay": ("tasks",), "stage_rounds": ("tasks", "forget")}
-_APART = (("tasks", "forget"), ("tasks", "tests"))
+_APART = (("tasks", "forget"), ("tasks", "tests"), ("forget", "tests"))
 
 
 def scenario(given: Values, examples: Tree, domains: Sequence[str], rounds: int, *, validates: bool) -> Scenario | None:
@@ -35,7 +34,7 @@ def scenario(given: Values, examples: Tree, domains: Sequence[str], rounds: int,
     """
     if not given and not validates:
         return None
-    _check_together(given, validates)
+    _check_together(given)
     per_domain, replay = given.get("clients_per_domain", 1), given.get("replay", 0)
     _validate.at_least_one("compare", "clients_per_domain", per_domain, "leave it out for one")
     _validate.whole_number("compare", "replay", replay, "it is the number of examples that a client keeps")
@@ -44,8 +43,8 @@ def scenario(given: Values, examples: Tree, domains: Sequence[str], rounds: int,
         given=given,
         domains=tuple(domains),
         shift=_changes("shift", given.get("shift", "none"), examples),
-        shifted=_ids("shifted", given.get("shifted", 1.0), domains),
-        held_out=_ids("hold_out", given["hold_out"], domains, leaves_some=True) if "hold_out" in given else (),
+        shifted=ids_of("shifted", given.get("shifted", 1.0), domains),
+        held_out=ids_of("hold_out", given["hold_out"], domains, leaves_some=True) if "hold_out" in given else (),
         per_domain=per_domain,
         columns=columns,
         sets=sets,
@@ -53,7 +52,7 @@ def scenario(given: Values, examples: Tree, domains: Sequence[str], rounds: int,
         replay=replay,
     )
     if "forget" in given:
-        leaving = _ids("forget", given["forget"], found.clients, leaves_some=True)
+        leaving = ids_of("forget", given["forget"], found.clients, leaves_some=True)
         fifth = max(rounds // 5, 1)
         lengths = _lengths(given.get("stage_rounds", [rounds - 2 * fifth, fifth, fifth]), 3, rounds)
         return found._replace(stages=Stages(lengths, leaving=leaving))
@@ -64,15 +63,13 @@ def scenario(given: Values, examples: Tree, domains: Sequence[str], rounds: int,
     return found
 
 
-def _check_together(given: Values, validates: bool) -> None:
+def _check_together(given: Values) -> None:
     for name, needed in _NEEDS.items():
         if name in given and not given.keys() & set(needed):
             raise ValueError(f"compare({name}=...): it has no effect by itself. Give {' or '.join(needed)} too.")
     for one, other in _APART:
         if one in given and other in given:
             raise ValueError(f"compare({one}=..., {other}=...): a table shows only one of them. Leave one out.")
-    if validates and given.keys() & {"tasks", "forget"}:
-        raise ValueError("compare(result='validation'): the result of stages is that of their end. Leave it out.")
 
 
 def _listed(given: Any) -> list[Any]:
@@ -80,8 +77,18 @@ def _listed(given: Any) -> list[Any]:
     return list(given) if is_list else [given]
 
 
-def _ids(option: str, given: Any, names: Sequence[str], *, leaves_some: bool = False) -> tuple[int, ...]:
-    """The ids of some clients, from their names or numbers; a share takes the last ones."""
+def ids_of(option: str, given: Any, names: Sequence[str], *, leaves_some: bool = False) -> tuple[int, ...]:
+    """Finds some clients.
+
+    Args:
+      option: that names them, for errors.
+      given: their names or numbers, or a share, which takes the last ones.
+      names: of all clients.
+      leaves_some: whether it is an error to name all.
+
+    Returns:
+      Their ids.
+    """
     listed, known = _listed(given), {name: i for i, name in enumerate(names)}
     if len(listed) == 1 and isinstance(listed[0], float) and 0 < listed[0] <= 1:
         listed = list(names[-max(round(listed[0] * len(names)), 1) :])
@@ -117,8 +124,8 @@ def _changes(option: str, given: Any, examples: Tree) -> Changes:
             )
         return one if isinstance(one, Change) else Change(one)
 
-    parts = [part for one in _listed(given) for part in (rules_in(one) if isinstance(one, str) else [one])]
-    return Changes(tuple(map(made, parts)))
+    parts = [part for one in _listed(given) for part in (registry.parts_of(one) if isinstance(one, str) else [one])]
+    return Changes(tuple(made(part) for part in parts if str(part).lower() != "none"))
 
 
 def _classes(option: str, examples: Tree) -> int:
@@ -161,6 +168,10 @@ def _tasks(given: Any, examples: Tree) -> tuple[dict[str, Changes | None], tuple
         classes = np.array_split(np.arange(count), int(listed[0]))
     elif listed and all(_validate.is_whole(label) for task in listed for label in _listed(task)):
         _classes("tasks", examples)
+        if all(map(_validate.is_whole, listed)):
+            raise ValueError(
+                f"compare(tasks={listed}): give one number of tasks, or their classes as in [[0, 1], [2]]."
+            )
         classes = list(map(_listed, listed))
     elif listed:
         return {name: _changes("tasks", one, examples) for name, one in _by_label("tasks", given).items()}, ()
