@@ -803,7 +803,7 @@ FAULTS = [
     Fault(
         "timed: a round waits for clients that are absent",
         "jfed/availability/stragglers.py",
-        "jnp.max(jnp.where(present(cohort), seconds, 0.0))",
+        "jnp.max(jnp.where(waits, seconds, 0.0))",
         "jnp.max(seconds)",
         "tests/test_availability.py",
     ),

@@ -98,9 +98,9 @@ def _beside_masks(root: Path, files: Sequence[File], paired: _pairs.Paired, aske
 def _is_segmentation(root: Path, paired: _pairs.Paired) -> bool:
     """Whether the name, the number and the pixels of the masks all speak against folders of classes."""
     image, mask = next((pair.image, pair.masks[0]) for pair in paired.pairs if pair.masks)
-    may_be_class = image.path.parent != mask.path.parent and not _words.mentions(
-        str(image.path.parent.relative_to(root)), _words.IMAGES
-    )
+    folder = image.path.parent
+    is_of_images = _words.is_part(folder.name) or _words.mentions(str(folder.relative_to(root)), _words.IMAGES)
+    may_be_class = folder != mask.path.parent and not is_of_images
     if may_be_class and _masks.is_mask(image.picture):  # drawings of "face" and "face_mask"
         return False
     training = [pair for pair in paired.pairs if not any(map(_words.is_held_out, pair.folders))]

@@ -77,7 +77,16 @@ def means(
 
 
 def until(scenario: Scenario, stage: Any, part: Tree) -> Tree:
-    """Test examples as a class-incremental run sees them in a stage: those of later tasks have no label."""
+    """Test examples as a class-incremental run sees them in a stage.
+
+    Args:
+      scenario: of the cell.
+      stage: the present one.
+      part: examples or a population.
+
+    Returns:
+      The same, without labels for later tasks.
+    """
     if not _has_classes(scenario):
         return part
     if isinstance(part, Population):
