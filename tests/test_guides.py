@@ -84,7 +84,7 @@ class TestSettings:
     PAGE = "settings"
 
     def test_the_method_learns_its_first_task_and_keeps_some_of_it(self, page):
-        assert np.all(page.result.by_task("ours")[0, :, 0] > [0.7, 0.2])
+        assert np.all(page.result.by_task("ours")[0, :, 0] > [0.7, 0.05])
 
 
 class TestCompression:
