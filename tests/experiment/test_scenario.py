@@ -144,7 +144,7 @@ def series(tmp_path, days, form="2024-01-{:02}", **options):
     return _data.read(tmp_path / "load.csv", None, given)
 
 
-@pytest.mark.parametrize("form", ["2024-01-{:02}", "{}", "2024-01-01T00:{:02}:00+01:00"])
+@pytest.mark.parametrize("form", ["2024-01-{:02}", "{}", "{:02}.01.2024", "1/{}/2024", "2024-01-01T00:{:02}:00+01:00"])
 def test_a_table_is_sorted_by_its_times_and_its_end_is_held_out(tmp_path, form):
     read = series(tmp_path, np.random.default_rng(0).permutation(14) + 1, form)
     assert read.test.examples["y"].tolist() == [[12, 13], [13, 14], [112, 113], [113, 114]]

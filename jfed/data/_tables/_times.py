@@ -1,5 +1,6 @@
 """Orders the rows of a table by a column of times."""
 
+import warnings
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ from jfed.data._tables import _cells, _frames
 
 
 def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bool, **form: Any) -> np.ndarray:
-    """Reads a column of numbers or ISO 8601 dates.
+    """Reads a column of numbers, or of dates that have only one reading.
 
     Args:
       path: of the table.
@@ -29,13 +30,30 @@ def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     written = cells.frame[column].astype(str).str.strip()
     times = pd.to_numeric(written.str.replace(cells.decimal, "."), errors="coerce").to_numpy(float)
     if np.isnan(times[0]) or written.str.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d").all():
-        dates = pd.to_datetime(written, format="ISO8601", utc=True, errors="coerce")
+        dates = _dates(written)
         times = (dates - pd.Timestamp(0, tz="UTC")).dt.total_seconds().to_numpy(float)
     if np.isnan(times).any():
-        raise cells.error(column, np.isnan(times), ". Write times as numbers, or as in 2024-12-31 23:59.")
+        raise cells.error(
+            column, np.isnan(times), ", which is no time or has two readings. Write it as in 2024-12-31 23:59."
+        )
     if are_series:
         _check_steps(cells, column, times, np.zeros(len(times), int) if owner is None else owner)
     return np.argsort(times, kind="stable")
+
+
+def _dates(written: Any) -> Any:
+    """Dates in ISO 8601, or in the form of the first one if day and month cannot be swapped; else some are NaT."""
+    import pandas as pd
+    from pandas.tseries.api import guess_datetime_format
+
+    iso = pd.to_datetime(written, format="ISO8601", utc=True, errors="coerce")
+    if iso.notna().any():
+        return iso
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # that one of the two orders does not fit
+        forms = {guess_datetime_format(str(written.iloc[0]), dayfirst=dayfirst) for dayfirst in (False, True)}
+    readings = [pd.to_datetime(written, format=form, utc=True, errors="coerce") for form in forms if form]
+    whole = [dates for dates in readings if dates.notna().all()]
+    return whole[0] if len(whole) == 1 else iso
 
 
 def _check_steps(cells: _cells.Cells, column: str, times: np.ndarray, owner: np.ndarray) -> None:
