@@ -11,7 +11,8 @@ from jfed.experiment.plan.scenario import staging
 
 RNG, RATE, SIZES = np.random.default_rng(0), 0.3, (5, 8, 6)
 FIRST = RNG.normal(size=(5, 6)) / 3
-MODEL = models.from_pair(None, lambda w, x: x @ w)
+MIX, _ = np.linalg.qr(np.random.default_rng(1).normal(size=(6, 6)))  # so that all classes share their parameters
+MODEL = models.from_pair(None, lambda w, x: x @ w @ MIX)
 WORK = local.full_batch(models.cross_entropy(MODEL), optax.sgd(RATE), epochs=2, chunk_size=8)
 TASKS = availability.Stages((2, 2, 2), classes=([4, 1], [0, 5], [2, 3]))
 LEAVING = availability.Stages((2, 2, 2), leaving=[1])
@@ -29,7 +30,7 @@ def trained(method, stages):
 def errors(w, x, y, classes=range(6)):
     """The gradient of each example's cross-entropy over some classes, by the logits."""
     found = np.zeros((len(x), 6))
-    found[:, classes] = softmax(x @ w[:, classes], 1)
+    found[:, classes] = softmax(x @ w @ MIX[:, classes], 1)
     return found - np.eye(6)[y]
 
 
@@ -44,12 +45,12 @@ def continual(name):
                 for _ in range(2):
                     by_logit = errors(v, x, y, old + new if name == "fedreplay" else new)
                     if old and name in ("fedlwf", "fedreplay"):
-                        student, target = (softmax(x @ one[:, old] / 2, 1) for one in (v, teacher))
+                        student, target = (softmax(x @ one @ MIX[:, old] / 2, 1) for one in (v, teacher))
                         by_logit[:, old] += 3 * (student - target) / 2
                     pull = 3 * np.mean(fishers, 0)[i] * (v - teacher) if old and name == "fedewc" else 0
-                    v = v - RATE * (x.T @ by_logit / len(x) + pull)
+                    v = v - RATE * (x.T @ by_logit @ MIX.T / len(x) + pull)
                 ends.append(v)
-                squares.append(np.minimum((x**2).T @ errors(v, x, y, old + new) ** 2 / len(x), 0.1))
+                squares.append(np.minimum((x**2).T @ (errors(v, x, y, old + new) @ MIX.T) ** 2 / len(x), 0.1))
             w = np.average(ends, 0, SIZES)
         fishers.append(squares)
     return w
@@ -74,8 +75,8 @@ def test_a_continual_method_equals_its_plain_loop(name, values):
 def update_of(w, i, rate=1.0, unlearns=False):
     (x, y), v = DATA[0][i], w
     for _ in range(2):
-        p = softmax(x @ v, 1)[np.arange(len(y)), y, None]
-        v = v - rate * RATE * x.T @ (errors(v, x, y) * (-p / (2 - p) if unlearns else 1)) / len(x)
+        p = softmax(x @ v @ MIX, 1)[np.arange(len(y)), y, None]
+        v = v - rate * RATE * x.T @ (errors(v, x, y) * (-p / (2 - p) if unlearns else 1)) @ MIX.T / len(x)
     return w - v
 
 

@@ -203,6 +203,7 @@ NEED_MORE = {
     *("hetlora", "flexlora", "flora, by rank", "fedex_lora, by rank", "scaffold on LoRA", "fedgen"),
     *("fedcm", "fedspeed", "feddc", "fedexp", "fedvarp", "ccvr", "hierarchical", "fedproto"),
     *("fedpac", "fedamp", "cfl", "heterofl", "fedrolex", "fedrolex, random units", "fedgh", "fed_ga", "fpl"),
+    "fedosd",
 }
 SUM = [name for name, (_, make) in METHODS.items() if "summed_as" not in getattr(make, "keywords", {})]
 
@@ -244,7 +245,7 @@ USE_MORE = {
 }
 A_USERS = "a method of a user's"
 REFUSE = {"fedsam", "fedlc", "fedrs", "feddecorr", "fedspeed", "ccvr", "fedgen"}
-REFUSE |= {"fedproto", "fedrod", "fedala", "fedpac", "heterofl", "fedgh", "fed_ga", "fpl"}
+REFUSE |= {"fedproto", "fedrod", "fedala", "fedpac", "heterofl", "fedgh", "fed_ga", "fpl", "fedewc"}
 TRAIN = [name for name in SUM if name not in {"splitfed_v1", "private examples", "fedema of BYOL"} | USE_MORE | REFUSE]
 
 
