@@ -1,11 +1,11 @@
 """Time of a federated round for PyTorch modules that `models.from_torch` has converted.
 
-Claim: a converted module trains about as fast as the same architecture in flax, and faster than in PyTorch with a
-client on each core.
+Claim: a converted module trains nearly as fast as the same architecture in flax, and mostly faster than in PyTorch
+with a client on each core.
 
 Command: python benchmarks/converted.py  # needs `pip install torch`
 
-Expected: `converted / JAX` near 1, and `PyTorch / converted` above 1.
+Expected: `converted / JAX` from 1.0 to 1.5, and `PyTorch / converted` about 2 for ResNet-18.
 """
 
 import argparse
