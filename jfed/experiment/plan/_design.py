@@ -293,7 +293,7 @@ def _cell(
         symmetric_pixels=following is not None and following.symmetric_pixels,
     )
     values |= {"metrics": objective.metrics} | chosen | {"loss": objective.loss}
-    if clients.scenario and clients.scenario.held_out and np.ndim(given.get("attackers")):
+    if clients.scenario and clients.scenario.held_out and np.ndim(given.get("attackers", 0)):
         values["attackers"] = list(reading.ids_of("attackers", given["attackers"], clients.scenario.clients))
     scored = _metrics.scored(design.metric, named.get("metrics"), objective, chosen)
     if declared.clients != "sampled":  # also beside methods that sample
