@@ -165,3 +165,9 @@ def test_adam_with_a_kept_state_has_moments_for_each_client():
     cell = cell_of("fedavg:keep_optimizer=yes", client_optimizer="adam", local_steps=1)
     state = jax.eval_shape(lambda key: cell.made().algorithm.init(cell.model.init(key)), jax.random.key(0))
     assert [x.shape for x in jax.tree.leaves(state)].count((4, 4, 3)) == 2
+
+
+@pytest.mark.parametrize("test", [{"x": TEST["x"]}, {"y": TEST["x"][:, 0]}, TEST["x"], ()])
+def test_the_contents_are_listed_also_beside_test_examples_without_classes(test):
+    read = _data.read(data.Images({"y": np.array([0, 1, 1])}, None, ["a", "b"], []), test, {})
+    assert _contents.contents(read)["classes"] == [{"name": "a", "train": 1}, {"name": "b", "train": 2}]

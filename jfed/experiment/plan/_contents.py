@@ -1,7 +1,9 @@
 """What a comparison has read from files: parts, classes and clients, with their names and counts."""
 
+from collections.abc import Mapping
 from typing import Any
 
+import jax
 import numpy as np
 
 from jfed.core import Population, Tree
@@ -13,7 +15,7 @@ _MOST_NAMES = 12  # in a line; the file has all
 
 def contents(read: Data) -> dict[str, Any]:
     """The content of `data.json`. The lists are in the order of the classes' and clients' numbers."""
-    parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if not isinstance(part, float)}
+    parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if _has_rows(part)}
     found: dict[str, Any] = {"parts": {name: length(examples_of(part)) for name, part in parts.items()}}
     found["sources"] = [
         {
@@ -39,7 +41,7 @@ def text(name: str, found: dict[str, Any]) -> str:
     if sources := [f"{one['name']!r} is {one['role']} ({one['images']:,})" for one in found["sources"]]:
         lines.append(f"  Parts: {', '.join(sources)}")
     for kind in ("classes", "clients"):
-        named = ", ".join(f"{one['name']!r} ({one['train']:,})" for one in found[kind][:_MOST_NAMES])
+        named = ", ".join(f"{one['name']!r} ({one.get('train', 0):,})" for one in found[kind][:_MOST_NAMES])
         more = ", ...; data.json has all" if len(found[kind]) > _MOST_NAMES else ""
         if named:
             counted = "labels" if kind == "classes" else "examples"
@@ -47,6 +49,14 @@ def text(name: str, found: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def _has_rows(part: Tree) -> bool:
+    leaves = jax.tree.leaves(examples_of(part))
+    return bool(leaves) and np.ndim(leaves[0]) > 0
+
+
 def _by_class(examples: Tree, classes: int) -> np.ndarray:
-    y = np.asarray(examples["y"])
+    """The count of each class; none for examples without classes, which a user's `evaluate` may take."""
+    y = np.asarray(examples.get("y", ()) if isinstance(examples, Mapping) else ())
+    if y.dtype.kind not in "iub":
+        return np.zeros(0, int)
     return np.sum(y == 1, 0) if y.ndim == 2 else np.bincount(y[y >= 0], minlength=classes)
