@@ -4,7 +4,7 @@ import numpy as np
 
 from jfed import clients, models, run
 from jfed.experiment.folder import _caption
-from jfed.experiment.plan import _data, _design
+from jfed.experiment.plan import _cells, _data, _design
 from jfed.experiment.training import _checks
 from jfed.report._cells import Plan
 
@@ -27,7 +27,7 @@ def cells_of(methods, settings=None, *, train=TRAIN, test=TEST, **values):
     shared = {"model": MODEL, "tune": {}, "grid": {}} | SMALL | {"client_map": ...} | values
     design = _design.design(methods, settings, {name: x for name, x in shared.items() if x is not ...})
     design, options = _design.with_options(design, {}, _data.reader_options(train))
-    return _design.cells(design, _data.read(train, test, options))
+    return _cells.cells(design, _data.read(train, test, options))
 
 
 def caption_of(cells, *, tested="global", seeds=3, last=1):

@@ -130,7 +130,7 @@ FAULTS = [
     ),
     Fault(
         "malicious, compare: FLTrust's examples are tested in other seeds",
-        "jfed/experiment/plan/_design.py",
+        "jfed/experiment/plan/_cells.py",
         " or (cell.threat and cell.threat.root)",
         "",
         "tests/experiment/test_threat.py -k root_examples",
@@ -396,7 +396,7 @@ FAULTS = [
     ),
     Fault(
         "builder: rows that fill a short batch count in a client's sum",
-        "jfed/algorithms/_builder/_forward.py",
+        "jfed/algorithms/_builder/_client.py",
         "tree.total(tree.select(batch.real, rows, tree.zeros(rows)))",
         "tree.total(rows)",
         "tests/algorithms/test_builder.py",
@@ -410,7 +410,7 @@ FAULTS = [
     ),
     Fault(
         "builder: a client reads its examples beside DP-SGD",
-        "jfed/algorithms/_builder/_forward.py",
+        "jfed/algorithms/_builder/_client.py",
         'check_examples(self._setting.where, self._work, "it looks at all examples of a client at once")',
         "pass",
         "tests/privacy/test_combinations.py",
@@ -1684,7 +1684,7 @@ FAULTS = [
     ),
     Fault(
         "the recipe takes a value that is meant for another method",
-        "jfed/experiment/plan/_design.py",
+        "jfed/experiment/plan/_cells.py",
         "set_in(given) - for_others",
         "set_in(given)",
         "tests/experiment/test_recipe.py",
@@ -1775,7 +1775,7 @@ FAULTS = [
     ),
     Fault(
         "compare: later seeds are tested on examples that tuning saw",
-        "jfed/experiment/plan/_design.py",
+        "jfed/experiment/plan/_cells.py",
         "same_test = any(cell.tune or (",
         "same_test = any((",
         "tests/experiment/test_tested_models.py",
@@ -3721,7 +3721,7 @@ FAULTS = [
     ),
     Fault(
         "settings: builder: phases draw the same batches",
-        "jfed/algorithms/_builder/_forward.py",
+        "jfed/algorithms/_builder/_client.py",
         "self._phases += 1",
         "self._phases = 1",
         "tests/algorithms/test_builder_hooks.py -k other_batches",

@@ -29,7 +29,8 @@ from jfed.algorithms import _stages
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection
 from jfed.algorithms._builder._at_client import AtClient, Result
 from jfed.algorithms._builder._at_server import AtServer, Server, Stack, Updated
-from jfed.algorithms._builder._forward import Client, Forward
+from jfed.algorithms._builder._client import Client
+from jfed.algorithms._builder._forward import Forward
 from jfed.algorithms._builder._shares import Share
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms._work import equally_weighted, specialised

@@ -1,6 +1,6 @@
 """The comparison of a paper: methods in several settings over several seeds, tuned, recorded and resumable.
 
-A call goes through these modules in turn: `_data` reads, `_design` makes a `Cell` of each method in each setting,
+A call goes through these modules in turn: `_data` reads, `_cells` makes a `Cell` of each method in each setting,
 `_checks` traces them, `_changes` holds them against the folder, `_grids` tunes, and `_training` trains by `record`.
 """
 
@@ -22,7 +22,7 @@ from jfed.experiment import _released, protocols
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder, _repeat, _stamped
 from jfed.experiment.options import OPTIONS, names, table
-from jfed.experiment.plan import _alone, _by_name, _contents, _data, _design, _following, _metrics, _models
+from jfed.experiment.plan import _alone, _by_name, _cells, _contents, _data, _design, _following, _metrics, _models
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.training import _jobs, _running
 from jfed.experiment.training._beginning import in_folder
@@ -250,9 +250,9 @@ def _resolved(
         messages.note(_contents.text(examples.name, _contents.contents(examples)))
     validates = _kind_of_result(options.get("result"), options["last"], protocol) == "validation"
     design = _design.with_each_held_out(design, examples)._replace(metric=options["metric"], validates=validates)
-    cells = _design.cells(design, examples, protocol)
+    cells = _cells.cells(design, examples, protocol)
     if protocol is not None and (with_alone := _alone.added(design, cells)) is not None:
-        design, cells = with_alone, _design.cells(with_alone, examples, protocol)
+        design, cells = with_alone, _cells.cells(with_alone, examples, protocol)
     _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
     return design, cells, examples
 

@@ -18,7 +18,7 @@ from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import protocols
 from jfed.experiment.cell import Cell, initial
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _by_name, _data, _design, _following
+from jfed.experiment.plan import _by_name, _cells, _data, _design, _following
 from jfed.experiment.plan._by_name import Values
 from jfed.models._rewrites._scopes import Layers
 from jfed.models.losses import criterion_of
@@ -137,7 +137,7 @@ def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     examples = _following.read(followed, train, values.get("test"), options)
     if examples.test is None:  # a round tests nothing
         examples = examples._replace(test=examples.train)
-    cell, *added = _design.cells(design, examples, followed)
+    cell, *added = _cells.cells(design, examples, followed)
     if added:
         raise ValueError(
             f"profile(epsilon=...): {cell.label} has no differential privacy; leave it out, or profile the method "

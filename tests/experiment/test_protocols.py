@@ -15,7 +15,7 @@ from jfed.__main__ import main
 from jfed.experiment import protocols
 from jfed.experiment.cell import initial
 from jfed.experiment.folder import _config
-from jfed.experiment.plan import _alone, _by_name, _data, _design, _following, _models
+from jfed.experiment.plan import _alone, _by_name, _cells, _data, _design, _following, _models
 from jfed.experiment.training import _running
 
 KEY = jax.random.key(0)
@@ -29,7 +29,7 @@ def followed(protocol, methods=("fedavg",), *, train=TRAIN, test=TEST, settings=
     protocol = protocols.named(protocol)
     shared = {"model": MODEL, "rounds": protocol.values["rounds"], "tune": {}, "grid": {}} | values
     design = _design.design(methods, settings, shared)
-    return design, _design.cells(design, _following.read(protocol, train, test, {}), protocol)
+    return design, _cells.cells(design, _following.read(protocol, train, test, {}), protocol)
 
 
 def cell_of(protocol, method="fedavg", **values):

@@ -13,7 +13,7 @@ from jfed import algorithms, clients, data, local, models, run
 from jfed.experiment import registry
 from jfed.experiment._released._checksums import described
 from jfed.experiment.options import names
-from jfed.experiment.plan import _by_name, _design, _models
+from jfed.experiment.plan import _by_name, _cells, _models
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)
@@ -119,7 +119,7 @@ def taken_by_work(cells):
 
 
 def test_a_value_that_a_function_names_goes_to_no_recipe():
-    assert [cell.work for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_design._sgd] * 2
+    assert [cell.work for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_cells._sgd] * 2
     assert taken_by_work(cells_of([ours, "fedavg"], tune={"decay": [0.5, 0.9]}, clip=1.0)) == [{"clip"}] * 2
     cells = cells_of([ours, "fedavg:decay=0.9"], decay=0.5)
     assert taken_by_work(cells) == [set(), {"decay"}]

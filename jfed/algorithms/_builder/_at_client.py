@@ -11,7 +11,8 @@ import optax
 
 from jfed import statistics, tree
 from jfed.algorithms._builder import _after_step, _down
-from jfed.algorithms._builder._forward import Client, Forward, Setting, no_loss, of_step
+from jfed.algorithms._builder._client import Client, no_loss, of_step
+from jfed.algorithms._builder._forward import Forward, Setting
 from jfed.algorithms._builder._returned import check_term, explaining, like_before, pair
 from jfed.algorithms._work import measured, per_array, remade
 from jfed.core import ClientWork, Cohort, Shared, Tree

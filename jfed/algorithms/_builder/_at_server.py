@@ -37,6 +37,13 @@ class Stack(NamedTuple):
     ids: jax.Array
     weights: jax.Array
 
+    def mean(self, entry: str | None = None, weights: jax.Array | None = None) -> Tree:
+        """The weighted mean of the messages, or of one `entry` of them; `weights` [C] replace the stack's."""
+        weights = self.weights if weights is None else weights
+        fractions = tree.ratio(weights, jnp.sum(weights))
+        parts = tree.wide(self.messages if entry is None else self.messages[entry])
+        return jax.tree.map(lambda x: jnp.tensordot(fractions, x, 1, precision="highest"), parts)
+
 
 class Server:
     """The server in one round, as `select` and `update` see it.

@@ -1,4 +1,4 @@
-"""What the functions of a method of `build` see at a client: a batch under a model, and the client itself.
+"""What the functions of a method of `build` see of a client's examples: a batch under a model.
 
 Notation: B examples in a batch, D features, K classes.
 """
@@ -12,20 +12,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate, messages, models, shuffle, tree
+from jfed import _marks, _validate, messages, models, tree
 from jfed._programs._head import declares_head
-from jfed._training import _keys, _labels
-from jfed._training._influence import check_examples
-from jfed.algorithms._builder._shares import Share
-from jfed.core import ClientWork, Cohort, Shared, Tree
-from jfed.local import _keeping
-from jfed.local.gradients import Batch, client_rows, num_batches, places
+from jfed.core import Tree
 from jfed.models.interface import NoFeatures
 from jfed.models.losses import criterion_of
-
-_CHUNK = 32  # examples of a pass that `Client.sum` computes at once
-_OWN = 2**31 - 3  # the stream of a client's key that a method draws from; local steps fold in their numbers
-_PHASES = 2**31 - 1  # the stream of that one from which further phases of training draw
 
 
 @dataclasses.dataclass
@@ -123,10 +114,10 @@ class Forward:
 
         A loss of your own cannot be given logits, so the change of the cross-entropy is added to it.
         """
-        logits = _masked(self._setting.loss, logits, self.examples)
+        logits = masked(self._setting.loss, logits, self.examples)
         if self._criterion is not None:
             return self._of_each(self._criterion(logits, self["y"]))
-        own = _masked(self._setting.loss, self.logits, self.examples)
+        own = masked(self._setting.loss, self.logits, self.examples)
         change = models.cross_entropy_of(logits, self["y"]) - models.cross_entropy_of(own, self["y"])
         return self.loss + change
 
@@ -179,257 +170,11 @@ class Forward:
         return None if model is None or loss is None else criterion_of(loss, model)
 
 
-class _WithoutExamples(Forward):
-    """Zeros in the shapes of a classifier's results, for `init`, which sees no examples."""
-
-    def __getitem__(self, name: Any) -> Tree:
-        if name != "y":
-            raise ValueError(
-                f"{self._setting.where}(...): an uplink, aggregator, summation or kept optimizer needs shapes before "
-                f"the first round, and those of client.sum depend on batch[{name!r}]; take client.fold."
-            )
-        return jnp.zeros(self.real.shape, jnp.int32)
-
-    @functools.cached_property
-    def loss(self) -> jax.Array:
-        return jnp.zeros(self.real.shape)
-
-    @functools.cached_property
-    def _pass(self) -> tuple[Any, jax.Array]:
-        head = models.dense_head(self._setting.needed_model(), self.params)
-        features = jnp.zeros((len(self.real), len(head.kernel)), head.kernel.dtype)
-        return features, head(features)
-
-
-class _Hidden(Forward):
-    """A batch of DP-SGD outside the clipping, of which only `params` and `step` may be read."""
-
-    def __init__(self, setting: Setting, work: ClientWork, params: Tree):
-        self._setting, self._work, self.params = setting, work, params
-
-    def __getattr__(self, name: str) -> Any:
-        if name in ("examples", "real", "key"):
-            check_examples(self._setting.where, self._work, "`after_step` reads the examples of its batch")
-        raise AttributeError(name)
-
-
-def of_step(
-    setting: Setting, work: ClientWork, shared: Shared, client: Cohort, params: Tree, batch: Batch | None
-) -> Forward:
-    """The batch of a local step as `after_step` sees it; `batch` is None under DP-SGD."""
-    if batch is None:
-        return _Hidden(setting, work, params)
-    return Forward(dataclasses.replace(setting, loss=_loss_of(setting.where, work, shared, client)), params, *batch)
-
-
-class Client:
-    """One client in one round, as `begin` and `up` see it.
-
-    Its methods read all its examples, and only `train` augments them. DP-SGD does not cover that, so they refuse a work
-    of `privacy.private_examples`.
-
-    Attributes:
-      id: [] int32, its row in the population.
-      round: [] int32, rounds completed before this one.
-      size: [] int32, the number of its examples.
-      steps: [] int32, the local steps that it completes.
-      key: for whatever the method draws; `begin` and `up` get the same.
-      memory: what it remembers from its last round.
-    """
-
-    def __init__(
-        self,
-        setting: Setting,
-        work: ClientWork,
-        shared: Shared,
-        client: Cohort,
-        path_length: Tree = None,
-        train: Callable | None = None,
-    ):
-        """Is called by `build`; `shared.examples` are None if only shapes are wanted.
-
-        Args:
-          setting: the model and the loss, which all batches of a method share.
-          work: the local training routine.
-          shared: what all clients of the round share, such as the global model.
-          client: this client's row of the cohort.
-          path_length: the value of `client.path_length`; None if it was not measured.
-          train: `(shared, client, params, context) -> params`, the method's local training.
-        """
-        self._setting, self._work, self._shared, self._client = setting, work, shared, client
-        self._path_length, self._train, self._phases = path_length, train, 0
-        self.id, self.round, self.size, self.steps = client.ids, shared.round, client.size, client.steps
-        self.key, self.memory = jax.random.fold_in(_keys.of_client(shared, client), _OWN), client.state
-
-    @property
-    def path_length(self) -> Tree:
-        """In `up`, a number for each array of the model: how far a constant gradient of 1 would have moved it.
-
-        For plain SGD this is the learning rate times the local steps; with momentum it is more.
-        """
-        if self._path_length is None:
-            raise ValueError(
-                f"{self._setting.where}: client.path_length is measured only on demand; give build(path_length=True), "
-                "and read it in `up`."
-            )
-        return self._path_length
-
-    def sum(self, function: Callable[[Forward], Tree], params: Tree = None) -> Tree:
-        """Adds up `function(batch)`, leaves [B, ...], over the client's examples; `params` are in evaluation mode."""
-
-        def of_batch(batch: Forward) -> Tree:
-            rows = tree.wide(function(batch))
-            if any(x.shape[:1] != batch.real.shape for x in jax.tree.leaves(rows)):
-                raise ValueError(
-                    f"{self._setting.where}: client.sum adds up examples itself, so its function must return arrays "
-                    "[B, ...]; leave out the sum over the batch."
-                )
-            return tree.total(tree.select(batch.real, rows, tree.zeros(rows)))
-
-        return self._added(of_batch, params)
-
-    def fold(
-        self,
-        function: Callable[[Tree, Forward], Tree],
-        first: Tree,
-        params: Tree = None,
-        *,
-        batch_size: int = _CHUNK,
-        size: jax.Array | int | None = None,
-        training: bool = False,
-    ) -> Tree:
-        """Passes a value through the client's batches, in the order of its first epoch.
-
-        Args:
-          function: `(value, batch) -> value`; it must leave out the rows where `batch.real` is False.
-          first: the value before the first batch.
-          params: the model of each batch.
-          batch_size: examples in a batch, B.
-          size: stops after so many examples; by default it takes all.
-          training: whether batches are in training mode, with dropout and batch statistics.
-
-        Returns:
-          The value after the last batch.
-        """
-        self._check()
-        if self._shared.examples is None:
-            return first
-        setting, client = self._with_loss(), self._client
-        size = client.size if size is None else jnp.minimum(size, client.size)
-        order = shuffle.draw(_keys.of_client(self._shared, client))
-
-        def step(t: jax.Array, value: Tree) -> Tree:
-            place, real = places(size, t, batch_size)
-            examples = tree.take(self._shared.examples, client.start + shuffle.position(order, place, client.size))
-            key = jax.random.fold_in(self.key, t) if training else None
-            return function(value, Forward(setting, params, examples, real, key))
-
-        return jax.lax.fori_loop(0, -(-size // batch_size), step, first)
-
-    def train(self, params: Tree, context: Tree = (), *, steps: jax.Array | int | None = None) -> Tree:
-        """Runs another phase of the method's local training, with a new state of the work's optimizer.
-
-        It has the work's batch size and augmentation, and each call draws another order of the examples. The metrics
-        `"loss"` and `"steps"` of a round, and simulated clocks, do not count it. Nor does the default message
-        `first - last` hold it, so give an `up` if the server should get its change.
-
-        Args:
-          params: the parameters to start from.
-          context: what `loss`, `gradient_term` and `after_step` get in this phase.
-          steps: the number of local steps; by default `client.steps`.
-
-        Returns:
-          The trained parameters.
-        """
-        assert self._train is not None
-        check_examples(self._setting.where, self._work, "client.train takes steps beyond the work's epochs")
-        _keeping.refuse("a method that calls client.train", self._work)
-        if self._shared.examples is None:
-            return params
-        self._phases += 1
-        key = jax.random.fold_in(jax.random.fold_in(self.key, _PHASES), self._phases)
-        client = self._client if steps is None else self._client._replace(steps=jnp.asarray(steps, jnp.int32))
-        return self._train(self._shared._replace(key=key), client, params, context)
-
-    def label_counts(self, params: Tree) -> jax.Array:
-        """Counts the client's examples of each class, [K] float; `params` only tell the number of classes."""
-        return self._added(lambda batch: jnp.sum(_one_hot(batch), 0), params)
-
-    def class_means(self, params: Tree) -> Share:
-        """Computes the mean features [K, D] of each class under a model, with the counts [K] as their weights."""
-
-        def of_batch(batch: Forward) -> tuple[jax.Array, jax.Array]:
-            labels = _one_hot(batch)
-            features = tree.wide(batch.features).reshape(len(labels), -1)
-            return jnp.matmul(labels.T, features, precision="highest"), jnp.sum(labels, 0)
-
-        total, counts = self._added(of_batch, params)
-        return Share(tree.ratio(total, counts[:, None]), counts)
-
-    def _added(self, of_batch: Callable[[Forward], Tree], params: Tree) -> Tree:
-        """Adds up the results of batches in stored order."""
-        self._check()
-        if self._shared.examples is None:
-            return of_batch(_WithoutExamples(self._setting, params, None, jnp.ones(_CHUNK, bool), None))
-        setting = self._with_loss()
-
-        def chunk(t: jax.Array) -> Tree:
-            row, real = client_rows(self._client, t, _CHUNK)
-            return of_batch(Forward(setting, params, tree.take(self._shared.examples, row), real, None))
-
-        nothing = tree.zeros(jax.eval_shape(chunk, jnp.int32(0)))
-        chunks = num_batches(self.size, _CHUNK)
-        return jax.lax.fori_loop(0, chunks, lambda t, sums: jax.tree.map(jnp.add, sums, chunk(t)), nothing)
-
-    def _check(self) -> None:
-        check_examples(self._setting.where, self._work, "it looks at all examples of a client at once")
-
-    def _with_loss(self) -> Setting:
-        """The setting with the work's loss, which is found when it is first called."""
-
-        @functools.cache
-        def found() -> Callable:
-            return _loss_of(self._setting.where, self._work, self._shared, self._client)
-
-        def loss(params: Tree, examples: Tree, key: jax.Array | None, real: jax.Array) -> Any:
-            told = {"real": real} if _validate.takes(found(), "real") else {}
-            return found()(params, examples, key, **told)
-
-        _marks.add(loss, masks=lambda logits, examples: _masked(found(), logits, examples))
-        return Setting(self._setting.where, self._setting.model, loss)
-
-
 def _has_bytes(examples: Tree) -> bool:
     return isinstance(examples, dict) and getattr(examples.get("x"), "dtype", None) == jnp.uint8
 
 
-def _masked(loss: Callable | None, logits: jax.Array, examples: Tree) -> jax.Array:
+def masked(loss: Callable | None, logits: jax.Array, examples: Tree) -> jax.Array:
+    """The logits without the classes that a loss declares to be left out."""
     masks = _marks.of(loss).masks
     return logits if masks is None else masks(logits, examples)
-
-
-def _one_hot(batch: Forward) -> jax.Array:
-    """A row [K] for each label of a batch; it is 0 for rows that are not real, and where there is no label."""
-    _labels.check_classes(batch._setting.where, batch.logits, batch["y"])
-    labels = jax.nn.one_hot(batch["y"], batch.logits.shape[-1])
-    return tree.select(batch.real, labels, jnp.zeros_like(labels)).reshape(-1, labels.shape[-1])
-
-
-def _loss_of(where: str, work: ClientWork, shared: Shared, client: Cohort) -> Callable:
-    """The loss of a work, which it hands to an objective."""
-    found = []
-
-    def objective(loss: Callable, shared: Shared, params: Tree, batch: Batch) -> jax.Array:
-        found.append(loss)
-        return jnp.zeros(batch.real.shape)
-
-    if work.whole is not None:
-        jax.eval_shape(work.whole, shared._replace(objective=jax.tree_util.Partial(objective)), client, shared.params)
-    if not found:
-        raise ValueError(no_loss(where))
-    return found[0]
-
-
-def no_loss(where: str) -> str:
-    """The error for a work that does not hand its loss to an objective."""
-    return f"{where}(work): this work has no loss that a method can change; make it with local.sgd or local.full_batch."

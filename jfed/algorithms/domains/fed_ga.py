@@ -84,9 +84,7 @@ def fed_ga(
         moved = weights.at[stack.ids].add(step * tree.ratio(gaps, jnp.max(jnp.abs(gaps))), mode="drop")
         weights = _normalised(jnp.clip(moved, 0, 1), if_zero=weights)
         fractions = _normalised(tree.take(weights, stack.ids) * has_reported, if_zero=stack.weights)
-        changes = tree.wide(stack.messages["update"])
-        mean = jax.tree.map(lambda x: jnp.tensordot(fractions, x, 1, precision="highest"), changes)
-        return optax.tree.sub(params, mean), weights
+        return optax.tree.sub(params, stack.mean("update", fractions)), weights
 
     return build(
         work,

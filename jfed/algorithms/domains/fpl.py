@@ -64,9 +64,8 @@ def fpl(
         return Share(jnp.take(means, largest, 0, mode="fill", fill_value=0), sizes > 0)
 
     def update(stack: Stack, params: Tree, old: Share, server: Server) -> tuple[Tree, Share]:
-        fractions, changes = tree.ratio(stack.weights, jnp.sum(stack.weights)), tree.wide(stack.messages["update"])
-        mean = jax.tree.map(lambda x: jnp.tensordot(fractions, x, 1, precision="highest"), changes)
-        return optax.tree.sub(params, mean), jax.vmap(clusters_of_class, 1)(stack.messages["prototypes"])
+        clusters = jax.vmap(clusters_of_class, 1)(stack.messages["prototypes"])
+        return optax.tree.sub(params, stack.mean("update")), clusters
 
     return build(
         work,

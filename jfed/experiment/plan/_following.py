@@ -51,7 +51,7 @@ def read(protocol: Protocol | None, train: Any, test: Any, options: Values) -> _
     test_part = found.own_test if has_share else found.test
     if isinstance(found.train, Population) or callable(found.train):
         return found._replace(test=test_part) if test is None and isinstance(test_part, Population) else found
-    if test_part is None or isinstance(test_part, str | os.PathLike | int):  # `_design` refuses the last two
+    if test_part is None or isinstance(test_part, str | os.PathLike | int):  # `_cells` refuses the last two
         return found
     pooled = jax.tree.map(lambda *parts: np.concatenate(parts), found.train, examples_of(test_part))
     share = found.test if has_share else protocol.pooled_test

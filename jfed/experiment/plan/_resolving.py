@@ -30,7 +30,7 @@ def resolve(given: Values, *, asked: Set[str], of_protocol: Values, of_data: Val
       of_data: the values that suit the data, such as the standardisation of a table.
 
     Returns:
-      Each value by name. Defaults that depend on the clients or on the model are left to `_design`.
+      Each value by name. Defaults that depend on the clients or on the model are left to `_cells`.
     """
     defaults = names("sgd") + tuple(name for name in names("method") if name in _by_name.takes(given["method"]))
     sources: dict[Source, Mapping[str, Any]] = {  # a later one overrides
