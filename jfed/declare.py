@@ -48,6 +48,7 @@ class Method:
     check: Callable | None = None
     before_test: Callable | None = None
     states_server: bool = True  # whether `at_server` was given
+    gradients: bool = False
 
 
 def method(
@@ -62,6 +63,7 @@ def method(
     adapt: Callable | None = None,
     check: Callable | None = None,
     before_test: Callable | None = None,
+    gradients: bool = False,
 ) -> Callable[[_Function], _Function]:
     """Declares a function that returns an `Algorithm` as a method.
 
@@ -83,6 +85,8 @@ def method(
       check: a function that names values, and raises a `ValueError` if the method cannot learn with them.
       before_test: a function that names values, among them `params`, the global model, and `population`, the clients'
         training examples, and returns the model to test. It is for methods with a stage after training.
+      gradients: whether its work only computes a gradient, as for `build(gradients=)`. By default all clients then take
+        part, with full gradients; a `batch_size` makes these stochastic.
 
     Returns:
       A decorator, which returns its function.
@@ -117,6 +121,7 @@ def method(
         check=check,
         before_test=before_test,
         states_server=at_server is not None,
+        gradients=gradients,
     )
     return lambda function: _marks.add(function, method=declared)
 

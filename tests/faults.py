@@ -3540,7 +3540,7 @@ FAULTS = [
     Fault(
         "settings: changed logits lose the task's mask",
         "jfed/algorithms/_builder/_forward.py",
-        "own = _masked(self._setting.loss, self.logits, self.examples)",
+        "own = masked(self._setting.loss, self.logits, self.examples)",
         "own = self.logits",
         "tests/algorithms/test_over_time.py::test_a_continual_method_equals_its_plain_loop[fedewc-values3]",
     ),

@@ -45,14 +45,16 @@ def call(name: str, shapes: Any, settings: Sequence[int], *arrays: jax.Array) ->
       name: of the kernel, as kernels.c exports it.
       shapes: a `jax.ShapeDtypeStruct` for the result, or a list with one for each result.
       settings: the kernel's static arguments.
-      *arrays: its operands, of one floating dtype and none empty. Half precision is computed in float32.
+      *arrays: its operands, none empty: of the first one's floating dtype, or int32. Half precision is computed in
+        float32.
 
     Returns:
       An array, or a list of arrays.
     """
     dtype = _computed_in(arrays[0].dtype.name)
     kernel = jax.ffi.ffi_call(target(name, dtype), jax.tree.map(lambda shape: shape.update(dtype=dtype), shapes))
-    found = kernel(np.array([*settings, 0], np.int32), *(x.astype(dtype) for x in arrays))  # no operand may be empty
+    operands = (x if x.dtype == np.int32 else x.astype(dtype) for x in arrays)
+    found = kernel(np.array([*settings, 0], np.int32), *operands)  # no operand may be empty
     return jax.tree.map(lambda y: y.astype(arrays[0].dtype), found)
 
 

@@ -8,6 +8,7 @@
 #include "pool.h"
 #include "rows.h"
 #include "sorted.h"
+#include "sparse.h"
 #include "winograd.h"
 
 // XLA maps new memory for each run of a program, and the first write to each page is a fault. So large results ask for
@@ -50,3 +51,4 @@ EXPORT(combine)
 EXPORT(squares_to_combined)
 EXPORT(mean_in_middle)
 EXPORT(mean_around_median)
+EXPORT(sparse_rows)

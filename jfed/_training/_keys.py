@@ -28,6 +28,11 @@ def of_client(shared: Shared, client: Cohort) -> jax.Array:
     return jax.random.fold_in(portable(shared.key), client.ids)
 
 
+def common(key: jax.Array) -> jax.Array:
+    """The server's key in a round, which clients know too."""
+    return jax.random.fold_in(portable(key), SERVER)
+
+
 def of_each(draw: Callable[[jax.Array], Tree], key: jax.Array, ids: jax.Array) -> Tree:
     """Calls `draw(key)` for each client, whatever the others: leaves [C, ...].
 

@@ -32,6 +32,8 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
     """
     if isinstance(given, optax.MultiSteps):
         given = given.gradient_transformation()
+    if isinstance(given, str) and name in ("uplink", "compressor"):
+        raise ValueError(f"{where}({name}={given!r}): give an optax transform, such as compress.named({given!r}).")
     if not all(callable(getattr(given, name, None)) for name in ("init", "update")):  # as optax looks at it
         shown = f"<function {given.__name__}>" if hasattr(given, "__name__") else repr(given)
         raise ValueError(f"{where}({name}={shown}): give an optax optimizer, such as optax.sgd(0.1).")

@@ -33,6 +33,14 @@ from jfed.algorithms.fine_tuning.fedkseed import fedkseed
 from jfed.algorithms.fine_tuning.fine_tune import fine_tune
 from jfed.algorithms.fine_tuning.lora import fedex_lora, fedit, ffa_lora, flora
 from jfed.algorithms.fine_tuning.ranks import flexlora, hetlora
+from jfed.algorithms.first_order.adiana import adiana
+from jfed.algorithms.first_order.compressed_gd import compressed_gd
+from jfed.algorithms.first_order.dasha import dasha
+from jfed.algorithms.first_order.diana import diana
+from jfed.algorithms.first_order.ef21 import ef21
+from jfed.algorithms.first_order.ef21_p import ef21_p
+from jfed.algorithms.first_order.marina import marina
+from jfed.algorithms.first_order.scaffnew import scaffnew
 from jfed.algorithms.hierarchical import hierarchical
 from jfed.algorithms.ifca import ifca
 from jfed.algorithms.mime import mime, mimelite
@@ -82,6 +90,7 @@ __all__ = [
     "Share",
     "SplitFedState",
     "Stack",
+    "adiana",
     "afl",
     "apfl",
     "build",
@@ -90,7 +99,12 @@ __all__ = [
     "centralised",
     "cfl",
     "compressed_downlink",
+    "compressed_gd",
+    "dasha",
+    "diana",
     "ditto",
+    "ef21",
+    "ef21_p",
     "fed_ga",
     "fedacg",
     "fedadagrad",
@@ -154,6 +168,7 @@ __all__ = [
     "kfed",
     "lg_fedavg",
     "local_only",
+    "marina",
     "measure_statistics",
     "mime",
     "mimelite",
@@ -166,6 +181,7 @@ __all__ = [
     "pooled",
     "qfedavg",
     "retrain",
+    "scaffnew",
     "scaffold",
     "semifl",
     "splitfed_v1",

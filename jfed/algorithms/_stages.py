@@ -14,6 +14,7 @@ from jfed import _validate, compress, messages, tree
 from jfed._training import _keys, _optimizer
 from jfed._xla_cpu import computed_once
 from jfed.algorithms import _kept_optimizer
+from jfed.compress.drawn import sender_for
 from jfed.core import ClientWork, Cohort, Shared, Summation, Traffic, Tree
 from jfed.local._keeping import KeepingWork
 
@@ -88,7 +89,9 @@ def first_state(options: Options, params: Tree) -> FederatedState:
         shared = Shared(params, (), jax.random.key(0), jnp.int32(0))
 
         def seen(update: Tree, key: jax.Array) -> Tree:
-            message, _ = options.uplink.update(update, uplink, like, key=key, round=jnp.int32(0))
+            message, _ = options.uplink.update(
+                update, uplink, like, key=key, round=jnp.int32(0), **sender_for(uplink, 0)
+            )
             return _decoded(options, message, shared)
 
         if options.summed_as is None or options.sent_as_is:
@@ -191,7 +194,9 @@ def _send(options: Options, shared: Shared, client: Cohort, carry: Tree) -> tupl
     key = jax.random.fold_in(jax.random.fold_in(shared.key, _keys.UPLINK), client.ids)
     before = _kept_optimizer.uplink_of(client.state["uplink"])
     held, like = _keys.with_own_keys(before, key), options.message(shared.params)
-    message, uplink = options.uplink.update(update, held, like, key=key, round=shared.round)
+    message, uplink = options.uplink.update(
+        update, held, like, key=key, round=shared.round, **sender_for(held, client.ids)
+    )
     remembered = {"uplink": _kept_optimizer.stored(client.state["uplink"], uplink, carry), "memory": memory}
     warn_if_cut("federated", "client state", remembered, {name: client.state[name] for name in remembered})
     # A message that is not finite is not finite weighted either; without an uplink the update is the message.

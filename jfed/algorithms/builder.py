@@ -25,6 +25,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cores, _offload, _validate, tree
+from jfed._training import _keys
 from jfed.algorithms import _stages
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection
 from jfed.algorithms._builder._at_client import AtClient, Result
@@ -54,7 +55,7 @@ def build(
     up: Callable[[Tree, Tree, Tree, Client], Tree] | None = None,
     update: Callable[[Tree, Tree, Tree, Server], tuple[Tree, Tree] | tuple[Tree, Tree, dict]] | None = None,
     personal: Callable[[Tree, Tree], Tree] | None = None,
-    nbytes: Callable[[Tree, jax.Array, jax.Array], tuple[Any, Any]] | None = None,
+    nbytes: Callable[..., tuple[Any, Any]] | None = None,
     compressed: Sequence[str] | None = None,
     stacked: bool = False,
     equal_weights: bool = False,
@@ -64,6 +65,7 @@ def build(
     after_step: Callable[[Forward, Tree, Tree], tuple[Tree, Tree]] | None = None,
     select: Callable[[Cohort, Tree, Tree, Server], tuple[jax.Array, Tree]] | None = None,
     tested_model: Callable[[Tree, Tree], Tree] | None = None,
+    gradients: int | Callable[[jax.Array], jax.Array] | None = None,
     **options: Any,
 ) -> Algorithm:
     """Builds a federated method; it works with every option of `federated`, or refuses it with the reason.
@@ -95,7 +97,8 @@ def build(
         A third result `{name: number}` is the round's metric `"server"`, and a recorded run's columns `server_NAME`.
       personal: `(got, memory) -> params`, the model of a client, from what it would be sent now.
       nbytes: `(params, id, round) -> (down, up)`, the bytes of a client whose arrays hold more than would travel, as
-        masked sub-models do. An uplink or a secure sum sends whole arrays, and replaces the second.
+        masked sub-models do. An uplink or a secure sum sends whole arrays, and replaces the second. It may take the
+        round's `common_key` too.
       compressed: the entries of a message, which is then a dict, that pass through the uplink, each by itself; others
         arrive as they were sent. By default the whole message passes through it.
       stacked: whether `update` gets the `Stack` of all messages in place of their mean.
@@ -112,6 +115,9 @@ def build(
       select: `(cohort, params, state, server) -> (chosen, state)`, where `chosen` [C] bool says which of the sampled
         clients take part. The `Cohort` has no examples. It needs `update`, and voids user-level DP with a warning.
       tested_model: `(params, state) -> tree`, the global model to test, which is `params` of the method.
+      gradients: for a work that only computes a gradient, such as `local.gradient`, which `up` then gets in place of
+        `last`. It is the number of gradients of a client in a round, with those of `client.gradient`, or a function of
+        the `common_key` that returns it; the metric `"steps"` counts them.
       **options: `num_clients`, `client_map`, `uplink`, `aggregator`, `summed_as`, `normalise_by` and `server`, as in
         `federated`.
 
@@ -131,7 +137,9 @@ def build(
     _validate.parts(name, work=work, **({} if model is None else {"model": model}))
     _check_names(name, options)
     state, memory = _first_keys.with_key(state, _first_keys.STATE), _first_keys.with_key(memory, _first_keys.MEMORY)
-    at_client = AtClient(name, work, model, memory, begin, loss, gradient_term, up, path_length, after_step)
+    at_client = AtClient(
+        name, work, model, memory, begin, loss, gradient_term, up, path_length, after_step, gradients is not None
+    )
     if compressed is not None:
         compressed = (compressed,) if isinstance(compressed, str) else tuple(compressed)
     at_server = AtServer(name, state, update, stacked, compressed, options, has_down=down is not None)
@@ -159,10 +167,14 @@ def build(
         traffic, is_known = metrics["traffic"], _stages.knows_model(before)
         got = _down.nbytes(name, sent, before.params, before.server, cohort.ids, model_is_known=is_known)
         if nbytes is not None:
-            declared, message = jax.vmap(lambda i: nbytes(before.params, i, before.round))(cohort.ids)
+            drawn = {"common_key": _keys.common(key)} if _validate.takes(nbytes, "common_key") else {}
+            declared, message = jax.vmap(lambda i: nbytes(before.params, i, before.round, **drawn))(cohort.ids)
             got = got if is_known else declared.astype(got.dtype)
             if not sends_whole_arrays:
                 traffic = traffic._replace(up=jnp.where(cohort.weight != 0, message, 0).astype(traffic.up.dtype))
+        if gradients is not None:
+            count = gradients(_keys.common(key)) if callable(gradients) else gradients
+            metrics = metrics | {"steps": metrics["steps"] * count}
         return after, metrics | {"traffic": traffic._replace(down=jnp.where(cohort.size > 0, got, 0))}
 
     def personal_fn(state: FederatedState, i: jax.Array) -> Tree:
@@ -254,7 +266,12 @@ def _check(at_client: AtClient, at_server: AtServer, *, has_personal: bool, glob
             f"{where}(path_length=True): `after_step` may change the steps, so their length is not known; leave out "
             "one of them."
         )
-    if at_client.up is not None and at_client.work.remake is None:
+    if at_client.of_gradients and at_client.work.remake is not None:
+        raise ValueError(
+            f"{where}(work): it needs gradients, and this work takes local steps. Give local.gradient(loss); for "
+            "compare, write @declare.method(name, gradients=True) above the method."
+        )
+    if at_client.up is not None and at_client.work.remake is None and not at_client.of_gradients:
         raise ValueError(f"{where}(work): this work takes no steps; make it with local.sgd or local.full_batch.")
     if at_server.stacked and (odd := sorted(given & {"aggregator", "summed_as", "normalise_by"})):
         raise ValueError(f"{where}({odd[0]}=...): the server of {where} needs each client's message; leave it out.")

@@ -13,6 +13,7 @@ from jfed import _validate, compress, tree
 from jfed._training import _keys
 from jfed.algorithms.federated import FederatedState
 from jfed.compress.feedback import EF21State
+from jfed.compress.words import link_of
 from jfed.core import Algorithm, Cohort, Tree
 
 
@@ -26,7 +27,7 @@ class DownlinkState(NamedTuple):
 
 def compressed_downlink(
     algorithm: Algorithm,
-    compressor: optax.GradientTransformation,
+    compressor: optax.GradientTransformation | str,
     *,
     num_clients: int,
     whole: optax.GradientTransformation | None = None,
@@ -51,7 +52,7 @@ def compressed_downlink(
     or by `whole`, which must leave nothing out, such as `compress.nonzeros` for a pruned model.
     """
     _validate.at_least_one("compressed_downlink", "num_clients", num_clients, "it is the number of clients")
-    follow = compress.ef21(compressor, refuse=refuse)
+    follow = compress.ef21(link_of("compressed_downlink", "compressor", compressor, contraction=True), refuse=refuse)
 
     def init_fn(params: Tree) -> DownlinkState:
         model = algorithm.init(params)

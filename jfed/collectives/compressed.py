@@ -33,7 +33,9 @@ from jfed.collectives._call import countable, on_any_axes
 from jfed.collectives.ring import ring_all_gather, ring_reduce_scatter
 from jfed.compress import _sharded, seeds
 from jfed.compress._wire import added, gather, hop_key, hop_round, moved, own_key, two_shots
+from jfed.compress.drawn import sender_for
 from jfed.compress.message import decode, is_encoded, nodes
+from jfed.compress.words import named
 from jfed.core import Tree
 
 
@@ -46,7 +48,7 @@ class AllReduce(Protocol):
         """Returns the sum over the axis, with the shapes and dtypes of `tree`."""
 
 
-def gathered(compressor: optax.GradientTransformation) -> AllReduce:
+def gathered(compressor: optax.GradientTransformation | str) -> AllReduce:
     """All-gathers the compressed messages; each device decodes and adds up all n.
 
     Guarantees:
@@ -55,7 +57,7 @@ def gathered(compressor: optax.GradientTransformation) -> AllReduce:
     On the wire: b(d) bytes from each device to each of n - 1 others.
 
     `compressor` is a link of `jfed.compress` without state, or an `optax.chain` of several; wrap it in `over_tree` to
-    compress the model as one vector.
+    compress the model as one vector. Here and in the other all-reduces it may be words, such as "top_k:0.01+natural".
 
     >>> from jfed import compress
     >>> total = gathered(compress.scaled_sign())
@@ -67,13 +69,13 @@ def gathered(compressor: optax.GradientTransformation) -> AllReduce:
 
     def all_reduce(tree, axis_name, *, key=None, round=None):
         tree = countable(tree)
-        message = encode(tree, own_key(key, axis_name), round)
+        message = encode(tree, own_key(key, axis_name), round, axis_name)
         return optax.tree.cast_like(added(gather(message, axis_name), axis_name), tree)
 
     return on_any_axes(all_reduce)
 
 
-def two_shot(compressor: optax.GradientTransformation) -> AllReduce:
+def two_shot(compressor: optax.GradientTransformation | str) -> AllReduce:
     """Compresses twice: each device adds up one chunk of n messages, and sends the sum compressed to all.
 
     All floating leaves are concatenated to one vector of float32 and cut into n chunks of equal length; shorter ones
@@ -93,7 +95,9 @@ def two_shot(compressor: optax.GradientTransformation) -> AllReduce:
     return _over_vector(lambda x, axis_name, key, round: two_shots(x, axis_name, without_state, key, round)[0])
 
 
-def in_halves(compressor: optax.GradientTransformation, reduce_scatter: Callable, all_gather: Callable) -> AllReduce:
+def in_halves(
+    compressor: optax.GradientTransformation | str, reduce_scatter: Callable, all_gather: Callable
+) -> AllReduce:
     """Compresses partial sums at every hop of a reduce-scatter, then all-gathers one message of each chunk's sum.
 
     Chunks are those of `two_shot`. With `halving_reduce_scatter` and `doubling_all_gather` a chunk is compressed
@@ -129,7 +133,7 @@ composed = in_halves
 """An all-reduce composed of any reduce-scatter and all-gather: another name of `in_halves`."""
 
 
-def ring(compressor: optax.GradientTransformation) -> AllReduce:
+def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
     """Compresses partial sums at every hop of a ring, where each device adds its chunk.
 
     After n - 1 hops a chunk's sum is complete; its message travels around the ring once more, the same bytes to all.
@@ -143,7 +147,7 @@ def ring(compressor: optax.GradientTransformation) -> AllReduce:
     return in_halves(compressor, ring_reduce_scatter, ring_all_gather)
 
 
-def summed(compressor: optax.GradientTransformation) -> AllReduce:
+def summed(compressor: optax.GradientTransformation | str) -> AllReduce:
     """Adds up linear messages with `lax.psum`, and decodes the sum once.
 
     Guarantees:
@@ -197,20 +201,22 @@ def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
 
 
-def _encoder(where: str, compressor: optax.GradientTransformation) -> Callable:
+def _encoder(where: str, compressor: optax.GradientTransformation | str) -> Callable:
     """Returns `(tree, key, round) -> message`."""
+    compressor = named(compressor) if isinstance(compressor, str) else compressor
     if not isinstance(compressor, optax.GradientTransformation):
         raise ValueError(f"{where}(compressor={compressor!r}): give it a link of jfed.compress, such as scaled_sign().")
     compressor = optax.with_extra_args_support(compressor)
 
-    def encode(tree, key, round):
+    def encode(tree, key, round, axis_name=None):
         state = compressor.init(tree)
         if jax.tree.leaves(state):
             raise ValueError(
                 f"{where}(...): its compressor has state, which an all-reduce cannot keep; "
                 "chain it before averaged(axis_name) in the optimizer."
             )
-        return compressor.update(tree, state, key=key, round=round)[0]
+        sender = {"sender": lax.axis_index(axis_name)} if axis_name and sender_for(state, 0) else {}
+        return compressor.update(tree, state, key=key, round=round, **sender)[0]
 
     return encode
 

@@ -4,6 +4,7 @@
     sign  scaled_sign  majority_vote              one bit a number
     low_precision  natural  e3m0                  floats of fewer bits
     top_k  random_k  threshold  ternary           sparsification
+    rand_k  perm_k                                sparsification with other coordinates for each sender
     rotate  drive  eden                           random rotation before quantization
     power_sgd  count_sketch  fetch_sgd            low rank, sketches
     prune  cubic  frozen_zeros  nonzeros          pruning: weights that stay zero and are not sent
@@ -11,13 +12,17 @@
     over_tree                                     compresses the model as one vector
     seeded                                        keys for random compressors, in a loop that passes none
     decode  decoded  undecoded  nbytes            a message's tree and its bytes
+    named  constants                              a compressor from words; its bits, variance and contraction
     lossless                                      entropy coding of messages on the host, for files and sockets
 
 Links are chained: `optax.chain(top_k(0.01), quantize(4))` quantizes the numbers that `top_k` keeps.
 """
 
 from jfed.compress import lossless
+from jfed.compress._encoded import Bound
+from jfed.compress.bounds import Constants, constants
 from jfed.compress.count_sketch import FetchState, count_sketch, fetch_sgd
+from jfed.compress.drawn import perm_k, rand_k
 from jfed.compress.feedback import (
     EF21State,
     FeedbackState,
@@ -48,8 +53,11 @@ from jfed.compress.rotate import drive, eden, rotate
 from jfed.compress.seeds import SeededState, seeded
 from jfed.compress.sign import majority_vote, scaled_sign, sign
 from jfed.compress.sparse import random_k, ternary, threshold, top_k
+from jfed.compress.words import named
 
 __all__ = [
+    "Bound",
+    "Constants",
     "Decoder",
     "EF21State",
     "Encoded",
@@ -61,6 +69,7 @@ __all__ = [
     "SeededState",
     "Source",
     "bin_means",
+    "constants",
     "count_sketch",
     "cubic",
     "decode",
@@ -79,6 +88,7 @@ __all__ = [
     "low_precision",
     "majority_vote",
     "momentum_correction",
+    "named",
     "natural",
     "nbytes",
     "nodes",
@@ -86,11 +96,13 @@ __all__ = [
     "one_bit_adam",
     "operator",
     "over_tree",
+    "perm_k",
     "post_compression_momentum",
     "power_sgd",
     "prune",
     "qsgd",
     "quantize",
+    "rand_k",
     "random_k",
     "rotate",
     "scaled_sign",

@@ -10,6 +10,28 @@ import jax
 from jfed.core import Tree
 
 
+class Bound(NamedTuple):
+    """What a compressor C declares about its error, for `compress.constants`.
+
+    Attributes:
+      error: E|C(x) - x|^2 <= error |x|^2 for all x.
+      unbiased: whether E C(x) = x.
+      covariance: E<C(x) - x, C'(y) - y> / <x, y> for two unbiased senders: 0 if they draw independently, and `error` if
+        they draw alike.
+      keeps_values: whether the payload holds some numbers of x unchanged, and the others become 0.
+    """
+
+    error: float
+    unbiased: bool = False
+    covariance: float = 0.0
+    keeps_values: bool = False
+
+    @staticmethod
+    def of_keeping(fraction: float, scaled: bool = False) -> "Bound":
+        """The bound of keeping the largest or a random fraction of the numbers, which may be divided by it."""
+        return Bound(1 / fraction - 1, unbiased=True) if scaled else Bound(1 - fraction, keeps_values=True)
+
+
 class Decoder(NamedTuple):
     """Restores an array from its message; part of the message's tree structure, and not sent.
 
@@ -20,6 +42,7 @@ class Decoder(NamedTuple):
       contraction: whether |C(x) - x|^2 <= (1 - delta) |x|^2 for all x, with a delta above 0.
       linear: whether the sum of payloads is the payload of the sum.
       packed: arrays of `rest` with packed codes or positions, and their layout.
+      bound: of the error, if one is known.
     """
 
     name: str
@@ -28,6 +51,7 @@ class Decoder(NamedTuple):
     contraction: bool
     linear: bool
     packed: tuple[tuple[str, Any], ...] = ()
+    bound: Bound | None = None
 
 
 @functools.partial(jax.tree_util.register_dataclass, data_fields=["payload", "rest"], meta_fields=["decoder"])

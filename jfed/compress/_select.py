@@ -31,6 +31,15 @@ def largest(x: jax.Array, k: int) -> jax.Array:
     return _of_threshold(b, k, _kth(b, k) if b.size < _MANY else _bracketed(b, k))
 
 
+def few_largest(x: jax.Array, k: int) -> jax.Array:
+    """Returns the positions [k] of the numbers that `largest` marks, in two passes over `x` [d] for each."""
+    b, index, found = _magnitude(x), jnp.arange(x.size, dtype=jnp.int32), []
+    for _ in range(k):
+        found.append(jnp.min(jnp.where(b == jnp.max(b), index, x.size)))
+        b = jnp.where(index == found[-1], -1, b)
+    return jnp.stack(found)
+
+
 def _of_threshold(b, k, least):
     """Returns a bitmap of the numbers above `least`, and of the first ones equal to it, k in all."""
     above, equal = bitmap(b > least), bitmap(b == least)

@@ -12,6 +12,7 @@ from jax import lax
 
 from jfed import _origins
 from jfed.compress import _groups, _sharded
+from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
 
@@ -55,7 +56,11 @@ def low_precision(
         codes = lax.bitcast_convert_type(y.astype(dtype), unsigned)
         rest["codes"] = _groups.Unpacked(codes.reshape(x.shape)) if grouped else codes
         settings = (x.shape, jnp.dtype(x.dtype).name, per, dtype)
-        return Encoded({}, rest, Decoder("low_precision", _float, settings, contraction=True, linear=False))
+        underflow = 0.0 if top is None else float(jnp.finfo(dtype).smallest_subnormal) / (2 * top)
+        bound = Bound((float(jnp.finfo(dtype).eps) / 2) ** 2 + _groups.size(x, per) * underflow**2)
+        return Encoded(
+            {}, rest, Decoder("low_precision", _float, settings, contraction=True, linear=False, bound=bound)
+        )
 
     return _sharded.by_shards(operator("low_precision", encode))
 
@@ -95,7 +100,9 @@ def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
             keeps_axes=source.keeps_axes,
         )
         settings = (x.shape, jnp.dtype(x.dtype).name, per)
-        return Encoded({}, coded, Decoder("e3m0", _four_bits, settings, True, False, _groups.packed(x, per, 4)))
+        d = _groups.size(x, per)
+        bound = Bound(min(1 / 9 + d / 128**2, 1 - 1 / d))
+        return Encoded({}, coded, Decoder("e3m0", _four_bits, settings, True, False, _groups.packed(x, per, 4), bound))
 
     return _sharded.by_shards(operator("e3m0", encode))
 
@@ -130,7 +137,7 @@ def natural() -> optax.GradientTransformationExtraArgs:
         rest = {"signs": signs["codes"], "exponents": exponent.astype(jnp.uint8)}
         settings = (x.shape, jnp.dtype(x.dtype).name)
         packed = (("signs", _groups.packed(flat, None, 1)[0][1]),)
-        return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed))
+        return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed, Bound(1 / 8, unbiased=True)))
 
     return _sharded.by_shards(operator("natural", encode, draws=True))
 

@@ -22,7 +22,7 @@ import optax
 from jfed import _noise, _origins
 from jfed import tree as _tree
 from jfed.compress import _sharded, seeds
-from jfed.compress._encoded import Decoder, Encoded, is_encoded, nodes
+from jfed.compress._encoded import Bound, Decoder, Encoded, is_encoded, nodes
 from jfed.core import Tree
 from jfed.statistics import is_running
 
@@ -216,7 +216,7 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
         flat, state = chain.update(vector(updates), state, None if params is None else vector(params), **extra_args)
         leaves, structure = jax.tree.flatten(updates, is_leaf=is_running)
         like = tuple(None if is_running(x) else (x.shape, jnp.dtype(x.dtype).name) for x in leaves)
-        decoder = Decoder("over_tree", _unravel, (structure, like), contraction=True, linear=True)
+        decoder = Decoder("over_tree", _unravel, (structure, like), contraction=True, linear=True, bound=Bound(0.0))
         running = [x for x in leaves if is_running(x)]
         return Encoded({"vector": flat} | ({"running": running} if running else {}), {}, decoder), state
 

@@ -21,6 +21,7 @@ import optax
 
 from jfed import _origins, _validate
 from jfed.compress import _groups, _sharded
+from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
 
@@ -84,9 +85,15 @@ def quantize(
         contraction = bits > 1 if noise is None else _groups.size(x, per) < 2 * top**2
         coded = _groups.encode(x, per, bits, statistics, code, noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits)
-        return Encoded(
-            {}, coded, Decoder("quantize", _affine, settings, contraction, False, _groups.packed(x, per, bits))
-        )
+        layout = _groups.packed(x, per, bits)
+        return Encoded({}, coded, Decoder("quantize", _affine, settings, contraction, False, layout, bound(x)))
+
+    def bound(x: jax.Array) -> Bound:
+        d = _groups.size(x, per)
+        error = d / (2 * top**2)  # since (max - min)^2 <= 2 |x|^2
+        if rounding == "stochastic":
+            return Bound(error, unbiased=True)
+        return Bound(min(error, 1 - (1 - 1 / top**2) / d))  # the largest changes by 1 / top of itself at most
 
     return _sharded.by_shards(operator("quantize", encode, draws=rounding == "stochastic"))
 
@@ -237,7 +244,8 @@ def bin_means(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
         coded = _groups.encode(x, per, bits, statistics, code, keeps_axes=source.keeps_axes)
         del coded["norm"]
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits)
-        return Encoded({}, coded, Decoder("bin_means", _bin_mean, settings, True, False, _groups.packed(x, per, bits)))
+        layout, bound = _groups.packed(x, per, bits), Bound(1 - 1 / _groups.size(x, per))
+        return Encoded({}, coded, Decoder("bin_means", _bin_mean, settings, True, False, layout, bound))
 
     return _sharded.by_shards(operator("bin_means", encode))
 
@@ -260,10 +268,9 @@ def _signed_levels(name, levels, statistics, per, omega):
     def encode(x: jax.Array, source: Source) -> Encoded:
         coded = _groups.encode(x, per, width, statistics, code, source.noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, width, levels)
-        contraction = omega(_groups.size(x, per)) < 1
-        return Encoded(
-            {}, coded, Decoder(name, _signed, settings, contraction, False, _groups.packed(x, per, width, levels))
-        )
+        error, layout = omega(_groups.size(x, per)), _groups.packed(x, per, width, levels)
+        bound = Bound(error, unbiased=True) if math.isfinite(error) else None
+        return Encoded({}, coded, Decoder(name, _signed, settings, error < 1, False, layout, bound))
 
     return _sharded.by_shards(operator(name, encode, draws=True))
 

@@ -19,6 +19,7 @@ import optax
 
 from jfed import _noise, _origins, _validate
 from jfed.compress import _groups, _sharded
+from jfed.compress._encoded import Bound
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.quantize import lloyd_max
 from jfed.compress.sign import scaled_sign
@@ -69,7 +70,8 @@ def rotate(
         else:
             flat = x.reshape(-1).astype(jnp.float32) * _noise.signs(words, x.size)
             payload = {str(b): _hadamard(flat[first : first + n * b].reshape(n, b)) for first, n, b in blocks}
-        decoder = Decoder("rotate", _back, (x.shape, jnp.dtype(x.dtype).name, block), contraction=True, linear=shared)
+        settings = x.shape, jnp.dtype(x.dtype).name, block
+        decoder = Decoder("rotate", _back, settings, contraction=True, linear=shared, bound=Bound(0.0))
         return Encoded(payload, {"seed": words}, decoder)
 
     return _sharded.by_shards(operator("rotate", encode, draws=not shared, shares=shared))

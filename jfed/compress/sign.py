@@ -11,6 +11,7 @@ import optax
 
 from jfed import _origins
 from jfed.compress import _groups, _sharded
+from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, operator
 
@@ -85,7 +86,10 @@ def _signs(name, scale, per, *, contraction):
             keeps_axes=source.keeps_axes,
         )
         settings = (x.shape, jnp.dtype(x.dtype).name, per)
-        return Encoded({}, coded, Decoder(name, _decode, settings, contraction, False, _groups.packed(x, per, 1)))
+        bound = Bound(1 - 1 / _groups.size(x, per)) if contraction else None
+        return Encoded(
+            {}, coded, Decoder(name, _decode, settings, contraction, False, _groups.packed(x, per, 1), bound)
+        )
 
     return _sharded.by_shards(operator(name, encode))
 

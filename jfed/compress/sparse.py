@@ -16,7 +16,8 @@ import optax
 from jax import lax
 
 from jfed import _noise, _origins, _validate, shuffle
-from jfed.compress import _groups, _select, _sharded
+from jfed.compress import _few, _groups, _select, _sharded
+from jfed.compress._encoded import Bound
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.sign import scaled_sign
 
@@ -26,7 +27,11 @@ _SAMPLE = 2**15  # least size of a sample
 
 @_origins.recorded
 def top_k(
-    fraction: float, *, block: int | tuple[int, int] | None = None, method: Method = "exact"
+    fraction: float | None = None,
+    *,
+    block: int | tuple[int, int] | None = None,
+    method: Method = "exact",
+    k: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Sends the k numbers of largest magnitude of each array (Aji and Heafield 2017, arXiv:1704.05021).
 
@@ -39,17 +44,23 @@ def top_k(
 
     On the wire: k values, and k (floor(log2 d) + 1) or d bits of positions. Later links compress the values.
 
-    `fraction` is k / d, in (0, 1]; at least one number is kept. With `block`, that fraction is kept in each block of so
-    many numbers; the last block is padded with zeros and has as many slots as the others. A pair, such as (64, 64),
-    cuts matrices into tiles of so many rows and columns, and other arrays into blocks of that size. `method="sampled"`
-    is faster for millions of numbers.
+    Args:
+      fraction: k / d, in (0, 1]; at least one number is kept.
+      block: ranks each block of so many numbers by itself; the last is padded with zeros and has as many slots as the
+        others. A pair, such as (64, 64), cuts matrices into tiles of so many rows and columns, and other arrays into
+        blocks of that size.
+      method: "sampled" is faster for millions of numbers.
+      k: the number to keep, in place of `fraction`. Up to 6 positions are sent as indices of 1, 2 or 4 bytes.
+
+    Returns:
+      The compressor.
 
     >>> halves = top_k(0.5)
     >>> message, _ = halves.update(jnp.array([1.0, -3.0, 2.0, 0.0]), halves.init(jnp.zeros(4)))
     >>> print(message.payload["values"], message.rest["positions"])
     [-3.  2.] [6]
     """
-    _fraction("top_k", fraction)
+    _few.check_amount("top_k", fraction, k)
     sides = () if block is None else block if isinstance(block, tuple) and len(block) == 2 else (block,)
     for side in sides:
         _validate.at_least_one("top_k", "block", side, "1024 is a start; omit it to rank the whole array")
@@ -57,6 +68,9 @@ def top_k(
         raise ValueError(f"top_k(method={method!r}): it must be 'exact' or 'sampled'.")
 
     def encode(x: jax.Array, source: Source) -> Encoded:
+        if k is not None and k <= _few.FEW and not sides and method == "exact":
+            positions = _select.few_largest(x.reshape(-1), min(k, x.size))
+            return _few.message("top_k", x, positions, 1.0, Bound.of_keeping(len(positions) / x.size))
         if len(sides) == x.ndim == 2:
             tile = min(sides[0], x.shape[0]), min(sides[1], x.shape[1])
             found = in_blocks(_tiles(x, *tile), math.prod(tile), source)
@@ -66,12 +80,12 @@ def top_k(
 
     def in_blocks(x: jax.Array, b: int, source: Source) -> Encoded:
         d = x.size
-        k = max(1, math.ceil(fraction * b - 1e-9))
+        kept = _few.amount(fraction, k, b)
 
         def of_block(row):
             stride = min(64, b // _SAMPLE) if method == "sampled" else 1
-            words = _select.over_sample(row, k, stride) if stride > 1 else _select.largest(row, k)
-            return _sparse(row, words, k)
+            words = _select.over_sample(row, kept, stride) if stride > 1 else _select.largest(row, kept)
+            return _sparse(row, words, kept)
 
         if source.keeps_axes and d > b and d % b == 0:
             values, positions = _by_row(of_block, _groups.in_blocks(x, b))
@@ -112,11 +126,16 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
 
 @_origins.recorded
 def random_k(
-    fraction: float, *, scale: Literal["unbiased", "none"] = "unbiased", seed: int = 0
+    fraction: float | None = None,
+    *,
+    scale: Literal["unbiased", "none"] = "unbiased",
+    seed: int = 0,
+    k: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Sends k random coordinates, the same for all senders of a round.
 
-    Source: Konecny et al. 2016 (arXiv:1610.05492), section 3.
+    Source: Konecny et al. 2016 (arXiv:1610.05492), section 3. The mean of n messages keeps the whole variance; the
+    Rand-k of convergence theorems is `rand_k`.
 
     Guarantees:
       * Linear: the sum of messages decodes to the sum of updates, so messages can be summed before decoding.
@@ -125,21 +144,30 @@ def random_k(
 
     On the wire: k values, and the seed of the positions.
 
-    `seed` and the extra argument `round` determine the positions.
+    Args:
+      fraction: k / d, rounded up.
+      scale: "unbiased" or "none".
+      seed: determines the positions, with the extra argument `round`.
+      k: the number of coordinates, in place of `fraction`.
+
+    Returns:
+      The compressor.
     """
-    _fraction("random_k", fraction)
+    _few.check_amount("random_k", fraction, k)
     if scale not in ("unbiased", "none"):
         raise ValueError(f"random_k(scale={scale!r}): it must be 'unbiased' or 'none'.")
 
     salt = _noise.seeded(seed)
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        d, k = x.size, max(1, math.ceil(fraction * x.size - 1e-9))
+        d, kept = x.size, _few.amount(fraction, k, x.size)
         words = _noise.scramble(source.shared ^ salt)
-        values = x.reshape(-1)[_drawn(words, k, d)] * (d / k if scale == "unbiased" else 1.0)
+        values = x.reshape(-1)[_drawn(words, kept, d)] * (d / kept if scale == "unbiased" else 1.0)
         settings = (x.shape, jnp.dtype(x.dtype).name)
-        contraction = scale == "none" or d < 2 * k
-        decoder = Decoder("random_k", _scatter_drawn, settings, contraction, linear=True)
+        contraction = scale == "none" or d < 2 * kept
+        bound = Bound.of_keeping(kept / d, scale == "unbiased")
+        bound = bound._replace(covariance=bound.error if bound.unbiased else 0.0)
+        decoder = Decoder("random_k", _scatter_drawn, settings, contraction, linear=True, bound=bound)
         return Encoded({"values": values}, {"seed": words}, decoder)
 
     return operator("random_k", encode, shares=True)
@@ -176,7 +204,8 @@ def _sparse(row: jax.Array, words: jax.Array, k: int) -> tuple[jax.Array, jax.Ar
 def _message(name: str, x: jax.Array, values: jax.Array, positions: jax.Array, b: int, *, contraction: bool) -> Encoded:
     places = _groups.Places(-(-x.size // b), b, values.shape[-1])
     settings = (x.shape, jnp.dtype(x.dtype).name, b, places.k)
-    decoder = Decoder(name, _scatter, settings, contraction, linear=False, packed=(("positions", places),))
+    bound = Bound.of_keeping(places.k / b) if contraction else None
+    decoder = Decoder(name, _scatter, settings, contraction, linear=False, packed=(("positions", places),), bound=bound)
     return Encoded({"values": values}, {"positions": positions}, decoder)
 
 

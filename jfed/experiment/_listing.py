@@ -7,13 +7,17 @@ import textwrap
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jfed import declare, metrics
+import jax
+
+from jfed import compress, declare, metrics
 from jfed.experiment import protocols, registry
 from jfed.experiment.plan import _by_name, _models
 
 KINDS = {"methods": "method", "models": "model", "data": "data", "partitions": "partition", "topologies": "topology"}
 KINDS |= {"attacks": "attack", "aggregators": "aggregator", "shifts": "shift", "clocks": "clock"}
+KINDS |= {"problems": "problem", "compressors": "compressor"}
 _TITLES = {
+    "problems": "Optimisation problems, for --problem",
     "methods": "Methods, for --methods NAME or NAME:value=X",
     "models": "Models, for --model; they are sized for the data",
     "data": "Data sets, for --data",
@@ -32,6 +36,8 @@ def table(kind: str) -> str:
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     if kind == "protocols":
         return _protocols(width)
+    if kind == "compressors":
+        return _compressors(width)
     if kind == "metrics":
         rows = (f"  {name}".ljust(21) + metric.text for name, metric in metrics.NAMED.items())
         filled = (textwrap.fill(row, max(width, 42), subsequent_indent=" " * 21) for row in rows)
@@ -43,6 +49,23 @@ def table(kind: str) -> str:
         line = f"  {name}".ljust(indent) + _line(function) + f" [{usual}]" * bool(usual)
         lines.append(textwrap.fill(line, max(width, 2 * indent), subsequent_indent=" " * indent))
     return "\n".join(lines)
+
+
+def _compressors(width: int) -> str:
+    """Each compressor with its bits and its constant."""
+    lines = [
+        "Compressors, for --uplink, --downlink and --compressor. + joins several, and adds error_feedback, "
+        "momentum_correction or over_tree.",
+        "Bits and constants are for a float32 matrix of d = 100 x 100 numbers and n = 100 clients. omega is the "
+        "variance of an unbiased compressor, and delta the constant of a contraction.",
+    ]
+    like = jax.ShapeDtypeStruct((100, 100), "float32")
+    for row in compress.words.LINKS.values():
+        known = compress.constants(compress.named(row.example, num_clients=100), like)
+        value = known.delta if known.omega is None else known.omega
+        lines.append(f"  {row.example:29}{known.bits:8,} bits  {row.constant}" + (f": {value:.6g}" if value else ""))
+        lines.append(" " * 6 + _line(row.function))
+    return "\n".join(textwrap.fill(line, max(width, 60), subsequent_indent=" " * 6) for line in lines)
 
 
 def _protocols(width: int) -> str:

@@ -14,13 +14,14 @@ from jfed._programs._head import head_of
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import registry
 from jfed.experiment.options import names
-from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _threat
+from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _links, _problem, _threat
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import Clients, examples_of
 from jfed.experiment.plan._metrics import Scored
 from jfed.experiment.plan._models import Blueprint
 from jfed.experiment.plan.scenario import staging, testing
 from jfed.experiment.plan.scenario.records import Scenario
+from jfed.problems import Problem
 from jfed.report._orders import order_of
 
 Lists = Mapping[str, list[Any]]
@@ -75,6 +76,8 @@ class Cell:
     scored: Scored = Scored()  # noqa: RUF009
     clock: Callable | None = None  # the duration of a client's round, if `clock` gives it
     orders: Mapping[str, Callable] = dataclasses.field(default_factory=dict)  # those that are declared or given
+    problem: Problem | None = None
+    links: frozenset[str] = frozenset()  # the values whose texts name compressors
 
     @property
     def title(self) -> str:
@@ -85,6 +88,7 @@ class Cell:
     def tunable(self) -> set[str]:
         """The names of the values that change the training, and not the clients, the model or the length."""
         named = set().union(*map(_by_name.takes, (self.method, self.work, self.sampler)))
+        named |= self.links & {"downlink"}
         return named - STRUCTURE - (set() if self.declared.clients == "sampled" else {"cohort"})
 
     @property
@@ -95,6 +99,7 @@ class Cell:
         parts = self.recipe | (frozenset() if self.threat is None else self.threat.names)
         parts |= set(self.clients.scenario.given if self.clients.scenario else ())
         parts |= {"clock"} if self.clock else set()
+        parts |= {"problem", "standardise", "standardize"} if self.problem else set()
         parts |= {"metrics"} if self.scored.shown else set()
         return {*STRUCTURE, *FUNCTIONS} | self.tunable | results | parts | stages & self.declared.usual.keys()
 
@@ -137,6 +142,7 @@ class Cell:
         known = {name: value for name, value in self.by_name().items() if name not in _NOT_PASSED}
         if "topology" in known:
             known["topology"] = registry.topology(known["topology"], self.clients.number)
+        known |= _links.made(known, self.links, self.clients.number)
         scenario = self.clients.scenario
         if scenario is not None and scenario.stages is not None:
             known["stages"] = scenario.stages
@@ -152,6 +158,10 @@ class Cell:
                 f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
                 "algorithms.federated(work, ...)."
             )
+        if "downlink" in self.links - _by_name.takes(self.method):
+            algorithm = _links.with_downlink(algorithm, known["downlink"], self.clients.number)
+        if self.problem is not None:
+            algorithm = _problem.counting(algorithm, self.clients.number)
         if self.clock is not None and "duration" not in _by_name.takes(self.method):
             algorithm = availability.timed(algorithm, self.clock, by_traffic=self.declared.clients == "sampled")
 

@@ -68,6 +68,8 @@ class List:
                 "aggregators",
                 "shifts",
                 "clocks",
+                "problems",
+                "compressors",
                 "metrics",
                 "protocols",
             ],

@@ -22,7 +22,18 @@ from jfed.experiment import _released, protocols
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder, _repeat, _stamped
 from jfed.experiment.options import OPTIONS, names, table
-from jfed.experiment.plan import _alone, _by_name, _cells, _contents, _data, _design, _following, _metrics, _models
+from jfed.experiment.plan import (
+    _alone,
+    _by_name,
+    _cells,
+    _contents,
+    _data,
+    _design,
+    _following,
+    _metrics,
+    _models,
+    _problem,
+)
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.training import _jobs, _running
 from jfed.experiment.training._beginning import in_folder
@@ -80,6 +91,9 @@ def compare(
     name `epsilon`, `attack`, `seed`, `strict`, that of an argument from `job` on, or of an option from `split` to
     `horizon` or from `clock` to `stage_rounds`, only such functions get a shared value of that name.
     To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
+
+    A `problem`, a name or a `problems.Problem`, replaces model and test set by an objective in float64. Methods may
+    take its `constants`. The metric is f(x) - f*, and all seeds have the partition of the first.
 
     A `protocol` replaces the defaults above. The usual values of a method come before it, so FedRep keeps its epoch for
     the head, and all that you give comes before both.
@@ -166,7 +180,8 @@ def compare(
     design, options = _design.with_options(design, options, _data.reader_options(train))
     options |= {"train": train, "settings": settings, "seeds": seeds, "metric": metric, "last": last}
     doubts += messages.doubts_of((train, test))
-    with _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
+    precision = _problem.in_float64() if design.has_problem else contextlib.nullcontext()
+    with precision, _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
         return _compared(design, options | {"out": out, "resume": resume, "track": track}, doubts)
 
 
@@ -245,6 +260,9 @@ def _resolved(
     if design.shared["rounds"] is None:
         rounds = ({} if protocol is None else protocol.values).get("rounds", OPTIONS["rounds"].default)
         design = design._replace(shared=design.shared | {"rounds": rounds})
+    if design.has_problem:
+        _problem.check_call(options)
+        options = options | {"for_problem": True}
     examples = _following.read(protocol, options["train"], design.shared["test"], options)
     if examples.kind != "arrays":
         messages.note(_contents.text(examples.name, _contents.contents(examples)))
@@ -261,7 +279,8 @@ def _goal(
     cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | None
 ) -> tuple[Goal, dict[str, Callable]]:
     """What the comparison is decided by, and the orders of metrics that are declared or given."""
-    metric = _metrics.name_of(options["metric"]) or ("rmse" if cells[0].regression else "accuracy")
+    usual = _problem.metric_of(cells[0].problem) if cells[0].problem else "rmse" if cells[0].regression else "accuracy"
+    metric = _metrics.name_of(options["metric"]) or usual
     orders = _orders(cells, metric, options.get("order"))
     if any(cell.clients.stages for cell in cells):
         if options.get("result", "last") != "last" or options["last"] != 1:

@@ -57,7 +57,7 @@ _UNLESS_TAKEN: dict[str, Any] = {"readers": _IMAGES, "yields": True}
 _ROWS = (
     Option("methods", "list", "call", "such as fedavg, fedprox:mu=0.1 or mine.py:ours, or with a label: FedAvg=fedavg",
            continues=True, last_counts=True, parsed_as=_WORDS),
-    Option("data", "text", "command", "a name such as cifar10, a folder of images, or a CSV, Excel or Parquet file",
+    Option("data", "text", "command", "a name such as cifar10, a folder of images, a table, or a LIBSVM file",
            default="fashion_small", single=True, parsed_as=str),
     Option("seeds", "whole", "call", "the number of runs of each method in each setting",
            default=3, continues=True, single=True, parsed_as=int),
@@ -161,6 +161,10 @@ _ROWS = (
     Option("server_rate", "number", "method", "the learning rate of the server in FedAvgM, FedAdam and the like",
            also_called=("server_lr", "server_learning_rate")),
     Option("server_momentum", "number", "method", "the momentum of such a server"),
+    Option("problem", "any", "parts", "such as logistic:0.001 or quadratics, in place of model and test set"),
+    Option("uplink", "any", "method", "compresses what clients send, such as top_k:0.01+quantize:4+error_feedback",
+           for_all=True),
+    Option("downlink", "any", "parts", "compresses the changes of the model that the server sends, such as top_k:0.1"),
     Option("topology", "any", "method", "of decentralised methods", default="ring"),
     Option("epsilon", "any", "method", "of DP-FedAvg, which is added unless a method has an argument of this name"),
     Option("attack", "any", "attack", "such as backdoor:target=2, label_flip, min_max or none"),
@@ -195,7 +199,6 @@ _ROWS = (
     Option("bits", "whole", "reader", "the bits in use in 16-bit images, such as 12", **_UNLESS_TAKEN),
     Option("train_part", "text", "reader", "the part of a folder to train on; also --train", readers=_IMAGES),
 
-    Option("uplink", "object", "method", "an optax transform of each client's update", for_all=True),
     Option("summed_as", "object", "method", "a Summation, such as privacy.gaussian(...)", for_all=True),
     Option("server", "object", "method", "the server's optimizer", for_all=True),
     Option("client_map", "object", "method", "how the clients of a round run, such as clients.lanes(4)"),

@@ -80,6 +80,7 @@ def record(
     | `simulated_seconds` | since the run began, of methods with a clock, such as `systems.clocked` and `fedbuff` |
     | `joules`, `joules_computing`, ... | simulated energy since the run began, in all and by cause, under `clocked` |
     | `paid` | to clients since the run began, of `incentives.paying` |
+    | `gradient_calls` | of a client since the run began, in a comparison on a problem |
 
     `report.costs_to` reads from these what it took to reach a target.
 
@@ -314,7 +315,7 @@ def _simulated(metrics: dict, before: dict[str, Any]) -> dict[str, float]:
             name: float(np.sum(x, dtype=float)) for name, x in metrics["joules"]._asdict().items() if name != "ids"
         }
         new |= {"joules": sum(causes.values())} | {f"joules_{name}": value for name, value in causes.items()}
-    for name in ("paid", "cloud_bytes_up", "cloud_bytes_down"):
+    for name in ("paid", "gradient_calls", "cloud_bytes_up", "cloud_bytes_down"):
         if name in metrics:
             new[name] = float(np.sum(metrics[name], dtype=float))
     if before["round"] == 0:

@@ -17,7 +17,19 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import aggregate, algorithms, availability, data, declare, gossip, messages, models, poisoning
+from jfed import (
+    aggregate,
+    algorithms,
+    availability,
+    compress,
+    data,
+    declare,
+    gossip,
+    messages,
+    models,
+    poisoning,
+    problems,
+)
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment.plan import _by_name, _private
@@ -40,7 +52,12 @@ def _declared(*modules: Any) -> str:
 
 
 KINDS = {
-    "method": Kind((algorithms, _private, gossip), _declared(algorithms, _private, gossip), "work num_clients"),
+    "method": Kind(
+        (algorithms, _private, gossip),
+        _declared(algorithms, _private, gossip),
+        "work num_clients",
+        {"proxskip": "scaffnew", "dcgd": "compressed_gd"},
+    ),
     "model": Kind(
         (models,),
         "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 fedproto_cnn heterofl_cnn "
@@ -81,6 +98,10 @@ KINDS = {
         "rotate:30 hue:0.5 saturation:0 brightness:0.5 contrast:0.4 blur:1 noise:0.2 noisy_labels:0.4 long_tail:0.01",
         "num_classes",
     ),
+    "problem": Kind(
+        (problems,), "logistic nonconvex_logistic least_squares quadratics", "clients features num_clients"
+    ),
+    "compressor": Kind((compress,), " ".join(row.example for row in compress.words.LINKS.values()), "num_clients"),
     "clock": Kind((availability,), "exponential:1 half_normal:1 lognormal:1,1 per_step:0.01", ""),
     "attack": Kind(
         (poisoning, aggregate),
@@ -130,7 +151,7 @@ def found(kind: str, text: str) -> Found:
         function = defined[name]
     else:
         function = _function(kind, _known_name(kind, name, text))
-    pairs = [word.strip().rpartition("=") for word in arguments.split(",") if word.strip()]
+    pairs = [_name_and_value(word.strip()) for word in _by_name.at_commas(arguments) if word.strip()]
     unnamed = [_by_name.literal(value) for name, _, value in pairs if not name]
     named = {name.strip().replace("-", "_"): _by_name.literal(value.strip()) for name, _, value in pairs if name}
     if len(unnamed) + len(named) < len(pairs):
@@ -142,6 +163,11 @@ def found(kind: str, text: str) -> Found:
             _ONE_VALUE,
         )
     return Found(function, unnamed, named)
+
+
+def _name_and_value(word: str) -> tuple[str, str, str]:
+    """Splits at the first =, since a value such as "top_k:k=1" may have another."""
+    return word.partition("=") if "=" in word else ("", "", word)
 
 
 def parts_of(text: str) -> list[str]:

@@ -19,6 +19,8 @@ import optax
 
 from jfed import _validate, compress, declare, tree
 from jfed._training import _keys, _optimizer
+from jfed.compress.drawn import sender_for
+from jfed.compress.words import link_of
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
 from jfed.gossip.decentralised import minus, plus, with_options
@@ -35,7 +37,12 @@ from jfed.gossip.topology import graph, measures
     global_model=False,
 )
 def choco(
-    work: ClientWork, topology: graph.Topology, *, compressor: optax.GradientTransformation, step_size: float, **options
+    work: ClientWork,
+    topology: graph.Topology,
+    *,
+    compressor: optax.GradientTransformation | str,
+    step_size: float,
+    **options,
 ) -> Algorithm:
     """CHOCO-SGD (Algorithm 2): peers descend their gradients, then average by compressed differences.
 
@@ -55,7 +62,7 @@ def choco(
 
 
 def choco_gossip(
-    topology: graph.Topology, *, compressor: optax.GradientTransformation, step_size: float, **options
+    topology: graph.Topology, *, compressor: optax.GradientTransformation | str, step_size: float, **options
 ) -> Algorithm:
     """CHOCO-Gossip (Algorithm 1): averaging without training, by compressed differences.
 
@@ -88,7 +95,7 @@ def _choco(where, work, topology, compressor, step_size, options) -> Algorithm:
     graph.check_symmetric(where, topology)
     _validate.positive(where, "step_size", step_size, "choco_step_size gives a safe one")
     _validate.within(where, "step_size", step_size, 0, 1, "choco_step_size gives a safe one")
-    compressor = _optimizer.transform_of(where, "compressor", compressor)
+    compressor = link_of(where, "compressor", compressor, num_clients=graph.peers(topology), contraction=True)
 
     def memory(params):
         # A copy, so that a state may be donated.
@@ -102,7 +109,9 @@ def _choco(where, work, topology, compressor, step_size, options) -> Algorithm:
 
         def encode(change, state, i):
             own = jax.random.fold_in(jax.random.fold_in(net.key, _keys.UPLINK), i)
-            return compressor.update(change, _keys.with_own_keys(state, own), key=own, round=net.round)
+            return compressor.update(
+                change, _keys.with_own_keys(state, own), key=own, round=net.round, **sender_for(state, i)
+            )
 
         all_peers = jnp.arange(graph.peers(topology))
         message, state = jax.vmap(encode)(minus(x, memory["public"]), memory["compressor"], all_peers)

@@ -71,7 +71,17 @@ def key_of(cell: Cell | Plan) -> tuple[str, str]:
 
 def is_cost(name: str) -> bool:
     """Whether a column of the metrics adds up over a run."""
-    return name in ("round", "seconds", "simulated_seconds", "paid", "epsilon") or name.startswith(("bytes_", "joules"))
+    named = "round seconds simulated_seconds paid epsilon gradient_calls bits_up bits_down bits_both"
+    return name in named.split() or name.startswith(("bytes_", "joules"))
+
+
+def with_bits(cell: Cell, plan: Plan) -> Cell:
+    """Adds the bits that a client has sent and received, as a mean over all clients."""
+    if "bytes_up" not in cell.curves or "bytes_down" not in cell.curves or "clients" not in plan.facts:
+        return cell
+    up, down = (8 * cell.curves[name] / int(plan.facts["clients"]) for name in ("bytes_up", "bytes_down"))
+    bits = {"bits_up": up, "bits_down": down, "bits_both": up + down}
+    return cell._replace(curves=cell.curves | {name: x for name, x in bits.items() if name not in cell.curves})
 
 
 def column_of(cell: Cell, name: str) -> np.ndarray:

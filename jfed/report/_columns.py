@@ -24,9 +24,15 @@ _LABELS = {  # of a column of the metrics, with the factor to its unit
     "bytes_down": ("sent to clients, MB", 1e-6),
     "cloud_bytes_up": ("sent to the cloud, MB", 1e-6),
     "cloud_bytes_down": ("sent by the cloud, MB", 1e-6),
+    "bits_up": ("bits sent by a client", 1.0),
+    "bits_down": ("bits sent to a client", 1.0),
+    "bits_both": ("bits sent by and to a client", 1.0),
+    "gradient_calls": ("gradient calls of a client", 1.0),
     "seconds": ("wall time with compilation, s", 1.0),
     "simulated_seconds": ("simulated time, s", 1.0),
 }
+OF_PROBLEMS = {"suboptimality": "f(x) − f*", "squared_gradient_norm": "‖∇f(x)‖²", "squared_distance": "‖x − x*‖²"}
+"""The labels of the metrics of a problem, whose axes are logarithmic."""
 _TO_TARGET = "_to_target"
 _NOT_COUNTED = {"attack_success": "no test example", "honest_left_out": "none seen", "malicious_left_out": "none seen"}
 _ON_TEST = "The best round of each seed is chosen on the test examples."
@@ -51,19 +57,32 @@ def label_of(result: "Comparison", name: str) -> tuple[str, float]:
 
 
 def _label_of_metric(result: "Comparison", name: str) -> tuple[str, float]:
-    words = name.replace("_", " ")
+    words = OF_PROBLEMS[name] if is_logarithmic(result, name) else name.replace("_", " ")
     if not name.endswith("accuracy") and not (name in OF_ATTACKS and _has_threat(result)):
         return _LABELS.get(name, (words, 1.0))
     in_per_cent = any(np.any(cell.curves.get(name, 0) > 1.001) for cell in result.cells)  # more than rounding
     return f"{'test ' * (name == 'accuracy')}{words}, %", 1.0 if in_per_cent else 100.0
 
 
+def is_logarithmic(result: "Comparison", name: str) -> bool:
+    """Whether a column is a metric of a problem."""
+    return name in OF_PROBLEMS and _has_problem(result)
+
+
+def _has_problem(result: "Comparison") -> bool:
+    return any("problem" in plan.facts for plan in result.plans)
+
+
 def usual(result: "Comparison") -> list[str]:
     """The names of the columns that a table has by default."""
     names = _sets.usual(result)
+    costs = ("round", "bits_up", "gradient_calls") if _has_problem(result) else ("round", "bytes_up")
     if all(cell.target is not None for cell in result.plans or result.cells):
-        costs = [cost for cost in ("round", "bytes_up") if any(cost in cell.curves for cell in result.cells)]
-        names += [cost + _TO_TARGET for cost in costs]
+        names += [cost + _TO_TARGET for cost in costs if _is_measured(result, cost)]
+    elif any(plan.facts.keys() & {"problem", "uplink", "downlink", "compressor"} for plan in result.plans):
+        names += [cost for cost in costs[1:] if _is_measured(result, cost)]
+    if any("downlink" in plan.facts for plan in result.plans):
+        names.append("bits_down" if _has_problem(result) else "bytes_down")
     with_attacks = _has_threat(result)
     names += [name for name in OF_ATTACKS if with_attacks and name not in names and _is_measured(result, name)]
     if with_attacks and any(np.any(cell.curves.get("dropped", 0) > 0) for cell in result.cells):
@@ -199,7 +218,9 @@ def _to_target(result: "Comparison", cost: str) -> Column:
     values = {key: per_cost * result.to_target(*key, cost=cost) for key in map(key_of, cells)}
     label, factor = label_of(result, result.metric)
     targets = {f"{factor * (cell.target or 0):g}{' %' * label.endswith('%')}" for cell in cells}
-    what = {"round": "rounds", "bytes_up": "MB sent"}.get(cost, f"{cost_label},")
+    what = {"round": "rounds", "bytes_up": "MB sent", "bits_up": "bits sent", "gradient_calls": "gradients"}.get(
+        cost, f"{cost_label},"
+    )
     title = f"{what} to {min(targets) if len(targets) == 1 else 'target'}"
     is_fair = len({(cell.setting, cell.target) for cell in cells}) == len({cell.setting for cell in cells})
     note = "" if is_fair else "The methods have different targets, so none is marked as the quickest."

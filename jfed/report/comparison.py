@@ -27,6 +27,7 @@ from jfed.report._cells import (
     read_grid,
     read_plans,
     until_divergence,
+    with_bits,
 )
 from jfed.report._columns import having, keys_of, label_of
 from jfed.report._folder import Run
@@ -269,6 +270,7 @@ class Comparison:
             "xlabel": label_of(self, x)[0],
             "ylabel": label_of(self, metric)[0],
             "description": self.description,
+            "log_y": _columns.is_logarithmic(self, metric),
         }
         plot.plot_bands(path, panels, **labels | look)
         return _files.stored(path)
@@ -380,6 +382,8 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
         result = dataclasses.replace(result, result=index.get("result", "last"))
         metric, planned = _sets.metric_of(result, result.metric), {key_of(plan): plan for plan in plans}
         cells = [_sets.with_stages(cell, planned[key_of(cell)], metric, result.order()) for cell in cells]
+        if any("bits" in plan.facts for plan in plans):
+            cells = [with_bits(cell, planned[key_of(cell)]) for cell in cells]
         result = dataclasses.replace(result, cells=cells)
     except _files.MISFIT as error:
         raise ValueError(f"read_comparison({folder}): a file is damaged ({error}); restore it.") from error

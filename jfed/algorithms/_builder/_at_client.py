@@ -34,6 +34,7 @@ class AtClient(NamedTuple):
     up: Callable | None
     path_length: bool
     after_step: Callable | None
+    of_gradients: bool = False  # whether the work only computes a gradient, which `up` gets
 
 
 class Result(NamedTuple):
@@ -102,7 +103,7 @@ def client_work(method: AtClient, packed: Callable[[Result, Tree], Tree]) -> Cli
         if method.up is None:
             result = Result(change, client.state, running(change))
         else:
-            result = _up(method, seen, client, last, length)
+            result = _up(method, seen, client, change if method.of_gradients else last, length)
         if _starts_elsewhere(shared, seen.params):
             result = result._replace(statistics=optax.tree.sub(running(shared.params), running(last)))
         with explaining(_wrong_start(method, seen.params, shared.params) if method.up is None else None):
@@ -147,12 +148,13 @@ def _client(method: AtClient, shared: Shared, client: Cohort, stream: int, path_
 
 
 def _trained_again(method: AtClient, stream: int, shared: Shared, client: Cohort, first: Tree, context: Tree) -> Tree:
-    """The parameters after another phase of the method's local training."""
+    """The parameters after another phase of the method's local training, or the gradient if it takes no steps."""
     phase = method._replace(
         begin=lambda got, client: (first, context), up=lambda first, last, *_: last, memory=None, path_length=False
     )
     work = client_work(phase, lambda result, params: result.message)
-    shared = shared._replace(key=jax.random.fold_in(shared.key, stream))
+    if not method.of_gradients:
+        shared = shared._replace(key=jax.random.fold_in(shared.key, stream))
     carry = work.start(shared, client)
     carry = jax.lax.fori_loop(0, client.steps, lambda t, carry: work.step(shared, client, carry, t), carry)
     return work.finish(shared, client, carry)[0]
@@ -203,6 +205,8 @@ def _up(method: AtClient, shared: Shared, client: Cohort, last: Tree, path_lengt
     if method.memory is not None:
         message, memory = pair(method.where, "up", message, "(the message, the new memory), since it has `memory`")
         memory = like_before(method.where, "up", "memory", memory, client.state)
+    if method.of_gradients:
+        return Result(jax.tree.map(jnp.asarray, message), memory, running(last))
     change = optax.tree.sub(running(shared.params), running(last))
     return Result(jax.tree.map(jnp.asarray, message), memory, change, sends_model=message is last)
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import messages, tree
+from jfed import compress, messages, tree
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise
 from jfed.algorithms._builder import _shares
@@ -106,6 +106,10 @@ def packed(method: AtServer, result: Result, params: Tree) -> Tree:
     if _shares.has_shares(message):
         _check_shares(method)
     if method.update is None:
+        if compress.nodes(message):
+            raise ValueError(
+                f"{method.where}(update=None): `up` compresses its message. Give `update`, which gets the mean."
+            )
         if result.sends_model and all(method.options.get(name) is None for name in ("server", "decode")):
             messages.warn(
                 messages.DoubtfulTraining,
@@ -126,6 +130,8 @@ def packed(method: AtServer, result: Result, params: Tree) -> Tree:
 def decoded(method: AtServer, message: Tree, shared: Shared) -> Tree:
     """What the server adds up or stacks."""
     message = _shares.joined(message)
+    if method.options.get("decode") is None:
+        message = compress.decode(message)
     if (decode := method.options.get("decode")) is not None:
         message = decode(message, shared)
     if method.stacked:

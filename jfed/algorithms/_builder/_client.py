@@ -10,12 +10,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from jfed import _marks, _validate, models, shuffle, tree
+from jfed import _marks, _noise, _validate, compress, models, shuffle, tree
 from jfed._training import _keys, _labels
-from jfed._training._influence import check_examples
+from jfed._training._influence import OwnNoise, check_examples
 from jfed.algorithms._builder._forward import Forward, Setting, masked
 from jfed.algorithms._builder._shares import Share
+from jfed.algorithms._work import SENDS_MORE
+from jfed.compress.drawn import sender_for
+from jfed.compress.words import link_of
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local import _keeping
 from jfed.local.gradients import Batch, client_rows, num_batches, places
@@ -104,6 +108,7 @@ class Client:
         """
         self._setting, self._work, self._shared, self._client = setting, work, shared, client
         self._path_length, self._train, self._phases = path_length, train, 0
+        self._messages = 0
         self.id, self.round, self.size, self.steps = client.ids, shared.round, client.size, client.steps
         self.key, self.memory = jax.random.fold_in(_keys.of_client(shared, client), _OWN), client.state
 
@@ -119,6 +124,51 @@ class Client:
                 "and read it in `up`."
             )
         return self._path_length
+
+    @property
+    def common_key(self) -> jax.Array:
+        """The `server.key` of this round, for coins that the server and all clients flip alike."""
+        return _keys.common(self._shared.key)
+
+    def gradient(self, params: Tree, *, draw: jax.Array | int | None = None, context: Tree = ()) -> Tree:
+        """Computes the gradient at another point, in a method of `build(gradients=)`.
+
+        Args:
+          params: the point.
+          draw: by default a stochastic gradient has the batch of the round's first; each number draws another.
+          context: what the method's `loss` gets.
+
+        Returns:
+          The mean gradient.
+        """
+        assert self._train is not None
+        if self._work.remake is not None:
+            raise ValueError(f"{self._setting.where}: client.gradient needs build(local.gradient(loss), gradients=2).")
+        check_examples(self._setting.where, self._work, "client.gradient reads the examples once more")
+        if self._shared.examples is None:
+            return params
+        key = self._shared.key if draw is None else jax.random.fold_in(jax.random.fold_in(self.key, _PHASES), draw)
+        return self._train(self._shared._replace(key=key), self._client, params, context)
+
+    def compress(self, compressor: optax.GradientTransformation | str | None, value: Tree) -> tuple[Tree, Tree]:
+        """Returns the message of a value for `up` to send, and what the server will decode from it.
+
+        The compressor has no state, and may be a name or None. Each call in `up` draws anew.
+        """
+        where = self._setting.where
+        link = link_of(where, "uplink", "none" if compressor is None else compressor)
+        state = link.init(value)
+        OwnNoise.warn_in(state, where, *SENDS_MORE)
+        if jax.tree.leaves(state):
+            raise ValueError(
+                f"{where}(uplink=...): it has a state, as error feedback does, and {where} keeps its own. Give the "
+                "plain compressor, or take compressed_gd."
+            )
+        self._messages += 1
+        key = jax.random.fold_in(jax.random.fold_in(self._shared.key, _keys.UPLINK), _keys.UPLINK - self._messages)
+        draws = {"key": jax.random.fold_in(key, self.id), "round": _noise.words(key)[0]}  # which differ by seed
+        message, _ = link.update(value, state, self._shared.params, **draws, **sender_for(state, self.id))
+        return message, compress.decode(message)
 
     def sum(self, function: Callable[[Forward], Tree], params: Tree = None) -> Tree:
         """Adds up `function(batch)`, leaves [B, ...], over the client's examples; `params` are in evaluation mode."""

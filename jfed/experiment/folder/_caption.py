@@ -14,7 +14,7 @@ from jfed.core import Population
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder._described import described
 from jfed.experiment.options import OPTIONS, names
-from jfed.experiment.plan import _armed, _by_name, _private, _recipe
+from jfed.experiment.plan import _armed, _by_name, _private, _problem, _recipe
 from jfed.experiment.plan._data import Data
 from jfed.experiment.plan.scenario import facts as of_scenario
 from jfed.experiment.training._checks import Traced
@@ -25,6 +25,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Data: {data}.]",
     "[{note}]",
     "[Model: {model}.]",
+    "[Problem, in float64: {problem}.]",
     "[{rounds} rounds][ with {clients} clients][, {cohort} a round].",
     "[Clients in a round: {cohorts}.]",
     "[The partition is {partition}.]",
@@ -42,6 +43,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     ),
     "[Inputs are {standardised}.]",
     "[Mixed precision: {precision}.][ Activations are {remat}.]",
+    "[Uplink: {uplink}.][ Downlink: {downlink}.][ Compressor: {compressor}.]",
     "[Hyperparameters: {hyperparameters}.]",
     "[User-level differential privacy with {privacy}.]",
     "[Attack: {attack}][, by {attackers}][, after round {attack_start}][, until round {attack_end}].",
@@ -101,6 +103,13 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
         found |= of_scenario.facts(cell.clients.scenario, has_own_tests=cell.clients.domains_have_tests)
     if cell.clients.stages and cell.clients.stages.classes and not cell.given & {"metrics", "evaluate"}:
         found["tasks"] += ", tested among all classes so far"
+    found |= {name: str(described(values[name] or "none")) for name in cell.links & cell.reads & values.keys()}
+    if cell.problem is not None:
+        found |= {"problem": _problem.text(cell.problem), "model": "", "partition": "", "tested": ""}
+        found["data"] = f"{examples.name}, {traced.examples[0]:,} examples" if examples.name else ""
+        found["chosen"] = found["chosen"] and "on the objective"
+        found["batch_size"] = found.get("batch_size", "") if "batch_size" in cell.given else "all examples of a client"
+    found["bits"] = "counted" if cell.problem or cell.links & cell.reads else ""
     if cell.threat is not None:
         found |= _armed.facts(cell.threat, values)
     if found.get("forget") and "attackers" in found and "attackers" not in cell.given:
@@ -116,7 +125,8 @@ def tuned_with(cell: Cell, rounds: int) -> dict[str, str]:
     """The fact that says what a cell was tuned on, in runs of so many rounds."""
     share = cell.clients.validation
     what = f"{100 * share:g} % of the training examples of seed 0" if isinstance(share, float) else "given examples"
-    return {"validation": f"validation data, {what}" + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
+    what = "the objective" if cell.problem else f"validation data, {what}"
+    return {"validation": what + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
 
 
 def caption(plans: Sequence[Plan], last: float, *, kind: str = "last") -> str:
@@ -224,7 +234,7 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     """The values of local training, if the kit makes it."""
     if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
         return {}
-    taken = (*names("sgd"), *cell.recipe.intersection(names("recipe")))
+    taken = ("batch_size",) if cell.declared.gradients else (*names("sgd"), *cell.recipe.intersection(names("recipe")))
     found = {name: _word(values[name]) for name in sorted(taken) if values.get(name) is not None}
     if "local_steps" in cell.recipe:
         found.pop("epochs", None)
@@ -237,7 +247,7 @@ def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     """The numbers and names that a declared method takes itself."""
     if declare.of(cell.method) is None:
         return ""
-    said = {"num_clients", *_recipe.spellings("standardise")}
+    said = {"num_clients", *cell.links, *_recipe.spellings("standardise")}
     said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _private.dp_fedavg else set()
     stages = _by_name.takes(cell.declared.adapt) | _by_name.takes(cell.declared.before_test)
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())

@@ -66,6 +66,8 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     if cell.following is not None:
         found["protocol"] = cell.following.protocol.name
     found |= {f"metric {name}": described(one.function) for name, one in cell.scored.metrics.items()}
+    if cell.problem is not None:
+        found["problem"] = f"{cell.problem.name}, f* = {cell.problem.minimum:.8f}"
     if cell.clients.gap is not None:
         found["split"] = "time"
     if (scenario := cell.clients.scenario) is not None:

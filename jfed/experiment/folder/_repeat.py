@@ -22,6 +22,8 @@ _SWITCH_OR_MORE = ("quoted", "labels", "masks")  # options of readers that take 
 def arguments(options: Values) -> Values:
     """The arguments of `compare` for these options. Texts are read as words, and several values make settings."""
     defaults = {name: OPTIONS[name].default for name in ("data", "model", "rounds")}
+    if "problem" in {*options, *(options.get("settings") or {})} - _taken(options):
+        defaults["data"] = None
     options = defaults | ({"rounds": None} if "protocol" in options else {}) | options
     source, found = _single("data", options["data"]), {}
     of_reader = {name.removesuffix("_part") for name in _data.reader_options(source)}
@@ -61,13 +63,13 @@ def save(folder: Path, given: Values, methods: Mapping[str, Any], relabelled: Se
       relabelled: the methods whose earlier runs have become a setting of this call.
       is_job: whether earlier calls keep their seeds, if they have more.
     """
-    if not isinstance(given["train"], str | os.PathLike) or not _config.can_hold([given, methods]):
+    if not isinstance(given["train"], str | os.PathLike | None) or not _config.can_hold([given, methods]):
         return
     given = given | {"settings": _with_labels(given.get("settings"))}
     call = {name: _spelled(name, x) for name, x in given.items() if x is not None or name == "cohort"}
     call = {
         "methods": {label: _spelled_method(one) for label, one in methods.items()},
-        "data": call.pop("train"),
+        "data": call.pop("train", None),
     } | call
     call = {"train" if name == "train_part" else name: x for name, x in call.items() if x != {}}
     documents = []
@@ -156,13 +158,13 @@ def _lists(kind: str, given: Any) -> Values:
                 f"compare(--{kind} {word}): write a name and its values without spaces, as in mu=0.01,0.1."
             )
         earlier = found.setdefault(name.replace("-", "_"), [])
-        earlier += [x for x in map(_by_name.literal, filter(None, tried.split(","))) if x not in earlier]
+        earlier += [x for x in map(_by_name.literal, filter(None, _by_name.at_commas(tried))) if x not in earlier]
     return found
 
 
 def _taken(options: Values) -> set[str]:
-    """The options that would be lists or the reader's, but that a method has as arguments of its own."""
-    doubtful, methods = options.keys() & {*_ONE_LIST, *names(yields=True)}, options.get("methods", ())
+    """The options that would be lists, the reader's or a problem, but that a method has as arguments of its own."""
+    doubtful, methods = options.keys() & {*_ONE_LIST, *names(yields=True), "problem"}, options.get("methods", ())
     listed = methods.values() if isinstance(methods, Mapping) else _validate.listed(methods)
     return {
         name for name in doubtful if any(name in _by_name.named(registry.method(one)[1]["method"]) for one in listed)

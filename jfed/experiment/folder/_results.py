@@ -25,6 +25,14 @@ def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
     if any("clock" in plan.facts for plan in shown.plans):
         shown.figure(folder / f"{name}_over_time.png", x="simulated_seconds")
         print(f"over simulated time: {shown.figure(folder / f'{name}_over_time.pdf', x='simulated_seconds')}")
+    for cost in ("bits_up", "bits_both", "gradient_calls") if any("bits" in plan.facts for plan in shown.plans) else ():
+        ends = [cell.curves[cost].max() for cell in shown.cells if cost in cell.curves]
+        if len(ends) == len(shown.cells):
+            for ending in ("png", "pdf"):
+                path = shown.figure(
+                    folder / f"{name}_over_{cost}.{ending}", x=cost, log_x=0 < 30 * min(ends) < max(ends)
+                )
+            print(f"over {_columns.label_of(shown, cost)[0]}: {path}")
     if _attacks.by_attack(result):
         for ending in ("tex", "md"):
             report.attack_table(result, folder / f"attacks.{ending}", columns=columns)

@@ -4,6 +4,7 @@ import ast
 import contextlib
 import difflib
 import inspect
+import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -97,6 +98,15 @@ def call(function: Callable, values: Mapping[str, Any]) -> Any:
             f"as in {missing[0]}=..., or write a function of the work that makes the method."
         )
     return function(**given)
+
+
+def at_commas(text: str) -> list[str]:
+    """Splits a text at its commas, except in a value that stands in quotes.
+
+    >>> at_commas("uplink='qsgd:7,per=64',step_size=1")
+    ["uplink='qsgd:7,per=64'", 'step_size=1']
+    """
+    return re.findall(r"""(?:^|(?<=,))(?:(?:[^,='"]*=)?(?:'[^']*'|"[^"]*")(?=,|$)|[^,]*)""", text)
 
 
 def literal(text: str) -> Any:

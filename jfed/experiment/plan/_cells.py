@@ -23,10 +23,12 @@ from jfed.experiment.plan import (
     _by_name,
     _data,
     _following,
+    _links,
     _metrics,
     _models,
     _objective,
     _population,
+    _problem,
     _pytorch,
     _recipe,
     _threat,
@@ -37,12 +39,19 @@ from jfed.experiment.plan._design import Design, checked_lists
 from jfed.experiment.plan._resolving import Resolved, for_recipe, named_in, resolve
 from jfed.experiment.plan.scenario import reading
 from jfed.experiment.protocols import Protocol
+from jfed.problems import Problem
 
 _LISTS = names("cell", kind="list")
 
 
 def _sgd(loss: Callable, learning_rate: Any, batch_size: int, epochs: int, momentum: Any = None) -> ClientWork:
     return local.sgd(loss, optax.sgd(learning_rate, momentum), batch_size=batch_size, epochs=epochs)
+
+
+def _gradient(loss: Callable, batch_size: int | None, chunk_size: int = 64) -> ClientWork:
+    if batch_size is None:
+        return local.gradient(loss, chunk_size=chunk_size)
+    return local.stochastic_gradient(loss, batch_size=batch_size)
 
 
 def _uniform(work: ClientWork, cohort: int | None, num_clients: int = 1) -> Sampler:
@@ -67,6 +76,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
     claimed = design.claimed
     found: list[Cell] = []
     build = functools.partial(_models.built, converted={})
+    solved: dict[Any, Problem] = {}
     for (setting, of_setting), (label, own) in itertools.product(design.settings.items(), design.methods.items()):
         own = dict(own)
         by_setting = own.pop("settings", {})
@@ -77,7 +87,9 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
             continue
         given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
         for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
-        cell = _cell(label, setting, given, _recipe.set_in(given) - for_others, examples, protocol, build, design)
+        given, problem = _problem.posed(given, examples, claimed, solved) if design.has_problem else (given, None)
+        asked = _recipe.set_in(given) - for_others
+        cell = _cell(label, setting, given, asked, examples, protocol, build, design, problem)
         cell = _with_stage_ends(_with_threat(cell, given, claimed))
         for level in (own, here):
             _values.check_read(level, [cell], label)
@@ -88,7 +100,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
     for level in (shared, *(design.settings[cell.setting] for cell in found)):
         _values.check_read(level, found, "any method", is_shared=level is shared)
     _note_ignored(shared, found)
-    for name in sorted(claimed & shared.keys() & {*names("scenario"), "clock"}):
+    for name in sorted(claimed & shared.keys() & {*names("scenario"), "clock", "problem"}):
         messages.note(f"{name} goes to the function that takes it, and is not the option of compare with that name.")
     same_test = any(cell.tune or (cell.threat and cell.threat.root) for cell in found)
     return [dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test)) for cell in found]
@@ -126,6 +138,7 @@ def _cell(
     protocol: Protocol | None,
     build: Callable,
     design: Design,
+    problem: Problem | None,
 ) -> Cell:
     """Makes the cell of one method in one setting; `asked` is that of `resolve`, and `build` makes its model."""
     criterion = given["loss"] if _pytorch.is_criterion(given.get("loss")) else None
@@ -160,7 +173,9 @@ def _cell(
     clients = _population.in_scenario(clients, chosen, train, examples, for_functions, design.validates)
 
     values: Values = {"work": _sgd, "sampler": _uniform}
-    if recipe & {*names("recipe")}:
+    if declared.gradients:
+        recipe -= {*names("recipe")}
+    elif recipe & {*names("recipe")}:
         _recipe.check_has_default_work(label, recipe, chosen)
         values["work"] = _recipe.work(recipe)
     if "local_steps" in recipe:
@@ -181,6 +196,9 @@ def _cell(
         symmetric_pixels=following is not None and following.symmetric_pixels,
     )
     values |= {"metrics": objective.metrics} | chosen | {"loss": objective.loss}
+    usual: Values = {"work": _gradient, "batch_size": None, "cohort": None} if declared.gradients else {}
+    usual |= {} if problem is None else _problem.usual(problem, given)
+    values |= {name: x for name, x in usual.items() if name not in resolved or resolved[name].source == "default"}
     if clients.scenario and clients.scenario.held_out and np.ndim(given.get("attackers", 0)):
         values["attackers"] = list(reading.ids_of("attackers", given["attackers"], clients.scenario.clients))
     scored = _metrics.scored(design.metric, named.get("metrics"), objective, chosen)
@@ -214,8 +232,22 @@ def _cell(
         following=following,
         scored=scored,
         clock=None if "clock" in design.claimed else _clock(given),
+        problem=problem,
+        links=_links_of(given, design),
     )
     return _with_own_lists(cell)
+
+
+def _links_of(given: Values, design: Design) -> frozenset[str]:
+    """The values of a cell that are compressors; without a problem, a user's function gets its words as they are."""
+    named = {*given, *given["tune"], *given["grid"]} & {*_links.NAMES}
+    if design.has_problem:
+        return frozenset(named)
+    tried = {name: [given.get(name), *given["tune"].get(name, ()), *given["grid"].get(name, ())] for name in named}
+    named = {name for name in named if name == "downlink" or any(isinstance(x, str) for x in tried[name])}
+    levels = design.shared, *design.settings.values(), *design.methods.values()
+    of_others = set().union(*map(_values.named_by_users, levels)) & {"downlink"}
+    return frozenset(named - _values.named_by_users(given) - of_others)
 
 
 def _check_local_steps(label: str, declared: declare.Method, resolved: Mapping[str, Resolved]) -> None:
@@ -274,7 +306,10 @@ def _with_own_lists(cell: Cell) -> Cell:
     """Keeps the lists of the values that a cell takes."""
     tunable, every = cell.tunable, cell.every
     tune, grid = ({name: list(x) for name, x in lists.items() if name in tunable} for lists in (cell.tune, cell.grid))
-    if grid and "every" not in cell.given:  # runs side by side have no shorter last part
+    for lists in (tune, grid) if cell.declared.gradients else ():  # as floats, 1, 2 and 4 share a program
+        for name in lists.keys() & {"step_size", "step_multiple"}:
+            lists[name] = [float(x) if isinstance(x, int) else x for x in lists[name]]
+    if (grid or (tune and cell.problem)) and "every" not in cell.given:  # runs side by side have no shorter last part
         every = max(n for n in range(1, every + 1) if cell.rounds % n == 0)
     return dataclasses.replace(cell, tune=tune, grid=grid, every=every)
 

@@ -44,6 +44,7 @@ class Data(NamedTuple):
     validation: Any = None  # the validation part of images, if it is used
     gap: int | None = None  # the rows between training and test, if they are split by time
     window: int | None = None  # the time steps of an input, if it is a window of a series
+    features: Any = None  # of a problem: the sparse matrix whose rows the examples name under "row"
 
     @property
     def usual(self) -> Values:
@@ -75,13 +76,13 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
     Args:
       train: as in `compare`.
       test: as in `compare`.
-      options: has the values that `reader_options` names.
+      options: has the values that `reader_options` names. With "for_problem" there is no test part.
       name: for the caption; by default the name of the data set or the file.
 
     Returns:
       The data, whose `test` is None only if `train` are arrays and `test` is None.
     """
-    own_test, data_set = None, ""
+    own_test, data_set, is_whole = None, "", options.get("for_problem", False) and test is None
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
     time = options.get("time")
     if time is not None:
@@ -116,6 +117,8 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
         found = Data(train, test, name or "", own_test=own_test, data_set=data_set)
     if in_time and time is None:
         messages.note("The rows are taken to be in the order of time. For a table, `time` names a column to sort by.")
+    if is_whole:
+        return found._replace(test=None)
     found = _in_time(found, **in_time)
     return _with_held_out(found) if found.test is None and found.kind != "arrays" else found
 

@@ -35,6 +35,12 @@ class Design(NamedTuple):
         by_setting = [here for own in self.methods.values() for here in own.get("settings", {}).values() if here]
         return set().union(*map(named_in, (self.shared, *self.settings.values(), *self.methods.values(), *by_setting)))
 
+    @property
+    def has_problem(self) -> bool:
+        """Whether the option `problem` is given."""
+        is_given = any(level.get("problem") is not None for level in (self.shared, *self.settings.values()))
+        return is_given and "problem" not in self.claimed
+
 
 def design(methods: Any, settings: Mapping[str, Any] | None, shared: Values) -> Design:
     """Finds the methods and labels the settings; an `epsilon` that no method takes adds DP-FedAvg."""

@@ -65,7 +65,9 @@ def is_of_jfed(function: Any) -> bool:
 
 def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     """A value that the kit takes, refused if it is of another type; 1e3 is a whole number too."""
-    is_name = name in ("aggregator", "metrics") and isinstance(value, str)
+    is_name = name in ("aggregator", "metrics", "compressor") and isinstance(value, str)
+    if name in ("uplink", "compressor") and isinstance(value, int | float):
+        raise ValueError(f"compare({name}={value}): it must be a compressor. Give a name, such as top_k:0.01.")
     if name in _OBJECTS and isinstance(value, str | int | float) and not is_name:
         raise ValueError(
             f"compare({name}={value!r}): it must be a function or an object of jfed, which no word can stand for; "
@@ -104,7 +106,9 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
                 "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
             )
             raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
-        known = read | {*names("recipe", "model", "scenario"), "attack", "clock"} - {*names(help="")}
+        known = read | {*names("recipe", "model", "scenario"), "attack", "clock", "problem", "downlink"} - {
+            *names(help="")
+        }
         known |= {*names("call"), "epsilon"} if is_shared else set()
         if isinstance(given[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}

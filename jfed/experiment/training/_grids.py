@@ -22,13 +22,14 @@ from jfed.core import Algorithm, Population, Tree
 from jfed.experiment._released import _format1
 from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial
 from jfed.experiment.folder import _folder
+from jfed.experiment.plan import _problem
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
 from jfed.experiment.training._beginning import with_own_memory
 from jfed.experiment.training._training import Goal
 from jfed.report._cells import final_summary, seed_folder
 from jfed.report._folder import _plain
-from jfed.report._numbers import best_index, diverged, ending
+from jfed.report._numbers import best_index, diverged, ending, reached
 from jfed.report.comparison import Grid, read_grid
 from jfed.run import client_state, iterate
 
@@ -69,7 +70,7 @@ def _as_given(chosen: Values, lists: Lists) -> Values:
 def best_on_validation(cell: Cell, goal: Goal) -> Values:
     """Runs all combinations of `tune`, and returns the best."""
     population, validation = cell.clients.for_tuning()
-    every = cell.every if goal.last != 1 and cell.rounds % cell.every == 0 else cell.rounds
+    every = cell.every if (goal.last != 1 or cell.problem) and cell.rounds % cell.every == 0 else cell.rounds
     grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
     best = _best(grid, cell, goal, lambda: (population, validation))
     if best is None:
@@ -186,7 +187,12 @@ def _best(
                 f"compare(metric={goal.metric!r}): training lowers it, and nothing says whether less of it is better; "
                 "give order=min if it is, or order=max."
             )
-    return best_index(grid.curves, goal.metric, goal.order or max, goal.last)
+    best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
+    if cell.problem is None or goal.order is not min:
+        return best
+    curves, rounds = grid.curves[goal.metric].max(1), grid.rounds.tolist()
+    solving = np.flatnonzero(curves[:, -1] <= _problem.SOLVED).tolist()
+    return min(solving, key=lambda i: reached(rounds, curves[i], _problem.SOLVED, order=min) or 0, default=best)
 
 
 def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, place: str, **options: Any) -> Grid:

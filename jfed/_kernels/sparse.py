@@ -1,0 +1,104 @@
+"""Multiplies chosen rows of a sparse matrix with a vector, in a time that follows their nonzeros.
+
+Under `vmap`, vectors that meet the same rows lie side by side, so a grid of step sizes reads the matrix once.
+
+Notation: E rows and D columns with Z nonzeros; G groups of B chosen rows, each with S vectors.
+"""
+
+import functools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
+
+from jfed import _axis, _kernels
+
+_OCTET = 8  # as in sparse.h
+_SLOTS = 16  # nonzeros of each row that XLA's operations take at once
+
+
+class Matrix(NamedTuple):
+    """A constant matrix in CSR form, whose columns must be in range."""
+
+    starts: np.ndarray  # [E + 1] int32
+    columns: np.ndarray  # [Z] int32
+    values: np.ndarray  # [Z]
+
+
+def product(matrix: Matrix, rows: jax.Array, x: jax.Array) -> jax.Array:
+    """`matrix[rows] @ x` for rows [B] and x [D]; it can be differentiated by x."""
+    rows = jnp.clip(rows, 0, len(matrix.starts) - 2).astype(jnp.int32)
+    arrays = jnp.asarray(matrix.starts), jnp.asarray(matrix.columns), jnp.asarray(matrix.values, x.dtype)
+    operands = _axis.vary_alike(x[None, :, None], rows[None], *arrays)
+    return _primitive.bind(*operands, width=len(x), transposed=False)[0, :, 0]
+
+
+def _type_of_result(x: Any, rows: Any, *matrix: Any, width: int, transposed: bool) -> Any:
+    return x.update(shape=(x.shape[0], width if transposed else rows.shape[1], x.shape[2]), weak_type=False)
+
+
+def _by_kernel(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool) -> jax.Array:
+    groups, _, vectors = x.shape
+    if vectors > 1:
+        x = jnp.pad(x, ((0, 0), (0, 0), (0, -vectors % _OCTET)))
+    shape = jax.ShapeDtypeStruct((groups, width if transposed else rows.shape[1], x.shape[2]), x.dtype)
+    return _kernels.call("sparse_rows", shape, [transposed], x, rows, *matrix)[..., :vectors]
+
+
+def _by_xla(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool) -> jax.Array:
+    starts, columns, values = matrix
+    first, end = starts[rows][..., None], starts[rows + 1][..., None]
+    group = jnp.arange(len(x))[:, None, None]
+
+    def add_slots(number: jax.Array, total: jax.Array) -> jax.Array:
+        entry = first + number * _SLOTS + jnp.arange(_SLOTS)[None, None]
+        column, value = jnp.where(entry < end, columns[entry], width), values[entry][..., None]
+        if transposed:
+            return total.at[group, column].add(value * x[:, :, None], mode="drop")
+        return total + jnp.sum(value * x.at[group, column].get(mode="fill", fill_value=0), 2)
+
+    zeros = jnp.zeros((len(x), width if transposed else rows.shape[1], x.shape[2]), x.dtype)
+    return jax.lax.fori_loop(0, -(-jnp.max(end - first) // _SLOTS), add_slots, _axis.vary_alike(zeros, x)[0])
+
+
+def _under_vmap(operands: Sequence[jax.Array], axes: Sequence[Any], **static: Any) -> tuple[jax.Array, int]:
+    (x, rows, *matrix), (of_x, of_rows, *of_matrix) = operands, axes
+    size = next(array.shape[axis] for array, axis in zip(operands, axes, strict=True) if axis is not None)
+    # `lax.cond` with a batched condition copies even constants.
+    matrix = [one if axis is None else jnp.take(one, 0, axis) for one, axis in zip(matrix, of_matrix, strict=True)]
+    x = batching.bdim_at_front(x, of_x, size)
+    if of_rows is None:
+        found = _primitive.bind(jax.lax.collapse(jnp.moveaxis(x, 0, 3), 2), rows, *matrix, **static)
+        return found.reshape(*found.shape[:2], -1, size), 3
+    x, rows = (jax.lax.collapse(array, 0, 2) for array in (x, jnp.moveaxis(rows, of_rows, 0)))
+    found = _primitive.bind(x, rows, *matrix, **static)
+    return found.reshape(size, -1, *found.shape[1:]), 0
+
+
+def _transpose(cotangent: Any, x: Any, *others: jax.Array, width: int, transposed: bool) -> list:
+    pulled = _primitive.bind(ad.instantiate_zeros(cotangent), *others, width=width, transposed=not transposed)
+    return [pulled, *(None for _ in others)]
+
+
+@functools.partial(jax.jit, static_argnames=("width", "transposed"))
+def _compiled(*operands: jax.Array, **static: Any) -> jax.Array:
+    return _primitive.bind(*operands, **static)
+
+
+def _eagerly(*operands: jax.Array, **static: Any) -> jax.Array:
+    with jax.disable_jit(False):
+        return _compiled(*operands, **static)
+
+
+_primitive = Primitive("sparse_rows")
+_primitive.def_impl(_eagerly)
+_primitive.def_abstract_eval(_type_of_result)
+mlir.register_lowering(_primitive, mlir.lower_fun(_by_xla, multiple_results=False))
+mlir.register_lowering(_primitive, _kernels.lowering(_by_kernel, _by_xla), "cpu")
+batching.primitive_batchers[_primitive] = _under_vmap
+ad.defjvp(_primitive, lambda tangent, x, *others, **static: _primitive.bind(tangent, *others, **static), *[None] * 4)
+ad.primitive_transposes[_primitive] = _transpose

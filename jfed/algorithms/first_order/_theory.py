@@ -1,0 +1,108 @@
+"""What the first-order methods share: their declaration, their step size, and the constants of their compressors."""
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jfed import _validate, compress, declare, messages, tree
+from jfed.algorithms.builder import Server
+from jfed.compress.words import link_of
+from jfed.core import Tree
+from jfed.problems import Constants
+
+StepSize = float | jax.Array | Literal["theory"]
+Compressor = optax.GradientTransformation | str | None
+
+
+def declared(name: str, paper: str, *, needs_all: bool = False, **usual: Any) -> Callable:
+    """Declares a method on gradients whose theorem, or with `needs_all` the method itself, takes all clients."""
+
+    def check(cohort: int | None, num_clients: int, step_size: StepSize) -> None:
+        if cohort in (None, num_clients):
+            return
+        if needs_all:
+            raise ValueError(f"compare(cohort={cohort}): {name} needs all clients in each round. Give cohort=None.")
+        if isinstance(step_size, str):
+            what = f"compare(cohort={cohort}): the step size of {name} is that of its theorem for all clients"
+            messages.warn(messages.Notice, what, "Tune step_multiple, also below 1")
+
+    usual = {"step_size": "theory"} | usual
+    return declare.method(name, paper=paper, usual=usual, check=check, gradients=True)
+
+
+def step_size_of(
+    where: str, given: StepSize, multiple: Any, constants: Constants | None, theorem: Callable[[Constants, Tree], float]
+) -> Callable[[Tree], Any]:
+    """Checks a step size, and returns it as a function of the model, whose shapes decide a compressor's constants."""
+    _validate.positive(where, "step_multiple", multiple, "papers try 1, 2, 4, ...")
+    if not isinstance(given, str):
+        _validate.positive(where, "step_size", given, "0.1 is a good start")
+        return lambda params: multiple * given
+    if given != "theory":
+        raise ValueError(f"{where}(step_size={given!r}): give a number or 'theory'; step_multiple multiplies it.")
+    if constants is None:
+        raise ValueError(
+            f"{where}(step_size='theory'): it needs the constants of a problem. Give a number, such as step_size=0.1; "
+            "or constants=problem.constants, which compare does with problem='logistic'."
+        )
+    return lambda params: multiple * theorem(constants, params)
+
+
+def check_probability(where: str, probability: Any) -> None:
+    """Raises a `ValueError` unless it is None or lies in (0, 1]."""
+    if probability is not None:
+        _validate.within(where, "probability", probability, 1e-6, 1, "0.1 is a good start")
+
+
+def compressor(where: str, given: Compressor, num_clients: int | None) -> optax.GradientTransformation:
+    """The transform that `uplink` is or names."""
+    return link_of(where, "uplink", "none" if given is None else given, num_clients=num_clients)
+
+
+def unbiased(where: str, uplink: Compressor, params: Tree, senders: int = 1) -> tuple[float, float]:
+    """Omega, and the same factor for the mean of all senders, which is omega / n if they draw independently."""
+    known = compress.constants(uplink, params)
+    if known.omega is None:
+        raise ValueError(
+            f"{where}(uplink=...): it needs an unbiased compressor with a known omega. Give it one of its own, as in "
+            f"{where}:uplink=rand_k:0.1, or take ef21."
+        )
+    return known.omega, known.of_mean(senders)[0]
+
+
+def contraction(where: str, link: Compressor, params: Tree) -> float:
+    """The delta of a compressor, which is first divided by 1 + omega if it is unbiased."""
+    known = compress.constants(link, params)
+    if known.omega is not None:
+        return 1 / (1 + known.omega)
+    if known.delta is None:
+        raise ValueError(f"{where}(step_size='theory'): its compressor has no known delta. Give a number, such as 0.1.")
+    return known.delta
+
+
+def of_estimator(constants: Constants, variance: Any, rate: Any) -> Any:
+    """The step size for a gradient estimate whose squared error G obeys G' <= (1 - rate) G + variance |step|^2.
+
+    EF21 and MARINA are such (Richtarik et al. 2022, arXiv:2202.00998). With mu > 0 it gives the rate 1 - step mu.
+    """
+    if constants.mu == 0:
+        return 1 / (constants.L + (variance / rate) ** 0.5)
+    return jnp.minimum(1 / (constants.L + (2 * variance / rate) ** 0.5), rate / (2 * constants.mu))
+
+
+def zeros(params: Tree) -> Tree:
+    """The first shift or estimate, in float32 or better."""
+    return tree.zeros(tree.wide(params))
+
+
+def tracked(total: Tree, mean: Tree, server: Server, num_clients: int, rate: Any = 1.0) -> Tree:
+    """The mean of all clients' states after those that report have added `rate` times their messages."""
+    return optax.tree.add_scale(total, rate * server.reports.astype(float) / num_clients, mean)
+
+
+def stepped(params: Tree, step_size: Any, direction: Tree, state: Tree) -> tuple[Tree, Tree, dict]:
+    """The result of an `update` that descends a direction, and shows its step size."""
+    return optax.tree.add_scale(params, -step_size, direction), state, {"step_size": step_size}
