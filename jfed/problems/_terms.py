@@ -19,13 +19,8 @@ class Term(NamedTuple):
 
 @jax.custom_jvp
 def _softplus(z: jax.Array) -> jax.Array:
-    """log(1 + e^z), by the series of 2 artanh: XLA's logarithm of float64 would take longer than a whole gradient."""
-    small = jnp.exp(-jnp.abs(z))
-    ratio = small / (2 + small)  # at most 1/3
-    series = jnp.zeros_like(ratio)
-    for odd in range(33, 0, -2):
-        series = series * ratio**2 + 1 / odd
-    return jnp.maximum(z, 0) + 2 * ratio * series
+    """log(1 + e^z), whose derivative does not need it: the logarithm would take as long as the rest of a round."""
+    return jnp.logaddexp(z, 0)
 
 
 _softplus.defjvps(lambda tangent, value, z: tangent * jax.nn.sigmoid(z))

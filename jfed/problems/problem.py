@@ -70,13 +70,14 @@ class Problem(NamedTuple):
         return jnp.sum(weights_of(self.population) * self.loss(x, examples, None))
 
     def evaluate(self, x: jax.Array, population: Population | None = None) -> dict[str, jax.Array]:
-        """The `suboptimality` f(x) - f*, the `squared_gradient_norm` and, if mu > 0, the `squared_distance` to x*.
+        """Returns `loss` f(x), `suboptimality` f(x) - f*, `squared_gradient_norm` and, if mu > 0, `squared_distance`.
 
         A suboptimality within the rounding error of f* is reported as that error, for logarithmic axes.
         """
         value, gradient = jax.value_and_grad(self.value)(x, population)
         gap, rounding = value - self.minimum, 8 * jnp.finfo(value.dtype).eps * abs(self.minimum)
         found = {
+            "loss": value,
             "suboptimality": jnp.maximum(gap, rounding) if self.constants.convex else gap,
             "squared_gradient_norm": jnp.sum(gradient**2),
         }

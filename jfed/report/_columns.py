@@ -57,6 +57,8 @@ def label_of(result: "Comparison", name: str) -> tuple[str, float]:
 
 
 def _label_of_metric(result: "Comparison", name: str) -> tuple[str, float]:
+    if name == "loss" and _has_problem(result):
+        return "f(x)", 1.0
     words = OF_PROBLEMS[name] if is_logarithmic(result, name) else name.replace("_", " ")
     if not name.endswith("accuracy") and not (name in OF_ATTACKS and _has_threat(result)):
         return _LABELS.get(name, (words, 1.0))

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import declare, models, sampling
+from jfed.clients import vectorised
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Sampler, Tree
 from jfed.experiment import registry
 from jfed.experiment.options import OPTIONS, names
@@ -20,6 +21,7 @@ from jfed.problems import Problem
 SOLVED = 1e-12
 """Runs that reach this value all end in rounding errors, so tuning takes the one that reaches it first."""
 
+_AT_ONCE = 2**21  # examples, and parameters, of all clients that compute side by side
 _FIXED = "a problem is one fixed objective, without a test set. Leave it out."
 _DECIDED = ("model", "loss", "test", "validation", "metrics", "precision", "remat", "augment", "weight_decay")
 _OF_DATA = ("problem", "partition", "num_clients", "standardise", "standardize")
@@ -90,6 +92,8 @@ def usual(problem: Problem, given: Values) -> Values:
             "compare(problem=...): pooled examples make another objective. Take compressed_gd, which is GD."
         )
     found = {"constants": problem.constants, "cohort": None, "sampler": _equally, "chunk_size": largest}
+    if max(largest, len(problem.optimum)) * len(problem.population.size) <= _AT_ONCE:
+        found["client_map"] = vectorised()
     found["every"] = max(1, given["rounds"] // 100)
     if not declared.gradients:
         rate = declare.Derived(
@@ -100,12 +104,16 @@ def usual(problem: Problem, given: Values) -> Values:
 
 
 def counting(algorithm: Algorithm, num_clients: int) -> Algorithm:
-    """Adds a client's mean `gradient_calls` to the metrics of a round: each local step is one call."""
+    """Adds a client's mean `gradient_calls` to the metrics of a round: each local step is one call.
+
+    It leaves out the training loss, which is then not computed; the evaluation has f(x).
+    """
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         state, metrics = algorithm.round(state, cohort, key)
+        kept = {name: x for name, x in metrics.items() if name != "loss"}
         steps = metrics.get("steps", jnp.sum(cohort.steps))
-        return state, {"gradient_calls": jnp.asarray(steps, float) / num_clients} | metrics
+        return state, {"gradient_calls": jnp.asarray(steps, float) / num_clients} | kept
 
     return algorithm._replace(round=round_fn)
 
