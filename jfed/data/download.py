@@ -30,7 +30,7 @@ class Source(NamedTuple):
 
     url: str
     algorithm: str  # "sha256" or "md5"
-    checksum: str  # in hexadecimal
+    checksum: str | None  # in hexadecimal; None if none is known, and the caller checks the content
     unpacked: bool = False  # whether the checksum is that of the gzip file's content
     others: tuple[str, ...] = ()  # addresses of the same file, tried in turn if `url` fails
 
@@ -65,7 +65,7 @@ def _fetch(url: str, source: Source, target: Path) -> None:
                     digest.update(inflate.decompress(block) if inflate else block)
         except zlib.error as error:
             raise ValueError(f"{url}: the download is not a gzip file ({error}); try again later.") from error
-        if digest.hexdigest() != source.checksum:
+        if source.checksum is not None and digest.hexdigest() != source.checksum:
             raise ValueError(
                 f"{url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}; "
                 "nothing was kept. Try again later, or place a good copy yourself."
@@ -89,6 +89,8 @@ def _blocks(url: str) -> Iterator[bytes]:
                     reported, left = now, (total - done) * (now - start) / done
                     line = f"  {done / 1e6:.1f} MB" + (f", {left:.0f} s left" if total else "")
                     print(line, file=sys.stderr, flush=True)
+            if done < total:
+                raise ConnectionError(f"it ended after {done} of {total} bytes")
     except (OSError, http.client.HTTPException) as error:  # URLError and timeouts are OSErrors
         raise ConnectionError(f"{url}: cannot be fetched ({error}); try again later, or fetch it by hand.") from error
 

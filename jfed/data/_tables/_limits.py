@@ -15,6 +15,8 @@ COLUMNS = 1_000_000
 ROWS = 100_000_000
 OBJECTS = 50_000_000  # rows times columns of JSON and Excel files, whose cells are Python objects
 VALUES = 2**32  # in the array that a reader returns
+SPARSE_INDEX = 2**28  # of a feature in a LIBSVM file; a linear model of that size takes 1 GiB
+SPARSE_VALUES = 2**31 - 1  # that a LIBSVM file stores, which int32 must count
 NESTING = 100  # levels of lists and objects in a cell
 
 
