@@ -99,14 +99,16 @@ def main() -> None:
     options = parser.parse_args()
     (x, y), rounds = (drawn(4, 10), 2) if options.smoke else (drawn(100, 325), options.rounds)
     signed, method, few = x * y[..., None], options.method, max(1, round(options.share * rounds))
-    np.testing.assert_allclose(*(vectorised(signed, "diana", 2, is_sparse=yes) for yes in (True, False)), atol=1e-12)
+    np.testing.assert_allclose(
+        vectorised(signed, "diana", 2), vectorised(signed, "diana", 2, is_sparse=True), atol=1e-12
+    )
     times = {
         "jfed": seconds(lambda: with_jfed(x, y, method, rounds)),
         "numpy, a loop over clients": rounds / few * seconds(lambda: with_loop(signed, method, few)),
         "numpy, vectorised": rounds / few * seconds(lambda: vectorised(signed, method, few)),
         "scipy.sparse, vectorised": rounds / few * seconds(lambda: vectorised(signed, method, few, is_sparse=True)),
     }
-    rows = [{"by": name, "seconds": took, "over jfed": took / times["jfed"]} for name, took in times.items()]
+    rows: list = [{"by": name, "seconds": took, "over jfed": took / times["jfed"]} for name, took in times.items()]
     print(report.table(f"{method}, {rounds} rounds, 16 step sizes", rows))
 
 

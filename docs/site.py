@@ -35,6 +35,7 @@ GUIDES = (
         "texts",
         "pretrained",
         "compression",
+        "optimisation",
         "privacy",
         "attacks",
         "decentralised",

@@ -9,7 +9,7 @@ import optax
 import problem
 from problem import cohort_of
 
-from jfed import algorithms, availability, compress, ledger, local, models, privacy, tree, vertical
+from jfed import algorithms, availability, compress, ledger, local, models, privacy, problems, tree, vertical
 from jfed.algorithms import (
     Kind,
     afl,
@@ -254,6 +254,10 @@ def on_net(make, *model, **given):
     return ON_NET, functools.partial(made, **given)
 
 
+def first_order(make, **given):
+    return local.gradient(problem.loss, chunk_size=5), functools.partial(make, num_clients=12, step_size=0.1, **given)
+
+
 def of_a_user(work, model, **options):
     """A method that the kit does not have: a penalty on features, a memory, and a server with a state."""
 
@@ -325,6 +329,14 @@ METHODS = {
     "fedewc": on_net(algorithms.fedewc, problem.NET, stages=TASKS, num_clients=12),
     "retrain": (WORK, functools.partial(algorithms.retrain, stages=LEAVING)),
     "gradient_ascent": (WORK, functools.partial(algorithms.gradient_ascent, stages=LEAVING)),
+    "compressed_gd": first_order(algorithms.compressed_gd, uplink="top_k:2+error_feedback"),
+    "diana": first_order(algorithms.diana, uplink="rand_k:2"),
+    "adiana": first_order(algorithms.adiana, uplink="rand_k:2", constants=problems.Constants(1.0, np.ones(12), 0.1)),
+    "marina": first_order(algorithms.marina, uplink="perm_k"),
+    "dasha": first_order(algorithms.dasha, uplink="rand_k:0.9"),
+    "ef21": first_order(algorithms.ef21, uplink="top_k:2"),
+    "ef21_p": first_order(algorithms.ef21_p, uplink="rand_k:2", downlink="top_k:2"),
+    "scaffnew": first_order(algorithms.scaffnew, probability=0.3),
     "fedosd": (WORK, functools.partial(algorithms.fedosd, stages=LEAVING)),
     "fedsr": on_net(algorithms.fedsr, problem.NET, num_clients=12),
     "fed_ga": on_net(algorithms.fed_ga, problem.NET, rounds=4, num_clients=12),

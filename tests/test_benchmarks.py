@@ -141,3 +141,8 @@ def test_a_converted_module_is_timed_and_compared():
 
 def test_the_auc_is_timed_beside_an_equal_one():
     assert abs(float(smoke("scoring.py").split()[-1])) < 1e-5
+
+
+@pytest.mark.slow
+def test_the_grid_of_step_sizes_is_timed_beside_numpy():
+    assert float(smoke("optimisation.py").split()[-1]) > 0

@@ -87,6 +87,14 @@ class TestSettings:
         assert np.all(page.result.by_task("ours")[0, :, 0] > [0.7, 0.05])
 
 
+class TestOptimisation:
+    PAGE = "optimisation"
+
+    def test_the_method_converges_with_the_bits_of_top_2(self, page):
+        assert page.result.final("ours") < 1e-10 and page.result.final("ours", metric="bits_up") == 500 * 144
+        assert page.result.final("ours", metric="loss") == pytest.approx(page.problem.minimum)
+
+
 class TestCompression:
     PAGE = "compression"
 

@@ -18,7 +18,7 @@ from jfed._storage import _files
 from jfed.core import Population, Tree
 from jfed.experiment.cell import Made
 from jfed.experiment.folder import _folder
-from jfed.experiment.plan import _models
+from jfed.experiment.plan import _models, _problem
 from jfed.report._cells import key_of, seed_folder
 
 FILE = "models.npz"
@@ -86,6 +86,8 @@ def load_model(
     if not path.exists() or held is None or held.blueprint is None:
         cure = "resume the comparison with keep_models=True, or --keep-models"
         raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept; {cure}.")
+    if model is None and "problem" in plans[method, setting].facts:
+        model = _problem.model_of(held.config["dimension"])
     if held.blueprint.name is None and model is None:
         raise ValueError("load_model(model=None): the comparison was given no name of a model; pass that model.")
     built = _models.built(held.blueprint, model)

@@ -134,6 +134,8 @@ def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     followed = None if protocol is None else protocols.named(protocol)
     shared = {"model": model, "test": None, "rounds": OPTIONS["rounds"].default, "tune": {}, "grid": {}}
     design, options = _design.with_options(_design.design([method], None, shared | values), {}, of_reader)
+    if design.has_problem:
+        raise ValueError("profile(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
     examples = _following.read(followed, train, values.get("test"), options)
     if examples.test is None:  # a round tests nothing
         examples = examples._replace(test=examples.train)

@@ -69,7 +69,7 @@ KINDS = {
     "data": Kind(
         (data,),
         "fashion_small fashion_mnist mnist mnist_by_writer emnist femnist cifar10 cifar100 svhn tiny_imagenet "
-        "rotated_mnist shakespeare heart adult synthetic:alpha=1,beta=1 synthetic_iid",
+        "rotated_mnist shakespeare heart adult libsvm:a9a synthetic:alpha=1,beta=1 synthetic_iid",
         "key download",
     ),
     "partition": Kind(

@@ -147,6 +147,8 @@ def _style(axes: Any, title: str, xlabel: str, ylabel: str) -> None:
         if axis.get_scale() == "linear":
             is_count = axis is axes.xaxis and all(np.all(np.mod(line.get_xdata(), 1) == 0) for line in axes.lines)
             axis.set_major_locator(ticker.MaxNLocator("auto", steps=[1, 2, 5, 10], integer=is_count))  # no round 2.5
+            axis.get_major_formatter().set_powerlimits((-5, 5))  # longer numbers would touch
+            axis.get_offset_text().set_fontsize(7)
         elif high < 300 * low:  # too few powers of ten
             axis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5) if high > 5 * low else range(1, 10)))
             axis.set_major_formatter("{x:g}")

@@ -139,7 +139,8 @@ def _problem(name: str, clients: Population, a: Any, y: np.ndarray, fit: Term, p
     def loss(x: jax.Array, batch: Tree, key: jax.Array | None = None) -> jax.Array:
         return fit.in_jax(predictions(x, batch), batch["y"]) + factor * jnp.sum(penalty.in_jax(x))
 
-    population = Population(inputs | {"y": y}, np.asarray(clients.start, np.int32), np.asarray(clients.size, np.int32))
+    places: list[Any] = [np.asarray(x, np.int32) for x in (clients.start, clients.size)]
+    population = Population(inputs | {"y": y}, *places)
     optimum, minimum = _solve.minimised(a, y, weights, fit, penalty, factor)
     return Problem(
         f"{name} of {factor:.4g}", population, _marks.add(loss, independent=True), constants, optimum, minimum

@@ -20,6 +20,11 @@ def ending(curves: np.ndarray, last: float) -> np.ndarray:
     return curves[..., -max(int(last if last >= 1 else last * curves.shape[-1]), 1) :].mean(-1)
 
 
+def logarithm(values: Any) -> Any:
+    """That of errors, which stays finite at 0 and below."""
+    return np.log(np.maximum(values, np.finfo(float).tiny))
+
+
 def diverged(curves: Mapping[str, Any]) -> np.ndarray:
     """Whether each run has diverged, from its curves by name: [..., P] -> [...].
 

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from jfed._terminal import escape_controls
+from jfed.report._columns import OF_PROBLEMS
 from jfed.report._orders import OF_ATTACKS
 from jfed.report._page_runs import Entry, Series, by_client
 
@@ -23,13 +24,14 @@ _WORDS = {
     "seconds": "wall time with compilation",
     "simulated_seconds": "simulated time",
     "joules": "energy",
+    "gradient_calls": "gradient calls of a client",
 }
 _UNITS = {  # by a word in the name of a column: each unit with its size
     "bytes": (("B", 1.0), ("kB", 1e3), ("MB", 1e6), ("GB", 1e9), ("TB", 1e12)),
     "seconds": (("s", 1.0), ("min", 60.0), ("h", 3600.0)),
     "joules": (("J", 1.0), ("kJ", 1e3), ("MJ", 1e6)),
 }
-_AXES = ("bytes_up", "bytes_down", "seconds", "simulated_seconds", "joules")
+_AXES = ("bytes_up", "bytes_down", "seconds", "simulated_seconds", "joules", "gradient_calls")
 
 
 def words(name: str) -> str:
@@ -84,7 +86,8 @@ def charts(entries: Sequence[Entry], metric: str | None) -> dict[str, list]:
             curves = [curve(i, name) for i, entry in group.items() if name in entry.series]
             if len({y for one in curves for y in one["y"]}) > 1 or (curves and name == metric):
                 targets = {e.target for e in group.values() if e.target is not None and name == metric}
-                chart = {"title": words(name), "unit": units[name][0], "setting": setting, "curves": curves}
+                chart: Chart = {"title": words(name), "unit": units[name][0], "setting": setting, "curves": curves}
+                chart |= {"log": True} if name in OF_PROBLEMS else {}
                 found[_section(name)].append(chart | {"targets": _listed(units[name][1] * np.array(sorted(targets)))})
     for setting, group in settings.items():
         accuracy = _quantiles(group, "accuracy_by_client.csv", "accuracy", "accuracy of clients")
@@ -98,7 +101,11 @@ def charts(entries: Sequence[Entry], metric: str | None) -> dict[str, list]:
 
 
 def _section(name: str) -> str:
-    is_cost = name.split("_")[0] in ("bytes", "seconds", "joules") or name in ("simulated_seconds", "paid")
+    is_cost = name.split("_")[0] in ("bytes", "seconds", "joules") or name in (
+        "simulated_seconds",
+        "paid",
+        "gradient_calls",
+    )
     return "costs" if is_cost else "counts" if name in _COUNTS else "curves"
 
 
@@ -107,7 +114,7 @@ def _axes(series: dict[str, Series], rounds: np.ndarray, units: dict[str, tuple[
     found = {"round": [int(t) for t in rounds]}
     for name in (name for name in _AXES if name in series):
         if np.isfinite(values := np.interp(rounds, series[name].rounds, series[name].mean)).all():
-            found[f"{words(name)}, {units[name][0]}"] = _listed(units[name][1] * values)
+            found[f"{words(name)}, {units[name][0]}".rstrip(", ")] = _listed(units[name][1] * values)
     return found
 
 

@@ -4,6 +4,7 @@ Every result, also that of the page, is computed here. Notation: K seeds, P eval
 """
 
 import dataclasses
+import json
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -31,7 +32,7 @@ from jfed.report._cells import (
 )
 from jfed.report._columns import having, keys_of, label_of
 from jfed.report._folder import Run
-from jfed.report._numbers import ending, order_of, reached, spread
+from jfed.report._numbers import ending, logarithm, order_of, reached, spread
 
 _ORDERS = {"min": min, "max": max}
 
@@ -210,7 +211,7 @@ class Comparison:
     def to_target(self, method: str, setting: str = "", *, cost: str = "round") -> np.ndarray:
         """The rounds, or a `cost` such as `"bytes_up"`, until each seed reaches the target, [K]; NaN if it does not.
 
-        Curves are interpolated as in `report.reached`, and end where a seed diverges.
+        Curves are interpolated as in `report.reached`, a problem's by their logarithm, and end where a seed diverges.
 
         Args:
           method: the name of a method.
@@ -223,8 +224,12 @@ class Comparison:
         cell = self.cell(method, setting)
         if cell.target is None:
             raise ValueError("to_target: the comparison has no target; give one, as in compare(..., target=0.8).")
-        curves = zip(column_of(cell, cost), until_divergence(cell, self.metric), strict=True)
-        return np.array([reached(at, values, cell.target, order=self.order()) for at, values in curves], float)
+        (costs, values), target = self._from_start(cell, cost, self.metric), cell.target
+        if _columns.is_logarithmic(self, self.metric):
+            values, target = logarithm(values), logarithm(target)
+        return np.array(
+            [reached(at, own, target, order=self.order()) for at, own in zip(costs, values, strict=True)], float
+        )
 
     def figure(
         self,
@@ -341,9 +346,19 @@ class Comparison:
             self.cell(mistaken, setting)  # which raises an error with the choices
         return [cell for method in here for cell in cells if key_of(cell) == (method, setting)]
 
+    def _from_start(self, cell: Cell, x: str, metric: str) -> tuple[np.ndarray, np.ndarray]:
+        """Two curves [K, P]; on a problem they begin before the first round."""
+        at, values = column_of(cell, x), until_divergence(cell, metric)
+        facts = next((plan.facts for plan in self.plans if key_of(plan) == key_of(cell)), {})
+        start = json.loads(facts.get("at_start", "{}"))
+        if metric not in start or not is_cost(x):
+            return at, values
+        return np.insert(at, 0, 0, 1), np.insert(values, 0, start[metric], 1)
+
     def _panel(self, cells: list[Cell], metric: str, x: str) -> plot.Panel:
         per_x, per_y = label_of(self, x)[1], label_of(self, metric)[1]
-        curves = {c.method: (per_x * column_of(c, x).mean(0), per_y * until_divergence(c, metric)) for c in cells}
+        curves = {cell.method: self._from_start(cell, x, metric) for cell in cells}
+        curves = {method: (per_x * at.mean(0), per_y * values) for method, (at, values) in curves.items()}
         if any(len(at) != values.shape[1] for at, values in curves.values()):
             raise ValueError(
                 f"figure(metric={metric!r}, x={x!r}): one of them was recorded only at the end of a run; show it with "

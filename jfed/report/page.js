@@ -6,7 +6,8 @@
   const CLASSES = `4e79a7 f28e2b e15759 76b7b2 59a14f edc948 b07aa1 ff9da7 9c755f bab0ac
     a0cbe8 ffbe7d 8cd17d b6992d 499894 d37295 d4a6c8 79706e d7b5a6 2f4b7c`.split(/\s+/).map((hex) => `#${hex}`);
   // The controls outlive a reload in the tab's history, which a file on disk may use too.
-  const state = { axis: "round", smooth: 0, logX: false, logY: false, shares: false, hidden: [], ...history.state };
+  const logY = Boolean(data.curves[0]?.log);
+  const state = { axis: "round", smooth: 0, logX: false, logY, shares: false, hidden: [], ...history.state };
   if (JSON.stringify(state.names) !== JSON.stringify(data.runs.map((run) => run.name))) state.hidden = [];
   state.names = data.runs.map((run) => run.name);
   const drawings = [];

@@ -53,6 +53,12 @@ def packed(d, b):
     return math.ceil(d * b / group) * group // 8
 
 
+def few(k, shape):
+    """Values with plain indices."""
+    d = math.prod(shape)
+    return min(k, d) * (FLOAT + (1 if d <= 256 else 2))
+
+
 def groups(shape, per):
     """How many parts of an array have statistics of their own."""
     d = math.prod(shape)
@@ -238,6 +244,14 @@ COMPRESSORS = {
     "threshold": Row(
         lambda: compress.threshold(0.5, capacity=0.2), lambda shape: sparse(0.2, math.prod(shape)), scales=False
     ),
+    "top_k, a few": Row(lambda: compress.top_k(k=3), lambda shape: few(3, shape), delta=lambda x: 3 / D),
+    "rand_k": Row(
+        lambda: compress.rand_k(k=4),
+        lambda shape: few(4, shape),
+        omega=lambda x: D / 4 - 1,
+        needs=("key",),
+        sees_all=False,
+    ),
     "random_k": Row(
         lambda: compress.random_k(0.3),
         lambda shape: FLOAT * kept(0.3, math.prod(shape)) + SEED,
@@ -306,11 +320,12 @@ COMPRESSORS = {
 }
 
 OF_WHOLE_ARRAYS = ["top_k, bitmap", "top_k, indices", "top_k, quantized", "threshold", "ternary", "over_tree"]
-OF_WHOLE_ARRAYS += ["random_k", "random_k, unscaled", "count_sketch", "power_sgd"]
+OF_WHOLE_ARRAYS += ["random_k", "random_k, unscaled", "count_sketch", "power_sgd", "rand_k", "top_k, a few"]
 OF_WHOLE_ARRAYS += ["drive", "eden, 2 bits"]  # whose blocks are as large as the arrays here
 
 # What is no compressor of an array by itself, or has its laws in a file of its own.
-ELSEWHERE = {"majority_vote", "prune", "frozen_zeros", "nonzeros", "fetch_sgd", "one_bit_adam"}
+ELSEWHERE = {"named", "perm_k"}
+ELSEWHERE |= {"majority_vote", "prune", "frozen_zeros", "nonzeros", "fetch_sgd", "one_bit_adam"}
 ELSEWHERE |= {"error_feedback", "ef21", "ef21_server", "momentum_correction", "post_compression_momentum"}
 ELSEWHERE |= {"decoded", "undecoded", "seeded"}
 
@@ -363,6 +378,7 @@ FURTHER = {
     "over_tree",
 }
 FURTHER |= {"quantize, 1 bit", "random_k, unscaled", "eden, 2 bits", "drive", "rotate, quantized", "ternary", "sign"}
+FURTHER |= {"rand_k", "top_k, a few"}
 FURTHER |= {"float8_e5m2", "quantize, 3 bits a block", "threshold", "terngrad", "lloyd_max, 3 bits"}
 
 # One worker runs the tests of a group, so that it compiles each program once.

@@ -40,8 +40,11 @@ LOCAL |= {"fedproto": BODY | NORM, "fedgh": BODY | NORM, "fedpac": HEAD, "fedrod
 ALSO_GLOBAL = {"fedrod", "fedala"}
 """Methods that train a global version of the local parameters too."""
 
-GIVEN = {"cfl": {"max_above": 0.1}}
-"""Thresholds that depend on the model, and that the updates of one as small as NET would never reach."""
+GIVEN = {"cfl": {"max_above": 0.1}, "scaffnew": {"step_size": 0.1, "probability": 0.5, "cohort": None}}
+GIVEN |= dict.fromkeys(
+    ("compressed_gd", "diana", "marina", "dasha", "ef21", "ef21_p"), {"step_size": 0.2, "cohort": None}
+)
+"""Values that depend on the model: step sizes, and thresholds that one as small as NET would never reach."""
 
 NEEDS = {
     "feddf": "public",
@@ -58,6 +61,7 @@ NEEDS = {
     "decentralised": "step",
     **dict.fromkeys(("task_finetune", "fedlwf", "fedewc", "fedreplay"), "tasks=5"),
     **dict.fromkeys(("retrain", "gradient_ascent", "fedosd"), "forget=0"),
+    "adiana": "strongly convex problem",
 }
 """Methods that need objects of the user's, with words of their error."""
 

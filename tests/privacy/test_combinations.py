@@ -203,7 +203,7 @@ NEED_MORE = {
     *("hetlora", "flexlora", "flora, by rank", "fedex_lora, by rank", "scaffold on LoRA", "fedgen"),
     *("fedcm", "fedspeed", "feddc", "fedexp", "fedvarp", "ccvr", "hierarchical", "fedproto"),
     *("fedpac", "fedamp", "cfl", "heterofl", "fedrolex", "fedrolex, random units", "fedgh", "fed_ga", "fpl"),
-    "fedosd",
+    *("fedosd", "diana", "adiana", "marina", "dasha", "ef21", "ef21_p", "scaffnew"),
 }
 SUM = [name for name, (_, make) in METHODS.items() if "summed_as" not in getattr(make, "keywords", {})]
 

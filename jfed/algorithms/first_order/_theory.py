@@ -1,7 +1,7 @@
 """What the first-order methods share: their declaration, their step size, and the constants of their compressors."""
 
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +14,10 @@ from jfed.core import Tree
 from jfed.problems import Constants
 
 StepSize = float | jax.Array | Literal["theory"]
-Compressor = optax.GradientTransformation | str | None
+Compressor: TypeAlias = optax.GradientTransformation | str | None
+
+TRACKING: dict[str, Any] = {"equal_weights": True, "needs_mean": True}
+"""Arguments of `build` for a method that relies on the plain mean of the clients' states."""
 
 
 def declared(name: str, paper: str, *, needs_all: bool = False, **usual: Any) -> Callable:

@@ -106,4 +106,4 @@ def adiana(
 
     options |= {"down": down, "begin": lambda got, client: got}
     options |= {"state": first, "memory": _theory.zeros, "up": up, "update": update}
-    return build(work, name="adiana", gradients=2, equal_weights=True, num_clients=num_clients, **options)
+    return build(work, name="adiana", gradients=2, num_clients=num_clients, **_theory.TRACKING, **options)

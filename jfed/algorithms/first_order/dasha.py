@@ -78,4 +78,4 @@ def dasha(
         return _theory.stepped(x, gamma(x), estimate, estimate)
 
     options |= {"state": _theory.zeros, "memory": memory, "up": up, "update": update}
-    return build(work, name="dasha", gradients=1, equal_weights=True, num_clients=num_clients, **options)
+    return build(work, name="dasha", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)

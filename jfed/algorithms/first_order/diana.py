@@ -76,4 +76,4 @@ def _shifted(
         return _theory.stepped(x, gamma(x), optax.tree.add(shift, mean), moved)
 
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update}
-    return build(work, name=where, gradients=1, equal_weights=True, num_clients=num_clients, **options)
+    return build(work, name=where, gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)

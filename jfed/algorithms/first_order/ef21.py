@@ -62,7 +62,7 @@ def ef21(
         return _theory.stepped(x, gamma(x), estimate, estimate)
 
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update}
-    return build(work, name="ef21", gradients=1, equal_weights=True, num_clients=num_clients, **options)
+    return build(work, name="ef21", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
 
 
 def ef21_step_size(constants: Constants, delta: float) -> float:

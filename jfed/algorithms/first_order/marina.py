@@ -80,4 +80,4 @@ def marina(
         return whole, jnp.where(sends_whole(x, t, common_key), whole, short)
 
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update, "nbytes": nbytes}
-    return build(work, name="marina", gradients=1, equal_weights=True, num_clients=num_clients, **options)
+    return build(work, name="marina", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)

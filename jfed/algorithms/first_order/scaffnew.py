@@ -84,6 +84,6 @@ def scaffnew(
     def update(mean: Tree, x: Tree, state: Tree, server: Server) -> tuple[Tree, Tree, dict]:
         return _theory.stepped(x, gamma(x), mean, state)
 
-    options |= {"memory": memory, "up": up, "update": update, "equal_weights": True, "needs_mean": True}
+    options |= {"memory": memory, "up": up, "update": update}
     options["uplink"] = None if uplink is None else _theory.compressor("scaffnew", uplink, num_clients)
-    return build(work, name="scaffnew", gradients=local_steps, num_clients=num_clients, **options)
+    return build(work, name="scaffnew", gradients=local_steps, num_clients=num_clients, **_theory.TRACKING, **options)

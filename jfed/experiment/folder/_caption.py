@@ -107,6 +107,7 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
     if cell.problem is not None:
         found |= {"problem": _problem.text(cell.problem), "model": "", "partition": "", "tested": ""}
         found["data"] = f"{examples.name}, {traced.examples[0]:,} examples" if examples.name else ""
+        found["at_start"] = _problem.at_start(cell.problem)
         found["chosen"] = found["chosen"] and "on the objective"
         found["batch_size"] = found.get("batch_size", "") if "batch_size" in cell.given else "all examples of a client"
     found["bits"] = "counted" if cell.problem or cell.links & cell.reads else ""

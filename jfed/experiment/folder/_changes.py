@@ -68,6 +68,7 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     found |= {f"metric {name}": described(one.function) for name, one in cell.scored.metrics.items()}
     if cell.problem is not None:
         found["problem"] = f"{cell.problem.name}, f* = {cell.problem.minimum:.8f}"
+        found["dimension"] = len(cell.problem.optimum)
     if cell.clients.gap is not None:
         found["split"] = "time"
     if (scenario := cell.clients.scenario) is not None:

@@ -13,7 +13,7 @@ from jfed._storage import _files
 from jfed.core import Population, Tree
 from jfed.experiment import registry
 from jfed.experiment.options import OPTIONS, of_reader
-from jfed.experiment.plan import _pytorch
+from jfed.experiment.plan import _libsvm, _pytorch
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
 
@@ -59,9 +59,9 @@ class Data(NamedTuple):
 def reader_options(source: Any) -> tuple[str, ...]:
     """The names of the values that go to the reader of a source."""
     if not isinstance(source, str | os.PathLike):
-        return ("task",) if isinstance(source, data.Table) else ()
+        return ("task",) if isinstance(source, data.Table | data.SparseTable) else ()
     if not _is_path(source):
-        return of_reader("name")
+        return of_reader("name") + ("task",) * (_name_in(_libsvm.spelled(str(source))) == "libsvm")
     return of_reader("table" if _is_table(_files.located(source)) else "images")
 
 
@@ -98,20 +98,27 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
         if _is_path(train):
             path = _files.located(train)
             name = name or path.absolute().name
-            if _is_table(path):
+            if _libsvm.is_file(path, options):
+                train = _libsvm.read(path, options | {"time": time})
+            elif _is_table(path):
                 train, test = _table(path, test, options, time, are_series="window" in in_time)
             else:
                 train, test = _images(path, test, options)
         else:
             name = name or os.fspath(train).rpartition(".py:")[2]
             data_set = _name_in(os.fspath(train))
-            train, own_test = _data_set(os.fspath(train), download=download)
+            train, own_test = _data_set(_libsvm.spelled(os.fspath(train)), download=download)
             test = own_test if test is None else test
+    if isinstance(train, data.SparseTable):
+        if is_whole:
+            return Data({"row": np.arange(len(train.y)), "y": train.y}, None, name or "", features=train.x)
+        train, test = _libsvm.tables(train, test)
     if isinstance(train, data.Images):
         found = _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
         found = found._replace(parts=train.parts, validation=train.validation if "validation" in options else None)
     elif isinstance(train, data.Table):
-        task = options.get("task", "regression" if "window" in in_time else None)
+        are_amounts = "window" in in_time or (is_whole and not train.classes)  # a problem takes labels as they are
+        task = options.get("task", "regression" if are_amounts else None)
         found = _of_table(train, test, task, by_client="window" in in_time)._replace(name=name or "")
     else:
         found = Data(train, test, name or "", own_test=own_test, data_set=data_set)
@@ -196,6 +203,8 @@ def _data_set(given: str, *, download: bool) -> tuple[Any, Any]:
     found = registry.made("data", given, supplied)
     if isinstance(found, data.Images | data.Table):
         return found, None
+    if function is data.libsvm:
+        return found
     if function is data.mnist_by_writer:
         return found[2], found[1]
     if function is data.adult:

@@ -1,6 +1,7 @@
 """A comparison on an optimisation problem, which gives its cells their model, clients, loss and evaluation."""
 
 import contextlib
+import json
 from collections.abc import Iterator, Mapping, Set
 from typing import Any
 
@@ -91,7 +92,7 @@ def usual(problem: Problem, given: Values) -> Values:
         raise ValueError(
             "compare(problem=...): pooled examples make another objective. Take compressed_gd, which is GD."
         )
-    found = {"constants": problem.constants, "cohort": None, "sampler": _equally, "chunk_size": largest}
+    found: Values = {"constants": problem.constants, "cohort": None, "sampler": _equally, "chunk_size": largest}
     if max(largest, len(problem.optimum)) * len(problem.population.size) <= _AT_ONCE:
         found["client_map"] = vectorised()
     found["every"] = max(1, given["rounds"] // 100)
@@ -132,6 +133,11 @@ def text(problem: Problem) -> str:
     )
 
 
+def at_start(problem: Problem) -> str:
+    """The metrics before the first round, as JSON."""
+    return json.dumps(jax.tree.map(float, jax.jit(problem.evaluate)(problem.init(), problem.population)))
+
+
 def _equally(work: ClientWork, cohort: int | None, num_clients: int) -> Sampler:
     is_full = cohort in (None, num_clients)
     sampler = sampling.full(steps=work.steps) if is_full else sampling.uniform(cohort or 0, steps=work.steps)
@@ -165,12 +171,23 @@ def _made(given: Values, read: Data) -> Problem:
         raise ValueError(f"compare(problem={asked!r}): it needs data. Give a LIBSVM file, or a name such as adult.")
     given = read.usual | (given if read.kind == "arrays" else _data.pooled_for_partition(given))
     train = given["train"]
-    clients = jax.device_get(_population.clients(given, _population.first_examples(train)).of_seed(0)[0])
+    clients = _clients(given)
     if _by_name.meant("standardise", given.get("standardize", given.get("standardise", False)), False):
         clients = clients._replace(examples=_standardised(clients.examples))
     found = registry.made("problem", asked, {"clients": clients, "features": read.features})
     partition = "" if isinstance(train, Population) else f", on one partition ({given.get('partition', 'iid')})"
     return found._replace(name=found.name + partition * isinstance(given.get("partition", ""), str))
+
+
+def _clients(given: Values) -> Population:
+    """Those of seed 0; a partition sees labels such as -1 and 1 as classes."""
+    train = _population.first_examples(given["train"])
+    plain = _population.clients(given, train)
+    if not isinstance(train, Mapping) or "y" not in train:
+        return jax.device_get(plain.of_seed(0)[0])
+    labels, classes = np.unique(train["y"], return_inverse=True)
+    found = jax.device_get(plain._replace(train={**train, "y": classes}).of_seed(0)[0])
+    return found._replace(examples=found.examples | {"y": labels[found.examples["y"]]})
 
 
 def _standardised(examples: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,7 @@ from jfed.experiment.training._beginning import with_own_memory
 from jfed.experiment.training._training import Goal
 from jfed.report._cells import final_summary, seed_folder
 from jfed.report._folder import _plain
-from jfed.report._numbers import best_index, diverged, ending, reached
+from jfed.report._numbers import best_index, diverged, ending, logarithm, reached
 from jfed.report.comparison import Grid, read_grid
 from jfed.run import client_state, iterate
 
@@ -190,9 +190,9 @@ def _best(
     best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
     if cell.problem is None or goal.order is not min:
         return best
-    curves, rounds = grid.curves[goal.metric].max(1), grid.rounds.tolist()
-    solving = np.flatnonzero(curves[:, -1] <= _problem.SOLVED).tolist()
-    return min(solving, key=lambda i: reached(rounds, curves[i], _problem.SOLVED, order=min) or 0, default=best)
+    curves, rounds, solved = logarithm(grid.curves[goal.metric].max(1)), grid.rounds.tolist(), np.log(_problem.SOLVED)
+    solving = np.flatnonzero(curves[:, -1] <= solved).tolist()
+    return min(solving, key=lambda i: reached(rounds, curves[i], solved, order=min) or 0, default=best)
 
 
 def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, place: str, **options: Any) -> Grid:
