@@ -202,12 +202,14 @@ class TestMesh:
         np.testing.assert_allclose(page.sent, 2 * 3 / 4 * compress.nbytes(page.params), rtol=0.01)
 
 
-@pytest.mark.parametrize(("name", "cells"), [("data", 3), ("compression", 2), ("decentralised", 4)])
+@pytest.mark.parametrize(
+    ("name", "cells"), [("data", 3), ("compression", 2), ("decentralised", 4), ("optimisation", 4)]
+)
 def test_the_command_of_a_guide_passes_all_checks_before_training(name, cells, tmp_path, monkeypatch):
     text = (DOCS / f"{name}.md").read_text()
     functions = re.findall(r"```python\n(def .*?)```", text, re.DOTALL)
     (tmp_path / "mine.py").write_text("".join(["from jfed import algorithms, compress\n", *functions]))
-    (line,) = re.findall(r"^jfed compare (.*)$", text, re.MULTILINE)
+    line, *_ = re.findall(r"^jfed compare (.*)$", text, re.MULTILINE)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])  # the command adds the folder of mine.py
     monkeypatch.setattr(_running, "run", lambda folder, call, *rest: sys.exit(f"{len(call.cells)} cells"))

@@ -27,7 +27,8 @@ def rand_k(
     """Sends k random coordinates, which each sender draws independently (Rand-k).
 
     This is the compressor of the theory of DIANA and MARINA: the mean of n messages has 1 / n of the variance.
-    `random_k` draws the same coordinates for all senders.
+    `random_k` draws the same coordinates for all senders. In float16 the factor d / k may overflow, and a round then
+    drops the client; keep the parameters in float32.
 
     On the wire: k values, and their indices or a seed of 64 bits, whichever is shorter.
 

@@ -62,7 +62,7 @@ def minimised(
         value, gradient, *hessian = at(x)
         step = _newton_step(a, gradient, *hessian)
         decrement = gradient @ step
-        if decrement <= rounding and not 0 < decrement < before / 2:
+        if decrement <= rounding and not rounding * _EPSILON < decrement < before / 2:
             return x, value
         length, before = 1.0, decrement
         while at(x - length * step)[0] > value - length * decrement / 4 + rounding:

@@ -54,7 +54,7 @@ def logistic(
 
     Args:
       clients: their examples are `{"x": [E, ...], "y": [E]}`. Of the two labels, the larger is y = 1 and the other -1.
-      penalty: lambda, which is mu; by default 0.001.
+      penalty: lambda, which is mu; by default 0.001. With 0 there may be no minimiser, and f* is the infimum.
       condition: L / mu, which then decides lambda.
       features: a matrix of scipy or numpy; examples then have the numbers of its rows under "row", in place of "x".
 

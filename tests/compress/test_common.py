@@ -246,9 +246,9 @@ COMPRESSORS = {
     ),
     "top_k, a few": Row(lambda: compress.top_k(k=3), lambda shape: few(3, shape), delta=lambda x: 3 / D),
     "rand_k": Row(
-        lambda: compress.rand_k(k=4),
-        lambda shape: few(4, shape),
-        omega=lambda x: D / 4 - 1,
+        lambda: compress.rand_k(0.3),
+        lambda shape: min(few(k := kept(0.3, math.prod(shape)), shape), FLOAT * k + SEED),
+        omega=lambda x: D / kept(0.3, D) - 1,
         needs=("key",),
         sees_all=False,
     ),

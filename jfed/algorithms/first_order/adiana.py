@@ -65,7 +65,7 @@ def adiana(
       The method.
     """
     if constants is None or constants.mu == 0:
-        raise ValueError("adiana(constants): it needs mu > 0. Give a strongly convex problem, such as logistic.")
+        raise ValueError("adiana needs the constants of a strongly convex problem. Give one, such as logistic:0.001.")
     link, mu = _theory.compressor("adiana", uplink, num_clients), constants.mu
 
     def probability(y: Tree) -> float:
