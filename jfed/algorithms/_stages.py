@@ -195,7 +195,7 @@ def _send(options: Options, shared: Shared, client: Cohort, carry: Tree) -> tupl
     before = _kept_optimizer.uplink_of(client.state["uplink"])
     held, like = _keys.with_own_keys(before, key), options.message(shared.params)
     message, uplink = options.uplink.update(
-        update, held, like, key=key, round=shared.round, **sender_for(held, client.ids)
+        update, held, like, key=key, round=shared.round, **sender_for(held, client.ids, shared.key)
     )
     remembered = {"uplink": _kept_optimizer.stored(client.state["uplink"], uplink, carry), "memory": memory}
     warn_if_cut("federated", "client state", remembered, {name: client.state[name] for name in remembered})

@@ -117,7 +117,7 @@ def build(
       tested_model: `(params, state) -> tree`, the global model to test, which is `params` of the method.
       gradients: for a work that only computes a gradient, such as `local.gradient`, which `up` then gets in place of
         `last`. It is the number of gradients of a client in a round, with those of `client.gradient`, or a function of
-        the `common_key` that returns it; the metric `"steps"` counts them.
+        the `common_key` that returns it; the metric `"steps"` and `availability.timed` count them.
       **options: `num_clients`, `client_map`, `uplink`, `aggregator`, `summed_as`, `normalise_by` and `server`, as in
         `federated`.
 
@@ -174,7 +174,7 @@ def build(
                 traffic = traffic._replace(up=jnp.where(cohort.weight != 0, message, 0).astype(traffic.up.dtype))
         if gradients is not None:
             count = gradients(_keys.common(key)) if callable(gradients) else gradients
-            metrics = metrics | {"steps": metrics["steps"] * count}
+            metrics = metrics | {"steps": metrics["steps"] * count, "gradients_of_each": jnp.asarray(count, jnp.int32)}
         return after, metrics | {"traffic": traffic._replace(down=jnp.where(cohort.size > 0, got, 0))}
 
     def personal_fn(state: FederatedState, i: jax.Array) -> Tree:

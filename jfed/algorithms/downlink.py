@@ -12,6 +12,7 @@ import optax
 from jfed import _validate, compress, tree
 from jfed._training import _keys
 from jfed.algorithms.federated import FederatedState
+from jfed.compress.drawn import sender_for
 from jfed.compress.feedback import EF21State
 from jfed.compress.words import link_of
 from jfed.core import Algorithm, Cohort, Tree
@@ -67,7 +68,7 @@ def compressed_downlink(
     def round_fn(state: DownlinkState, cohort: Cohort, key: jax.Array) -> tuple[DownlinkState, dict]:
         w, t = state.model.params, state.model.round
         drawn = jax.random.fold_in(key, _keys.DOWNLINK)
-        message, sender = follow.update(w, state.sender, w, key=drawn, round=t)
+        message, sender = follow.update(w, state.sender, w, key=drawn, round=t, **sender_for(state.sender, 0, drawn))
         sender = sender._replace(known=tree.with_running(sender.known, w))
         in_range = cohort.ids < num_clients
         cohort = cohort._replace(weight=jnp.where(in_range | (cohort.weight == 0), cohort.weight, jnp.nan))

@@ -284,6 +284,8 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
         _validate.no_auction("timed", metrics)
         if "seconds" in metrics:
             raise ValueError("timed(algorithm): its metrics tell seconds already; give the duration to the method.")
+        if "gradients_of_each" in metrics:  # of `build(gradients=)`
+            cohort = cohort._replace(steps=cohort.steps * metrics["gradients_of_each"])
         seconds = duration(jax.random.fold_in(_keys.portable(key), _keys.STOPWATCH), cohort)
         waits = present(cohort)
         if by_traffic and "traffic" in metrics:

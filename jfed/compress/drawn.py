@@ -4,6 +4,7 @@ Notation: n senders, d numbers, k of them kept, omega of E|C(x) - x|^2 <= omega 
 """
 
 import math
+from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -52,12 +53,32 @@ def rand_k(
 
 
 class TakesSender(NamedTuple):
-    """The empty state by which a compressor asks for the extra argument `sender`."""
+    """The empty state by which a compressor asks for the extra arguments `sender` and `round_key`."""
 
 
-def sender_for(state: Tree, number: jax.Array | int) -> dict[str, Any]:
-    """The extra argument `sender`, if a link with this state asks for it; a user's link may refuse unknown ones."""
-    return {"sender": number} if _optimizer.nodes(state, TakesSender) else {}
+def sender_for(state: Tree, number: jax.Array | int, round_key: jax.Array | None = None) -> dict[str, Any]:
+    """The extra arguments for a link, if it asks for them; a user's link may refuse unknown ones.
+
+    Args:
+      state: of the link.
+      number: of the sender.
+      round_key: equal for all senders, and different for each round and seed.
+
+    Returns:
+      Both by name, or nothing.
+    """
+    return {"sender": number, "round_key": round_key} if _optimizer.nodes(state, TakesSender) else {}
+
+
+def by_round_key(update: Callable) -> optax.GradientTransformationExtraArgs:
+    """A link without state whose shared draws follow the `round_key` if it gets one, and so differ between seeds."""
+
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        if extra_args.get("round_key") is not None:
+            extra_args["round"] = _noise.words(extra_args["round_key"])[0]
+        return update(updates, (), params, **extra_args)[0], state
+
+    return optax.GradientTransformationExtraArgs(lambda params: TakesSender(), update_fn)
 
 
 @_origins.recorded
@@ -77,7 +98,9 @@ def perm_k(num_clients: int) -> optax.GradientTransformationExtraArgs:
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         if extra_args.get("sender") is None or extra_args.get("round") is None:
-            raise ValueError("perm_k(...).update: it needs sender= and round=. Pass both, or take rand_k here.")
+            raise ValueError(
+                "perm_k: it is not told its sender here. Take rand_k, or pass sender= and round= to update."
+            )
 
         def encode(x: jax.Array, source: Source) -> Encoded:
             assert source.shared is not None
@@ -88,9 +111,9 @@ def perm_k(num_clients: int) -> optax.GradientTransformationExtraArgs:
             bound = Bound(d / k - 1, unbiased=True, covariance=_covariance(n, d, k))
             return _message("perm_k", x, {"seed": source.shared, "first": turn * k}, k, bound)
 
-        return operator("perm_k", encode, shares=True).update(updates, (), params, **extra_args)[0], state
+        return operator("perm_k", encode, shares=True).update(updates, state, params, **extra_args)
 
-    return optax.GradientTransformationExtraArgs(lambda params: TakesSender(), update_fn)
+    return by_round_key(update_fn)
 
 
 def _covariance(n: int, d: int, k: int) -> float:

@@ -12,7 +12,7 @@ import optax
 from jfed import _origins
 from jfed._training import _optimizer
 from jfed.compress.count_sketch import count_sketch
-from jfed.compress.drawn import perm_k, rand_k
+from jfed.compress.drawn import by_round_key, perm_k, rand_k
 from jfed.compress.feedback import error_feedback, momentum_correction
 from jfed.compress.floats import e3m0, low_precision, natural
 from jfed.compress.message import over_tree
@@ -30,6 +30,7 @@ class Named(NamedTuple):
     usual: str = ""  # arguments with which it works
     constant: str = "no bound"  # for d numbers
     as_contraction: Mapping[str, str] = {}  # its defaults under error feedback
+    shares: bool = False  # it draws by the number of the round, which is the same in all seeds
 
     @property
     def example(self) -> str:
@@ -41,7 +42,7 @@ _ROWS = (
     Named(top_k, "0.01", "delta = k/d"),
     Named(rand_k, "0.01", "omega = d/k - 1", {"scale": "none"}),
     Named(perm_k, "", "omega = d/k - 1 with k = ceil(d/n)"),
-    Named(random_k, "0.01", "omega = d/k - 1, also of the mean", {"scale": "none"}),
+    Named(random_k, "0.01", "omega = d/k - 1, also of the mean", {"scale": "none"}, shares=True),
     Named(threshold, "0.1,capacity=0.01"),
     Named(ternary, "0.01", "delta = 1/d"),
     Named(quantize, "4", "omega = d / (2 (2^b - 1)^2)", {"rounding": "nearest"}),
@@ -53,7 +54,7 @@ _ROWS = (
     Named(e3m0, "", "delta = max(8/9 - d/128^2, 1/d)"),
     Named(sign),
     Named(scaled_sign, "", "delta = 1/d"),
-    Named(rotate, "", "exact"),
+    Named(rotate, "", "exact", shares=True),
     Named(drive, "", "omega tends to 0.571 in long blocks, but has no bound"),
     Named(eden, "2"),
     Named(power_sgd, "2"),
@@ -155,7 +156,8 @@ def _link(text: str, word: _Word, num_clients: int | None, contraction: bool) ->
         if stated is None or stated != (num_clients or stated):
             raise ValueError(f"compressor {text!r}: it takes the number of senders. Write perm_k:{num_clients or 'N'}")
         defaults["num_clients"] = stated
-    return _called(text, row.example, row.function, unnamed, defaults | word.named)
+    link = _called(text, row.example, row.function, unnamed, defaults | word.named)
+    return by_round_key(link.update) if row.shares else link
 
 
 def _called(text: str, example: str, function: Callable, unnamed: list, by_name: dict) -> Any:

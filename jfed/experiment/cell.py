@@ -161,7 +161,7 @@ class Cell:
         if "downlink" in self.links - _by_name.takes(self.method):
             algorithm = _links.with_downlink(algorithm, known["downlink"], self.clients.number)
         if self.problem is not None:
-            algorithm = _problem.counting(algorithm, self.clients.number)
+            algorithm = _problem.counting(algorithm, known["work"], self.clients.number)
         if self.clock is not None and "duration" not in _by_name.takes(self.method):
             algorithm = availability.timed(algorithm, self.clock, by_traffic=self.declared.clients == "sampled")
 

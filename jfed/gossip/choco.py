@@ -110,7 +110,7 @@ def _choco(where, work, topology, compressor, step_size, options) -> Algorithm:
         def encode(change, state, i):
             own = jax.random.fold_in(jax.random.fold_in(net.key, _keys.UPLINK), i)
             return compressor.update(
-                change, _keys.with_own_keys(state, own), key=own, round=net.round, **sender_for(state, i)
+                change, _keys.with_own_keys(state, own), key=own, round=net.round, **sender_for(state, i, net.key)
             )
 
         all_peers = jnp.arange(graph.peers(topology))

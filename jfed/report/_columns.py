@@ -226,6 +226,10 @@ def _to_target(result: "Comparison", cost: str) -> Column:
     title = f"{what} to {min(targets) if len(targets) == 1 else 'target'}"
     is_fair = len({(cell.setting, cell.target) for cell in cells}) == len({cell.setting for cell in cells})
     note = "" if is_fair else "The methods have different targets, so none is marked as the quickest."
+    every = {key_of(plan): plan.every or 1 for plan in result.plans}
+    early = [key[0] for key in values if every.get(key, 1) > 1 and np.any(result.to_target(*key) < 3 * every[key])]
+    if early and _has_problem(result):
+        note = f"{note} The costs of {', '.join(dict.fromkeys(early))} rest on few evaluations; lower `every`.".strip()
     return _over_seeds(result, title, values, min if is_fair else None)._replace(missing="not reached", note=note)
 
 

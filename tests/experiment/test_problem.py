@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from compared import X, Y, caption_of, cells_of, compared
 
-from jfed import algorithms, experiment, report, run
+from jfed import algorithms, declare, experiment, report, run
 from jfed.experiment import command, registry
 from jfed.experiment.folder import _repeat
 from jfed.experiment.plan import _data
@@ -67,6 +67,25 @@ def test_compressors_are_settings_and_values_to_tune(tmp_path):
     assert [result["fedavg", name]["bits_down"][0, -1] for name in settings["downlink"]] == [4 * 480, 480 + 3 * 80]
 
 
+@pytest.mark.slow
+def test_gradient_calls_ignore_chunks_a_clock_counts_them_and_shared_draws_differ_by_seed(file, tmp_path):
+    methods = {"sgd": "fedsgd", "skip": "scaffnew", "perm": "fedsgd:uplink=perm_k", "same": "fedsgd:uplink=random_k:1"}
+    given = {"problem": "logistic", "num_clients": 2, "clock": "per_step:1", "rounds": 5, "seeds": 2}
+    result = run.compare(methods, train=file, out=tmp_path / "run", **given)
+    assert result.final("sgd", metric="gradient_calls").tolist() == [5, 5]
+    np.testing.assert_allclose(result["skip"]["simulated_seconds"], result["skip"]["gradient_calls"])
+    assert [np.ptp(result.final(name)) > 0 for name in ("sgd", "perm", "same")] == [False, True, True]
+
+
+def test_a_method_on_gradients_may_take_the_problem(tmp_path):
+    @declare.method("Ours", gradients=True)
+    def ours(work, problem):
+        raise LookupError(f"mu is {problem.constants.mu}")
+
+    with pytest.raises(LookupError, match="mu is 0.1"):
+        run.compare([ours], out=tmp_path, **SMALL)
+
+
 def test_compressed_gossip_takes_the_same_words():
     (cell,) = cells_of(["choco"], compressor="rand_k:2", cohort=...)
     assert cell.made().algorithm and "Compressor: rand_k:2." in caption_of([cell])
@@ -99,7 +118,7 @@ def test_words_with_a_comma_stand_in_quotes():
         ({"partition": "iid"}, "Leave out partition"),
         ({"problem": "logistic"}, "needs data"),
         ({"cohort": 2}, "needs all clients"),
-        ({"learning_rate": 0.1}, "no value of any method"),
+        ({"learning_rate": 0.1}, "give step_size"),
     ],
 )
 def test_what_does_not_apply_to_a_problem_is_refused(given, words, tmp_path):

@@ -109,7 +109,10 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
         found["data"] = f"{examples.name}, {traced.examples[0]:,} examples" if examples.name else ""
         found["at_start"] = _problem.at_start(cell.problem)
         found["chosen"] = found["chosen"] and "on the objective"
-        found["batch_size"] = found.get("batch_size", "") if "batch_size" in cell.given else "all examples of a client"
+        if "batch_size" not in {*cell.given, *cell.tune, *cell.grid}:
+            found["batch_size"] = "all examples of a client"
+        if "learning_rate" in found.keys() - cell.given and {*cell.tune, *cell.grid} & _problem.DECIDE_RATE:
+            found["learning_rate"] = "1 / (largest L × local steps)"
     found["bits"] = "counted" if cell.problem or cell.links & cell.reads else ""
     if cell.threat is not None:
         found |= _armed.facts(cell.threat, values)

@@ -166,9 +166,11 @@ def _taken(options: Values) -> set[str]:
     """The options that would be lists, the reader's or a problem, but that a method has as arguments of its own."""
     doubtful, methods = options.keys() & {*_ONE_LIST, *names(yields=True), "problem"}, options.get("methods", ())
     listed = methods.values() if isinstance(methods, Mapping) else _validate.listed(methods)
-    return {
-        name for name in doubtful if any(name in _by_name.named(registry.method(one)[1]["method"]) for one in listed)
-    }
+    taken: set[str] = set()
+    for one in listed if doubtful else ():
+        method = registry.method(one)[1]["method"]
+        taken |= _by_name.named(method).keys() - ({"problem"} if _by_name.declaration(method).gradients else set())
+    return doubtful & taken
 
 
 def _one_list(value: Any) -> Any:

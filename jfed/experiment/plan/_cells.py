@@ -87,6 +87,8 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
             continue
         given = shared | of_setting | own | here | _lists(shared, of_setting, own, here)
         for_others = claimed - _recipe.set_in(own) - _recipe.set_in(here)
+        if design.has_problem and "problem" in own | here:
+            raise ValueError(f"compare({label}): all methods share a problem. Give several problems as settings.")
         given, problem = _problem.posed(given, examples, claimed, solved) if design.has_problem else (given, None)
         asked = _recipe.set_in(given) - for_others
         cell = _cell(label, setting, given, asked, examples, protocol, build, design, problem)
@@ -100,7 +102,9 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
     for level in (shared, *(design.settings[cell.setting] for cell in found)):
         _values.check_read(level, found, "any method", is_shared=level is shared)
     _note_ignored(shared, found)
-    for name in sorted(claimed & shared.keys() & {*names("scenario"), "clock", "problem"}):
+    for name in sorted(
+        claimed & shared.keys() & {*names("scenario"), "clock", *["problem"] * (not design.has_problem)}
+    ):
         messages.note(f"{name} goes to the function that takes it, and is not the option of compare with that name.")
     same_test = any(cell.tune or (cell.threat and cell.threat.root) for cell in found)
     return [dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test)) for cell in found]
@@ -235,6 +239,8 @@ def _cell(
         problem=problem,
         links=_links_of(given, design),
     )
+    if declared.gradients and "downlink" in cell.links - _by_name.takes(cell.method):
+        messages.note(f"{label} has no theorem for a compressed downlink, and may diverge with one. See ef21_p.")
     return _with_own_lists(cell)
 
 
@@ -242,7 +248,7 @@ def _links_of(given: Values, design: Design) -> frozenset[str]:
     """The values of a cell that are compressors; without a problem, a user's function gets its words as they are."""
     named = {*given, *given["tune"], *given["grid"]} & {*_links.NAMES}
     if design.has_problem:
-        return frozenset(named)
+        return frozenset(named | _by_name.declaration(given["method"]).usual.keys() & {"downlink"})
     tried = {name: [given.get(name), *given["tune"].get(name, ()), *given["grid"].get(name, ())] for name in named}
     named = {name for name in named if name == "downlink" or any(isinstance(x, str) for x in tried[name])}
     levels = design.shared, *design.settings.values(), *design.methods.values()

@@ -37,9 +37,12 @@ class Design(NamedTuple):
 
     @property
     def has_problem(self) -> bool:
-        """Whether the option `problem` is given."""
+        """Whether the option `problem` is given, and is no value of a user's function; methods on gradients get it."""
         is_given = any(level.get("problem") is not None for level in (self.shared, *self.settings.values()))
-        return is_given and "problem" not in self.claimed
+        others = {
+            label: own for label, own in self.methods.items() if not _by_name.declaration(own["method"]).gradients
+        }
+        return is_given and "problem" not in self._replace(methods=others).claimed
 
 
 def design(methods: Any, settings: Mapping[str, Any] | None, shared: Values) -> Design:

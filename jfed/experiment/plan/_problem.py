@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 from collections.abc import Iterator, Mapping, Set
 from typing import Any
 
@@ -19,8 +20,8 @@ from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._data import Data
 from jfed.problems import Problem
 
-SOLVED = 1e-12
-"""Runs that reach this value all end in rounding errors, so tuning takes the one that reaches it first."""
+DECIDE_RATE = {"epochs", "batch_size", "local_steps"}
+"""The values on which the default learning rate depends."""
 
 _AT_ONCE = 2**21  # examples, and parameters, of all clients that compute side by side
 _FIXED = "a problem is one fixed objective, without a test set. Leave it out."
@@ -92,19 +93,28 @@ def usual(problem: Problem, given: Values) -> Values:
         raise ValueError(
             "compare(problem=...): pooled examples make another objective. Take compressed_gd, which is GD."
         )
-    found: Values = {"constants": problem.constants, "cohort": None, "sampler": _equally, "chunk_size": largest}
+
+    def rate(epochs: int, batch_size: int | None, local_steps: int | None = None) -> float:
+        return 1 / (
+            problem.constants.L_max * (local_steps or epochs * math.ceil(largest / (batch_size or largest)) or 1)
+        )
+
+    found: Values = {
+        "problem": problem,
+        "constants": problem.constants,
+        "cohort": None,
+        "sampler": _equally,
+        "chunk_size": largest,
+    }
     if max(largest, len(problem.optimum)) * len(problem.population.size) <= _AT_ONCE:
         found["client_map"] = vectorised()
     found["every"] = max(1, given["rounds"] // 100)
     if not declared.gradients:
-        rate = declare.Derived(
-            lambda epochs, local_steps=None: 1 / (problem.constants.L_max * (local_steps or epochs)), ""
-        )
-        found |= {"batch_size": largest, "learning_rate": rate}
+        found |= {"batch_size": largest, "learning_rate": declare.Derived(rate, "")}
     return found
 
 
-def counting(algorithm: Algorithm, num_clients: int) -> Algorithm:
+def counting(algorithm: Algorithm, work: ClientWork, num_clients: int) -> Algorithm:
     """Adds a client's mean `gradient_calls` to the metrics of a round: each local step is one call.
 
     It leaves out the training loss, which is then not computed; the evaluation has f(x).
@@ -114,9 +124,16 @@ def counting(algorithm: Algorithm, num_clients: int) -> Algorithm:
         state, metrics = algorithm.round(state, cohort, key)
         kept = {name: x for name, x in metrics.items() if name != "loss"}
         steps = metrics.get("steps", jnp.sum(cohort.steps))
+        if work.remake is None:  # its steps are the chunks of one gradient
+            steps = steps * jnp.sum(cohort.steps > 0) / jnp.maximum(jnp.sum(cohort.steps), 1)
         return state, {"gradient_calls": jnp.asarray(steps, float) / num_clients} | kept
 
     return algorithm._replace(round=round_fn)
+
+
+def solved_at(problem: Problem) -> float:
+    """Runs that reach this value all end in rounding errors, so tuning takes the one that reaches it first."""
+    return 1e-12 * max(1.0, abs(problem.minimum))
 
 
 def metric_of(problem: Problem) -> str:
@@ -172,11 +189,14 @@ def _made(given: Values, read: Data) -> Problem:
     given = read.usual | (given if read.kind == "arrays" else _data.pooled_for_partition(given))
     train = given["train"]
     clients = _clients(given)
-    if _by_name.meant("standardise", given.get("standardize", given.get("standardise", False)), False):
+    standardises = _by_name.meant("standardise", given.get("standardize", given.get("standardise", False)), False)
+    if standardises:
         clients = clients._replace(examples=_standardised(clients.examples))
     found = registry.made("problem", asked, {"clients": clients, "features": read.features})
-    partition = "" if isinstance(train, Population) else f", on one partition ({given.get('partition', 'iid')})"
-    return found._replace(name=found.name + partition * isinstance(given.get("partition", ""), str))
+    name, partition = found.name + ", standardised features" * bool(standardises), given.get("partition", "iid")
+    if isinstance(train, Mapping) and isinstance(partition, str):
+        name += f", on one partition ({partition})"
+    return found._replace(name=name)
 
 
 def _clients(given: Values) -> Population:

@@ -99,6 +99,11 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
     if odd := {name for name, value in given.items() if value is not None} - read:
         name = min(odd)
+        if name == "learning_rate" and "step_size" in read:
+            raise ValueError(f"compare(learning_rate=...): this is no value of {whom}; give step_size in its place.")
+        if not is_shared and isinstance(given.get("uplink"), str) and name not in OPTIONS:
+            quoted = f"uplink='{given['uplink']},{name}={given[name]}'"
+            raise ValueError(f"compare({name}=...): this is no value of {whom}; if it is the uplink's, write {quoted}.")
         if name in names("call"):
             raise ValueError(f"compare({name}=...): it is the same for all methods and settings; give it beside them.")
         if name in names("attack", "threat"):

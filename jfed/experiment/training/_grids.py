@@ -190,7 +190,8 @@ def _best(
     best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
     if cell.problem is None or goal.order is not min:
         return best
-    curves, rounds, solved = logarithm(grid.curves[goal.metric].max(1)), grid.rounds.tolist(), np.log(_problem.SOLVED)
+    solved = np.log(_problem.solved_at(cell.problem))
+    curves, rounds = logarithm(grid.curves[goal.metric].max(1)), grid.rounds.tolist()
     solving = np.flatnonzero(curves[:, -1] <= solved).tolist()
     return min(solving, key=lambda i: reached(rounds, curves[i], solved, order=min) or 0, default=best)
 
