@@ -69,7 +69,7 @@ def gathered(compressor: optax.GradientTransformation | str) -> AllReduce:
 
     def all_reduce(tree, axis_name, *, key=None, round=None):
         tree = countable(tree)
-        message = encode(tree, own_key(key, axis_name), round, axis_name)
+        message = encode(tree, own_key(key, axis_name), round, axis_name=axis_name)
         return optax.tree.cast_like(added(gather(message, axis_name), axis_name), tree)
 
     return on_any_axes(all_reduce)
@@ -202,20 +202,20 @@ def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
 
 
 def _encoder(where: str, compressor: optax.GradientTransformation | str) -> Callable:
-    """Returns `(tree, key, round) -> message`."""
+    """Returns `(tree, key, round) -> message`; with `axis_name=` the device's place along it is the sender."""
     compressor = named(compressor) if isinstance(compressor, str) else compressor
     if not isinstance(compressor, optax.GradientTransformation):
         raise ValueError(f"{where}(compressor={compressor!r}): give it a link of jfed.compress, such as scaled_sign().")
     compressor = optax.with_extra_args_support(compressor)
 
-    def encode(tree, key, round, axis_name=None):
+    def encode(tree, key, round, **of_sender):
         state = compressor.init(tree)
         if jax.tree.leaves(state):
             raise ValueError(
                 f"{where}(...): its compressor has state, which an all-reduce cannot keep; "
                 "chain it before averaged(axis_name) in the optimizer."
             )
-        sender = {"sender": lax.axis_index(axis_name)} if axis_name and sender_for(state, 0) else {}
+        sender = {"sender": lax.axis_index(**of_sender)} if of_sender and sender_for(state, 0) else {}
         return compressor.update(tree, state, key=key, round=round, **sender)[0]
 
     return encode

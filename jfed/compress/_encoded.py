@@ -42,7 +42,6 @@ class Decoder(NamedTuple):
       contraction: whether |C(x) - x|^2 <= (1 - delta) |x|^2 for all x, with a delta above 0.
       linear: whether the sum of payloads is the payload of the sum.
       packed: arrays of `rest` with packed codes or positions, and their layout.
-      bound: of the error, if one is known.
     """
 
     name: str
@@ -51,10 +50,9 @@ class Decoder(NamedTuple):
     contraction: bool
     linear: bool
     packed: tuple[tuple[str, Any], ...] = ()
-    bound: Bound | None = None
 
 
-@functools.partial(jax.tree_util.register_dataclass, data_fields=["payload", "rest"], meta_fields=["decoder"])
+@functools.partial(jax.tree_util.register_dataclass, data_fields=["payload", "rest"], meta_fields=["decoder", "bound"])
 @dataclasses.dataclass(frozen=True)
 class Encoded:
     """The message of one array.
@@ -63,11 +61,13 @@ class Encoded:
       payload: floating arrays, or their messages from a later link.
       rest: packed codes, positions, scales.
       decoder: restores the array.
+      bound: of the error, if one is known; like the decoder, it is not sent.
     """
 
     payload: dict[str, Tree]
     rest: dict[str, jax.Array]
     decoder: Decoder
+    bound: Bound | None = None
 
 
 def is_encoded(node: Any) -> bool:

@@ -4,30 +4,46 @@ Notation: d numbers, k of them kept.
 """
 
 import math
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
+from jfed.compress import _select
 from jfed.compress._encoded import Bound, Decoder, Encoded
 
 FEW = 6  # for more, packed positions or a seed may be shorter
 
 
-def check_amount(where: str, fraction: float | None, k: int | None) -> None:
-    """Raises a `ValueError` unless exactly one of the two says how many numbers are kept."""
-    if (fraction is None) == (k is None):
-        raise ValueError(f"{where}(fraction={fraction}, k={k}): give one of them, such as 0.01 or k=1.")
-    if fraction is None:
+class Count(NamedTuple):
+    """An amount that is no fraction."""
+
+    k: int
+
+
+def amount_of(where: str, fraction: float | None, k: int | None) -> float | Count:
+    """The one of two arguments that says how many numbers are kept."""
+    if fraction is None and k is not None:
         _validate.at_least_one(where, "k", k, "it is the number of coordinates that are sent")
-    elif not 0 < fraction <= 1:
+        return Count(k)
+    if fraction is None or k is not None:
+        raise ValueError(f"{where}(fraction={fraction}, k={k}): give one of them, such as 0.01 or k=1.")
+    if not 0 < fraction <= 1:
         raise ValueError(f"{where}(fraction={fraction!r}): fraction must lie in (0, 1]; 0.01 keeps a hundredth.")
+    return fraction
 
 
-def amount(fraction: float | None, k: int | None, d: int) -> int:
+def kept(amount: float | Count, d: int) -> int:
     """The number of coordinates that are kept, from 1 to d."""
-    return max(1, math.ceil(fraction * d - 1e-9)) if fraction else min(k or d, d)
+    return min(amount.k, d) if isinstance(amount, Count) else max(1, math.ceil(amount * d - 1e-9))
+
+
+def largest(x: jax.Array, k: int) -> Encoded:
+    """The message of `top_k`."""
+    k = min(k, x.size)
+    return message("top_k", x, _select.few_largest(x.reshape(-1), k), 1.0, Bound.of_keeping(k / x.size))
 
 
 def index_type(d: int) -> np.dtype:
@@ -37,9 +53,9 @@ def index_type(d: int) -> np.dtype:
 
 def message(name: str, x: jax.Array, positions: jax.Array, factor: float, bound: Bound) -> Encoded:
     """The numbers of `x` at different `positions` [k], times a factor."""
-    decoder = Decoder(name, _placed, (x.shape, jnp.dtype(x.dtype).name), bound.error < 1, linear=False, bound=bound)
+    decoder = Decoder(name, _placed, (x.shape, jnp.dtype(x.dtype).name), bound.error < 1, linear=False)
     values = factor * x.reshape(-1)[positions]
-    return Encoded({"values": values}, {"positions": positions.astype(index_type(x.size))}, decoder)
+    return Encoded({"values": values}, {"positions": positions.astype(index_type(x.size))}, decoder, bound)
 
 
 def _placed(payload: dict, rest: dict, shape: tuple[int, ...], dtype: str) -> jax.Array:

@@ -83,7 +83,7 @@ def _of_node(node: Tree) -> Bound | None:
     """The bound of a link, followed by those that compress its payload."""
     if not is_encoded(node):
         return _EXACT
-    first, later = node.decoder.bound, _of_parts(node.payload)
+    first, later = node.bound, _of_parts(node.payload)
     if first is None or later is None:
         return None
     if first.error == 0 or later.error == 0:

@@ -41,12 +41,12 @@ def rand_k(
     Returns:
       The compressor, which reads the sender's `key`.
     """
-    _few.check_amount("rand_k", fraction, k)
+    amount = _few.amount_of("rand_k", fraction, k)
     if scale not in ("unbiased", "none"):
         raise ValueError(f"rand_k(scale={scale!r}): it must be 'unbiased' or 'none'.")
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        kept = _few.amount(fraction, k, x.size)
+        kept = _few.kept(amount, x.size)
         return _message("rand_k", x, {"seed": source.own}, kept, Bound.of_keeping(kept / x.size, scale == "unbiased"))
 
     return operator("rand_k", encode, draws=True)
@@ -127,8 +127,8 @@ def _message(name: str, x: jax.Array, draw: dict[str, Any], k: int, bound: Bound
     positions, factor = _positions(draw, k, x.size), x.size / k if bound.unbiased else 1.0
     if k * _few.index_type(x.size).itemsize <= _SEED_BYTES:
         return _few.message(name, x, positions, factor, bound)
-    decoder = Decoder(name, _scatter, (x.shape, jnp.dtype(x.dtype).name), bound.error < 1, linear=False, bound=bound)
-    return Encoded({"values": factor * x.reshape(-1)[positions]}, draw, decoder)
+    decoder = Decoder(name, _scatter, (x.shape, jnp.dtype(x.dtype).name), bound.error < 1, linear=False)
+    return Encoded({"values": factor * x.reshape(-1)[positions]}, draw, decoder, bound)
 
 
 def _positions(draw: dict[str, Any], k: int, d: int) -> jax.Array:

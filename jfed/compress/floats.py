@@ -58,9 +58,7 @@ def low_precision(
         settings = (x.shape, jnp.dtype(x.dtype).name, per, dtype)
         underflow = 0.0 if top is None else float(jnp.finfo(dtype).smallest_subnormal) / (2 * top)
         bound = Bound((float(jnp.finfo(dtype).eps) / 2) ** 2 + _groups.size(x, per) * underflow**2)
-        return Encoded(
-            {}, rest, Decoder("low_precision", _float, settings, contraction=True, linear=False, bound=bound)
-        )
+        return Encoded({}, rest, Decoder("low_precision", _float, settings, contraction=True, linear=False), bound)
 
     return _sharded.by_shards(operator("low_precision", encode))
 
@@ -102,7 +100,7 @@ def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
         settings = (x.shape, jnp.dtype(x.dtype).name, per)
         d = _groups.size(x, per)
         bound = Bound(min(1 / 9 + d / 128**2, 1 - 1 / d))
-        return Encoded({}, coded, Decoder("e3m0", _four_bits, settings, True, False, _groups.packed(x, per, 4), bound))
+        return Encoded({}, coded, Decoder("e3m0", _four_bits, settings, True, False, _groups.packed(x, per, 4)), bound)
 
     return _sharded.by_shards(operator("e3m0", encode))
 
@@ -137,7 +135,7 @@ def natural() -> optax.GradientTransformationExtraArgs:
         rest = {"signs": signs["codes"], "exponents": exponent.astype(jnp.uint8)}
         settings = (x.shape, jnp.dtype(x.dtype).name)
         packed = (("signs", _groups.packed(flat, None, 1)[0][1]),)
-        return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed, Bound(1 / 8, unbiased=True)))
+        return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed), Bound(1 / 8, unbiased=True))
 
     return _sharded.by_shards(operator("natural", encode, draws=True))
 

@@ -216,9 +216,9 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
         flat, state = chain.update(vector(updates), state, None if params is None else vector(params), **extra_args)
         leaves, structure = jax.tree.flatten(updates, is_leaf=is_running)
         like = tuple(None if is_running(x) else (x.shape, jnp.dtype(x.dtype).name) for x in leaves)
-        decoder = Decoder("over_tree", _unravel, (structure, like), contraction=True, linear=True, bound=Bound(0.0))
+        decoder = Decoder("over_tree", _unravel, (structure, like), contraction=True, linear=True)
         running = [x for x in leaves if is_running(x)]
-        return Encoded({"vector": flat} | ({"running": running} if running else {}), {}, decoder), state
+        return Encoded({"vector": flat} | ({"running": running} if running else {}), {}, decoder, Bound(0.0)), state
 
     return _sharded.on_any_axes(
         optax.GradientTransformationExtraArgs(lambda params: chain.init(vector(params)), update_fn)

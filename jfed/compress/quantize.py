@@ -85,15 +85,8 @@ def quantize(
         contraction = bits > 1 if noise is None else _groups.size(x, per) < 2 * top**2
         coded = _groups.encode(x, per, bits, statistics, code, noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits)
-        layout = _groups.packed(x, per, bits)
-        return Encoded({}, coded, Decoder("quantize", _affine, settings, contraction, False, layout, bound(x)))
-
-    def bound(x: jax.Array) -> Bound:
-        d = _groups.size(x, per)
-        error = d / (2 * top**2)  # since (max - min)^2 <= 2 |x|^2
-        if rounding == "stochastic":
-            return Bound(error, unbiased=True)
-        return Bound(min(error, 1 - (1 - 1 / top**2) / d))  # the largest changes by 1 / top of itself at most
+        decoder = Decoder("quantize", _affine, settings, contraction, False, _groups.packed(x, per, bits))
+        return Encoded({}, coded, decoder, _uniform_bound(_groups.size(x, per), top, rounding))
 
     return _sharded.by_shards(operator("quantize", encode, draws=rounding == "stochastic"))
 
@@ -244,10 +237,17 @@ def bin_means(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
         coded = _groups.encode(x, per, bits, statistics, code, keeps_axes=source.keeps_axes)
         del coded["norm"]
         settings = (x.shape, jnp.dtype(x.dtype).name, per, bits)
-        layout, bound = _groups.packed(x, per, bits), Bound(1 - 1 / _groups.size(x, per))
-        return Encoded({}, coded, Decoder("bin_means", _bin_mean, settings, True, False, layout, bound))
+        decoder = Decoder("bin_means", _bin_mean, settings, True, False, _groups.packed(x, per, bits))
+        return Encoded({}, coded, decoder, Bound(1 - 1 / _groups.size(x, per)))
 
     return _sharded.by_shards(operator("bin_means", encode))
+
+
+def _uniform_bound(d: int, top: int, rounding: str) -> Bound:
+    error = d / (2 * top**2)  # since (max - min)^2 <= 2 |x|^2
+    if rounding == "stochastic":
+        return Bound(error, unbiased=True)
+    return Bound(min(error, 1 - (1 - 1 / top**2) / d))  # the largest changes by 1 / top of itself at most
 
 
 def _bin_mean(payload, rest, shape, dtype, per, bits):
@@ -268,9 +268,9 @@ def _signed_levels(name, levels, statistics, per, omega):
     def encode(x: jax.Array, source: Source) -> Encoded:
         coded = _groups.encode(x, per, width, statistics, code, source.noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, width, levels)
-        error, layout = omega(_groups.size(x, per)), _groups.packed(x, per, width, levels)
-        bound = Bound(error, unbiased=True) if math.isfinite(error) else None
-        return Encoded({}, coded, Decoder(name, _signed, settings, error < 1, False, layout, bound))
+        error = omega(_groups.size(x, per))
+        decoder = Decoder(name, _signed, settings, error < 1, False, _groups.packed(x, per, width, levels))
+        return Encoded({}, coded, decoder, Bound(error, unbiased=True) if math.isfinite(error) else None)
 
     return _sharded.by_shards(operator(name, encode, draws=True))
 

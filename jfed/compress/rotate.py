@@ -70,9 +70,8 @@ def rotate(
         else:
             flat = x.reshape(-1).astype(jnp.float32) * _noise.signs(words, x.size)
             payload = {str(b): _hadamard(flat[first : first + n * b].reshape(n, b)) for first, n, b in blocks}
-        settings = x.shape, jnp.dtype(x.dtype).name, block
-        decoder = Decoder("rotate", _back, settings, contraction=True, linear=shared, bound=Bound(0.0))
-        return Encoded(payload, {"seed": words}, decoder)
+        decoder = Decoder("rotate", _back, (x.shape, jnp.dtype(x.dtype).name, block), contraction=True, linear=shared)
+        return Encoded(payload, {"seed": words}, decoder, Bound(0.0))
 
     return _sharded.by_shards(operator("rotate", encode, draws=not shared, shares=shared))
 

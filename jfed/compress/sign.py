@@ -86,10 +86,8 @@ def _signs(name, scale, per, *, contraction):
             keeps_axes=source.keeps_axes,
         )
         settings = (x.shape, jnp.dtype(x.dtype).name, per)
-        bound = Bound(1 - 1 / _groups.size(x, per)) if contraction else None
-        return Encoded(
-            {}, coded, Decoder(name, _decode, settings, contraction, False, _groups.packed(x, per, 1), bound)
-        )
+        decoder = Decoder(name, _decode, settings, contraction, False, _groups.packed(x, per, 1))
+        return Encoded({}, coded, decoder, Bound(1 - 1 / _groups.size(x, per)) if contraction else None)
 
     return _sharded.by_shards(operator(name, encode))
 

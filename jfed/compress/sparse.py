@@ -60,27 +60,26 @@ def top_k(
     >>> print(message.payload["values"], message.rest["positions"])
     [-3.  2.] [6]
     """
-    _few.check_amount("top_k", fraction, k)
+    amount = _few.amount_of("top_k", fraction, k)
     sides = () if block is None else block if isinstance(block, tuple) and len(block) == 2 else (block,)
     for side in sides:
         _validate.at_least_one("top_k", "block", side, "1024 is a start; omit it to rank the whole array")
     if method not in ("exact", "sampled"):
         raise ValueError(f"top_k(method={method!r}): it must be 'exact' or 'sampled'.")
+    if k is not None and k <= _few.FEW and not sides and method == "exact":
+        return operator("top_k", lambda x, source: _few.largest(x, k))
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        if k is not None and k <= _few.FEW and not sides and method == "exact":
-            positions = _select.few_largest(x.reshape(-1), min(k, x.size))
-            return _few.message("top_k", x, positions, 1.0, Bound.of_keeping(len(positions) / x.size))
         if len(sides) == x.ndim == 2:
             tile = min(sides[0], x.shape[0]), min(sides[1], x.shape[1])
             found = in_blocks(_tiles(x, *tile), math.prod(tile), source)
             decoder = found.decoder._replace(function=_scatter_tiles, settings=(x.shape, *found.decoder.settings))
-            return Encoded(found.payload, found.rest, decoder)
+            return Encoded(found.payload, found.rest, decoder, found.bound)
         return in_blocks(x, min(int(math.prod(sides)), x.size) if sides else x.size, source)
 
     def in_blocks(x: jax.Array, b: int, source: Source) -> Encoded:
         d = x.size
-        kept = _few.amount(fraction, k, b)
+        kept = _few.kept(amount, b)
 
         def of_block(row):
             stride = min(64, b // _SAMPLE) if method == "sampled" else 1
@@ -153,22 +152,22 @@ def random_k(
     Returns:
       The compressor.
     """
-    _few.check_amount("random_k", fraction, k)
+    amount = _few.amount_of("random_k", fraction, k)
     if scale not in ("unbiased", "none"):
         raise ValueError(f"random_k(scale={scale!r}): it must be 'unbiased' or 'none'.")
 
     salt = _noise.seeded(seed)
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        d, kept = x.size, _few.amount(fraction, k, x.size)
+        d, kept = x.size, _few.kept(amount, x.size)
         words = _noise.scramble(source.shared ^ salt)
         values = x.reshape(-1)[_drawn(words, kept, d)] * (d / kept if scale == "unbiased" else 1.0)
         settings = (x.shape, jnp.dtype(x.dtype).name)
         contraction = scale == "none" or d < 2 * kept
         bound = Bound.of_keeping(kept / d, scale == "unbiased")
         bound = bound._replace(covariance=bound.error if bound.unbiased else 0.0)
-        decoder = Decoder("random_k", _scatter_drawn, settings, contraction, linear=True, bound=bound)
-        return Encoded({"values": values}, {"seed": words}, decoder)
+        decoder = Decoder("random_k", _scatter_drawn, settings, contraction, linear=True)
+        return Encoded({"values": values}, {"seed": words}, decoder, bound)
 
     return operator("random_k", encode, shares=True)
 
@@ -205,8 +204,8 @@ def _message(name: str, x: jax.Array, values: jax.Array, positions: jax.Array, b
     places = _groups.Places(-(-x.size // b), b, values.shape[-1])
     settings = (x.shape, jnp.dtype(x.dtype).name, b, places.k)
     bound = Bound.of_keeping(places.k / b) if contraction else None
-    decoder = Decoder(name, _scatter, settings, contraction, linear=False, packed=(("positions", places),), bound=bound)
-    return Encoded({"values": values}, {"positions": positions}, decoder)
+    decoder = Decoder(name, _scatter, settings, contraction, linear=False, packed=(("positions", places),))
+    return Encoded({"values": values}, {"positions": positions}, decoder, bound)
 
 
 def _scatter(payload, rest, shape, dtype, b, k):

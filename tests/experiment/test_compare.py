@@ -195,7 +195,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedavg"], {"lr": 0.1}, "do you mean learning_rate?"),
         (["fedavg"], {"servr": 0.1}, "do you mean seeds|choose among (?!.*server)"),
         (["fedavg"], {"learning_rate": (0, 1)}, "it must be a number; decimals have a point"),
-        (["fedavg"], {"uplink": "top_k:0.1"}, "no word can stand for"),
+        (["fedavg"], {"summed_as": "gaussian"}, "no word can stand for"),
         (["fedavg"], {"test": 20}, "lies in \\(0, 1\\)"),
         (["fedavg"], {"job": 1}, "give a number from 0 to 0"),
         (["fedavg"], {"job": {"method": "fedprox"}}, "there is no method 'fedprox'"),
