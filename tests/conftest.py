@@ -32,6 +32,18 @@ gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for ga
 BEGAN = time.monotonic()
 collect_ignore = ["accelerators.py"]  # a script that sets its own environment
 
+# Whole commands, several processes and the loops of single papers. They run with --long, or if they are named.
+LONG = """
+    cluster/* deploy/* vertical/* test_availability test_experiment test_experiments test_first_day test_kernel_library
+    test_processes test_report aggregate/test_defences algorithms/test_*_baselines algorithms/test_papers
+    algorithms/test_ranks algorithms/test_sub_models experiment/test_beginning experiment/test_changes
+    experiment/test_command experiment/test_compare_* experiment/test_described experiment/test_jobs
+    experiment/test_methods_by_name experiment/test_options experiment/test_profiling experiment/test_protocols
+    experiment/test_recipe experiment/test_tested_models gossip/test_masks models/test_flax_images
+    models/test_model_files models/test_parts models/test_published parallel/test_asynchronous
+    parallel/test_parameter_server parallel/test_seldom privacy/test_combinations privacy/test_noise privacy/test_remade
+""".split()
+
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
 
@@ -47,6 +59,7 @@ def pytest_configure(config):
 
 
 def pytest_addoption(parser):
+    parser.addoption("--long", action="store_true", help="run the files that take long too, as CI does")
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
     parser.addoption("--seconds", type=float, help="skip the tests that have not begun after this time")
 
@@ -60,6 +73,13 @@ def runs_slow_cases(config):
     """Returns whether the command asks for slow cases, by `--every-case` or by naming tests."""
     asked_for = config.option.every_case or config.option.markexpr or config.option.keyword
     return bool(asked_for) or any("::" in arg for arg in config.args)
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Leaves the LONG files out of a run that neither asks for them nor names any path."""
+    if config.option.long or runs_slow_cases(config) or config.option.file_or_dir:
+        return None
+    return any(collection_path.match(f"tests/{pattern}.py") for pattern in LONG) or None
 
 
 def pytest_collection_modifyitems(config, items):
