@@ -3801,7 +3801,7 @@ FAULTS = [
         "jfed/algorithms/first_order/_theory.py",
         "rate * server.reports.astype(float) / num_clients",
         "rate",
-        "tests/algorithms/test_first_order.py -k optimum[ef21]",
+        "tests/algorithms/test_first_order.py -k keeps_the_mean",
     ),
     Fault(
         "convex: two messages share their draws",

@@ -257,6 +257,14 @@ def test_marina_with_perm_k_is_gradient_descent_if_all_hessians_are_equal():
     np.testing.assert_allclose(x, trained("compressed_gd", problem, 8, jax.random.key(0), uplink=None)[0], atol=1e-7)
 
 
+def test_the_server_keeps_the_mean_of_all_shifts_if_only_some_clients_report():
+    work = local.gradient(LOGISTIC.loss)
+    method = algorithms.diana(work, num_clients=N, step_size=0.1, client_map=clients.lanes(1))
+    cohort = core.make_cohort(LOGISTIC.population, np.array([0, 2]), steps=work.steps)
+    state, _ = method.round(method.init(LOGISTIC.init()), cohort, jax.random.key(0))
+    np.testing.assert_allclose(state.server, gradients(np.zeros(D))[[0, 2]].sum(0) / N)
+
+
 def test_a_further_gradient_has_the_same_batch_unless_it_is_drawn_anew():
     def up(x, gradient, context, client):
         return {"same": client.gradient(x) - gradient, "other": client.gradient(x, draw=1) - gradient}

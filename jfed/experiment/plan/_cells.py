@@ -48,6 +48,15 @@ def _sgd(loss: Callable, learning_rate: Any, batch_size: int, epochs: int, momen
     return local.sgd(loss, optax.sgd(learning_rate, momentum), batch_size=batch_size, epochs=epochs)
 
 
+def _descent(
+    loss: Callable, learning_rate: Any, batch_size: int, epochs: int, chunk_size: int, momentum: Any = None
+) -> ClientWork:
+    """The local steps on a problem; shuffling a whole client would take longer than its gradient."""
+    if batch_size != chunk_size:
+        return _sgd(loss, learning_rate, batch_size, epochs, momentum)
+    return local.full_batch(loss, optax.sgd(learning_rate, momentum), epochs=epochs, chunk_size=chunk_size)
+
+
 def _gradient(loss: Callable, batch_size: int | None, chunk_size: int = 64) -> ClientWork:
     if batch_size is None:
         return local.gradient(loss, chunk_size=chunk_size)
@@ -176,7 +185,7 @@ def _cell(
     for_functions = design.claimed - of_method
     clients = _population.in_scenario(clients, chosen, train, examples, for_functions, design.validates)
 
-    values: Values = {"work": _sgd, "sampler": _uniform}
+    values: Values = {"work": _sgd if problem is None else _descent, "sampler": _uniform}
     if declared.gradients:
         recipe -= {*names("recipe")}
     elif recipe & {*names("recipe")}:
