@@ -110,7 +110,13 @@ def in_halves(
 
     On the wire: 2 (n - 1) b(d / n) bytes a device on a ring; with halving the first message is of half the vector.
 
-    `reduce_scatter` is called with `send=`, as `ring_reduce_scatter` may be.
+    Args:
+      compressor: an optax transform of `jfed.compress` without state, or its name.
+      reduce_scatter: is called with `send=`, as `ring_reduce_scatter` may be.
+      all_gather: gathers the messages of the summed chunks, such as `ring_all_gather`.
+
+    Returns:
+      The all-reduce.
     """
     encode = _encoder("in_halves", compressor)
 

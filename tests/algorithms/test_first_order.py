@@ -184,6 +184,22 @@ def test_a_method_equals_its_plain_loop_and_counts_its_bytes_and_gradients(name)
     assert log["steps"].sum() == calls * np.ceil(SIZES / 6).sum()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "inverse"),  # for L = 2, L_rms = 5 and L_max = 7
+    [
+        ("ef21", 2 + 5 * (1 - K / D) ** 0.5 / THETA),
+        ("marina", 2 + 5 * ((D / K - 1) * W / N) ** 0.5),
+        ("dasha", 2 + 5 * (16 * W * (2 * W + 1) / N) ** 0.5),
+        ("diana", 10 * 7 * (1 + W / N) ** 0.5 * (2 + W)),
+    ],
+)
+def test_a_non_convex_problem_gets_the_step_size_of_its_own_theorem(name, inverse):
+    constants = problems.Constants(2.0, np.array([1.0, 7.0, 1.0, 7.0]), 0.0, convex=False)
+    _, log = trained(name, LOGISTIC, 1, jax.random.key(0), constants=constants)
+    assert log["server"]["step_size"][0] == pytest.approx(1 / inverse)
+
+
 def over_seeds(name, problem, rounds, **given):
     keys = jax.random.split(jax.random.key(1), 20)
     return jax.device_get(jax.jit(jax.vmap(lambda key: trained(name, problem, rounds, key, **given)[1]))(keys))
