@@ -19,6 +19,7 @@
     analysis      what compiled programs send, how long it takes, and lints for programs of many devices
     data          populations, partitions, data sets and readers
     models        small models, losses and metrics, adapters for flax
+    graphs        graphs as data, their partitions, and graph neural networks
     problems      least squares and logistic regression with known constants and optimum
     metrics       AUC, F1, Dice, and other functions of all labels and predictions
     declare       what methods and metrics say about themselves, for comparisons
@@ -41,8 +42,8 @@ __version__ = "0.5.0"
 
 _MODULES = (
     "aggregate algorithms analysis availability checkpoint clients cluster collectives compress core data declare "
-    "deploy experiment gossip incentives launch ledger local mesh messages metrics models parallel plot poisoning "
-    "privacy problems report run sampling shuffle statistics systems tree vertical "
+    "deploy experiment gossip graphs incentives launch ledger local mesh messages metrics models parallel plot "
+    "poisoning privacy problems report run sampling shuffle statistics systems tree vertical "
 ).split()
 
 __all__ = list(_MODULES)
