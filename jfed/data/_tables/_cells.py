@@ -80,6 +80,7 @@ class Asked(NamedTuple):
     others: bool = False  # whether columns beyond `names` are read
     optional: Sequence[str] = ()  # columns that are read if the table has them
     texts: Sequence[str] = ()  # columns in which spaces count; rows without names belong to the first
+    index_name: str = ""  # if given, the index of a frame is a column, with this name unless it has one
 
     @property
     def allowed(self) -> _limits.Unpacked:

@@ -41,7 +41,7 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
 
     Args:
       source: a text, JSON, Excel or Parquet file or a list of them, a frame, a Hugging Face `Dataset` or the folder
-        in which it is saved, rows, or a dict of columns.
+        in which it is saved, rows, or a dict of columns. Cells that were read before are returned as they are.
       asked: the columns.
       form: how a file is written, as `checked` returns it.
 
@@ -51,6 +51,8 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
     Raises:
       ValueError: if there is no such table; the message names the line and the fix.
     """
+    if isinstance(source, Cells):
+        return source
     if paths := _shards.paths_in(source):
         files = [file for path in paths for file in _shards.files_of(_files.located(path))]
         try:
@@ -111,7 +113,9 @@ def _of_object(source: Any, asked: Asked, form: Format) -> Cells:
 def _of_frame(where: Any, frame: Any, asked: Asked, form: Format) -> Cells:
     if form.column_names is not None:
         raise ValueError(f"{where}: its columns have names already; leave out column_names=.")
-    if asked.count(name for name in frame.index.names if name is not None and name not in frame.columns):
+    if asked.index_name and not {*frame.index.names} & {*frame.columns}:
+        frame = frame.reset_index(names=asked.index_name if frame.index.names == [None] else None)
+    elif asked.count(name for name in frame.index.names if name is not None and name not in frame.columns):
         frame = frame.reset_index()  # otherwise it numbers the rows
     header = [_cells.trimmed(name) for name in frame.columns]
     asked.require(where, header)
