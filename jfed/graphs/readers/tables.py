@@ -1,0 +1,236 @@
+"""Reads a graph from a table of nodes and a table of edges, as spreadsheets, pandas, Gephi and SNAP write them."""
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from jfed import _validate, messages
+from jfed.data import table
+from jfed.data._tables import _cells, _frames, _names
+from jfed.graphs.graph import Graph
+from jfed.graphs.readers import _common, _edge_lists, _ids, arrays
+
+_OPTIONS = ("leave_out", "words", "missing", *_cells.Format._fields)
+_INDEX = "(index)"  # the name that a first column without one gets
+_ID = re.compile(r"(node|vertex)?[\W_]?id|node|vertex", re.IGNORECASE)
+_MOST_CLASSES = 20  # more different integers may be amounts
+
+
+def read_tables(
+    nodes: Any,
+    edges: Any,
+    *,
+    label: str,
+    node: str | None = None,
+    source: str | None = None,
+    target: str | None = None,
+    client: str | None = None,
+    part: str | None = None,
+    task: str | None = None,
+    **options: Any,
+) -> Graph:
+    """Reads a graph with labelled nodes from two CSV, TSV, Excel or Parquet files, or two `pandas.DataFrame`s.
+
+    The other columns of the nodes become features, as in `data.read_table`. Notes name the columns that are guessed.
+
+    Args:
+      nodes: a table with one row for each node.
+      edges: a table with the ids of two nodes in each row. It may have comments, spaces as separators, and no header.
+      label: the column to predict; a node with a missing value in it is unlabelled.
+      node: the column of ids; by default one named like "id" or "node", or else the first.
+      source: the column with one end of each edge; without a header the names are "column 1", "column 2" and so on.
+      target: the column with the other end. By default the two have usual names, or are the only ones.
+      client: the column that names the client of each node.
+      part: the column that says train, validation or test; a node with a missing value in it is in no part.
+      task: "classification" or "regression"; by default words and up to 20 different integers are classes.
+      **options: those of `data.read_table`. `encoding`, `separator` and `quoted` apply to both tables; `leave_out`,
+        `words`, `missing`, `decimal`, `sheet` and `column_names` apply to the nodes.
+
+    Returns:
+      The graph, with its nodes in the order of their table.
+    """
+    if unknown := sorted(options.keys() - {*_OPTIONS}):
+        raise ValueError(f"read_tables: {unknown[0]}= does not apply to the tables of a graph; leave it out.")
+    if task not in (None, "classification", "regression"):
+        raise ValueError(f"read_tables(task={task!r}): choose classification or regression.")
+    ends = [str(name) for name in (source, target) if name is not None]
+    if len({*map(_cells.folded, ends)}) == 1:
+        raise ValueError("read_tables: source= and target= name two different columns; give both or neither.")
+    leave_out, words = (_validate.listed(options.pop(name, ())) for name in ("leave_out", "words"))
+    missing = _validate.listed(options.pop("missing", table.MISSING))
+    form = _frames.checked("read_tables", _cells.Format(None, None, None, 0, None, None)._replace(**options))
+    roles = [name for name in (label, node, client, part) if name is not None]
+    if both := [name for name in roles if name in leave_out]:
+        raise ValueError(f"read_tables: the column {both[0]!r} is needed; take it out of leave_out=.")
+
+    as_text = [*words, *(name for name in roles if name != label)]
+    asked = _Nodes(
+        "read_tables",
+        [*roles, *leave_out, *words],
+        as_text,
+        ["", *map(str, missing)],
+        leave_out=leave_out,
+        others=True,
+        index_name=_INDEX,
+    )
+    cells, candidates = _read_nodes(nodes, asked, form, node, roles)
+    known = {_ids.plain(word) for name in candidates for word in _names.words(cells, name)}
+    edge_cells = _edge_lists.read(edges, ends, known, form._replace(sheet=0, column_names=None))
+    chosen, ids, pairs = _matched(cells, candidates, edge_cells)
+    features = _feature_columns(cells, {*roles, chosen, _INDEX}, words)
+    messages.note(f"{cells.where}: the ids of the nodes are in {chosen!r}, and the features in {features!r:.200}.")
+    _common.check_features(cells.where, len(ids), sum(_width(cells, name, words) for name in features))
+
+    how: dict[str, Any] = {"words": words, "missing": missing, "decimal": form.decimal, "needs_features": False}
+    # `read_table` wants a label in every row, so a constant stands in for it.
+    frame = cells.frame[features + ([client] if client else [])].assign(**{_INDEX: "node"})
+    read = table.read_table(cells._replace(frame=frame), label=_INDEX, client=client, **how)
+    if len(ids) - 1 not in pairs:
+        _warn_of_totals(cells, ids[-1], read.examples["x"])
+    y, classes = _labels(cells, label, task, how)
+    return arrays.build(
+        cells.where,
+        read.examples["x"],
+        y,
+        pairs,
+        split=None if part is None else _split(cells, part, missing),
+        owner=read.owner,
+        classes=classes,
+        clients=read.clients,
+        names=() if ids == [*map(str, range(len(ids)))] else ids,
+    )
+
+
+class _Nodes(_cells.Asked):
+    """Keeps a first column without a name: pandas' index may hold the ids."""
+
+    def places(self, where: Any, header: Sequence[Any]) -> dict[int, str]:
+        places = super().places(where, header)
+        return places | {0: _INDEX} if places.get(0) == "" else places
+
+
+def _read_nodes(
+    nodes: Any, asked: _Nodes, form: _cells.Format, node: str | None, roles: list[str]
+) -> tuple[_cells.Cells, list[str]]:
+    """Returns the cells, and the columns that may hold the ids, as they are written."""
+    if node is not None:
+        return _frames.read(nodes, asked._replace(names=[name for name in asked.names if name != _INDEX]), form), [node]
+    asked = asked._replace(words=[*asked.words, _INDEX, "id", "Id", "ID", "node", "node_id"])
+    cells = _frames.read(nodes, asked, form)
+    free = [name for name in cells.frame if name not in roles and not _cells.is_empty(cells.frame[name]).all()]
+    candidates = [name for name in free if _ID.fullmatch(name)] or free[: 2 if _INDEX in free else 1]
+    if not candidates:
+        raise ValueError(f"{cells.where}: it has no column for the ids of the nodes; add one named id.")
+    if not {*candidates} <= {*asked.words}:
+        as_written = _frames.read(nodes, asked._replace(words=[*asked.words, *candidates]), form)
+        cells = cells._replace(frame=as_written.frame)
+    return cells, candidates
+
+
+def _matched(cells: _cells.Cells, candidates: list[str], edges: _cells.Cells) -> tuple[str, list[str], np.ndarray]:
+    """Returns the one column whose ids fit the edges, these ids, and the edges [E, 2] as row numbers."""
+    ends = {name: _ids.column(edges, name) for name in _edge_lists.ENDS}
+    fitting, errors = [], []
+    for name in reversed(candidates):
+        try:
+            ids = _unique_ids(cells, name)
+            rows = {end: _ids.rows(ids, column) for end, column in ends.items()}
+            for end, found in rows.items():
+                if (found < 0).any():
+                    fix = "add the node, write its id alike in both tables, or name the column of ids by node="
+                    raise edges.error(
+                        end, found < 0, f", which is not among the nodes' {name!r}, such as {ids[0]!r:.40}; {fix}."
+                    )
+            fitting.append((name, ids, np.column_stack(list(rows.values()))))
+        except ValueError as error:
+            errors.append(error)
+    if not fitting:
+        raise errors[0]
+    if len({tuple(ids) for _, ids, _ in fitting}) > 1:
+        raise ValueError(f"{cells.where}: each of {candidates} may hold the ids of the nodes; name one by node=.")
+    return fitting[0]
+
+
+def _unique_ids(cells: _cells.Cells, name: str) -> list[str]:
+    column = _ids.column(cells, name)
+    ids = [column.distinct[i] for i in column.place]
+    first: dict[str, int] = {}
+    is_repeat = [first.setdefault(word, row) != row for row, word in enumerate(ids)]
+    if any(is_repeat):
+        raise cells.error(
+            name, is_repeat, ", as in a row above; give each node one row, or name the column of ids by node=."
+        )
+    return ids
+
+
+def _feature_columns(cells: _cells.Cells, taken: set[str], words: list[str]) -> list[str]:
+    """The other columns, without empty ones and captions, both of which Gephi adds."""
+    features, unused = [], []
+    for name in (name for name in cells.frame if name not in taken):
+        column = cells.frame[name]
+        is_caption = _cells.folded(name) in ("label", "name") and name not in words and column.is_unique
+        if is_caption or _cells.is_empty(column).all():
+            unused.append(name)
+        else:
+            features.append(name)
+    _common.note_unused(cells.where, unused, "empty columns and the captions of nodes")
+    return features
+
+
+def _width(cells: _cells.Cells, name: str, words: list[str]) -> int:
+    """About how many features a column gives: one for each word, or one for all its numbers."""
+    if name not in words and cells.frame[name].dtype.kind in "iuf":
+        return 1
+    _, found = _cells.distinct(cells, name, "give each row one, or name the column in leave_out=")
+    count = len(found) if name in words else sum(not _cells.is_number(cell) for cell in found)
+    return count if 1 <= count <= table._WORDS else 1  # `read_table` refuses more words, and names their column
+
+
+def _warn_of_totals(cells: _cells.Cells, last_id: str, x: np.ndarray) -> None:
+    """Warns if the last node, which has no edges, is named like a row of totals or sums up the others."""
+    is_sum = len(x) > 3 and x[-1].any() and np.allclose(x[-1], x[:-1].sum(axis=0, dtype=float))
+    if is_sum or _cells.folded(last_id) in ("total", "totals", "grand total", "sum"):
+        found = f"{cells.place(-1)}: this node has no edges, and looks like a row of totals"
+        messages.warn(messages.DoubtfulData, found, "delete the row if it is one")
+
+
+def _is_given(written: list[str], missing: Sequence[Any]) -> np.ndarray:
+    marks = {"", *(str(mark).casefold() for mark in missing)}
+    if "+" in written:
+        marks -= {*_names.DASHES}
+    return np.array([word.casefold() not in marks for word in written])
+
+
+def _labels(cells: _cells.Cells, label: str, task: str | None, how: dict[str, Any]) -> tuple[np.ndarray, list[str]]:
+    is_given = _is_given(_names.words(cells, label), how["missing"])
+    if not is_given.any():
+        raise ValueError(f"{cells.where}: {label!r} has only missing values; label at least one node.")
+    read = table.read_table(cells._replace(frame=cells.frame.loc[is_given, [label]]), label=label, **how)
+    y, classes = np.full(len(is_given), np.nan), read.classes
+    y[is_given] = read.examples["y"]
+    if classes and task == "regression":
+        raise ValueError(f"{cells.where}: {label!r} has words such as {classes[0]!r:.40}; leave out task='regression'.")
+    are_integers = read.examples["y"].dtype.kind == "i"
+    if not classes and (task == "classification" or task is None and are_integers):
+        y, classes = _common.numbered(y, is_given)
+        if task is None and len(classes) > _MOST_CLASSES:
+            raise ValueError(
+                f"{cells.where}: {label!r} has {len(classes)} different integers; "
+                "give task='classification' or 'regression'."
+            )
+        _names.warn_of_marks(cells.where, label, classes, "add it to missing= if it does")
+    meaning = f"{len(classes)} classes, {classes!r:.100}" if classes else "regression targets"
+    messages.note(f"{cells.where}: {label!r} has {meaning}; {is_given.sum():,} of {len(y):,} nodes are labelled.")
+    return y, classes
+
+
+def _split(cells: _cells.Cells, part: str, missing: Sequence[Any]) -> dict[str, np.ndarray]:
+    written = _names.words(cells, part)
+    folded = [_cells.folded(word) for word in written]
+    masks = {name: np.isin(folded, words) for name, words in _common.PARTS.items()}
+    is_other = _is_given(written, missing) & ~np.any(list(masks.values()), axis=0)
+    if is_other.any():
+        raise cells.error(part, is_other, "; write train, validation or test, or leave the cell empty.")
+    return {name: mask for name, mask in masks.items() if mask.any()}
