@@ -88,7 +88,9 @@ def _planned(body: Body, shapes: list, owned: set[Place], compile_: Callable) ->
             run, found = functools.partial(_side_by_side, program, first.run.total), program.shapes * first.run.total
         else:
             outputs = [place for op in group for place in op.outputs if last.get(place, 0) > i]
-            donated = [place in owned & free for place in places]
+            # JAX pairs by shape, and a state that is updated in another array's memory is copied twice.
+            of_states = {known[place] for place in owned & free & set(body.given)}
+            donated = [x in owned & free and (x in body.given or known[x] not in of_states) for x in places]
             run = program = _Program(functools.partial(_evaluated, group, places, outputs), given, donated, compile_)
             found = program.shapes
         known |= zip(outputs, found, strict=True)
