@@ -26,6 +26,7 @@ class Interface:
     units: Any = None  # a model's `submodels.Layers`, or the reason why it has no sub-models
     normalises_images: bool = False  # so its inputs must not be standardised
     torch: Any = None  # the converted PyTorch module of a model, whose weights have their outputs first
+    graph: Any = None  # the `graphs.networks.Parts` of a graph neural network
     traits: Any = None  # of an aggregator's `update`
 
 

@@ -28,7 +28,8 @@ MAY_IMPORT = (
     | {"privacy": GROUND | {"local", "privacy"}, "vertical": GROUND | {"compress", "_terminal", "vertical"}}
     | {"systems": GROUND | {"analysis", "availability", "systems"}}
     | {"incentives": GROUND | FIRST | {"incentives"}}
-    | {"algorithms": GROUND | FIRST | {"algorithms", "models", "vertical"}}
+    | {"algorithms": GROUND | FIRST | {"algorithms", "graphs", "models", "vertical"}}
+    | {"graphs": GROUND | {"data", "graphs", "models"}}
     | {
         room: GROUND
         | FIRST
@@ -44,6 +45,7 @@ MAY_IMPORT = (
             "systems",
             "vertical",
             "data",
+            "graphs",
             "models",
         }
         for room in TOP

@@ -13,7 +13,7 @@ typedef struct {
   const real *values, *x;
   real *result;
   Int B, D, S;
-  bool transposed;
+  bool transposed, shifted;  // shifted: `rows` has pairs of a row and what is added to its columns
 } Sparse;
 
 // One row times `count` numbers of type T, which lie `stride` of these apart for each column.
@@ -37,11 +37,15 @@ typedef struct {
 
 static void sparse_task(const void *job, Int group, real *scratch) {
   const Sparse s = *(const Sparse *)job;
-  const Int at_columns = group * s.D * s.S;
-  if (s.transposed) memset(s.result + at_columns, 0, s.D * s.S * sizeof(real));
+  if (s.transposed) memset(s.result + group * s.D * s.S, 0, s.D * s.S * sizeof(real));
   for (Int b = group * s.B; b < (group + 1) * s.B; b++) {
-    const Int first = s.starts[s.rows[b]], end = s.starts[s.rows[b] + 1];
+    const int32_t *row = s.rows + (b << s.shifted);
+    const Int first = s.starts[*row], end = s.starts[*row + 1];
+    const Int at_columns = (group * s.D + (s.shifted ? row[1] : 0)) * s.S;
     Int k = 0;
+    for (; k + 8 * OCTET <= s.S; k += 8 * OCTET) {
+      OF_ROW(Octet, 8, s.S / OCTET, b * s.S + k, at_columns + k)
+    }
     for (; k + 2 * OCTET <= s.S; k += 2 * OCTET) {
       OF_ROW(Octet, 2, s.S / OCTET, b * s.S + k, at_columns + k)
     }
@@ -53,12 +57,12 @@ static void sparse_task(const void *job, Int group, real *scratch) {
   }
 }
 
-// x [G, D, S], rows [G, B], the matrix -> [G, B, S]; or, if the setting is 1, x [G, B, S] -> [G, D, S]
+// x [G, D, S], rows [G, B] or [G, B, 2], the matrix -> [G, B, S]; or, if the setting is 1, x [G, B, S] -> [G, D, S]
 static bool sparse_rows(const Call *call) {
   const XLA_FFI_Buffer *x = operand(call, 0), *rows = operand(call, 1), *starts = operand(call, 2);
   Sparse s = {.starts = starts->data, .columns = operand(call, 3)->data, .rows = rows->data,
               .values = operand(call, 4)->data, .x = x->data, .result = result(call, 0)->data,
-              .B = rows->dims[1], .S = x->dims[2], .transposed = settings(call)[0]};
+              .B = rows->dims[1], .S = x->dims[2], .transposed = settings(call)[0], .shifted = rows->rank == 3};
   s.D = (s.transposed ? result(call, 0) : x)->dims[1];
   Int groups = rows->dims[0], in_a_row = divided_up(operand(call, 3)->dims[0], starts->dims[0]);
   return run(groups * s.B * in_a_row * s.S < FEW_PRODUCTS ? NULL : call, sparse_task, &s, groups, 0);

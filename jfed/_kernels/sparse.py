@@ -24,24 +24,58 @@ _SLOTS = 16  # nonzeros of each row that XLA's operations take at once
 class Matrix(NamedTuple):
     """A constant matrix in CSR form, whose columns must be in range."""
 
-    starts: np.ndarray  # [E + 1] int32
-    columns: np.ndarray  # [Z] int32
-    values: np.ndarray  # [Z]
+    starts: np.ndarray | jax.Array  # [E + 1] int32
+    columns: np.ndarray | jax.Array  # [Z] int32
+    values: np.ndarray | jax.Array  # [Z]
 
 
 def product(matrix: Matrix, rows: jax.Array, x: jax.Array) -> jax.Array:
-    """`matrix[rows] @ x` for rows [B] and x [D]; it can be differentiated by x."""
+    """`matrix[rows] @ x` for rows [B] and x [D] or [D, S]; it can be differentiated by x."""
     rows = jnp.clip(rows, 0, len(matrix.starts) - 2).astype(jnp.int32)
     arrays = jnp.asarray(matrix.starts), jnp.asarray(matrix.columns), jnp.asarray(matrix.values, x.dtype)
-    operands = _axis.vary_alike(x[None, :, None], rows[None], *arrays)
-    return _primitive.bind(*operands, width=len(x), transposed=False)[0, :, 0]
+    operands = _axis.vary_alike(x.reshape(1, len(x), -1), rows[None], *arrays)
+    return _primitive.bind(*operands, width=len(x), transposed=False).reshape(len(rows), *x.shape[1:])
 
 
-def _type_of_result(x: Any, rows: Any, *matrix: Any, width: int, transposed: bool) -> Any:
+def shifted_product(matrix: Matrix, rows: jax.Array, shifts: jax.Array, x: jax.Array, nonzeros: int) -> jax.Array:
+    """Multiplies some blocks of a block-diagonal matrix, moved together, with x; it can be differentiated by x.
+
+    Args:
+      matrix: the whole one.
+      rows: [B] int32, in range.
+      shifts: [B] int32, added to the columns of each row, which must then lie in [0, D).
+      x: [D, S].
+      nonzeros: at least those of the rows together. XLA's time then follows it, and not the longest row.
+
+    Returns:
+      [B, S].
+    """
+    arrays = jnp.asarray(matrix.starts), jnp.asarray(matrix.columns), jnp.asarray(matrix.values, x.dtype)
+    operands = _axis.vary_alike(x[None], jnp.stack([rows, shifts], 1)[None], *arrays)
+    return _primitive.bind(*operands, width=len(x), transposed=False, nonzeros=nonzeros)[0]
+
+
+def ranges(firsts: jax.Array, lengths: jax.Array, room: int) -> tuple[jax.Array, jax.Array]:
+    """Lays ranges of numbers end to end.
+
+    Args:
+      firsts: [B] int32, where each range begins.
+      lengths: [B] int32.
+      room: at least the sum of the lengths.
+
+    Returns:
+      For each of `room` places the index of its range, which is B after the last, and its number.
+    """
+    ends = jnp.cumsum(lengths, dtype=jnp.int32)
+    index = jnp.cumsum(jnp.zeros(room, jnp.int32).at[ends].add(1, mode="drop"), dtype=jnp.int32)
+    return index, jnp.arange(room, dtype=jnp.int32) + (firsts - ends + lengths)[index]
+
+
+def _type_of_result(x: Any, rows: Any, *matrix: Any, width: int, transposed: bool, **_: int) -> Any:
     return x.update(shape=(x.shape[0], width if transposed else rows.shape[1], x.shape[2]), weak_type=False)
 
 
-def _by_kernel(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool) -> jax.Array:
+def _by_kernel(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool, **_: int) -> jax.Array:
     groups, _, vectors = x.shape
     if vectors > 1:
         x = jnp.pad(x, ((0, 0), (0, 0), (0, -vectors % _OCTET)))
@@ -49,7 +83,23 @@ def _by_kernel(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, tr
     return _kernels.call("sparse_rows", shape, [transposed], x, rows, *matrix)[..., :vectors]
 
 
-def _by_xla(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool) -> jax.Array:
+def _by_xla(x: jax.Array, rows: jax.Array, *matrix: jax.Array, **static: Any) -> jax.Array:
+    if "nonzeros" in static:
+        return jax.vmap(lambda x, rows: _by_entries(x, rows, *matrix, **static))(x, rows)
+    return _by_slots(x, rows, *matrix, **static)
+
+
+def _by_entries(
+    x: jax.Array, shifted: jax.Array, *matrix: jax.Array, width: int, transposed: bool, nonzeros: int
+) -> jax.Array:
+    (starts, columns, values), (rows, shifts) = matrix, shifted.T
+    row, entry = ranges(starts[rows], starts[rows + 1] - starts[rows], nonzeros)
+    column = jnp.where(row < len(rows), columns[entry] + shifts[row], width)
+    source, target, length = (row, column, width) if transposed else (column, row, len(rows))
+    return jax.ops.segment_sum(values[entry][:, None] * x[source], target, length)
+
+
+def _by_slots(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool) -> jax.Array:
     starts, columns, values = matrix
     first, end = starts[rows][..., None], starts[rows + 1][..., None]
     group = jnp.arange(len(x))[:, None, None]
@@ -79,12 +129,12 @@ def _under_vmap(operands: Sequence[jax.Array], axes: Sequence[Any], **static: An
     return found.reshape(size, -1, *found.shape[1:]), 0
 
 
-def _transpose(cotangent: Any, x: Any, *others: jax.Array, width: int, transposed: bool) -> list:
-    pulled = _primitive.bind(ad.instantiate_zeros(cotangent), *others, width=width, transposed=not transposed)
+def _transpose(cotangent: Any, x: Any, *others: jax.Array, transposed: bool, **static: int) -> list:
+    pulled = _primitive.bind(ad.instantiate_zeros(cotangent), *others, transposed=not transposed, **static)
     return [pulled, *(None for _ in others)]
 
 
-@functools.partial(jax.jit, static_argnames=("width", "transposed"))
+@functools.partial(jax.jit, static_argnames=("width", "transposed", "nonzeros"))
 def _compiled(*operands: jax.Array, **static: Any) -> jax.Array:
     return _primitive.bind(*operands, **static)
 

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
-from jfed._training import _labels
+from jfed._training import _labels, _linked
 from jfed.core import Population, Tree
 
 MOST_ROWS = 2**31 - 1  # start and size are int32
@@ -76,6 +76,7 @@ def check_labels_of(where: str, y: Any, num_classes: int, number: np.ndarray | N
 def leaf_named(where: str, examples: Tree, name: str) -> Any:
     """Returns the leaf `name` of a dict of examples, or raises an error that lists its leaves."""
     if isinstance(examples, dict) and name in examples:
+        _linked.check_changeable(where, examples[name])
         return examples[name]
     found = list(examples) if isinstance(examples, dict) else f"a {type(examples).__name__}, not a dict"
     raise ValueError(f"{where}: no leaf {name!r} among the examples ({found}); name the one that is meant.")

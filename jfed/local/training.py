@@ -15,7 +15,7 @@ import optax
 
 from jfed import _marks, _origins, _validate, shuffle, statistics, tree
 from jfed._programs._probe import influence_each_other
-from jfed._training import _keys, _optimizer
+from jfed._training import _keys, _linked, _optimizer
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local._keeping import keeping
@@ -104,6 +104,7 @@ def sgd(
             raise ValueError(
                 'sgd(augment=...): the examples are no array and have no "x"; give their inputs that name.'
             )
+        _linked.check_changeable("augment", examples)
         x = examples["x"] if has_x else examples
         # Padding rows would count, and DP-SGD would not bound the influence of an example.
         if influence_each_other(lambda params, x, key: augment(key, x), (), x, key):

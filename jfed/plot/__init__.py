@@ -12,6 +12,7 @@ matplotlib 3.11 and newer.
     plot_bands  Panel                               the figure of a paper
     plot_bars                                       numbers by category
     plot_graphs  Graph  circle                      topologies
+    plot_subgraphs                                  a graph that is cut among clients
     plot_chunks  Chunks                             all-reduces
     plot_schedule                                   pipelines
     plot_images                                     images in rows
@@ -22,6 +23,7 @@ from jfed.plot._canvas import COLOURS
 from jfed.plot.bands import Panel, plot_bands
 from jfed.plot.curves import plot_bars, plot_curves, plot_distribution, plot_points
 from jfed.plot.diagrams import Chunks, Graph, circle, plot_chunks, plot_graphs, plot_images, plot_schedule
+from jfed.plot.subgraphs import plot_subgraphs
 
 __all__ = [
     "COLOURS",
@@ -38,6 +40,7 @@ __all__ = [
     "plot_images",
     "plot_points",
     "plot_schedule",
+    "plot_subgraphs",
 ]
 
 _moved.old_paths(__name__)

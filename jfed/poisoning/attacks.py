@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _origins, _validate, tree
+from jfed._training import _linked
 from jfed.core import Tree
 from jfed.local.gradients import Batch
 from jfed.poisoning.triggers import Trigger, dba_parts, square
@@ -259,6 +260,7 @@ def _stamping(
         labels = _labels(examples)
         if "x" not in examples:
             raise ValueError(f'{where}: the examples have no "x" to stamp; give their inputs that name.')
+        _linked.check_changeable(where, examples)
         return {**examples, "x": jax.tree.map(stamp, examples["x"]), "y": jnp.full_like(labels, target)}
 
     def poisoned(batch: Batch, attacker: Attacker) -> Tree:

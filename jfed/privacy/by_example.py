@@ -16,6 +16,7 @@ from jax import lax
 from jfed import _machine, _marks, _origins, _validate, messages, tree
 from jfed._programs import _memory
 from jfed._programs._probe import influence_each_other
+from jfed._training import _linked
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 from jfed.privacy import _frozen, _remade
@@ -89,6 +90,7 @@ def private_examples(work: ClientWork, *, clip: float, noise: float, batch_size:
 
         def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
             own = batch(0)
+            _linked.check_apart("private_examples", own.examples)
             if own.real.shape[0] != batch_size:
                 raise ValueError(
                     f"private_examples(batch_size={batch_size}): the work's batches have {own.real.shape[0]} examples; "

@@ -5,8 +5,8 @@ Metrics are `(params, batch) -> {name: (total, count)}`, see `jfed.models.metric
 sum of counts for any batch size: padding rows of the last batch do not count. If examples of a batch influence each
 other, metrics must take an argument `real`, [B] bool, False for these rows.
 
-`batch_size` is the number of examples at once. `client_map` decides how clients or peers run: by default `lanes(16)`
-on a CPU, and `lanes("auto")` on an accelerator.
+`batch_size` is the number of examples at once; the nodes of a graph are computed by whole subgraphs instead.
+`client_map` decides how clients or peers run: by default `lanes(16)` on a CPU, and `lanes("auto")` on an accelerator.
 
 Each call traces the metrics, in milliseconds, and compiles only if they compute something new. So a threshold that they
 read counts with its current value, and metrics may be made in a loop.
@@ -26,6 +26,7 @@ from jfed._distributed import _closures, _explicit
 from jfed._programs._content import Traced
 from jfed._programs._probe import influence_each_other
 from jfed._programs._tables import check_clients
+from jfed._training import _linked
 from jfed.clients import lanes
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 from jfed.local import client_rows
@@ -46,6 +47,7 @@ def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int 
     {'accuracy': Array(0.5, dtype=float32)}
     """
     _validate.at_least_one("evaluate", "batch_size", batch_size, "a good start is 256")
+    batch_size = _linked.at_once(examples, batch_size, by_client=False)
     now = as_now("evaluate", metrics, params, examples, batch_size)
     before = _validate.EXAMPLES.set(examples)
     try:
@@ -94,6 +96,7 @@ def evaluate_clients(
     _validate.at_least_one("evaluate_clients", "batch_size", batch_size, "a good start is 32")
     _validate.parts("evaluate_clients", population=population)
     model, personal = _model_of("evaluate_clients", personal, params, population.size.shape[0])
+    batch_size = _linked.at_once(population.examples, batch_size)
     now = as_now("evaluate_clients", metrics, model, population.examples, batch_size)
 
     def sums_of(*whose: Any) -> dict[str, jax.Array]:
@@ -250,6 +253,7 @@ def evaluate_adapted(
             "the same order."
         )
     model, personal = _model_of("evaluate_adapted", personal, params, n)
+    batch_size = _linked.at_once(test.examples, batch_size)
     now = as_now("evaluate_adapted", metrics, model, test.examples, batch_size)
     static = now, work, steps, batch_size, client_map
 

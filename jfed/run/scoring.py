@@ -17,7 +17,7 @@ import numpy as np
 from jfed import _cpu, _machine, _offload, _validate, tree
 from jfed._distributed import _closures, _explicit
 from jfed._programs._content import Traced
-from jfed._training import _labels
+from jfed._training import _labels, _linked
 from jfed.core import ClientWork, Population, Shared, Tree, make_cohort
 from jfed.metrics.named import Metric, by_name
 from jfed.metrics.predictions import Predictions, decided, layout_of
@@ -74,6 +74,7 @@ def score_clients(
     _validate.at_least_one("score", "batch_size", batch_size, "a good start is 32")
     _validate.parts("score_clients", population=population)
     named, rows = by_name(metrics), len(_labels_of(population.examples))
+    batch_size = _linked.at_once(population.examples, batch_size, by_client=len(population.size) > 1)
     if _validate.is_concrete(population.size):
         sizes = np.asarray(population.size)
         rows, batch_size = int(sizes.sum()), min(batch_size, max(int(sizes.max()), 1))
