@@ -49,6 +49,7 @@ class Method:
     before_test: Callable | None = None
     states_server: bool = True  # whether `at_server` was given
     gradients: bool = False
+    test_examples: Callable | None = None
 
 
 def method(
@@ -64,6 +65,7 @@ def method(
     check: Callable | None = None,
     before_test: Callable | None = None,
     gradients: bool = False,
+    test_examples: Callable | None = None,
 ) -> Callable[[_Function], _Function]:
     """Declares a function that returns an `Algorithm` as a method.
 
@@ -87,6 +89,8 @@ def method(
         training examples, and returns the model to test. It is for methods with a stage after training.
       gradients: whether its work only computes a gradient, as for `build(gradients=)`. By default all clients then take
         part, with full gradients; a `batch_size` makes these stochastic.
+      test_examples: a function that names values, among them `examples`, and returns these as the method's clients see
+        them in a test.
 
     Returns:
       A decorator, which returns its function.
@@ -122,6 +126,7 @@ def method(
         before_test=before_test,
         states_server=at_server is not None,
         gradients=gradients,
+        test_examples=test_examples,
     )
     return lambda function: _marks.add(function, method=declared)
 

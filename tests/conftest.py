@@ -42,6 +42,7 @@ LONG = """
     experiment/test_recipe experiment/test_tested_models gossip/test_masks models/test_flax_images
     models/test_model_files models/test_parts models/test_published parallel/test_asynchronous
     parallel/test_parameter_server parallel/test_seldom privacy/test_combinations privacy/test_noise privacy/test_remade
+    graphs/test_compare_graphs graphs/test_graph_methods graphs/test_networks
 """.split()
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.

@@ -9,7 +9,7 @@ import optax
 import problem
 from problem import cohort_of
 
-from jfed import algorithms, availability, compress, ledger, local, models, privacy, problems, tree, vertical
+from jfed import algorithms, availability, compress, graphs, ledger, local, models, privacy, problems, tree, vertical
 from jfed.algorithms import (
     Kind,
     afl,
@@ -254,6 +254,45 @@ def on_net(make, *model, **given):
     return ON_NET, functools.partial(made, **given)
 
 
+GCN = graphs.gcn(problem.FEATURES, problem.CLASSES, problem.FEATURES, dropout=0.0)
+ON_GRAPH = local.sgd(models.cross_entropy(GCN), optax.sgd(0.2), batch_size=4, epochs=2)
+
+
+@functools.cache
+def nodes():
+    """The problem's examples as a chain of nodes, which is cut between clients."""
+    x, y = (np.asarray(problem.POPULATION.examples[name]) for name in "xy")
+    ids = np.arange(len(y))
+    graph = graphs.from_arrays(x, y, np.stack([ids[1:], ids[:-1]], 1), train=ids)
+    return graphs.subgraphs(graph, np.repeat(np.arange(problem.CLIENTS), problem.SIZES)).train.examples["x"]
+
+
+def on_graph(make, *model):
+    """A method for nodes that takes the problem's parameters and examples; it knows a node by its first feature."""
+    store, first = nodes().store, {"0": {"kernel": problem.BODY, "bias": problem.BODY[0]}}
+
+    def head(params):
+        return {"w": params["head"]["kernel"], "b": params["head"]["bias"]}
+
+    def made(work, **options):
+        method = make(work, *model, **options)
+
+        def round_fn(state, cohort, key):
+            ids = jnp.argmin(abs(cohort.examples["x"][:, :1] - store.graph.x[None, :, 0]), 1)
+            return method.round(
+                state, cohort._replace(examples=cohort.examples | {"x": graphs.InGraph(ids, store)}), key
+            )
+
+        return method._replace(
+            init=lambda params: method.init({"layers": first, "head": {"kernel": params["w"], "bias": params["b"]}}),
+            round=round_fn,
+            params=lambda state: head(method.params(state)),
+            personal=method.personal and (lambda state, i: head(method.personal(state, i))),
+        )
+
+    return ON_GRAPH, functools.partial(made, num_clients=12)
+
+
 def first_order(make, **given):
     return local.gradient(problem.loss, chunk_size=5), functools.partial(make, num_clients=12, step_size=0.1, **given)
 
@@ -358,6 +397,13 @@ METHODS = {
     "fedrod": on_net(algorithms.fedrod, problem.NET, num_clients=12),
     "fedala": (WORK, functools.partial(algorithms.fedala, is_adaptive=kernel, batch_size=4, num_clients=12)),
     "fedpac": on_net(algorithms.fedpac, problem.NET, batch_size=4, num_clients=12),
+    "fedpub": on_graph(algorithms.fedpub, GCN),
+    "fedgta": on_graph(algorithms.fedgta, GCN),
+    "fedgcn": on_graph(algorithms.fedgcn),
+    "gcfl_plus": (
+        WORK,
+        functools.partial(algorithms.gcfl_plus, mean_below=9.0, warmup_rounds=1, length=1, num_clients=12),
+    ),
     "fedamp": (WORK, functools.partial(algorithms.fedamp, num_clients=12)),
     "cfl": (WORK, functools.partial(algorithms.cfl, max_above=0.1, warmup_rounds=1, num_clients=12)),
     "fedper": (WORK, functools.partial(fedper, is_local=bias, num_clients=12)),
@@ -416,6 +462,7 @@ METHODS = {
     "aggregator of the stack": (WORK, functools.partial(federated, aggregator=largest_weight())),
 }
 ON_FACTORS = {name for name, (work, _) in METHODS.items() if work is LORA}
+ON_NODES = {name for name, (work, _) in METHODS.items() if work is ON_GRAPH}
 IDS = [3, 0, 12, 5, 1, 12, 7, 11, 2]  # 12 is an empty slot
 KEY = jax.random.key(1, impl="rbg")  # JAX itself draws from it differently under `vmap`
 

@@ -58,6 +58,10 @@ from jfed.algorithms.non_iid.fedsam import fedsam
 from jfed.algorithms.non_iid.fedspeed import fedspeed
 from jfed.algorithms.non_iid.fedvarp import fedvarp
 from jfed.algorithms.non_iid.moon import moon
+from jfed.algorithms.on_graphs.fedgcn import fedgcn
+from jfed.algorithms.on_graphs.fedgta import fedgta
+from jfed.algorithms.on_graphs.fedpub import fedpub
+from jfed.algorithms.on_graphs.gcfl import gcfl_plus
 from jfed.algorithms.over_time.ewc import fedewc
 from jfed.algorithms.over_time.fedosd import fedosd
 from jfed.algorithms.over_time.lwf import fedlwf, fedreplay, task_finetune
@@ -127,8 +131,10 @@ __all__ = [
     "fedewc",
     "fedex_lora",
     "fedexp",
+    "fedgcn",
     "fedgen",
     "fedgh",
+    "fedgta",
     "fedit",
     "fedkseed",
     "fedlc",
@@ -142,6 +148,7 @@ __all__ = [
     "fedper",
     "fedproto",
     "fedprox",
+    "fedpub",
     "fedrep",
     "fedreplay",
     "fedrod",
@@ -160,6 +167,7 @@ __all__ = [
     "flexlora",
     "flora",
     "fpl",
+    "gcfl_plus",
     "gradient_ascent",
     "heterofl",
     "hetlora",

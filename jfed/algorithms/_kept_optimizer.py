@@ -12,15 +12,15 @@ import jax.numpy as jnp
 
 from jfed import tree
 from jfed._training import _keys, _optimizer
-from jfed.core import Tree
-from jfed.local._keeping import Kept, cannot_keep
+from jfed.core import Algorithm, Tree
+from jfed.local._keeping import Kept, Trained, cannot_keep
 
 
 class WithOptimizer(NamedTuple):
     """The field `uplink` of a `FederatedState` whose clients keep their optimizers; shapes are of one client."""
 
     uplink: Tree
-    optimizer: list[jax.Array]  # the arrays of all `Kept` nodes of its carry, except random keys
+    optimizer: list  # the arrays and `Trained` models of all `Kept` nodes of its carry, except random keys
     has_trained: jax.Array  # [] bool; until then the optimizer starts as usual, from the model that the client gets
 
 
@@ -50,7 +50,7 @@ def resumed(carry: Tree, held: Tree) -> Tree:
     def continued(node: Any) -> Any:
         if not isinstance(node, Kept):
             return node
-        return jax.tree.map(lambda x: x if _keys.is_key(x) else next(arrays), node)
+        return jax.tree.map(lambda x: next(arrays) if _is_stored(x) else x, node, is_leaf=_is_model)
 
     return jax.tree.map(continued, carry, is_leaf=lambda node: isinstance(node, Kept))
 
@@ -71,5 +71,32 @@ def stored(held: Tree, uplink: Tree, carry: Tree) -> Tree:
     return WithOptimizer(uplink, _arrays(carry), jnp.ones((), bool))
 
 
-def _arrays(carry: Tree) -> list[jax.Array]:
-    return [x for x in jax.tree.leaves(_optimizer.nodes(carry, Kept)) if not _keys.is_key(x)]
+def with_local_models(algorithm: Algorithm, params: Tree) -> Algorithm:
+    """Makes the models that a work of `keeping_model` keeps the personal ones, if they have the shapes of `params`."""
+    wanted = {path: x.shape for path, x in tree.by_path(params).items()}
+
+    def found_in(state: Tree) -> list[tuple[jax.Array, Tree]]:
+        return [
+            (held.has_trained, one.params)
+            for held in _optimizer.nodes(state, WithOptimizer)
+            for one in filter(_is_model, held.optimizer)
+            if {path: x.shape[1:] for path, x in tree.by_path(one.params).items()} == wanted
+        ]
+
+    def personal(state: Tree, i: jax.Array) -> Tree:
+        has_trained, own = tree.take(found_in(state)[0], i)
+        return tree.select(has_trained, own, algorithm.params(state))
+
+    return algorithm._replace(personal=personal) if found_in(jax.eval_shape(algorithm.init, params)) else algorithm
+
+
+def _is_model(node: Any) -> bool:
+    return isinstance(node, Trained)
+
+
+def _is_stored(node: Any) -> bool:
+    return _is_model(node) or not _keys.is_key(node)
+
+
+def _arrays(carry: Tree) -> list:
+    return [x for x in jax.tree.leaves(_optimizer.nodes(carry, Kept), _is_model) if _is_stored(x)]

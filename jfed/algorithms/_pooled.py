@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import shuffle, tree
+from jfed._training import _linked
 from jfed.core import Population, Tree
 
 _CHUNK = 256
@@ -23,6 +24,7 @@ def pooled_sum(
 ) -> Tree:
     """Adds up `function(examples [B, ...], real [B])` over all rows that belong to a client; `key` shuffles them."""
     rows = jax.tree.leaves(population.examples)[0].shape[0]
+    batch_size = _linked.at_once(population.examples, batch_size, by_client=False)
     start, size = jnp.asarray(population.start), jnp.asarray(population.size)
     is_owned = jnp.cumsum(jnp.zeros(rows + 1, jnp.int32).at[start].add(1).at[start + size].add(-1)) > 0
 

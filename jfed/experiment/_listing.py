@@ -28,6 +28,7 @@ _TITLES = {
     "attacks": "Attacks, for --attack; none is no attack",
     "aggregators": "Aggregators, for --aggregator; nnm and bucketing stand before another, as in nnm+median",
 }
+_SPLITS = {"own": "as in the data", "random": "20/40/40 %", "by class": "20/40/40 % in each class of each client"}
 _OF_COMPARISON = {"work", "num_clients", "rounds", "cohort", "learning_rate", "batch_size", "epochs", "loss", "model"}
 
 
@@ -100,6 +101,14 @@ def _protocol_rules(protocol: protocols.Protocol) -> list[str]:
         rules.append("A result is the plain mean over clients.")
     if protocol.symmetric_pixels:
         rules.append("Pixels lie in [-1, 1].")
+    if protocol.equal_weights:
+        rules.append("All clients weigh the same at the server.")
+    if protocol.local_models:
+        rules.append("Each client is tested with its model after local training.")
+    if protocol.graph is not None:
+        rules += ["Only the largest component is used."] * protocol.graph.largest_component
+        rules += ["The features of a node add up to 1."] * protocol.graph.normalised
+        rules.append(f"Nodes are split {_SPLITS[protocol.graph.split]}.")
     return rules
 
 

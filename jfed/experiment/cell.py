@@ -14,7 +14,7 @@ from jfed._programs._head import head_of
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import registry
 from jfed.experiment.options import names
-from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _links, _problem, _threat
+from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _graphs, _links, _problem, _threat
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import Clients, examples_of
 from jfed.experiment.plan._metrics import Scored
@@ -78,6 +78,7 @@ class Cell:
     orders: Mapping[str, Callable] = dataclasses.field(default_factory=dict)  # those that are declared or given
     problem: Problem | None = None
     links: frozenset[str] = frozenset()  # the values whose texts name compressors
+    graph: _graphs.Posed | None = None
 
     @property
     def title(self) -> str:
@@ -100,6 +101,7 @@ class Cell:
         parts |= set(self.clients.scenario.given if self.clients.scenario else ())
         parts |= {"clock"} if self.clock else set()
         parts |= {"problem", "standardise", "standardize"} if self.problem else set()
+        parts |= set(self.graph.asked if self.graph else ())
         parts |= {"metrics"} if self.scored.shown else set()
         return {*STRUCTURE, *FUNCTIONS} | self.tunable | results | parts | stages & self.declared.usual.keys()
 
@@ -131,6 +133,7 @@ class Cell:
         found |= {"partition": clients.partition, "num_clients": clients.number}
         found |= {name: getattr(self, name) for name in self.given & {"summarise", "target", "stop", "pick"}}
         found |= {"validation": clients.validation} if "validation" in self.given else {}
+        found |= self.graph.asked if self.graph else {}
         for name, value in self.values.items():
             if isinstance(value, declare.Derived):
                 head = {"is_head": self._is_head()} if "is_head" in _by_name.takes(value.function) else {}
@@ -158,6 +161,8 @@ class Cell:
                 f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
                 "algorithms.federated(work, ...)."
             )
+        if self.following is not None:
+            algorithm = _following.method_in(self.following.protocol, algorithm, self.method, training)
         if "downlink" in self.links - _by_name.takes(self.method):
             algorithm = _links.with_downlink(algorithm, known["downlink"], self.clients.number)
         if self.problem is not None:
@@ -166,6 +171,7 @@ class Cell:
             algorithm = availability.timed(algorithm, self.clock, by_traffic=self.declared.clients == "sampled")
 
         def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
+            examples = _evaluation.as_seen(self.declared, known, examples)
             given = {"algorithm": algorithm, "state": state, "examples": examples, "population": population}
             return {} if function is None else _by_name.call(function, known | given)
 

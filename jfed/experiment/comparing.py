@@ -114,6 +114,7 @@ def compare(
         result of `data.read_table` or `data.read_images`; the arguments of these readers are then values too, and
         `task` is "classification" or "regression". A model by name sees the bytes of images as [0, 1], and a
         `models.Model` gets the bytes. `partition` or `num_clients` pools the clients of a file, and draws new ones.
+        A graph, as `graphs.read` takes it, has the defaults `protocols.FOR_GRAPHS`, and adds `local_only`.
       test: examples; a `Population` of the same clients; a share of each client's examples to hold out, such as 0.2;
         or the path of a second table. With a `Population` or a share, methods are tested with their personal or adapted
         models. None takes the test part of the data, or else holds out a fifth, the same for all methods and seeds.
@@ -145,9 +146,9 @@ def compare(
         rounds continue. By default a checkpoint of at most 64 MB is kept; False keeps none.
       data_name: of the data set, for the caption.
       protocol: the clients, test examples, recipe, model and kind of result of a paper: "pfllib", "moon",
-        "fl_simulator", "fedntd", "fedproto", "heterofl", or an `experiment.protocols.Protocol`. `jfed list protocols`
-        shows their values, and how they differ from their sources. If personal models are tested on clients' own
-        examples, it adds the method `local_only`.
+        "fl_simulator", "fedntd", "fedproto", "heterofl"; for graphs "openfgl", "fedpub", "fedgcn"; or an
+        `experiment.protocols.Protocol`. `jfed list protocols` shows their values, and how they differ from their
+        sources. If personal models are tested on clients' own examples, it adds the method `local_only`.
       result: "best" makes each run's best evaluation its result, which is chosen on the test examples; tuning and grids
         still decide by the end of a run. By default it is "last", unless the protocol says otherwise and `last` is 1.
         "validation" takes the evaluation that is best on validation data, on which no client trains.
@@ -268,9 +269,10 @@ def _resolved(
         messages.note(_contents.text(examples.name, _contents.contents(examples)))
     validates = _kind_of_result(options.get("result"), options["last"], protocol) == "validation"
     design = _design.with_each_held_out(design, examples)._replace(metric=options["metric"], validates=validates)
-    cells = _cells.cells(design, examples, protocol)
-    if protocol is not None and (with_alone := _alone.added(design, cells)) is not None:
-        design, cells = with_alone, _cells.cells(with_alone, examples, protocol)
+    posed: dict = {}
+    cells = _cells.cells(design, examples, protocol, posed)
+    if any(cell.following for cell in cells) and (with_alone := _alone.added(design, cells)) is not None:
+        design, cells = with_alone, _cells.cells(with_alone, examples, protocol, posed)
     _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
     return design, cells, examples
 

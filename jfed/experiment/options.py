@@ -52,12 +52,13 @@ _WORDS = tuple[str, ...]
 _TABLE, _FILE, _IMAGES = ("table",), ("table", "second table"), ("images",)
 _OF_THIS_CALL: dict[str, Any] = {"saved": False, "continues": True}
 _UNLESS_TAKEN: dict[str, Any] = {"readers": _IMAGES, "yields": True}
+_OF_NODES: dict[str, Any] = {"readers": _TABLE, "yields": True}
 
 # fmt: off
 _ROWS = (
     Option("methods", "list", "call", "such as fedavg, fedprox:mu=0.1 or mine.py:ours, or with a label: FedAvg=fedavg",
            continues=True, last_counts=True, parsed_as=_WORDS),
-    Option("data", "text", "command", "a name such as cifar10, a folder of images, a table, or a LIBSVM file",
+    Option("data", "text", "command", "a name such as cifar10, a folder of images, a table, a graph, or a LIBSVM file",
            default="fashion_small", single=True, parsed_as=str),
     Option("seeds", "whole", "call", "the number of runs of each method in each setting",
            default=3, continues=True, single=True, parsed_as=int),
@@ -110,7 +111,7 @@ _ROWS = (
            last_counts=True),
     Option("validation", "any", "cell", "a share of each client's training examples, examples, or a part of a folder",
            default=0.1),
-    Option("partition", "any", "cell", "such as iid, dirichlet:0.1 or classes:2", default="iid", last_counts=True),
+    Option("partition", "any", "cell", "such as iid, dirichlet:0.1 or metis", default="iid", last_counts=True),
     Option("num_clients", "whole", "cell", "the number of clients", default=100, last_counts=True),
     Option("cohort", "whole", "parts", "clients in a round; by default a tenth, at least 10; None takes all",
            also_called=("clients_per_round",), last_counts=True),
@@ -188,12 +189,16 @@ _ROWS = (
     Option("decimal", "any", "reader", "the decimal sign, a point or a comma", readers=_FILE),
     Option("quoted", "any", "reader", "whether quotation marks enclose cells", readers=_FILE),
     Option("sheet", "any", "reader", "the number or name of an Excel sheet", readers=_FILE),
+    Option("edges", "text", "reader", "a table of edges, which makes the rows of the data nodes", **_OF_NODES),
+    Option("node", "text", "reader", "the column of the nodes' ids", **_OF_NODES),
+    Option("ends", "list", "reader", "the two columns of the edges that hold these ids", **_OF_NODES),
     Option("side", "whole", "reader", "resizes images to this side", readers=_IMAGES),
     Option("channels", "whole", "reader", "1 for grey images, 3 for colour", readers=_IMAGES),
     Option("layout", "text", "reader", "of a folder of images, such as client/class", readers=_IMAGES),
     Option("image", "text", "reader", "the column of images or file names, or their folder", readers=_IMAGES),
     Option("labels", "any", "reader", "the table of labels beside images; false ignores it", **_UNLESS_TAKEN),
-    Option("part", "text", "reader", "the column of that table that names train and test", **_UNLESS_TAKEN),
+    Option("part", "text", "reader", "the column of that table, or of nodes, that names train and test",
+           readers=_TABLE + _IMAGES, yields=True),
     Option("masks", "any", "reader", "the folder of masks; true finds it, false leaves masks out", **_UNLESS_TAKEN),
     Option("ignore", "list", "reader", "values of masks that are no class, such as 255, or none", **_UNLESS_TAKEN),
     Option("bits", "whole", "reader", "the bits in use in 16-bit images, such as 12", **_UNLESS_TAKEN),

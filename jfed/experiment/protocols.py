@@ -20,6 +20,24 @@ Result = Literal["last", "best", "validation"]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
+class OnGraph:
+    """How a protocol prepares a graph.
+
+    Attributes:
+      examples: what it classifies.
+      largest_component: whether the other nodes are left out.
+      normalised: whether the features of each node are divided by their sum.
+      split: of nodes. "own" is that of the data, or else 20/40/40 % at each client; "random" takes these shares of all
+        nodes, and "by class" of each class at each client.
+    """
+
+    examples: Literal["nodes", "graphs"] = "nodes"
+    largest_component: bool = False
+    normalised: bool = False
+    split: Literal["own", "random", "by class"] = "own"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class Protocol:
     """How a paper runs its comparisons. The usual values of a method, and all that the user gives, come before it.
 
@@ -35,6 +53,10 @@ class Protocol:
       mean_over_clients: whether all clients count the same in a metric over their own test examples.
       result: whether the result of a run is its last evaluation or its best.
       differences: what the source does and jfed does not, besides `COMMON_DIFFERENCES`.
+      graph: if given, the data must be a graph.
+      equal_weights: whether all clients count the same in the server's mean.
+      local_models: whether a method without personal models is tested with each client's model after its local
+        training. It needs `keep_optimizer`.
     """
 
     name: str
@@ -48,6 +70,9 @@ class Protocol:
     mean_over_clients: bool = False
     result: Result = "last"
     differences: tuple[str, ...] = ()
+    graph: OnGraph | None = None
+    equal_weights: bool = False
+    local_models: bool = False
 
 
 def crop_flip_cutout(key: jax.Array, x: jax.Array) -> jax.Array:
@@ -201,7 +226,109 @@ _HETEROFL = Protocol(
     ),
 )
 
-PROTOCOLS = {one.name: one for one in (_PFLLIB, _MOON, _FL_SIMULATOR, _FEDNTD, _FEDPROTO, _HETEROFL)}
+_ALL_OF_TEN = {"num_clients": 10, "cohort": None}
+_KEPT_ADAM = {"client_optimizer": "adam", "keep_optimizer": True}
+_PERSONAL_MODELS = "A method with personal models is tested with those, where the source tests the last local model."
+
+_OPENFGL = Protocol(
+    name="openfgl",
+    source="xkLi-Allen/OpenFGL, for node classification on subgraphs",
+    values={
+        "partition": "louvain",
+        **_ALL_OF_TEN,
+        "model": "gcn",
+        "rounds": 100,
+        "every": 1,
+        "epochs": 3,
+        **_KEPT_ADAM,
+        "learning_rate": 0.01,
+        "weight_decay": 5e-4,
+    },
+    graph=OnGraph(split="by class"),
+    local_models=True,
+    result="validation",
+    differences=(
+        "The source weighs a client by all its nodes; jfed by its training nodes, and in a test by its test nodes.",
+        "The source finds communities by scikit-network, and deals them in turn; jfed gives each to the smallest "
+        "client.",
+        _PERSONAL_MODELS,
+    ),
+)
+
+_FEDPUB = Protocol(
+    name="fedpub",
+    source="JinheonBaek/FED-PUB, for disjoint subgraphs of Cora",
+    values={
+        "partition": "metis",
+        **_ALL_OF_TEN,
+        "model": "gcn:128,dense_head=true",
+        "rounds": 100,
+        "every": 1,
+        "epochs": 1,
+        **_KEPT_ADAM,
+        "learning_rate": 0.01,
+        "weight_decay": 1e-6,
+    },
+    graph=OnGraph(largest_component=True, normalised=True, split="random"),
+    equal_weights=True,
+    local_models=True,
+    mean_over_clients=True,
+    result="validation",
+    differences=("The source's code logs each client apart; jfed chooses one round for all clients.", _PERSONAL_MODELS),
+)
+
+_FEDGCN = Protocol(
+    name="fedgcn",
+    source="yh-yao/FedGCN, for Cora and Citeseer, with the paper's 10 clients and 300 rounds",
+    values={
+        "partition": "dirichlet_capped:alpha=10000,min_size=10",
+        **_ALL_OF_TEN,
+        "model": "gcn:16",
+        "rounds": 300,
+        "epochs": 3,
+        "learning_rate": 0.5,
+        "weight_decay": 5e-4,
+    },
+    graph=OnGraph(),
+    equal_weights=True,
+    differences=(
+        "The source draws a partition for each trial; jfed keeps one.",
+        "The source hands over raw subgraphs; jfed's fedgcn exchanges sums, so its one hop reaches only the first "
+        "layer.",
+    ),
+)
+
+FOR_GRAPHS = {
+    "nodes": Protocol(
+        name="jfed's for nodes",
+        values={
+            "partition": "metis",
+            **_ALL_OF_TEN,
+            "model": "gcn",
+            "epochs": 3,
+            "learning_rate": 0.2,
+            "weight_decay": 5e-4,
+        },
+        graph=OnGraph(),
+    ),
+    "graphs": Protocol(
+        name="jfed's for graphs",
+        values={
+            **_ALL_OF_TEN,
+            "model": "gin:depth=3",
+            "epochs": 3,
+            "batch_size": 32,
+            "learning_rate": 0.03,
+            "weight_decay": 5e-4,
+        },
+        graph=OnGraph(examples="graphs"),
+    ),
+}
+"""What a comparison on a graph follows if it names no protocol; with SGD, for which most methods are made."""
+
+PROTOCOLS = {
+    one.name: one for one in (_PFLLIB, _MOON, _FL_SIMULATOR, _FEDNTD, _FEDPROTO, _HETEROFL, _OPENFGL, _FEDPUB, _FEDGCN)
+}
 """The protocols by name."""
 
 

@@ -25,6 +25,7 @@ from jfed import (
     data,
     declare,
     gossip,
+    graphs,
     messages,
     models,
     poisoning,
@@ -56,27 +57,29 @@ KINDS = {
         (algorithms, _private, gossip),
         _declared(algorithms, _private, gossip),
         "work num_clients",
-        {"proxskip": "scaffnew", "dcgd": "compressed_gd"},
+        {"proxskip": "scaffnew", "dcgd": "compressed_gd", "gcfl+": "gcfl_plus", "fed_pub": "fedpub"},
     ),
     "model": Kind(
-        (models,),
+        (models, graphs),
         "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 fedproto_cnn heterofl_cnn "
         "resnet10 resnet18 resnet20 resnet32 resnet34 resnet50 resnet56 vgg11 vgg16 mobilenet_v2 vit "
-        "char_lstm char_gru transformer from_timm:resnet18 from_torchvision:resnet18",
+        "char_lstm char_gru transformer gcn graphsage gat gin from_timm:resnet18 from_torchvision:resnet18",
         "num_features num_classes image_shape vocabulary_size context",
-        {"timm": "from_timm", "torchvision": "from_torchvision"},
+        {"sage": "graphsage", "timm": "from_timm", "torchvision": "from_torchvision"},
     ),
     "data": Kind(
-        (data,),
+        (data, graphs),
         "fashion_small fashion_mnist mnist mnist_by_writer emnist femnist cifar10 cifar100 svhn tiny_imagenet "
-        "rotated_mnist shakespeare heart adult libsvm:a9a synthetic:alpha=1,beta=1 synthetic_iid",
+        "rotated_mnist shakespeare heart adult libsvm:a9a synthetic:alpha=1,beta=1 synthetic_iid "
+        "cora citeseer pubmed ogbn_arxiv mutag tu:PROTEINS",
         "key download",
     ),
     "partition": Kind(
-        (data.partition, data),
+        (data.partition, data, graphs),
         "iid dirichlet:alpha=0.5 dirichlet_capped:alpha=0.5 dirichlet_equal:alpha=0.3 classes:classes_per_client=2 "
-        "shards similarity:similarity=0.1 quantity_lognormal:sigma=1 quantity_power_law:exponent=1.5 ways_and_shots",
-        "key labels num_examples num_clients",
+        "shards similarity:similarity=0.1 quantity_lognormal:sigma=1 quantity_power_law:exponent=1.5 ways_and_shots "
+        "metis louvain",
+        "key labels num_examples num_clients graph",
     ),
     "topology": Kind(
         (gossip.topology,),
@@ -271,7 +274,7 @@ def topology(given: Any, num_clients: int) -> Any:
     return made("topology", given, supplied)
 
 
-def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: int) -> np.ndarray:
+def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: int, graph: Any = None) -> np.ndarray:
     """Partitions examples among clients.
 
     Args:
@@ -279,6 +282,7 @@ def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: i
       key: draws the partition.
       examples: leaves [E, ...]; label skew needs labels under "y".
       num_clients: the number of clients.
+      graph: the `graphs.Graph` whose nodes the examples are, if any.
 
     Returns:
       The client of each example, [E].
@@ -287,6 +291,8 @@ def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: i
     supplied |= {"num_examples": len(jax.tree.leaves(examples)[0])}
     if isinstance(examples, Mapping) and "y" in examples:
         supplied["labels"] = examples["y"]
+    if graph is not None or (isinstance(given, str) and given.partition(":")[0] in graphs.__all__):
+        supplied["graph"] = graph
     return made("partition", given, supplied)
 
 

@@ -14,6 +14,12 @@ class Kept(NamedTuple):
     state: Tree
 
 
+class Trained(NamedTuple):
+    """The parameters after a client's last step, as the state of a link of its optimizer."""
+
+    params: Tree
+
+
 class KeepingWork(ClientWork):
     """A work whose carry holds `Kept` nodes; `_replace` preserves this type."""
 
@@ -26,6 +32,16 @@ def keeping(where: str, work: ClientWork) -> ClientWork:
     return _marked(work.remake(lambda gradient, optimizer: (gradient, _with_kept_state(where, optimizer))))
 
 
+def keeping_model(work: ClientWork) -> ClientWork:
+    """The same local training, which also asks its method to keep a `Trained`."""
+    assert work.remake is not None
+    link = optax.GradientTransformation(
+        lambda params: Kept(Trained(params)),
+        lambda updates, state, params: (updates, Kept(Trained(optax.apply_updates(params, updates)))),  # type: ignore[arg-type,misc]
+    )
+    return _marked(work.remake(lambda gradient, optimizer: (gradient, optax.chain(optimizer, link))))
+
+
 def refuse(where: str, work: ClientWork) -> None:
     """Raises a `ValueError` if a work asks to keep its optimizer."""
     if isinstance(work, KeepingWork):
@@ -35,8 +51,8 @@ def refuse(where: str, work: ClientWork) -> None:
 def cannot_keep(where: str) -> str:
     """The error of something that starts the client optimizer anew, or does not use it."""
     return (
-        f"keep_optimizer=True: {where} cannot keep the state of a client's optimizer between rounds. Leave out "
-        "keep_optimizer, or take another method, such as fedavg."
+        f"keep_optimizer=True: {where} cannot keep the state of a client's optimizer between rounds. Give it "
+        "keep_optimizer=False, or take another method, such as fedavg."
     )
 
 

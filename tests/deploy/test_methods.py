@@ -25,7 +25,7 @@ KINDS = {"aggregator of the stack"}  # of what travels; the others are slow
     [
         pytest.param(name, marks=() if name in KINDS else pytest.mark.slow)
         for name in methods.METHODS
-        if name not in PROTECTED | PERSONAL
+        if name not in PROTECTED | PERSONAL | methods.ON_NODES  # a program holds the graph of all clients
     ],
 )
 def test_nodes_train_the_model_of_the_simulation(method):

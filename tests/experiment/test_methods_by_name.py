@@ -41,6 +41,7 @@ ALSO_GLOBAL = {"fedrod", "fedala"}
 """Methods that train a global version of the local parameters too."""
 
 GIVEN = {"cfl": {"max_above": 0.1}, "scaffnew": {"step_size": 0.1, "probability": 0.5, "cohort": None}}
+GIVEN |= {"gcfl_plus": {"mean_below": 0.4}}
 GIVEN |= dict.fromkeys(
     ("compressed_gd", "diana", "marina", "dasha", "ef21", "ef21_p"), {"step_size": 0.2, "cohort": None}
 )
@@ -61,6 +62,8 @@ NEEDS = {
     "decentralised": "step",
     **dict.fromkeys(("task_finetune", "fedlwf", "fedewc", "fedreplay"), "tasks=5"),
     **dict.fromkeys(("retrain", "gradient_ascent", "fedosd"), "forget=0"),
+    "fedpub": "no graph neural network",
+    **dict.fromkeys(("fedgta", "fedgcn"), "nodes of a graph"),
     "adiana": "strongly convex problem",
 }
 """Methods that need objects of the user's, with words of their error."""

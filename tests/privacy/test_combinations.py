@@ -203,9 +203,10 @@ NEED_MORE = {
     *("hetlora", "flexlora", "flora, by rank", "fedex_lora, by rank", "scaffold on LoRA", "fedgen"),
     *("fedcm", "fedspeed", "feddc", "fedexp", "fedvarp", "ccvr", "hierarchical", "fedproto"),
     *("fedpac", "fedamp", "cfl", "heterofl", "fedrolex", "fedrolex, random units", "fedgh", "fed_ga", "fpl"),
-    *("fedosd", "diana", "adiana", "marina", "dasha", "ef21", "ef21_p", "scaffnew"),
+    *("fedosd", "diana", "adiana", "marina", "dasha", "ef21", "ef21_p", "scaffnew", "fedpub", "fedgta", "gcfl_plus"),
 }
 SUM = [name for name, (_, make) in METHODS.items() if "summed_as" not in getattr(make, "keywords", {})]
+SUM.remove("fedgcn")  # which warns that its sums of features have no noise
 
 
 @pytest.mark.parametrize("name", sorted(NEED_MORE))

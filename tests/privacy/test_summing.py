@@ -112,7 +112,7 @@ def options_of(make):
 
 # They need single messages, or sum more than messages.
 REFUSED = {"fedbuff", "fedasync", "fedmatch", "fedmd", "mime", "local_only", "aggregator of the stack"}
-REFUSED |= {"fedgen", "fedgh", "fedpac", "fedamp", "cfl", "fed_ga", "fpl", "fedosd"}
+REFUSED |= {"fedgen", "fedgh", "fedpac", "fedamp", "cfl", "fed_ga", "fpl", "fedosd", "fedpub", "fedgta", "gcfl_plus"}
 SUMMED = [name for name, (_, make) in METHODS.items() if name not in REFUSED and "summed_as" not in options_of(make)]
 
 

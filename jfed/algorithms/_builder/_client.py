@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, _noise, _validate, compress, models, shuffle, tree
-from jfed._training import _keys, _labels
+from jfed._training import _keys, _labels, _linked
 from jfed._training._influence import OwnNoise, check_examples
 from jfed.algorithms._builder._forward import Forward, Setting, masked
 from jfed.algorithms._builder._shares import Share
@@ -222,6 +222,23 @@ class Client:
 
         return jax.lax.fori_loop(0, -(-size // batch_size), step, first)
 
+    def of_nodes(self, function: Callable[[Forward], Tree], params: Tree) -> Tree:
+        """Computes `function(batch)` for one batch of all the client's training nodes, in evaluation mode.
+
+        The result has no shapes before the first round, so leave it out of `build(compressed=)`.
+        """
+        self._check()
+        examples = self._shared.examples
+        if examples is None:
+            return ()
+        if not _linked.are_nodes(examples):
+            raise ValueError(
+                f"{self._setting.where}: its examples must be the nodes of a graph. Give one, such as cora, or take "
+                "fedamp."
+            )
+        row, real = client_rows(self._client, jnp.int32(0), _linked.at_once(examples, _CHUNK))
+        return function(Forward(self._with_loss(), params, tree.take(examples, row), real, None))
+
     def train(self, params: Tree, context: Tree = (), *, steps: jax.Array | int | None = None) -> Tree:
         """Runs another phase of the method's local training, with a new state of the work's optimizer.
 
@@ -267,14 +284,14 @@ class Client:
         self._check()
         if self._shared.examples is None:
             return of_batch(_WithoutExamples(self._setting, params, None, jnp.ones(_CHUNK, bool), None))
-        setting = self._with_loss()
+        setting, size = self._with_loss(), _linked.at_once(self._shared.examples, _CHUNK)
 
         def chunk(t: jax.Array) -> Tree:
-            row, real = client_rows(self._client, t, _CHUNK)
+            row, real = client_rows(self._client, t, size)
             return of_batch(Forward(setting, params, tree.take(self._shared.examples, row), real, None))
 
         nothing = tree.zeros(jax.eval_shape(chunk, jnp.int32(0)))
-        chunks = num_batches(self.size, _CHUNK)
+        chunks = num_batches(self.size, size)
         return jax.lax.fori_loop(0, chunks, lambda t, sums: jax.tree.map(jnp.add, sums, chunk(t)), nothing)
 
     def _check(self) -> None:

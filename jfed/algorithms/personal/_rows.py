@@ -20,6 +20,16 @@ def mixed(weights: jax.Array, rows: Tree) -> Tree:
     return jax.tree.map(lambda x: jnp.tensordot(weights, tree.wide(x), 1, precision="highest").astype(x.dtype), rows)
 
 
+def members(cluster_of: jax.Array, clusters: int, weights: jax.Array) -> jax.Array:
+    """Whether each row is in each cluster and has a weight, [clusters, R] of 0 and 1."""
+    return jax.nn.one_hot(cluster_of, clusters, axis=0) * (weights > 0)[None]
+
+
+def means(weights: jax.Array, rows: Tree) -> Tree:
+    """The means of the rows by weights [M, R], leaves [M, ...]; zeros where all weights are 0."""
+    return mixed(tree.ratio(weights, jnp.sum(weights, 1, keepdims=True)), rows)
+
+
 def products(rows: Tree) -> jax.Array:
     """The inner products of all pairs of rows, [R, R], without running statistics."""
     return jnp.sum(jnp.stack([jnp.matmul(x, x.T, precision="highest") for x in _matrices(rows)]), 0)

@@ -88,12 +88,14 @@ def cfl(
         held = held._replace(
             updates=tree.put(held.updates, stack.ids, optax.tree.cast_like(stack.messages, held.updates)),
             has_reported=tree.put(held.has_reported, stack.ids, True),
-            mean_norms=_rows.norms(_means(members, stack.messages)),
+            mean_norms=_rows.norms(_rows.means(members, stack.messages)),
             max_norms=jnp.max(members * _rows.norms(stack.messages)[None], 1),
         )
         is_due = (held.mean_norms < mean_below) & (held.max_norms > max_above) & (server.round >= warmup_rounds)
         held = _after_splits(held, is_due)
-        return params, held._replace(models=optax.tree.sub(held.models, _means(_members(held, stack), stack.messages)))
+        return params, held._replace(
+            models=optax.tree.sub(held.models, _rows.means(_members(held, stack), stack.messages))
+        )
 
     method = build(
         work,
@@ -119,13 +121,7 @@ def cfl(
 
 def _members(held: Clustering, stack: Stack) -> jax.Array:
     """Whether a slot of the cohort has a message for a cluster, [M, slots] of 0 and 1."""
-    clusters = jax.nn.one_hot(tree.take(held.cluster_of, stack.ids), len(held.mean_norms), axis=0)
-    return clusters * (stack.weights > 0)[None]
-
-
-def _means(members: jax.Array, updates: Tree) -> Tree:
-    """The mean update of each cluster, leaves [M, ...]; zeros for one without messages."""
-    return _rows.mixed(tree.ratio(members, jnp.sum(members, 1, keepdims=True)), updates)
+    return _rows.members(tree.take(held.cluster_of, stack.ids), len(held.mean_norms), stack.weights)
 
 
 def _after_splits(held: Clustering, is_due: jax.Array) -> Clustering:

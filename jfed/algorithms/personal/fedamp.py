@@ -5,24 +5,19 @@ Huang et al. 2021, arXiv:2007.03797.
 Notation: w_i the model of client i, u_i its mixture, xi_ij the weight of w_j in it; N clients; alpha, sigma, lambda.
 """
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
-from jfed.algorithms.builder import Client, Server, Stack, build
+from jfed.algorithms.builder import Client
 from jfed.algorithms.personal import _rows
+from jfed.algorithms.personal._mixtures import Cloud, mixing
 from jfed.core import Algorithm, ClientWork, Tree
 
-
-class Cloud(NamedTuple):
-    """The state of FedAMP's server."""
-
-    models: Tree  # leaves [N, ...], its copy of each client's model
-    has_reported: jax.Array  # [N] bool
-    attention: jax.Array  # [N, N], xi; each row is at least 0, and adds up to 1
+__all__ = ["Cloud", "fedamp"]
 
 
 @declare.method("FedAMP", paper="Huang et al. 2021, arXiv:2007.03797", tested="personal", global_model=False)
@@ -59,7 +54,6 @@ def fedamp(
     Returns:
       The method. The field `server` of its state is a `Cloud`.
     """
-    _validate.at_least_one("fedamp", "num_clients", num_clients, "it is the number of clients in the population")
     _validate.at_least_zero("fedamp", "strength", strength, "the default is 0.1, and 0 trains alone")
     _validate.positive("fedamp", "sigma", sigma, "the default is 10")
     if alpha is not None:
@@ -79,35 +73,23 @@ def fedamp(
             others = (1 - self_weight) * jax.nn.softmax(sigma * _rows.cosines(models), 1, where=is_other)
         return others + jnp.diag(jnp.maximum(1 - jnp.sum(others, 1), 0))
 
-    def state(params: Tree) -> Cloud:
-        return Cloud(_rows.repeated(params, num_clients), jnp.zeros(num_clients, bool), jnp.eye(num_clients))
-
     def gradient_term(gradient: Tree, params: Tree, mixture: Tree) -> Tree:
         return optax.tree.scale(strength, optax.tree.sub(params, mixture))
-
-    def update(stack: Stack, params: Tree, cloud: Cloud, server: Server) -> tuple[Tree, Cloud]:
-        trained = optax.tree.sub(tree.take(cloud.models, stack.ids), stack.messages)
-        models = tree.put(cloud.models, stack.ids, optax.tree.cast_like(trained, cloud.models))
-        has_reported = tree.put(cloud.has_reported, stack.ids, True)
-        return params, Cloud(models, has_reported, attention(models, has_reported))
 
     def up(first: Tree, last: Tree, mixture: Tree, client: Client) -> tuple[Tree, Tree]:
         return optax.tree.sub(first, last), last
 
-    return build(
+    return mixing(
         work,
         name="fedamp",
         num_clients=num_clients,
-        state=state,
+        attention=attention,
+        sends_summary=False,
         memory=lambda params: params,
-        down=lambda params, cloud, i: _rows.mixed(tree.take(cloud.attention, i), cloud.models),
         begin=lambda mixture, client: (client.memory, mixture),
         gradient_term=gradient_term,
         up=up,
-        update=update,
         personal=lambda mixture, own: own,
-        stacked=True,
-        global_model=False,
         **options,
     )
 

@@ -14,7 +14,7 @@ from jfed.core import Population
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder._described import described
 from jfed.experiment.options import OPTIONS, names
-from jfed.experiment.plan import _armed, _by_name, _private, _problem, _recipe
+from jfed.experiment.plan import _armed, _by_name, _graphs, _private, _problem, _recipe
 from jfed.experiment.plan._data import Data
 from jfed.experiment.plan.scenario import facts as of_scenario
 from jfed.experiment.training._checks import Traced
@@ -23,6 +23,7 @@ from jfed.report._cells import Plan
 _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so is a sentence without any
     "[Protocol: {protocol}.]",
     "[Data: {data}.]",
+    "[Graph: {graph}.][ Its nodes are split {split}.]",
     "[{note}]",
     "[Model: {model}.]",
     "[Problem, in float64: {problem}.]",
@@ -74,13 +75,13 @@ _TESTED = {
 def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
     """The facts of a cell that are known before it trains."""
     values = {name: x for name, x in cell.first().by_name().items() if name not in (*cell.tune, *cell.grid)}
-    is_shared = cell.clients.train is examples.train or examples.kind != "arrays"
+    is_shared = cell.clients.train is examples.train or examples.kind != "arrays" or cell.graph is not None
     name = f"{examples.name}, " if examples.name and is_shared else ""
     model = f"{cell.blueprint.name}, " if cell.blueprint.name else ""
     kept = " with those for replay" if cell.clients.scenario and cell.clients.scenario.replay else ""
     found = {
         "protocol": _protocol(cell),
-        "data": f"{name}{traced.examples[0]:,} training examples{kept}",
+        "data": f"{name}{traced.examples[0]:,} training {_unit(cell)}{kept}",
         "note": examples.note,
         "model": f"{model}{traced.parameters:,} parameters",
         "rounds": str(cell.rounds),
@@ -113,6 +114,10 @@ def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
             found["batch_size"] = "all examples of a client"
         if "learning_rate" in found.keys() - cell.given and {*cell.tune, *cell.grid} & _problem.DECIDE_RATE:
             found["learning_rate"] = "1 / (largest L × local steps)"
+    if cell.graph is not None:
+        found |= cell.graph.facts
+    if _unit(cell) == "nodes" and "batch_size" not in {*cell.given, *cell.tune, *cell.grid, *cell.declared.usual}:
+        found["batch_size"] = "all training nodes of a client"
     found["bits"] = "counted" if cell.problem or cell.links & cell.reads else ""
     if cell.threat is not None:
         found |= _armed.facts(cell.threat, values)
@@ -202,6 +207,10 @@ def _each(having: Sequence[tuple[Plan, str]], plans: Sequence[Plan], only: str =
     return " or ".join(text + whose for text, whose in own.items())
 
 
+def _unit(cell: Cell) -> str:
+    return _graphs.kind_of(cell.clients.train) or "examples"
+
+
 def _protocol(cell: Cell) -> str:
     if cell.following is None:
         return ""
@@ -265,6 +274,10 @@ def _tested(cell: Cell, traced: Traced) -> str:
     if traced.tested == "function":
         name = _by_name.name_of(cell.evaluate)
         return "the results of a custom evaluation" + f", {name}" * name.isidentifier()
+    if cell.clients.pooled and _unit(cell) == "nodes":
+        return f"{_TESTED['global']} with all edges"
+    if traced.tested == "personal" and cell.following and cell.following.protocol.local_models:
+        return f"{_TESTED['personal']}, or else its model after local training"
     if traced.tested == "global" and cell.declared.clients == "all" and traced.has_personal:
         return "the average of the peers' models, which no peer holds"
     if traced.tested == "global" and cell.declared.before_test is not None:
@@ -288,10 +301,10 @@ def _test_examples(cell: Cell, traced: Traced) -> str:
         return f"up to {cell.clients.test_shots} test examples of each of a client's own classes"
     if isinstance(test, float):
         drawn = "the same examples for all seeds" if cell.clients.same_test else "drawn anew for each seed"
-        return f"the {100 * test:g} % of each client's examples that are held out, {drawn}"
+        return f"the {100 * test:g} % of each client's {_unit(cell)} that are held out, {drawn}"
     if isinstance(test, Population):
-        return f"each client's own test examples, {count:,} in all"
-    return f"{count:,} test example{'s' * (count > 1)}" if count else ""
+        return f"each client's own test {_unit(cell)}, {count:,} in all"
+    return f"{count:,} test {_unit(cell)[:-1]}{'s' * (count > 1)}" if count else ""
 
 
 def _choice(cell: Cell) -> dict[str, str]:
@@ -302,7 +315,11 @@ def _choice(cell: Cell) -> dict[str, str]:
     found = {"tuned": "; ".join(tuned), "grid": "; ".join(grid)}
     if cell.clients.scenario and cell.clients.scenario.validates:
         share, how = cell.clients.validation, "among all runs" if cell.pick else "on validation data"
-        what = f"{100 * share:g} % of each client's training examples" if isinstance(share, float) else "given examples"
+        what = (
+            f"{100 * share:g} % of each client's training examples"
+            if isinstance(share, float)
+            else f"given {_unit(cell)}"
+        )
         found["validated"] = f"validation data, {what}"
     found["chosen"] = how if grid else ""
     return found | (tuned_with(cell, cell.rounds) if tuned else {})

@@ -23,6 +23,7 @@ import numpy as np
 
 from jfed import _origins, models
 from jfed._programs import _jaxpr
+from jfed._training._linked import InGraph
 from jfed.core import Population, Tree
 
 _LIBRARIES = ("jfed", "jax", "optax", "flax")
@@ -187,6 +188,8 @@ def _parts(value: Any) -> Sequence[Any]:
     """The values that a record or a user's function holds, and the source of that function."""
     if isinstance(value, models.Pretrained):
         return _sample(value.params), getattr(value, "precision", None)
+    if isinstance(value, InGraph):
+        return value.ids, value.store.graph.x, value.store.graph.edges, value.store.part, value.store.hops
     if isinstance(value, models.Part):
         return value.model, value.into, _sample(value.frozen)
     if isinstance(value, tuple):

@@ -58,6 +58,8 @@ def _may_join(design: Design, cells: Sequence[Cell]) -> bool:
 def _tests_personal_models(cell: Cell) -> bool:
     if not cell.clients.have_own_tests:
         return False
+    if cell.graph is not None:  # where training alone often beats a global model too
+        return True
     if cell.declared.tested is not None:
         return cell.declared.tested in _PERSONAL
     return cell.first().made().algorithm.personal is not None

@@ -23,6 +23,7 @@ from jfed.experiment.plan import (
     _by_name,
     _data,
     _following,
+    _graphs,
     _links,
     _metrics,
     _models,
@@ -69,13 +70,16 @@ def _uniform(work: ClientWork, cohort: int | None, num_clients: int = 1) -> Samp
     return sampling.uniform(cohort, steps=work.steps)
 
 
-def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None) -> list[Cell]:
+def cells(
+    design: Design, examples: _data.Data, protocol: Protocol | None = None, posed: dict | None = None
+) -> list[Cell]:
     """Makes a cell of every method in every setting.
 
     Args:
       design: the methods, settings and values.
       examples: what the shared `train` and `test` stand for.
       protocol: has values for what is not given.
+      posed: keeps the examples of graphs for the next call, since a partition may take minutes.
 
     Returns:
       The methods of the first setting, then those of the next.
@@ -85,6 +89,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
     claimed = design.claimed
     found: list[Cell] = []
     build = functools.partial(_models.built, converted={})
+    pose = functools.partial(_graphs.posed, claimed=claimed, made={} if posed is None else posed)
     solved: dict[Any, Problem] = {}
     for (setting, of_setting), (label, own) in itertools.product(design.settings.items(), design.methods.items()):
         own = dict(own)
@@ -100,7 +105,7 @@ def cells(design: Design, examples: _data.Data, protocol: Protocol | None = None
             raise ValueError(f"compare({label}): all methods share a problem. Give several problems as settings.")
         given, problem = _problem.posed(given, examples, claimed, solved) if design.has_problem else (given, None)
         asked = _recipe.set_in(given) - for_others
-        cell = _cell(label, setting, given, asked, examples, protocol, build, design, problem)
+        cell = _cell(label, setting, given, asked, examples, protocol, build, pose, design, problem)
         cell = _with_stage_ends(_with_threat(cell, given, claimed))
         for level in (own, here):
             _values.check_read(level, [cell], label)
@@ -150,10 +155,11 @@ def _cell(
     examples: _data.Data,
     protocol: Protocol | None,
     build: Callable,
+    pose: Callable,
     design: Design,
     problem: Problem | None,
 ) -> Cell:
-    """Makes the cell of one method in one setting; `asked` is that of `resolve`, and `build` makes its model."""
+    """Makes one cell; `asked` is that of `resolve`, `build` makes its model, and `pose` the examples of a graph."""
     criterion = given["loss"] if _pytorch.is_criterion(given.get("loss")) else None
     names_metrics = _metrics.are_named(given.get("metrics")) and "metrics" not in _values.named_by_users(given)
     named = {"metrics": given["metrics"]} if names_metrics else {}
@@ -162,7 +168,7 @@ def _cell(
     if examples.kind != "arrays":
         given = _data.pooled_for_partition(given)
     train, has_shared_data = _population.first_examples(given["train"]), given["train"] is examples.train
-    following, of_protocol = None, {}
+    protocol, following, of_protocol, graph = _following.for_data(protocol, train), None, {}, None
     if protocol is not None:
         own = asked | named_in(given)
         following = _following.followed(
@@ -170,6 +176,11 @@ def _cell(
         )
         of_protocol = following.values
         given = given | {kind: {n: x for n, x in given[kind].items() if n not in of_protocol} for kind in _LISTS}
+        if protocol.graph is not None:
+            of_data = {name: of_protocol[name] for name in of_protocol.keys() & {"partition", "num_clients"}}
+            given, graph = pose(given | of_data, protocol.graph)
+            of_protocol = {name: x for name, x in of_protocol.items() if name not in of_data}
+            train = _population.first_examples(given["train"])
     resolved = resolve(given, asked=asked, of_protocol=of_protocol, of_data=examples.usual if has_shared_data else {})
     recipe = for_recipe(resolved)
     chosen = {name: one.value for name, one in resolved.items() if one.source != "tried" or one.value is not None}
@@ -211,6 +222,7 @@ def _cell(
     values |= {"metrics": objective.metrics} | chosen | {"loss": objective.loss}
     usual: Values = {"work": _gradient, "batch_size": None, "cohort": None} if declared.gradients else {}
     usual |= {} if problem is None else _problem.usual(problem, given)
+    usual = _graphs.usual(train, pooled=clients.pooled) | usual
     values |= {name: x for name, x in usual.items() if name not in resolved or resolved[name].source == "default"}
     if clients.scenario and clients.scenario.held_out and np.ndim(given.get("attackers", 0)):
         values["attackers"] = list(reading.ids_of("attackers", given["attackers"], clients.scenario.clients))
@@ -246,6 +258,7 @@ def _cell(
         scored=scored,
         clock=None if "clock" in design.claimed else _clock(given),
         problem=problem,
+        graph=graph,
         links=_links_of(given, design),
     )
     if declared.gradients and "downlink" in cell.links - _by_name.takes(cell.method):

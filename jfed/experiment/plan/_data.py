@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate, data, messages
+from jfed import _validate, data, graphs, messages
 from jfed._storage import _files
 from jfed.core import Population, Tree
 from jfed.experiment import registry
@@ -16,6 +16,7 @@ from jfed.experiment.options import OPTIONS, of_reader
 from jfed.experiment.plan import _libsvm, _pytorch
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
+from jfed.graphs.readers import is_graph
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.images import Images
@@ -59,10 +60,12 @@ class Data(NamedTuple):
 def reader_options(source: Any) -> tuple[str, ...]:
     """The names of the values that go to the reader of a source."""
     if not isinstance(source, str | os.PathLike):
+        if is_graph(source):
+            return ("label", "client")
         return ("task",) if isinstance(source, data.Table | data.SparseTable) else ()
     if not _is_path(source):
         return of_reader("name") + ("task",) * (_name_in(_libsvm.spelled(str(source))) == "libsvm")
-    return of_reader("table" if _is_table(_files.located(source)) else "images")
+    return of_reader("table" if is_graph(source) or _is_table(_files.located(source)) else "images")
 
 
 def is_list(source: Any, name: str) -> bool:
@@ -91,6 +94,9 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
                 f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
             )
         in_time.setdefault("split", "time")
+    if options.get("edges") is not None or (is_graph(train) and (not isinstance(train, str) or _is_path(train))):
+        name = name or (_files.located(train).absolute().name if isinstance(train, str | os.PathLike) else "")
+        train = _graph(train, {name: options[name] for name in options.keys() & {*reader_options(train)}})
     train, test = _pytorch.examples(train), _pytorch.examples(test)
     if isinstance(train, str | os.PathLike):
         options = {name: x for name, x in options.items() if name in (*reader_options(train), "validation")}
@@ -109,6 +115,8 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
             data_set = _name_in(os.fspath(train))
             train, own_test = _data_set(_libsvm.spelled(os.fspath(train)), download=download)
             test = own_test if test is None else test
+    if isinstance(train, graphs.Graph) and (in_time or is_whole):
+        raise ValueError(f"compare({min(in_time, default='problem')}=...): it does not apply to a graph. Leave it out.")
     if isinstance(train, data.SparseTable):
         if is_whole:
             return Data({"row": np.arange(len(train.y)), "y": train.y}, None, name or "", features=train.x)
@@ -176,6 +184,8 @@ def _is_path(given: str | os.PathLike) -> bool:
     """Whether the data are meant to be a folder or a file; the name of a data set keeps its meaning."""
     if not isinstance(given, str):
         return True
+    if _name_in(given) in graphs.__all__ and _files.located(given).exists():  # such as a folder of one's own, "pubmed"
+        return not (_files.located(given) / "config.json").exists()  # unless it is a run folder
     if _name_in(given) in registry.spellings("data") or ".py:" in given or given.endswith(".py"):
         return False
     return _files.located(given).exists() or "/" in given or given.lower().endswith(_TABLE_ENDINGS)
@@ -203,6 +213,8 @@ def _data_set(given: str, *, download: bool) -> tuple[Any, Any]:
     found = registry.made("data", given, supplied)
     if isinstance(found, data.Images | data.Table):
         return found, None
+    if is_graph(found):
+        return graphs.read(found), None
     if function is data.libsvm:
         return found
     if function is data.mnist_by_writer:
@@ -221,11 +233,27 @@ def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
     return data.read_images(path, **own), test
 
 
+def _with_columns(options: Values) -> Values:
+    """The options that are given, with the names of columns as texts."""
+    own = {name: x for name, x in options.items() if x is not None}
+    own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
+    return own | {name: str(own[name]) for name in own.keys() & {"label", "client", "node", "part"}}
+
+
+def _graph(source: Any, options: Values) -> graphs.Graph:
+    own = _with_columns(options | {"download": None})
+    if "ends" in own:
+        if len(own["ends"]) != 2:
+            raise ValueError(f"compare(ends={own['ends']}): give the two columns of the edges, as in --ends from to.")
+        own["source"], own["target"] = own.pop("ends")
+    return graphs.read(source, **own)
+
+
 def _table(path: Path, test: Any, options: Values, time: Any, *, are_series: bool) -> tuple["Table", Any]:
     """Reads a table, in the order of a column `time`; a `test` that is a path is a second one like it."""
-    own = {name: x for name, x in options.items() if name != "task" and x is not None}
-    own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
-    own |= {name: str(own[name]) for name in own.keys() & {"label", "client"}}
+    own = _with_columns({name: x for name, x in options.items() if name != "task"})
+    if odd := own.keys() & {"node", "ends", "part"}:
+        raise ValueError(f"compare({min(odd)}=...): it is for a table of nodes. Give edges too, or leave it out.")
     if not path.exists():
         raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
     if "label" not in own:

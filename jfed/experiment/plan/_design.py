@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed import _validate, graphs
 from jfed.experiment import registry
 from jfed.experiment.options import names
 from jfed.experiment.plan import (
@@ -80,6 +80,8 @@ def with_each_held_out(design: Design, examples: _data.Data) -> Design:
         if str(given.get("hold_out")) != "each" or "hold_out" in design.claimed:
             settings[label] = own
             continue
+        if isinstance(given["train"], graphs.Graph) and "num_clients" not in given:
+            raise ValueError("compare(hold_out='each'): the graph has no number of clients yet. Give num_clients.")
         given = given if examples.kind == "arrays" else _data.pooled_for_partition(given)
         clients = _population.clients(given, _population.first_examples(given["train"]))
         for name in _population.domains(clients, examples):

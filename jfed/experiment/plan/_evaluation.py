@@ -42,6 +42,13 @@ def global_model(
     return _by_name.call(declared.before_test, {**values, "params": params, "population": population})
 
 
+def as_seen(declared: declare.Method, values: Mapping[str, Any], examples: Tree) -> Tree:
+    """Test examples as the clients of a method see them."""
+    if declared.test_examples is None:
+        return examples
+    return _by_name.call(declared.test_examples, {**values, "examples": examples})
+
+
 def of_metrics(
     algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], who: Clients, scored: Scored
 ) -> Evaluation:
@@ -112,7 +119,10 @@ def of_metrics(
             return of_peers(state, examples, len(population.size))
         return of_clients(state, examples if isinstance(examples, Population) else population, population)
 
-    return Evaluation(tested, means, by_client)
+    def on_seen(function: Callable) -> Callable:
+        return lambda state, examples, population: function(state, as_seen(declared, values, examples), population)
+
+    return Evaluation(tested, on_seen(means), on_seen(by_client))
 
 
 _ONE_AT_A_TIME = clients.lanes(1)  # a batch of 256 test examples fills a device

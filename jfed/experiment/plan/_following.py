@@ -4,21 +4,24 @@ The order of precedence is: the defaults of `compare`, the protocol, the usual v
 """
 
 import os
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import messages
-from jfed.core import Population, Tree
+from jfed import graphs, messages
+from jfed.algorithms._kept_optimizer import with_local_models
+from jfed.algorithms._work import equally_weighted
+from jfed.core import Algorithm, Population, Tree
 from jfed.experiment.options import names
-from jfed.experiment.plan import _by_name, _data, _recipe
+from jfed.experiment.plan import _by_name, _data, _graphs, _recipe
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
 from jfed.experiment.plan._evaluation import Evaluation, Means
-from jfed.experiment.protocols import Protocol
+from jfed.experiment.protocols import FOR_GRAPHS, Protocol
+from jfed.local._keeping import KeepingWork, keeping_model
 from jfed.models.inputs import normalises_itself
 
 
@@ -58,6 +61,17 @@ def read(protocol: Protocol | None, train: Any, test: Any, options: Values) -> _
     return found._replace(train=pooled, test=share, note="The training and test sets are pooled.")
 
 
+def for_data(protocol: Protocol | None, train: Any) -> Protocol | None:
+    """The protocol of a cell with these training data; graphs have one by default."""
+    kind = _graphs.kind_of(train)
+    if protocol is None:
+        return FOR_GRAPHS.get(kind)
+    if kind != (protocol.graph.examples if protocol.graph else ""):
+        what = f"the {protocol.graph.examples} of a graph" if protocol.graph else "data without edges"
+        raise ValueError(f"compare(protocol={protocol.name!r}): it is for {what}. Leave it out.")
+    return protocol
+
+
 def followed(protocol: Protocol, label: str, given: Values, train: Tree, data_set: str, own: Set[str]) -> Followed:
     """Finds the values that a protocol adds to a cell.
 
@@ -78,6 +92,9 @@ def followed(protocol: Protocol, label: str, given: Values, train: Tree, data_se
     set_otherwise = {name: x for name, x in {**usual, **chosen}.items() if name in wanted}
     if isinstance(train, Population):
         set_otherwise |= {"partition": None, "num_clients": len(train.size)}
+    if isinstance(train, graphs.Graph) and train.owner is not None and "partition" not in chosen:
+        if chosen.get("num_clients", train.owner.max() + 1) == train.owner.max() + 1:
+            set_otherwise |= {"partition": None, "num_clients": int(train.owner.max()) + 1}
     if unusable := sorted(_unusable(given, usual) & wanted.keys() - set_otherwise.keys()):
         messages.note(f"{label} trains without the protocol's {', '.join(unusable)}")
         set_otherwise |= dict.fromkeys(unusable)
@@ -94,6 +111,8 @@ def followed(protocol: Protocol, label: str, given: Values, train: Tree, data_se
         replaced.append("test")
     if protocol.pooled_test is not None and not _is_same(given["test"], protocol.pooled_test):
         replaced.append("test")
+    if protocol.graph is not None:
+        replaced += [name for name in ("test", "validation") if given.get(name) is not None]
     return Followed(
         protocol,
         values,
@@ -140,6 +159,31 @@ def _unusable(given: Values, usual: Mapping[str, Any]) -> set[str]:
 
 def _is_same(given: Any, wanted: Any) -> bool:
     return given is wanted or (isinstance(given, str | int | float) and given == wanted)
+
+
+def method_in(protocol: Protocol, algorithm: Algorithm, method: Callable, values: Values) -> Algorithm:
+    """Lets a method weigh clients, and keep their local models, as a protocol does.
+
+    Args:
+      protocol: the one to follow.
+      algorithm: what the method has made.
+      method: its function.
+      values: those by which it was called.
+
+    Returns:
+      The algorithm, whose personal models may be the local ones.
+    """
+    declared = _by_name.declaration(method)
+    has_only_global = algorithm.personal is None and declared.tested is None and declared.before_test is None
+    if (
+        protocol.local_models
+        and has_only_global
+        and declared.clients == "sampled"
+        and isinstance(values["work"], KeepingWork)
+    ):
+        keeping = _by_name.call(method, values | {"work": keeping_model(values["work"])})
+        algorithm = with_local_models(keeping, jax.eval_shape(values["model"].init, jax.random.key(0)))
+    return equally_weighted(algorithm, once=False) if protocol.equal_weights else algorithm
 
 
 def with_mean_over_clients(

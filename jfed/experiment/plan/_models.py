@@ -13,12 +13,14 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _marks, _torch, _validate, messages, models
+from jfed._training._linked import store_of
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import registry
 from jfed.experiment.plan import _pytorch
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
+from jfed.graphs.networks import parts_of
 from jfed.models.images import conv_net
 from jfed.models.inputs import normalises_itself, scales_bytes
 from jfed.models.interface import head_path, with_head
@@ -56,6 +58,7 @@ class Blueprint(NamedTuple):
     precision: str = "float32"  # of `models.mixed_precision`
     remat: bool = False
     dtype: str = "float32"  # of the inputs
+    pool: str | None = None  # of a graph neural network by name, if the examples are whole graphs
 
 
 def blueprint(given: Any, train: Tree, test: Any, *, of_images: bool = False, regression: bool = False) -> Blueprint:
@@ -72,6 +75,8 @@ def blueprint(given: Any, train: Tree, test: Any, *, of_images: bool = False, re
       The blueprint, for `built`.
     """
     examples, tested = examples_of(train), examples_of(test)
+    if (store := store_of(examples)) is not None:
+        return _for_graph(given, store.graph, examples["y"], regression=regression)
     if _pytorch.is_model(given):
         if not isinstance(examples, Mapping) or not all(hasattr(examples.get(name), "shape") for name in "xy"):
             raise ValueError("compare(model): the examples are no arrays 'x' and 'y'. Convert it by models.from_torch.")
@@ -89,14 +94,27 @@ def blueprint(given: Any, train: Tree, test: Any, *, of_images: bool = False, re
     x, y = examples["x"], examples["y"]
     plan = Blueprint(given, x.shape[1:], of_images=of_images, dtype=x.dtype.name)
     if regression:
-        targets = [float(np.mean(y, dtype=float)), float(np.std(y, dtype=float)) or 1.0]
-        return plan._replace(outputs=math.prod(y.shape[1:]), targets=targets, target_shape=y.shape[1:])
+        return _for_numbers(plan, y)
     classes = int(np.max(y)) + 1
     is_released_shape = not of_images and registry.found("model", given).function not in _FOR_ALL_LABELS
     if isinstance(tested, Mapping) and "y" in tested and not is_released_shape:
         classes = max(classes, int(np.max(tested["y"])) + 1)
     vocabulary = max(classes, int(np.max(x)) + 1) if np.issubdtype(x.dtype, np.integer) else None
     return plan._replace(outputs=classes, vocabulary=vocabulary)
+
+
+def _for_numbers(plan: Blueprint, y: Any) -> Blueprint:
+    targets = [float(np.mean(y, dtype=float)), float(np.std(y, dtype=float)) or 1.0]
+    return plan._replace(outputs=math.prod(y.shape[1:]), targets=targets, target_shape=y.shape[1:])
+
+
+def _for_graph(given: Any, graph: Any, y: Any, *, regression: bool) -> Blueprint:
+    plan = Blueprint()
+    if isinstance(given, str):
+        plan = Blueprint(given, graph.x.shape[1:], pool=None if graph.graph_of is None else "sum")
+        plan = _for_numbers(plan, y) if regression else plan._replace(outputs=int(np.nanmax(graph.y)) + 1)
+    parts_of("compare", _named(given, plan) if plan.name else given)
+    return plan
 
 
 def built(plan: Blueprint, given: Any = None, converted: dict | None = None) -> Any:
@@ -160,6 +178,8 @@ def is_regression(train: Tree, *, has_loss: bool) -> bool:
     y: Any = examples.get("y") if isinstance(examples, Mapping) else None
     if not hasattr(y, "dtype") or not jnp.issubdtype(y.dtype, jnp.floating):
         return False
+    if store_of(examples) is not None:  # the classes of a graph are integers
+        return True
     y = np.asarray(y, float)
     are_soft_labels = y.ndim > 1 and y.shape[-1] > 1 and y.min() >= 0 and np.allclose(y.sum(-1), 1, atol=1e-3)
     return has_loss or (bool(np.any(y % 1)) and not are_soft_labels)
@@ -266,6 +286,7 @@ def _sizes(plan: Blueprint) -> Values:
     """What the function or class of a model may ask for."""
     shape = tuple(plan.shape)
     sizes: Values = {"num_features": math.prod(shape), "num_classes": plan.outputs, "image_shape": shape}
+    sizes |= {"pool": plan.pool} if plan.pool else {}
     return sizes if plan.vocabulary is None else sizes | {"vocabulary_size": plan.vocabulary, "context": shape[0]}
 
 
@@ -277,7 +298,7 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         params: Tree, x: jax.Array, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> jax.Array:
         told = {"real": real} if _validate.takes(model.apply, "real") else {}
-        return mean + deviation * model.apply(params, x, key, **told).reshape(x.shape[0], *shape)
+        return mean + deviation * model.apply(params, x, key, **told).reshape(len(x), *shape)
 
     def apply_fn(params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
         return apply_to_real_fn(params, x, key)
@@ -286,11 +307,11 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         params: Tree, x: jax.Array, key: jax.Array | None, real: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
         features, outputs = model.features_and_logits(params, x, key, real)
-        return features, mean + deviation * outputs.reshape(x.shape[0], *shape)
+        return features, mean + deviation * outputs.reshape(len(x), *shape)
 
     _marks.carry(model.apply, apply_fn, "independent")
     scaled = models.Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
-    _marks.carry(model.apply, scaled.apply, "units", "torch")
+    _marks.carry(model.apply, scaled.apply, "units", "torch", "graph")
     if _marks.of(model.apply).head is not None:
         with_head(scaled, features_and_predictions, head_path(model))
     return scaled

@@ -1,0 +1,1 @@
+"""Methods for clients that hold subgraphs of one graph, or sets of graphs."""
