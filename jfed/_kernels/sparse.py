@@ -76,7 +76,7 @@ def _type_of_result(x: Any, rows: Any, *matrix: Any, width: int, transposed: boo
 
 
 def _by_kernel(x: jax.Array, rows: jax.Array, *matrix: jax.Array, width: int, transposed: bool, **_: int) -> jax.Array:
-    groups, _, vectors = x.shape
+    groups, vectors = len(x), x.shape[2]
     if vectors > 1:
         x = jnp.pad(x, ((0, 0), (0, 0), (0, -vectors % _OCTET)))
     shape = jax.ShapeDtypeStruct((groups, width if transposed else rows.shape[1], x.shape[2]), x.dtype)

@@ -82,7 +82,8 @@ def _traced(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tupl
         some = jax.tree.map(lambda x, rows=rows: jax.ShapeDtypeStruct((rows, *x.shape[1:]), x.dtype), batch)
         try:
             # A function of its own, since JAX would keep the trace, with values of a surrounding one.
-            return jax.make_jaxpr(lambda *args: function(*args))(params, some, *rest)
+            with probing(True):
+                return jax.make_jaxpr(lambda *args: function(*args))(params, some, *rest)
         except messages.ResultInDoubt:  # which may be raised only once
             raise
         except Exception:  # the caller's own trace fails too, and says so in its own place

@@ -307,6 +307,7 @@ FOR_GRAPHS = {
             "model": "gcn",
             "epochs": 3,
             "learning_rate": 0.2,
+            "clip": 1.0,
             "weight_decay": 5e-4,
         },
         graph=OnGraph(),
@@ -318,13 +319,17 @@ FOR_GRAPHS = {
             "model": "gin:depth=3",
             "epochs": 3,
             "batch_size": 32,
-            "learning_rate": 0.03,
+            "learning_rate": 0.1,
+            "clip": 1.0,
             "weight_decay": 5e-4,
         },
         graph=OnGraph(examples="graphs"),
     ),
 }
-"""What a comparison on a graph follows if it names no protocol; with SGD, for which most methods are made."""
+"""What a comparison on a graph follows if it names no protocol.
+
+Most methods are made for SGD, which sums over many neighbours let diverge unless it is clipped.
+"""
 
 PROTOCOLS = {
     one.name: one for one in (_PFLLIB, _MOON, _FL_SIMULATOR, _FEDNTD, _FEDPROTO, _HETEROFL, _OPENFGL, _FEDPUB, _FEDGCN)

@@ -107,7 +107,8 @@ def _layout(x: InGraph) -> _Layout:
 
 def _block(store: Store, layout: _Layout, room: Room) -> Block:
     slots, padding = len(layout.nodes), len(store.on_host.node) - 1
-    slot, rows = sparse.ranges(layout.first, layout.nodes, room.nodes)
+    nodes = room.nodes + (room.nodes == slots)  # so that its length tells whether an array is of nodes or of graphs
+    slot, rows = sparse.ranges(layout.first, layout.nodes, nodes)
     return Block(jnp.where(slot < slots, rows, padding), slot, store, room.edges, slots)
 
 

@@ -55,6 +55,11 @@ class Block:
         return self.graph_of < self.num_graphs
 
     @property
+    def sizes(self) -> jax.Array:
+        """The nodes of each graph, [U]; 0 for padding."""
+        return jnp.bincount(self.graph_of, length=self.num_graphs)
+
+    @property
     def x(self) -> jax.Array:
         """The features of the nodes, [M, F]."""
         return self.store.x.at[self.store.index.node[self.rows]].get(mode="fill", fill_value=0)
@@ -104,9 +109,7 @@ class Block:
     def pool(self, h: jax.Array, *, mean: bool = False) -> jax.Array:
         """Sums or averages h [M, D] over the nodes of each graph, [U, D]."""
         total = jax.ops.segment_sum(h, self.graph_of, self.num_graphs)
-        if not mean:
-            return total
-        return total / jnp.maximum(jnp.bincount(self.graph_of, length=self.num_graphs), 1)[:, None]
+        return total / jnp.maximum(self.sizes, 1)[:, None] if mean else total
 
     @property
     def _shifts(self) -> jax.Array:

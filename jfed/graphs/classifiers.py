@@ -18,7 +18,7 @@ from jfed.graphs import layers
 from jfed.graphs.block import Block
 from jfed.graphs.networks import Parts, adapted
 from jfed.models.interface import Model, classifier
-from jfed.models.layers import dense, dropout
+from jfed.models.layers import dense
 
 Pool = Literal["sum", "mean"] | None
 
@@ -178,7 +178,7 @@ def _check(design: _Design) -> None:
     where = design.layer.__name__
     for name in ("num_features", "num_classes", "width", "depth", "heads"):
         _validate.at_least_one(where, name, getattr(design, name), "it is a count")
-    _validate.within(where, "dropout", design.dropout, 0.0, 1.0, "0.5 is usual")
+    _validate.within(where, "dropout", design.dropout, 0.0, 0.99, "0.5 is usual")
     _validate.flags(where, dense_head=design.dense_head)
     if design.pool not in (None, "sum", "mean"):
         raise ValueError(f"{where}(pool={design.pool!r}): choose sum or mean, or leave it out to classify nodes.")
@@ -190,7 +190,8 @@ def _forward(design: _Design, params: Tree, block: Block, key: jax.Array | None)
     """The input of the head, and the output of the last graph layer before its ReLU."""
 
     def activated(h: jax.Array, number: int) -> jax.Array:
-        return dropout(None if key is None else jax.random.fold_in(key, number), design.dropout, jax.nn.relu(h))
+        h = jax.nn.relu(h)
+        return h if key is None or not design.dropout else _dropout(jax.random.fold_in(key, number), design.dropout, h)
 
     h = block.project(params["input"]["kernel"]) + params["input"]["bias"][None] if design.pool else None
     for number in range(design.hidden):
@@ -204,6 +205,15 @@ def _forward(design: _Design, params: Tree, block: Block, key: jax.Array | None)
     last = params["layers"].get(str(design.hidden), {}) | params["head"]
     features = layers.BEFORE_KERNEL[design.layer](last, block, h)
     return features, dense(last, features)
+
+
+def _dropout(key: jax.Array, rate: float, h: jax.Array) -> jax.Array:
+    """Hashes a random word of the row and one of the column; a word for each entry would cost more than the layer."""
+    words = jax.random.bits(key, (sum(h.shape),), jnp.uint32)
+    mixed = words[h.shape[1] :, None] ^ words[None, : h.shape[1]]
+    for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35)):  # MurmurHash3's finaliser
+        mixed = (mixed ^ (mixed >> shift)) * jnp.uint32(factor)
+    return jnp.where(mixed >> 8 >= round(rate * 2**24), h / (1 - rate), 0)
 
 
 def _init(design: _Design, key: jax.Array) -> Tree:

@@ -18,6 +18,7 @@ from jfed.graphs import _batching
 from jfed.graphs._store import Store
 from jfed.graphs.block import Block
 from jfed.graphs.graph import Graph
+from jfed.models._from_flax._flax import counting_pooled
 from jfed.models.interface import Model, head_path, with_head
 
 
@@ -34,7 +35,7 @@ def network(inner: Model) -> Model:
     """Makes a model for nodes or whole graphs of one whose input is a `Block`.
 
     `inner` returns a row for each node of the block, [M, ...], or after `block.pool` for each graph, [U, ...]. Its head
-    stays the head. BatchNorm over nodes leaves out the padding. The result has no forward-mode derivative.
+    stays the head. BatchNorm leaves out the padding. The result has no forward-mode derivative.
 
     >>> from flax import linen
     >>> from jfed import models
@@ -100,7 +101,9 @@ def _of_examples(function: Callable, parts: Parts, params: Tree, x: InGraph, key
 
     def of_block(block: Block, places: jax.Array, params: Tree, key: jax.Array | None) -> Tree:
         real = {"real": block.real} if _validate.takes(function, "real") else {}
-        return jax.tree.map(lambda rows: _checked(block, rows)[places], function(params, block, key, **real))
+        with counting_pooled(block.sizes > 0):
+            found = function(params, block, key, **real)
+        return jax.tree.map(lambda rows: _checked(block, rows)[places], found)
 
     # Dropout follows a node's place in the block, which a probe would take for an influence of other examples.
     return _batching.on_block(of_block, x, params, None if probing.value else key)

@@ -37,7 +37,7 @@ class Cut(NamedTuple):
     def __str__(self) -> str:
         return (
             f"{self.edges:,} of {self.of:,} edges ({100 * self.edges / max(self.of, 1):.1f} %) are cut. Clients have "
-            f"{self.nodes.min():,} to {self.nodes.max():,} nodes, and {self.isolated:,} nodes have no neighbour there."
+            f"{self.nodes.min():,} to {self.nodes.max():,} nodes; without a neighbour there: {self.isolated:,}."
         )
 
 

@@ -63,7 +63,7 @@ def largest_component(graph: Graph) -> Graph:
         validation=renumbered(graph.validation),
         test=renumbered(graph.test),
         owner=None if graph.owner is None else graph.owner[is_kept],
-        names=[graph.names[node] if len(graph.names) else str(node) for node in np.flatnonzero(is_kept)],
+        names=[graph.names[node] if len(graph.names) else str(node) for node in np.flatnonzero(is_kept).tolist()],
     )
 
 

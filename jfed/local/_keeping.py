@@ -37,7 +37,7 @@ def keeping_model(work: ClientWork) -> ClientWork:
     assert work.remake is not None
     link = optax.GradientTransformation(
         lambda params: Kept(Trained(params)),
-        lambda updates, state, params: (updates, Kept(Trained(optax.apply_updates(params, updates)))),  # type: ignore[arg-type,misc]
+        lambda updates, state, params: (updates, Kept(Trained(optax.apply_updates(params, updates)))),
     )
     return _marked(work.remake(lambda gradient, optimizer: (gradient, optax.chain(optimizer, link))))
 

@@ -62,6 +62,14 @@ def test_the_published_architectures_have_their_numbers_of_parameters():
     assert [tree.nbytes(jax.eval_shape(one.init, KEY)) // 4 for one in made] == [200_967, 92_231, 29_762]
 
 
+def test_dropout_has_its_rate_and_scale_and_is_independent_between_nodes_and_channels():
+    model = graphs.gcn(5, 3, 200, depth=1, dense_head=True, dropout=0.25)
+    params = some_params(model) | {"layers": {"0": {"kernel": np.zeros((5, 200), "f"), "bias": np.full(200, 3, "f")}}}
+    features = np.asarray(jax.jit(model.features_and_logits)(params, graphs.examples(UNEQUAL)["x"], KEY)[0])
+    assert set(features.round(4).ravel()) == {0, 4} and abs(features.mean() - 3) < 0.02
+    assert np.linalg.norm((features - 3) / np.sqrt(3), 2) < 1.05 * np.sqrt(features.shape).sum()  # Marchenko-Pastur
+
+
 def size_of_block(x):
     return _batching.on_block(lambda block, *_: jnp.int32(block.num_nodes), x, (), ())
 
@@ -107,6 +115,17 @@ def test_batch_norm_in_a_flax_module_measures_the_nodes_of_the_client_without_pa
     trained = jax.jit(lambda: local.train(work, model.init(KEY), tree.take(TRAIN.examples, np.arange(4)), KEY))()
     expected = (matrix(UNEQUAL, UNEQUAL.owner) @ UNEQUAL.x + 1)[UNEQUAL.owner == 0].mean(0)
     close(trained["batch_stats"].value["norm"]["mean"], expected)
+
+
+def test_batch_norm_after_pooling_measures_the_graphs_of_the_batch():
+    class Pooled(linen.Module):
+        @linen.compact
+        def __call__(self, block, train):
+            return linen.BatchNorm(not train)(block.pool(block.x))
+
+    model = graphs.network(models.from_linen(Pooled(), graphs.sample_block(5)))
+    found = jax.jit(model.apply)(model.init(KEY), graphs.examples(MOLECULES)["x"][np.array([4, 9, 2, 2, 2])], KEY)
+    close(found[:3].mean(0), np.zeros(5))
 
 
 def test_an_nnx_module_keeps_its_head():

@@ -84,7 +84,7 @@ def _made(given: Values, rules: OnGraph) -> Posed:
                 f"compare({name}={_validate.shown(given[name])}): for a graph it is a share, such as 0.4. Leave it out "
                 "to take the graph's own split."
             )
-    graph, steps = given["train"], []
+    graph, steps = given["train"], list[str]()
     asked = {name: given[name] for name in _STANDARDISE if name in given}
     _validate.flags("compare", **asked)
     for applies, change, text in (

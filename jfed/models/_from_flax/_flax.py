@@ -98,6 +98,7 @@ def inputs(module: Any, x: Tree) -> tuple[tuple, dict[str, Tree]]:
 
 
 _counted: ContextVar[jax.Array | None] = ContextVar("counted", default=None)
+_pooled: ContextVar[jax.Array | None] = ContextVar("pooled", default=None)
 _traces = itertools.count()
 
 
@@ -114,6 +115,16 @@ def counting(real: jax.Array | None) -> Iterator[None]:
         _counted.reset(token)
 
 
+@contextlib.contextmanager
+def counting_pooled(real: jax.Array) -> Iterator[None]:
+    """Names the real rows of inputs with another length than the batch's, such as graphs after pooling their nodes."""
+    token = _pooled.set(real)
+    try:
+        yield
+    finally:
+        _pooled.reset(token)
+
+
 def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None:
     """Returns the value of `mask` for a layer's input [B, ...]."""
     real, name = _counted.get(), type(layer).__name__
@@ -124,6 +135,8 @@ def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None
             f"{name}(axis_name={layer.axis_name!r}): a mean over devices would count padding rows of a short batch; "
             "leave out axis_name, since running statistics are averaged with the parameters."
         )
+    if (pooled := _pooled.get()) is not None and x.shape[:1] == pooled.shape:
+        real = pooled
     if x.shape[:1] != real.shape:
         raise ValueError(
             f"{name}(x of shape {x.shape}): the first axis must be the batch of {real.size}, so that padding rows can "
