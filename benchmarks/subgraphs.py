@@ -24,7 +24,7 @@ import optax
 
 from jfed import algorithms, graphs, local, models, run, sampling
 
-STEPS, WIDTH, DECAY = 3, 64, 5e-4
+NODES, STEPS, WIDTH, DECAY = 170_000, 3, 64, 5e-4
 RATES = {"sgd": 0.2, "adam": 0.01, "kept-adam": 0.01}
 
 
@@ -131,20 +131,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("graph", choices=["cora", "random"])
     parser.add_argument("--clients", type=int, default=10)
-    parser.add_argument("--nodes", type=int, default=170_000)
     parser.add_argument("--edges", type=int, nargs="+", default=[1_200_000])
     parser.add_argument("--skew", type=float, default=0.0, help="of the sizes of a random graph's clients")
     parser.add_argument("--optimizers", nargs="+", choices=list(RATES), default=list(RATES))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--pyg", action="store_true")
+    parser.add_argument("--smoke", action="store_true", help="makes a random graph 1,000 times smaller")
     options, key = parser.parse_args(), jax.random.key(0)
     for edges in options.edges:
         if options.graph == "cora":
             graph = graphs.cora()
             owner = graphs.metis(key, graph, num_clients=options.clients)
         else:
-            graph, owner = random_graph(options.nodes, edges, options.clients, options.skew)
+            scale = 1000 if options.smoke else 1
+            graph, owner = random_graph(NODES // scale, edges // scale, options.clients, options.skew)
         print(f"{graph}: {graphs.cut(graph, owner)}")
         for optimizer in options.optimizers:
             print(f"  {optimizer}: {measured(graphs.split(key, graph), owner, optimizer, options)}")

@@ -15,6 +15,7 @@ TOPICS = {
     "Federated learning": "algorithms local local.gradients local.unlabelled sampling clients core",
     "Data and models": ("data data.partition data.skew data.shift data.changes data.augment models models.submodels"),
     "Compression": "compress compress.lossless problems",
+    "Graphs": "graphs graphs.layers",
     "Privacy": "privacy privacy.secagg privacy.attacks",
     "Attacks and defences": "poisoning aggregate",
     "Decentralised learning": "gossip gossip.topology gossip.conditions gossip.robust gossip.masks gossip.mix",

@@ -36,6 +36,8 @@ GUIDES = (
         "pretrained",
         "compression",
         "optimisation",
+        "graphs",
+        "graph_files",
         "privacy",
         "attacks",
         "decentralised",

@@ -144,5 +144,10 @@ def test_the_auc_is_timed_beside_an_equal_one():
 
 
 @pytest.mark.slow
+def test_a_round_on_random_subgraphs_is_timed():
+    assert "sgd: jfed" in smoke("subgraphs.py", "random", "--optimizers", "sgd")
+
+
+@pytest.mark.slow
 def test_the_grid_of_step_sizes_is_timed_beside_numpy():
     assert float(smoke("optimisation.py").split()[-1]) > 0

@@ -87,6 +87,20 @@ class TestSettings:
         assert np.all(page.result.by_task("ours")[0, :, 0] > [0.7, 0.05])
 
 
+class TestGraphs:
+    PAGE = "graphs"
+
+    def test_fedgta_and_a_flax_module_learn_the_communities(self, page):
+        assert page.tested["accuracy"] > 0.75 and page.result["fedproto"]["accuracy"][0, -1] > 0.6
+
+
+class TestGraphFiles:
+    PAGE = "graph_files"
+
+    def test_words_are_ids_and_an_empty_label_is_none(self, page):
+        assert page.graph.edges.tolist() == [[0, 1], [1, 2]] and page.graph.y.tolist() == [0, 1, -1]
+
+
 class TestOptimisation:
     PAGE = "optimisation"
 

@@ -201,7 +201,7 @@ def test_no_other_page_has_code_that_is_not_run():
         *("README.md", "compare.md", "coming_from.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
         *("accelerators.md", "large_models.md"),
-        *("evaluation.md", "settings.md", "optimisation.md"),
+        *("evaluation.md", "settings.md", "optimisation.md", "graphs.md", "graph_files.md"),
         *("cpu.md", "data.md", "compression.md", "decentralised.md", "mesh.md"),  # these run in test_guides.py
         *("images.md", "attacks.md", "texts.md", "write_a_method.md"),  # the latter runs in algorithms/test_builder.py
     }
