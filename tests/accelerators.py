@@ -37,10 +37,11 @@ import peer_methods
 import problem
 import reduces
 import seldom
+import small_graphs
 import tiny
 from jax.experimental import topologies
 
-from jfed import algorithms, clients, compress, data, local, mesh, models, parallel, run, sampling, vertical
+from jfed import algorithms, clients, compress, data, graphs, local, mesh, models, parallel, run, sampling, vertical
 from jfed._programs import _jaxpr
 
 KEY = jax.random.key(0)
@@ -145,6 +146,11 @@ def resnet(name, dtype, on):
     return fedavg_of(model, {"x": np.ones((8, 32, 32, 3), np.float32), "y": np.arange(8)})
 
 
+def on_graph(name, dtype, on):
+    model, nodes = getattr(graphs, name)(5, 3), graphs.subgraphs(small_graphs.UNEQUAL).train.examples
+    return fedavg_of(models.mixed_precision(model, dtype), jax.tree.map(lambda x: x[:8], nodes))
+
+
 def in_float16(name, dtype, on):
     model = models.rematerialised(models.mixed_precision(getattr(models, name)(), "float16"))
     return fedavg_of(model, {"x": np.ones((8, 28, 28, 1), dtype), "y": np.arange(8)})
@@ -177,6 +183,7 @@ KINDS = {
     "aggregator": (aggregator, AGGREGATORS, ["bulyan"]),
     "vertical": (split_network, [], ["fedbcd"]),
     "ResNet": (resnet, ["20 group", "18 batch", "50 group"], ["10 batch", "18 group"]),
+    "graph": (on_graph, ["gat", "gin", "graphsage"], ["gcn"]),
     "float16 and remat": (in_float16, [], ["lenet_gn"]),
     "pretrained": (pretrained, ["gpt2", "gemma2", "phi3", "qwen3", "llama 8", "llama 4"], ["llama"]),
 }

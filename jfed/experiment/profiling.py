@@ -20,6 +20,7 @@ from jfed.experiment.cell import Cell, initial
 from jfed.experiment.options import OPTIONS
 from jfed.experiment.plan import _by_name, _cells, _data, _design, _following
 from jfed.experiment.plan._by_name import Values
+from jfed.graphs import Graph
 from jfed.models._rewrites._scopes import Layers
 from jfed.models.losses import criterion_of
 from jfed.models.precision import _transformed
@@ -137,7 +138,7 @@ def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     if design.has_problem:
         raise ValueError("profile(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
     examples = _following.read(followed, train, values.get("test"), options)
-    if examples.test is None:  # a round tests nothing
+    if examples.test is None and not isinstance(examples.train, Graph):  # a round tests nothing
         examples = examples._replace(test=examples.train)
     cell, *added = _cells.cells(design, examples, followed)
     if added:

@@ -4,6 +4,7 @@ import dataclasses
 
 import jax
 import numpy as np
+import pandas as pd
 import pytest
 from small_graphs import KEY, MOLECULES, SMALL, UNEQUAL, close, matrix, some_params, two_layers
 
@@ -82,6 +83,30 @@ def test_what_does_not_hold_for_graphs_is_refused(values, words):
         _checks.traced(cells_of(["fedavg"], **values)[0], "accuracy", 1)
 
 
+@pytest.mark.parametrize(("lacks", "values"), [({"train": None}, {}), ({"test": None}, {}), ({}, {"validation": 0.2})])
+def test_the_test_nodes_of_the_data_stay_unless_a_share_of_them_is_given(lacks, values):
+    found = cells_of(["fedavg"], dataclasses.replace(SMALL, **lacks), **values)[0].clients
+    assert [sorted(part.examples["x"].ids) for part in (found.train, found.test)] == [
+        list(SMALL.train),
+        list(SMALL.test),
+    ]
+    assert found.for_tuning()[0].size.sum() < 28 if values else found.validation.size.sum() == len(SMALL.validation)
+
+
+def test_central_training_has_no_edges_to_a_client_that_is_held_out():
+    assert cells_of(["centralised"], hold_out=1)[0].clients.train.examples["x"].store.parts == 4
+
+
+def test_a_protocol_warns_if_it_cannot_test_local_models():
+    with pytest.warns(messages.DoubtfulComparison, match="not tested with local models"):
+        cells_of(["fedavg"], UNEQUAL, "openfgl", keep_optimizer=False)
+
+
+def test_two_frames_are_a_graph():
+    nodes, edges = pd.DataFrame({"id": ["u", "v"], "age": [1, 2], "y": [0, 1]}), pd.DataFrame({"a": ["u"], "b": ["v"]})
+    assert _data.read(nodes, None, {"edges": edges, "label": "y"}).train.edges.tolist() == [[0, 1]]
+
+
 def test_clients_without_training_nodes_put_a_comparison_in_doubt():
     with pytest.warns(messages.DoubtfulComparison, match="3 of 4 clients have no training node"):
         cells_of(["fedavg"], dataclasses.replace(SMALL, train=SMALL.train[:1]))
@@ -90,8 +115,10 @@ def test_clients_without_training_nodes_put_a_comparison_in_doubt():
 def test_a_folder_with_the_name_of_a_graph_is_data_unless_it_holds_a_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pubmed").mkdir()
+    assert not _data._is_path("pubmed")
+    (tmp_path / "pubmed/first").mkdir()
     assert _data._is_path("pubmed") and not _data._is_path("cora")
-    (tmp_path / "pubmed/config.json").touch()
+    (tmp_path / "pubmed/first/cells.json").touch()
     assert not _data._is_path("pubmed")
 
 

@@ -86,7 +86,7 @@ def test_ids_with_spaces_need_another_separator(read):
         ({"edges": EDGES + "#N/A,1"}, "line 3.*not among"),
         ({"edges": "03,1"}, "not among"),
         ({"edges": EDGES + "1,\n"}, "line 3.*missing"),
-        ({"edges": "a,b,c\n1,2,3"}, "source="),
+        ({"edges": "a,b,c\n1,2,3"}, "ends="),
         ({"edges": "1,3,1\n2,1,2\n3,1,2"}, "number the rows"),
         ({"edges": "3 1 2\n1 2"}, "line 2"),
         ({"nodes": "id,topic\na,x\nb,y", "edges": "c,d\na,b"}, "no known node"),
@@ -104,7 +104,7 @@ def test_what_needs_a_guess_is_refused(read, changes, message):
 
 def test_named_columns_give_ends_clients_parts_and_targets(read):
     nodes = ",site,set,topic\n3,b,Train,0.5\n1,a,,\n2,b,val,2\n"
-    graph = read(nodes, "1,3,1\n2,1,2", node="(index)", source="column 2", target="column 3", client="site", part="set")
+    graph = read(nodes, "1,3,1\n2,1,2", node="(index)", ends=["column 2", "column 3"], client="site", part="set")
     assert (graph.owner.tolist(), graph.train.tolist(), graph.validation.tolist()) == ([1, 0, 1], [0], [2])
     assert (graph.y[graph.is_labelled].tolist(), graph.edges.tolist()) == ([0.5, 2], PATH)
 
@@ -115,7 +115,7 @@ def test_a_row_of_totals_is_doubted(read):
 
 
 def test_the_default_header_of_pandas_can_be_named(read):
-    assert read(NODES + "0,5,a", "0,1\n" + EDGES, source="0", target="1").edges.tolist() == PATH
+    assert read(NODES + "0,5,a", "0,1\n" + EDGES, ends=["0", "1"]).edges.tolist() == PATH
 
 
 @pytest.mark.parametrize("index", [None, "id"])
@@ -134,3 +134,11 @@ def test_an_index_may_hold_the_ids_in_any_format(tmp_path, form, index):
         edges.to_parquet(sources[1])
     graph = readers.read_tables(*sources, label="topic")
     assert (graph.edges.tolist(), graph.y.tolist(), graph.x.shape) == (PATH, [1, -1, 0], (3, 1))
+
+
+@pytest.mark.parametrize(
+    ("rows", "words"), [("1,train,a\n2,test,b\n3,test,a", "part="), ("1,5,-1\n2,6,0\n3,7,1", "missing=")]
+)
+def test_a_split_among_the_features_and_a_class_of_minus_one_warn(read, rows, words):
+    with pytest.warns(messages.DoubtfulData, match=words):
+        read(f"{NODES.splitlines()[0]}\n{rows}", EDGES)

@@ -4,12 +4,14 @@ Each cell has facts, which are short texts by name. The index keeps them, so a c
 calls. Where the facts of methods differ, the caption says whose they are.
 """
 
+import dataclasses
 import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jfed import declare
+from jfed._training._linked import store_of
 from jfed.core import Population
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder._described import described
@@ -274,10 +276,11 @@ def _tested(cell: Cell, traced: Traced) -> str:
     if traced.tested == "function":
         name = _by_name.name_of(cell.evaluate)
         return "the results of a custom evaluation" + f", {name}" * name.isidentifier()
-    if cell.clients.pooled and _unit(cell) == "nodes":
+    if cell.clients.pooled and _unit(cell) == "nodes" and store_of(cell.clients.train).parts == 1:
         return f"{_TESTED['global']} with all edges"
     if traced.tested == "personal" and cell.following and cell.following.protocol.local_models:
-        return f"{_TESTED['personal']}, or else its model after local training"
+        if dataclasses.replace(cell.first(), following=None).made().algorithm.personal is None:
+            return "each client's model after its local training"
     if traced.tested == "global" and cell.declared.clients == "all" and traced.has_personal:
         return "the average of the peers' models, which no peer holds"
     if traced.tested == "global" and cell.declared.before_test is not None:

@@ -17,6 +17,10 @@ _PERSONAL = ("personal", "adapted")
 def added(design: Design, cells: Sequence[Cell]) -> Design | None:
     """The design with `local_only`, if it lacks that and tests personal models on clients' own examples; else None."""
     if not _may_join(design, cells) or not any(map(_tests_personal_models, cells)):
+        if any(cell.graph for cell in cells) and not _has_row(design, cells):
+            messages.note(
+                f"{_LABEL} is no row: it needs clients' own test examples, and takes no uplink or aggregator."
+            )
         return None
     own = registry.method(_LABEL)[1]
     if left_out := {cell.setting: None for cell in cells if not cell.clients.have_own_tests}:
@@ -50,9 +54,14 @@ def _with_method(design: Design, values: dict, as_given: str | dict) -> Design:
 
 def _may_join(design: Design, cells: Sequence[Cell]) -> bool:
     """Whether the row is missing, and no shared value is one that it would refuse, such as an uplink."""
-    has_it = _LABEL in design.methods or any(cell.method is algorithms.local_only for cell in cells)
     levels = design.shared, *design.settings.values()
-    return not has_it and all(level.get(name) is None for level in levels for name in names(for_all=True))
+    return all(level.get(name) is None for level in levels for name in names(for_all=True)) and not _has_row(
+        design, cells
+    )
+
+
+def _has_row(design: Design, cells: Sequence[Cell]) -> bool:
+    return _LABEL in design.methods or any(cell.method is algorithms.local_only for cell in cells)
 
 
 def _tests_personal_models(cell: Cell) -> bool:

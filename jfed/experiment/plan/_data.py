@@ -17,6 +17,7 @@ from jfed.experiment.plan import _libsvm, _pytorch
 from jfed.experiment.plan._by_name import Values
 from jfed.experiment.plan._clients import examples_of
 from jfed.graphs.readers import is_graph
+from jfed.graphs.readers._common import is_a
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.images import Images
@@ -60,6 +61,8 @@ class Data(NamedTuple):
 def reader_options(source: Any) -> tuple[str, ...]:
     """The names of the values that go to the reader of a source."""
     if not isinstance(source, str | os.PathLike):
+        if is_a(source, "pandas", "DataFrame"):
+            return ("edges", "node", "ends", "label", "client", "part", "task", "leave_out", "words", "missing")
         if is_graph(source):
             return ("label", "client")
         return ("task",) if isinstance(source, data.Table | data.SparseTable) else ()
@@ -184,11 +187,18 @@ def _is_path(given: str | os.PathLike) -> bool:
     """Whether the data are meant to be a folder or a file; the name of a data set keeps its meaning."""
     if not isinstance(given, str):
         return True
-    if _name_in(given) in graphs.__all__ and _files.located(given).exists():  # such as a folder of one's own, "pubmed"
-        return not (_files.located(given) / "config.json").exists()  # unless it is a run folder
+    if _name_in(given) in graphs.__all__ and _holds_data(_files.located(given)):  # such as one's own folder "pubmed"
+        return True
     if _name_in(given) in registry.spellings("data") or ".py:" in given or given.endswith(".py"):
         return False
     return _files.located(given).exists() or "/" in given or given.lower().endswith(_TABLE_ENDINGS)
+
+
+def _holds_data(path: Path) -> bool:
+    """Whether a path is a file, a graph, or a folder that is neither empty nor one of comparisons."""
+    if not path.is_dir() or is_graph(path):
+        return path.exists()
+    return any(path.iterdir()) and not any(any(path.glob("*/" * depth + "cells.json")) for depth in range(3))
 
 
 def _is_table(path: Path) -> bool:
@@ -241,12 +251,7 @@ def _with_columns(options: Values) -> Values:
 
 
 def _graph(source: Any, options: Values) -> graphs.Graph:
-    own = _with_columns(options | {"download": None})
-    if "ends" in own:
-        if len(own["ends"]) != 2:
-            raise ValueError(f"compare(ends={own['ends']}): give the two columns of the edges, as in --ends from to.")
-        own["source"], own["target"] = own.pop("ends")
-    return graphs.read(source, **own)
+    return graphs.read(source, **_with_columns(options | {"download": None}))
 
 
 def _table(path: Path, test: Any, options: Values, time: Any, *, are_series: bool) -> tuple["Table", Any]:

@@ -113,6 +113,13 @@ def followed(protocol: Protocol, label: str, given: Values, train: Tree, data_se
         replaced.append("test")
     if protocol.graph is not None:
         replaced += [name for name in ("test", "validation") if given.get(name) is not None]
+        replaced += [] if isinstance(train, graphs.Graph) else ["the preparation of the graph"]
+    if protocol.local_models and "keep_optimizer" in replaced:
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"compare: without keep_optimizer, {label} is not tested with local models, as {protocol.name} asks",
+            "Compare its global model with the global_accuracy of other rows",
+        )
     return Followed(
         protocol,
         values,

@@ -4,6 +4,7 @@ The nodes of one graph are cut and split once, for all seeds, since a program ho
 partitioned like any other examples.
 """
 
+import dataclasses
 from collections.abc import Set
 from typing import Any, NamedTuple
 
@@ -64,7 +65,8 @@ def posed(given: Values, rules: OnGraph, claimed: Set[str], made: dict[Any, Pose
         raise ValueError("compare(clients_per_domain=...): these clients would share a subgraph. Raise num_clients.")
     if are_nodes(given["train"]) and not isinstance(given["train"], Population):
         raise ValueError("compare(train): these nodes have no clients. Give the graph, or a part of graphs.subgraphs.")
-    if _by_name.declaration(given["method"]).clients == "pooled":
+    leaves_some_out = any(given.get(name) is not None for name in {"hold_out", "forget"} - claimed)
+    if _by_name.declaration(given["method"]).clients == "pooled" and not leaves_some_out:  # whom edges would let in
         given |= {name: graphs.uncut(given[name]) for name in given.keys() & {"train", "test", "validation"}}
     return given, found
 
@@ -103,19 +105,20 @@ def _made(given: Values, rules: OnGraph) -> Posed:
 
 def _of_graphs(graph: graphs.Graph, given: Values) -> Posed:
     examples = graphs.examples(graph)
-    has_split = graph.train is not None and graph.test is not None and given["test"] is None
+    clients = 0 if graph.owner is None else int(graph.owner.max()) + 1
 
     def part(ids: Any) -> Tree:
         ids = ids[graph.is_labelled[ids]]
         rows = jax.tree.map(lambda x: x[ids], examples)
-        if graph.owner is None or "partition" in given:
+        if graph.owner is None or "partition" in given or given.get("num_clients", clients) != clients:
             return rows
-        return data.by_owner(rows, graph.owner[ids], num_clients=int(graph.owner.max()) + 1, allow_empty=True)
+        return data.by_owner(rows, graph.owner[ids], num_clients=clients, allow_empty=True)
 
-    if not has_split:
+    if not _keeps_split(graph, given):
         return Posed({"train": part(np.arange(len(graph.y))), "test": given["test"] or _HELD_OUT}, {}, {})
+    graph = _completed(graph, given)
     values = {"train": part(graph.train), "test": part(graph.test)}
-    if graph.validation is not None and len(graph.validation) and "validation" not in given:
+    if graph.validation is not None and len(graph.validation):
         values["validation"] = part(graph.validation)
     return Posed(values, {}, {})
 
@@ -141,7 +144,8 @@ def _of_nodes(graph: graphs.Graph, given: Values, rules: OnGraph) -> Posed:
         )
     values = {"train": train, "test": test} | ({} if validation is None else {"validation": validation})
     facts = {"partition": f"{name}, the same for all seeds, and cuts {cut.edges:,} edges", "split": split}
-    return Posed(values, {name: given[name] for name in given.keys() & {"partition", "validation"}}, facts)
+    used = {"partition"} if validation is None else {"partition", "validation"}
+    return Posed(values, {name: given[name] for name in given.keys() & used}, facts)
 
 
 def _with_split(
@@ -149,8 +153,8 @@ def _with_split(
 ) -> tuple[graphs.Graph, str]:
     """The graph with its own split or a random one, and words for it."""
     shares = {name: given[name] for name in ("validation", "test") if given.get(name) is not None}
-    if rules.split == "own" and graph.train is not None and graph.test is not None and not shares:
-        return graph, "as in the data"
+    if rules.split == "own" and _keeps_split(graph, given):
+        return _completed(graph, given), "as in the data"
     test = shares.get("test", _SHARE)
     validation = shares.get("validation", min(test, 2 * (1 - test) / 3))
     groups, where = None, ""
@@ -160,3 +164,20 @@ def _with_split(
         groups, where = owner, " at each client"
     text = f"once at random, with {100 * validation:.3g} % for validation and {100 * test:.3g} % for the test{where}"
     return graphs.split(key, graph, validation=validation, test=test, groups=groups), text
+
+
+def _keeps_split(graph: graphs.Graph, given: Values) -> bool:
+    return given["test"] is None and (graph.train is not None or graph.test is not None)
+
+
+def _completed(graph: graphs.Graph, given: Values) -> graphs.Graph:
+    """A missing training or test part gets the examples in no part. A share to validate on replaces that part."""
+    parts: Values = {"train": graph.train, "validation": graph.validation, "test": graph.test}
+    rest = np.setdiff1d(np.flatnonzero(graph.is_labelled), np.concatenate([x for x in parts.values() if x is not None]))
+    for name in ("train", "test"):
+        if parts[name] is None:
+            messages.note(f"The graph has no part '{name}', so that takes the {len(rest):,} examples that are in none.")
+            parts[name] = rest
+        if not graph.is_labelled[parts[name]].any():
+            raise ValueError(f"compare: the graph's part '{name}' has no labels. Give test=0.4 to draw a new split.")
+    return dataclasses.replace(graph, **parts | ({} if given.get("validation") is None else {"validation": None}))

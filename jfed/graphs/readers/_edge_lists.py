@@ -28,7 +28,7 @@ _USUAL = (
 )
 _BINARY = (b"PAR1", b"PK\3\4", b"\xd0\xcf\x11\xe0", b"\xff\xff\xff\xff", b"ARRO")
 _SPREADSHEET_ERROR = r"#(N/A|NV|[A-Z/0]+[!?]|#*[,;])"  # such as #REF!, whose row is a damaged edge and no comment
-_FIX = "name the two columns by source= and target="
+_FIX = "name the two columns by ends="
 
 
 def read(table: Any, given: Sequence[str], ids: set[str], form: _cells.Format) -> _cells.Cells:
@@ -59,7 +59,7 @@ def read(table: Any, given: Sequence[str], ids: set[str], form: _cells.Format) -
             _refuse_row_numbers(cells)
         remark = "" if has_header else "; there is no header, so the first row is an edge"
         if not has_header and cells.separator == "," and [*map(_names.word, cells.frame.iloc[0])] == ["0", "1"]:
-            remark += " (if 0,1 is the header that pandas wrote, give source='0' and target='1')"
+            remark += " (if 0,1 is the header that pandas wrote, give ends=['0', '1'])"
         messages.note(f"{cells.where}: the edges join {first!r} and {second!r}{remark}.")
     _common.note_unused(cells.where, unused)
     return cells
@@ -114,7 +114,7 @@ def _refuse_row_numbers(cells: _cells.Cells) -> None:
     start = [*map(_names.word, cells.frame["source"].iloc[: _cells.TOP])]
     counted = [*map(str, range(len(start) + 1))]
     if len(start) > 2 and start in (counted[:-1], counted[1:]):
-        raise ValueError(f"{cells.where}: its first column may number the rows; {_FIX}, as in source='column 2'.")
+        raise ValueError(f"{cells.where}: its first column may number the rows; {_FIX}, such as 'column 2'.")
 
 
 @contextlib.contextmanager

@@ -85,7 +85,23 @@ def build(
     clients: Sequence[str] = (),
     names: Sequence[str] = (),
 ) -> Graph:
-    """Does the work of `from_arrays` for a reader, whose messages start with `where`."""
+    """Does the work of `from_arrays` for a reader, with its arguments.
+
+    Args:
+      where: the source, with which messages start.
+      x: the features.
+      y: the labels.
+      edges: their two ends.
+      graph_of: the graph of each node.
+      split: "train", "validation" and "test", if there are any.
+      owner: the client of each example.
+      classes: their names.
+      clients: their names.
+      names: of the nodes.
+
+    Returns:
+      The checked and cleaned graph.
+    """
     y, classes = _labels_of(where, y, classes)
     if graph_of is not None:
         graph_of = _common.indices(where, "graph_of", _column(where, "graph_of", graph_of), len(y))

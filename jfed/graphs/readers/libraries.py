@@ -98,7 +98,8 @@ def from_networkx(
     masks = _common.split_keys(keys)
     if unused := node_keys - {label, client, *chosen, *masks.values()}:
         messages.note(
-            f"{where}: the node attributes {sorted(map(str, unused))!r:.200} are not used; features= adds them."
+            f"{where}: the node attributes {sorted(map(str, unused))!r:.200} are not used; "
+            "graphs.from_networkx(features=) adds them."
         )
     _common.note_unused(
         where, {key for graph in graphs for *_, attributes in graph.edges(data=True) for key in attributes}

@@ -58,7 +58,17 @@ def holds_graph(path: Path) -> bool:
 
 
 def csr(data: np.ndarray, indices: np.ndarray, indptr: np.ndarray, shape: Any) -> Any:
-    """Makes a sparse matrix and checks its indices, which scipy would trust."""
+    """Makes a sparse matrix and checks its indices, which scipy would trust.
+
+    Args:
+      data: the nonzeros.
+      indices: their columns.
+      indptr: where each row starts.
+      shape: rows and columns.
+
+    Returns:
+      The matrix in CSR form.
+    """
     from scipy import sparse
 
     matrix = sparse.csr_array((data, indices, indptr), tuple(shape))

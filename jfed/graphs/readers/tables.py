@@ -24,8 +24,7 @@ def read_tables(
     *,
     label: str,
     node: str | None = None,
-    source: str | None = None,
-    target: str | None = None,
+    ends: Sequence[str] = (),
     client: str | None = None,
     part: str | None = None,
     task: str | None = None,
@@ -40,8 +39,8 @@ def read_tables(
       edges: a table with the ids of two nodes in each row. It may have comments, spaces as separators, and no header.
       label: the column to predict; a node with a missing value in it is unlabelled.
       node: the column of ids; by default one named like "id" or "node", or else the first.
-      source: the column with one end of each edge; without a header the names are "column 1", "column 2" and so on.
-      target: the column with the other end. By default the two have usual names, or are the only ones.
+      ends: the two columns of the edges; without a header they are "column 1", "column 2" and so on. By default they
+        have usual names, or are the only ones.
       client: the column that names the client of each node.
       part: the column that says train, validation or test; a node with a missing value in it is in no part.
       task: "classification" or "regression"; by default words and up to 20 different integers are classes.
@@ -55,9 +54,9 @@ def read_tables(
         raise ValueError(f"read_tables: {unknown[0]}= does not apply to the tables of a graph; leave it out.")
     if task not in (None, "classification", "regression"):
         raise ValueError(f"read_tables(task={task!r}): choose classification or regression.")
-    ends = [str(name) for name in (source, target) if name is not None]
-    if len({*map(_cells.folded, ends)}) == 1:
-        raise ValueError("read_tables: source= and target= name two different columns; give both or neither.")
+    ends = [str(name) for name in _validate.listed(ends)]
+    if ends and not len(ends) == len({*map(_cells.folded, ends)}) == 2:
+        raise ValueError(f"read_tables(ends={ends}): name two different columns of the edges, or leave it out.")
     leave_out, words = (_validate.listed(options.pop(name, ())) for name in ("leave_out", "words"))
     missing = _validate.listed(options.pop("missing", table.MISSING))
     form = _frames.checked("read_tables", _cells.Format(None, None, None, 0, None, None)._replace(**options))
@@ -175,8 +174,16 @@ def _feature_columns(cells: _cells.Cells, taken: set[str], words: list[str]) -> 
             unused.append(name)
         else:
             features.append(name)
+        if name not in words and column.dtype.kind not in "iufb" and _names_parts(_names.words(cells, name)):
+            found = f"{cells.where}: the feature {name!r} looks like a split"
+            messages.warn(messages.DoubtfulData, found, f"give part={name!r}, or name it in leave_out= or words=")
     _common.note_unused(cells.where, unused, "empty columns and the captions of nodes")
     return features
+
+
+def _names_parts(written: list[str]) -> bool:
+    found = {*map(_cells.folded, set(written))}
+    return sum(not found.isdisjoint(words) for words in _common.PARTS.values()) > 1
 
 
 def _width(cells: _cells.Cells, name: str, words: list[str]) -> int:
@@ -220,6 +227,9 @@ def _labels(cells: _cells.Cells, label: str, task: str | None, how: dict[str, An
                 f"{cells.where}: {label!r} has {len(classes)} different integers; "
                 "give task='classification' or 'regression'."
             )
+        if task is None and len(classes) > 2 and classes[0] == "-1":
+            fix = "add it to missing= if it means no label, or give task='classification'"
+            messages.warn(messages.DoubtfulData, f"{cells.where}: -1 is taken for a class of {label!r}", fix)
         _names.warn_of_marks(cells.where, label, classes, "add it to missing= if it does")
     meaning = f"{len(classes)} classes, {classes!r:.100}" if classes else "regression targets"
     messages.note(f"{cells.where}: {label!r} has {meaning}; {is_given.sum():,} of {len(y):,} nodes are labelled.")

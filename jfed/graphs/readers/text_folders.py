@@ -80,7 +80,17 @@ def read_ogb(folder: str | os.PathLike) -> Graph:
 
 
 def numbers(path: Path, dtype: Any, *, rows: int | None = None, columns: int | None = None) -> np.ndarray:
-    """Reads a matrix of comma-separated numbers, and checks the sizes that are given."""
+    """Reads a matrix of comma-separated numbers, and checks the sizes that are given.
+
+    Args:
+      path: a text file, which may be compressed.
+      dtype: of the numbers.
+      rows: how many it must have.
+      columns: how many each row must have.
+
+    Returns:
+      The matrix.
+    """
     from jfed.data._tables import _encodings
 
     if not path.is_file():
