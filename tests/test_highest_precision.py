@@ -24,6 +24,7 @@ KIT, TESTS = Path(jfed.__file__).parent, Path(__file__).parent
 MAY_ROUND = {
     "models/dense.py",
     "models/heads.py",
+    "graphs/block.py",
     "algorithms/non_iid/_generator.py",
 }  # layers, which are the model's own
 MAY_ROUND |= {"_training/_optimizer.py"}  # calls the user's optimizer, such as Muon

@@ -62,17 +62,16 @@ NEEDS = {
     "decentralised": "step",
     **dict.fromkeys(("task_finetune", "fedlwf", "fedewc", "fedreplay"), "tasks=5"),
     **dict.fromkeys(("retrain", "gradient_ascent", "fedosd"), "forget=0"),
-    "fedpub": "no graph neural network",
-    **dict.fromkeys(("fedgta", "fedgcn"), "nodes of a graph"),
     "adiana": "strongly convex problem",
 }
 """Methods that need objects of the user's, with words of their error."""
 
+ON_NODES = ("fedpub", "fedgta", "fedgcn")
 QUICK = ("fedrep", "perfedavg_fo", "epidemic")
 RUNNING = [
     pytest.param(name, marks=() if name in QUICK else pytest.mark.slow)
     for name in registry.spellings("method")
-    if name not in NEEDS
+    if name not in (*NEEDS, *ON_NODES)
 ]
 
 
@@ -206,6 +205,12 @@ def test_peers_that_all_average_with_each_other_differ_only_in_their_heads():
 def test_a_method_that_needs_objects_of_the_users_names_them(name):
     with pytest.raises(ValueError, match=f"{name} needs [^;]*{NEEDS[name]}"):
         cell_of(name).made()
+
+
+@pytest.mark.parametrize("name", ON_NODES)
+def test_a_method_for_nodes_refuses_other_examples(name):
+    with pytest.raises(ValueError, match=f"{name}.*(nodes of a graph|no graph neural network)"):
+        _checks.traced(cell_of(name), "accuracy", 1)
 
 
 def test_every_function_that_makes_an_algorithm_of_a_work_is_declared():

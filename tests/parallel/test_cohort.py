@@ -10,7 +10,7 @@ import optax
 import problem
 import pytest
 from jax.sharding import PartitionSpec as P
-from methods import METHODS, ON_FACTORS, make, two_rounds
+from methods import METHODS, ON_FACTORS, ON_NODES, make, two_rounds
 from problem import CLASSES, CLIENTS, FEATURES, POPULATION, close
 
 from jfed import checkpoint, compress, experiment, local, mesh, report, run, sampling
@@ -117,9 +117,10 @@ def test_a_client_on_two_devices_trains_as_on_one(case):
     assert run.rounds._scan._cache_size() == programs
 
 
-# SplitFed and LoRA have parameters of their own structure, which `split_model` refuses; BYOL's row renames the leaves.
+# SplitFed and LoRA have parameters of their own structure, which `split_model` refuses; the rows of BYOL and of graphs
+# rename the leaves.
 @pytest.mark.parametrize(
-    "name", marked([name for name in METHODS if name not in {"splitfed_v1", "fedema of BYOL", *ON_FACTORS}])
+    "name", marked([name for name in METHODS if name not in {"splitfed_v1", "fedema of BYOL", *ON_FACTORS, *ON_NODES}])
 )
 def test_every_method_trains_a_split_model_in_one_program(name):
     grid = devices()

@@ -117,6 +117,8 @@ def same_bits(name, client_map):
 
 
 def attack_for(work):
+    if work is methods.ON_GRAPH:  # nodes take no trigger
+        return poisoning.label_flip(problem.CLASSES)
     return EVERYTHING if work.whole is not None else EVERYTHING._replace(begin=None, gradient=None)
 
 

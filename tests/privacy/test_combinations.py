@@ -246,7 +246,7 @@ USE_MORE = {
 }
 A_USERS = "a method of a user's"
 REFUSE = {"fedsam", "fedlc", "fedrs", "feddecorr", "fedspeed", "ccvr", "fedgen"}
-REFUSE |= {"fedproto", "fedrod", "fedala", "fedpac", "heterofl", "fedgh", "fed_ga", "fpl", "fedewc"}
+REFUSE |= {"fedproto", "fedrod", "fedala", "fedpac", "heterofl", "fedgh", "fed_ga", "fpl", "fedewc", "fedpub", "fedgta"}
 OTHER_WORK = {"splitfed_v1", "private examples", "fedema of BYOL"}
 OTHER_WORK |= {"compressed_gd", "diana", "adiana", "marina", "dasha", "ef21", "ef21_p", "scaffnew"}
 TRAIN = [name for name in SUM if name not in OTHER_WORK | USE_MORE | REFUSE]

@@ -14,7 +14,7 @@ import pytest
 import torch
 from cases import cases
 from compared import cells_of, compared
-from experiment.test_methods_by_name import NEEDS
+from experiment.test_methods_by_name import NEEDS, ON_NODES
 from pytorch import nets
 from pytorch.nets import ROWS, Calling, Net, X, Y
 from torch import nn
@@ -100,7 +100,7 @@ def with_units(norm):
 
 
 QUICK = ["moon", "fedrod", "heterofl", "fedbn"]
-FURTHER = sorted(registry.spellings("method").keys() - NEEDS.keys() - {*QUICK} | {"fedrolex"})
+FURTHER = sorted(registry.spellings("method").keys() - NEEDS.keys() - {*QUICK, *ON_NODES} | {"fedrolex"})
 
 
 @pytest.mark.parametrize("name", cases(*QUICK, further=FURTHER))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, checkpoint, clients, messages, models, report, tree
+from jfed import _machine, _offload, checkpoint, clients, messages, models, report, tree
 from jfed._checkpoints import steps
 from jfed._distributed import _processes
 from jfed._storage import _files
@@ -57,6 +57,8 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
             client_map, place = over_devices(clients.lanes("auto"))
             cell = cell.with_values({"client_map": client_map})
     made, left = cell.made(), list(seeds)
+    if cell.graph is not None and cell.evaluate is None:
+        made = made._replace(evaluation=made.evaluation._replace(means=_traced_once(made.evaluation.means)))
     for waits in (False, True) if wait else (False,):
         for seed in list(left):
             with _folder.locked_cell(run.folder, seed, wait=waits) as is_mine:
@@ -66,6 +68,12 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
                         _train_seed(own, cell, made, seed, goal, place, f"{title}, seed {seed}")
                     left.remove(seed)
     return not left
+
+
+def _traced_once(means: Callable) -> Callable:
+    """An evaluation traces its metrics in each call, which for a graph takes longer than many rounds."""
+    compiled = jax.jit(means)
+    return lambda state, *examples: (means if _offload.holds(state) else compiled)(state, *examples)
 
 
 def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
