@@ -20,6 +20,7 @@ from jfed import (
     data,
     declare,
     gossip,
+    graphs,
     local,
     models,
     plot,
@@ -154,7 +155,8 @@ def test_functions_get_the_values_that_they_name():
 @pytest.mark.parametrize("name", registry.spellings("partition").values())
 def test_partitions_by_name_give_every_client_examples(name):
     examples = {"y": np.tile(TRAIN["y"], 20)}  # enough for a hundred shots
-    assert set(registry.owners(name, jax.random.key(0), examples, 6).tolist()) - {-1} == set(range(6))
+    chain = graphs.from_arrays(None, examples["y"], [(i - 1, i) for i in range(1, len(examples["y"]))])
+    assert set(registry.owners(name, jax.random.key(0), examples, 6, chain).tolist()) - {-1} == set(range(6))
 
 
 @pytest.mark.parametrize(
@@ -171,6 +173,8 @@ def test_models_by_name_fit_the_data(name):
         pytest.importorskip(name.partition(":")[0].removeprefix("from_"))
     text = name.startswith(("char", "transformer"))
     x = np.arange(14).reshape(2, 7) if text else np.zeros((2, 28, 28, 1), np.float32)
+    if name in graphs.__all__:
+        x = graphs.examples(graphs.from_arrays(None, [0, 13], [[0, 1]]))["x"]
     model = _models.built(_models.blueprint(name, {"x": x, "y": x if text else np.array([0, 13])}, None))
     assert jax.eval_shape(lambda: model.apply(model.init(jax.random.key(0)), x)).shape[-1] == 14
 
