@@ -99,10 +99,10 @@ PLOTS = {
 
 
 @pytest.mark.parametrize("kind", PLOTS)
-def test_plots_draw_names_as_written(kind, monkeypatch):
+def test_plots_draw_names_as_written(kind, monkeypatch, tmp_path):
     figures = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, path, **_: figures.append(figure))
-    PLOTS[kind]("plot.png", lambda value: dict.fromkeys(DRAWN, value), "\n".join(DRAWN))
+    PLOTS[kind](tmp_path / "plot.png", lambda value: dict.fromkeys(DRAWN, value), "\n".join(DRAWN))
     texts = [text for text in figures[0].findobj(Text) if text.get_visible()]
     assert not [text for text in texts if "$" in text.get_text() and text.get_parse_math()]
     plain = [text.get_text() for text in texts if not text.get_parse_math()]

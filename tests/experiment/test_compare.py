@@ -166,6 +166,13 @@ def test_topologies_by_name_have_a_peer_for_each_client(name):
     assert gossip.topology.peers(registry.topology(name, 16)) == 16
 
 
+def test_a_regression_model_takes_a_symbolic_batch_size_as_for_export():
+    line = models.from_pair(lambda key: (), lambda params, x: x[:, :1])
+    model = _models.built(_models.Blueprint(targets=[1.0, 2.0]), line)
+    x = jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 3"), np.float32)
+    assert jax.eval_shape(model.apply, (), x).shape == x.shape[:1]
+
+
 @pytest.mark.parametrize("name", registry.spellings("model").values())
 @pytest.mark.slow
 def test_models_by_name_fit_the_data(name):

@@ -298,7 +298,8 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         params: Tree, x: jax.Array, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> jax.Array:
         told = {"real": real} if _validate.takes(model.apply, "real") else {}
-        return mean + deviation * model.apply(params, x, key, **told).reshape(len(x), *shape)
+        outputs = model.apply(params, x, key, **told)
+        return mean + deviation * outputs.reshape(jax.tree.leaves(x)[0].shape[0], *shape)
 
     def apply_fn(params: Tree, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
         return apply_to_real_fn(params, x, key)
@@ -307,7 +308,7 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
         params: Tree, x: jax.Array, key: jax.Array | None, real: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
         features, outputs = model.features_and_logits(params, x, key, real)
-        return features, mean + deviation * outputs.reshape(len(x), *shape)
+        return features, mean + deviation * outputs.reshape(jax.tree.leaves(x)[0].shape[0], *shape)
 
     _marks.carry(model.apply, apply_fn, "independent")
     scaled = models.Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
