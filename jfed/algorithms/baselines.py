@@ -26,7 +26,8 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
 
     server = optax.stateless(lambda mean, params: optax.tree.zeros_like(params))
     training = alone._replace(finish=finish_fn)
-    inner = personalised("local_only", training, options, server=server, num_clients=num_clients, **NO_MESSAGE)
+    given = {name: value for name, value in options.items() if value is not None}
+    inner = personalised("local_only", training, given, server=server, num_clients=num_clients, **NO_MESSAGE)
     return _without_traffic(inner)._replace(params=lambda state: jax.tree.map(lambda x: x.mean(0), state.memory))
 
 

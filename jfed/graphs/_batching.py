@@ -3,7 +3,7 @@
 Shapes are fixed, so a program has a branch for each of a few sizes, and a batch takes one. The largest holds any batch,
 also one with the nodes of several clients.
 
-Notation: B examples; P parts, of which a block has slots for U.
+Notation: B examples; P parts in the store, U slots for parts in a block.
 """
 
 import functools

@@ -13,7 +13,7 @@ import numpy as np
 class Graph:
     """An undirected, unweighted graph. Make it by `from_arrays` or by a reader, which check and clean their input.
 
-    Its examples are its nodes, or, if it has `graph_of`, the graphs of which it is the disjoint union.
+    Its examples are its nodes. With `graph_of` it is the disjoint union of many graphs, and these are the examples.
 
     Attributes:
       x: [V, F] float32, finite.

@@ -93,6 +93,11 @@ def test_the_test_nodes_of_the_data_stay_unless_a_share_of_them_is_given(lacks, 
     assert found.for_tuning()[0].size.sum() < 28 if values else found.validation.size.sum() == len(SMALL.validation)
 
 
+def test_training_alone_is_a_row_beside_compressors_and_an_aggregator_and_takes_none():
+    alone = cells_of(["fedavg"], uplink="top_k:0.5", downlink="top_k:0.5", aggregator="median")[1]
+    assert _checks.traced(alone, "accuracy", 1) == _checks.traced(cells_of(["local_only"])[0], "accuracy", 1)
+
+
 def test_central_training_has_no_edges_to_a_client_that_is_held_out():
     assert cells_of(["centralised"], hold_out=1)[0].clients.train.examples["x"].store.parts == 4
 

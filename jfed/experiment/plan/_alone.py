@@ -15,17 +15,21 @@ _PERSONAL = ("personal", "adapted")
 
 
 def added(design: Design, cells: Sequence[Cell]) -> Design | None:
-    """The design with `local_only`, if it lacks that and tests personal models on clients' own examples; else None."""
-    if not _may_join(design, cells) or not any(map(_tests_personal_models, cells)):
-        if any(cell.graph for cell in cells) and not _has_row(design, cells):
-            messages.note(
-                f"{_LABEL} is no row: it needs clients' own test examples, and takes no uplink or aggregator."
-            )
+    """The design with `local_only`, if it lacks that and tests personal models on clients' own examples; else None.
+
+    On graphs it joins beside any method, and goes without the uplink or aggregator that the others share.
+    """
+    on_graph = any(cell.graph for cell in cells)
+    if _has_row(design, cells) or not (on_graph or _may_join(design, cells)):
         return None
-    own = registry.method(_LABEL)[1]
+    if not any(map(_tests_personal_models, cells)):
+        if on_graph:
+            messages.note(f"The table has no row {_LABEL}, since the clients have no test examples of their own.")
+        return None
+    own: dict = dict.fromkeys(_shared(design, (*names(for_all=True), "downlink")) if on_graph else ())
     if left_out := {cell.setting: None for cell in cells if not cell.clients.have_own_tests}:
-        return _with_method(design, own | {"settings": left_out}, {"method": _LABEL, "settings": left_out})
-    return _with_method(design, own, _LABEL)
+        own["settings"] = left_out
+    return _with_method(design, registry.method(_LABEL)[1] | own, {"method": _LABEL} | own if own else _LABEL)
 
 
 def hint(design: Design, cells: Sequence[Cell], tested: Iterable[str], folder: Path) -> None:
@@ -54,10 +58,13 @@ def _with_method(design: Design, values: dict, as_given: str | dict) -> Design:
 
 def _may_join(design: Design, cells: Sequence[Cell]) -> bool:
     """Whether the row is missing, and no shared value is one that it would refuse, such as an uplink."""
+    return not _has_row(design, cells) and not _shared(design, names(for_all=True))
+
+
+def _shared(design: Design, options: Sequence[str]) -> list[str]:
+    """Those of the options that all methods get, in some setting at least."""
     levels = design.shared, *design.settings.values()
-    return all(level.get(name) is None for level in levels for name in names(for_all=True)) and not _has_row(
-        design, cells
-    )
+    return [name for name in options if any(level.get(name) is not None for level in levels)]
 
 
 def _has_row(design: Design, cells: Sequence[Cell]) -> bool:
@@ -67,7 +74,7 @@ def _has_row(design: Design, cells: Sequence[Cell]) -> bool:
 def _tests_personal_models(cell: Cell) -> bool:
     if not cell.clients.have_own_tests:
         return False
-    if cell.graph is not None:  # where training alone often beats a global model too
+    if cell.graph is not None:  # where training alone may beat a global model too
         return True
     if cell.declared.tested is not None:
         return cell.declared.tested in _PERSONAL

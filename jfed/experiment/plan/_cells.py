@@ -168,7 +168,8 @@ def _cell(
     if examples.kind != "arrays":
         given = _data.pooled_for_partition(given)
     train, has_shared_data = _population.first_examples(given["train"]), given["train"] is examples.train
-    protocol, following, of_protocol, graph = _following.for_data(protocol, train), None, {}, None
+    protocol = _following.for_data(protocol, train)
+    following, of_protocol, graph = None, {}, None
     if protocol is not None:
         own = asked | named_in(given)
         following = _following.followed(
