@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _cpu
+from jfed._cores import spares
 from jfed._programs._jaxpr import PLAIN_CALLS, bound, inner, scanned
 from jfed.core import Tree
 
@@ -75,6 +76,7 @@ class Operation(NamedTuple):
     outputs: Sequence[Place]
     effects: bool = False
     is_marked: bool = False  # whether it stands in a call of `_cpu.with_kernels`
+    stored: Sequence[Any] = ()  # large inputs that XLA does not fuse into it, but writes to memory first
 
 
 class Body(NamedTuple):
@@ -154,7 +156,8 @@ class _Reader:
                 outputs = self.loop(eqn, inputs)
             else:
                 outputs = self.places(eqn.outvars)
-                self.operations.append(Operation(_run(eqn), inputs, outputs, bool(eqn.effects), self.is_marked))
+                rows = inputs[2:] if eqn.primitive.name == "scatter" and spares.is_large(eqn.invars[2].aval) else []
+                self.operations.append(Operation(_run(eqn), inputs, outputs, bool(eqn.effects), self.is_marked, rows))
             places |= dict(zip(eqn.outvars, outputs, strict=True))
         return _at(places, closed.jaxpr.outvars)
 

@@ -2,7 +2,6 @@
 
 import functools
 import itertools
-import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -15,6 +14,8 @@ import numpy as np
 
 from jfed import _cpu
 from jfed._cores.operations import Body, Loop, OnHost, Operation, Parts, Place
+from jfed._cores.program import Program, Resources, shape_of
+from jfed._cores.spares import Spares
 
 _AHEAD = 2
 """Rounds of a loop that may be in flight: the host starts one faster than a device computes it."""
@@ -28,6 +29,7 @@ class Step(NamedTuple):
     outputs: Sequence[Place]
     free: set[Place]  # inputs that no later step needs
     needed: set[Place]  # outputs that one does
+    returned: list[Place]  # free inputs that go back to the spares
 
 
 class Plan(NamedTuple):
@@ -37,12 +39,14 @@ class Plan(NamedTuple):
     given: list[Place]
     results: list[Any]  # places and literals
     constants: dict[Place, Any]
+    spares: Spares
 
     def __call__(self, *values: Any) -> list:
         """Returns the results for the values of the program's inputs."""
         held = self.constants | dict(zip(self.given, values, strict=True))
         for step in self.steps:
             found = step.run(*(held[place] for place in step.inputs))
+            self.spares.keep(held[place] for place in step.returned)
             for place in step.free:
                 del held[place]
             held |= ((place, x) for place, x in zip(step.outputs, found, strict=True) if place in step.needed)
@@ -58,45 +62,53 @@ def compiled(body: Body, values: Sequence[Any], owned: Iterable[Place] = ()) -> 
             started.append(threads.submit(lowered.compile))
             return started[-1]
 
-        plan, _ = _planned(body, list(map(_shape, values)), set(owned), compile_)
+        plan, _ = _planned(body, list(map(shape_of, values)), set(owned), Resources(compile_, Spares()))
     for program in started:
         program.result()  # raises what its compilation raised, before anything runs
     return plan
 
 
-def _planned(body: Body, shapes: list, owned: set[Place], compile_: Callable) -> tuple[Plan, list]:
+def _planned(body: Body, shapes: list, owned: set[Place], resources: Resources) -> tuple[Plan, list]:
     """The plan of a program, whose steps are being compiled, and the shapes of its results."""
     groups = _cut(body)
     inputs = [_given(group) for group in groups]
     last = {place: i for i, places in enumerate(inputs) for place in places}
     last |= dict.fromkeys(_places(body.results), len(groups))
-    known = {place: _shape(x) for place, x in body.constants.items() if place in last}
+    known = {place: shape_of(x) for place, x in body.constants.items() if place in last}
     constants = {place: body.constants[place] for place in known}
     known |= zip(body.given, shapes, strict=True)
+    internal = last.keys() - _places(body.results)
+    borrowed: set[Place] = set()
     steps = []
     for i, (group, places) in enumerate(zip(groups, inputs, strict=True)):
         (first, *_), free = group, {place for place in places if last[place] == i}
         given, outputs = [known[place] for place in places], list(first.outputs)
         run: Callable[..., Sequence[Any]]
         if isinstance(first.run, Loop):
-            run, found = _looped(first.run, first.inputs, places, known, free & owned, compile_)
+            run, found = _looped(first.run, first.inputs, places, known, free & owned, resources)
         elif isinstance(first.run, OnHost):
             run, found = functools.partial(_called, first, places), first.run.shapes
         elif isinstance(first.run, Parts):
             number = jax.ShapeDtypeStruct((), np.int32)
-            program = _Program(functools.partial(_part, first, places), [number, *given], [], compile_)
-            run, found = functools.partial(_side_by_side, program, first.run.total), program.shapes * first.run.total
+            function, total = functools.partial(_part, first, places), first.run.total
+            of_part = [x in internal for x in outputs[: len(outputs) // total]]
+            program = Program(function, [number, *given], resources, internal=of_part, copies=total)
+            run, found = functools.partial(_side_by_side, program, total), program.shapes * total
+            borrowed.update(itertools.compress(outputs, program.borrowed * total))
         else:
             outputs = [place for op in group for place in op.outputs if last.get(place, 0) > i]
             # JAX pairs by shape, and a state that is updated in another array's memory is copied twice.
             of_states = {known[place] for place in owned & free & set(body.given)}
             donated = [x in owned & free and (x in body.given or known[x] not in of_states) for x in places]
-            run = program = _Program(functools.partial(_evaluated, group, places, outputs), given, donated, compile_)
-            found = program.shapes
+            stored = sorted({x for op in group for x in _places(op.stored)} - {*places, *outputs})
+            function = functools.partial(_evaluated, group, places, outputs + stored)
+            program = Program(function, given, resources, internal=[x in internal for x in outputs], donated=donated)
+            run, found = program, program.shapes
+            borrowed.update(itertools.compress(outputs, program.borrowed))
         known |= zip(outputs, found, strict=True)
-        owned = owned | set(outputs)
-        steps.append(Step(run, places, outputs, free, last.keys() & set(outputs)))
-    return Plan(steps, body.given, body.results, constants), _filled(body.results, known)
+        owned = owned | (set(outputs) - borrowed)
+        steps.append(Step(run, places, outputs, free, last.keys() & set(outputs), sorted(free & borrowed)))
+    return Plan(steps, body.given, body.results, constants, resources.spares), _filled(body.results, known)
 
 
 def _cut(body: Body) -> list[list[Operation]]:
@@ -150,11 +162,6 @@ def _filled(values: Iterable[Any], held: dict[Place, Any]) -> list:
     return [np.asarray(x.val, x.aval.dtype) if isinstance(x, jex.Literal) else held[x] for x in values]  # type: ignore[attr-defined]
 
 
-def _shape(x: Any) -> jax.ShapeDtypeStruct:
-    sharding = x.sharding if isinstance(x, jax.Array) and x.committed else None
-    return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding, weak_type=getattr(x, "weak_type", False))
-
-
 def _evaluated(group: list[Operation], places: list[Place], outputs: list[Place], *values: Any) -> list:
     """The results of a group of operations."""
     held = dict(zip(places, values, strict=True))
@@ -193,32 +200,7 @@ def _called(operation: Operation, places: list[Place], *values: Any) -> list:
     return [jnp.array(x) for x in operation.run.function(*map(np.asarray, given))]
 
 
-class _Program:
-    """A compiled function of a few values."""
-
-    def __init__(
-        self, function: Callable[..., list], shapes: Sequence[Any], donated: Sequence[bool], compile_: Callable
-    ):
-        def own(*values: Any) -> list:
-            """Gives each result memory of its own, though it be one of the values."""
-            held, results = list(values), []
-            for x in function(*values):
-                results.append(jnp.array(x, copy=True) if any(x is other for other in held) else jnp.asarray(x))
-                held.append(x)
-            return results
-
-        given_up = tuple(i for i, yes in enumerate(donated) if yes)
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", message="Some donated buffers were not usable")
-            lowered: Any = jax.jit(own, donate_argnums=given_up).lower(*shapes)
-        self.shapes = list(map(_shape, lowered.out_info))
-        self._compiled: Future = compile_(lowered)
-
-    def __call__(self, *values: Any) -> list:
-        return self._compiled.result()(*values)
-
-
-def _side_by_side(program: _Program, count: int, *values: Any) -> list:
+def _side_by_side(program: Program, count: int, *values: Any) -> list:
     """The results of all parts of a map, each started by its own thread."""
     others = [_thread(i).submit(program, np.int32(i), *values) for i in range(1, count)]
     results = program(np.int32(0), *values)
@@ -236,13 +218,13 @@ def _looped(
     places: list[Place],
     known: dict[Place, Any],
     owned: set[Place],
-    compile_: Callable,
+    resources: Resources,
 ) -> tuple[Callable[..., list], list]:
     """The function that runs a loop, and the shapes of its results."""
     carried = slice(loop.shared, loop.shared + loop.carried)
-    shapes = [jax.ShapeDtypeStruct((), np.int32), *map(_shape, _filled(inputs, known)), *loop.collected]
+    shapes = [jax.ShapeDtypeStruct((), np.int32), *map(shape_of, _filled(inputs, known)), *loop.collected]
     changed = set(loop.body.given[1:][carried]) | set(loop.body.given[1 + len(inputs) :])
-    plan, (_, *found) = _planned(loop.body, shapes, changed, compile_)
+    plan, (_, *found) = _planned(loop.body, shapes, changed, resources)
     times = Counter(_places(inputs))
     taken = [not isinstance(x, jex.Literal) and x in owned and times[x] == 1 for x in inputs[carried]]
 

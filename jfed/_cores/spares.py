@@ -1,0 +1,82 @@
+"""Reuses the memory of the large arrays that pass between the steps of a cut program.
+
+The system maps a new large array page by page, which takes several times as long as copying into it. So an array that
+no step needs any more is kept as a spare, and is donated to the next step that has a result of its shape.
+"""
+
+import contextlib
+import threading
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jfed import _machine
+
+LARGE = 2**23
+"""Bytes of the smallest array that is kept; smaller ones gain less than it costs to wait for each step."""
+
+
+def is_large(x: Any) -> bool:
+    """Whether an array of this shape and type is worth keeping."""
+    return jnp.issubdtype(x.dtype, jnp.number) and not x.weak_type and x.size * x.dtype.itemsize >= LARGE
+
+
+class Spares:
+    """The spare arrays of one cut program, on the device that is the default when it is compiled.
+
+    The spares of all programs together take at most a sixteenth of the host's memory, and at most 4 GB. They are freed
+    with their program, and when a new program needs spares: the earlier ones have usually ended by then.
+    """
+
+    def __init__(self) -> None:
+        self._device = jax.config.jax_default_device
+        self._limit = min(_machine.host_memory() / 16, 4e9)
+        self._reserved = 0  # bytes
+        self._is_new = True
+        self._arrays: defaultdict[tuple, deque[jax.Array]] = defaultdict(deque)
+
+    def reserve(self, like: jax.ShapeDtypeStruct, count: int) -> bool:
+        """Sets room aside for `count` such arrays, if they are large and fit; returns whether it did."""
+        total = self._reserved + count * like.size * like.dtype.itemsize
+        if not is_large(like) or total > self._limit:
+            return False
+        self._reserved = total
+        return True
+
+    def take(self, like: jax.ShapeDtypeStruct) -> jax.Array:
+        """Returns an array with any values, for the caller to donate."""
+        with contextlib.suppress(IndexError):  # another thread may take the last one at any time
+            spare = self._arrays[like.shape, like.dtype].popleft()
+            if not spare.is_deleted():
+                return spare
+        self._make_room()
+        with jax.default_device(self._device):
+            return jnp.zeros(like.shape, like.dtype)
+
+    def wait_for(self, results: Any) -> None:
+        """Waits for a step if there are spares: an array that a failed step has read or written passes its error on."""
+        if self._reserved:
+            jax.block_until_ready(results)
+
+    def keep(self, arrays: Iterable[jax.Array]) -> None:
+        """Takes over arrays that no step needs any more."""
+        for x in arrays:
+            self._arrays[x.shape, x.dtype].append(x)
+
+    def _make_room(self) -> None:
+        with _LOCK:
+            others = set(_HOLDING) - {self}
+            if self._is_new or sum(one._reserved for one in (self, *others)) > self._limit:
+                for other in others:
+                    other._arrays.clear()
+                _HOLDING.clear()
+            _HOLDING.add(self)
+            self._is_new = False
+
+
+_HOLDING = weakref.WeakSet[Spares]()
+_LOCK = threading.Lock()
