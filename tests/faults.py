@@ -607,15 +607,29 @@ FAULTS = [
     Fault(
         "the second core trains the first core's clients",
         "jfed/_cores/plan.py",
-        "submit(program, np.int32(i), *values)",
-        "submit(program, np.int32(0), *values)",
+        "np.int32(i), *values) for",
+        "np.int32(0), *values) for",
         "tests/test_cores.py",
     ),
     Fault(
         "spares: an array that is no longer valid is used again",
         "jfed/_cores/spares.py",
-        "if not spare.is_deleted():",
-        "if True:",
+        " or spare.is_deleted()",
+        "",
+        "tests/test_spares.py",
+    ),
+    Fault(
+        "spares: each core makes its own",
+        "jfed/_cores/plan.py",
+        "program.run, program.take_spares(),",
+        "program,",
+        "tests/test_spares.py",
+    ),
+    Fault(
+        "spares: a program that lost its room keeps more",
+        "jfed/_cores/spares.py",
+        "if self in _HOLDING and ",
+        "if ",
         "tests/test_spares.py",
     ),
     Fault(

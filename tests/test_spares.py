@@ -154,3 +154,28 @@ def test_arrays_that_the_host_has_kept_stay_as_they_are():
     play(new_round(lambda rows: _cores.on_host(keep, [jax.ShapeDtypeStruct(rows.shape, rows.dtype)], rows)[0]), 4)
     assert [np.array_equal(*pair) for pair in seen] == [True] * 4
     seen.clear()
+
+
+def test_calls_that_overlap_keep_no_more_than_was_reserved():
+    like, first, second = jax.ShapeDtypeStruct((WIDTH,), jnp.float32), spares.Spares(), spares.Spares()
+    for one in (first, second):
+        one.reserve(like, 2)
+    taken = {one: [one.take(like) for _ in range(3)] for one in (first, second)}
+    for one in (first, second):
+        one.keep(taken.pop(one))
+    assert sum(held().values()) == 2 * ROW
+
+
+def test_float64_may_be_switched_on_for_the_calling_thread_alone():
+    with (jax if hasattr(jax, "enable_x64") else jax.experimental).enable_x64(True):
+        state, _ = new_round()(first_state() + np.float64(1e-9), np.arange(2))
+    assert np.asarray(state)[0, 0] == 2e-9
+
+
+def test_a_row_that_is_dropped_does_not_alarm_the_search_for_nans():
+    def one_round(state, ids):
+        rows = _cores.side_by_side(lambda _, row: 2 * row, (), state[:2])
+        return state.at[ids].set(rows / rows, mode="drop")
+
+    with jax.debug_nans(True):
+        assert np.all(np.asarray(_cores.jit(one_round)(first_state(), np.array([9, 1])))[1] == 1)

@@ -156,7 +156,7 @@ class _Reader:
                 outputs = self.loop(eqn, inputs)
             else:
                 outputs = self.places(eqn.outvars)
-                rows = inputs[2:] if eqn.primitive.name == "scatter" and spares.is_large(eqn.invars[2].aval) else []
+                rows = inputs[2:] if _scatters_large_rows(eqn) else []
                 self.operations.append(Operation(_run(eqn), inputs, outputs, bool(eqn.effects), self.is_marked, rows))
             places |= dict(zip(eqn.outvars, outputs, strict=True))
         return _at(places, closed.jaxpr.outvars)
@@ -234,6 +234,13 @@ def _at(places: dict[Any, Any], variables: Iterable[Any]) -> list[Any]:
 
 def _run(eqn: jex.JaxprEqn) -> Callable[..., list]:
     return lambda *values: bound(eqn, list(values))
+
+
+def _scatters_large_rows(eqn: jex.JaxprEqn) -> bool:
+    """Whether an operation writes rows that are worth a spare array."""
+    if jax.config.jax_debug_nans or jax.config.jax_debug_infs:  # these would also check the rows that it drops
+        return False
+    return eqn.primitive.name == "scatter" and spares.is_worth_keeping(eqn.invars[2].aval)
 
 
 def _is_map(eqn: jex.JaxprEqn) -> bool:

@@ -29,7 +29,7 @@ class Step(NamedTuple):
     outputs: Sequence[Place]
     free: set[Place]  # inputs that no later step needs
     needed: set[Place]  # outputs that one does
-    returned: list[Place]  # free inputs that go back to the spares
+    given_back: list[Place]  # free inputs that go back to the spares
 
 
 class Plan(NamedTuple):
@@ -46,7 +46,7 @@ class Plan(NamedTuple):
         held = self.constants | dict(zip(self.given, values, strict=True))
         for step in self.steps:
             found = step.run(*(held[place] for place in step.inputs))
-            self.spares.keep(held[place] for place in step.returned)
+            self.spares.keep(held[place] for place in step.given_back)
             for place in step.free:
                 del held[place]
             held |= ((place, x) for place, x in zip(step.outputs, found, strict=True) if place in step.needed)
@@ -202,7 +202,7 @@ def _called(operation: Operation, places: list[Place], *values: Any) -> list:
 
 def _side_by_side(program: Program, count: int, *values: Any) -> list:
     """The results of all parts of a map, each started by its own thread."""
-    others = [_thread(i).submit(program, np.int32(i), *values) for i in range(1, count)]
+    others = [_thread(i).submit(program.run, program.take_spares(), np.int32(i), *values) for i in range(1, count)]
     results = program(np.int32(0), *values)
     return [x for part in (results, *(other.result() for other in others)) for x in part]
 

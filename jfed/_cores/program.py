@@ -26,7 +26,7 @@ class Program:
       function: Returns a list of results, followed by any intermediate values that XLA would allocate memory for.
       shapes: Those of its arguments.
       resources: The compiler and the spares.
-      internal: For each result, whether it is only passed on to later steps.
+      internal: For each result, whether it is only passed on to later steps. Its length is the number of results.
       donated: For each argument, whether results may use its memory.
       copies: The number of threads that run the program at once.
 
@@ -60,11 +60,20 @@ class Program:
         given_up += range(len(shapes), len(shapes) + len(self._wanted))
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="Some donated buffers were not usable")
+            # No operation reads a spare, so JAX would drop it before it pairs it with a result.
             jitted = jax.jit(step, donate_argnums=given_up, keep_unused=bool(self._wanted))
             self._compiled = resources.compile(jitted.lower(*shapes, *self._wanted))
 
     def __call__(self, *values: Any) -> list:
-        results, intermediate = self._compiled.result()(*values, *map(self._spares.take, self._wanted))
+        return self.run(self.take_spares(), *values)
+
+    def take_spares(self) -> list[jax.Array]:
+        """The spares for one run; new ones follow this thread's default device and its setting for float64."""
+        return [self._spares.take(like) for like in self._wanted]
+
+    def run(self, spares: list[jax.Array], *values: Any) -> list:
+        """Returns the results, on any thread."""
+        results, intermediate = self._compiled.result()(*values, *spares)
         self._spares.wait_for(results)
         self._spares.keep(intermediate)
         return results
