@@ -11,7 +11,7 @@ from double import enable_x64
 from jax import lax
 
 from jfed import models
-from jfed._kernels import library
+from jfed._cpu._kernels import library
 
 
 def _has_a_compiler():

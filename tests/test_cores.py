@@ -10,7 +10,7 @@ import problem
 import pytest
 from jax.experimental import io_callback
 
-from jfed import _cores
+from jfed._cpu import _cores
 
 X, W = jnp.arange(12.0).reshape(4, 3), jnp.eye(3)
 

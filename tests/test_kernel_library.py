@@ -18,8 +18,9 @@ import pytest
 from jax.extend.core import Primitive
 from jax.interpreters import mlir
 
-from jfed import _kernels, _machine, data
-from jfed._kernels import library
+from jfed import _machine, data
+from jfed._cpu import _kernels
+from jfed._cpu._kernels import library
 
 slow = pytest.mark.slow
 SLOWER = "models and robust aggregators are slower without jfed's CPU kernels"
@@ -448,7 +449,7 @@ def test_without_a_further_thread_the_first_use_builds(monkeypatch):
 
 def start(code):
     """Starts a process that has the small sources too."""
-    head = "import os, pathlib, sys, threading, time\nfrom jfed import _kernels\n"
+    head = "import os, pathlib, sys, threading, time\nfrom jfed._cpu import _kernels\n"
     head += f"_kernels.library._SOURCE = pathlib.Path({str(library._SOURCE)!r})\n"
     return subprocess.Popen([sys.executable, "-W", "ignore", "-c", head + code], stderr=subprocess.PIPE, text=True)
 

@@ -13,7 +13,7 @@ import pytest
 HOUSE = Path(__file__).parents[1] / "jfed"
 STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
 GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "metrics", "shuffle", "statistics"}
-GROUND |= {"_cores", "_cpu", "_distributed", "_hub", "_kernels", "_programs", "_training"}
+GROUND |= {"_cpu", "_distributed", "_hub", "_programs", "_training"}
 GROUND |= {"_axis", "_machine", "_marks", "_moved", "_noise", "_origins", "_torch", "_validate", "_xla_cpu"}
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "problems", "sampling"}
 TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_terminal"}

@@ -11,7 +11,8 @@ import optax
 import pytest
 from cases import cases
 
-from jfed import _kernels, algorithms, clients, data, local, models, run, sampling
+from jfed import algorithms, clients, data, local, models, run, sampling
+from jfed._cpu import _kernels
 from jfed._programs import _jaxpr
 
 KEY, PLAIN = jax.random.key(0), models.mlp(4, 8, 3)

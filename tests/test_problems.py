@@ -9,7 +9,7 @@ from double import enable_x64
 from scipy import optimize, sparse
 
 from jfed import core, problems
-from jfed._kernels.sparse import Matrix, product
+from jfed._cpu._kernels.sparse import Matrix, product
 from jfed.problems import _solve, linear
 
 RANDOM = np.random.default_rng(0)

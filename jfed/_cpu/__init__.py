@@ -1,22 +1,12 @@
-"""Makes the programs of any model fast on a CPU, when they are compiled: after differentiation and after `vmap`.
+"""The back end for CPUs. Accelerators compile every program as it is, and need none of it.
 
-`with_kernels` marks a function. Its traced program stays plain JAX, and accelerators compile it as it is. For a CPU it
-is flattened (`flat`), and its operations are rewritten (`rewrite`) as jobs for the C kernels of `jfed._kernels`:
-
-    views           transposes, slices, reshapes and broadcasts only change strides
-    elementwise     elementwise operations and reductions are fused into passes (`lazy`, `schedule`, `maps`)
-    products        matrix products are contractions of strided arrays
-    convolutions    so are all convolutions, phase by phase (`geometry`), unless Winograd's algorithm is faster
-    pools           windows are views
-    repeats         a nearest-neighbour resize is a broadcast
-
-No rule knows a layer, so norms, activations, attention and recurrent cells are fast however a model writes them.
-Before the rules apply, `recurrent` moves the gradients of a cell's kernels out of its loop, `loops` lays its matrices
-out once, and `groups` joins the narrow groups of a kernel's gradient. Kernels take no time to compile.
-Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
+_rewriting/   rewrites a marked program when it is compiled, as jobs for the kernels or as XLA's faster operations
+_kernels/     the kernels in C, and what builds and calls them
+_cores/       runs the parts of a program side by side on the cores of one device
+winograd      Winograd's convolution in plain JAX
 """
 
-from jfed._cpu.call import marked, with_kernels, without_slow_ways
-from jfed._cpu.lowering import PLAIN, is_marked
+from jfed._cpu._rewriting.call import marked, with_kernels, without_slow_ways
+from jfed._cpu._rewriting.lowering import PLAIN, is_marked
 
 __all__ = ["PLAIN", "is_marked", "marked", "with_kernels", "without_slow_ways"]

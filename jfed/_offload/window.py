@@ -18,7 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _cores, tree
+from jfed import tree
+from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._offload.store import Offloaded, stores
 from jfed._programs import _jaxpr

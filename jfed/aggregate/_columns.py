@@ -16,7 +16,8 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _kernels, _xla_cpu, tree
+from jfed import _axis, _xla_cpu, tree
+from jfed._cpu import _kernels
 from jfed.core import Tree
 
 LARGE = 2**20  # numbers in a stack; a smaller one stays in the cache, and is not worth building the kernels

@@ -5,7 +5,7 @@ arXiv:1803.01498); they differ in k.
 
 On a CPU, XLA sorts one value at a time. For up to 32 clients a sorting network, here Batcher's odd-even merge sort
 (1968, Sorting networks and their applications), applies the same minima and maxima to every coordinate, in one pass
-over whole vectors. More clients, and large stacks, take such a network in a kernel, `_kernels/sorted.h`.
+over whole vectors. More clients, and large stacks, take such a network in a kernel, `_cpu/_kernels/sorted.h`.
 
 Notation: C slots, m clients present, k dropped at each end.
 """

@@ -24,7 +24,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cores, _offload, _validate, tree
+from jfed import _offload, _validate, tree
+from jfed._cpu import _cores
 from jfed._training import _keys
 from jfed.algorithms import _stages
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection

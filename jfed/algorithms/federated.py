@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _cores, _validate, declare, statistics, tree
+from jfed import _validate, declare, statistics, tree
+from jfed._cpu import _cores
 from jfed._training import _keys, _optimizer
 from jfed.algorithms import _stages
 from jfed.algorithms._stages import FederatedState

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _cores, _origins, _validate, messages, tree
+from jfed import _origins, _validate, messages, tree
+from jfed._cpu import _cores
 from jfed._distributed import _processes
 from jfed.clients.lanes import lanes, suitable, waves
 from jfed.clients.sharded import assign

@@ -17,8 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _cores, _cpu, _machine, _validate, clients, messages
+from jfed import _cpu, _machine, _validate, clients, messages
 from jfed._axis import as_bits, from_bits
+from jfed._cpu import _cores
 from jfed._programs import _content, _frozen
 from jfed._training import _keys
 from jfed._training._keys import portable

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cores, _validate, messages, tree
+from jfed import _validate, messages, tree
+from jfed._cpu import _cores
 from jfed.algorithms._builder._down import delivered
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree
 from jfed.deploy.node import PER_ROUND, Make, Node, Request, asked, flat, own, restored, tell, travelling

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cores, _validate, declare, statistics, tree
+from jfed import _validate, declare, statistics, tree
+from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._training import _keys, _optimizer
 from jfed.clients.cores import by_default

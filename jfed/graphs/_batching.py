@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _axis
-from jfed._kernels import sparse
+from jfed._cpu._kernels import sparse
 from jfed._training._linked import InGraph
 from jfed.core import Tree
 from jfed.graphs._store import Store

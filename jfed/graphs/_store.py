@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import scipy  # which loads scipy.sparse on first use
 
-from jfed._kernels.sparse import Matrix
+from jfed._cpu._kernels.sparse import Matrix
 from jfed.graphs.graph import Graph
 
 _SPARSE = 0.1  # the share of nonzero features below which their product is faster in sparse form

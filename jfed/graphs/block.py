@@ -9,7 +9,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed._kernels import sparse
+from jfed._cpu._kernels import sparse
 from jfed.graphs._store import Store
 
 

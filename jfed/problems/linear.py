@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _machine, _marks, _origins, _validate
-from jfed._kernels import sparse
+from jfed._cpu._kernels import sparse
 from jfed.core import Population, Tree
 from jfed.problems._terms import L2, LOGISTIC, SATURATING, SQUARES, Term
 from jfed.problems.problem import Constants, Problem, rows_of, weights_of

@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _cores, _cpu, _offload, _validate, mesh
+from jfed import _cpu, _offload, _validate, mesh
+from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit
 from jfed._training._keys import of_round as keys_of_round
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree

@@ -21,7 +21,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _cores, _cpu, _machine, _marks, _offload, _validate
+from jfed import _cpu, _machine, _marks, _offload, _validate
+from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._training import _keys
 from jfed.clients.sharded import deal_on_host

@@ -9,7 +9,8 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cores, _origins, _validate, shuffle, tree
+from jfed import _origins, _validate, shuffle, tree
+from jfed._cpu import _cores
 from jfed._training import _keys
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Traffic, Tree

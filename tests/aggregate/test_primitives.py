@@ -15,8 +15,9 @@ from double import enable_x64
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _kernels, aggregate
-from jfed._kernels import library
+from jfed import aggregate
+from jfed._cpu import _kernels
+from jfed._cpu._kernels import library
 from jfed.aggregate import _columns, _pairs, _rows, coordinates
 
 slow = pytest.mark.slow

@@ -16,7 +16,8 @@ from cases import cases
 from methods import IDS, KEY, METHODS, make, two_rounds
 from problem import PARAMS, POPULATION, cohort_of
 
-from jfed import _cores, checkpoint, mesh, run, sampling, tree
+from jfed import checkpoint, mesh, run, sampling, tree
+from jfed._cpu import _cores
 from jfed.clients import lanes, on_cores, sharded, vectorised, waves
 
 MAPS = {

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from problem import close
 
-from jfed import _cores, mesh
+from jfed import mesh
+from jfed._cpu import _cores
 from jfed.clients import lanes, on_cores, sharded, stationary, vectorised, waves
 from jfed.core import ClientWork, Cohort
 

@@ -17,7 +17,7 @@ from double import enable_x64
 from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from jax import lax
 
-from jfed._kernels import library
+from jfed._cpu._kernels import library
 from jfed.models import conv2d, with_cpu_kernels
 
 slow = pytest.mark.slow

@@ -10,7 +10,7 @@ from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradi
 from flax import linen
 from jax import lax
 
-from jfed._cpu import recurrent
+from jfed._cpu._rewriting import recurrent
 from jfed.models import with_cpu_kernels
 
 

@@ -12,7 +12,8 @@ import together
 from cases import cases
 from peer_methods import KEY, METHODS, MIXES, TRAINS, WORK, N
 
-from jfed import _cores, checkpoint, mesh, run, sampling, tree
+from jfed import checkpoint, mesh, run, sampling, tree
+from jfed._cpu import _cores
 from jfed.clients import lanes, on_cores, vectorised
 from jfed.gossip import mix
 

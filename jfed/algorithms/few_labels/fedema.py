@@ -20,7 +20,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cores, _validate, declare, tree
+from jfed import _validate, declare, tree
+from jfed._cpu import _cores
 from jfed.algorithms._work import chosen, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.statistics import Running, is_running

@@ -21,7 +21,8 @@ import jax
 import jax.numpy as jnp
 from optax.tree import add, scale
 
-from jfed import _cores, _validate, declare, tree
+from jfed import _validate, declare, tree
+from jfed._cpu import _cores
 from jfed._training import _labels
 from jfed._training._influence import handles_noise, warn_of_examples
 from jfed.algorithms._stages import ReadByServer

@@ -1,0 +1,15 @@
+"""Runs parts of a program side by side on the cores of one CPU device.
+
+XLA computes small operations of one program one after another, however many cores there are. Programs that different
+threads start run side by side, also on one device. So `jit` cuts a program at each `side_by_side` map, and starts every
+part of the map from a thread of its own. Loops around the map, such as those over rounds, run on the host.
+
+Traced, vmapped or on other devices the map is a plain `lax.map`, and the program stays whole: the result is the same up
+to the order of additions.
+"""
+
+from jfed._cpu._cores.call import jit, jit_round
+from jfed._cpu._cores.operations import on_host, side_by_side
+from jfed._cpu._cores.owned import OwnedJit
+
+__all__ = ["OwnedJit", "jit", "jit_round", "on_host", "side_by_side"]

@@ -1,0 +1,159 @@
+"""The call that marks a program for the kernels. Its derivatives and its `vmap` are marked calls again."""
+
+import contextlib
+import contextvars
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import jax
+from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
+from jax.interpreters import ad, batching
+
+from jfed import _marks, _xla_cpu
+from jfed._cpu import _kernels
+from jfed._cpu._rewriting import flat, lowering
+from jfed._cpu._rewriting.lowering import marked_call
+from jfed._programs import _jaxpr
+from jfed.core import Tree
+
+_is_marking = contextvars.ContextVar("is_marking", default=False)  # saves tracing a function for a second mark
+
+
+def with_kernels(function: Callable[..., Tree], *, always: bool = False) -> Callable[..., Tree]:
+    """Returns the same function, whose program a CPU computes by kernels.
+
+    Unless `always`, a program is marked only if it has a convolution, a pool's gradient or a large matrix product.
+    """
+
+    @functools.wraps(function)
+    def with_kernels_fn(*args: Any, **kwargs: Any) -> Tree:
+        if not _xla_cpu.APPLIED or not _jaxpr.is_compiling():
+            return function(*args, **kwargs)
+        with _marking():
+            return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs))
+
+    def run(program: ClosedJaxpr) -> list[jax.Array]:
+        if not (always or lowering.gains(program.jaxpr)):
+            return jaxpr_as_fun(program)()
+        _kernels.prepare()  # while the rest of the program is traced
+        return marked(program)
+
+    return _marks.in_place_of(function, with_kernels_fn)
+
+
+def without_slow_ways(function: Callable[..., Tree]) -> Callable[..., Tree]:
+    """Returns the same function, whose convolutions and pools a CPU computes by XLA's faster operations.
+
+    Its program holds no kernel unless `with_kernels` surrounds it, so XLA can count its operations.
+    """
+
+    def without_slow_ways_fn(*args: Any) -> Tree:
+        if _is_marking.get() or not _xla_cpu.APPLIED or not _jaxpr.is_compiling():
+            return function(*args)
+        return _jaxpr.computed_by(run, functools.partial(function, *args))
+
+    def run(program: ClosedJaxpr) -> list[jax.Array]:
+        has_windows = not lowering.WINDOWS.isdisjoint(_jaxpr.primitives(program.jaxpr))
+        return marked(program, kernels=False) if has_windows else jaxpr_as_fun(program)()
+
+    return _marks.in_place_of(function, without_slow_ways_fn)
+
+
+@contextlib.contextmanager
+def _marking() -> Iterator[None]:
+    token = _is_marking.set(True)
+    try:
+        yield
+    finally:
+        _is_marking.reset(token)
+
+
+def marked(program: ClosedJaxpr, *operands: Any, kernels: bool = True) -> list[jax.Array]:
+    """Calls a program as a marked one; without `kernels`, a CPU only avoids the operations that XLA is slow at."""
+    jaxpr = program.jaxpr
+    inputs = [*jaxpr.constvars, *jaxpr.invars]
+    eqns = list(_jaxpr.operations(jaxpr))
+    has_refs = not flat.are_arrays([*inputs, *(v for eqn in eqns for v in eqn.outvars)])
+    if has_refs or any(eqn.primitive.name == "check" for eqn in eqns):  # their transformations know only JAX's calls
+        return jaxpr_as_fun(program)(*operands)
+    closed = flat.program_of(inputs, jaxpr.eqns, jaxpr.outvars, jaxpr, {})
+    return marked_call.bind(*program.consts, *operands, jaxpr=closed, kernels=kernels)
+
+
+# Transformations.
+
+
+def _again(function: Callable[[], Tree], kernels: bool) -> Tree:
+    return _jaxpr.computed_by(functools.partial(marked, kernels=kernels), function)
+
+
+def _of_some(jaxpr: ClosedJaxpr, operands: Sequence[Any], chosen: Sequence[bool]) -> Callable[..., list]:
+    """The program as a function of the chosen operands."""
+
+    def function(*some: Any) -> list:
+        given = iter(some)
+        return jaxpr_as_fun(jaxpr)(*(next(given) if yes else x for x, yes in zip(operands, chosen, strict=True)))
+
+    return function
+
+
+def _batch(axis: Any, operands: Sequence, axes: Sequence, *, jaxpr: ClosedJaxpr, kernels: bool) -> tuple[list, list]:
+    varies = _jaxpr.dependent(jaxpr.jaxpr, [at is not None for at in axes], {})
+    has_axis = any(getattr(effect, "name", None) == axis.name for effect in jaxpr.effects)
+    if not any(at is not None for at in axes) and not has_axis:
+        return marked_call.bind(*operands, jaxpr=jaxpr, kernels=kernels), [None] * len(varies)
+    result_axes = [0 if yes or has_axis else None for yes in varies]
+    options = {"axis_name": axis.name, "axis_size": axis.size, "spmd_axis_name": axis.spmd_name}
+    mapped = jax.vmap(jaxpr_as_fun(jaxpr), tuple(axes), result_axes, **options)
+    return _again(lambda: mapped(*operands), kernels), result_axes
+
+
+def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: bool) -> tuple[list, list]:
+    """Two calls, of which the second is linear in the tangents, so that it can be transposed."""
+    varies = [not isinstance(x, ad.Zero) for x in tangents]
+    some, directions = ([x for x, yes in zip(xs, varies, strict=True) if yes] for xs in (primals, tangents))
+    linear = []
+
+    def results_and_residuals() -> tuple[list, list]:
+        results, push = jax.linearize(_of_some(jaxpr, primals, varies), *some)
+        linear.append(jax.make_jaxpr(push)(*directions))  # `push` itself may hold values of this trace
+        return results, list(linear[0].consts)
+
+    results, residuals = _again(results_and_residuals, kernels)
+    changes = _again(lambda: _jaxpr.evaluate(linear[0].jaxpr, [*residuals, *directions], _jaxpr.bound), kernels)
+    depends = _jaxpr.dependent(jaxpr.jaxpr, varies, {})
+    return results, [
+        dy if yes and dy.dtype != jax.dtypes.float0 else ad.Zero(jax.typeof(y).to_tangent_aval())
+        for y, dy, yes in zip(results, changes, depends, strict=True)
+    ]
+
+
+def _transpose(cotangents: Sequence, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool) -> list:
+    """Leaves out the results that nothing uses, since 0 times an infinite derivative would be NaN."""
+    linear = [ad.is_undefined_primal(x) for x in operands]
+    used = [i for i, x in enumerate(cotangents) if not isinstance(x, ad.Zero)]
+
+    def of_used(*some: Any) -> list:
+        results = _of_some(jaxpr, operands, linear)(*some)
+        return [results[i] for i in used]
+
+    def pulled() -> Sequence:
+        zeros = [ad.zeros_like_aval(x.aval) for x in operands if ad.is_undefined_primal(x)]
+        return jax.linear_transpose(of_used, *zeros)([cotangents[i] for i in used])
+
+    gradients = iter(_again(pulled, kernels))
+    return [next(gradients) if yes else None for yes in linear]
+
+
+def _expanded(*operands: Any, jaxpr: ClosedJaxpr, kernels: bool) -> list:
+    """The call without JAX's "high" primitives, such as `jnp.nonzero` is from 0.12, which have no lowering."""
+    traced: Any = jax.jit(jaxpr_as_fun(jaxpr)).trace(*operands)
+    return marked(traced.lojax.jaxpr, *operands, kernels=kernels)
+
+
+marked_call.is_high = lambda *avals, jaxpr, **_: jaxpr.jaxpr.is_high  # type: ignore[method-assign]
+marked_call.to_lojax = _expanded  # type: ignore[method-assign]
+batching.fancy_primitive_batchers[marked_call] = _batch
+ad.primitive_jvps[marked_call] = _jvp
+ad.primitive_transposes[marked_call] = _transpose

@@ -1,0 +1,158 @@
+"""The primitive of a marked call: which programs gain from one, and what a CPU compiles in its place."""
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive, Var, jaxpr_as_fun
+from jax.interpreters import mlir
+
+from jfed._cpu import _kernels
+from jfed._cpu._rewriting import by_xla, flat, groups, in_place, recurrent, rewrite
+from jfed._programs import _jaxpr
+
+PLAIN: dict[Primitive, Callable] = {}
+"""For jfed's own primitives, the function `(*operands, **parameters)` that computes one by other operations."""
+
+WINDOWS = {"conv_general_dilated", "conv_forward", "conv_input", "conv_weights", "select_and_scatter_add"}
+"""The primitives that XLA may compute many times too slowly, whatever their size."""
+
+_LARGE_PRODUCT = 2**21  # multiplications; XLA is as fast in a program whose products are all smaller
+_SMALL_ARRAY = 2**14  # numbers; XLA is faster in a loop that computes no larger array, and no large product
+_HOLD_PROGRAMS = {"scan", "while", "cond", "shard_map", "checkpoint", "remat2", "jit", "pjit"}
+
+
+def is_marked(eqn: JaxprEqn) -> bool:
+    """Whether an operation is a marked call."""
+    return eqn.primitive is marked_call
+
+
+def gains(jaxpr: Jaxpr) -> bool:
+    """Whether a program has operations that kernels make faster, outside the calls that are marked already."""
+    return any(map(_operation_gains, jaxpr.eqns))
+
+
+def _operation_gains(eqn: JaxprEqn) -> bool:
+    if is_marked(eqn) and eqn.params["kernels"]:
+        return False
+    if eqn.primitive.name in WINDOWS:
+        return True
+    if eqn.primitive in PLAIN and _has_known_sizes(eqn):
+        return gains(flat.expanded(eqn, PLAIN[eqn.primitive]).jaxpr)
+    if eqn.primitive is jax.lax.dot_general_p and _has_known_sizes(eqn):
+        (summed, _), (batch, _) = eqn.params["dimension_numbers"]
+        x, _, result = _avals(eqn)
+        return math.prod([*result.shape[len(batch) :], *(x.shape[axis] for axis in summed)]) >= _LARGE_PRODUCT
+    return any(map(gains, _jaxpr.inner(eqn)))
+
+
+def _avals(eqn: JaxprEqn) -> list[Any]:
+    return [v.aval for v in (*eqn.invars, *eqn.outvars)]
+
+
+def _has_known_sizes(eqn: JaxprEqn) -> bool:
+    """Whether no size is symbolic, as for `jax.export`."""
+    return all(isinstance(size, int) for x in _avals(eqn) for size in x.shape)
+
+
+def _as_it_is(context: Any, *operands: Any, jaxpr: ClosedJaxpr, **_: Any) -> Any:
+    return mlir.core_call_lowering(context, *operands, name="jfed", call_jaxpr=jaxpr)
+
+
+def _on_cpus(context: Any, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool, carried: range = range(0)) -> Any:
+    """In the body of a loop, the first results take the places of the `carried` operands."""
+    if not context.module_context.lowering_parameters.for_export:  # which may run anywhere, and with any batch size
+        try:
+            jaxpr = _rewritten(jaxpr, kernels, _kernels.can_call(context), carried)
+        except Exception as error:
+            _jaxpr.warn_unread(error, "A CPU trains more slowly")
+    return _as_it_is(context, *operands, jaxpr=jaxpr)
+
+
+def _rewritten(program: ClosedJaxpr, kernels: bool, can_call: bool, carried: range) -> ClosedJaxpr:
+    dtype = _main_dtype(program.jaxpr)
+    has_kernels = kernels and can_call and _kernels.is_available(dtype.name)
+    found = flat.Flat(program, functools.partial(_expansion, dtype if has_kernels else None, not kernels))
+    eqns, results = [_with_marked_bodies(eqn, kernels) for eqn in found.eqns], found.results
+    if has_kernels:
+        eqns, results = rewrite.rewritten(eqns, results, dtype, program.jaxpr)
+        eqns = in_place.overwriting(eqns, results, [found.inputs[i] for i in carried])
+    return flat.program_of(found.inputs, eqns, results, program.jaxpr, found.constants)
+
+
+def _main_dtype(jaxpr: Jaxpr) -> np.dtype:
+    """Float64 if the largest array of floats that a program computes has that dtype; else float32."""
+    avals: list[Any] = [v.aval for eqn in _jaxpr.operations(jaxpr) for v in eqn.outvars]
+    floats = [x for x in avals if isinstance(x, jax.core.ShapedArray) and x.dtype in (np.float32, np.float64)]
+    return max(floats, key=lambda x: x.size).dtype if floats else np.dtype(np.float32)
+
+
+def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Callable | None:
+    """The function that takes the place of an operation, in a program with kernels for `dtype` or without any."""
+    if eqn.primitive in PLAIN and (dtype is not None or eqn.primitive.name in WINDOWS):  # others lower well to XLA
+        return PLAIN[eqn.primitive]
+    if eqn.primitive.name == "scan" and not is_counted:
+        return recurrent.replacement(eqn, lambda body: None if _is_small(body) else dtype)
+    if eqn.primitive.name not in WINDOWS:
+        return None
+    avals = _avals(eqn)
+    if any(any(x.sharding.spec) or not x.size for x in avals):
+        return None
+    if eqn.primitive is jax.lax.conv_general_dilated_p and not is_counted and (joined := groups.replacement(eqn)):
+        return joined
+    if dtype is not None and all(x.dtype == dtype for x in avals):
+        return None
+    if dtype is not None and dtype == np.float32 and all(x.dtype in (dtype, jnp.bfloat16, jnp.float16) for x in avals):
+        return by_xla.in_float32(eqn.primitive, avals[-1].dtype)
+    return by_xla.replacement(eqn, is_counted=is_counted)
+
+
+def _with_marked_bodies(eqn: JaxprEqn, kernels: bool) -> JaxprEqn:
+    """Marks the bodies of a loop or a branch. They are rewritten when they are lowered, on their own devices."""
+
+    def within(name: str, value: Any) -> Any:
+        if type(value) is tuple:
+            return tuple(within(name, part) for part in value)
+        if not isinstance(value, Jaxpr | ClosedJaxpr):
+            return value
+        body: Any = getattr(value, "jaxpr", value)
+        inputs = [*body.constvars, *body.invars]
+        if _is_small(body) or not flat.are_arrays(inputs):
+            return value
+        results = [Var(v.aval) for v in body.outvars]
+        program = flat.program_of(inputs, body.eqns, body.outvars, body, {})
+        parameters = {"jaxpr": program, "kernels": kernels, "carried": _carried(eqn, name, len(body.constvars))}
+        call = body.eqns[0].replace(inputs, results, marked_call, parameters, body.effects, flat.unnamed(eqn))
+        changed = body.replace(eqns=[call], outvars=results)
+        return changed if body is value else ClosedJaxpr(changed, value.consts)
+
+    if eqn.primitive.name not in _HOLD_PROGRAMS:
+        return eqn
+    return eqn.replace(params={name: within(name, value) for name, value in eqn.params.items()})
+
+
+def _carried(eqn: JaxprEqn, name: str, before: int) -> range:
+    """The inputs of the body in the parameter `name` that a loop carries, if `before` constants come first."""
+    if name == "body_jaxpr":
+        constants, count = eqn.params["body_nconsts"], len(eqn.outvars)
+    else:
+        constants, count = _jaxpr.scanned(eqn) if eqn.primitive.name == "scan" else (0, 0)
+    return range(before + constants, before + constants + count)
+
+
+def _is_small(jaxpr: Jaxpr) -> bool:
+    results = (v.aval for eqn in _jaxpr.operations(jaxpr) for v in eqn.outvars)
+    return all(getattr(x, "size", 0) < _SMALL_ARRAY for x in results) and not gains(jaxpr)
+
+
+marked_call = Primitive(_jaxpr.MARKED_CALL)
+"""Calls its parameter "jaxpr". With the parameter "kernels" False, a CPU only avoids XLA's slow operations."""
+marked_call.multiple_results = True
+marked_call.def_impl(lambda *operands, jaxpr, **_: jaxpr_as_fun(jaxpr)(*operands))
+marked_call.def_effectful_abstract_eval(lambda *operands, jaxpr, **_: (jaxpr.out_avals, jaxpr.effects))
+mlir.register_lowering(marked_call, _as_it_is)
+mlir.register_lowering(marked_call, _on_cpus, platform="cpu")
