@@ -1,4 +1,4 @@
-"""A program written against any of the four releases finds what it used, and its runs go on."""
+"""A program written against any of the five releases finds what it used, and its runs go on."""
 
 import dataclasses
 import functools
@@ -15,21 +15,22 @@ import pytest
 import tiny
 from cases import cases
 from compared import cells_of
-from released import adapter, comparisons, runs
+from released import adapter, comparisons, runs, stored
 from released.surface import described
 
-from jfed import checkpoint, clients, collectives, compress, ledger, local, mesh, messages, models, report, run
+from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
 from jfed.experiment import _released
 from jfed.experiment._released import _checksums
 from jfed.experiment.folder import _described
 from jfed.experiment.folder._changes import Held
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa"]
+RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b"]
 RUNS = [(name, release) for name in runs.RECORDED for release in RELEASES]
 FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:]]
-FOLDERS += [(name, "a63d3aa") for name in (*comparisons.SINCE_A63D3AA, "rows_killed")]
-QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa")]
+FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_A63D3AA for release in RELEASES[3:]]
+FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for release in RELEASES[4:]]
+QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
 NAMES = json.loads((RELEASED / "names.json").read_text())
 
 
@@ -137,6 +138,37 @@ def test_a_checkpoint_of_the_released_kit_trains_on(name, left):
     method, _, _, params = runs.CHECKPOINTED[name]()
     step, state = checkpoint.restore(folder / name, method.init(params))
     same(method.params(runs.train(name, state, step, runs.ROUNDS)), ends[name])
+
+
+@pytest.fixture(params=RELEASES[4:])
+def files(request, tmp_path):
+    """The other files that a release has stored."""
+    shutil.unpack_archive(RELEASED / f"stored_{request.param}.zip", tmp_path)
+    return tmp_path
+
+
+def test_a_checkpoint_in_shards_of_the_released_kit_is_restored_on_other_devices(files):
+    like = stored.state()
+    like |= {name: 0 * like[name] for name in (*stored.ARRAYS, "round")} | {"key": jax.random.key(0)}
+    step, state = checkpoint.restore(files / "shards", like)
+    assert (step, state["round"]) == (2, 2)
+    assert state["key"] == stored.state()["key"]
+    for name, x in stored.ARRAYS.items():
+        np.testing.assert_array_equal(state[name], x, strict=True)
+
+
+def test_memory_mapped_examples_of_the_released_kit_are_read(files):
+    source = data.memory_mapped(files / "examples")
+    np.testing.assert_equal([source.load(client) for client in range(len(source.size))], stored.CLIENTS)
+
+
+def test_the_rules_of_a_table_of_the_released_kit_read_another_table(files):
+    table = data.read_table([{"dose": None, "town": "Rome", "outcome": "well"}], like=files / "run" / "rules.json")
+    assert (table.examples["x"].tolist(), table.examples["y"].tolist()) == ([[1.5, 1, 0, 1]], [1])
+
+
+def test_the_warnings_of_a_run_of_the_released_kit_are_read(files):
+    assert report.warnings_of(files / "run") == [("DoubtfulComparison", stored.DOUBT)]
 
 
 @pytest.mark.parametrize("release", RELEASES[2:])

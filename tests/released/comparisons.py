@@ -1,7 +1,8 @@
 """Folders of `run.compare` as the released kit left them, finished or killed, and the results that it ended with.
 
-`python tests/released/comparisons.py FOLDER`, with a released commit on the path and eight CPU devices, wrote what
-`archive.py` packed. The folders hold checksums of the data and of the source of `halved`, so neither may change.
+`python tests/released/comparisons.py FOLDER [NAME ...]`, with a released commit on the path and eight CPU devices,
+wrote what `archive.py` packed. The folders hold checksums of the data and of the source of `halved`, `damped` and what
+these read, so none of them may change.
 """
 
 import contextlib
@@ -16,14 +17,35 @@ import optax
 
 from jfed import algorithms, compress, local, models, report, run
 
+try:
+    from jfed import graphs
+except ImportError:  # before 0.5
+    graphs = None
+
 X = np.sin(np.arange(480.0) ** 2).round(2).astype(np.float32).reshape(120, 4)
 Y = np.argmax(X[:, :3] + X[:, 1:] / 2, 1).astype(np.int32)
 TRAIN, TEST = {"x": X[:80], "y": Y[:80]}, {"x": X[80:], "y": Y[80:]}
 RATES = {"learning_rate": [0.03, 0.3]}
+PIXELS = (np.arange(36 * 16 * 16) ** 2 % 251 / 250).astype(np.float32).reshape(36, 16, 16, 1)
+IMAGES = {"train": {"x": PIXELS[:24], "y": Y[:24]}, "test": {"x": PIXELS[24:], "y": Y[24:36]}}
+NODES = np.arange(48)
+GRAPH = graphs and graphs.from_arrays(X[:48], Y[:48], np.stack([NODES, (5 * NODES + 1) % 48], 1), owner=NODES // 12)
+TABLE = "dose,town,site,outcome\n" + "".join(
+    f"{X[i, 0]:.2f},{('Rome', 'Oslo')[int(X[i, 1] > 0)]},site {i % 4},{'abc'[Y[i]]}\n" for i in range(60)
+)
+DAMPING = 0.25
 
 
 def halved(work, share=0.5, **options):
     return algorithms.federated(work, **{"server": optax.sgd(share)} | options)
+
+
+def damped_rate(share):
+    return share * (1 - DAMPING)
+
+
+def damped(work, share=0.8, **options):
+    return algorithms.federated(work, **{"server": optax.sgd(damped_rate(share))} | options)
 
 
 COMPARISONS = {
@@ -47,14 +69,45 @@ SINCE_A63D3AA = {
         "uplink": compress.error_feedback(compress.top_k(0.5)),
     },
     "rows": {"methods": ["scaffold"], "seeds": 1, "client_state": "host", "keep_models": True, "decay": 0.9},
+    "cnn": {"methods": ["fedavg"], "seeds": 1, "model": "lenet5", **IMAGES},
+    "cnn_object": {
+        "methods": ["fedavg"],
+        "seeds": 1,
+        "model": models.lenet5((16, 16, 1), 3),
+        "keep_models": False,
+        **IMAGES,
+    },
 }
+SINCE_60C406B = {
+    "convex": {"methods": ["fedavg", "diana:uplink=rand_k:2"], "seeds": 1, "problem": "least_squares"}
+    | {"model": None, "test": None},
+    "graph": {"methods": ["fedavg"], "seeds": 1, "model": "gcn:4", "train": GRAPH, "test": None, "keep_models": True},
+    "tasks": {"methods": ["fedavg", "fedlwf"], "seeds": 1, "model": "mlp:4", "tasks": [[0, 1], [2]], "rounds": 4},
+    "forget": {"methods": ["fedavg", "retrain"], "seeds": 1, "forget": [0], "standardise": True, "rounds": 5},
+    "attack": {"methods": ["fedavg"], "seeds": 1, "attack": "sign_flip", "attackers": 1, "aggregator": "median"},
+    "links": {"methods": ["fedavg"], "seeds": 1, "uplink": "top_k:0.5+error_feedback", "downlink": "top_k:0.5"}
+    | {"clock": "lognormal:1,0.5"},
+    "protocol": {"methods": ["fedavg", "fedper"], "seeds": 1, "model": "mlp:4", "protocol": "pfllib"}
+    | {"partition": "iid"},
+    "subroutine": {"methods": [damped], "seeds": 1},
+    "table": {"methods": ["fedavg"], "seeds": 1, "train": "table.csv", "test": 0.25, "label": "outcome"}
+    | {"client": "site"},
+}
+EVERY = COMPARISONS | SINCE_A63D3AA | SINCE_60C406B
+KILLED_SINCE_A63D3AA = {"rows": 2, "cnn": 2}
+KILLED_SINCE_60C406B = {"convex": 5, "graph": 2, "tasks": 7, "links": 2, "subroutine": 2}
+FOLDERS_SINCE_A63D3AA = [*SINCE_A63D3AA, *(f"{name}_killed" for name in KILLED_SINCE_A63D3AA)]
+FOLDERS_SINCE_60C406B = [*SINCE_60C406B, *(f"{name}_killed" for name in KILLED_SINCE_60C406B)]
 
 
 def compare(folder, more_seeds=0, **changes):
     """Starts or resumes the comparison after which a folder is named."""
     given = {"model": "logistic_regression", "train": TRAIN, "test": TEST, "rounds": 3, "num_clients": 4}
-    given |= (COMPARISONS | SINCE_A63D3AA)[folder.name.removesuffix("_killed")] | changes
-    return run.compare(**given | {"seeds": given["seeds"] + more_seeds}, out=folder, resume=True)
+    given |= EVERY[folder.name.removesuffix("_killed")] | changes
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    (folder.parent / "table.csv").write_text(TABLE)
+    with contextlib.chdir(folder.parent):  # so that no stored file has a path of the machine
+        return run.compare(**given | {"seeds": given["seeds"] + more_seeds}, out=folder, resume=True)
 
 
 def results(comparison):
@@ -82,11 +135,12 @@ def kill(folder, row):
 
 
 if __name__ == "__main__":
-    out, ends = Path(sys.argv[1]), {}
-    for name in COMPARISONS | SINCE_A63D3AA:
+    out, names = Path(sys.argv[1]).absolute(), sys.argv[2:] or list(EVERY)
+    ends = json.loads((out / "ends.json").read_text()) if (out / "ends.json").exists() else {}
+    for name in names:
         finished = results(compare(out / name))
         copy = shutil.copytree(out / name, out.parent / "more_seeds" / name)
         ends[name] = [finished, results(compare(copy, more_seeds=1))]
-    for name, row in (KILLED | {"rows": 2}).items():
-        kill(out / f"{name}_killed", row)
-    (out / "ends.json").write_text(json.dumps(ends))
+        if row := (KILLED | KILLED_SINCE_A63D3AA | KILLED_SINCE_60C406B).get(name):
+            kill(out / f"{name}_killed", row)
+        (out / "ends.json").write_text(json.dumps(ends))
