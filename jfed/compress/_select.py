@@ -1,9 +1,9 @@
 """Selects the k largest of d numbers, as a bitmap, and lists the positions in a bitmap.
 
 The k-th largest magnitude is found bit by bit: positive floats are ordered as their bits are, so at most 31 counts of
-the numbers above a threshold determine it. In large arrays, a sample first gives two bounds for it, and only numbers
-between them are counted repeatedly (Floyd and Rivest 1975). If the sample misleads, or many numbers are equal, all
-numbers are counted. This moves few numbers in memory, where a sort moves all.
+the numbers above a threshold determine it, or 63 in float64. In large arrays, a sample first gives two bounds for it,
+and only numbers between them are counted repeatedly (Floyd and Rivest 1975). If the sample misleads, or many numbers
+are equal, all numbers are counted. This moves few numbers in memory, where a sort moves all.
 
 Notation: d numbers, k kept; word w of a bitmap holds numbers 32 w to 32 w + 31, lowest bit first.
 """
@@ -18,7 +18,6 @@ from jfed import _noise
 
 _FEW = 2**13  # least size of the sample that gives the bounds
 _MANY = 2**16  # size of an array from which on a sample is faster
-_LARGEST = 2**31 - 1  # more than the bits of any magnitude
 
 
 def largest(x: jax.Array, k: int) -> jax.Array:
@@ -102,7 +101,9 @@ def among_largest(x: jax.Array, k: jax.Array) -> jax.Array:
 
 
 def _magnitude(x: jax.Array) -> jax.Array:
-    return lax.bitcast_convert_type(x.astype(jnp.float32), jnp.int32) & 0x7FFFFFFF
+    """Returns the bits of |x|, as int64 for float64 and as int32 for all else."""
+    floats, bits = (jnp.float64, jnp.int64) if x.dtype == jnp.float64 else (jnp.float32, jnp.int32)
+    return lax.bitcast_convert_type(x.astype(floats), bits) & jnp.iinfo(bits).max
 
 
 def _bracketed(b: jax.Array, k: int) -> jax.Array:
@@ -112,7 +113,8 @@ def _bracketed(b: jax.Array, k: int) -> jax.Array:
     m = sample.size
     margin = 4 * math.sqrt(k / d * (1 - k / d) * m) + 1  # standard deviations of the rank among the sample
     low = _kth(sample, min(m, math.ceil(k / d * m + margin)))
-    high = jnp.where(k / d * m > margin, _kth(sample, max(1, math.floor(k / d * m - margin))), _LARGEST)
+    above_all = jnp.iinfo(b.dtype).max
+    high = jnp.where(k / d * m > margin, _kth(sample, max(1, math.floor(k / d * m - margin))), above_all)
     room = min(d, math.ceil(3 * margin / m * d))
     above, between = jnp.sum(b >= high, dtype=jnp.int32), bitmap((b >= low) & (b < high))
     count = jnp.sum(lax.population_count(between).astype(jnp.int32))
@@ -137,7 +139,7 @@ def _kth(b: jax.Array, k: int | jax.Array, *, known: tuple[jax.Array, jax.Array]
         return i - 1, jnp.where(count >= k, trial, least), jnp.where(count >= k, count, reach)
 
     zero = b.reshape(-1)[0] * 0  # zeros that have the varying type of `b` in a `shard_map`
-    begin = (zero + 30, zero, zero + b.size)
+    begin = (zero + (jnp.iinfo(b.dtype).bits - 2), zero, zero + b.size)
     if known is not None:
         begin = tuple(jnp.where(known[0], there, start) for there, start in zip((-1, known[1], 0), begin, strict=True))
     return lax.while_loop(lambda c: (c[0] >= 0) & (c[2] != k), narrow, begin)[1]

@@ -102,7 +102,7 @@ def own_uncertainty(
     asked = ClientWork(work.steps, work.start, work.step, finish)
     train = jax.jit(_cpu.with_kernels(lambda shared, cohort: client_map(asked, shared, cohort)))
     found, _ = train(shared, cohort._replace(examples=()))
-    result = np.zeros(np.shape(jax.tree.leaves(population.examples)[0])[0], np.float32)
+    result = np.zeros(np.shape(jax.tree.leaves(population.examples)[0])[0], found.dtype)
     for one, start, size in zip(np.asarray(found), *map(np.asarray, population[1:]), strict=True):
         result[start : start + size] = one[:size]
     return result

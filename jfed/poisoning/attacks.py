@@ -210,7 +210,7 @@ def neurotoxin(
         sizes = jax.tree.map(jnp.abs, attacker.clean_gradient())
         count = optax.tree.size(sizes)
         largest_kept = _smallest(sizes, jnp.clip(jnp.floor(keep * count * (1 + 1e-6)), 1, count).astype(jnp.int32))
-        return jax.tree.map(lambda x: x.astype(jnp.float32) <= largest_kept, sizes)
+        return jax.tree.map(lambda x: x.astype(largest_kept.dtype) <= largest_kept, sizes)
 
     def masked(gradient: Tree, attacker: Attacker) -> Tree:
         gradient = gradient if plain.gradient is None else plain.gradient(gradient, attacker)
@@ -290,18 +290,21 @@ def _with_effort(where: str, attack: Attack, steps: float | None, rate: float | 
 
 
 def _smallest(sizes: Tree, rank: jax.Array) -> jax.Array:
-    """The `rank`-th smallest of all numbers in a tree, which are at least 0; [] float32.
+    """The `rank`-th smallest of all numbers in a tree, which are at least 0; [] float32, or float64 if a leaf is.
 
-    Such floats are ordered like their bits, so 31 counts find it, in a small part of the time of a sort.
+    Such floats are ordered like their bits, so 31 or 63 counts find it, in a small part of the time of a sort.
     """
-    leaves = [jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.int32) for x in jax.tree.leaves(sizes)]
+    floats = jnp.result_type(*map(tree.wide_dtype, jax.tree.leaves(sizes)))
+    width = jnp.finfo(floats).bits
+    bits = jnp.dtype(f"int{width}")
+    leaves = [jax.lax.bitcast_convert_type(x.astype(floats), bits) for x in jax.tree.leaves(sizes)]
 
     def with_next_bit(place: jax.Array, found: jax.Array) -> jax.Array:
-        tried = found | (jnp.int32(1 << 30) >> place.astype(jnp.int32))
+        tried = found | (jnp.asarray(1 << (width - 2), bits) >> place.astype(bits))
         below = sum(jnp.sum(x < tried, dtype=jnp.int32) for x in leaves)
         return jnp.where(below < rank, tried, found)
 
-    return jax.lax.bitcast_convert_type(jax.lax.fori_loop(0, 31, with_next_bit, jnp.int32(0)), jnp.float32)
+    return jax.lax.bitcast_convert_type(jax.lax.fori_loop(0, width - 1, with_next_bit, jnp.zeros((), bits)), floats)
 
 
 def _labels(examples: Tree, *, any_shape: bool = False) -> jax.Array:

@@ -4,6 +4,7 @@ import numpy as np
 import optax
 import problem
 import pytest
+from double import enable_x64
 from problem import PARAMS, POPULATION
 
 from jfed import compress, local, run, sampling
@@ -143,3 +144,10 @@ def test_params_that_are_missing_are_asked_for(link):
 def test_what_cannot_be_pruned_is_refused(make, message):
     with pytest.raises(ValueError, match=message):
         make()
+
+
+def test_float64_weights_are_ranked_by_all_their_bits():
+    with enable_x64():
+        w, half = 1 + 1e-12 * jnp.array([[0.0, 1.0], [2.0, 3.0]]), compress.prune(0.5)
+        _, state = jax.jit(half.update)(0 * w, half.init(w), w)
+    assert state.kept.tolist() == [[False, False], [True, True]]

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 from cases import cases
+from double import enable_x64
 
 from jfed import compress
 
@@ -38,6 +39,29 @@ def with_ties(count, d, seed=0):
     rng = np.random.default_rng(seed)
     few = rng.integers(-3, 4, size=(count // 2, d))
     return np.concatenate([few, few * (rng.random(few.shape) < 0.1)]).astype(np.float32)
+
+
+RANKERS = {
+    "top_k": (40, lambda: compress.top_k(0.25)),
+    "few": (16, lambda: compress.top_k(k=4)),
+    "threshold": (40, lambda: compress.threshold(0.0, capacity=0.25)),
+    "bracketed": (2**16, lambda: compress.top_k(0.25)),
+}
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-60, 1e60])
+@pytest.mark.parametrize("name", cases("top_k", "few", further=["threshold", "bracketed"]))
+def test_float64_is_ranked_by_all_its_bits_and_over_its_whole_range(name, scale):
+    d, make = RANKERS[name]
+    x = scale * (1 + 1e-13 * np.random.default_rng(0).permutation(d)) * (-1) ** np.arange(d)
+    with enable_x64():
+        found = np.asarray(float64_program(make)(x))
+    np.testing.assert_array_equal(np.flatnonzero(found), numpy_top_k(x, d // 4))
+
+
+@functools.cache
+def float64_program(make):
+    return jax.jit(lambda x: compress.decode(sent(make(), x)))
 
 
 @pytest.mark.parametrize(("d", "fraction"), cases((33, 0.3), further=[(1, 1.0), (32, 0.3), (1000, 0.004), (1000, 0.3)]))

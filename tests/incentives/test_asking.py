@@ -5,6 +5,7 @@ import numpy as np
 import optax
 import problem
 import pytest
+from double import enable_x64
 
 from jfed import data, incentives, local, models, vertical
 from jfed.clients import vectorised
@@ -49,3 +50,13 @@ def test_a_split_network_is_uncertain_about_people_whom_its_party_lacks():
 def test_confident_logits_of_half_precision_keep_their_order():
     found = incentives.uncertainty(np.array([[9, 0], [10, 0]], np.float16), kind="least")
     np.testing.assert_allclose(found, np.exp([-9, -10]), rtol=0.01)
+
+
+@pytest.mark.slow
+def test_uncertainties_of_a_float64_model_stay_float64():
+    work = local.full_batch(problem.loss, optax.sgd(0.5), epochs=1)
+    with enable_x64():
+        params = jax.tree.map(np.float64, problem.PARAMS)
+        arguments = work, problem.logits, problem.POPULATION, params, KEY
+        found = incentives.own_uncertainty(*arguments, client_map=vectorised(max_steps=1))
+    assert np.any(found != np.float32(found))

@@ -7,12 +7,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from double import enable_x64
 from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 
 from jfed import mesh
 from jfed.analysis import count
-from jfed.parallel.layers.experts import mixture_of_experts
+from jfed.parallel.layers.experts import _route, mixture_of_experts
 from jfed.parallel.layers.layered import Axes
 
 B, T, H, E, F = 4, 12, 6, 4, 8
@@ -302,3 +303,9 @@ def test_hidden_units_of_small_floats_are_rounded_once_after_the_activation():
     want = inside @ wide(p["out"]["kernel"][0])
     found = applied(layer, p, small)[0].astype(jnp.float32)
     assert np.linalg.norm(found - want) < 0.003 * np.linalg.norm(want)
+
+
+def test_float64_tokens_are_routed_by_all_their_bits():
+    with enable_x64():
+        _, places, _ = jax.jit(_route, static_argnums=(2, 3))(np.eye(2), np.array([[[1, 1 + 1e-12]]]), 1, 1)
+    assert places.item() == 1

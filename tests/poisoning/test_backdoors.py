@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from double import enable_x64
 
 from jfed import local, models, poisoning, run
 
@@ -92,3 +93,11 @@ def test_metrics_that_take_real_still_get_it():
 def test_mistakes_are_named(make, words):
     with pytest.raises(ValueError, match=words):
         make()
+
+
+def test_neurotoxin_ranks_a_float64_gradient_by_all_its_bits():
+    with enable_x64():
+        gradient = {"w": 1 + 1e-12 * jnp.array([3.0, 0.0, 2.0]), "b": jnp.float32([-0.5])}
+        attacker = poisoning.Attacker(0, 0, 1, (), None, (), lambda: gradient)
+        kept = jax.jit(lambda: poisoning.neurotoxin(0.5).begin(attacker))()
+    assert (kept["w"].tolist(), kept["b"].tolist()) == ([False, True, False], [True])

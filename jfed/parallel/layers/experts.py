@@ -24,7 +24,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jfed import _validate
+from jfed import _validate, tree
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import copied, exchanged, size, summed
 from jfed.parallel.layers.layered import Axes, divides
@@ -52,7 +52,7 @@ def mixture_of_experts(
     """A mixture of experts with top-k routing; an expert is two dense layers without bias, and a GELU between them.
 
     Gates are the router's probabilities: with `top=1` that of the chosen expert, else divided by their sum over the
-    chosen ones, dropped or not. The router computes in float32, and C = ceil(capacity_factor k n / E), at most n.
+    chosen ones, dropped or not. The router ranks in float32 or better; C = ceil(capacity_factor k n / E), at most n.
 
     The balancing loss of an example is `balance * E * sum_e f_e p_e`, where f_e is the share of its choices that fell
     on expert e, before any is dropped, and p_e the mean probability of e; it is averaged over groups. It is `balance`
@@ -151,9 +151,9 @@ def _route(kernel: jax.Array, rows: jax.Array, top: int, room: int) -> tuple[jax
     and E sum_e f_e p_e, [r].
     """
     (r, n, _), num_experts = rows.shape, kernel.shape[1]
-    logits = jnp.einsum("rnh,he->rne", rows.astype(jnp.float32), kernel.astype(jnp.float32))
-    probabilities = jax.nn.softmax(logits)
+    probabilities = jax.nn.softmax(jnp.einsum("rnh,he->rne", tree.wide(rows), tree.wide(kernel)))
     gates, chosen = jax.lax.top_k(probabilities, top)
+    gates, probabilities = gates.astype(jnp.float32), probabilities.astype(jnp.float32)
     if top > 1:
         gates = gates / gates.sum(-1, keepdims=True)
     in_turn = jnp.swapaxes(chosen, 1, 2).reshape(r, top * n)
