@@ -1,5 +1,6 @@
 """Each metric equals scikit-learn's, and `run.score` gives it exactly the predictions of the examples."""
 
+import decimal
 import functools
 
 import jax
@@ -12,6 +13,7 @@ from scipy.special import expit, softmax
 from sklearn import metrics as sk
 
 from jfed import algorithms, data, local, mesh, metrics, models, run
+from jfed.metrics.predictions import Predictions
 from jfed.run import scoring
 
 pytestmark = pytest.mark.filterwarnings("ignore:y_pred contains classes not in y_true")
@@ -114,6 +116,50 @@ def test_what_is_not_defined_is_nan_and_close_or_confident_scores_do_not_tie():
     assert np.isnan(metrics.compute("f1", [0, 1], [[np.nan, 0], [0, 1]]))
     assert metrics.compute("auc", [0, 1, -1], np.float32([20, 21, np.nan])) == 1
     assert metrics.compute("auc", [1, 0, 0], [1e-10, 0, 0]) == 1
+
+
+RANKINGS = ["auc", "auc_weighted", "auc_micro", "auc_ovo", "average_precision"]
+
+
+def exact_ranks(logits):
+    """The rank of each probability among all, in decimals of 3000 digits; the logits are whole and to the base 2."""
+    with decimal.localcontext(prec=3000):
+        weights = np.vectorize(lambda z: decimal.Decimal(2) ** int(z))(logits)
+        probabilities = weights / weights.sum(1, keepdims=True)
+    return np.unique(probabilities, return_inverse=True)[1].reshape(logits.shape)
+
+
+@pytest.mark.parametrize("name", [*RANKINGS, "top5_accuracy"])
+def test_a_ranking_of_classes_is_exact_where_probabilities_round_to_zero_and_one(name):
+    rng = np.random.default_rng(0)
+    y, exponents = np.arange(40) % 7, rng.integers(-4000, 4000, (40, 7))
+    exponents[np.arange(40), y] += 3000
+    ranks = exact_ranks(exponents)
+    expected = pairs(y, ranks) if name == "auc_ovo" else OF_CLASSES[name](y, ranks)
+    assert 0.5 < expected < 1
+    close(metrics.compute(name, y, exponents * np.log(2)), expected)
+
+
+@pytest.mark.parametrize("name", RANKINGS)
+@pytest.mark.parametrize("layout", ["one logit", "two classes", "several labels"])
+def test_a_ranking_does_not_depend_on_the_scale_of_the_logits(name, layout):
+    y, z = np.array([0, 1, 0, 0, 1, 1, 0, 1]), np.array([-4.0, -3, -2, -1, 1, 2, 3, 4])
+    if layout == "two classes":
+        z = np.stack([-z, z], 1)
+    elif layout == "several labels" and name != "auc_ovo":
+        y, z = np.stack([y, y[::-1]], 1), np.stack([z, z], 1)
+    assert len({metrics.compute(name, y, scale * z) for scale in (1e-30, 1, 50, 1e4)}) == 1
+
+
+def test_classes_in_another_order_and_shifted_logits_still_tie():
+    logits = np.array([[0.3, 0.1, 0.7, 0.2, 0.9], [0.3, 0.9, 0.2, 0.7, 0.1], [1, 1, 0, 0, 0], [3, 2, 2, 3, 2]])
+    first, second, third, fourth = Predictions(np.zeros(4), logits).log_odds[:, 0, 0]
+    assert (first, third) == (second, fourth)
+
+
+def test_the_scores_of_a_confident_model_have_its_auc():
+    examples = {"x": np.float32([40, 45, 50, 55, 60, 65]), "y": np.array([0, 0, 1, 0, 1, 1])}
+    assert run.score("auc", lambda w, batch: w * batch["x"], 1.0, examples) == {"auc": 8 / 9}
 
 
 def test_a_function_gets_classes_probabilities_or_outputs_by_its_argument():

@@ -1,4 +1,7 @@
-"""The formulas of the metrics, in numpy. A mean over classes leaves out those for which a formula is not defined."""
+"""The formulas of the metrics, in numpy. A mean over classes leaves out those for which a formula is not defined.
+
+Metrics of a ranking compare log-odds or logits, since the probabilities of large logits round to 0 or 1 and would tie.
+"""
 
 import itertools
 import math
@@ -35,9 +38,9 @@ def _precision_area(positive: np.ndarray, negative: np.ndarray) -> float:
 
 def _one_against_rest(area: Callable, found: Predictions, weights: Any = 1) -> float:
     if found.is_binary:
-        _, of_positive_class = found.scores()
+        _, of_positive_class = found.scores(log_odds=True)
         return area(*of_positive_class)
-    return _mean(np.array([area(*pair) for pair in found.scores()]), weights)
+    return _mean(np.array([area(*pair) for pair in found.scores(log_odds=True)]), weights)
 
 
 def auc(found: Predictions) -> float:
@@ -52,7 +55,7 @@ def auc_weighted(found: Predictions) -> float:
 
 def auc_micro(found: Predictions) -> float:
     """The area under one ROC curve of the probabilities of all classes against one-hot labels."""
-    return _area(*map(np.concatenate, zip(*found.scores(), strict=True)))
+    return _area(*map(np.concatenate, zip(*found.scores(log_odds=True), strict=True)))
 
 
 def auc_ovo(found: Predictions) -> float:
@@ -60,7 +63,7 @@ def auc_ovo(found: Predictions) -> float:
     _check_one_label("auc_ovo", found, "auc")
     if found.is_binary:
         return auc(found)
-    of_class = {k: found.probabilities[found.labels == k] for k in np.flatnonzero(found.counts().true)}
+    of_class = {k: found.log_odds[found.labels == k] for k in np.flatnonzero(found.counts().true)}
     return _mean(
         np.array([_area(of_class[a][:, a], of_class[b][:, a]) for a, b in itertools.permutations(of_class, 2)])
     )
@@ -118,7 +121,7 @@ def mcc(found: Predictions) -> float:
 def top5_accuracy(found: Predictions) -> float:
     """The share of labels that are among the five most probable classes."""
     _check_one_label("top5_accuracy", found, "f1")
-    best = np.argsort(found.probabilities, kind="stable")[..., -5:]
+    best = np.argsort(found.logits, kind="stable")[..., -5:]
     return float(np.any(best == found.labels[..., None], -1)[found.labels >= 0].mean())
 
 

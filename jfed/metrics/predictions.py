@@ -125,23 +125,40 @@ class Predictions:
         counts = self.labels >= 0
         return bool(counts.any() and not np.any(counts & (self.classes < 0)))
 
+    @property
+    def logits(self) -> np.ndarray:
+        """A finite logit for each class or label, [E, P, K or L]."""
+        logits = self.outputs.reshape(len(self.y), -1, self.layout.width).clip(-1e300, 1e300)
+        return np.concatenate([np.zeros_like(logits), logits], -1) if self.layout.width == 1 else logits
+
     @functools.cached_property
     def probabilities(self) -> np.ndarray:
-        """Those of the classes or labels in float64, where confident predictions do not tie: [E, P, K or L]."""
-        logits = self.outputs.reshape(len(self.y), -1, self.layout.width).clip(-1e300, 1e300)
-        if self.layout.width == 1:
-            logits = np.concatenate([np.zeros_like(logits), logits], -1)
+        """Those of the classes or labels in float64, [E, P, K or L]."""
+        logits = self.logits
         with np.errstate(invalid="ignore"):  # padding may have NaN
             if self.layout.several:
                 return np.exp(-np.logaddexp(0, -logits))
             weights = np.exp(logits - logits.max(-1, keepdims=True))
         return weights / weights.sum(-1, keepdims=True)
 
-    def scores(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """For each class or label, its probabilities where it is true and where it is false."""
+    @functools.cached_property
+    def log_odds(self) -> np.ndarray:
+        """log(p / (1 - p)), which is ordered as the probabilities are, but does not round to 0 or 1: [E, P, K or L]."""
+        logits = self.logits
+        if self.layout.several:
+            return logits
+        ordered = np.sort(logits)  # so that the sums do not depend on the order of the classes
+        rest, second, top = ordered[..., :-1], ordered[..., -2:-1], ordered[..., -1:]
+        with np.errstate(invalid="ignore", divide="ignore"):  # in padding, and in the case that is not chosen
+            of_top = top - second - np.log(np.exp(rest - second).sum(-1, keepdims=True))
+            of_rest = logits - top - np.log1p(np.exp(rest - top).sum(-1, keepdims=True) - np.exp(logits - top))
+        return np.where(logits == top, of_top, of_rest)
+
+    def scores(self, *, log_odds: bool = False) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """For each class or label, its probabilities or log-odds where it is true and where it is false."""
         for k in range(self.size):
             labels, positive = (self.labels[..., k], 1) if self.layout.several else (self.labels, k)
-            column = self.probabilities[..., k]
+            column = (self.log_odds if log_odds else self.probabilities)[..., k]
             yield column[labels == positive], column[(labels != positive) & (labels >= 0)]
 
     def counts(self, *, by_example: bool = False) -> Counts:
