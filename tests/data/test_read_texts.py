@@ -182,3 +182,23 @@ def test_a_text_file_past_the_limit_is_refused(tmp_path, monkeypatch):
     (tmp_path / "ann.txt").write_text("to be")
     with pytest.raises(ValueError, match="ann.txt: it has more than 4 bytes"):
         data.read_texts(tmp_path, tokenizer(), length=4)
+
+
+@pytest.mark.parametrize("form", ["rows", "jsonl", "columns", "parquet"])
+@pytest.mark.parametrize(
+    ("asked", "unread"), [("y", "y "), ("y", "\ufeffy"), ("y ", "y"), ("\u00e9", "e\u0301"), ("y", "text\u00a0")]
+)
+def test_the_column_that_is_asked_for_is_read_beside_one_that_looks_like_it(asked, unread, form, tmp_path):
+    rows = [{unread: "a note", "text": "to", asked: y} for y in "uv"]
+    source = {"rows": rows, "columns": pd.DataFrame(rows).to_dict("list")}.get(form, tmp_path / f"rows.{form}")
+    if form == "jsonl":
+        source.write_text("\n".join(map(json.dumps, rows)))
+    elif form == "parquet":
+        pd.DataFrame(rows).to_parquet(source)
+    texts = data.read_texts(source, tokenizer(), length=2, label=asked)
+    assert (texts.classes, shown(texts.examples["x"])) == (["u", "v"], ["to", "to"])
+
+
+def test_two_keys_that_both_only_look_like_the_column_are_refused():
+    with pytest.raises(ValueError, match="'y' names two columns"):
+        data.read_texts([{"text": "to", "y ": "u", " y": "v"}], tokenizer(), length=2, label="y")

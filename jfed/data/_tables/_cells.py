@@ -90,7 +90,8 @@ class Asked(NamedTuple):
     def count(self, row: Iterable[Any]) -> int:
         """How many of the names a row has."""
         cells = {str(cell) for cell in row if not isinstance(cell, list | dict)}
-        return len({*map(folded, self.names)} & {folded(cell) for cell in cells if len(cell) <= _LONGEST_NAME})
+        candidates = (cell for cell in cells if len(cell) <= _LONGEST_NAME or cell in self.names)
+        return len({*map(folded, self.names)} & {*map(folded, candidates)})
 
     def best_row(self, rows: Sequence[Sequence[Any]]) -> int:
         """The place of the first row with the most names; a row of several cells wins over a title."""
@@ -127,14 +128,20 @@ class Asked(NamedTuple):
         return header, top + 1
 
     def places(self, where: Any, header: Sequence[Any]) -> dict[int, str]:
-        """The name of each column that is read, by its place; "" for one without a name."""
+        """The name of each column that is read, by its place; "" for one without a name.
+
+        A column that is written exactly as it is asked for comes before those that differ in spaces or accents.
+        """
         written = [re.sub(r"^Unnamed: \d+$", "", str(trimmed(cell))) for cell in header]  # as pandas calls it
         wanted = {*self.names, *(name for name in self.optional if written.count(name) == 1)}
         spelled = {folded(name): name for name in sorted({*self.names} - {*written}, key=str)}
+        exact = {i: cell for i, cell in enumerate(header) if isinstance(cell, str) and cell in wanted}
         places, taken = {}, set()
         for i, cell in enumerate(written):
-            name = cell if cell in wanted else spelled.get(folded(header[i]), cell)
+            name = exact.get(i, cell if cell in wanted else spelled.get(folded(header[i]), cell))
             if name in self.leave_out or not (self.others or name in wanted):
+                continue
+            if not self.others and i not in exact and name in exact.values():
                 continue
             if name and name in taken:
                 raise ValueError(f"{where}: {name!r} names two columns; give each a name of its own.")
