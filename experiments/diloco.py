@@ -169,7 +169,8 @@ def from_pretrained(config: Config, name: str) -> None:
     devices = mesh.from_text(config.mesh, ("workers", "model")) if config.mesh else None
     if devices is not None:
         count, usual = devices.shape["workers"], SMOKE["workers"] if config.smoke else Config.workers
-        if "workers" not in str(config.mesh) or config.workers not in (count, usual):
+        gives_workers = config.is_on_command_line("workers") or config.workers != usual
+        if "workers" not in str(config.mesh) or (gives_workers and config.workers != count):
             raise ValueError(
                 f"diloco(mesh={config.mesh!r}): it counts the workers; give workers=N in it, no --workers."
             )
@@ -224,7 +225,9 @@ def check(config: Config) -> None:
     own = ("mesh", "texts", "corpus", "length", "rate")
     unused = ("before", "first_rate", "learning_rates", "width", "layers", "heads") if config.model else own
     for name in unused:
-        if getattr(config, name) not in (getattr(Config, name), SMOKE.get(name)):
+        value = getattr(config, name)
+        is_written = value is not None and config.is_on_command_line(name)
+        if is_written or value not in (getattr(Config, name), SMOKE.get(name)):
             raise ValueError(f"diloco({name}): it has no use {'with' if config.model else 'without'} --model; omit it.")
     periods = {*config.periods, *config.compressed}
     for name, whole, parts in (("every", config.every, periods), ("steps", config.steps, {config.every})):

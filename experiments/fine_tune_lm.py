@@ -178,7 +178,8 @@ def save_adapter(own: report.Run, model: models.Part, params: core.Tree) -> None
 def corpus_of(folder: Path, config: Config) -> tuple[data.Source, core.Tree]:
     """The clients of a corpus that stays on disk, and examples of its last client, which does not train."""
     for name in ("texts", "text", "answer", "client", "context", "num_clients"):
-        if getattr(config, name) not in (getattr(Config, name), SMOKE.get(name)):
+        counts_clients = name == "num_clients" and config.is_on_command_line(name)
+        if counts_clients or getattr(config, name) not in (getattr(Config, name), SMOKE.get(name)):
             raise ValueError(f"--corpus {folder}: it has its tokens and clients; omit --{name.replace('_', '-')}.")
     corpus = data.memory_mapped(folder)
     shapes = jax.tree.map(lambda x: x.shape, corpus.row)

@@ -101,6 +101,13 @@ FAULTS = [
         "tests/poisoning/test_wrapper.py -k neurotoxin",
     ),
     Fault(
+        "float64 is ranked in float32: Neurotoxin",
+        "jfed/poisoning/attacks.py",
+        "jnp.result_type(*map(tree.wide_dtype, jax.tree.leaves(sizes)))",
+        "jnp.float32",
+        "tests/poisoning/test_backdoors.py -k float64",
+    ),
+    Fault(
         "malicious, backdoor: padding counts for the share",
         "jfed/poisoning/attacks.py",
         "eligible = batch.real & _is_source",
@@ -162,6 +169,13 @@ FAULTS = [
         "_optimizer.SummedByServer.register(EF21State)",
         "",
         "tests/algorithms/test_drawn_twice.py",
+    ),
+    Fault(
+        "float64 is ranked in float32: top-k",
+        "jfed/compress/_select.py",
+        "if x.dtype == jnp.float64 else",
+        "if False else",
+        "tests/compress/test_prune.py -k float64",
     ),
     Fault(
         "futile: no evaluation falls on the end of an attack",
@@ -1270,6 +1284,13 @@ FAULTS = [
         "tests/test_experiment.py",
     ),
     Fault(
+        "default value: --smoke replaces one that was given",
+        "jfed/experiment/script.py",
+        "smoke.keys() - named",
+        "smoke",
+        "tests/test_experiment.py -k smoke_replaces",
+    ),
+    Fault(
         "a script names an argument that does not exist",
         "experiments/choco.py",
         "gossip.choco_step_size(ring, quality=QUALITY)",
@@ -2229,6 +2250,13 @@ FAULTS = [
         "tests/data/test_frames.py -k without_a_header",
     ),
     Fault(
+        "unread column: one that looks like the label is refused",
+        "jfed/data/_tables/_cells.py",
+        "i not in exact and name in exact.values()",
+        "False",
+        "tests/data/test_read_texts.py -k looks_like",
+    ),
+    Fault(
         "reader: unread columns are checked",
         "jfed/data/_tables/_cells.py",
         " or not (self.others or name in wanted)",
@@ -2374,6 +2402,13 @@ FAULTS = [
         "if not pairs or",
         "if True or",
         "tests/algorithms/test_lora_engine.py -k bias_beside",
+    ),
+    Fault(
+        "default value: the usual rank counts as not given",
+        "jfed/algorithms/fine_tuning/lora.py",
+        "rank not in (None, len",
+        "rank not in (None, _USUAL_RANK, len",
+        "tests/algorithms/test_lora_engine.py -k usual_rank",
     ),
     Fault(
         "secure sum: HetLoRA has 32 bits",
@@ -3501,6 +3536,20 @@ FAULTS = [
         " & (labels >= 0)]",
         "]",
         "tests/test_metrics.py",
+    ),
+    Fault(
+        "log-odds: AUC ranks rounded probabilities",
+        "jfed/metrics/predictions.py",
+        "self.log_odds if log_odds else self.probabilities",
+        "self.probabilities",
+        "tests/test_metrics.py -k scale_of_the_logits",
+    ),
+    Fault(
+        "log-odds: the top class is held against the second alone",
+        "jfed/metrics/predictions.py",
+        " - np.log(np.exp(rest - second).sum(-1, keepdims=True))",
+        "",
+        "tests/test_metrics.py -k metric_of_classes",
     ),
     Fault(
         "settings: all clients are scored with one's model",

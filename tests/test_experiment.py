@@ -390,11 +390,23 @@ class Settings(experiment.Options):
     epochs: int = 5
 
 
-def test_smoke_replaces_only_settings_that_were_not_given(monkeypatch):
-    chosen = []
-    monkeypatch.setattr("sys.argv", ["script", "--smoke", "--rounds", "7"])
+@pytest.mark.parametrize("rounds", [7, Settings.rounds])
+@pytest.mark.parametrize("in_file", [False, True])
+def test_smoke_replaces_only_settings_that_were_not_given(monkeypatch, tmp_path, rounds, in_file):
+    chosen, file = [], tmp_path / "settings.toml"
+    file.write_text(f"rounds = {rounds}")
+    monkeypatch.setattr("sys.argv", ["script", "--smoke", f"--config={file}" if in_file else f"--rounds={rounds}"])
     experiment.cli(chosen.append, Settings, smoke={"rounds": 2, "epochs": 1})
-    assert (chosen[0].rounds, chosen[0].epochs) == (7, 1)
+    assert (chosen[0].rounds, chosen[0].epochs) == (rounds, 1)
+
+
+@pytest.mark.parametrize(("flags", "rounds"), [([], 50), (["--rounds", "100"], 100)])
+def test_a_former_default_does_not_replace_a_given_value_that_is_the_default(monkeypatch, tmp_path, flags, rounds):
+    chosen = []
+    report.open_run(tmp_path, {"rounds": 50})
+    monkeypatch.setattr("sys.argv", ["script", "--resume", "--out", str(tmp_path), *flags])
+    experiment.cli(chosen.append, Settings, smoke={}, former_defaults={"rounds": 50})
+    assert chosen[0].rounds == rounds
 
 
 def test_a_tracker_may_be_added_on_resume_and_gets_every_seed_and_cell(tmp_path):

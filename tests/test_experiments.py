@@ -173,3 +173,16 @@ def test_a_script_in_a_process_of_its_own_ends_in_one_line(tmp_path):
     result = run_script("distributed_mean", "--out", str(tmp_path / "file" / "run"))
     assert result.returncode != 0 and "cannot be written" in result.stderr
     assert result.stderr.startswith("error: ") and len(result.stderr.strip().splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        ("diloco --length 32", "no use without --model"),
+        ("diloco --model gpt2 --width 32", "no use with --model"),
+        ("diloco --model gpt2 --mesh workers=2,model=4 --workers 4", "it counts the workers"),
+        ("fine_tune_lm --corpus tokens --mesh clients=2,model=4 --num-clients 20", "omit --num-clients"),
+    ],
+)
+def test_an_option_without_a_use_is_refused_also_with_its_default_value(command, words):
+    assert words in fails_here(*command.split())

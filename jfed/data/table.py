@@ -18,6 +18,7 @@ MISSING = ("", *_names.MARKS, *_names.DASHES)
 """Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too, and as
 a class or a client."""
 
+_NOT_GIVEN = (*MISSING,)  # the default of `missing`: equal words, but another object than a caller can give
 _BLOCK = 4096  # rows
 _WORDS = 1000  # different words in a column; more are names or texts
 _DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d){0,3}")  # 20240501, also with a time
@@ -56,7 +57,7 @@ def read_table(
     parties: Mapping[str, Sequence[str]] | None = None,
     leave_out: Sequence[str] = (),
     words: Sequence[str] = (),
-    missing: Sequence[str] = MISSING,
+    missing: Sequence[str] = _NOT_GIVEN,
     encoding: str | None = None,
     separator: str | None = None,
     decimal: str | None = None,
@@ -115,7 +116,8 @@ def read_table(
         like = Rules(*(saved[name] for name in Rules._fields))
     rules = like.rules if isinstance(like, Table) else like
     if rules is not None:
-        if label not in (None, rules.label) or parties or leave_out or words or missing is not MISSING:
+        has_other_gaps = missing is not _NOT_GIVEN and listed(missing) != listed(rules.missing)
+        if label not in (None, rules.label) or parties or leave_out or words or has_other_gaps:
             raise ValueError("read_table(like): the first table decides on columns, words and gaps; leave these out.")
         label, client, parties = rules.label, client or rules.client, rules.parties
         missing = rules.missing

@@ -47,12 +47,18 @@ def parsed(options: type[_Options], arguments: Sequence[str], program: str | Non
     return tyro.cli(options, args=list(arguments), prog=program, **plain | more)
 
 
-def of_script(options: type[_Options], arguments: Sequence[str], description: str | None) -> _Options:
-    """Reads the command line of an experiment, which comes before the options in the file that `--config` names."""
+def names_in(arguments: Sequence[str]) -> set[str]:
+    """The options that a command line gives, whatever their values; `--no-name` gives `name`."""
+    names = {flag.name for flag in flags(arguments)}
+    return names | {name.removeprefix("no_") for name in names}
+
+
+def with_config(options: type, arguments: Sequence[str]) -> list[str]:
+    """The command line of an experiment, with the other options of the file that `--config` names."""
     given = flags(arguments)
     files = [flag for flag in given if flag.name == "config" and "config" not in get_type_hints(options)]
     if not files:
-        return parsed(options, arguments, None, description=description)
+        return list(arguments)
     try:
         if len(files) > 1 or len(files[0].values) != 1:
             raise ValueError("--config: give one file.")
@@ -65,7 +71,7 @@ def of_script(options: type[_Options], arguments: Sequence[str], description: st
     given = [flag for flag in given if flag not in files]
     named = {flag.name.removeprefix("no_") for flag in given}
     kept = [flag for flag in from_file if flag.name.removeprefix("no_") not in named]
-    return parsed(options, words([*given, *kept]), None, description=description)
+    return words([*given, *kept])
 
 
 def _of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[Flag]:

@@ -35,6 +35,7 @@ from jfed.report._folder import _plain, of_seeds
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
 _GIVEN: ContextVar[Any] = ContextVar("options", default=None)  # of the experiment that `cli` runs
 _DOUBTS: ContextVar[Sequence[messages.Doubt]] = ContextVar("doubts", default=())  # that it has raised so far
+_WRITTEN: ContextVar[Set[str]] = ContextVar("written", default=frozenset())  # the options on its command line
 _FLAGS: ContextVar[Set[str]] = ContextVar("flags", default=frozenset())  # those of the following that it was given
 _COMMON_FLAGS = {"--join-cluster": "join_cluster", "--strict": "strict", "--accept-changes": "accept_changes"}
 _PLOTS = (".png", ".pdf", ".svg")
@@ -72,6 +73,10 @@ class Options:
     def named(self, *names: str) -> dict[str, Any]:
         """Some options by their names, to pass them on: `compare(..., **options.named("rounds", "cohort"))`."""
         return {name: getattr(self, name) for name in names}
+
+    def is_on_command_line(self, name: str) -> bool:
+        """Whether the command line that `cli` runs gives an option, even with its default value."""
+        return name in _WRITTEN.get()
 
 
 def cli(
@@ -111,10 +116,13 @@ def cli(
     common = {flag for flag, field in _COMMON_FLAGS.items() if field not in options.__dataclass_fields__}
     flags = common.intersection(sys.argv[1:])
     arguments = [word for word in sys.argv[1:] if word not in flags]
-    chosen = _parser.of_script(options, arguments, sys.modules[options.__module__].__doc__)
+    with_config = _parser.with_config(options, arguments)
+    chosen = _parser.parsed(options, with_config, None, description=sys.modules[options.__module__].__doc__)
+    named = _parser.names_in(with_config)
     if chosen.smoke:
-        untouched = {name: value for name, value in smoke.items() if getattr(chosen, name) == getattr(options, name)}
-        chosen = dataclasses.replace(chosen, **untouched)
+        untouched = [name for name in smoke.keys() - named if getattr(chosen, name) == getattr(options, name)]
+        chosen = dataclasses.replace(chosen, **{name: smoke[name] for name in untouched})
+    former = {name: x for name, x in (former_defaults or {}).items() if name not in named}
 
     @_joining.joined("--join-cluster" in flags, None if join else "the script does not ask for it")
     def script() -> None:
@@ -126,16 +134,18 @@ def cli(
         if track := _tracked(chosen).get("track"):
             _trackers.package(track)  # before data are loaded
         _FOLDERS.clear()
-        given = _stored_options.with_former_defaults(chosen, former_defaults or {}, smoke)
+        given = _stored_options.with_former_defaults(chosen, former, smoke)
         before = _GIVEN.set(given)
         try:
             with contextlib.suppress(_over_cells_folders.Finished), messages.collected(_keep) as doubts:
                 _DOUBTS.set(doubts)
                 _FLAGS.set(flags)
+                _WRITTEN.set(_parser.names_in(arguments))
                 main(given)
         finally:
             _DOUBTS.set(())
             _FLAGS.set(frozenset())
+            _WRITTEN.set(frozenset())
             _GIVEN.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
             sys.stdout.flush()

@@ -1,5 +1,7 @@
 """The rules of LoRA on the matrices of `models.lora`, and in a secure sum."""
 
+import functools
+
 import jax
 import numpy as np
 import optax
@@ -51,6 +53,19 @@ def test_a_part_takes_no_other_rank_and_two_matrices_named_a_and_b_are_no_part()
     with pytest.raises(ValueError, match="leave out rank"):
         method.init(problem.factors_of(PARAMS))
     assert jax.eval_shape(method.init, {"a": PARAMS["w"], "b": PARAMS["w"].T}).params.a["a"].shape == (4, 3)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"), [("fedit", {}), ("ffa_lora", {}), ("fedex_lora", {}), ("flora", {}), ("flora", {"ranks": 1})]
+)
+def test_the_usual_rank_is_refused_like_any_other_that_a_part_has_not(name, options):
+    make = functools.partial(
+        getattr(algorithms, name), local.sgd(problem.loss, optax.sgd(0.1), batch_size=2), **options
+    )
+    params = jax.eval_shape(PART.init, KEY)
+    assert jax.eval_shape(make(rank=2).init, params) == jax.eval_shape(make().init, params)
+    with pytest.raises(ValueError, match="leave out rank"):
+        make(rank=8).init(params)
 
 
 def test_a_checkpoint_of_lora_on_lora_names_the_argument_that_opens_it(tmp_path):

@@ -104,7 +104,7 @@ def test_clients_train_on_what_earlier_rounds_added():
         (lambda: algorithms.hetlora(WORK, ranks=[1, 2], num_clients=3), "each of 3"),
         (lambda: algorithms.hetlora(WORK, ranks=2, strength=0.1), "keep=0.99"),
         (lambda: one_round(algorithms.fedkseed, work=IN_HALF, first=PARAMS), "computes in 16 bits"),
-        (lambda: algorithms.flora(WORK, ranks=2, rank=2), "leave out rank"),
+        (lambda: algorithms.flora(WORK, ranks=2, rank=3).init(FIRST), "leave out rank"),
         (lambda: algorithms.fedkseed(local.sgd(problem.loss, optax.adam(0.1), batch_size=2)).init(PARAMS), "optax.sgd"),
     ],
 )

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from jfed import _machine, data, report
+from jfed.data.table import MISSING
 
 RNG = np.random.default_rng(0)
 ROWS = [
@@ -339,3 +340,15 @@ def test_days_without_a_year_and_repeated_amounts_are_categories(form, repeats):
     with pytest.warns(UserWarning, match="are read as words"):
         found = data.read_table([{"x": form.format(i), "y": 0} for i in range(10, 30)] * repeats, label="y")
     np.testing.assert_array_equal(found.examples["x"], np.tile(np.eye(20), (repeats, 1)))
+
+
+def test_the_usual_missing_words_are_refused_beside_rules_that_have_others(tmp_path):
+    first = table(tmp_path, CLEAN, missing=["unknown"])
+    same(table(tmp_path, CLEAN, like=first, missing=["unknown"]), first)
+    with pytest.raises(ValueError, match="the first table decides"):
+        table(tmp_path, CLEAN, like=first, missing=MISSING)
+
+
+def test_a_column_with_a_very_long_name_can_be_left_out(tmp_path):
+    name = "question " * 2000 + "1"
+    assert table(tmp_path, CLEAN.replace("sugar", name), leave_out=[name]).names == {"x": ["age"]}

@@ -2,6 +2,7 @@
 
 import functools
 import json
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +12,7 @@ import pytest
 import tiny
 from safetensors.numpy import load_file, save_file
 
-from jfed import models, run, tree
+from jfed import messages, models, run, tree
 from jfed.models import _vocabulary
 from jfed.models.published import forward, generation
 
@@ -309,3 +310,13 @@ def test_perplexity_is_the_exponential_of_the_loss_over_all_tokens():
     y = np.where(np.arange(8) < [[8], [3]], 9, -100)
     found = run.evaluate(models.metrics(model), params, {"x": x, "y": y}, batch_size=2)["loss"]
     np.testing.assert_allclose(found, -np.asarray(jax.nn.log_softmax(kept["logits"]))[..., 9][y > 0].mean(), rtol=1e-5)
+
+
+def test_a_head_that_is_asked_for_and_not_made_is_reported():
+    with pytest.warns(messages.Notice, match="makes no new head"):
+        models.pretrained(tiny.FOLDER / "gpt2", head="classes")
+
+
+def test_a_temperature_without_a_key_is_reported_also_if_it_is_one():
+    with pytest.raises(messages.Notice, match="temperature=1.0 has no effect"), warnings.catch_warnings(action="error"):
+        models.generate(*tiny.load("gpt2"), [[7]], temperature=1.0)

@@ -44,6 +44,8 @@ from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums, inside_clipping
 from jfed.models import parts
 
+_USUAL_RANK = 8
+
 
 class Adapted(NamedTuple):
     """A model and its LoRA matrices; leaves without them have None."""
@@ -57,7 +59,7 @@ class Adapted(NamedTuple):
 def fedit(
     work: ClientWork,
     *,
-    rank: int = 8,
+    rank: int | None = None,
     adapts: Callable[[str], bool] | None = None,
     whole_model: bool | None = None,
     **options: Any,
@@ -66,7 +68,7 @@ def fedit(
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.
-      rank: r, for a whole model.
+      rank: r, by default 8 for a whole model. A model of `models.lora` has its own, and another one is refused.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       whole_model: True makes new LoRA matrices in any case; False declares matrices "a" and "b" as those of LoRA.
@@ -82,7 +84,7 @@ def fedit(
 def ffa_lora(
     work: ClientWork,
     *,
-    rank: int = 8,
+    rank: int | None = None,
     adapts: Callable[[str], bool] | None = None,
     whole_model: bool | None = None,
     **options: Any,
@@ -91,7 +93,7 @@ def ffa_lora(
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.
-      rank: r, for a whole model.
+      rank: r, by default 8 for a whole model. A model of `models.lora` has its own, and another one is refused.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       whole_model: True makes new LoRA matrices in any case; False declares matrices "a" and "b" as those of LoRA.
@@ -107,7 +109,7 @@ def ffa_lora(
 def fedex_lora(
     work: ClientWork,
     *,
-    rank: int = 8,
+    rank: int | None = None,
     adapts: Callable[[str], bool] | None = None,
     count_missed: bool = False,
     ranks: Ranks | None = None,
@@ -118,7 +120,7 @@ def fedex_lora(
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.
-      rank: r, for a whole model.
+      rank: r, by default 8 for a whole model. A model of `models.lora` has its own, and another one is refused.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       count_missed: whether `"traffic"` includes the changes that a client missed while absent; needs `num_clients`.
@@ -136,7 +138,7 @@ def fedex_lora(
 def flora(
     work: ClientWork,
     *,
-    rank: int = 8,
+    rank: int | None = None,
     adapts: Callable[[str], bool] | None = None,
     count_missed: bool = False,
     ranks: Ranks | None = None,
@@ -147,7 +149,7 @@ def flora(
 
     Args:
       work: `local.sgd(...)` or `local.full_batch(...)`, for a whole model or one of `models.lora`.
-      rank: r, for a whole model.
+      rank: r, by default 8 for a whole model. A model of `models.lora` has its own, and another one is refused.
       adapts: `(path) -> bool` selects the matrices of a whole model, by paths such as `"dense_0/kernel"`; by default
         all. An array of more axes is adapted as the matrix with the fewest rows and columns.
       count_missed: whether `"traffic"` includes the changes that a client missed while absent; needs `num_clients`.
@@ -165,7 +167,7 @@ def _lora(
     where: str,
     work: ClientWork,
     rule: Rule,
-    rank: int,
+    rank: int | None,
     adapts: Callable[[str], bool] | None,
     whole_model: bool | None,
     options: dict[str, Any],
@@ -173,15 +175,21 @@ def _lora(
     count_missed: bool = False,
 ) -> Algorithm:
     """The method of a rule, for the LoRA matrices that the parameters have, or else for new ones."""
-    _validate.at_least_one(where, "rank", rank, "8 is usual")
+    if rank is not None:
+        _validate.at_least_one(where, "rank", rank, f"{_USUAL_RANK} is usual")
     if whole_model and ranks is not None:
         raise ValueError(f"{where}(whole_model=True): ranks are for a model of models.lora; give rank instead.")
     chosen_twice = f"{where}: models.lora has chosen rank and matrices; leave out rank and adapts"
     of_part = by_rule(where, work, ranks, rule, options, count_missed=count_missed)
+
+    def init_part(params: Tree, other_fix: str = "") -> FederatedState:
+        has_other_rank = any(rank not in (None, len(pair["b"])) for pair in _own_pairs(params, None).values())
+        if adapts is not None or has_other_rank:
+            raise ValueError(f"{chosen_twice}{other_fix}.")
+        return of_part.init(params)
+
     if ranks is not None:
-        if (rank, adapts) != (8, None):
-            raise ValueError(f"{chosen_twice}.")
-        return of_part
+        return of_part._replace(init=init_part)
     layout = Layout(_map_adapted, functools.partial(_stored, rule))
     of_whole = by_rule(
         where, _of_pairs(where, work, rule), None, rule, options, count_missed=count_missed, layout=layout
@@ -190,10 +198,8 @@ def _lora(
     def init_fn(params: Tree) -> FederatedState:
         pairs = {} if whole_model else _own_pairs(params, adapts)
         if not pairs or (whole_model is None and not _are_lora(where, pairs)):
-            return of_whole.init(_adapted(where, jax.tree.map(jnp.asarray, params), rule, rank, adapts))
-        if adapts is not None or any(rank not in (8, len(pair["b"])) for pair in pairs.values()):
-            raise ValueError(f"{chosen_twice}, or give whole_model=True to make new LoRA matrices.")
-        return of_part.init(params)
+            return of_whole.init(_adapted(where, jax.tree.map(jnp.asarray, params), rule, rank or _USUAL_RANK, adapts))
+        return init_part(params, ", or give whole_model=True to make new LoRA matrices")
 
     def is_whole(state: FederatedState) -> bool:
         return isinstance(getattr(state, "params", None), Adapted)

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate
+from jfed import _hub, _validate, messages
 from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.models import layers
@@ -31,7 +31,7 @@ def generate(
     tokens: int = 32,
     end: int | Sequence[int] | None = None,
     key: jax.Array | None = None,
-    temperature: float = 1.0,
+    temperature: float | None = None,
     top_k: int | None = None,
     top_p: float = 1.0,
     repetition_penalty: float = 1.0,
@@ -48,7 +48,7 @@ def generate(
       tokens: the most new tokens of a prompt.
       end: a token that ends a text and is not returned, such as `tokenizer.end`; or several, as in `tokenizer.ends`.
       key: draws the tokens; without one, each is the most likely.
-      temperature: divides the logits before drawing.
+      temperature: divides the logits before drawing; by default 1.
       top_k: draws among so many of the most likely tokens.
       top_p: draws among the fewest tokens that together have this probability (nucleus sampling).
       repetition_penalty: divides the positive logits of tokens that the text has already, and multiplies negative ones.
@@ -61,6 +61,13 @@ def generate(
     if not architecture.causal or architecture.head != "tokens":
         raise ValueError(f"generate({base}): it does not predict the next token; take a model such as Llama.")
     _validate.at_least_one("generate", "tokens", tokens, "32 are a sentence or two")
+    if key is None and temperature == 1.0:
+        messages.warn(
+            messages.Notice,
+            "generate(key=None): it takes the most likely tokens, so temperature=1.0 has no effect",
+            "Give key=jax.random.key(0) to draw them",
+        )
+    temperature = 1.0 if temperature is None else temperature
     _validate.positive("generate", "temperature", temperature, "leave out the key to take the most likely tokens")
     if top_k is not None:
         _validate.at_least_one("generate", "top_k", top_k, "50 is usual")

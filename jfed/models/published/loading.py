@@ -168,7 +168,7 @@ def pretrained(
     recompute: bool | None = None,
     revision: str | None = None,
     bits: int | None = None,
-    head: str = "classes",
+    head: str | None = None,
     mesh: Mesh | None = None,
 ) -> tuple[Any, Tree]:
     """Loads a pretrained transformer or ResNet, and returns `(model, params)`.
@@ -197,8 +197,8 @@ def pretrained(
       revision: a branch, tag or commit on huggingface.co.
       bits: 8 or 4 quantises the matrices of a transformer's blocks while they load, to int8 or to QLoRA's NF4. They are
         then frozen, so train a PEFT module such as `lora`. It needs `pip install "jfed[quantised]"`.
-      head: what the new head of `classes` predicts: "classes" of examples, "token classes", or "answers", whose two
-        outputs for each token are the logits of the start and the end.
+      head: what the new head of `classes` predicts: by default "classes" of examples; "token classes"; or "answers",
+        whose two outputs for each token are the logits of the start and the end.
       mesh: with an axis "model", along which the matrices of a transformer are split while they load, so that no device
         or process holds the whole model. `jax.tree.map(lambda x: x.sharding.spec, params)` says how.
 
@@ -215,7 +215,8 @@ def pretrained(
         raise ValueError(f"pretrained(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
     _quantised.check(bits)
     _sharding.check(mesh)
-    names = _class_names(classes, head)
+    new_head = "classes" if head is None else head
+    names = _class_names(classes, new_head)
     where, folder = f"pretrained({str(name)!r})", _hub.folder("pretrained", name, _hub.SMALL_FILES, revision)
     if not _hub.has_config(folder) and _hub.has_config(folder / _folders.PREVIOUS_MODEL):
         name = folder = folder / _folders.PREVIOUS_MODEL
@@ -225,7 +226,7 @@ def pretrained(
     config = _config(where, folder)
     preprocessor = _images.settings_in(folder)
     if _resnets.is_resnet(config):
-        if bits or head != "classes":
+        if bits or new_head != "classes":
             raise ValueError(f"{where}: bits and head are for transformers, and this is a ResNet; leave them out.")
         if mesh is not None:
             raise ValueError(f"{where}: a mesh is for transformers; load the ResNet, and split it by parallel.put.")
@@ -243,11 +244,14 @@ def pretrained(
         kind = kind._replace(prefix=kind.answers_prefix)
     files = _weights.Files(where, kind, config, stored)
     architecture = architecture._replace(
-        head=head if names else files.head(architecture),
+        head=new_head if names else files.head(architecture),
         key_heads=files.key_heads(architecture),
         pad=_hub.pad_token(config, folder),
         dropout=dropout,
     )
+    if head not in (None, architecture.head):
+        kept = f"{where}: without classes=, head={head!r} makes no new head, and the model keeps its own"
+        messages.warn(messages.Notice, kept, "Give classes= too, or leave out head")
     if architecture.head not in CLASSIFIERS:
         architecture = architecture._replace(sentence=_sentences.steps_of(where, folder, name, revision))
     published, new, unused = files.read(architecture, dtype, bits, len(names), _explicit.automatic(mesh))
