@@ -21,18 +21,23 @@ os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes 
 os.environ["JFED_STRICT"] = "1"
 # Scripts run in a home of their own, where Matplotlib would look for all fonts again.
 os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matplotlib-{os.getuid()}")
+# README's command installs without bytecode, since little is imported. Each process must not compile that again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 import jax
 import pytest
+import shares
 
 jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_traceback_in_locations_limit", 0)  # only profilers read them
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
 BEGAN = time.monotonic()
+TIME_IS_OVER = "--seconds are over"
 collect_ignore = ["accelerators.py"]  # a script that sets its own environment
 
-# Whole commands, several processes and the loops of single papers. They run with --long, or if they are named.
+# Whole commands and runs, several processes, earlier releases and the loops of single papers. They run with --long, or
+# if they are named.
 LONG = """
     cluster/* deploy/* vertical/* test_availability test_experiment test_experiments test_first_day test_kernel_library
     test_processes test_report aggregate/test_defences algorithms/test_*_baselines algorithms/test_papers
@@ -43,6 +48,8 @@ LONG = """
     models/test_model_files models/test_parts models/test_published parallel/test_asynchronous
     parallel/test_parameter_server parallel/test_seldom privacy/test_combinations privacy/test_noise privacy/test_remade
     graphs/test_compare_graphs graphs/test_graph_methods graphs/test_networks
+    test_launch test_released algorithms/test_first_order cpu/test_marked_calls experiment/test_compare
+    experiment/test_over_cells_folders experiment/test_several_tests privacy/test_frozen run/test_client_state
 """.split()
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
@@ -54,20 +61,52 @@ def group_of(item):
     return next((mark.args[0] for mark in item.iter_markers("xdist_group")), "")
 
 
+def unit_of(item):
+    """Returns a name that is common to the tests that lie in one share because they share programs.
+
+    These are the tests of a group; else a file's default tests; else its slow tests of one case, such as `[krum]`. A
+    file's slow cases are divided, since some files have enough of them to fill a share.
+    """
+    file = item.nodeid.partition("::")[0]
+    if group_of(item):
+        return f"{file} group {group_of(item)}"
+    if "slow" not in item.keywords:
+        return file
+    return f"{file} case {item.callspec.id}" if hasattr(item, "callspec") else item.nodeid
+
+
+def share_of(config):
+    """Returns the share that the command asks for."""
+    try:
+        return shares.parse(config.option.share)
+    except ValueError as error:
+        raise pytest.UsageError(error) from None
+
+
 def pytest_configure(config):
-    """Makes tests strict, as `JFED_STRICT` does for the programs that they start."""
+    """Makes tests strict, as `JFED_STRICT` does for the programs that they start, and refuses a wrong share at once."""
     config.addinivalue_line("filterwarnings", "error::jfed.messages.ResultInDoubt")
+    share_of(config)
 
 
 def pytest_addoption(parser):
     parser.addoption("--long", action="store_true", help="run the files that take long too, as CI does")
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
     parser.addoption("--seconds", type=float, help="skip the tests that have not begun after this time")
+    parser.addoption("--share", default="1/1", metavar="K/N", help="run share K of N of the selected tests")
+    parser.addoption("--shuffle", metavar="SEED", help="shuffle the files, so that --seconds skips other ones")
 
 
 def pytest_runtest_setup(item):
     if item.config.option.seconds and time.monotonic() - BEGAN > item.config.option.seconds:
-        pytest.skip("--seconds are over")
+        pytest.skip(TIME_IS_OVER)
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    """Says how many tests the time limit has cost, apart from those that skip for another reason."""
+    if config.option.seconds:
+        late = [report for report in terminalreporter.stats.get("skipped", []) if TIME_IS_OVER in str(report.longrepr)]
+        terminalreporter.write_line(f"{len(late)} tests skipped for lack of time")
 
 
 def runs_slow_cases(config):
@@ -84,11 +123,18 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Leaves out slow cases unless they are asked for, and puts tests that share programs side by side."""
-    if not runs_slow_cases(config):
-        config.hook.pytest_deselected(items=[item for item in items if "slow" in item.keywords])
-        items[:] = [item for item in items if "slow" not in item.keywords]
-    places = {path: i for i, path in reversed(list(enumerate(item.path for item in items)))}
+    """Leaves out other shares and unwanted slow cases, and puts tests that share programs side by side."""
+    share, with_slow_cases = share_of(config), runs_slow_cases(config)
+
+    def is_wanted(item):
+        return (with_slow_cases or "slow" not in item.keywords) and share.holds(unit_of(item))
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
+    items[:] = filter(is_wanted, items)
+    paths = list(dict.fromkeys(item.path for item in items))
+    if config.option.shuffle:
+        paths.sort(key=lambda path: shares.checksum(f"{config.option.shuffle} {path.name}"))
+    places = {path: place for place, path in enumerate(paths)}
     items.sort(key=lambda item: (places[item.path], group_of(item)))
 
 

@@ -1,20 +1,26 @@
 """Plants faults in jfed, one at a time in a copy, and shows which of them the tests find.
 
-    python tests/faults.py               # all, two at a time: about ten minutes
+    python tests/faults.py               # all, one on each core
     python tests/faults.py gossip mesh   # those whose name or file contains one of the words
+    python tests/faults.py --share 7/20  # a twentieth, as in a run of CI
 
 Run it before and after you make tests shorter: no fault that they found may be missed afterwards.
 """
 
+import argparse
+import collections
 import importlib.util
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
+
+import shares
 
 ROOT = Path(__file__).parents[1]
 
@@ -2957,6 +2963,27 @@ FAULTS = [
         "tests/test_docstrings.py",
     ),
     Fault(
+        "shares: shares overlap",
+        "tests/shares.py",
+        "== self.number - 1",
+        "<= self.number - 1",
+        "tests/test_shares.py -k exactly_one",
+    ),
+    Fault(
+        "shares: a group of tests is torn apart",
+        "tests/conftest.py",
+        "    if group_of(item):",
+        "    if False:",
+        "tests/test_shares.py -k stay_together",
+    ),
+    Fault(
+        "shares: a file's slow cases all lie in one share",
+        "tests/conftest.py",
+        '    if "slow" not in item.keywords:',
+        "    if True:",
+        "tests/test_shares.py -k stay_together",
+    ),
+    Fault(
         "manual: the reference lists aliases",
         "docs/api.py",
         "return not is_alias and not any(",
@@ -4221,7 +4248,9 @@ FAULTS = [
 
 def planted(fault: Fault, folder: Path) -> None:
     """Copies the project to a folder, with the fault in it."""
-    for name in ("jfed", "tests", "experiments", "benchmarks", "docs", "notebooks"):
+    # With its bytecode, which stays valid since a copy keeps the times of files. That of tests would hold their paths.
+    shutil.copytree(ROOT / "jfed", folder / "jfed")
+    for name in ("tests", "experiments", "benchmarks", "docs", "notebooks"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("README.md", "pyproject.toml"):
         shutil.copy(ROOT / name, folder)
@@ -4230,34 +4259,68 @@ def planted(fault: Fault, folder: Path) -> None:
     (folder / fault.file).write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
 
 
-def is_found(fault: Fault) -> bool:
-    """Whether one of the fault's tests fails."""
-    with tempfile.TemporaryDirectory() as name:
+def is_found(fault: Fault, deadline: float | None = None) -> bool:
+    """Whether one of the fault's tests fails or crashes. Raises `subprocess.TimeoutExpired` at the deadline."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         planted(fault, Path(name))
-        command = [sys.executable, "-m", "pytest", "-x", "-q", *fault.tests.split()]
+        # Nobody reads why a test failed, so pytest need not rewrite assertions or parse files for a traceback.
+        command = [sys.executable, "-m", "pytest", "-x", "-q", "--assert=plain", "--tb=line", *fault.tests.split()]
         env = os.environ | {"PYTHONPATH": name}
         for cases in ("not slow", "slow"):
-            ran = subprocess.run([*command, "-m", cases], cwd=name, env=env, capture_output=True, text=True)
+            left = None if deadline is None else deadline - time.monotonic()
+            ran = subprocess.run(
+                [*command, "-m", cases], cwd=name, env=env, capture_output=True, text=True, timeout=left
+            )
+            if ran.returncode == 1 or ran.returncode < 0:
+                return True
             if ran.returncode not in (0, 5):  # 5: there is no such case
-                break
-    if ran.returncode not in (0, 1, 5):
-        raise RuntimeError(f"{fault.name}: pytest did not run its tests:\n{ran.stdout[-2000:]}{ran.stderr[-2000:]}")
-    return ran.returncode == 1
+                output = ran.stdout[-2000:] + ran.stderr[-2000:]
+                raise RuntimeError(f"{fault.name}: pytest did not run its tests:\n{output}")
+    return False
 
 
-def main(words: list[str]) -> int:
+def outcome(fault: Fault, deadline: float | None) -> str:
+    """Returns "found" or "MISSED", or "skipped" if the deadline comes first."""
+    if deadline is not None and time.monotonic() >= deadline:
+        return "skipped"
+    try:
+        return "found" if is_found(fault, deadline) else "MISSED"
+    except subprocess.TimeoutExpired:
+        return "skipped"
+
+
+def chosen(words: list[str], share: shares.Share) -> list[Fault]:
+    """The faults of a share whose name or file contains one of the words, if there are words."""
+    named = [fault for fault in FAULTS if not words or any(word in f"{fault.name} {fault.file}" for word in words)]
+    return [fault for fault in named if share.holds(fault.name)]
+
+
+def main(arguments: list[str]) -> int:
     """Prints a line for each fault; returns the number of those that no test finds."""
-    chosen = [f for f in FAULTS if not words or any(word in f"{f.name} {f.file}" for word in words)]
-    if not importlib.util.find_spec("torch"):
-        chosen = [fault for fault in chosen if not fault.tests.startswith("tests/pytorch")]
-        print("PyTorch is not installed, so the faults of its models are left out")
-    missed = 0
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("words", nargs="*", help="only the faults whose name or file contains one of these")
+    parser.add_argument("--share", default="1/1", metavar="K/N", help="only share K of N")
+    parser.add_argument("--seconds", type=float, help="skip the faults that are not decided after this time")
+    parser.add_argument("--shuffle", metavar="SEED", help="shuffle the faults, so that --seconds skips other ones")
+    options = parser.parse_args(arguments)
+    try:
+        faults = chosen(options.words, shares.parse(options.share))
+    except ValueError as error:
+        parser.error(str(error))
+    if options.shuffle:
+        faults.sort(key=lambda fault: shares.checksum(f"{options.shuffle} {fault.name}"))
+    of_pytorch = [fault for fault in faults if fault.tests.startswith("tests/pytorch")]
+    if of_pytorch and not importlib.util.find_spec("torch"):
+        faults = [fault for fault in faults if fault not in of_pytorch]
+        print(f"PyTorch is not installed, so {len(of_pytorch)} faults of its models are left out")
+    deadline = None if options.seconds is None else time.monotonic() + options.seconds
+    counts: collections.Counter[str] = collections.Counter()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for fault, found in zip(chosen, pool.map(is_found, chosen), strict=True):
-            print(f"{'found ' if found else 'MISSED'}  {fault.file}: {fault.name}", flush=True)
-            missed += not found
-    print(f"{len(chosen) - missed} of {len(chosen)} faults found")
-    return missed
+        for fault, result in zip(faults, pool.map(lambda fault: outcome(fault, deadline), faults), strict=True):
+            print(f"{result:7} {fault.file}: {fault.name}", flush=True)
+            counts[result] += 1
+    print(f"{counts['found']} of {len(faults)} faults found, {counts['skipped']} skipped for lack of time")
+    return counts["MISSED"]
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""The faults that are planted to try the tests stay those of today's code."""
+"""The faults that are planted to try the tests stay those of today's code, and their runner tells the truth."""
 
 import faults
 import pytest
+import shares
 
 
-@pytest.mark.slow
 def test_each_fault_changes_one_line_and_names_tests():
     def is_stale(fault):
         text = (faults.ROOT / fault.file).read_text(encoding="utf-8")
@@ -14,3 +14,47 @@ def test_each_fault_changes_one_line_and_names_tests():
         return text.count(fault.right) != 1 or fault.wrong == fault.right or not has_tests
 
     assert not [fault.name for fault in faults.FAULTS if is_stale(fault)]
+
+
+def test_the_shares_hold_each_fault_once_and_keep_it_when_another_is_added(monkeypatch):
+    def divided():
+        return [faults.chosen([], shares.Share(number, 20)) for number in range(1, 21)]
+
+    before = divided()
+    assert all(before) and sorted(sum(before, [])) == sorted(faults.FAULTS)
+    new = faults.Fault("a new fault", "", "", "", "")
+    monkeypatch.setattr(faults, "FAULTS", [new, *faults.FAULTS])
+    assert [[fault for fault in share if fault != new] for share in divided()] == before
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """Makes a function of one line the whole project, and returns a function that lists faults of that line."""
+    for name in ("jfed", "tests", "experiments", "benchmarks", "docs", "notebooks"):
+        (tmp_path / name).mkdir()
+    for name in ("README.md", "pyproject.toml", "jfed/__init__.py"):
+        (tmp_path / name).touch()
+    (tmp_path / "jfed/twice.py").write_text("import os, time\ndef twice(x): return 2 * x\n")
+    (tmp_path / "tests/test_it.py").write_text("from jfed.twice import twice\ndef test_it(): assert twice(2) == 4\n")
+    monkeypatch.setattr(faults, "ROOT", tmp_path)
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+
+    def plant(*wrong):
+        listed = [faults.Fault(line, "jfed/twice.py", "2 * x", line, "tests/test_it.py") for line in wrong]
+        monkeypatch.setattr(faults, "FAULTS", listed)
+
+    return plant
+
+
+def test_a_fault_is_found_if_a_test_fails_or_crashes_and_else_missed(project, capsys):
+    project("3 * x", "os.kill(os.getpid(), 9)", "2 + x")
+    assert faults.main([]) == 1
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[:-1]] == ["found", "found", "MISSED"]
+
+
+@pytest.mark.parametrize("seconds", ["0", "1"])
+def test_a_fault_that_is_not_decided_in_time_is_counted_as_skipped(project, capsys, seconds):
+    project("time.sleep(60)")
+    assert faults.main(["--seconds", seconds]) == 0
+    assert capsys.readouterr().out.endswith("0 of 1 faults found, 1 skipped for lack of time\n")

@@ -15,7 +15,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0  # types are checked in the files that are newer than a released commit
+          fetch-depth: 0  # the history chooses the share, and the files whose types are checked
       - uses: actions/setup-python@v6
         with:
           python-version: |
@@ -23,6 +23,8 @@ jobs:
             3.12
             3.13
       - run: .ci/run
+        env:
+          CI_BASE: ${{ github.event.pull_request.base.sha }}  # empty for a push
 
   manual:
     runs-on: ubuntu-latest
