@@ -39,7 +39,7 @@ collect_ignore = ["accelerators.py"]  # a script that sets its own environment
 # Whole commands and runs, several processes, earlier releases and the loops of single papers. They run with --long, or
 # if they are named.
 LONG = """
-    cluster/* deploy/* vertical/* test_availability test_experiment test_experiments test_first_day test_kernel_library
+    cluster/* deploy/* vertical/* test_availability test_experiment test_experiments test_first_day
     test_processes test_report aggregate/test_defences algorithms/test_*_baselines algorithms/test_papers
     algorithms/test_ranks algorithms/test_sub_models experiment/test_beginning experiment/test_changes
     experiment/test_command experiment/test_compare_* experiment/test_described experiment/test_jobs
@@ -48,8 +48,9 @@ LONG = """
     models/test_model_files models/test_parts models/test_published parallel/test_asynchronous
     parallel/test_parameter_server parallel/test_seldom privacy/test_combinations privacy/test_noise privacy/test_remade
     graphs/test_compare_graphs graphs/test_graph_methods graphs/test_networks
-    test_launch test_released algorithms/test_first_order cpu/test_marked_calls experiment/test_compare
-    experiment/test_over_cells_folders experiment/test_several_tests privacy/test_frozen run/test_client_state
+    test_launch test_released algorithms/test_first_order cpu/test_kernel_library cpu/test_marked_calls
+    experiment/test_compare experiment/test_over_cells_folders experiment/test_several_tests privacy/test_frozen
+    run/test_client_state
 """.split()
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.

@@ -251,7 +251,8 @@ def test_the_kernels_run_clean_under_the_sanitizers():
     if not os.path.isabs(runtime):
         pytest.skip("needs the sanitizers of gcc")
     compiler = " ".join([*library.compiler(), "-fsanitize=address,undefined", "-fno-sanitize-recover=all"])
-    rerun([os.path.dirname(__file__)], CC=compiler, LD_PRELOAD=runtime, ASAN_OPTIONS="detect_leaks=0")
+    files = [__file__.replace("test_kernels", name) for name in ("test_kernels", "test_marked_calls", "test_recurrent")]
+    rerun(files, CC=compiler, LD_PRELOAD=runtime, ASAN_OPTIONS="detect_leaks=0")
 
 
 @slow

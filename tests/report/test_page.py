@@ -134,7 +134,7 @@ def test_a_run_whose_loss_is_lost_has_no_accuracy_and_is_not_the_best(tmp_path):
 
 
 def test_the_folders_of_released_versions_open(tmp_path):
-    for archive in (Path(__file__).parent / "released").glob("runs_*.zip"):
+    for archive in (Path(__file__).parents[1] / "released").glob("runs_*.zip"):
         with zipfile.ZipFile(archive) as files:
             files.extractall(tmp_path / archive.stem)
     runs = [path.parent for path in tmp_path.glob("*/*/config.json")]
