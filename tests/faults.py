@@ -4249,7 +4249,7 @@ FAULTS = [
 def planted(fault: Fault, folder: Path) -> None:
     """Copies the project to a folder, with the fault in it."""
     # With its bytecode, which stays valid since a copy keeps the times of files. That of tests would hold their paths.
-    shutil.copytree(ROOT / "jfed", folder / "jfed")
+    shutil.copytree(ROOT / "jfed", folder / "jfed", ignore=shutil.ignore_patterns("*.pyc.*"))  # still being written
     for name in ("tests", "experiments", "benchmarks", "docs", "notebooks"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("README.md", "pyproject.toml"):

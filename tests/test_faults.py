@@ -16,6 +16,20 @@ def test_each_fault_changes_one_line_and_names_tests():
     assert not [fault.name for fault in faults.FAULTS if is_stale(fault)]
 
 
+def test_the_word_that_selects_the_tests_of_a_fault_still_occurs_in_them_or_in_a_table_of_cases():
+    helpers = [path for path in (faults.ROOT / "tests").glob("*.py") if not path.name.startswith(("test_", "faults"))]
+    tables = "".join(path.read_text(encoding="utf-8") for path in helpers)
+
+    def is_stale(fault):
+        files, _, selection = fault.tests.replace("::", " -k ").partition(" -k ")
+        if not selection:
+            return False
+        texts = [(faults.ROOT / file).read_text(encoding="utf-8") for file in files.split()]
+        return not any(selection.partition("[")[0] in text for text in (*texts, tables))
+
+    assert not [fault.name for fault in faults.FAULTS if is_stale(fault)]
+
+
 def test_the_shares_hold_each_fault_once_and_keep_it_when_another_is_added(monkeypatch):
     def divided():
         return [faults.chosen([], shares.Share(number, 20)) for number in range(1, 21)]
