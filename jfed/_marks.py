@@ -46,6 +46,9 @@ class Marks(Interface):
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example
     for_single_examples: bool = False  # a gradient holds such a change
     handles_noise: bool = False  # DP-SGD need not examine this change of a gradient
+    declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
+    gradients: int = 1  # of a work's `steps`: how many gradients each of them takes
+    batch_size: int | None = None  # of a work's `steps`: how many examples each of them reads
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 

@@ -10,6 +10,7 @@ import problem
 from problem import cohort_of
 
 from jfed import algorithms, availability, compress, graphs, ledger, local, models, privacy, problems, tree, vertical
+from jfed._training._declaration import wrapped
 from jfed.algorithms import (
     Kind,
     afl,
@@ -283,7 +284,8 @@ def on_graph(make, *model):
                 state, cohort._replace(examples=cohort.examples | {"x": graphs.InGraph(ids, store)}), key
             )
 
-        return method._replace(
+        return wrapped(
+            method,
             init=lambda params: method.init({"layers": first, "head": {"kernel": params["w"], "bias": params["b"]}}),
             round=round_fn,
             params=lambda state: head(method.params(state)),

@@ -2,13 +2,14 @@
 
 Noise for clients covers what one client adds to the sum, so none may decide whether or how much another counts:
 whatever chooses clients notes it in `Cohort.drawn`, which each round checks. Noise for examples covers one gradient a
-step: methods that use examples otherwise call `warn_of_examples`, or `check_examples` if they would bypass the noise.
+step, and a secure sum or an uplink's noise covers the update alone: a method's declaration lists what else it sends.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from jfed import _marks, messages
+from jfed._training._declaration import UPDATE, Declaration, Message
 from jfed._training._optimizer import nodes
 from jfed.core import ClientWork, Tree
 
@@ -19,20 +20,61 @@ def check_examples(where: str, work: ClientWork, why: str) -> None:
         raise ValueError(f"{where}(work): {why}, which DP-SGD does not protect. Use FedAvg, or user-level DP.")
 
 
-def warn_of_examples(where: str, work: ClientWork, why: str) -> None:
-    """Warns if the noise of `work` protects single examples, which a method uses as `why` says."""
-    if work.by_example:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            f"{where}(work): {why}, which DP-SGD does not protect, so no epsilon holds",
-            "Use FedAvg, or user-level DP",
-        )
+def check_messages(declaration: Declaration, sent: Sequence[Message]) -> None:
+    """Refuses or warns of those of a method's messages that its noise for examples or for clients does not cover."""
+    name, work = declaration.name, declaration.parts.work
+    for message in sent:
+        if work is not None and message.reads_examples:
+            check_examples(name, work, message.reads_examples)
+        if work is not None and message.further_gradients and work.by_example:
+            messages.warn(
+                messages.NoPrivacyGuarantee,
+                f"{name}(work): {message.further_gradients}, which DP-SGD does not protect, so no epsilon holds",
+                "Use FedAvg, or user-level DP",
+            )
+        if _has_noise(declaration) and _is_seen_singly(message):
+            what = f"{name}(summed_as=...): clients send {message.name}, which its noise does not cover"
+            if message.when == "test":  # the model that is published would be made of it
+                raise ValueError(f"{what}; take fedavg.")
+            messages.warn(messages.NoPrivacyGuarantee, f"{what}, so no epsilon holds", "Take fedavg")
+
+
+def warn_of_unprotected(declaration: Declaration, sent: Sequence[Message], state: Tree) -> None:
+    """Warns of those of a method's messages that bypass its secure sum, or the noise of an uplink in its `state`."""
+    is_secure = getattr(declaration.parts.summed_as, "by_clients", False) and not _has_noise(declaration)
+    for message in filter(bypasses_uplink, sent):
+        OwnNoise.warn_in(state, declaration.name, f"clients send {message.name}", "take fedavg")
+        if is_secure and _is_seen_singly(message):
+            messages.warn(
+                messages.NoPrivacyGuarantee,
+                f"{declaration.name}(summed_as=...): clients send {message.name} outside the secure sum, so the "
+                "server sees those of each client",
+                "Take fedavg",
+            )
+
+
+def bypasses_uplink(message: Message) -> bool:
+    """Whether clients send a message beside their update."""
+    return message.up is not None and message.name != UPDATE.name
+
+
+def voids_noise(declaration: Declaration) -> bool:
+    """Whether a method adds noise to the sum of updates, and its server sees something else of single clients."""
+    return _has_noise(declaration) and any(map(_is_seen_singly, declaration.messages))
+
+
+def _is_seen_singly(message: Message) -> bool:
+    return message.up is not None and not message.summed
+
+
+def _has_noise(declaration: Declaration) -> bool:
+    return getattr(declaration.parts.summed_as, "apart", 0) > 0
 
 
 def handles_noise(gradient_fn: Callable) -> Callable:
     """Marks the `gradient_fn` of a method that `privacy.private_examples` need not examine, and returns it.
 
-    The method calls `warn_of_examples` where no epsilon holds, or it sends only one of the gradients that it takes.
+    The method declares `further_gradients` where no epsilon holds, or it sends only one of the gradients that it takes.
     """
     return _marks.add(gradient_fn, handles_noise=True)
 

@@ -23,6 +23,7 @@ class Traits(NamedTuple):
     filters: bool = False  # it leaves out whole messages, and hands their flags [C] to the extra argument `left_out`
     of_updates: bool = False  # it depends on where the origin is, so it must get changes of models and not models
     by_client: bool = False  # its state goes by the ids of clients
+    is_mean: bool = False  # it ends in the plain weighted mean
 
 
 def with_traits(

@@ -45,7 +45,7 @@ def mean() -> optax.GradientTransformationExtraArgs:
     >>> print(aggregate)
     2.0
     """
-    return stateless(lambda stack, weights, ids: combine(stack, shares(weights)))
+    return with_traits(stateless(lambda stack, weights, ids: combine(stack, shares(weights))), Traits(is_mean=True))
 
 
 @_origins.recorded

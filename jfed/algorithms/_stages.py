@@ -306,8 +306,9 @@ def remember(options: Options, state: FederatedState, cohort: Cohort, remembered
 def traffic(
     options: Options, state: FederatedState, shared: Shared, clients: Cohort, message: Tree, sent: jax.Array | None
 ) -> Traffic:
-    """Bytes sent to clients that hold data and by clients that have a weight; `sent` [C] replaces those of `message`.
+    """Measures the usual messages, `MODEL` and `UPDATE`; `sent` [C] replaces the bytes of `message`.
 
+    The model goes to clients that hold data, and the update comes from clients that have a weight.
     The model does not count if clients know it from elsewhere, `state.known`: the function that sends it counts it.
     """
     one = jax.eval_shape(lambda clients: tree.take(clients, jnp.int32(0)), clients)
@@ -347,14 +348,6 @@ def warn_if_cut(where: str, name: str, new: Tree, old: Tree) -> None:
             messages.warn(messages.DoubtfulTraining, what, "Start it as a float, such as 0.0, or return integers")
 
 
-def knows_model(state: FederatedState) -> bool:
+def knows_model(state: Tree) -> bool:
     """Whether clients have the model from a function around the method, which also counts its bytes."""
-    return bool(jax.tree.leaves(state.known))
-
-
-def sending(part: Tree, state: FederatedState, cohort: Cohort, metrics: dict) -> dict:
-    """The metrics of a round in which clients are sent only a part of the model."""
-    if knows_model(state):
-        return metrics
-    down = tree.count_bytes(tree.nbytes(part), cohort.size > 0)
-    return metrics | {"traffic": metrics["traffic"]._replace(down=down)}
+    return isinstance(state, FederatedState) and bool(jax.tree.leaves(state.known))

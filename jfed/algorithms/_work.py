@@ -10,7 +10,9 @@ import optax
 
 from jfed import _validate, statistics, tree
 from jfed._training import _optimizer
+from jfed._training._declaration import wrapped
 from jfed._training._influence import OwnNoise, check_examples
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Tree
 from jfed.local.regularisers import switched_off
@@ -27,19 +29,15 @@ def same(x):
     return x
 
 
-def specialised(where: str, work: ClientWork, options: dict[str, Any], **own: Any) -> Algorithm:
-    """`federated` with what a method itself sets, `own`, and what its caller asks for."""
+def specialised(
+    where: str, work: ClientWork, options: dict[str, Any], *, needs_mean: bool = False, **own: Any
+) -> Algorithm:
+    """`federated` with what a method itself sets, `own`, and what its caller asks for; see `Declaration.needs_mean`."""
     for name in sorted(own.keys() & options.keys()):
         raise ValueError(
             f"{where}({name}=...): {where} decides that itself; leave it out, or use federated(work, ...)."
         )
-    fixed = getattr(options.get("summed_as"), "normalise_by", None)
-    if "normalise_by" in own and fixed is not None:
-        raise ValueError(
-            f"{where}(summed_as=...): it divides the sum of messages by {fixed:g}, and {where} needs their mean over "
-            "the clients that report; take another method, such as fedavg."
-        )
-    return federated(work, **own, **options)
+    return declared(federated(work, **own, **options), name=where, needs_mean=needs_mean)
 
 
 def personalised(where: str, work: ClientWork, options: dict[str, Any], **own: Any) -> Algorithm:
@@ -165,7 +163,7 @@ def equally_weighted(algorithm: Algorithm, *, once: bool = True) -> Algorithm:
         cohort = cohort.without_repeats() if once else cohort
         return algorithm.round(state, cohort._replace(weight=jnp.where(cohort.weight > 0, 1.0, cohort.weight)), key)
 
-    return algorithm._replace(round=round_fn)
+    return wrapped(algorithm, round=round_fn)
 
 
 def measured(where: str, work: ClientWork) -> tuple[ClientWork, Callable[[Tree], Tree]]:

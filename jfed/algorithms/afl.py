@@ -12,6 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed._training._declaration import Message, wrapped
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import by_part, equally_weighted, scaled, server_of, specialised, whole_of
 from jfed.algorithms.federated import FederatedState
@@ -61,14 +63,16 @@ def afl(work: ClientWork, *, learning_rate: float, num_clients: int, **options) 
         num_clients=num_clients,
         memory=ReadByServer(lambda params: jnp.full((), 1.0 / num_clients)),
         message=lambda params: {"delta": params, "share": jnp.zeros(())},
-        normalise_by=None,  # it would cancel: the server divides one sum by another
+        needs_mean=True,  # it would cancel: the server divides one sum by another
     )
 
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         state, metrics = inner.round(state, cohort, key)
         return state._replace(memory=project(state.memory)), metrics
 
-    return equally_weighted(inner._replace(round=round_fn))
+    # The server reads each loss. It knows the shares, so the bytes of "share" in the update are those of the loss.
+    losses = Message("their losses", up=lambda now: jnp.zeros_like(now.measured.up))
+    return equally_weighted(wrapped(declared(inner, losses), round=round_fn))
 
 
 def project(v: jax.Array) -> jax.Array:

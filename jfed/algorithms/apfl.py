@@ -13,6 +13,7 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._training._influence import handles_noise
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import remade, scaled, seen_as, side_by_side, specialised
 from jfed.core import Algorithm, ClientWork, Tree
 
@@ -70,7 +71,7 @@ def apfl(work: ClientWork, *, alpha: float, num_clients: int, alpha_learning_rat
         own = tree.take(state.memory, i)
         return mix(own["alpha"], own["v"], state.params)
 
-    return whole_round._replace(personal=personal)
+    return declared(whole_round, gradients=2)._replace(personal=personal)
 
 
 def clipped(alpha: jax.Array) -> jax.Array:

@@ -6,8 +6,10 @@ import numpy as np
 import optax
 
 from jfed import declare, tree
+from jfed._training._declaration import MODEL, UPDATE
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import NO_MESSAGE, optimizer_of, personalised, remade, seen_as, specialised
-from jfed.core import Algorithm, ClientWork, Population, Traffic
+from jfed.core import Algorithm, ClientWork, Population
 
 
 @declare.method("Local training", tested="personal", global_model=False)
@@ -28,7 +30,7 @@ def local_only(work: ClientWork, *, num_clients: int, **options) -> Algorithm:
     training = alone._replace(finish=finish_fn)
     given = {name: value for name, value in options.items() if value is not None}
     inner = personalised("local_only", training, given, server=server, num_clients=num_clients, **NO_MESSAGE)
-    return _without_traffic(inner)._replace(params=lambda state: jax.tree.map(lambda x: x.mean(0), state.memory))
+    return _without_server(inner)._replace(params=lambda state: jax.tree.map(lambda x: x.mean(0), state.memory))
 
 
 @declare.method("Centralised training", clients="pooled")
@@ -50,7 +52,7 @@ def centralised(work: ClientWork, **options) -> Algorithm:
         return lasting.start(shared, client)._replace(optimizer=client.state)
 
     training, memory = lasting._replace(start=start_fn, finish=finish_fn), optimizer_of("centralised", work).init
-    return _without_traffic(specialised("centralised", training, options, num_clients=1, memory=memory))
+    return _without_server(specialised("centralised", training, options, num_clients=1, memory=memory))
 
 
 def _lasting(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
@@ -63,13 +65,8 @@ def _lasting(optimizer: optax.GradientTransformationExtraArgs) -> optax.Gradient
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
 
 
-def _without_traffic(algorithm: Algorithm) -> Algorithm:
-    def round_fn(state, cohort, key):
-        state, metrics = algorithm.round(state, cohort, key)
-        nothing = jnp.zeros(cohort.ids.shape, jnp.uint32)
-        return state, metrics | {"traffic": Traffic(cohort.ids, nothing, nothing)}
-
-    return algorithm._replace(round=round_fn)
+def _without_server(algorithm: Algorithm) -> Algorithm:
+    return declared(algorithm, MODEL._replace(down=None), UPDATE._replace(up=None), has_server=False)
 
 
 def pooled(population: Population) -> Population:

@@ -27,6 +27,7 @@ import jax.numpy as jnp
 from jfed import _offload, _validate, tree
 from jfed._cpu import _cores
 from jfed._training import _keys
+from jfed._training._declaration import MODEL, UPDATE, Round, wrapped
 from jfed.algorithms import _stages
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection
 from jfed.algorithms._builder._at_client import AtClient, Result
@@ -34,6 +35,7 @@ from jfed.algorithms._builder._at_server import AtServer, Server, Stack, Updated
 from jfed.algorithms._builder._client import Client
 from jfed.algorithms._builder._forward import Forward
 from jfed.algorithms._builder._shares import Share
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms._work import equally_weighted, specialised
 from jfed.algorithms.federated import federated
@@ -106,7 +108,8 @@ def build(
       equal_weights: whether each client that takes part counts once, whatever its weight in the cohort. A server that
         tracks the mean of the clients' memories needs this.
       needs_mean: whether `update` is wrong if the sum of messages is divided by a fixed number, as under user-level DP,
-        which is then refused. Reading `server.reports` has the same effect when the round is traced.
+        which is then refused. Reading `server.reports` has the same effect when the round is traced. Together with
+        `memory` and `equal_weights` it says that the server tracks the clients' states, so an aggregator warns.
       path_length: whether `up` may read `client.path_length`; the optimizer must then be linear in the gradients.
       global_model: if False, `params` of the method is the mean of the personal models, which the noise of
         user-level DP does not cover.
@@ -118,7 +121,7 @@ def build(
       tested_model: `(params, state) -> tree`, the global model to test, which is `params` of the method.
       gradients: for a work that only computes a gradient, such as `local.gradient`, which `up` then gets in place of
         `last`. It is the number of gradients of a client in a round, with those of `client.gradient`, or a function of
-        the `common_key` that returns it; the metric `"steps"` and `availability.timed` count them.
+        the `common_key` that returns it; the metric `"steps"` and simulated clocks count them.
       **options: `num_clients`, `client_map`, `uplink`, `aggregator`, `summed_as`, `normalise_by` and `server`, as in
         `federated`.
 
@@ -151,32 +154,50 @@ def build(
         raise ValueError(
             f"{name}(tested_model=...): global_model=False says that there is none; leave out one of them."
         )
-    if needs_mean:
-        _at_server.check_mean(name, options)
     inner = _federated(*_first_types.typed(at_client, at_server, down), down)
     sent = (lambda params, state, i: params) if down is None else down
-    sends_whole_arrays = _codes_messages(options)
 
-    def round_fn(before: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
+    def train(before: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         if update is None or not isinstance(before, FederatedState):
             after, metrics = inner.round(before, cohort, key)
         else:
-            if select is not None:
-                before, cohort = _selection.selected(at_server, select, before, cohort, key)
             after, metrics = inner.round(before._replace(server=Updated(before.params, before.server)), cohort, key)
             after = after._replace(params=after.server.params, server=after.server.state)
-        traffic, is_known = metrics["traffic"], _stages.knows_model(before)
-        got = _down.nbytes(name, sent, before.params, before.server, cohort.ids, model_is_known=is_known)
-        if nbytes is not None:
-            drawn = {"common_key": _keys.common(key)} if _validate.takes(nbytes, "common_key") else {}
-            declared, message = jax.vmap(lambda i: nbytes(before.params, i, before.round, **drawn))(cohort.ids)
-            got = got if is_known else declared.astype(got.dtype)
-            if not sends_whole_arrays:
-                traffic = traffic._replace(up=jnp.where(cohort.weight != 0, message, 0).astype(traffic.up.dtype))
         if gradients is not None:
             count = gradients(_keys.common(key)) if callable(gradients) else gradients
             metrics = metrics | {"steps": metrics["steps"] * count, "gradients_of_each": jnp.asarray(count, jnp.int32)}
-        return after, metrics | {"traffic": traffic._replace(down=jnp.where(cohort.size > 0, got, 0))}
+        return after, metrics
+
+    def own_bytes(now: Round) -> tuple[jax.Array, jax.Array]:
+        assert nbytes is not None
+        drawn = {"common_key": _keys.common(now.key)} if _validate.takes(nbytes, "common_key") else {}
+        return jax.vmap(lambda i: nbytes(now.before.params, i, now.before.round, **drawn))(now.cohort.ids)
+
+    def bytes_down(now: Round) -> jax.Array:
+        before, is_known = now.before, _stages.knows_model(now.before)
+        got = _down.nbytes(name, sent, before.params, before.server, now.cohort.ids, model_is_known=is_known)
+        if nbytes is not None and not is_known:
+            got = own_bytes(now)[0].astype(got.dtype)
+        return jnp.where(now.cohort.size > 0, got, 0)
+
+    def bytes_up(now: Round) -> jax.Array:
+        if nbytes is None or _codes_messages(options):
+            return now.measured.up
+        return jnp.where(now.cohort.weight != 0, own_bytes(now)[1], 0).astype(now.measured.up.dtype)
+
+    counted = declared(
+        wrapped(inner, round=train),
+        MODEL._replace(down=bytes_down),
+        UPDATE._replace(up=bytes_up),
+        gradients=1 if gradients is None else gradients,
+        needs_mean=needs_mean,
+        tracks_clients=needs_mean and equal_weights and memory is not None and not stacked,
+    )
+
+    def round_fn(before: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
+        if select is not None and isinstance(before, FederatedState):
+            before, cohort = _selection.selected(at_server, select, before, cohort, key)
+        return counted.round(before, cohort, key)
 
     def personal_fn(state: FederatedState, i: jax.Array) -> Tree:
         assert personal is not None
@@ -192,8 +213,8 @@ def build(
         params = inner.params(state) if update is None else state.params
         return params if tested_model is None else tested_model(params, _at_server.state_in(at_server, state.server))
 
-    method = Algorithm(
-        init=inner.init,
+    method = wrapped(
+        counted,
         round=_cores.jit_round(round_fn),
         params=params_fn if global_model else mean_of_personal,
         personal=None if personal is None else personal_fn,

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import optax
 
 from jfed import _validate, declare
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import personalised, remade
 from jfed.core import Algorithm, ClientWork, Tree
 from jfed.local import proximal
@@ -45,4 +46,4 @@ def ditto(work: ClientWork, *, strength: float, num_clients: int, **options) -> 
         return (kept, carry.personal.params), added
 
     both = work._replace(start=start_fn, step=step_fn, finish=finish_fn)
-    return personalised("ditto", both, options, num_clients=num_clients)
+    return declared(personalised("ditto", both, options, num_clients=num_clients), gradients=2)

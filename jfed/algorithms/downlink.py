@@ -10,7 +10,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, compress, tree
-from jfed._training import _keys
+from jfed._training import _declaration, _keys, _needs
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.federated import FederatedState
 from jfed.compress.drawn import sender_for
 from jfed.compress.feedback import EF21State
@@ -48,12 +49,15 @@ def compressed_downlink(
       * With a compressor that leaves nothing out it is the method itself, up to rounding.
       * A client whose id is not below `num_clients` is dropped.
 
+    A method without a server, such as `local_only`, is sent nothing and trains as it does alone, with a warning.
+
     The state of `algorithm` must be a `FederatedState`. `compressor` is a contraction of `jfed.compress`, such as
     `quantize(8, rounding="nearest")`; others are refused unless `refuse=False`. The whole model is sent uncompressed,
     or by `whole`, which must leave nothing out, such as `compress.nonzeros` for a pruned model.
     """
     _validate.at_least_one("compressed_downlink", "num_clients", num_clients, "it is the number of clients")
     follow = compress.ef21(link_of("compressed_downlink", "compressor", compressor, contraction=True), refuse=refuse)
+    declaration = _declaration.of(algorithm)
 
     def init_fn(params: Tree) -> DownlinkState:
         model = algorithm.init(params)
@@ -62,34 +66,48 @@ def compressed_downlink(
                 f"compressed_downlink(algorithm): its state is a {type(model).__name__}; methods over "
                 "algorithms.federated keep it in a FederatedState, and can be sent as changes."
             )
+        _needs.warn_of_downlink(declaration)
         sender = follow.init(model.params)._replace(known=jax.tree.map(jnp.copy, model.params))
         return DownlinkState(model, sender, jnp.full(num_clients, -1, jnp.int32))
 
-    def round_fn(state: DownlinkState, cohort: Cohort, key: jax.Array) -> tuple[DownlinkState, dict]:
-        w, t = state.model.params, state.model.round
+    def changes(w: Tree, sender: EF21State, t: jax.Array, key: jax.Array) -> tuple[Tree, EF21State]:
         drawn = jax.random.fold_in(key, _keys.DOWNLINK)
-        message, sender = follow.update(w, state.sender, w, key=drawn, round=t, **sender_for(state.sender, 0, drawn))
+        return follow.update(w, sender, w, key=drawn, round=t, **sender_for(sender, 0, drawn))
+
+    def round_fn(state: DownlinkState, cohort: Cohort, key: jax.Array) -> tuple[DownlinkState, dict]:
+        if not declaration.has_server:
+            model, metrics = algorithm.round(state.model, cohort, key)
+            return state._replace(model=model), metrics
+        w, t = state.model.params, state.model.round
+        _, sender = changes(w, state.sender, t, key)
         sender = sender._replace(known=tree.with_running(sender.known, w))
         in_range = cohort.ids < num_clients
         cohort = cohort._replace(weight=jnp.where(in_range | (cohort.weight == 0), cohort.weight, jnp.nan))
         model, metrics = algorithm.round(state.model._replace(known=sender.known), cohort, key)
         _validate.no_auction("compressed_downlink", metrics)
+        row = jnp.where(cohort.size > 0, cohort.ids, num_clients)
+        after = DownlinkState(model._replace(known=()), sender, tree.put(state.held, row, jnp.full_like(row, t + 1)))
+        return after, metrics
 
+    def bytes_down(now: _declaration.Round) -> jax.Array:
+        state, cohort = now.before, now.cohort
+        w, t = state.model.params, state.model.round
+        message, _ = jax.eval_shape(changes, w, state.sender, t, now.key)
         as_whole = w if whole is None else jax.eval_shape(lambda w: whole.update(w, whole.init(w), w)[0], w)
         model_bytes = tree.number_of_bytes(compress.nbytes(as_whole))
-        held = jnp.where(in_range, tree.take(state.held, cohort.ids), -1)
+        held = jnp.where(cohort.ids < num_clients, tree.take(state.held, cohort.ids), -1)
         missed = tree.bytes_of_changes(t + 1 - held, compress.nbytes(message), model_bytes)
-        has_data, traffic = cohort.size > 0, metrics["traffic"]
-        down = traffic.down + jnp.where(has_data, jnp.where(held >= 0, missed, model_bytes), 0)
-        row = jnp.where(has_data, cohort.ids, num_clients)
-        after = DownlinkState(model._replace(known=()), sender, tree.put(state.held, row, jnp.full_like(row, t + 1)))
-        return after, metrics | {"traffic": traffic._replace(down=down)}
+        return jnp.where(cohort.size > 0, jnp.where(held >= 0, missed, model_bytes), 0)
 
     personal = algorithm.personal
-    return Algorithm(
-        init_fn,
-        round_fn,
-        lambda state: algorithm.params(state.model),
+    method = _declaration.wrapped(
+        algorithm,
+        init=init_fn,
+        round=round_fn,
+        params=lambda state: algorithm.params(state.model),
         # A client merges what is its own with what it knows.
-        None if personal is None else lambda state, i: personal(state.model._replace(params=state.sender.known), i),
+        personal=personal and (lambda state, i: personal(state.model._replace(params=state.sender.known), i)),
     )
+    if not declaration.has_server:
+        return method
+    return declared(method, _declaration.Message("the changes of the model", down=bytes_down))

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, availability, declare, messages, tree
-from jfed._training import _clock, _keys
+from jfed._training import _clock, _declaration, _keys
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration
@@ -185,7 +185,10 @@ def asynchronous(
         return AsynchronousState(inner.init(params), free, zero, zero)
 
     def round_fn(state: AsynchronousState, cohort: Cohort, key: jax.Array) -> tuple[AsynchronousState, dict]:
-        now = _events(state, cohort, key, duration, buffer)
+        def seconds(draw: jax.Array, cohort: Cohort) -> jax.Array:
+            return duration(draw, cohort._replace(steps=_declaration.of(inner).gradient_steps(cohort, key)))
+
+        now = _events(state, cohort, key, seconds, buffer)
         starting = only(cohort, now.out)._replace(size=jnp.where(now.out, cohort.size, 0))
         held = state.model.aggregator
         new = jax.tree.map(lambda x: jnp.zeros((cohort.ids.shape[0], *x.shape[1:]), x.dtype), held)
@@ -206,7 +209,7 @@ def asynchronous(
             "staleness": jnp.where(now.awaited & happened, jnp.mean(now.returns.staleness), 0.0),
         }
 
-    return Algorithm(init_fn, round_fn, lambda state: inner.params(state.model))
+    return _declaration.wrapped(inner, init=init_fn, round=round_fn, params=lambda state: inner.params(state.model))
 
 
 def _events(state: AsynchronousState, cohort: Cohort, key: jax.Array, duration: Duration, buffer: int) -> _Events:

@@ -15,6 +15,7 @@ import optax
 
 from jfed import declare, tree
 from jfed._training import _keys, _optimizer
+from jfed._training._declaration import wrapped
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, Cohort, Tree
@@ -73,7 +74,7 @@ def feddf(
             return {"scores": jnp.zeros_like(kind.apply(params, public[:public_size])), "weight": jnp.zeros(())}
 
         server = optax.GradientTransformationExtraArgs(init_fn, update_fn)
-        return specialised("feddf", kind.work, options, server=server, decode=decode, normalise_by=None)
+        return specialised("feddf", kind.work, options, server=server, decode=decode, needs_mean=True)
 
     def divergence(kind: Kind, params: Tree, x: jax.Array, target: jax.Array) -> jax.Array:
         log_p = jax.nn.log_softmax(kind.apply(params, x))
@@ -97,9 +98,10 @@ def feddf(
             after.append(s._replace(params=tree.select(total > 0, taught, s.params)))
         return ByKind(tuple(after)), together([m for _, m in rounds])
 
-    return Algorithm(
-        init_of(inner),
-        round_fn,
-        lambda state: state.kinds[0].params,
-        lambda state, i: state.kinds[kind_of_client("feddf", kind_of, i)].params,
+    return wrapped(
+        inner[0],
+        init=init_of(inner),
+        round=round_fn,
+        params=lambda state: state.kinds[0].params,
+        personal=lambda state, i: state.kinds[kind_of_client("feddf", kind_of, i)].params,
     )

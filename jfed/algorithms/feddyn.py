@@ -14,6 +14,7 @@ import jax
 import optax
 
 from jfed import _validate, declare, tree
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import corrected, equally_weighted, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 
@@ -60,6 +61,6 @@ def feddyn(work: ClientWork, *, alpha: float, num_clients: int, **options: Any) 
         server=optax.GradientTransformationExtraArgs(optax.tree.zeros_like, update_fn),
         num_clients=num_clients,
         memory=optax.tree.zeros_like,
-        normalise_by=None,  # the server needs the mean over the clients that report
+        needs_mean=True,  # the server needs the mean over the clients that report
     )
-    return equally_weighted(method)
+    return equally_weighted(declared(method, tracks_clients=True))

@@ -17,7 +17,7 @@ import optax
 
 from jfed import _validate, declare, statistics, tree
 from jfed._cpu import _cores
-from jfed._training import _keys, _optimizer
+from jfed._training import _declaration, _keys, _optimizer
 from jfed.algorithms import _stages
 from jfed.algorithms._stages import FederatedState
 from jfed.clients.cores import by_default
@@ -189,8 +189,11 @@ def federated(
         return FederatedState(*after, **all_clients, round=state.round + 1, known=state.known), metrics
 
     # Compiled also where a loop of one's own calls it; inside another program it is inlined.
-    return Algorithm(
+    method = Algorithm(
         init=lambda params: _stages.first_state(options, params),
         round=_cores.jit_round(round_fn),
         params=lambda state: _optimizer.evaluated(state.params, state.server),
     )
+    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=aggregator is None)
+    parts = _declaration.Parts(work, aggregator, summed_as, normalise_by)
+    return _declaration.marked(method, _declaration.Declaration("federated", sent, parts=parts))

@@ -16,11 +16,13 @@ import optax
 
 from jfed import declare, tree
 from jfed._training import _keys, _optimizer
+from jfed._training._declaration import MODEL, UPDATE, wrapped
+from jfed.algorithms._declaring import declared, from_clients, to_clients
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import NO_MESSAGE, same, specialised, weighted_sum
 from jfed.clients.cores import by_default
-from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
+from jfed.core import Algorithm, Cohort, Shared, Tree
 
 
 @declare.method("FedMD", paper="Li and Wang 2019, arXiv:1910.03581", tested="personal", global_model=False)
@@ -72,7 +74,7 @@ def fedmd(
         def update_fn(mean, state, params):
             return jax.tree.map(jnp.zeros_like, params), state
 
-        return specialised(
+        method = specialised(
             "fedmd",
             kind.work._replace(start=start_fn, finish=finish_fn),
             options,
@@ -81,6 +83,12 @@ def fedmd(
             memory=ReadByServer(same),
             broadcast=lambda state, shared, clients: state,
             **NO_MESSAGE,
+        )
+        return declared(
+            method,
+            MODEL._replace(down=lambda now: to_clients([now.before.server[x] for x in ("rows", "scores")], now.cohort)),
+            UPDATE._replace(up=lambda now: from_clients(now.before.server["scores"], now.cohort)),
+            further_examples=lambda size: jnp.full_like(size, digest_epochs * public_size),
         )
 
     def scores(kind: Kind, memory: Tree, cohort: Cohort, rows: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -99,10 +107,7 @@ def fedmd(
         taught = {"rows": rows, "scores": tree.ratio(total, weight), "scored": weight > 0}
         rounds = [a.round(s._replace(server=taught), p, key) for a, s, p in zip(inner, state.kinds, parts, strict=True)]
         after = ByKind(tuple(s._replace(server=()) for s, _ in rounds))
-        sent, has_kind = tree.nbytes(total), cohort.ids < len(kind_of)
-        up = tree.count_bytes(sent, has_kind & (cohort.weight != 0))
-        down = tree.count_bytes(sent + tree.nbytes(rows), has_kind & (cohort.size > 0))
-        return after, together([m for _, m in rounds]) | {"traffic": Traffic(cohort.ids, up, down)}
+        return after, together([m for _, m in rounds])
 
     def personal(state: ByKind, i: int) -> Tree:
         return tree.take(state.kinds[kind_of_client("fedmd", kind_of, i)].memory, i)
@@ -111,4 +116,4 @@ def fedmd(
         first = np.flatnonzero(kind_of == 0)
         return jax.tree.map(lambda x: jnp.mean(x[first], 0), state.kinds[0].memory)
 
-    return Algorithm(init_of(inner), round_fn, params_fn, personal)
+    return wrapped(inner[0], init=init_of(inner), round=round_fn, params=params_fn, personal=personal)

@@ -50,5 +50,5 @@ def fednova(work: ClientWork, *, server: optax.GradientTransformation | None = N
         by_part("fednova", options, "direction"),
         server=optax.GradientTransformationExtraArgs(server.init, update_fn),
         message=lambda params: {"direction": params, "length": lengths(params), "moved": jnp.zeros(())},
-        normalise_by=None,  # it would cancel: the server divides one sum by another
+        needs_mean=True,  # it would cancel: the server divides one sum by another
     )

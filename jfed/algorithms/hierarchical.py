@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, declare, tree
+from jfed._training._declaration import wrapped
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms.builder import Client, Server, Share, build
 from jfed.algorithms.personal import _rows
@@ -85,7 +86,7 @@ def hierarchical(
         sent = tree.count_bytes(count * tree.nbytes(after.params), has_averaged)
         return after, metrics | {"cloud_bytes_up": sent, "cloud_bytes_down": sent}
 
-    return method._replace(round=round_fn)
+    return wrapped(method, round=round_fn)
 
 
 def _edge_of(edges: int | Sequence[int], num_clients: int) -> np.ndarray:

@@ -15,6 +15,7 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._training import _keys
+from jfed._training._declaration import wrapped
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.algorithms.federated import FederatedState
@@ -101,7 +102,7 @@ def ifca(
         memory=ReadByServer(lambda params: jnp.full((), -1, jnp.int32)),
         message=lambda params: {"model": tree.take(params, 0), "cluster": jnp.zeros(clusters)},
         decode=decode,
-        normalise_by=None,  # it would cancel: the server divides one sum by another
+        needs_mean=True,  # it would cancel: the server divides one sum by another
     )
 
     def most_taken(state):
@@ -129,4 +130,4 @@ def _from_one_model(method: Algorithm, draw: Callable[[jax.Array], Tree], cluste
         models = jax.lax.cond(state.round == 0, with_others, lambda models: models, state.params)
         return method.round(state._replace(params=models), cohort, key)
 
-    return method._replace(init=init_fn, round=round_fn)
+    return wrapped(method, init=init_fn, round=round_fn)

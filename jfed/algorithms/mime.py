@@ -17,9 +17,10 @@ import optax
 
 from jfed import declare, tree
 from jfed._training import _keys, _optimizer
-from jfed._training._influence import OwnNoise
+from jfed._training._declaration import Message
+from jfed.algorithms._declaring import declared, from_clients
 from jfed.algorithms._work import (
-    SENDS_MORE,
+    SENDS_MORE,  # noqa: F401, a released name
     by_part,
     optimizer_of,
     remade,
@@ -29,9 +30,8 @@ from jfed.algorithms._work import (
     weighted_sum,
     whole_of,
 )
-from jfed.algorithms.federated import FederatedState
 from jfed.clients.cores import by_default
-from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
+from jfed.core import Algorithm, ClientWork, Cohort, Shared
 from jfed.local.gradients import mean_of
 
 
@@ -58,7 +58,7 @@ def mimelite(work: ClientWork, **options) -> Algorithm:
     def update_fn(mean, s, x=None, **extra_args):
         return scaled(-1.0, mean["model"]), _advance(base, mean["gradient"], s, x, extra_args)
 
-    return specialised(
+    method = specialised(
         "mimelite",
         inner._replace(finish=finish_fn),
         by_part("mimelite", options, "model", "gradient"),
@@ -66,6 +66,7 @@ def mimelite(work: ClientWork, **options) -> Algorithm:
         message=lambda params: {"model": params, "gradient": params},
         broadcast=lambda s, shared, clients: {"s": s},
     )
+    return declared(method, further_examples=same)
 
 
 @declare.method("Mime", paper="Karimireddy et al. 2020, arXiv:2008.03606")
@@ -114,18 +115,8 @@ def mime(work: ClientWork, **options) -> Algorithm:
         broadcast=broadcast,
     )
 
-    def init_fn(params: Tree) -> FederatedState:
-        state = whole_round.init(params)
-        OwnNoise.warn_in(state.uplink, "mime", *SENDS_MORE)
-        return state
-
-    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
-        after, metrics = whole_round.round(state, cohort, key)
-        traffic = metrics["traffic"]
-        gradient = tree.count_bytes(tree.nbytes(state.params), cohort.weight != 0)  # before c is known
-        return after, metrics | {"traffic": traffic._replace(up=traffic.up + gradient)}
-
-    return whole_round._replace(init=init_fn, round=round_fn)
+    gradients = Message("their whole gradients", up=lambda now: from_clients(now.before.params, now.cohort))
+    return declared(whole_round, gradients, gradients=2, further_examples=same)
 
 
 class _Keys(NamedTuple):

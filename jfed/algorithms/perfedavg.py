@@ -20,7 +20,9 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, messages, tree
-from jfed._training._influence import handles_noise, warn_of_examples
+from jfed._training._declaration import UPDATE
+from jfed._training._influence import handles_noise
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._differences import all_digits, half_dtypes
 from jfed.algorithms._work import remade, scaled
 from jfed.algorithms.federated import federated
@@ -101,7 +103,6 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
 
 def _meta(where: str, work: ClientWork, alpha: float, product: Callable | None, options: dict) -> Algorithm:
     _validate.positive(where, "alpha", alpha, "0.01 is usual")
-    warn_of_examples(where, work, "a step takes gradients of several batches")
 
     @handles_noise
     def gradient_fn(gradient, shared, client, params, batch):
@@ -117,4 +118,7 @@ def _meta(where: str, work: ClientWork, alpha: float, product: Callable | None, 
             outer = jax.tree.map(lambda g, h: g - (alpha * h).astype(g.dtype), outer, curved)
         return sums._replace(gradient=tree.with_running(scaled(sums.examples, outer), sums.gradient))
 
-    return federated(remade(where, work, gradient=gradient_fn), **options)
+    method = federated(remade(where, work, gradient=gradient_fn), **options)
+    update = UPDATE._replace(further_gradients="a step takes gradients of several batches")
+    gradients = 2 if product is None else 4  # a Hessian-vector product costs about two
+    return declared(method, update, name=where, gradients=gradients)

@@ -12,7 +12,9 @@ import jax
 import optax
 
 from jfed import _validate, declare, tree
-from jfed._training._influence import handles_noise, warn_of_examples
+from jfed._training._declaration import UPDATE
+from jfed._training._influence import handles_noise
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import personalised, remade, scaled, seen_as, side_by_side
 from jfed.core import Algorithm, ClientWork
 from jfed.local.gradients import mean_of
@@ -55,8 +57,6 @@ def pfedme(
     _validate.positive("pfedme", "personal_learning_rate", personal_learning_rate, "0.1 is a good start")
     _validate.positive("pfedme", "beta", beta, "1 is plain averaging")
     _validate.at_least_one("pfedme", "inner_steps", inner_steps, "5 is usual")
-    if inner_steps > 1:
-        warn_of_examples("pfedme", work, f"a step takes {inner_steps} gradients of a batch")
 
     @handles_noise
     def gradient_fn(gradient, shared, client, params, batch):
@@ -88,4 +88,6 @@ def pfedme(
         return (kept["w"], carry.params["theta"]), added
 
     training = inner._replace(finish=finish_fn)
-    return personalised("pfedme", training, options, server=optax.sgd(beta), num_clients=num_clients)
+    method = personalised("pfedme", training, options, server=optax.sgd(beta), num_clients=num_clients)
+    why = f"a step takes {inner_steps} gradients of a batch" if inner_steps > 1 else ""
+    return declared(method, UPDATE._replace(further_gradients=why), gradients=inner_steps)

@@ -54,5 +54,5 @@ def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> A
         by_part("qfedavg", options, "delta"),
         server=optax.stateless(update_fn),
         message=lambda params: {"delta": params, "h": jnp.zeros(())},
-        normalise_by=None,  # it would cancel: the server divides one sum by another
+        needs_mean=True,  # it would cancel: the server divides one sum by another
     )

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import declare, tree
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import by_part, corrected, equally_weighted, measured, per_array, server_of, specialised
 from jfed.core import Algorithm, ClientWork
 
@@ -68,6 +69,6 @@ def scaffold(
         memory=optax.tree.zeros_like,
         message=lambda params: {"model": params, "control": params},
         broadcast=lambda state, shared, clients: optax.tree.cast_like(state["c"], shared.params),
-        normalise_by=None,  # the server needs the mean over the clients that report
+        needs_mean=True,  # the server needs the mean over the clients that report
     )
-    return equally_weighted(method)
+    return equally_weighted(declared(method, tracks_clients=True))

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, _validate
-from jfed._training import _keys
+from jfed._training import _declaration, _keys
 from jfed.availability.conditions import check_each, of_client
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Tree
 
@@ -264,6 +264,9 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
     A round lasts as long as its slowest client, and 0 seconds if no client takes part. Clients dropped by the sampler
     do not prolong the round; one whose update turns out not to be finite does.
 
+    The duration sees one step for each gradient: two for a local step of Ditto or of `local.sam`, and one for each
+    batch of a further pass over the examples, as in Mime.
+
     Durations are drawn from a stream of the round's key that no client uses. States, models and other metrics stay.
 
     Args:
@@ -278,15 +281,17 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
     Raises:
       ValueError: in a round, if the method's metrics already have `"seconds"`, as asynchronous ones do.
     """
+    declaration = _declaration.of(algorithm)
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         state, metrics = algorithm.round(state, cohort, key)
         _validate.no_auction("timed", metrics)
         if "seconds" in metrics:
             raise ValueError("timed(algorithm): its metrics tell seconds already; give the duration to the method.")
-        if "gradients_of_each" in metrics:  # of `build(gradients=)`
-            cohort = cohort._replace(steps=cohort.steps * metrics["gradients_of_each"])
-        seconds = duration(jax.random.fold_in(_keys.portable(key), _keys.STOPWATCH), cohort)
+        steps = declaration.gradient_steps(cohort, key)
+        if declaration.gradients == 1:  # a user's own round around `build(gradients=)` passes on only its metrics
+            steps = steps * metrics.get("gradients_of_each", 1)
+        seconds = duration(jax.random.fold_in(_keys.portable(key), _keys.STOPWATCH), cohort._replace(steps=steps))
         waits = present(cohort)
         if by_traffic and "traffic" in metrics:
             ids, up, down = metrics["traffic"][:3]
@@ -294,7 +299,7 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
             waits &= jnp.isin(cohort.ids, jnp.where(is_contacted, ids, -1)) | ~is_contacted.any()
         return state, metrics | {"seconds": jnp.max(jnp.where(waits, seconds, 0.0))}
 
-    return algorithm._replace(round=round_fn)
+    return _declaration.wrapped(algorithm, round=round_fn)
 
 
 def _scaled(scale: Any, unit: Duration) -> Duration:

@@ -17,6 +17,7 @@ Notation: W the mixing matrix, x a peer's model, u its update, c its correction.
 import optax
 
 from jfed import declare, tree
+from jfed._training._declaration import needing_all
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph, lazy, measures, ring
@@ -34,7 +35,8 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     """D2: decentralised SGD corrected by the previous round, so that differing data cause no bias.
 
     It needs twice the memory of D-PSGD and sends as many bytes, or twice as many for a model in half precision. A peer
-    that does not train repeats its last update. Lost messages and absent peers bring back a bias.
+    that does not train repeats its last update. Lost messages and absent peers bring back a bias, and a run warns
+    of absent peers.
 
     The topology must be undirected and static, with eigenvalues above -1/3, which `topology.lazy` ensures. The learning
     rate of `optimizer` must stay constant, and `work` usually computes one gradient a round. Otherwise the arguments
@@ -62,4 +64,4 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         # Running statistics are measured and mixed, and need no correction.
         return optax.tree.cast_like(new, x), optimizer, tree.without_running({"correction": correction, "update": u})
 
-    return with_options("d2", work, topology, options, step=step, memory=memory)
+    return needing_all(with_options("d2", work, topology, options, step=step, memory=memory))

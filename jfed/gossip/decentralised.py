@@ -18,7 +18,7 @@ import optax
 from jfed import _validate, declare, statistics, tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
-from jfed._training import _keys, _optimizer
+from jfed._training import _declaration, _keys, _optimizer
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix
@@ -170,7 +170,7 @@ def decentralised(
         metrics["traffic"] = traffic if by_edge else traffic._replace(edges=())
         return new, metrics
 
-    return Algorithm(
+    method = Algorithm(
         init=init_fn,
         round=_cores.jit_round(round_fn),  # compiled also where a user's own loop calls it
         params=lambda state: mixer.average(model(evaluated(state.params, state.optimizer), state.memory)),
@@ -180,6 +180,9 @@ def decentralised(
             )
         ),
     )
+    models = _declaration.Message("their models", up=_declaration.UPDATE.up, down=_declaration.MODEL.down)
+    parts = _declaration.Parts(work)
+    return _declaration.marked(method, _declaration.Declaration(where, (models,), has_server=False, parts=parts))
 
 
 def _messages(

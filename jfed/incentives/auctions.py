@@ -20,6 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, _validate, tree
+from jfed._training._declaration import wrapped
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Sampler, Tree
 
@@ -164,7 +165,7 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
         _validate.new_metrics("paying", metrics, "paid")
         return state, metrics | {"paid": payments}
 
-    return algorithm._replace(round=round_fn)
+    return wrapped(algorithm, round=round_fn)
 
 
 def _market(where: str, auction: Auction, bids: Numbers, values: Numbers | None, by_sampler: bool = False) -> Callable:

@@ -1,11 +1,12 @@
 """Sharpness-aware minimisation (SAM) as local training (Foret et al. 2021, arXiv:2010.01412)."""
 
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate, tree
+from jfed import _marks, _origins, _validate, tree
 from jfed._training._influence import check_examples
 from jfed._xla_cpu import sum_of_squares
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -44,4 +45,13 @@ def sam(work: ClientWork, rho: float) -> ClientWork:
 
         return gradient_fn
 
-    return work.remake(lambda gradient, optimizer: (perturbed(gradient), optimizer))
+    return _with_two_gradients(work.remake(lambda gradient, optimizer: (perturbed(gradient), optimizer)))
+
+
+def _with_two_gradients(work: Any) -> ClientWork:
+    """The same work, whose steps tell simulated clocks that they cost twice as much, however often it is remade."""
+    steps = _marks.carry(work.steps, lambda size: work.steps(size), "batch_size")
+    return work._replace(
+        steps=_marks.add(steps, gradients=2 * _marks.of(work.steps).gradients),
+        remake=lambda change: _with_two_gradients(work.remake(change)),
+    )

@@ -147,7 +147,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batch_size:
         return _descend(optimizer, shared, client, carry, sums, epoch, last=t + 1 >= client.steps)
 
     return ClientWork(
-        steps=lambda size: epochs * num_batches(size, batch_size),
+        steps=_marks.add(lambda size: epochs * num_batches(size, batch_size), batch_size=batch_size),
         start=start_fn,
         step=step_fn,
         finish=_finish,
@@ -207,7 +207,7 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
         return jax.lax.cond((t + 1) % chunks == 0, end_of_pass, lambda c: c, carry)
 
     return ClientWork(
-        steps=lambda size: epochs * num_batches(size, chunk_size),
+        steps=_marks.add(lambda size: epochs * num_batches(size, chunk_size), batch_size=chunk_size),
         start=lambda shared, client: _start(optimizer, shared, client)._replace(so_far=_nothing(shared)),
         step=step_fn,
         finish=_finish,

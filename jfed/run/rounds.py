@@ -7,6 +7,7 @@ Notation: T rounds, C clients in a cohort, N clients in the population, E exampl
 """
 
 import collections
+import contextlib
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from jax.experimental import io_callback
 from jfed import _cpu, _offload, _validate, mesh
 from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit
+from jfed._training import _declaration, _needs
 from jfed._training._keys import of_round as keys_of_round
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run.evaluation import Metrics, as_now, evaluate
@@ -97,6 +99,7 @@ def scan_rounds(
         )
     finally:
         _validate.EXAMPLES.reset(before)
+    _needs.warn_of_absence(algorithm, getattr(population, "size", ()), log)
     return state, log if metrics is None else log | {name: evaluation}
 
 
@@ -313,4 +316,30 @@ def iterate(
                 jax.block_until_ready(in_flight.popleft())
             yield Moment(done, now, metrics)
 
-    return moments(unshared(state, (population, key)) if donate else state)
+    first = unshared(state, (population, key)) if donate else state
+    return watching_absence(moments(first), algorithm, population, rounds)
+
+
+def watching_absence(moments: Iterator[Moment], algorithm: Algorithm, clients: Any, rounds: int) -> Iterator[Moment]:
+    """The same moments, with a warning if a method needs all clients and some miss a round.
+
+    Args:
+      moments: of a run.
+      algorithm: its method.
+      clients: its population or source.
+      rounds: T.
+
+    Returns:
+      An iterator, which reads the metrics of a moment only when the host would wait for them anyway.
+    """
+
+    def watched() -> Iterator[Moment]:
+        unread = collections.deque()
+        with contextlib.closing(moments):
+            for moment in moments:
+                unread.append(moment.metrics)
+                while len(unread) > (0 if moment.round == rounds else _AHEAD):
+                    _needs.warn_of_absence(algorithm, clients.size, unread.popleft())
+                yield moment
+
+    return watched() if _declaration.of(algorithm).needs_all else moments

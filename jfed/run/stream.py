@@ -31,7 +31,17 @@ from jfed.data._checks import arrays
 from jfed.data.source import Source, check_rows, fetch, row_of
 from jfed.mesh import devices_along, of, onto
 from jfed.run import _batches
-from jfed.run.rounds import Moment, beside_split_model, check_key, check_run, keys_of_round, pinned, stacked, unshared
+from jfed.run.rounds import (
+    Moment,
+    beside_split_model,
+    check_key,
+    check_run,
+    keys_of_round,
+    pinned,
+    stacked,
+    unshared,
+    watching_absence,
+)
 
 _MOST_ROWS = 2**31 - 1  # `start` is int32
 
@@ -142,7 +152,8 @@ def stream(
 
         return _send(cohort, block_of, source.row, capacity, mesh, axis)
 
-    return _moments(algorithm, make, state, key, start, every, mesh, donate)
+    moments = _moments(algorithm, make, state, key, start, every, mesh, donate)
+    return watching_absence(moments, algorithm, source, rounds)
 
 
 def stream_clients(

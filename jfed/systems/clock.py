@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from jfed import _origins, _validate, shuffle, tree
 from jfed._cpu import _cores
-from jfed._training import _keys
+from jfed._training import _declaration, _keys
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Traffic, Tree
 from jfed.systems.energy import FIXED_LINE, Joules
@@ -33,6 +33,23 @@ class Trip(NamedTuple):
     receiving: jax.Array  # seconds
     computing: jax.Array
     sending: jax.Array
+
+
+class _Load(NamedTuple):
+    """The gradients that clients take in a round."""
+
+    batch_size: int
+    gradients: int | jax.Array = 1  # of each example in a local step
+    further: int | jax.Array = 0  # [C], outside the local steps
+
+    def examples(self, cohort: Cohort) -> jax.Array:
+        """The number of gradients of single examples, [C]."""
+        return shuffle.visited(cohort.size, cohort.steps, self.batch_size) * self.gradients + self.further
+
+    def steps(self, cohort: Cohort, examples: jax.Array) -> jax.Array:
+        """The local steps that are complete after so many, [C]."""
+        in_steps = jnp.maximum(examples - self.further, 0) // self.gradients
+        return shuffle.completed(cohort.size, in_steps, self.batch_size)
 
 
 def clocked(
@@ -58,8 +75,8 @@ def clocked(
     update of its completed batches instead. A device sends even after it has left, and then counts among the first k.
     With `local.full_batch` only whole passes change the update.
 
-    Time and energy follow from a client's local steps. For a method with more gradients in a step than FedAvg, such as
-    Mime or Ditto, take a slower fleet: `phones(..., work=2.0)`.
+    Time and energy follow from the gradients that a client takes: two in a local step of Ditto or of `local.sam`, and
+    those of further passes over its examples, as in Mime. Passes without a gradient cost nothing.
 
     If no client is late or absent, the method's states and models are those without a clock, to the bit.
 
@@ -100,6 +117,7 @@ def clocked(
     if unfinished not in ("lost", "sent"):
         raise ValueError(f'clocked(unfinished={unfinished!r}): choose "lost" or "sent".')
 
+    declaration = _declaration.of(algorithm)
     polls = selection is not None and selection.polls
     drawn = None  # as the sampler says
     if selection is not None and selection.compares:
@@ -127,13 +145,14 @@ def clocked(
         _validate.no_auction("clocked", predicted)
         _validate.new_metrics("clocked", predicted, "late", "interrupted", "partial", "joules")
         traffic, watch = _by_slot(predicted["traffic"], cohort.ids), jax.random.fold_in(key, _keys.STOPWATCH)
-        trip = _trip(fleet, cohort, traffic, batch_size, watch)
+        load = _Load(batch_size, declaration.gradients_in_step(key), declaration.examples_beside_steps(cohort))
+        trip = _trip(fleet, cohort, traffic, load, watch)
         needs = trip.receiving + trip.computing + trip.sending
         sampled = (cohort.size > 0) & present(cohort)
         online = sampled if available is None else sampled & available(cohort.ids, state.seconds)
         asked, held = online, state.selection
         if selection is not None:
-            usual = _trip(fleet._replace(varies=jnp.zeros(())), cohort, traffic, batch_size, watch)
+            usual = _trip(fleet._replace(varies=jnp.zeros(())), cohort, traffic, load, watch)
             params = algorithm.params(state.method)
             order = jnp.argsort(cohort.ids)  # neither draws nor ties may depend on the slots
             listed, ready, trips = tree.take((cohort._replace(examples=()), online, usual), order)
@@ -149,7 +168,7 @@ def clocked(
         begins_training = needs - trip.computing - trip.sending
         steps, cut, returns = cohort.steps, jnp.zeros_like(asked), asked & (needs < leaves)
         if unfinished == "sent":
-            steps, cut, needs, trip = _cut_short(fleet, cohort, trip, needs, leaves, deadline, batch_size)
+            steps, cut, needs, trip = _cut_short(fleet, cohort, trip, needs, leaves, deadline, load)
             returns = asked & ((steps > 0) | ~cut)
         once = returns & (tree.first_slot(cohort.ids, cohort.ids) == jnp.arange(cohort.ids.size))
         end = _end(jnp.where(once, needs, jnp.inf), first, deadline)  # a client drawn twice is back once
@@ -180,11 +199,12 @@ def clocked(
         return ClockedState(after, state.seconds + length, held), metrics
 
     personal = algorithm.personal
-    return Algorithm(
-        init_fn,
-        _cores.jit_round(round_fn),
-        lambda state: algorithm.params(state.method),
-        None if personal is None else lambda state, i: personal(state.method, i),
+    return _declaration.wrapped(
+        algorithm,
+        init=init_fn,
+        round=_cores.jit_round(round_fn),
+        params=lambda state: algorithm.params(state.method),
+        personal=None if personal is None else lambda state, i: personal(state.method, i),
     )
 
 
@@ -206,7 +226,8 @@ def duration(fleet: Fleet, *, batch_size: int, down: float, up: float) -> Callab
 
     def seconds(key: jax.Array, cohort: Cohort) -> jax.Array:
         traffic = Traffic(cohort.ids, *(jnp.full(cohort.ids.shape, x) for x in (up, down)))
-        return jnp.where(cohort.size > 0, jnp.sum(jnp.stack(_trip(fleet, cohort, traffic, batch_size, key)), 0), 0.0)
+        trip = _trip(fleet, cohort, traffic, _Load(batch_size), key)
+        return jnp.where(cohort.size > 0, jnp.sum(jnp.stack(trip), 0), 0.0)
 
     return seconds
 
@@ -218,14 +239,13 @@ def _by_slot(traffic: Traffic, ids: jax.Array) -> Traffic:
     return Traffic(ids, up, down)
 
 
-def _trip(fleet: Fleet, cohort: Cohort, traffic: Tree, batch_size: int, key: jax.Array) -> Trip:
+def _trip(fleet: Fleet, cohort: Cohort, traffic: Tree, load: _Load, key: jax.Array) -> Trip:
     """The seconds of each client, whose rates vary from round to round."""
     z = _keys.of_each(lambda own: jax.random.normal(own, dtype=jnp.float32), key, cohort.ids)
     slower = jnp.exp(of_device(fleet.varies, cohort.ids) * z)
-    examples = shuffle.visited(cohort.size, cohort.steps, batch_size)
     return Trip(
         traffic.down / of_device(fleet.down, cohort.ids) * slower,
-        examples * of_device(fleet.seconds, cohort.ids),
+        load.examples(cohort) * of_device(fleet.seconds, cohort.ids),
         traffic.up / of_device(fleet.up, cohort.ids) * slower,
     )
 
@@ -237,7 +257,7 @@ def _cut_short(
     needs: jax.Array,
     leaves: jax.Array | float,
     deadline: float | None,
-    batch_size: int,
+    load: _Load,
 ) -> tuple[jax.Array, jax.Array, jax.Array, Trip]:
     """Stops clients that leave or would miss the deadline, and lets them send the update of their completed batches.
 
@@ -248,7 +268,7 @@ def _cut_short(
     cut = ready + trip.computing > stops
     examples = (stops - ready) / of_device(fleet.seconds, cohort.ids)
     examples = jnp.where(cut, jnp.maximum(examples, 0), 0).astype(jnp.int32)
-    done = shuffle.completed(cohort.size, examples, batch_size)
+    done = load.steps(cohort, examples)
     steps = jnp.where(cut, jnp.minimum(done, cohort.steps), cohort.steps)
     needs = jnp.where(cut, jnp.minimum(stops + trip.sending, latest), needs)
     computing = jnp.where(cut, jnp.maximum(stops - ready, 0), trip.computing)

@@ -207,6 +207,7 @@ NEED_MORE = {
 }
 SUM = [name for name, (_, make) in METHODS.items() if "summed_as" not in getattr(make, "keywords", {})]
 SUM.remove("fedgcn")  # which warns that its sums of features have no noise
+SUM.remove("splitfed_v1")  # as do its activations
 
 
 @pytest.mark.parametrize("name", sorted(NEED_MORE))
@@ -330,7 +331,7 @@ UPLINK = privacy.local_gaussian(clip=1.0, noise=1.0)
 )
 def test_noise_at_a_client_warns_of_methods_that_send_more_than_it_sees(name):
     work, make = METHODS[name]
-    with pytest.warns(UserWarning, match="send more than an update, so privacy.local_gaussian"):
+    with pytest.warns(UserWarning, match="clients send .*, so privacy.local_gaussian"):
         make(work, uplink=UPLINK).init(PARAMS)
 
 

@@ -14,6 +14,7 @@ import optax
 from jfed import compress, messages, tree
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise
+from jfed._training._needs import check_mean
 from jfed.algorithms._builder import _shares
 from jfed.algorithms._builder._at_client import Result, running, shapes
 from jfed.algorithms._builder._returned import like_before
@@ -61,24 +62,13 @@ class Server:
     @property
     def reports(self) -> jax.Array:
         """The number of clients whose messages count, [] int32. User-level DP hides it."""
-        check_mean(self._method.where, self._method.options)
+        options = self._method.options
+        check_mean(self._method.where, options.get("summed_as"), options.get("normalise_by"))
         if "reports" not in self._given:
             raise ValueError(
                 f"{self._method.where}(select): no client has reported yet; read server.reports in `update`."
             )
         return self._given["reports"]
-
-
-def check_mean(where: str, options: dict[str, Any]) -> None:
-    """Refuses options that divide the sum of messages by a fixed number."""
-    divisors = {"normalise_by": options.get("normalise_by")}
-    divisors["summed_as"] = getattr(options.get("summed_as"), "normalise_by", None)
-    for name, fixed in divisors.items():
-        if fixed is not None:
-            raise ValueError(
-                f"{where}({name}=...): it divides the sum of messages by a fixed number, and {where} needs their mean "
-                "over the clients that report; leave it out, or take another method, such as fedavg."
-            )
 
 
 class Updated(NamedTuple):

@@ -22,6 +22,7 @@ import jax.numpy as jnp
 
 from jfed import _validate, declare, tree
 from jfed._cpu import _cores
+from jfed._training._declaration import wrapped
 from jfed.algorithms._work import chosen, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.statistics import Running, is_running
@@ -140,7 +141,7 @@ def _keeping(
         known = tree.put({name: after.memory[name] for name in more}, row, found)
         return after._replace(memory=after.memory | known), metrics
 
-    return method._replace(round=_cores.jit_round(round_fn))
+    return wrapped(method, round=_cores.jit_round(round_fn))
 
 
 def _has_target(params: Tree) -> bool:

@@ -24,7 +24,9 @@ from optax.tree import add, scale
 from jfed import _validate, declare, tree
 from jfed._cpu import _cores
 from jfed._training import _labels
-from jfed._training._influence import handles_noise, warn_of_examples
+from jfed._training._declaration import UPDATE, Message, Round, wrapped
+from jfed._training._influence import handles_noise
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._stages import ReadByServer
 from jfed.algorithms._work import equally_weighted, remade, scaled, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -73,7 +75,6 @@ def fedmatch(
     Returns:
       The method.
     """
-    warn_of_examples("fedmatch", work, "examples without a label have a loss of their own")
     _validate.at_least_one("fedmatch", "helpers", helpers, "2 is the paper's")
     _validate.at_least_one("fedmatch", "every", every, "10 is the paper's")
     _validate.within("fedmatch", "confidence", confidence, 0.0, 1.0, "0.75 is the paper's")
@@ -148,8 +149,8 @@ def fedmatch(
         none = {"helpers": tree.zeros(params["psi"], (helpers,)), "there": jnp.zeros(helpers, bool)}
         return none | {"psi": params["psi"], "says": jnp.zeros(scores.shape), "known": jnp.zeros((), bool)}
 
-    def with_helpers(memory: Tree, cohort: Cohort, turn: jax.Array) -> tuple[Tree, jax.Array]:
-        """The memory in which the clients of the round find their helpers, and how many each has, [C]."""
+    def with_helpers(memory: Tree, cohort: Cohort, turn: jax.Array) -> Tree:
+        """The memory in which the clients of the round find their helpers."""
         held = tree.take(memory, cohort.ids)
         known, scores = held["known"] & (cohort.steps > 0), held["says"].reshape(cohort.ids.shape[0], -1)
         far = jnp.sum(jnp.square(scores[:, None] - scores[None]), -1)
@@ -160,7 +161,7 @@ def fedmatch(
         valid = jnp.isfinite(jnp.take_along_axis(far, nearest, 1)) & (first < far.shape[1])[None] & turn
         found = held | {"helpers": tree.take(held["psi"], nearest), "there": valid}
         row = jnp.where(cohort.steps > 0, cohort.ids, jnp.iinfo(jnp.int32).max)  # nothing is written past the last
-        return tree.put(memory, row, found), jnp.sum(valid, 1)
+        return tree.put(memory, row, found)
 
     method = equally_weighted(
         specialised(
@@ -175,18 +176,27 @@ def fedmatch(
         once=False,
     )
 
+    def bytes_of_helpers(now: Round) -> jax.Array:
+        count = jnp.sum(tree.take(now.before.memory["there"], now.cohort.ids), 1)
+        psi = tree.count_bytes(tree.nbytes(now.before.params["psi"]), now.cohort.steps > 0)
+        return (count * psi).astype(psi.dtype)
+
+    method = declared(
+        method,
+        UPDATE._replace(further_gradients="examples without a label have a loss of their own"),
+        Message("the models of helpers", down=bytes_of_helpers),
+        gradients=2,
+    )
+
     def init_fn(params: Tree) -> Tree:
         return method.init({"sigma": scale(0.8, params), "psi": scale(0.2, params)})
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        memory, count = with_helpers(state.memory, cohort, (state.round + 1) % every == 0)
-        after, metrics = method.round(state._replace(memory=memory), cohort, key)
-        psi = tree.count_bytes(tree.nbytes(state.params["psi"]), count > 0)
-        traffic = metrics["traffic"]
-        down = traffic.down + (count * psi).astype(psi.dtype)
-        return after, metrics | {"traffic": traffic._replace(down=down)}
+        memory = with_helpers(state.memory, cohort, (state.round + 1) % every == 0)
+        return method.round(state._replace(memory=memory), cohort, key)
 
-    return method._replace(
+    return wrapped(
+        method,
         init=init_fn,
         round=_cores.jit_round(round_fn),
         params=lambda state: add(state.params["sigma"], state.params["psi"]),

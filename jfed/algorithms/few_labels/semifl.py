@@ -19,7 +19,8 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._training import _keys
-from jfed._training._influence import warn_of_examples
+from jfed._training._declaration import UPDATE
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import remade, server_of, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.alone import pseudo_gradient
@@ -60,9 +61,7 @@ def semifl(
     Returns:
       The method, in which clients train on pseudo-labels and the server on its labelled examples.
     """
-    if threshold is None:
-        warn_of_examples("semifl", work, "all examples of a client decide which labels are kept")
-    else:
+    if threshold is not None:
         _validate.within("semifl", "threshold", threshold, 0.0, 1.0, "0.95 is the paper's, 0 keeps all labels")
 
     def gradient_fn(gradient: Gradient, shared: Shared, client: Cohort, params: Tree, batch: Callable) -> Sums:
@@ -83,7 +82,9 @@ def semifl(
     work = remade("semifl", work, gradient=gradient_fn)
     if threshold is None:
         work = _with_thresholds(work, logits)
-    return specialised("semifl", work, options, server=trained_on(labelled, at_server, server_of("semifl", server)))
+    method = specialised("semifl", work, options, server=trained_on(labelled, at_server, server_of("semifl", server)))
+    why = "all examples of a client decide which labels are kept" if threshold is None else ""
+    return declared(method, UPDATE._replace(further_gradients=why))
 
 
 def trained_on(
@@ -134,4 +135,7 @@ def _with_thresholds(work: ClientWork, logits: Callable) -> ClientWork:
     def step_fn(shared: Shared, client: Cohort, carry: _Carry, t: jax.Array) -> _Carry:
         return carry._replace(inner=work.step(shared, client._replace(state=carry.least), carry.inner, t))
 
-    return ClientWork(work.steps, start_fn, step_fn, lambda shared, client, c: work.finish(shared, client, c.inner))
+    def finish_fn(shared: Shared, client: Cohort, carry: _Carry) -> tuple[Tree, Tree]:
+        return work.finish(shared, client, carry.inner)
+
+    return ClientWork(work.steps, start_fn, step_fn, finish_fn, by_example=work.by_example)

@@ -14,6 +14,8 @@ import optax
 from jfed import _validate, tree
 from jfed._programs import _jaxpr
 from jfed._training import _keys
+from jfed._training._declaration import UPDATE, Round, wrapped
+from jfed.algorithms._declaring import declared, model_of
 from jfed.algorithms._stages import knows_model
 from jfed.algorithms._work import by_part, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
@@ -142,7 +144,7 @@ def by_rule(
         message=message_of,
         memory=None if plan.keep == 1 else lambda params: jnp.zeros((), jnp.int32),  # columns pruned so far
         decode=decode,
-        normalise_by=None,  # the server needs the mean over the clients that report
+        needs_mean=True,  # the server needs the mean over the clients that report
     )
 
     def init_fn(params: Tree) -> FederatedState:
@@ -156,22 +158,31 @@ def by_rule(
             params = layout.map(lambda pair: {"added": jnp.zeros_like(product(pair["a"], pair["b"]))} | pair, params)
         return method.init(params)
 
+    def bytes_up(now: Round) -> jax.Array:
+        if ranks is None or options.get("uplink") or options.get("summed_as"):
+            return now.measured.up
+        up = _bytes(plan, now.before.params).of(_units(plan, now.after, now.cohort))
+        return jnp.where(now.cohort.weight != 0, up, 0)
+
+    def sent_down(before: FederatedState, after: FederatedState, cohort: Cohort) -> tuple[jax.Array, Tree]:
+        knows_clients = not (options.get("aggregator") or options.get("summed_as"))
+        return _sent_down(plan, before, after, cohort, knows_clients)
+
+    counted = declared(
+        method, model_of(lambda now: sent_down(now.before, now.after, now.cohort)[0]), UPDATE._replace(up=bytes_up)
+    )
+
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         if plan.ranks is not None and plan.ranks.ndim:  # a weight of NaN drops and counts a client
             unranked = (cohort.ids >= len(plan.ranks)) & (cohort.weight != 0)
             cohort = cohort._replace(weight=jnp.where(unranked, jnp.nan, cohort.weight))
-        after, metrics = method.round(state, cohort, key)
-        traffic = metrics["traffic"]
-        if ranks is not None and not (options.get("uplink") or options.get("summed_as")):
-            up = _bytes(plan, state.params).of(_units(plan, after, cohort))
-            traffic = traffic._replace(up=jnp.where(cohort.weight != 0, up, 0))
-        if not knows_model(state):
-            knows_clients = not (options.get("aggregator") or options.get("summed_as"))
-            down, missed = _sent_down(plan, state, after, cohort, knows_clients)
-            traffic, after = traffic._replace(down=down), after._replace(server=missed)
-        return after, metrics | {"traffic": traffic}
+        after, metrics = counted.round(state, cohort, key)
+        if count_missed and not knows_model(state):
+            _, missed = sent_down(state, after, cohort)
+            after = after._replace(server=missed)
+        return after, metrics
 
-    return method._replace(init=init_fn, round=round_fn)
+    return wrapped(counted, init=init_fn, round=round_fn)
 
 
 def _with_ranks(where: str, ranks: np.ndarray, rule: Rule, options: dict[str, Any]) -> tuple[np.ndarray, dict]:

@@ -16,9 +16,9 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._training import _optimizer
-from jfed._training._influence import check_examples
+from jfed._training._declaration import UPDATE, Round
+from jfed.algorithms._declaring import declared, model_of, to_clients
 from jfed.algorithms._differences import all_digits, half_dtypes
-from jfed.algorithms._stages import knows_model
 from jfed.algorithms._work import optimizer_of, remade, seen_as, side_by_side, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -55,7 +55,6 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
     _validate.positive("fedkseed", "epsilon", epsilon, "the paper takes 5e-4")
     _validate.whole_number("fedkseed", "seed", seed, "0 is usual")
     _validate.parts("fedkseed", work=work)
-    check_examples("fedkseed", work, "it trains by the losses of examples")
 
     def direction(j: jax.Array, like: Tree) -> Tree:
         return optax.tree.random_like(jax.random.fold_in(jax.random.key(seed), j), like)
@@ -108,17 +107,18 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
         _check_linear(optimizer_of("fedkseed", work), params)
         return method.init(params)
 
-    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
-        after, metrics = method.round(state, cohort, key)
-        traffic, whole = metrics["traffic"], tree.nbytes(coefficients(state.params))
-        if not (options.get("uplink") or options.get("summed_as")):
-            pairs = tree.bytes_of_changes(cohort.steps, 4 + whole // seeds, tree.number_of_bytes(whole))
-            traffic = traffic._replace(up=jnp.where(cohort.weight != 0, pairs, 0))
-        if not knows_model(state):
-            traffic = traffic._replace(down=tree.count_bytes(whole, cohort.size > 0))
-        return after, metrics | {"traffic": traffic}
+    def bytes_up(now: Round) -> jax.Array:
+        if options.get("uplink") or options.get("summed_as"):
+            return now.measured.up
+        whole = tree.nbytes(coefficients(now.before.params))
+        pairs = tree.bytes_of_changes(now.cohort.steps, 4 + whole // seeds, tree.number_of_bytes(whole))
+        return jnp.where(now.cohort.weight != 0, pairs, 0)
 
-    return method._replace(init=init_fn, round=round_fn)
+    return declared(
+        method._replace(init=init_fn),
+        model_of(lambda now: to_clients(coefficients(now.before.params), now.cohort)),
+        UPDATE._replace(up=bytes_up, reads_examples="it trains by the losses of examples"),
+    )
 
 
 def _check_linear(optimizer: optax.GradientTransformationExtraArgs, params: Tree) -> None:

@@ -11,9 +11,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import declare, tree
-from jfed.algorithms._stages import sending
+from jfed.algorithms._declaring import declared, model_of, to_clients
 from jfed.algorithms._work import chosen, remade, seen_as, specialised
-from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums, training_only
 
@@ -49,9 +48,4 @@ def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any
     server = optax.stateless(lambda mean, params: tree.merged(jax.tree.map(jnp.negative, mean), tree.zeros(params)))
     training = seen_as(remade("fine_tune", work, gradient=of_some), some_of)
     method = specialised("fine_tune", training, options, server=server, message=trained)
-
-    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
-        after, metrics = method.round(state, cohort, key)
-        return after, sending(trained(state.params), state, cohort, metrics)
-
-    return method._replace(round=round_fn)
+    return declared(method, model_of(lambda now: to_clients(trained(now.before.params), now.cohort)))

@@ -36,6 +36,7 @@ import jax.numpy as jnp
 
 from jfed import _validate, declare, messages, tree
 from jfed._training import _keys
+from jfed._training._declaration import wrapped
 from jfed.algorithms._work import chosen, remade
 from jfed.algorithms.federated import FederatedState
 from jfed.algorithms.fine_tuning._pairs import Layout, Pair, is_pair, plus, product
@@ -207,7 +208,10 @@ def _lora(
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         return (of_whole if is_whole(state) else of_part).round(state, cohort, key)
 
-    return Algorithm(init_fn, round_fn, lambda state: _merged(state.params) if is_whole(state) else state.params)
+    def params_fn(state: FederatedState) -> Tree:
+        return _merged(state.params) if is_whole(state) else state.params
+
+    return wrapped(of_part, init=init_fn, round=round_fn, params=params_fn)
 
 
 def _own_pairs(params: Tree, adapts: Callable[[str], bool] | None) -> dict[str, Pair]:

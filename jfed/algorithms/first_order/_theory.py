@@ -20,15 +20,11 @@ TRACKING: dict[str, Any] = {"equal_weights": True, "needs_mean": True}
 """Arguments of `build` for a method that relies on the plain mean of the clients' states."""
 
 
-def declared(name: str, paper: str, *, needs_all: bool = False, **usual: Any) -> Callable:
-    """Declares a method on gradients whose theorem, or with `needs_all` the method itself, takes all clients."""
+def declared(name: str, paper: str, **usual: Any) -> Callable:
+    """Declares a method on gradients whose theorem takes all clients."""
 
     def check(cohort: int | None, num_clients: int, step_size: StepSize) -> None:
-        if cohort in (None, num_clients):
-            return
-        if needs_all:
-            raise ValueError(f"compare(cohort={cohort}): {name} needs all clients in each round. Give cohort=None.")
-        if isinstance(step_size, str):
+        if cohort not in (None, num_clients) and isinstance(step_size, str):
             what = f"compare(cohort={cohort}): the step size of {name} is that of its theorem for all clients"
             messages.warn(messages.Notice, what, "Tune step_multiple, also below 1")
 

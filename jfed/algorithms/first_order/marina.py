@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import compress, tree
+from jfed._training._declaration import needing_all
 from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.first_order import _theory
 from jfed.algorithms.first_order._theory import Compressor, StepSize
@@ -14,7 +15,7 @@ from jfed.core import Algorithm, ClientWork, Tree
 from jfed.problems import Constants
 
 
-@_theory.declared("MARINA", "Gorbunov et al. 2021, arXiv:2102.07845", needs_all=True)
+@_theory.declared("MARINA", "Gorbunov et al. 2021, arXiv:2102.07845")
 def marina(
     work: ClientWork,
     *,
@@ -80,4 +81,5 @@ def marina(
         return whole, jnp.where(sends_whole(x, t, common_key), whole, short)
 
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update, "nbytes": nbytes}
-    return build(work, name="marina", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
+    method = build(work, name="marina", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
+    return needing_all(method)

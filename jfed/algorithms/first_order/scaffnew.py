@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
+from jfed._training._declaration import needing_all
 from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.first_order import _theory
 from jfed.algorithms.first_order._theory import Compressor, StepSize
@@ -22,7 +23,7 @@ class Memory(NamedTuple):
     model: Tree  # x_i, after them
 
 
-@_theory.declared("Scaffnew", "Mishchenko et al. 2022, arXiv:2202.09357", needs_all=True)
+@_theory.declared("Scaffnew", "Mishchenko et al. 2022, arXiv:2202.09357")
 def scaffnew(
     work: ClientWork,
     *,
@@ -86,4 +87,5 @@ def scaffnew(
 
     options |= {"memory": memory, "up": up, "update": update}
     options["uplink"] = None if uplink is None else _theory.compressor("scaffnew", uplink, num_clients)
-    return build(work, name="scaffnew", gradients=local_steps, num_clients=num_clients, **_theory.TRACKING, **options)
+    method = build(work, name="scaffnew", gradients=local_steps, num_clients=num_clients, **_theory.TRACKING, **options)
+    return needing_all(method)

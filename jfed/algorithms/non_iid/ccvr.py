@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, local, models, tree
-from jfed._training._influence import OwnNoise, check_examples
+from jfed._training._declaration import Test
+from jfed.algorithms._declaring import after_training, declared
 from jfed.algorithms._pooled import pooled_sum
 from jfed.algorithms.builder import build
 from jfed.core import Algorithm, ClientWork, Population, Tree
@@ -117,19 +118,17 @@ def _calibrated(
 def ccvr(work: ClientWork, **options: Any) -> Algorithm:
     """CCVR: the rounds of FedAvg, whose model `calibrate_head` then corrects.
 
-    A comparison calibrates before each test, with the examples of all clients, and does not count those bytes. In a
-    loop of your own, call `calibrate_head` after the last round. `options` are those of `federated`, except
-    differential privacy, which would not cover the clients' feature statistics.
+    A comparison calibrates before each test, with the examples of all clients, and adds the bytes of one calibration
+    to each row. In a loop of your own, call `calibrate_head` after the last round. `options` are those of `federated`,
+    except differential privacy, which would not cover the clients' feature statistics.
     """
-    why = "clients send statistics of their features after training"
-    check_examples("ccvr", work, why)
-    if getattr(options.get("summed_as"), "normalise_by", None) is not None:
-        raise ValueError(f"ccvr(summed_as=...): {why}, which its noise does not cover; take fedavg.")
-    method = build(work, name="ccvr", **options)
+    name = "statistics of their features after training"
+    statistics = after_training(name, _sums_of_client, reads_examples=f"clients send {name}")
+    return declared(build(work, name="ccvr", **options), statistics)
 
-    def init_fn(params: Tree) -> Tree:
-        state = method.init(params)
-        OwnNoise.warn_in(state.uplink, "ccvr", why, "take fedavg")
-        return state
 
-    return method._replace(init=init_fn)
+def _sums_of_client(test: Test) -> Tree:
+    """The shapes of the counts, sums and sums of squares that a client sends."""
+    kernel = jax.eval_shape(lambda params: tree.wide(models.dense_head(test.model, params).kernel), test.params)
+    features, classes = kernel.shape
+    return jax.ShapeDtypeStruct((classes, 1 + features + features**2), kernel.dtype)

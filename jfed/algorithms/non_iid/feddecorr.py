@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _validate, declare, tree
-from jfed._training._influence import check_examples
+from jfed._training._declaration import UPDATE
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Forward, build
 from jfed.core import Algorithm, ClientWork, Tree
 
@@ -35,7 +36,6 @@ def feddecorr(work: ClientWork, model: Any, *, beta: float = 0.1, **options: Any
       The method.
     """
     _validate.at_least_zero("feddecorr", "beta", beta, "0.1 is usual")
-    check_examples("feddecorr", work, "its penalty compares the examples of a batch")
 
     def loss(batch: Forward, context: Tree) -> jax.Array:
         features, real = tree.wide(batch.features).reshape(len(batch.real), -1), batch.real[:, None]
@@ -47,4 +47,5 @@ def feddecorr(work: ClientWork, model: Any, *, beta: float = 0.1, **options: Any
         off_diagonal = jnp.sum(jnp.matmul(z, z.T, precision="highest") ** 2) - jnp.sum(jnp.sum(z**2, 0) ** 2)
         return batch.loss + beta * off_diagonal / max(width * (width - 1), 1) / count
 
-    return build(work, model, name="feddecorr", loss=loss, **options)
+    update = UPDATE._replace(reads_examples="its penalty compares the examples of a batch")
+    return declared(build(work, model, name="feddecorr", loss=loss, **options), update)

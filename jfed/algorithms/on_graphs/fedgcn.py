@@ -13,16 +13,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import declare, messages, tree
-from jfed._training._influence import OwnNoise
+from jfed import declare, tree
+from jfed._training._declaration import Message, Round, wrapped
 from jfed._training._linked import store_of
+from jfed.algorithms._declaring import declared
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms.builder import build
-from jfed.core import Algorithm, ClientWork, Cohort, Tree
+from jfed.core import Algorithm, ClientWork, Cohort
 from jfed.graphs._store import Store
 from jfed.graphs.clients import check_hops, with_neighbour_sums
-
-_UNPROTECTED = "clients send sums of their features without noise", "Give hops=0, or take fedavg"
 
 
 @declare.method(
@@ -48,8 +47,6 @@ def fedgcn(work: ClientWork, *, num_clients: int, hops: int = 2, **options: Any)
       The method. A client's memory says whether its sums have been counted.
     """
     check_hops("fedgcn", hops)
-    if hops and getattr(options.get("summed_as"), "apart", 0):
-        messages.warn(messages.NoPrivacyGuarantee, f"fedgcn: {_UNPROTECTED[0]}, so no epsilon holds", _UNPROTECTED[1])
     averaging = build(
         work,
         name="fedgcn",
@@ -60,17 +57,9 @@ def fedgcn(work: ClientWork, *, num_clients: int, hops: int = 2, **options: Any)
         **options,
     )
 
-    def init_fn(params: Tree) -> FederatedState:
-        state = averaging.init(params)
-        OwnNoise.warn_in(state.uplink if hops else (), "fedgcn", *_UNPROTECTED)
-        return state
-
-    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
-        examples = with_neighbour_sums(cohort.examples, hops)
-        after, metrics = averaging.round(state, cohort._replace(examples=examples), key)
-        if not hops:
-            return after, metrics
-        store, traffic = store_of(examples), metrics["traffic"]
+    def bytes_of_rows(now: Round) -> jax.Array:
+        """Those that each client sends and receives, [2, C]."""
+        state, cohort, store = now.before, now.cohort, store_of(now.cohort.examples)
         if store.parts > num_clients:
             raise ValueError(
                 f"fedgcn(num_clients={num_clients}): the graph is cut into {store.parts} parts, which all send sums. "
@@ -79,10 +68,21 @@ def fedgcn(work: ClientWork, *, num_clients: int, hops: int = 2, **options: Any)
         is_new = (cohort.without_repeats().weight > 0) & ~tree.take(state.memory, cohort.ids)
         is_new |= (cohort.size == 0) & (state.round == 0)  # a client without training nodes never reports
         rows = jnp.asarray(_exchanged(store)).at[:, cohort.ids].get(mode="fill", fill_value=0)
-        up, down = jnp.where(is_new[None], rows, 0).astype(traffic.up.dtype) * 4 * store.graph.x.shape[1]
-        return after, metrics | {"traffic": traffic._replace(up=traffic.up + up, down=traffic.down + down)}
+        return jnp.where(is_new[None], rows, 0).astype(now.measured.up.dtype) * 4 * store.graph.x.shape[1]
 
-    return averaging._replace(init=init_fn, round=round_fn)
+    sums = Message(
+        "sums of their features",
+        when="setup",
+        up=lambda now: bytes_of_rows(now)[0],
+        down=lambda now: bytes_of_rows(now)[1],
+        reads_examples="clients send sums of their features",
+    )
+    method = declared(averaging, sums) if hops else averaging
+
+    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
+        return method.round(state, cohort._replace(examples=with_neighbour_sums(cohort.examples, hops)), key)
+
+    return wrapped(method, round=round_fn)
 
 
 def _exchanged(store: Store) -> np.ndarray:

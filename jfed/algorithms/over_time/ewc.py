@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.algorithms.over_time import _earlier
 from jfed.algorithms.over_time._earlier import Earlier
@@ -99,4 +100,5 @@ def fedewc(
         return optax.tree.sub(first, last), fisher._replace(latest=latest)
 
     options |= _earlier.sent_to_clients(stages) | {"memory": memory, "gradient_term": gradient_term}
-    return build(work, model, name="fedewc", begin=begin, loss=loss, up=up, **options)
+    method = build(work, model, name="fedewc", begin=begin, loss=loss, up=up, **options)
+    return declared(method, further_examples=lambda size: size)

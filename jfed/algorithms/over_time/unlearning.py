@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed._training._declaration import wrapped
 from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.over_time import _earlier
 from jfed.algorithms.over_time._earlier import Earlier
@@ -88,4 +89,4 @@ def _among(method: Algorithm, takes_part: Callable[[jax.Array, jax.Array], jax.A
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         return method.round(state, contacting(cohort, takes_part(cohort.ids, state.round)), key)
 
-    return method._replace(round=round_fn)
+    return wrapped(method, round=round_fn)

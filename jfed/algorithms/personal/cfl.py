@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed._training._declaration import wrapped
 from jfed.algorithms._stages import FederatedState
 from jfed.algorithms.builder import Server, Stack, build
 from jfed.algorithms.personal import _rows
@@ -116,7 +117,7 @@ def cfl(
         norms = {"mean_norm": held.mean_norms[0], "max_norm": held.max_norms[0]}
         return after, metrics | norms | {"clusters": jnp.max(held.cluster_of) + 1}
 
-    return method._replace(round=round_fn)
+    return wrapped(method, round=round_fn)
 
 
 def _members(held: Clustering, stack: Stack) -> jax.Array:

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.core import Algorithm, ClientWork, Tree
 
@@ -52,7 +53,7 @@ def fedala(
 
     A starts at 1. Before it trains, a client passes over a sample of its examples with `A <- clip(A - eta g (w - v), 0,
     1)`. It makes no pass in its first round, and one from its third on. In its second it makes more than 10, until the
-    losses of the last 10 have a standard deviation below `tolerance`.
+    losses of the last 10 have a standard deviation below `tolerance`. Simulated clocks count one pass in every round.
 
     A personal model is the mixture of the current w. The authors adapt all clients in every round, and then test; here
     A learns only when its client trains, so a test uses the A of that round. Their sample is a run of consecutive
@@ -90,10 +91,13 @@ def fedala(
         mixed = jax.tree.map(lambda w, v, a: (a * w + (1 - a) * v).astype(w.dtype), adaptive, own.params, own.weights)
         return tree.merged(mixed, others)
 
+    def sample_size(size: jax.Array) -> jax.Array:
+        return jnp.maximum(jnp.floor(sample_share * size).astype(jnp.int32), 1)
+
     def learnt_weights(got: Tree, client: Client) -> Tree:
         own = client.memory
         gap = tree.without_running(optax.tree.sub(tree.split(got, is_adaptive)[0], own.params))
-        size = jnp.maximum(jnp.floor(sample_share * client.size).astype(jnp.int32), 1)
+        size = sample_size(client.size)
 
         def step(before: tuple[Tree, jax.Array], batch: Forward) -> tuple[Tree, jax.Array]:
             weights, _ = before
@@ -123,9 +127,10 @@ def fedala(
         got, weights = context
         return optax.tree.sub(got, last), Own(tree.split(last, is_adaptive)[0], weights, client.memory.rounds + 1)
 
-    return build(
+    method = build(
         work, name="fedala", num_clients=num_clients, memory=memory, begin=begin, up=up, personal=mixture, **options
     )
+    return declared(method, further_examples=sample_size)
 
 
 def mean_loss(trained: Tree, frozen: Tree, batch: Forward) -> jax.Array:

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Client, Forward, Server, Share, Stack, build
 from jfed.algorithms.personal import _rows, _simplex
 from jfed.algorithms.personal.fedala import mean_loss
@@ -134,7 +135,7 @@ def fedpac(
         heads = tree.put(held.heads, stack.ids, optax.tree.cast_like(heads, held.heads))
         return tree.merged(body, head), Held(heads, renewed(held.prototypes, Share(prototypes, total)))
 
-    return build(
+    method = build(
         work,
         model,
         name="fedpac",
@@ -151,6 +152,7 @@ def fedpac(
         global_model=False,
         **options,
     )
+    return declared(method, further_examples=lambda size: size)
 
 
 def _by_share(means: jax.Array, counts: jax.Array) -> jax.Array:

@@ -16,6 +16,9 @@ import numpy as np
 import optax
 
 from jfed import _validate, declare, messages, models, tree
+from jfed._training._declaration import Test
+from jfed.algorithms._builder._at_client import running
+from jfed.algorithms._declaring import after_training, declared
 from jfed.algorithms.builder import Client, Forward, Server, Share, build
 from jfed.algorithms.sub_models import _rates
 from jfed.algorithms.sub_models._rates import Rates
@@ -49,7 +52,7 @@ def heterofl(
     the classes that a client lacks.
 
     Running statistics are sent and averaged too, where the authors keep none. They fit no width well, so a comparison
-    calls `measure_statistics` before each test, without counting its bytes; do the same in a loop of your own.
+    calls `measure_statistics` before each test, and counts its bytes once; call it in a loop of your own too.
 
     Args:
       work: the local training.
@@ -107,7 +110,7 @@ def fedrolex(
     the clients that hold it; the others stay. The window of the authors' code moves the other way.
 
     Running statistics are sent and averaged too, where the authors keep none. They fit no width well, so a comparison
-    calls `measure_statistics` before each test, without counting its bytes; do the same in a loop of your own.
+    calls `measure_statistics` before each test, and counts its bytes once; call it in a loop of your own too.
 
     Args:
       work: the local training.
@@ -231,7 +234,13 @@ def _on_sub_models(work: ClientWork, model: Any, plan: _Plan, options: dict[str,
         return size, size
 
     functions: dict[str, Any] = {"begin": begin, "loss": loss, "up": up, "update": update, "nbytes": nbytes}
-    return build(work, model, name=where, equal_weights=True, **functions, **options)
+    method = build(work, model, name=where, equal_weights=True, **functions, **options)
+    return declared(method, after_training("statistics of their batches", _sums_of_client, is_sent=tree.has_running))
+
+
+def _sums_of_client(test: Test) -> Tree:
+    """The shapes of what a client sends for `measure_statistics`: a sum for each running statistic, and a count."""
+    return jax.eval_shape(lambda params: (tree.wide(running(params)), jnp.int32(0)), test.params)
 
 
 def _only_classes(model: Any, params: Tree, masks: Tree, classes: jax.Array) -> Tree:

@@ -15,10 +15,11 @@ import optax
 
 from jfed import declare, local, shuffle, tree
 from jfed._training import _keys, _optimizer
-from jfed.algorithms._stages import knows_model
+from jfed._training._declaration import UPDATE, Message, Round, wrapped
+from jfed.algorithms._declaring import declared, model_of
 from jfed.algorithms._work import side_by_side
 from jfed.algorithms.fedavg import fedavg
-from jfed.core import Algorithm, Cohort, Shared, Traffic, Tree
+from jfed.core import Algorithm, Cohort, Shared, Tree
 from jfed.vertical.split import Split
 
 
@@ -49,13 +50,7 @@ def splitfed_v1(
     if options.get("uplink") is not None:
         raise ValueError("splitfed_v1(uplink=...): activations travel in each step; code them by split(crossing=...).")
     method = fedavg(local.sgd(net.loss, optimizer, batch_size=batch_size, epochs=epochs), **options)
-
-    def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        after, metrics = method.round(state, cohort, key)
-        traffic = _traffic("splitfed_v1", net, state.params, cohort, batch_size, is_known=knows_model(state))
-        return after, metrics | {"traffic": traffic}
-
-    return method._replace(round=round_fn)
+    return declared(method, *_messages("splitfed_v1", net, batch_size), name="splitfed_v1")
 
 
 @declare.method("SplitFed V2", paper="Thapa et al. 2020, arXiv:2004.12088")
@@ -84,10 +79,9 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
     both = side_by_side(parties=optimizer, head=optimizer)
     work = local.sgd(net.loss, both, batch_size=batch_size, epochs=epochs)
 
-    def round_fn(state: SplitFedState, cohort: Cohort, key: jax.Array) -> tuple[SplitFedState, dict]:
+    def train_all(state: SplitFedState, cohort: Cohort, key: jax.Array) -> tuple[SplitFedState, dict]:
         shared = Shared(state.params, cohort.examples, _keys.portable(key), state.round)
         drawn = _keys.of_each(jax.random.bits, jax.random.fold_in(shared.key, _keys.SERVER), cohort.ids)
-        cohort = cohort._replace(steps=jnp.where(cohort.weight != 0, cohort.steps, 0))
         clients = tree.take(cohort._replace(examples=(), state=()), jnp.argsort(drawn))
         carries = jax.vmap(work.start, in_axes=(None, 0))(shared, clients)
         upper = state.params["head"], jax.tree.map(lambda x: x[0], carries.optimizer["head"])
@@ -129,15 +123,20 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
             "reports": jnp.sum(weight > 0),
             "dropped": jnp.sum(dropped),
             "steps": jnp.sum(clients.steps),
-            "traffic": _traffic("splitfed_v2", net, state.params, cohort, batch_size),
         }
         return SplitFedState({"parties": lower, "head": head}, state.round + 1), metrics
 
-    return Algorithm(
+    method = Algorithm(
         lambda params: SplitFedState(jax.tree.map(jnp.asarray, params), jnp.zeros((), jnp.int32)),
-        round_fn,
+        train_all,
         lambda state: state.params,
     )
+    method = declared(method, *_messages("splitfed_v2", net, batch_size), name="splitfed_v2")
+
+    def round_fn(state: SplitFedState, cohort: Cohort, key: jax.Array) -> tuple[SplitFedState, dict]:
+        return method.round(state, cohort._replace(steps=jnp.where(cohort.weight != 0, cohort.steps, 0)), key)
+
+    return wrapped(method, round=round_fn)
 
 
 def _check(where: str, net: Split) -> None:
@@ -145,11 +144,24 @@ def _check(where: str, net: Split) -> None:
         raise ValueError(f"{where}(net with holder={net.holder!r}): the server has no columns; leave out the holder.")
 
 
-def _traffic(where: str, net: Split, params: Tree, cohort: Cohort, batch_size: int, is_known: bool = False) -> Traffic:
-    """The lower part both ways, and the activations, labels and gradients of all local steps.
+def _messages(where: str, net: Split, batch_size: int) -> tuple[Message, Message, Message]:
+    """The lower part down and up, and the activations, labels and gradients of all local steps."""
 
-    If the model `is_known` to clients, it is not sent.
-    """
+    def lower_part(now: Round, whom: jax.Array) -> jax.Array:
+        return jnp.where(whom, float(tree.nbytes(now.before.params["parties"])), 0.0)
+
+    def of_steps(now: Round) -> list[jax.Array]:
+        return _bytes_of_steps(where, net, now.before.params, now.cohort, batch_size)
+
+    return (
+        model_of(lambda now: lower_part(now, now.cohort.size > 0)),
+        UPDATE._replace(up=lambda now: lower_part(now, now.cohort.weight != 0)),
+        Message("activations and labels", up=lambda now: of_steps(now)[0], down=lambda now: of_steps(now)[1]),
+    )
+
+
+def _bytes_of_steps(where: str, net: Split, params: Tree, cohort: Cohort, batch_size: int) -> list[jax.Array]:
+    """The bytes that each client sends in its local steps, and those that it receives, [C] each."""
     (name, *others) = params["parties"]
     if others:
         raise ValueError(f"{where}(net): it has parties {name}, {', '.join(others)}; clients hold one lower part.")
@@ -163,9 +175,9 @@ def _traffic(where: str, net: Split, params: Tree, cohort: Cohort, batch_size: i
     few, many = message_bytes(8), message_bytes(16)
     examples = shuffle.visited(cohort.size, cohort.steps, batch_size)
 
-    def total(way: int, whole: jax.Array) -> jax.Array:
+    def total(way: int) -> jax.Array:
         each = (many[way] - few[way]) / 8
         sent = examples * each + cohort.steps * (few[way] - 8 * each)
-        return jnp.where(cohort.size > 0, sent, 0.0) + jnp.where(whole, float(tree.nbytes(params["parties"])), 0.0)
+        return jnp.where(cohort.size > 0, sent, 0.0)
 
-    return Traffic(cohort.ids, up=total(0, cohort.weight != 0), down=total(1, (cohort.size > 0) & (not is_known)))
+    return [total(0), total(1)]

@@ -18,6 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from jfed import mesh as meshes
 from jfed._distributed import _explicit
+from jfed._training._declaration import wrapped
 from jfed.core import Algorithm, Cohort, Tree
 from jfed.parallel.mesh._placement import axes_of, shardings_of, shortest, specs_like, started
 
@@ -74,7 +75,7 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
         specs = jax.tree.map_with_path(_open_along_clients, specs_of(state), state)
         return jax.lax.with_sharding_constraint(state, shardings_of(specs, mesh)), metrics
 
-    return algorithm._replace(init=init_fn, round=round_fn)
+    return wrapped(algorithm, init=init_fn, round=round_fn)
 
 
 def _open_along_clients(path: tuple, spec: P, x: jax.Array) -> P:

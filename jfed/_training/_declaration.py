@@ -1,0 +1,181 @@
+"""What a method declares: its messages, the work of its clients, and what it needs of samplers and aggregators.
+
+The record is a mark on the method's `round`. Bytes, clocks, privacy checks and refusals read it. An algorithm without
+one, such as a user's own, has the defaults, which describe FedAvg.
+
+Notation: N clients in the population, C in a cohort.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jfed import _marks
+from jfed._training import _keys
+from jfed.core import Algorithm, ClientWork, Cohort, Population, Summation, Traffic, Tree
+
+
+class Round(NamedTuple):
+    """What the bytes of a message in a round may depend on; states are those of the method that declares it."""
+
+    before: Tree
+    after: Tree
+    cohort: Cohort
+    key: jax.Array
+    measured: Traffic  # what the round inside has counted
+
+
+class Test(NamedTuple):
+    """What the bytes of a message after training may depend on."""
+
+    model: Any
+    params: Tree  # shapes and dtypes
+    population: Population
+
+
+class Message(NamedTuple):
+    """Something that travels between the server and each client.
+
+    Attributes:
+      name: what it holds, in words that follow "clients send".
+      when: "setup" is sent once before training, and is charged in a client's first round. "test" belongs to a stage
+        after training.
+      up: `Round -> [C]`, or for "test" `Test -> [N]`, the bytes that each client sends; None if it sends nothing.
+      down: the same for the bytes that it receives.
+      summed: whether the server sees only its sum over clients, which `summed_as` then protects.
+      reads_examples: how it depends on examples outside the gradient, if it does; DP-SGD is then refused. `work.whole`
+        and the methods of `Client` need no entry, since they refuse DP-SGD when they are used.
+      further_gradients: how it depends on more than one gradient a step, if it does; DP-SGD then warns.
+      is_sent: `params -> bool`, for a message that only some models need.
+    """
+
+    name: str
+    when: Literal["setup", "round", "test"] = "round"
+    up: Callable[[Any], jax.Array] | None = None
+    down: Callable[[Any], jax.Array] | None = None
+    summed: bool = False
+    reads_examples: str = ""
+    further_gradients: str = ""
+    is_sent: Callable[[Tree], bool] = lambda params: True
+
+
+MODEL = Message("the model", down=lambda now: now.measured.down)
+"""What the server sends in a round; by default the arrays that a client's work is given."""
+
+UPDATE = Message("their updates", up=lambda now: now.measured.up, summed=True)
+"""What passes through the uplink; by default the arrays that the uplink or the summation makes."""
+
+
+class Parts(NamedTuple):
+    """The options of a method that its declaration must fit."""
+
+    work: ClientWork | None = None
+    aggregator: optax.GradientTransformation | None = None
+    summed_as: Summation | None = None
+    normalise_by: float | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Declaration:
+    """The messages, the work and the needs of a method.
+
+    Attributes:
+      name: of the method, for errors.
+      messages: all that travels.
+      gradients: those that the method takes in a local step, or a function of the round's common key that counts them.
+        A work that takes several for each, as `local.sam` does, multiplies them.
+      further_examples: `size [C] -> [C]`, the examples whose gradients a client takes outside its local steps.
+      has_server: whether a server sends a model.
+      needs_all: whether it is wrong if a client misses a round.
+      needs_mean: whether it is wrong if the sum of messages is divided by a fixed number.
+      tracks_clients: whether the server keeps the mean of the clients' states, which only a plain mean preserves.
+      parts: what it was made with.
+    """
+
+    name: str = "algorithm"
+    messages: tuple[Message, ...] = (MODEL, UPDATE)
+    gradients: int | Callable[[jax.Array], jax.Array] = 1
+    further_examples: Callable[[jax.Array], jax.Array] | None = None
+    has_server: bool = True
+    needs_all: bool = False
+    needs_mean: bool = False
+    tracks_clients: bool = False
+    parts: Parts = Parts()  # noqa: RUF009
+
+    def gradients_in_step(self, key: jax.Array) -> int | jax.Array:
+        """The gradients of one local step in the round of this key."""
+        own = self.gradients(_keys.common(key)) if callable(self.gradients) else self.gradients
+        return own * self._of_steps().gradients
+
+    def examples_beside_steps(self, cohort: Cohort) -> int | jax.Array:
+        """The examples whose gradients each client takes outside its local steps, [C]."""
+        if self.further_examples is None:
+            return 0
+        return jnp.where(cohort.steps > 0, self.further_examples(cohort.size), 0)
+
+    def gradient_steps(self, cohort: Cohort, key: jax.Array) -> jax.Array:
+        """The work of each client in steps of one gradient each, [C] int32."""
+        steps = cohort.steps * self.gradients_in_step(key)
+        if self.further_examples is None:
+            return steps
+        # A user's own work does not declare its batches; its steps then count as one epoch.
+        batch_size = self._of_steps().batch_size or jnp.maximum(-(-cohort.size // jnp.maximum(cohort.steps, 1)), 1)
+        return steps + -(-self.examples_beside_steps(cohort) // batch_size)
+
+    def _of_steps(self) -> _marks.Marks:
+        return _marks.of(None if self.parts.work is None else self.parts.work.steps)
+
+
+def of(algorithm: Algorithm) -> Declaration:
+    """The declaration of a method."""
+    return _marks.of(algorithm.round).declaration or Declaration()
+
+
+def marked(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
+    """Gives a declaration to a method whose `round` no other method shares, and returns the method."""
+    _marks.add(algorithm.round, declaration=declaration)
+    return algorithm
+
+
+def needing_all(algorithm: Algorithm) -> Algorithm:
+    """Declares that a method, which the caller has just made, is wrong if a client misses a round."""
+    return marked(algorithm, dataclasses.replace(of(algorithm), needs_all=True))
+
+
+def wrapped(algorithm: Algorithm, *, round: Callable, **functions: Any) -> Algorithm:
+    """Replaces the `round` of a method by a new function around it, and other functions too; the declaration stays."""
+    return marked(algorithm._replace(round=round, **functions), of(algorithm))
+
+
+def traffic(messages: Sequence[Message], now: Round) -> Traffic:
+    """Adds up the bytes of the messages that a round is charged."""
+    return _added([message for message in messages if message.when != "test"], now, now.cohort.ids)
+
+
+def traffic_of_test(algorithm: Algorithm, model: Any, params: Tree, population: Population) -> Traffic:
+    """The bytes of one run of a method's stage after training, for each client of the population; else zeros.
+
+    Args:
+      algorithm: the method.
+      model: the model that it trains.
+      params: of that model, or their shapes.
+      population: the clients.
+
+    Returns:
+      Leaves [N].
+    """
+    sent = [message for message in of(algorithm).messages if message.when == "test" and message.is_sent(params)]
+    return _added(sent, Test(model, params, population), jnp.arange(len(population.size)))
+
+
+def _added(messages: Sequence[Message], moment: Round | Test, ids: jax.Array) -> Traffic:
+    def total(counts: list[Callable | None]) -> jax.Array:
+        each = [count(moment) for count in counts if count is not None]
+        return functools.reduce(jnp.add, each) if each else jnp.zeros(ids.shape, jnp.uint32)
+
+    return Traffic(ids, total([one.up for one in messages]), total([one.down for one in messages]))

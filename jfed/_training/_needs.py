@@ -1,0 +1,113 @@
+"""What a method cannot bear, by its declaration: a fixed divisor, an aggregator, absent clients, or a downlink.
+
+Notation: N clients in the population, T rounds.
+"""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import _marks, _validate, messages
+from jfed._training import _declaration, _keys
+from jfed._training._declaration import Declaration
+from jfed.core import Algorithm, Population, Sampler, Summation
+
+_PROBED = 100  # rounds whose cohorts `check_sampler` draws
+
+
+def check_parts(declaration: Declaration) -> None:
+    """Refuses a sum that a method cannot use, and warns of an aggregator that would bias it."""
+    name, parts = declaration.name, declaration.parts
+    if declaration.needs_mean:
+        check_mean(name, parts.summed_as, parts.normalise_by)
+    if declaration.tracks_clients and parts.aggregator is not None and not _is_mean(parts.aggregator):
+        messages.warn(
+            messages.DoubtfulTraining,
+            f"{name}(aggregator=...): its server tracks the mean of the clients' states, and with any rule but the "
+            "plain mean the two drift apart",
+            "Leave it out, or take a method without such states, such as fedavg",
+        )
+
+
+def check_mean(where: str, summed_as: Summation | None, normalise_by: float | None) -> None:
+    """Refuses options that divide the sum of messages by a fixed number."""
+    divisors = {"normalise_by": normalise_by, "summed_as": getattr(summed_as, "normalise_by", None)}
+    for name, fixed in divisors.items():
+        if fixed is not None:
+            raise ValueError(
+                f"{where}({name}=...): it divides the sum of messages by a fixed number, and {where} needs their mean "
+                "over the clients that report; leave it out, or take another method, such as fedavg."
+            )
+
+
+def warn_of_downlink(declaration: Declaration) -> None:
+    """Says that a method without a server has no downlink to compress."""
+    if not declaration.has_server:
+        messages.warn(
+            messages.Notice,
+            f"compressed_downlink({declaration.name}): no server sends it a model, so it trains without a downlink",
+            "Give the downlink to the other methods only",
+        )
+
+
+def check_sampler(
+    algorithm: Algorithm, sampler: Sampler, population: Population, *, rounds: int, cohort: int | None = None
+) -> None:
+    """Before a run of a method that needs all clients, refuses a smaller cohort and warns if the sampler misses some.
+
+    Args:
+      algorithm: the method.
+      sampler: that of the run.
+      population: the clients.
+      rounds: T.
+      cohort: the size that the user has asked the sampler for, if any.
+
+    Returns:
+      Nothing.
+    """
+    declaration = _declaration.of(algorithm)
+    if not declaration.needs_all:
+        return
+    if cohort not in (None, len(population.size)):
+        raise ValueError(
+            f"compare(cohort={cohort}): {declaration.name} needs all clients in each round. Give cohort=None."
+        )
+
+    def clients_in(population: Population, t: jax.Array) -> jax.Array:
+        sample_key, _ = _keys.of_round(jax.random.key(0), t)
+        return jnp.sum(sampler(population, sample_key, t).without_repeats().weight > 0)
+
+    probed = np.linspace(0, rounds - 1, min(rounds, _PROBED)).astype(np.int32)
+    counts = jax.jit(lambda population: jax.lax.map(lambda t: clients_in(population, t), probed))(population)
+    warn_of_absence(algorithm, population.size, {"reports": counts})
+
+
+def warn_of_absence(algorithm: Algorithm, size: jax.Array | np.ndarray, metrics: dict) -> None:
+    """Warns if a method needs all clients, and some that hold examples have missed a round.
+
+    Args:
+      algorithm: the method.
+      size: [N], the examples of each client.
+      metrics: of some rounds, leaves [T]; traced ones tell nothing.
+
+    Returns:
+      Nothing.
+    """
+    declaration = _declaration.of(algorithm)
+    if not declaration.needs_all or "reports" not in metrics:
+        return
+    counts = size, metrics["reports"], metrics.get("dropped", 0)  # `record` warns of clients that are not finite
+    if not _validate.is_concrete(counts):
+        return
+    size, reports, dropped = jax.device_get(counts)
+    if np.min(reports + dropped) < np.count_nonzero(size):
+        messages.warn(
+            messages.DoubtfulTraining,
+            f"{declaration.name} needs all clients in each round, and some are absent, so it may miss the optimum",
+            "Use sampling.full without dropout or a deadline, or take another method",
+        )
+
+
+def _is_mean(aggregator: object) -> bool:
+    traits = _marks.of(getattr(aggregator, "update", None)).traits
+    return traits is not None and traits.is_mean
