@@ -11,7 +11,8 @@ import numpy as np
 
 from jfed import aggregate, availability, declare, tree
 from jfed._programs._head import head_of
-from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
+from jfed._training import _declaration
+from jfed.core import Algorithm, ClientWork, Population, Sampler, Traffic, Tree
 from jfed.experiment import registry
 from jfed.experiment.options import names
 from jfed.experiment.plan import _armed, _by_name, _evaluation, _following, _graphs, _links, _problem, _threat
@@ -248,6 +249,23 @@ def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
     """The initial model of a seed, and the key of its rounds; they are those of `sweep`."""
     init_key, run_key = jax.random.split(jax.random.key(seed))
     return cell.model.init(init_key), run_key
+
+
+def traffic_of_test(cell: Cell, made: Made, population: Population) -> Traffic | None:
+    """The bytes of the stage after training that makes the tested model, if there is one; each row has them once.
+
+    Args:
+      cell: the method in its setting.
+      made: what it runs.
+      population: the clients of a seed.
+
+    Returns:
+      Leaves [N], or None.
+    """
+    if cell.declared.before_test is None or cell.evaluate is not None:
+        return None
+    params = jax.eval_shape(cell.model.init, jax.random.key(0))
+    return _declaration.traffic_of_test(made.algorithm, cell.model, params, population)
 
 
 def evaluates_on_host(cell: Cell, made: Made, population: Population, examples: Tree) -> bool:

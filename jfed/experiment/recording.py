@@ -12,7 +12,7 @@ import numpy as np
 from jfed import _validate, checkpoint, ledger, mesh, messages, plot, privacy, report
 from jfed._distributed import _processes
 from jfed._storage import _files
-from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.core import Algorithm, Population, Sampler, Traffic, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
 from jfed.experiment.throughput import Throughput
@@ -47,6 +47,7 @@ def record(
     client_state: str = "device",
     donate: bool | None = None,
     throughput: Throughput | None = None,
+    sent_once: Traffic | None = None,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -113,6 +114,7 @@ def record(
         `params` and the models that were yielded stay valid. Ctrl-C may then wait for the next row, so that no row
         is lost, and rounds wait for a checkpoint if the host has no room for a copy.
       throughput: the work of a round, from `throughput_of`, for tokens a second and MFU in rows and progress line.
+      sent_once: bytes outside the rounds, such as those of a stage before the test; every row includes them once.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -146,6 +148,8 @@ def record(
         _doubts.keep(run.folder, messages.doubts_of((population, params)))
     with _doubts.kept(run.folder, writer=run.writer):
         start, state, sent = _beginning.begun(run, algorithm, params, key, population.size.shape[0], client_state)
+    if sent_once is not None and not start:
+        sent = ledger.add(sent, sent_once)
     donate = not of_state and _beginning.is_large(state) if donate is None else donate
     if donate and not start:
         state = _beginning.with_own_memory(state, older)

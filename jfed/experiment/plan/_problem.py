@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import declare, models, sampling
+from jfed._training import _declaration
 from jfed.clients import vectorised
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Sampler, Tree
 from jfed.experiment import registry
@@ -115,7 +116,7 @@ def usual(problem: Problem, given: Values) -> Values:
 
 
 def counting(algorithm: Algorithm, work: ClientWork, num_clients: int) -> Algorithm:
-    """Adds a client's mean `gradient_calls` to the metrics of a round: each local step is one call.
+    """Adds a client's mean `gradient_calls` to the metrics of a round: each gradient of a step is one call.
 
     It leaves out the training loss, which is then not computed; the evaluation has f(x).
     """
@@ -126,9 +127,12 @@ def counting(algorithm: Algorithm, work: ClientWork, num_clients: int) -> Algori
         steps = metrics.get("steps", jnp.sum(cohort.steps))
         if work.remake is None:  # its steps are the chunks of one gradient
             steps = steps * jnp.sum(cohort.steps > 0) / jnp.maximum(jnp.sum(cohort.steps), 1)
+        else:
+            gradients = _declaration.of(algorithm).gradient_steps(cohort, key)
+            steps = steps * (jnp.sum(gradients) / jnp.maximum(jnp.sum(cohort.steps), 1))
         return state, {"gradient_calls": jnp.asarray(steps, float) / num_clients} | kept
 
-    return algorithm._replace(round=round_fn)
+    return _declaration.wrapped(algorithm, round=round_fn)
 
 
 def solved_at(problem: Problem) -> float:

@@ -16,7 +16,7 @@ from typing import Any
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, local
+from jfed import _marks, _validate, local
 from jfed.core import ClientWork
 from jfed.experiment import options, registry
 from jfed.experiment.plan import _by_name
@@ -87,7 +87,7 @@ def _optimizer(name: str | None, learning_rate: Any, momentum: Any) -> optax.Gra
 def _with_steps(work: Any, steps: int) -> ClientWork:
     """A work in which every client takes so many steps, through as many epochs as that needs."""
     return work._replace(
-        steps=lambda size: jnp.full_like(jnp.asarray(size), steps),
+        steps=_marks.carry(work.steps, lambda size: jnp.full_like(jnp.asarray(size), steps), "batch_size", "gradients"),
         remake=lambda change: _with_steps(work.remake(change), steps),
     )
 

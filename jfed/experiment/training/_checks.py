@@ -11,7 +11,7 @@ from jax.extend.core import ClosedJaxpr
 from jfed import _validate, clients, messages, metrics
 from jfed._distributed import _processes
 from jfed._programs import _jaxpr
-from jfed._training import _linked
+from jfed._training import _linked, _needs
 from jfed.core import Population, Tree
 from jfed.experiment import registry
 from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
@@ -56,6 +56,8 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         _check_declared(one)
         _check_augment(one, population)
         made = one.made()
+        cohort = one.by_name().get("cohort") if "cohort" in one.reads else None
+        _needs.check_sampler(made.algorithm, made.sampler, population, rounds=one.rounds, cohort=cohort)
         if one.threat is not None:
             _futile.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
         before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make

@@ -20,7 +20,7 @@ from jfed import clients, mesh, report
 from jfed._storage import _files
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment._released import _format1
-from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial
+from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.plan import _problem
 from jfed.experiment.plan._by_name import Values
@@ -212,6 +212,9 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
             found = _one_by_one(*given, place, **options)
         settings += [{name: (fixed | setting)[name] for name in lists} for setting in found.settings]
         curves.append(found.curves)
+        if first.declared.before_test and (once := traffic_of_test(first, first.made(), population)):
+            for name, sent in {"bytes_up": once.up, "bytes_down": once.down}.items():
+                curves[-1][name] = curves[-1][name] + np.sum(np.asarray(sent), dtype=float)
     seeds = options.get("seeds", 1)
     seconds = np.full(seeds, (time.monotonic() - began) / seeds)
     return Grid(settings, found.rounds, jax.tree.map(lambda *parts: np.concatenate(parts), *curves), seconds)

@@ -15,7 +15,7 @@ from jfed._storage import _files
 from jfed.clients.sharded import over_devices
 from jfed.core import Tree
 from jfed.experiment import kept
-from jfed.experiment.cell import Cell, Made, has_diverged, initial
+from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.plan import _by_name
 from jfed.experiment.recording import fairness, record
@@ -104,6 +104,7 @@ def _train_seed(
         of_state=True,
         client_state=goal.client_state,
         donate=_donates(cell, jax.eval_shape(made.algorithm.init, params)),
+        sent_once=traffic_of_test(cell, made, population),
     )
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:

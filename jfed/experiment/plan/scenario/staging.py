@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _marks, _validate, availability, models
+from jfed._training._declaration import wrapped
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Cohort, Population, Tree
 
@@ -26,7 +27,8 @@ def counted(algorithm: Algorithm) -> Algorithm:
         return Counted(after, state.round + 1), metrics
 
     personal = algorithm.personal
-    return Algorithm(
+    return wrapped(
+        algorithm,
         init=lambda params: Counted(algorithm.init(params), jnp.zeros((), jnp.int32)),
         round=round_fn,
         params=lambda state: algorithm.params(state.method),
