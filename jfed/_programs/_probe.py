@@ -106,7 +106,7 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
     tolerance = max([1e-4, *(8 * float(jnp.finfo(dtype).eps) for dtype in floats)])  # above rounding
     home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until jax 0.8
     with home.enable_x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
-        consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else c for c in program.consts]
+        consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else _copy(c) for c in program.consts]
         run = jax.jit(jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts)), compiler_options=_SOON)
         others = [None if i in which else _fill(draw, shape) for i, shape in enumerate(shapes)]
 
@@ -131,6 +131,11 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
                 if np.any(np.abs(off) > noise + tolerance * max(np.abs(z).max(initial=0) for z in (x, y, xy, yx))):
                     return True
     return False
+
+
+def _copy(constant: Any) -> Any:
+    """Compiling fetches a constant from its device, and JAX would keep what it has fetched with the original."""
+    return constant.copy() if isinstance(constant, jax.Array) else constant
 
 
 def _fill(draw: np.random.Generator, like: Any, *, scale: float = 0.1, ones: float = 0.5, lowest: int = 0) -> Any:
