@@ -28,6 +28,7 @@ class Interface:
     torch: Any = None  # the converted PyTorch module of a model, whose weights have their outputs first
     graph: Any = None  # the `graphs.networks.Parts` of a graph neural network
     traits: Any = None  # of an aggregator's `update`
+    declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
 
 
 @dataclasses.dataclass(frozen=True)
@@ -46,7 +47,6 @@ class Marks(Interface):
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example
     for_single_examples: bool = False  # a gradient holds such a change
     handles_noise: bool = False  # DP-SGD need not examine this change of a gradient
-    declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
     gradients: int = 1  # of a work's `steps`: how many gradients each of them takes
     batch_size: int | None = None  # of a work's `steps`: how many examples each of them reads
     origin: Any = None  # the public call that has made it; see `_origins`

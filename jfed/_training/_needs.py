@@ -104,7 +104,7 @@ def warn_of_absence(algorithm: Algorithm, size: jax.Array | np.ndarray, metrics:
         messages.warn(
             messages.DoubtfulTraining,
             f"{declaration.name} needs all clients in each round, and some are absent, so it may miss the optimum",
-            "Use sampling.full without dropout or a deadline, or take another method",
+            "Let all take part, without dropout, a deadline, or stages that leave some out; or take another method",
         )
 
 

@@ -61,7 +61,8 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
         aggregate, state = inner.update(means, state, params, **given)
         return optax.tree.cast_like(aggregate, stack), state
 
-    return with_traits(optax.GradientTransformationExtraArgs(inner.init, update_fn), traits(inner))
+    own = traits(inner)._replace(is_mean=False)
+    return with_traits(optax.GradientTransformationExtraArgs(inner.init, update_fn), own)
 
 
 def _of_few(stack: Tree, parts: jax.Array, size: int) -> Tree:

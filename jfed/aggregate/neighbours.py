@@ -45,4 +45,5 @@ def nnm(aggregator: optax.GradientTransformation, byzantine: int) -> optax.Gradi
         aggregate, state = inner.update(means, state, params, weights=weights, ids=ids, **given)
         return optax.tree.cast_like(aggregate, stack), state
 
-    return with_traits(optax.GradientTransformationExtraArgs(inner.init, update_fn), traits(inner))
+    own = traits(inner)._replace(is_mean=False)
+    return with_traits(optax.GradientTransformationExtraArgs(inner.init, update_fn), own)

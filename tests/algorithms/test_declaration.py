@@ -194,7 +194,7 @@ def test_a_run_warns_if_a_client_misses_a_round_of_a_method_that_needs_all(how):
 
 
 TRACKING = {"scaffold", "scaffold on LoRA", "feddyn", "feddc", "fedspeed", "fedvarp"}
-TRACKING |= {"diana", "adiana", "marina", "dasha", "ef21", "ef21_p", "scaffnew"}
+TRACKING |= {"diana", "adiana", "dasha", "ef21", "ef21_p", "scaffnew"}
 
 
 @pytest.mark.parametrize("name", sorted(TRACKING))

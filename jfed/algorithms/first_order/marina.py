@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import compress, tree
-from jfed._training._declaration import needing_all
+from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.first_order import _theory
 from jfed.algorithms.first_order._theory import Compressor, StepSize
@@ -81,5 +81,6 @@ def marina(
         return whole, jnp.where(sends_whole(x, t, common_key), whole, short)
 
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update, "nbytes": nbytes}
-    method = build(work, name="marina", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
-    return needing_all(method)
+    method = build(work, name="marina", gradients=1, num_clients=num_clients, equal_weights=True, **options)
+    # Its estimate is no mean of the clients' states, so a robust aggregator does not bias it.
+    return declared(method, needs_mean=True, needs_all=True)
