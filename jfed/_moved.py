@@ -64,10 +64,13 @@ MOVED = (
 )
 
 _SWEEPS = "Quickest Sweep at_an_end at_grid_edge best_setting quickest_setting sweep sweep_table"
+_SCENARIO = "drawing facts reading records staging testing"
 ABOVE = (
     # the package; names of modules that it had; names that it still offers; their module, which imports the package
     ("jfed.run", "choose sweep", _SWEEPS, "jfed.experiment.sweeps"),
     ("jfed.run", "comparing", "compare", "jfed.experiment.comparing"),
+    ("jfed.experiment.plan", "scenario", "", "jfed.experiment._workloads.*"),
+    ("jfed.experiment.plan.scenario", _SCENARIO, "", "jfed.experiment._workloads.scenario.*"),
 )
 
 
@@ -85,9 +88,10 @@ def old_paths(package: str) -> None:
                 setattr(sys.modules[package], name, module)
     for _, names, offered, today in (row for row in ABOVE if row[0] == package):
         for name in names.split():
-            sys.modules[f"{package}.{name}"] = module = _loaded_on_use(f"{package}.{name}", today)
+            sys.modules[f"{package}.{name}"] = module = _loaded_on_use(f"{package}.{name}", today.replace("*", name))
             if name not in offered.split():
                 setattr(sys.modules[package], name, module)
+            old_paths(f"{package}.{name}")
 
 
 def name_above(package: str, name: str) -> Any:

@@ -1,17 +1,19 @@
 """Lets jfed's objects remember the public call that made them, by which a run folder describes them."""
 
+import contextlib
 import contextvars
 import dataclasses
 import functools
 import inspect
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar, cast
 
 from jfed import _marks
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _is_inside = contextvars.ContextVar("is_inside", default=False)
+_listeners: contextvars.ContextVar[tuple[set[str], ...]] = contextvars.ContextVar("listeners", default=())
 
 
 class Origin(NamedTuple):
@@ -21,6 +23,7 @@ class Origin(NamedTuple):
     args: tuple
     kwargs: dict[str, Any]
     others: tuple  # the fields of its result, with None for those that have this origin
+    factories: frozenset[str]  # the public names of this factory and of those that it has called
 
 
 def recorded(factory: _Function) -> _Function:
@@ -28,21 +31,40 @@ def recorded(factory: _Function) -> _Function:
 
     def make(*args: Any, **kwargs: Any) -> Any:
         if _is_inside.get():
+            _announce(factory)
             return factory(*args, **kwargs)
         outside = _is_inside.set(True)
         try:
-            result = factory(*args, **kwargs)
+            with calls() as factories:
+                _announce(factory)
+                result = factory(*args, **kwargs)
         finally:
             _is_inside.reset(outside)
         given = {id(function) for argument in (*args, *kwargs.values()) for function in _functions(argument)}
         made = {id(one): one for one in _functions(result) if id(one) not in given and _is_new(one)}
         others = tuple(None if id(part) in made else part for part in _fields(result))
-        origin = Origin(make, _copied(args), _copied(kwargs), others)
+        origin = Origin(make, _copied(args), _copied(kwargs), others, frozenset(factories))
         for function in made.values():
             _marks.add(function, origin=origin)
         return result
 
     return cast(_Function, _marks.with_signature(factory, make))
+
+
+@contextlib.contextmanager
+def calls() -> Iterator[set[str]]:
+    """Yields a set that collects the public names of the recorded factories which a block calls."""
+    names: set[str] = set()
+    before = _listeners.set((*_listeners.get(), names))
+    try:
+        yield names
+    finally:
+        _listeners.reset(before)
+
+
+def public_name(function: Callable) -> str:
+    """The name of a function of jfed with that of its package, such as "compress.top_k"."""
+    return f"{function.__module__.split('.')[1]}.{function.__name__}"
 
 
 def of(value: Any) -> Origin | None:
@@ -56,6 +78,11 @@ def of(value: Any) -> Origin | None:
         if len(others) == len(origin.others) and all(map(operator.is_, others, origin.others)):
             return origin
     return None
+
+
+def _announce(factory: Callable) -> None:
+    for names in _listeners.get():
+        names.add(public_name(factory))
 
 
 def _copied(value: Any) -> Any:

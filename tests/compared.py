@@ -3,8 +3,9 @@
 import numpy as np
 
 from jfed import clients, models, run
+from jfed.experiment import options
 from jfed.experiment.folder import _caption
-from jfed.experiment.plan import _cells, _data, _design
+from jfed.experiment.plan import _planning
 from jfed.experiment.training import _checks
 from jfed.report._cells import Plan
 
@@ -25,13 +26,22 @@ def compared(methods, out, *, model=MODEL, train=TRAIN, test=TEST, **values):
 def cells_of(methods, settings=None, *, train=TRAIN, test=TEST, **values):
     """The cells of such a comparison."""
     shared = {"model": MODEL, "tune": {}, "grid": {}} | SMALL | {"client_map": ...} | values
-    design = _design.design(methods, settings, {name: x for name, x in shared.items() if x is not ...})
-    design, options = _design.with_options(design, {}, _data.reader_options(train))
-    return _cells.cells(design, _data.read(train, test, options))
+    shared = {name: x for name, x in shared.items() if x is not ...}
+    return planned(methods, settings, train, {"test": test} | shared)[1]
+
+
+def planned(methods, settings, train, values):
+    """The design and the cells for some values and options of `compare`."""
+    shared = {"model": None, "test": None, "rounds": None, "tune": {}, "grid": {}} | values
+    of_call = {name: shared.pop(name) for name in options.names("call", yields=True) if name in shared}
+    design, of_call = _planning.designed(methods, settings, shared, train, of_call)
+    workloads = _planning.workloads_of(design, of_call)
+    with workloads.precision():
+        return _planning.planned(design, of_call, workloads)
 
 
 def caption_of(cells, *, tested="global", seeds=3, last=1):
     """Their caption, without tracing them."""
-    traced, examples = _checks.Traced("", tested, False, 15, (240, 60)), _data.Data(None, None)
-    entries = [Plan(c.label, c.setting, "", seeds, facts=_caption.facts(c, traced, examples)) for c in cells]
+    traced = _checks.Traced("", tested, False, 15, (240, 60))
+    entries = [Plan(c.label, c.setting, "", seeds, facts=_caption.facts(c, traced)) for c in cells]
     return _caption.caption(entries, last)

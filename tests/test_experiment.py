@@ -390,14 +390,15 @@ class Settings(experiment.Options):
     epochs: int = 5
 
 
-@pytest.mark.parametrize("rounds", [7, Settings.rounds])
-@pytest.mark.parametrize("in_file", [False, True])
-def test_smoke_replaces_only_settings_that_were_not_given(monkeypatch, tmp_path, rounds, in_file):
+@pytest.mark.parametrize(
+    ("rounds", "in_file", "run"), [(7, False, 7), (7, True, 7), (100, False, 100), (Settings.rounds, True, 2)]
+)
+def test_smoke_replaces_only_settings_that_were_not_given(monkeypatch, tmp_path, rounds, in_file, run):
     chosen, file = [], tmp_path / "settings.toml"
     file.write_text(f"rounds = {rounds}")
     monkeypatch.setattr("sys.argv", ["script", "--smoke", f"--config={file}" if in_file else f"--rounds={rounds}"])
     experiment.cli(chosen.append, Settings, smoke={"rounds": 2, "epochs": 1})
-    assert (chosen[0].rounds, chosen[0].epochs) == (rounds, 1)
+    assert (chosen[0].rounds, chosen[0].epochs) == (run, 1)  # a saved file lists the defaults too
 
 
 @pytest.mark.parametrize(("flags", "rounds"), [([], 50), (["--rounds", "100"], 100)])

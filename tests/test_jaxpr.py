@@ -10,7 +10,7 @@ import pytest
 
 from jfed import mesh, models, tree
 from jfed._programs import _jaxpr, _probe
-from jfed.experiment.folder._described import described
+from jfed.experiment._described import described
 
 
 def test_a_name_in_the_text_of_a_program_is_no_dtype():
@@ -24,6 +24,15 @@ def test_a_probe_that_cannot_run_a_program_warns_and_finds_nothing(monkeypatch):
     monkeypatch.setattr(_probe, "jaxpr_as_fun", None)
     with pytest.warns(UserWarning, match="cannot examine this program.*`real`"):
         assert not _probe.influence_each_other(lambda w, x: x - 0.123 * jnp.mean(x), 1.0, jnp.ones(4))
+
+
+def test_a_probe_leaves_no_copy_of_frozen_weights_on_the_host(monkeypatch):
+    split = jax.device_put(np.ones((4, 6), np.float32), jax.NamedSharding(mesh.make((2,)), jax.P(None, "clients")))
+    compiled, as_function = [], _probe.jaxpr_as_fun
+    monkeypatch.setattr(_probe, "jaxpr_as_fun", lambda program: compiled.extend(program.consts) or as_function(program))
+    assert not _probe.influence_each_other(lambda w, x: w * x @ split, 1.0, jnp.ones((4, 4)))
+    assert split._npy_value is None
+    assert compiled and not any(constant is split for constant in compiled)  # some versions of JAX would keep a copy
 
 
 def test_the_checksums_of_a_frozen_model_leave_no_copy_on_the_host(monkeypatch):

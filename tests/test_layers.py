@@ -81,6 +81,24 @@ def test_a_room_imports_only_rooms_below_it():
     assert not upward
 
 
+WORKLOADS = HOUSE / "experiment" / "_workloads"
+OUTSIDE = [path for path in FILES if WORKLOADS not in path.parents]
+
+
+def test_no_kind_of_workload_is_imported_outside_its_package():
+    kinds = tuple(f"jfed.experiment._workloads.{kind}." for kind in ("examples", "convex", "graph", "scenario"))
+    assert not [(path.name, name) for path in OUTSIDE for name in imported(path) if f"{name}.".startswith(kinds)]
+
+
+def test_no_comparison_asks_for_the_kind_of_its_workload():
+    def asked(path):
+        nodes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Attribute)]
+        names = {node.attr for node in nodes if ast.unparse(node.value).endswith(("cell", "clients", "workload", "]"))}
+        return names & {"problem", "graph", "scenario", "regression", "request", "plain", "task"}
+
+    assert not {path.name: asked(path) for path in OUTSIDE if room_of(path) == "experiment" and asked(path)}
+
+
 def test_the_lower_floors_need_only_jax_optax_and_numpy():
     known = {"jfed", "jax", "optax", "numpy", "scipy", *sys.stdlib_module_names}  # JAX itself needs scipy
     lower = GROUND - STORAGE | FIRST | {"algorithms", "analysis", "collectives", "gossip", "parallel"}

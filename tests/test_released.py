@@ -19,10 +19,9 @@ from released import adapter, comparisons, runs, stored
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
-from jfed.experiment import _released
+from jfed.experiment import _described, _released
 from jfed.experiment._released import _checksums
-from jfed.experiment.folder import _described
-from jfed.experiment.folder._changes import Held
+from jfed.experiment.folder._identity import Description
 
 RELEASED = Path(__file__).parent / "released"
 RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b"]
@@ -213,24 +212,28 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
             report.read_comparison(folder / name)
 
 
-@pytest.mark.filterwarnings("ignore:compare. the runs of .* were made with")  # under another version of JAX
-@pytest.mark.filterwarnings("ignore:compare. the runs of fedrep have no epoch")  # as 3ddd1f5 began them
+def resumed(folder, release, **changes):
+    """Resumes a folder under strict; the two that hold a wrong result say so, and go on as they began."""
+    if (folder.name, release) == ("personal", "3ddd1f5"):
+        with pytest.warns(messages.DoubtfulComparison, match="the runs of fedrep have no epoch"):
+            return comparisons.compare(folder, **changes)
+    return comparisons.compare(folder, strict=True, accept_changes=folder.name == "forget", **changes)
+
+
 @pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in FOLDERS if one not in QUICK]))
-def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, compared):
+def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, release, compared):
     folder, ends = compared
     before = finished_rows(folder / name)
-    same_results(comparisons.compare(folder / name), ends[name.removesuffix("_killed")][0])
+    same_results(resumed(folder / name, release), ends[name.removesuffix("_killed")][0])
     assert before <= finished_rows(folder / name)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "release"), FOLDERS)
-@pytest.mark.filterwarnings("ignore:compare. the runs of .* were made with")
-@pytest.mark.filterwarnings("ignore:compare. the runs of fedrep have no epoch")  # as 3ddd1f5 began them
-def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, compared):
+def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
-    same_results(comparisons.compare(folder / name, more_seeds=1), longer)
+    same_results(resumed(folder / name, release, more_seeds=1), longer)
     same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
     assert before <= finished_rows(folder / name) or not same_pick
 
@@ -282,14 +285,43 @@ def test_a_users_wrapper_has_a_checksum_of_its_own():
     ("method", "begun_in", "pinned"),
     [("fedit", 1, {"whole_model": True}), ("fedit", 2, {}), ("heterofl", 2, {"rescale": False}), ("heterofl", 3, {})],
 )
-def test_a_further_seed_runs_the_method_with_which_its_folder_began(method, begun_in, pinned, tmp_path):
+def test_a_further_seed_runs_the_method_with_which_its_folder_began(method, begun_in, pinned):
     (cell,) = cells_of([method])
-    assert _released.as_begun(cell, Held({}, None, begun_in=begun_in), tmp_path).values == cell.values | pinned
+    assert _released.as_begun(cell, Description({}, None, begun_in=begun_in)).values == cell.values | pinned
+
+
+def test_a_table_that_is_read_otherwise_now_is_refused_with_the_option_that_resumes_it(tmp_path):
+    (tmp_path / "rules.json").write_text(json.dumps({"columns": {"plan": ["$10", "$5"]}}))
+    table = data.read_table([{"plan": plan, "y": "uv"[i % 2]} for i, plan in enumerate(["$5", "$10"] * 9)], label="y")
+    with pytest.raises(ValueError, match=r"as numbers. To resume them, .*words=\['plan'\]\)\.$"):
+        run.compare(["fedavg"], "mlp:3", table, out=tmp_path, resume=True)
+
+
+@pytest.mark.parametrize("release", ["a63d3aa"])
+def test_other_data_in_a_folder_of_an_earlier_reader_name_its_option(compared):
+    with pytest.raises(ValueError, match="train.x was .*name their columns in `words`") as refusal:
+        comparisons.compare(compared[0] / "one_seed", train=comparisons.TRAIN | {"x": 2 * comparisons.TRAIN["x"]})
+    assert "remove" not in str(refusal.value).lower()
+
+
+@pytest.mark.parametrize("release", ["60c406b"])
+def test_a_folder_learns_what_a_users_method_reads_when_it_is_resumed(compared, monkeypatch):
+    comparisons.compare(compared[0] / "subroutine")
+    monkeypatch.setattr(comparisons, "DAMPING", 0.5)
+    with pytest.raises(ValueError, match="DAMPING was 0.25, is 0.5"):
+        comparisons.compare(compared[0] / "subroutine")
+
+
+@pytest.mark.parametrize("release", ["60c406b"])
+def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(compared):
+    assert not comparisons.compare(compared[0] / "forget", methods=["fedavg"]).warnings
+    with pytest.raises(messages.RunChanged, match="retrain .*without the clients to forget.*--accept-changes"):
+        comparisons.compare(compared[0] / "forget")
 
 
 def test_amounts_that_a_folder_read_as_categories_stay_so(tmp_path):
     (tmp_path / "rules.json").write_text(json.dumps({"columns": {"a": 0.5, "dose": ["10%", "5%"], "town": ["Rome"]}}))
-    assert _released.with_categories({}, tmp_path) == {"words": ["dose"]}
+    assert _released.with_former_reading({"train": "doses.csv"}, tmp_path)["words"] == ["dose"]
 
 
 @pytest.mark.slow

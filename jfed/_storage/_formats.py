@@ -11,7 +11,7 @@ from typing import Any
 from jfed._storage import _files
 
 RUN = 1  # config.json
-COMPARISON = 3  # cells.json, and "cell" in the config.json of each cell
+COMPARISON = 4  # cells.json, and "cell" in the config.json of each cell
 WARNINGS = 1  # jfed_warnings.json
 RULES = 1  # of a table; a later format adds the key "format"
 EXAMPLES = 1  # the manifest of `data.save_memory_mapped`

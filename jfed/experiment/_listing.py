@@ -10,8 +10,8 @@ from typing import Any
 import jax
 
 from jfed import compress, declare, metrics
-from jfed.experiment import protocols, registry
-from jfed.experiment.plan import _by_name, _models
+from jfed.experiment import _by_name, protocols, registry
+from jfed.experiment._workloads import blueprints
 
 KINDS = {"methods": "method", "models": "model", "data": "data", "partitions": "partition", "topologies": "topology"}
 KINDS |= {"attacks": "attack", "aggregators": "aggregator", "shifts": "shift", "clocks": "clock"}
@@ -136,7 +136,7 @@ def _defaults(kind: str, spelling: str) -> str:
     parameters = _by_name.named(function)
     free = [name for name in parameters if name not in registry.KINDS[kind].supplied.split()]
     values = {name: parameters[name].default for name in free} | dict(zip(free, unnamed, strict=False)) | named
-    values |= _models.USUAL.get(function, {})
+    values |= blueprints.USUAL.get(function, {})
     return ", ".join(f"{name}={_text(x)}" for name, x in values.items() if _text(x))
 
 

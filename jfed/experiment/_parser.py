@@ -5,8 +5,8 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
+from jfed.experiment import _by_name
 from jfed.experiment.folder import _config
-from jfed.experiment.plan import _by_name
 
 _Options = TypeVar("_Options")
 

@@ -10,12 +10,11 @@ import tyro
 
 from jfed import messages
 from jfed._storage import _files
-from jfed.experiment import _joining, _listing, _parser, registry, script
+from jfed.experiment import _by_name, _joining, _listing, _parser, registry, script
+from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
 from jfed.experiment.folder import _config, _folder, _repeat, _results
 from jfed.experiment.options import OPTIONS, Option, explained, names, usage
-from jfed.experiment.plan import _by_name
-from jfed.experiment.plan._by_name import Values
 from jfed.experiment.profiling import profile as run_profile
 from jfed.report import page
 

@@ -1,7 +1,8 @@
 """The comparison of a paper: methods in several settings over several seeds, tuned, recorded and resumable.
 
-A call goes through these modules in turn: `_data` reads, `_cells` makes a `Cell` of each method in each setting,
-`_checks` traces them, `_changes` holds them against the folder, `_grids` tunes, and `_training` trains by `record`.
+A call goes through these steps in turn: `plan/` makes a `Cell` of each method in each setting, on a workload from
+`_workloads/`; `training/_checks` traces them; `folder/` holds them against the runs that it has; and `training/` tunes
+and trains by `record`.
 """
 
 import collections
@@ -12,29 +13,21 @@ import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jfed import _validate, declare, messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment import _released, protocols
+from jfed.experiment import _by_name, _released, protocols
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads import host_metrics
+from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder, _repeat, _stamped
-from jfed.experiment.options import OPTIONS, names, table
-from jfed.experiment.plan import (
-    _alone,
-    _by_name,
-    _cells,
-    _contents,
-    _data,
-    _design,
-    _following,
-    _metrics,
-    _models,
-    _problem,
-)
-from jfed.experiment.plan._by_name import Values
+from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
+from jfed.experiment.plan import _local_only, _planning
+from jfed.experiment.plan._design import Design
 from jfed.experiment.training import _jobs, _running
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
@@ -87,10 +80,10 @@ def compare(
     Processes that `jfed.cluster.join` has joined all call it alike. Each takes the next run that no other has, and
     trains it on its own devices.
 
-    If a function has an argument with the name of an option of the recipe, such as `decay` or `precision`, or with the
-    name `epsilon`, `attack`, `seed`, `strict`, that of an argument from `job` on, or of an option from `split` to
-    `horizon` or from `clock` to `stage_rounds`, only such functions get a shared value of that name.
-    To give it to another method too, write it after that method's name: `"fedavg:decay=0.998"`.
+    A value that you give to one method reaches its argument of that name. If a function has an argument with the name
+    of an option such as `decay`, `attack` or `protocol`, only such functions get a shared value of that name, with a
+    `DoubtfulComparison` if other methods then run without the option. So give it to each method that needs it, as in
+    `"fedavg:decay=0.998"`. Options such as `rounds`, `epochs`, `model` and `uplink` go to all functions that name them.
 
     A `problem`, a name or a `problems.Problem`, replaces model and test set by an objective in float64. Methods may
     take its `constants`. The metric is f(x) - f*, and all seeds have the partition of the first.
@@ -99,7 +92,8 @@ def compare(
     the head, and all that you give comes before both.
 
     `standardise` computes its mean and deviation once for all seeds, so they include the rows of `train` that a share
-    such as `test=0.2` holds out later. Test examples that you give, and those of images and tables, never count.
+    such as `test=0.2` holds out later. Test examples that you give, and those of images and tables, never count. Nor
+    do the rows of the clients that seed 0 holds out or forgets.
 
     Args:
       methods: a list, or a dict by label. Each is a name of `algorithms` or `gossip`, such as `"fedprox:mu=0.1"`;
@@ -134,8 +128,8 @@ def compare(
       last: the number, or the share, of evaluations whose mean is the result of a run.
       out: the folder; by default a new one under `runs/`.
       resume: continues the comparison in `out` to the same bits, and adds methods, settings, seeds and rounds. The
-        result also has the finished methods of earlier calls. A method that computes something else than its runs did
-        is refused.
+        result also has the finished methods of earlier calls. A method whose values, data or source differ from
+        those of its runs is refused.
       track: `"tensorboard"`, `"wandb"` or `"mlflow"`, which is sent the rows of each run.
       job: trains only some runs, in a folder that other jobs may use at the same time: one by its number, which counts
         the seeds first, or those with `{"seed": 2}`, `{"method": "fedavg"}`, `{"setting": ...}` or `{"cell": 0}`, by
@@ -173,46 +167,62 @@ def compare(
     rounds, seeds, last = (_by_name.meant("", number) for number in (rounds, seeds, last))
     _check_arguments(seeds, last, resume, out)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
-    with messages.collected() as doubts:
-        design = _design.design(methods, settings, shared)
     options: Values = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
     options |= {"protocol": protocol, "result": result, "client_state": client_state}
     options |= {name: values[name] for name in names("call") if name in values}
-    design, options = _design.with_options(design, options, _data.reader_options(train))
-    options |= {"train": train, "settings": settings, "seeds": seeds, "metric": metric, "last": last}
+    with messages.collected() as doubts:
+        design, options = _planning.designed(methods, settings, shared, train, options)
+    options |= {"settings": settings, "seeds": seeds, "metric": metric, "last": last}
+    options |= {"out": out, "resume": resume, "track": track}
     doubts += messages.doubts_of((train, test))
-    precision = _problem.in_float64() if design.has_problem else contextlib.nullcontext()
-    with precision, _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
-        return _compared(design, options | {"out": out, "resume": resume, "track": track}, doubts)
+    with _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
+        target = _target(options)
+        if target.resumes and target.folder is not None:
+            options = _released.with_former_reading(options, target.folder)
+        followed = protocols.named(options["protocol"]) if "protocol" in options else None
+        validates = _kind_of_result(options.get("result"), last, followed) == "validation"
+        workloads = _planning.workloads_of(design, options, validates=validates)
+        with workloads.precision():
+            return _compared(design, options, workloads, target, doubts)
 
 
 compare.__doc__ = f"{inspect.cleandoc(compare.__doc__ or '')}\n\n{table()}"
 
 
-def _compared(design: _design.Design, options: Values, doubts: list[messages.Doubt]) -> report.Comparison:
-    """Resolves, checks, opens, trains and gathers; `options` are those of the call and of its reader."""
+class _Target(NamedTuple):
+    """Where a call writes, and which of its runs."""
+
+    folder: Path | None  # None takes a new one
+    resumes: bool
+    job: Any  # None trains all runs
+
+
+def _target(options: Values) -> _Target:
     job, out = _jobs.of_options(options.get("job"), options.get("seed")), options["out"]
     if job is not None and out is None:
         raise ValueError(
             f"compare(job={job}): a job trains a part of a comparison; give the folder that all jobs share as `out`, "
             "or give `seeds`, their number, to train them all."
         )
-
     folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.stored(out)
-    resumes = options["resume"] or job is not None or isinstance(out, report.Run)
-    if resumes and folder is not None and "words" in _data.reader_options(options["train"]):
-        options = _released.with_categories(options, folder)
-    followed = protocols.named(options["protocol"]) if "protocol" in options else None
+    return _Target(folder, options["resume"] or job is not None or isinstance(out, report.Run), job)
+
+
+def _compared(
+    design: Design, options: Values, workloads: Workloads, target: _Target, doubts: list[messages.Doubt]
+) -> report.Comparison:
+    """Plans, checks, opens, trains and gathers; `options` are those of the call and of its reader."""
+    (folder, resumes, job), out = target, options["out"]
     with messages.collected() as of_cells:
-        design, cells, examples = _resolved(design, options, followed)
-        goal, orders = _goal(cells, options, followed)
+        design, cells = _planning.planned(design, options, workloads)
+        goal, orders = _goal(cells, options, workloads.protocol)
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
     seeds = _jobs.number_of_seeds(job, options["seeds"])
     shared = collections.ChainMap(*design.settings.values(), design.shared)
     chosen = _jobs.chosen(job, cells, seeds)
     with _processes.apart():
         _check_storage(folder, job, goal)
-        tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, examples, shared)
+        tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, shared)
     with messages.collected() as of_goal:
         _show_guessed_order(cells, goal, orders)
 
@@ -230,68 +240,44 @@ def _compared(design: _design.Design, options: Values, doubts: list[messages.Dou
         whole = out
     else:
         plain = {name: x for name, x in design.shared.items() if isinstance(x, str | int | float) and name != "target"}
-        plain |= {} if followed is None else {"protocol": followed.name}
+        plain |= {} if workloads.protocol is None else {"protocol": workloads.protocol.name}
         whole = _running.opened(folder, plain, resume=resumes, track=options["track"])
     whole, is_first = _running.shared(whole), _processes.index() == 0
     with _processes.apart():
         plans, runs, relabelled = _running.registered(whole, call)
     if is_first and not isinstance(out, report.Run):
-        saved = {name: x for name, x in options.items() if name not in names(saved=False)}
+        saved = {name: x for name, x in options.items() if name not in (*names(saved=False), "test")}
         arguments = design.shared | saved | {"seeds": seeds, "metric": options["metric"] or goal.metric}
         arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
             _folder.set_config(whole.folder, whole.config | {"rounds": design.shared["rounds"]})
             _repeat.save(whole.folder, arguments, design.as_given, relabelled, is_job=call.is_job)
-            report.save(whole, **({"rules": examples.rules} if examples.rules else {}))
-            report.save(whole, **({"data": _contents.contents(examples)} if examples.kind != "arrays" else {}))
+            report.save(whole, **workloads.files())
     if is_first and any(cell.threat for cell in cells):
         with _folder.locked(whole.folder, "+files"):
             _stamped.draw(cells, whole.folder)
     if is_first:
-        _alone.hint(design, cells, [task.tested for task in tasks.values()], whole.folder)
+        _local_only.hint(design, cells, [task.tested for task in tasks.values()], whole.folder)
     with _processes.apart():
         _running.run(whole, call, plans, runs)
     return _running.gathered(whole, call)
-
-
-def _resolved(
-    design: _design.Design, options: Values, protocol: protocols.Protocol | None
-) -> tuple[_design.Design, list[Cell], _data.Data]:
-    """Reads the data and makes the cells; the design gains its rounds, and the baseline that a protocol adds."""
-    if design.shared["rounds"] is None:
-        rounds = ({} if protocol is None else protocol.values).get("rounds", OPTIONS["rounds"].default)
-        design = design._replace(shared=design.shared | {"rounds": rounds})
-    if design.has_problem:
-        _problem.check_call(options)
-        options = options | {"for_problem": True}
-    examples = _following.read(protocol, options["train"], design.shared["test"], options)
-    if examples.kind != "arrays":
-        messages.note(_contents.text(examples.name, _contents.contents(examples)))
-    validates = _kind_of_result(options.get("result"), options["last"], protocol) == "validation"
-    design = _design.with_each_held_out(design, examples)._replace(metric=options["metric"], validates=validates)
-    posed: dict = {}
-    cells = _cells.cells(design, examples, protocol, posed)
-    if any(cell.following for cell in cells) and (with_alone := _alone.added(design, cells)) is not None:
-        design, cells = with_alone, _cells.cells(with_alone, examples, protocol, posed)
-    _models.note_bytes([(cell.model, cell.clients.train) for cell in cells])
-    return design, cells, examples
 
 
 def _goal(
     cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | None
 ) -> tuple[Goal, dict[str, Callable]]:
     """What the comparison is decided by, and the orders of metrics that are declared or given."""
-    usual = _problem.metric_of(cells[0].problem) if cells[0].problem else "rmse" if cells[0].regression else "accuracy"
-    metric = _metrics.name_of(options["metric"]) or usual
+    workload = cells[0].workload
+    metric = host_metrics.name_of(options["metric"]) or workload.metric
     orders = _orders(cells, metric, options.get("order"))
-    if any(cell.clients.stages for cell in cells):
+    if any(cell.workload.stages for cell in cells):
         if options.get("result", "last") != "last" or options["last"] != 1:
             raise ValueError("compare: the result of stages is that of their end. Leave out `result` and `last`.")
         protocol = None
     goal = Goal(
         metric=metric,
         last=options["last"],
-        order=orders.get(metric, known_order(base_of(metric) if cells[0].clients.scenario else metric)),
+        order=orders.get(metric, known_order(base_of(metric) if workload.clients.have_test_sets else metric)),
         keep_models=options.get("keep_models"),
         result=_kind_of_result(options.get("result"), options["last"], protocol),
         client_state=str(options.get("client_state", "auto")),
@@ -335,41 +321,47 @@ def _check_storage(folder: Path | None, job: Any, goal: Goal) -> None:
             _files.require_disk(folder, f"compare(job={job})", cure)
 
 
-def _kind_of_result(given: Any, last: float, protocol: protocols.Protocol | None) -> str:
-    if given is None:
+def _kind_of_result(result: Any, last: float, protocol: protocols.Protocol | None) -> str:
+    if result is None:
         return protocol.result if protocol is not None and last == 1 else "last"
-    if given not in ("last", "best", "validation"):
-        raise ValueError(f"compare(result={given!r}): choose last or best, or validation.")
-    if given != "last" and last != 1:
+    if result not in ("last", "best", "validation"):
+        raise ValueError(f"compare(result={result!r}): choose last or best, or validation.")
+    if result != "last" and last != 1:
         raise ValueError(
-            f"compare(result={given!r}, last={last}): the best round is one evaluation; leave one of them out."
+            f"compare(result={result!r}, last={last}): the best round is one evaluation; leave one of them out."
         )
-    return str(given)
+    return str(result)
 
 
-def _orders(cells: Sequence[Cell], metric: str, given: Any) -> dict[str, Callable]:
+def _orders(cells: Sequence[Cell], metric: str, stated_by_user: Any) -> dict[str, Callable]:
     """`min` or `max` for each metric whose function declares it, or for which it is given."""
-    found: dict[str, Callable] = {}
+    orders: dict[str, Callable] = {}
     for cell in cells:
-        found |= {} if cell.threat is None else OF_ATTACKS
-        found |= {name: one.order for name, one in cell.scored.metrics.items() if one.order is not None}
+        orders |= {} if cell.threat is None else OF_ATTACKS
+        orders |= {name: one.order for name, one in cell.workload.scored.metrics.items() if one.order is not None}
         for function in (cell.evaluate or cell.values["metrics"], cell.summarise):
-            found |= declare.orders_of(function)
-    named: Values = dict(given) if isinstance(given, Mapping) else {} if given is None else {metric: given}
+            orders |= declare.orders_of(function)
+    named: Values = (
+        dict(stated_by_user)
+        if isinstance(stated_by_user, Mapping)
+        else {}
+        if stated_by_user is None
+        else {metric: stated_by_user}
+    )
     for name, order in named.items():
         if order not in list(_ORDERS):
             raise ValueError(f"compare(order={order!r}): give min if less of {name} is better, or max if more is.")
-        found[name] = _ORDERS[order]
-    stated = found.get(metric, found.get(base_of(metric)))
-    if stated is not None and any(cell.clients.scenario for cell in cells):
-        found = {metric: stated, base_of(metric): stated} | found
-    return found
+        orders[name] = _ORDERS[order]
+    stated = orders.get(metric, orders.get(base_of(metric)))
+    if stated is not None and any(cell.clients.have_test_sets for cell in cells):
+        orders = {metric: stated, base_of(metric): stated} | orders
+    return orders
 
 
 def _show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, Callable]) -> None:
     decides = any(cell.tune or cell.target is not None or (cell.grid and not cell.pick) for cell in cells)
     decides = decides or goal.result == "validation"
-    has_own_metrics = any(cell.given & {"metrics", "evaluate"} or cell.scored.metrics for cell in cells)
+    has_own_metrics = any(cell.given & {"metrics", "evaluate"} or cell.workload.scored.metrics for cell in cells)
     if decides and has_own_metrics and goal.order is not None and goal.metric not in (*stated, "accuracy", "loss"):
         messages.note(f"By its name, {goal.metric} has order={goal.order.__name__}. Give `order` if that is wrong.")
     if goal.order is None and decides:

@@ -1,9 +1,11 @@
 """Keeps the final models of a comparison's runs, and loads them.
 
 `models.npz` in the folder of a run is a file of numpy. It has an array for each parameter, under `global/PATH` for the
-global model and under `ID/PATH` for the model of a client. 16-bit floats are stored as float32.
+global model and under `ID/PATH` for the model of a client. 16-bit floats are stored as float32. `blueprint.json`
+beside it says how the model was built when these were trained.
 """
 
+import json
 import os
 import zipfile
 from pathlib import Path
@@ -16,12 +18,15 @@ import numpy as np
 from jfed import _offload, declare, tree
 from jfed._storage import _files
 from jfed.core import Population, Tree
+from jfed.experiment import _released
+from jfed.experiment._workloads import choice
+from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import Made
 from jfed.experiment.folder import _folder
-from jfed.experiment.plan import _models, _problem
 from jfed.report._cells import key_of, seed_folder
 
 FILE = "models.npz"
+_BLUEPRINT = "blueprint.json"
 _GLOBAL = "global"
 
 
@@ -52,6 +57,11 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
                 add(str(client), personal(state, client))
 
 
+def write_blueprint(folder: Path, blueprint: Blueprint) -> None:
+    """Writes how the models in the folder of a run are built; that of its cell follows later changes."""
+    _files.write(folder / _BLUEPRINT, json.dumps(blueprint._asdict()))
+
+
 def load_model(
     folder: str | os.PathLike,
     method: str,
@@ -73,7 +83,8 @@ def load_model(
 
     Returns:
       `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation and
-      precision. For a table, `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the
+      precision; a graph's features are normalised and standardised as they were in training. For a table,
+      `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the
       logits stand for.
     """
     out = _files.stored(folder)
@@ -82,15 +93,15 @@ def load_model(
         cure = f"choose among {list(plans)}" if plans else "give the folder `out` of run.compare"
         raise ValueError(f"load_model({folder}): it has no method and setting {(method, setting)}; {cure}.")
     cell = plans[method, setting].folder
-    path, held = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
-    if not path.exists() or held is None or held.blueprint is None:
+    path, stored = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
+    if not path.exists() or stored is None or stored.blueprint is None:
         cure = "resume the comparison with keep_models=True, or --keep-models"
         raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept; {cure}.")
-    if model is None and "problem" in plans[method, setting].facts:
-        model = _problem.model_of(held.config["dimension"])
-    if held.blueprint.name is None and model is None:
-        raise ValueError("load_model(model=None): the comparison was given no name of a model; pass that model.")
-    built = _models.built(held.blueprint, model)
+    if path.with_name(_BLUEPRINT).exists():
+        blueprint = Blueprint(**_files.read_json(path.with_name(_BLUEPRINT)))
+    else:
+        blueprint = _released.blueprint(stored, plans[method, setting].facts)
+    built = choice.kept_model(blueprint, model)
     prefix = f"{_GLOBAL if client is None else client}/"
     with path.open("rb") as stream, np.load(stream) as arrays:
         leaves = {name.removeprefix(prefix): arrays[name] for name in arrays.files if name.startswith(prefix)}

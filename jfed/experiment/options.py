@@ -15,10 +15,10 @@ Owner = Literal[
     "parts",  # a value that `Cell.made` passes by name
     "sgd",  # an argument of the default work
     "recipe",  # a keyword argument of `_recipe.sgd`
-    "model",  # a field of the model's `Blueprint`
-    "attack",  # `_threat.py`, beside an attack
-    "threat",  # `_threat.py`, beside an attack or an aggregator
-    "scenario",  # `scenario/reading.py`, unless a function of the comparison takes that name
+    "model",  # a field of the `Blueprint` of a workload's model
+    "attack",  # `_attacks/`, beside an attack
+    "threat",  # `_attacks/`, beside an attack or an aggregator
+    "scenario",  # `_workloads/scenario/`
     "method",  # an argument of the methods that take it
     "reader",  # an argument of the reader of `data`
 ]
@@ -39,13 +39,14 @@ class Option:
     caption: str = ""  # for the owners "sgd" and "recipe": a sentence with {} for the value
     also_called: tuple[str, ...] = ()  # by other tools; an error then suggests this option
     readers: tuple[str, ...] = ()  # those that take it: "images", "table", "second table" or "name"
-    yields: bool = False  # the reader leaves it to a function of the comparison that takes this name
+    yields: bool = False  # to a function that has an argument of this name; see `YIELDING`
     for_all: bool = False  # a method without it would have an unfair advantage
     saved: bool = True  # in the file that repeats a comparison
     continues: bool = False  # a command that resumes with only such options takes the others from that file
     single: bool = False  # several values on the command line are an error, and not settings
     last_counts: bool = False  # if its flag is repeated; otherwise the values add up
     parsed_as: Any = None  # the type by which the parser checks it; other flags may also be those of a method
+    for_speed: bool = False  # it changes only speed and rounding, so a folder resumes with another value
 
 
 _WORDS = tuple[str, ...]
@@ -75,34 +76,37 @@ _ROWS = (
     Option("resume", "flag", "call", "continues the comparison in that folder, or adds methods, seeds or rounds",
            single=True, parsed_as=bool, **_OF_THIS_CALL),
     Option("job", "any", "call", "trains only run N, or the runs of seed=N, method=X, setting=X or cell=N",
-           single=True, parsed_as=_WORDS, **_OF_THIS_CALL),
+           yields=True, single=True, parsed_as=_WORDS, **_OF_THIS_CALL),
     Option("keep_models", "flag", "call", "keeps the final models, for experiment.load_model",
-           continues=True, single=True, parsed_as=bool),
+           yields=True, continues=True, single=True, parsed_as=bool),
     Option("track", "text", "call", "also sends the rows of each run to tensorboard, wandb or mlflow",
            single=True, parsed_as=Literal["tensorboard", "wandb", "mlflow"] | None, **_OF_THIS_CALL),
     Option("download", "flag", "reader", "fetches the data set if it is not found",
            readers=("images", "table", "name"), single=True, parsed_as=bool),
     Option("join_cluster", "flag", "command", "deals the runs to the processes of a TPU pod or a Kubernetes Job",
            parsed_as=bool, **_OF_THIS_CALL),
-    Option("seed", "whole", "call", "trains only this seed, as a job", **_OF_THIS_CALL),
-    Option("strict", "flag", "call", "makes warnings that put a result in doubt errors", **_OF_THIS_CALL),
+    Option("seed", "whole", "call", "trains only this seed, as a job", yields=True, **_OF_THIS_CALL),
+    Option("strict", "flag", "call", "makes warnings that put a result in doubt errors", yields=True, **_OF_THIS_CALL),
     Option("accept_changes", "flag", "call", "resumes runs that have changed, and says so in the caption",
-           **_OF_THIS_CALL),
+           yields=True, **_OF_THIS_CALL),
     Option("client_state", "any", "call", "device, sharded, host or disk; by default the first that has room",
-           single=True, **_OF_THIS_CALL),
-    Option("protocol", "any", "call", "a paper's clients, test set, recipe and model, such as pfllib or moon"),
+           yields=True, single=True, **_OF_THIS_CALL),
+    Option("protocol", "any", "call", "a paper's clients, test set, recipe and model, such as pfllib or moon",
+           yields=True),
     Option("metric", "text", "call", "to tune by and show, such as auc, f1 or dice; by default accuracy or rmse",
            single=True),
     Option("metrics", "list", "parts", "further ones, by name or as functions; or one function like models.metrics"),
-    Option("order", "any", "call", "min if less of the metric is better, max if more is"),
+    Option("order", "any", "call", "min if less of the metric is better, max if more is", yields=True),
     Option("last", "number", "call", "the number, or the share, of evaluations whose mean is a run's result",
            default=1, single=True),
-    Option("result", "any", "call", "last; validation, the round that is best on such data; or best, on the test data"),
-    Option("split", "text", "call", "time takes each client's last rows to test and validate on, and not random ones"),
-    Option("time", "text", "call", "the column of a table that orders its rows; it implies such a split"),
-    Option("window", "whole", "call", "forecasts the label of a time series from so many earlier rows"),
-    Option("horizon", "whole", "call", "the rows that a window forecasts", default=1),
-    Option("data_name", "text", "call", "the name of the data set in the caption", single=True),
+    Option("result", "any", "call", "last; validation, the round that is best on such data; or best, on the test data",
+           yields=True),
+    Option("split", "text", "call", "time takes each client's last rows to test and validate on, and not random ones",
+           yields=True),
+    Option("time", "text", "call", "the column of a table that orders its rows; it implies such a split", yields=True),
+    Option("window", "whole", "call", "forecasts the label of a time series from so many earlier rows", yields=True),
+    Option("horizon", "whole", "call", "the rows that a window forecasts", default=1, yields=True),
+    Option("data_name", "text", "call", "the name of the data set in the caption", yields=True, single=True),
 
     Option("method", "function", "cell", ""),
     Option("train", "any", "cell", ""),
@@ -121,7 +125,8 @@ _ROWS = (
     Option("target", "number", "cell", "of the metric, such as 0.8, for the rounds and bytes until it is reached",
            last_counts=True),
     Option("stop", "flag", "cell", "ends a run at the target; its curves then repeat their last point"),
-    Option("clock", "any", "parts", "the seconds of a client's round, for all methods, such as lognormal:1,0.5"),
+    Option("clock", "any", "parts", "the seconds of a client's round, for all methods, such as lognormal:1,0.5",
+           yields=True),
 
     Option("shift", "any", "scenario", "changes the examples, such as rotate:0,75, noisy_labels:0.4 or long_tail:0.01"),
     Option("shifted", "list", "scenario", "the clients that it changes: names, numbers or a share; by default all"),
@@ -157,18 +162,20 @@ _ROWS = (
     Option("precision", "any", "model", "bfloat16, or float16 for a T4, by models.mixed_precision",
            default="float32", also_called=("amp", "mixed_precision")),
     Option("remat", "flag", "model", "recomputes activations to save memory, by models.rematerialised",
-           also_called=("gradient_checkpointing",)),
+           also_called=("gradient_checkpointing",), for_speed=True),
 
     Option("server_rate", "number", "method", "the learning rate of the server in FedAvgM, FedAdam and the like",
            also_called=("server_lr", "server_learning_rate")),
     Option("server_momentum", "number", "method", "the momentum of such a server"),
-    Option("problem", "any", "parts", "such as logistic:0.001 or quadratics, in place of model and test set"),
+    Option("problem", "any", "parts", "such as logistic:0.001 or quadratics, in place of model and test set",
+           yields=True),
     Option("uplink", "any", "method", "compresses what clients send, such as top_k:0.01+quantize:4+error_feedback",
            for_all=True),
-    Option("downlink", "any", "parts", "compresses the changes of the model that the server sends, such as top_k:0.1"),
+    Option("downlink", "any", "parts", "compresses the changes of the model that the server sends, such as top_k:0.1",
+           yields=True),
     Option("topology", "any", "method", "of decentralised methods", default="ring"),
     Option("epsilon", "any", "method", "of DP-FedAvg, which is added unless a method has an argument of this name"),
-    Option("attack", "any", "attack", "such as backdoor:target=2, label_flip, min_max or none"),
+    Option("attack", "any", "attack", "such as backdoor:target=2, label_flip, min_max or none", yields=True),
     Option("attackers", "any", "threat", "a share or a number, which take the first clients, or a list of ids",
            default=0.1),
     Option("attack_start", "whole", "attack", "the rounds that are completed when the attack starts", default=0),
@@ -206,7 +213,8 @@ _ROWS = (
 
     Option("summed_as", "object", "method", "a Summation, such as privacy.gaussian(...)", for_all=True),
     Option("server", "object", "method", "the server's optimizer", for_all=True),
-    Option("client_map", "object", "method", "how the clients of a round run, such as clients.lanes(4)"),
+    Option("client_map", "object", "method", "how the clients of a round run, such as clients.lanes(4)",
+           for_speed=True),
     Option("loss", "object", "parts", "by default cross-entropy, or squared error for float labels"),
     Option("work", "function", "parts", "returns the local training; by default SGD"),
     Option("sampler", "function", "parts", "returns the client sampler; by default a uniform one"),
@@ -227,6 +235,16 @@ def names(*owners: Owner, **fields: Any) -> tuple[str, ...]:
     """
     rows = (option for option in OPTIONS.values() if option.owner in owners or not owners)
     return tuple(option.name for option in rows if fields.items() <= vars(option).items())
+
+
+YIELDING = frozenset(names("recipe", "model", "scenario") + names(yields=True))
+"""The options that leave their value to a function with an argument of that name, as programs of earlier releases need.
+
+A new option must be one of them.
+"""
+
+STANDARDISE = ("standardise", "standardize")
+"""The two spellings of one option."""
 
 
 def of_reader(reader: str) -> tuple[str, ...]:

@@ -15,12 +15,12 @@ import numpy as np
 
 from jfed import _marks, clients, models
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
-from jfed.experiment import protocols
+from jfed.experiment import _by_name
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.data import reading
 from jfed.experiment.cell import Cell, initial
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _by_name, _cells, _data, _design, _following
-from jfed.experiment.plan._by_name import Values
-from jfed.graphs import Graph
+from jfed.experiment.plan import _cells, _planning, _routing
 from jfed.models._rewrites._scopes import Layers
 from jfed.models.losses import criterion_of
 from jfed.models.precision import _transformed
@@ -129,24 +129,24 @@ def profile(model: Any, train: Tree, *, method: Any = "fedavg", **values: Any) -
 
 def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     """The cell that `compare` would train; values that do not change its round are refused."""
-    of_reader = _data.reader_options(train)
     values = dict(values)
-    protocol = values.pop("protocol", None)
-    followed = None if protocol is None else protocols.named(protocol)
     shared = {"model": model, "test": None, "rounds": OPTIONS["rounds"].default, "tune": {}, "grid": {}}
-    design, options = _design.with_options(_design.design([method], None, shared | values), {}, of_reader)
-    if design.has_problem:
+    protocol = values.pop("protocol", None)
+    design, options = _planning.designed([method], None, shared | values, train, {})
+    if _routing.shared_options(design)[""].get("problem") is not None:
         raise ValueError("profile(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
-    examples = _following.read(followed, train, values.get("test"), options)
-    if examples.test is None and not isinstance(examples.train, Graph):  # a round tests nothing
-        examples = examples._replace(test=examples.train)
-    cell, *added = _cells.cells(design, examples, followed)
+    options |= {} if protocol is None else {"protocol": protocol}
+    cell, *added = _cells.cells(design, _planning.workloads_of(design, options, tests=False))
     if added:
         raise ValueError(
             f"profile(epsilon=...): {cell.label} has no differential privacy; leave it out, or profile the method "
             f"{added[0].label}."
         )
-    of_round = cell.tunable | cell.recipe | {*of_reader, "partition", "num_clients", "test", "work", "sampler"}
+    of_round = (
+        cell.tunable
+        | cell.recipe
+        | {*reading.reader_options(train), "partition", "num_clients", "test", "work", "sampler"}
+    )
     of_round |= _by_name.takes(cell.method) | (set() if cell.threat is None else cell.threat.names)
     if unused := sorted(values.keys() - of_round):
         raise ValueError(f"profile({unused[0]}=...): it does not change a round of {cell.label}; leave it out.")
@@ -165,14 +165,15 @@ def _with_scopes(cell: Cell, layers: Layers) -> Cell:
         model = _transformed("profile", model, layers.scoped)
     if criterion := criterion_of(loss, cell.model):  # or a method such as MOON would add a forward pass
         _marks.add(values["loss"], made_of=(model.apply, criterion))
+    cell = cell.with_workload(dataclasses.replace(cell.workload, model=model)).with_values(values)
     if isinstance(work, ClientWork):
-        return dataclasses.replace(cell.with_values(values), model=model, work=_with_scoped_batches(work))
+        return dataclasses.replace(cell, work=_with_scoped_batches(work))
 
     @functools.wraps(work)
     def work_fn(*args: Any, **kwargs: Any) -> ClientWork:
         return _with_scoped_batches(work(*args, **kwargs))
 
-    return dataclasses.replace(cell.with_values(values), model=model, work=work_fn)
+    return dataclasses.replace(cell, work=work_fn)
 
 
 def _with_scoped_steps(client_map: ClientMap) -> ClientMap:

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 
 from jfed import _validate
 from jfed.data import augment
-from jfed.experiment.plan import _by_name
+from jfed.experiment import _by_name
 
 Result = Literal["last", "best", "validation"]
 """Which evaluation is the result of a run."""

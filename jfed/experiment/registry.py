@@ -33,8 +33,8 @@ from jfed import (
 )
 from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment.plan import _by_name, _private
-from jfed.experiment.plan._by_name import Values
+from jfed.experiment import _by_name, _dp_fedavg
+from jfed.experiment._by_name import Values
 
 _ONE_VALUE = "a name takes one value, so write the whole once for each value, or give the values to `tune`."
 
@@ -54,8 +54,8 @@ def _declared(*modules: Any) -> str:
 
 KINDS = {
     "method": Kind(
-        (algorithms, _private, gossip),
-        _declared(algorithms, _private, gossip),
+        (algorithms, _dp_fedavg, gossip),
+        _declared(algorithms, _dp_fedavg, gossip),
         "work num_clients",
         {"proxskip": "scaffnew", "dcgd": "compressed_gd", "gcfl+": "gcfl_plus", "fed_pub": "fedpub"},
     ),
@@ -166,6 +166,13 @@ def found(kind: str, text: str) -> Found:
             _ONE_VALUE,
         )
     return Found(function, unnamed, named)
+
+
+def in_file(text: str) -> Callable | None:
+    """The function that a text such as `"mine.py:ours:mu=1"` names in a user's file; None if it names none."""
+    path, _, rest = text.rpartition(".py:")
+    file = _files.located(f"{path}.py").absolute() if path else None
+    return _defined(file).get(rest.partition(":")[0]) if file is not None and file.is_file() else None
 
 
 def _name_and_value(word: str) -> tuple[str, str, str]:

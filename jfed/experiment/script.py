@@ -118,9 +118,9 @@ def cli(
     arguments = [word for word in sys.argv[1:] if word not in flags]
     with_config = _parser.with_config(options, arguments)
     chosen = _parser.parsed(options, with_config, None, description=sys.modules[options.__module__].__doc__)
-    named = _parser.names_in(with_config)
+    typed, named = _parser.names_in(arguments), _parser.names_in(with_config)
     if chosen.smoke:
-        untouched = [name for name in smoke.keys() - named if getattr(chosen, name) == getattr(options, name)]
+        untouched = [name for name in smoke.keys() - typed if getattr(chosen, name) == getattr(options, name)]
         chosen = dataclasses.replace(chosen, **{name: smoke[name] for name in untouched})
     former = {name: x for name, x in (former_defaults or {}).items() if name not in named}
 

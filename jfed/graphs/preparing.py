@@ -69,11 +69,22 @@ def largest_component(graph: Graph) -> Graph:
 
 def normalised(graph: Graph) -> Graph:
     """Subtracts the smallest feature, and divides each row by its sum or by 1, as PyG's `NormalizeFeatures` does."""
-    x = graph.x - graph.x.min()
-    return dataclasses.replace(graph, x=x / np.maximum(x.sum(1, keepdims=True), 1))
+    return dataclasses.replace(graph, x=_with_normalised_rows(graph.x, graph.x.min()))
+
+
+def _with_normalised_rows(x: np.ndarray, smallest: float) -> np.ndarray:
+    x = x - smallest
+    return x / np.maximum(x.sum(1, keepdims=True), 1)
 
 
 def standardised(graph: Graph) -> Graph:
     """Gives each feature the mean 0 and the deviation 1 over all nodes; a constant one becomes 0."""
-    centred = graph.x - graph.x.mean(0, dtype=float).astype(np.float32)
-    return dataclasses.replace(graph, x=centred / np.where(np.ptp(centred, 0) > 0, centred.std(0), 1))
+    mean, deviation = _moments(graph.x)
+    return dataclasses.replace(graph, x=(graph.x - mean) / deviation)
+
+
+def _moments(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """The mean and the deviation of each feature; a constant one gets the deviation 1."""
+    mean = x.mean(0, dtype=float).astype(np.float32)
+    centred = x - mean
+    return mean, np.where(np.ptp(centred, 0) > 0, centred.std(0), 1)

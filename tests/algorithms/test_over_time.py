@@ -7,7 +7,7 @@ import pytest
 from scipy.special import softmax
 
 from jfed import algorithms, availability, clients, data, local, models, run, sampling
-from jfed.experiment.plan.scenario import staging
+from jfed.experiment._workloads.scenario import staging
 
 RNG, RATE, SIZES = np.random.default_rng(0), 0.3, (5, 8, 6)
 FIRST = RNG.normal(size=(5, 6)) / 3

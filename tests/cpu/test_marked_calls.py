@@ -13,7 +13,8 @@ from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradi
 from flax import linen, nnx
 from jax import lax
 
-from jfed import _cpu, algorithms, data, local, models, run, sampling
+from jfed import algorithms, data, local, models, run, sampling
+from jfed._cpu._rewriting import flat
 from jfed.models import with_cpu_kernels
 
 KEY = jax.random.key(0)
@@ -105,7 +106,7 @@ def test_without_kernels_random_programs_equal_lax_and_avoid_xlas_slow_ways(kind
 
 
 def test_a_program_that_cannot_be_rewritten_costs_a_warning(monkeypatch):
-    monkeypatch.setattr(_cpu.flat, "Flat", None)
+    monkeypatch.setattr(flat, "Flat", None)
     with pytest.warns(UserWarning, match="cannot examine this program.*more slowly"):
         close(jax.jit(with_cpu_kernels(loss))(KERNEL, X), loss(KERNEL, X))
 

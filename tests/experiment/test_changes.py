@@ -1,6 +1,7 @@
 """A resumed comparison notices any change in what is computed, keeps what has finished, and takes more rounds."""
 
 import json
+import operator
 import shutil
 import sys
 import types
@@ -12,9 +13,10 @@ import optax
 import pytest
 from compared import MODEL, TEST, TRAIN, compared
 
-from jfed import algorithms, data, experiment, report
+import jfed
+from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, messages, report
 from jfed._programs import _jaxpr
-from jfed.experiment.folder import _changes
+from jfed.experiment.folder import _folder, _identity, _revisions
 from jfed.experiment.training import _running, _training
 
 RATE = 1.0
@@ -58,7 +60,9 @@ def folder(first, tmp_path):
 )
 def test_a_constant_or_a_helper_that_has_changed_is_refused(name, value, folder, monkeypatch):
     monkeypatch.setitem(globals(), name, value)
-    with pytest.raises(ValueError, match=r"ours has changed \(its rounds .* remove .*ours to train it anew"):
+    with pytest.raises(
+        ValueError, match=r"ours has changed \((RATE was 1.0|the source of|the value of scale).*accept_changes=True"
+    ):
         ours_in(folder)
 
 
@@ -74,11 +78,81 @@ def test_a_change_that_only_summarise_reads_warns(folder, monkeypatch):
         ours_in(folder)
 
 
-def test_with_other_versions_another_program_warns(folder, monkeypatch):
-    monkeypatch.setattr(_changes, "_versions", lambda: "jax 1.0")
-    monkeypatch.setitem(globals(), "RATE", 0.5)
-    with pytest.warns(UserWarning, match="this is jax 1.0.*has changed"):
+def test_after_an_upgrade_the_same_source_resumes_and_an_edited_subroutine_is_refused(folder, monkeypatch):
+    monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
+    monkeypatch.setattr(_jaxpr, "digest", lambda program: "another")
+    with monkeypatch.context() as edited:
+        edited.setattr(scale, "__code__", (lambda updates: jax.tree.map(jnp.tanh, updates)).__code__)
+        with pytest.raises(ValueError, match=r"ours has changed \(the source of scale\)") as refusal:
+            ours_in(folder)
+    assert "remove" not in str(refusal.value).lower()
+    assert not ours_in(folder).warnings
+
+
+def test_in_one_installation_the_program_shows_what_the_source_does_not(folder, monkeypatch):
+    monkeypatch.setattr(optax, "stateless", lambda function: optax.scale(0.5))
+    with pytest.raises(ValueError, match=r"ours has changed \(its rounds or its evaluation"):
         ours_in(folder)
+
+
+@pytest.mark.parametrize("switch", ["device", "workarounds", "kernels", "client_map", "remat"])
+def test_another_device_or_switch_for_speed_refuses_no_folder(switch, folder, monkeypatch):
+    monkeypatch.setattr(_jaxpr, "digest", lambda program: "another")
+    if switch == "device":
+        monkeypatch.setattr(_machine, "device_memory", lambda: 8e10)
+    if switch == "workarounds":
+        monkeypatch.setattr(_xla_cpu, "APPLIED", False)
+    if switch == "kernels":
+        monkeypatch.setenv("JFED_KERNELS", "0")
+    values = {"client_map": {"client_map": clients.lanes(2)}, "remat": {"remat": True}}.get(switch, {})
+    assert not ours_in(folder, **values).warnings
+
+
+def test_a_run_by_names_resumes_whatever_its_program_and_only_a_revision_puts_it_in_doubt(tmp_path, monkeypatch):
+    def resumed(**values):
+        return compared(["fedavg"], tmp_path, rounds=2, uplink="top_k:0.5", resume=True, **values)
+
+    resumed()
+    monkeypatch.setattr(_jaxpr, "digest", lambda program: "that of a faster kernel")
+    unused = _revisions.Revision("compress.sign", 7, "is another")
+    inapplicable = _revisions.Revision("compress.top_k", 7, "is another", lambda cell, used: False)
+    monkeypatch.setattr(_revisions, "REVISIONS", (unused, inapplicable))
+    assert not resumed().warnings
+    monkeypatch.setattr(_revisions, "REVISIONS", (_revisions.Revision("compress.top_k", 7, "breaks ties"),))
+    for _ in range(2):
+        with pytest.warns(messages.RunChanged, match="compress.top_k now breaks ties.*--accept-changes"):
+            resumed()
+    resumed(accept_changes=True)
+    assert "precede a change: compress.top_k now breaks ties" in resumed().caption
+
+
+def test_each_revision_names_public_functions_and_each_number_once():
+    numbered = [(name, row.number) for row in _revisions.REVISIONS for name in row.functions.split()]
+    assert len(numbered) == len({*numbered})
+    assert all(_origins.public_name(operator.attrgetter(name)(jfed)) == name for name, _ in numbered)
+
+
+@pytest.mark.parametrize(
+    ("method", "values", "revised"),
+    [
+        ("ccvr", {"model": "mlp:4"}, ["algorithms.ccvr"]),
+        ("heterofl", {"model": "mlp:4"}, []),
+        ("ditto", {"test": 0.2}, []),
+        ("ditto", {"test": 0.2, "clock": "per_step:1"}, ["algorithms.ditto"]),
+        ("fedsam", {"clock": "per_step:1"}, ["local.sam"]),
+        ("fedavg", {"uplink": "top_k:0.5", "downlink": "top_k:0.5", "clock": "per_step:1"}, []),
+        (
+            "ef21",
+            {"uplink": "top_k:0.5", "problem": "least_squares", "model": None, "test": None, "cohort": ...},
+            ["compress.top_k"],
+        ),
+    ],
+)
+def test_a_revision_marks_only_the_runs_whose_results_it_changes(method, values, revised, tmp_path, monkeypatch):
+    monkeypatch.setattr(_running, "_trained", lambda *given, wait: sys.exit())
+    with pytest.raises(SystemExit):
+        compared([method], tmp_path, **values)
+    assert list(_folder.read_cell(tmp_path / method).fingerprint.revisions) == revised
 
 
 def test_another_text_of_the_same_computation_resumes(first, folder, monkeypatch):

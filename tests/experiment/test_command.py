@@ -11,8 +11,8 @@ from compared import X, Y, cells_of
 from jfed import __version__, data, experiment, mesh, report
 from jfed.__main__ import main
 from jfed.experiment import command, registry
+from jfed.experiment._workloads.data import reading
 from jfed.experiment.folder import _config, _repeat
-from jfed.experiment.plan import _data
 
 MINE = """
 from jfed import algorithms
@@ -172,7 +172,7 @@ def test_labels_of_a_table_are_classes_from_zero_or_numbers(labels, task, output
     write_table(tmp_path / "b.csv", labels, slice(120, 150))
     (cell,) = cells_of(["fedavg"], train="a.csv", test="b.csv", label="target", task=task, model="mlp:2")
     assert cell.blueprint.outputs == outputs and cell.regression == (outputs == 1) and cell.blueprint.inputs
-    rules = _data.read("a.csv", None, {"label": "target", "task": task}).rules
+    rules = reading.read("a.csv", None, {"label": "target", "task": task}).rules
     np.testing.assert_array_equal(data.read_table("b.csv", like=rules).examples["y"], cell.clients.test["y"])
     assert len(cell.clients.test["y"]) == 30 and cell.clients.train["y"].min() == (outputs == 1)
 

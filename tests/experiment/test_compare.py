@@ -28,9 +28,9 @@ from jfed import (
     run,
     sampling,
 )
-from jfed.experiment import registry
-from jfed.experiment.folder._described import described
-from jfed.experiment.plan import _by_name, _models, _private
+from jfed.experiment import _by_name, _dp_fedavg, registry
+from jfed.experiment._described import described
+from jfed.experiment._workloads import blueprints
 from jfed.experiment.training import _grids
 from jfed.experiment.training._training import Goal
 from jfed.report import _tables
@@ -83,7 +83,7 @@ def test_a_killed_comparison_resumes_to_the_same_bits_and_takes_more_seeds(resul
     assert (tmp_path / "fedavg/metrics.jsonl").exists()  # one seed needs no folder
     again = compared(["fedavg"], tmp_path, resume=True, seeds=2, **given)
     np.testing.assert_array_equal(again["fedavg"]["loss"], result["FedAvg"]["loss"])
-    with pytest.raises(ValueError, match=r"fedavg has changed \(train.y was .* remove .*fedavg to train it anew"):
+    with pytest.raises(ValueError, match=r"fedavg has changed \(train.y was .* To train it anew"):
         compared(["fedavg"], tmp_path, resume=True, train=TRAIN | {"y": Y[1:241]}, **given)
 
 
@@ -168,7 +168,7 @@ def test_topologies_by_name_have_a_peer_for_each_client(name):
 
 def test_a_regression_model_takes_a_symbolic_batch_size_as_for_export():
     line = models.from_pair(lambda key: (), lambda params, x: x[:, :1])
-    model = _models.built(_models.Blueprint(targets=[1.0, 2.0]), line)
+    model = blueprints.built(blueprints.Blueprint(targets=[1.0, 2.0]), line)
     x = jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 3"), np.float32)
     assert jax.eval_shape(model.apply, (), x).shape == x.shape[:1]
 
@@ -182,7 +182,7 @@ def test_models_by_name_fit_the_data(name):
     x = np.arange(14).reshape(2, 7) if text else np.zeros((2, 28, 28, 1), np.float32)
     if name in graphs.__all__:
         x = graphs.examples(graphs.from_arrays(None, [0, 13], [[0, 1]]))["x"]
-    model = _models.built(_models.blueprint(name, {"x": x, "y": x if text else np.array([0, 13])}, None))
+    model = blueprints.built(blueprints.blueprint(name, {"x": x, "y": x if text else np.array([0, 13])}, None))
     assert jax.eval_shape(lambda: model.apply(model.init(jax.random.key(0)), x)).shape[-1] == 14
 
 
@@ -369,7 +369,7 @@ def test_a_set_of_values_has_one_order_and_a_tuned_enum_stays_one():
 
 def test_the_noise_for_an_epsilon_is_that_of_the_gaussian_mechanism():
     """Two rounds with all clients, by the formula of Balle and Wang 2018."""
-    sigma = _private._noise(2.0, 0.01, 2, None, 6) / np.sqrt(2)
+    sigma = _dp_fedavg._noise(2.0, 0.01, 2, None, 6) / np.sqrt(2)
     delta = stats.norm.cdf(0.5 / sigma - 2 * sigma) - np.exp(2) * stats.norm.cdf(-0.5 / sigma - 2 * sigma)
     assert 0.0099 < delta <= 0.01
     assert "ε = 2 and δ = 0.01 (only dp_fedavg)" in caption_of(cells_of(["fedavg"], epsilon=2.0, delta=0.01))

@@ -8,8 +8,9 @@ import pytest
 from compared import cells_of
 
 from jfed import __main__, data, models
+from jfed.experiment._workloads import blueprints
+from jfed.experiment._workloads.data import reading
 from jfed.experiment.folder import _repeat
-from jfed.experiment.plan import _data, _models
 
 KEY = jax.random.key(0)
 Y = np.repeat(np.arange(4), [30, 10, 2, 1]).astype(np.int32)
@@ -23,7 +24,7 @@ def cell_of(images, **values):
 
 
 def parts(images, test=None):
-    return _data.read(images, test, {})
+    return reading.read(images, test, {})
 
 
 def test_a_fifth_of_each_class_is_held_out_and_always_the_same(capsys):
@@ -53,7 +54,9 @@ def test_a_named_model_reads_bytes_and_has_a_logit_for_each_test_label(name):
 
 
 def test_a_resnet_takes_arguments_after_its_name():
-    model = _models.built(_models.blueprint("resnet10:norm=batch,stem=imagenet", EXAMPLES, EXAMPLES | {"y": Y + 1}))
+    model = blueprints.built(
+        blueprints.blueprint("resnet10:norm=batch,stem=imagenet", EXAMPLES, EXAMPLES | {"y": Y + 1})
+    )
     params = jax.eval_shape(model.init, KEY)
     assert params["stem"]["conv"]["kernel"].shape == (7, 7, 3, 64) and "mean" in params["stem"]["norm"]
     assert params["head"]["bias"].shape == (5,)
@@ -63,7 +66,7 @@ def test_the_name_of_a_data_set_is_no_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("mnist", "images"):
         (tmp_path / name).mkdir()
-    paths = [name for name in ("mnist", "mnist/", "images", "mnst", "a/b.py:load", "a/b") if _data._is_path(name)]
+    paths = [name for name in ("mnist", "mnist/", "images", "mnst", "a/b.py:load", "a/b") if reading._is_path(name)]
     assert paths == ["mnist/", "images", "a/b"]
 
 
@@ -74,7 +77,7 @@ def test_a_set_of_bytes_is_treated_like_a_folder_and_draws_only_some_writers(nam
         return data.Images(DOMAINS, DOMAINS, [], [])
 
     monkeypatch.setattr(data, "femnist", femnist)
-    found = _data.read(name, None, {})
+    found = reading.read(name, None, {})
     assert found.train is DOMAINS and found.kind == "images"
 
 
@@ -87,7 +90,7 @@ def test_the_command_has_the_arguments_that_the_errors_of_the_reader_name(tmp_pa
 
     def read(test):
         arguments = _repeat.arguments(options | {"test": [test]})
-        return _data.read(arguments["train"], arguments["test"], arguments)
+        return reading.read(arguments["train"], arguments["test"], arguments)
 
     assert read("check").test["x"].shape == (1, 4, 4, 1) and read("check").train["y"].tolist() == [0, 1]
     with pytest.warns(UserWarning, match="left out"):
@@ -102,8 +105,7 @@ def test_test_images_that_were_read_apart_are_refused():
 
 @pytest.mark.parametrize("standardise", [False, True])
 def test_the_user_is_told_if_a_model_object_gets_bytes(standardise, capsys):
-    cell = cell_of(data.Images(EXAMPLES, EXAMPLES, [], []), model=models.mlp(768, 4, 4), standardise=standardise)
-    _models.note_bytes([(cell.model, cell.clients.train)] * 2)
+    cell_of(data.Images(EXAMPLES, EXAMPLES, [], []), model=models.mlp(768, 4, 4), standardise=standardise)
     assert capsys.readouterr().err.count("as bytes") == (not standardise)
 
 

@@ -5,9 +5,8 @@ import dataclasses
 import pytest
 from compared import cells_of
 
-from jfed.experiment import _parser
+from jfed.experiment import _by_name, _parser
 from jfed.experiment.folder import _config, _repeat
-from jfed.experiment.plan import _by_name
 
 
 def arguments(folder, text, name="c.yaml"):

@@ -4,7 +4,7 @@ import pytest
 from cases import cases
 from compared import cells_of, compared
 
-from jfed import availability, messages, run, sampling
+from jfed import algorithms, availability, declare, messages, run, sampling
 from jfed._training import _declaration
 
 PROBLEM = {"problem": "quadratics:10,dimension=4", "num_clients": 3, "seeds": 1, "rounds": 2}
@@ -34,3 +34,13 @@ def test_gradient_calls_count_all_gradients_of_a_step(tmp_path):
 def test_stages_carry_the_declaration():
     (cell,) = cells_of(["mime"], tasks=2)
     assert _declaration.of(cell.made().algorithm).gradients == 2
+
+
+def test_a_users_stage_before_the_test_needs_no_traffic(tmp_path):
+    @declare.method("Mine", before_test=lambda params: params)
+    def mine(work):
+        inner = algorithms.fedavg(work)
+        return inner._replace(round=lambda *arguments: (inner.round(*arguments)[0], {}))
+
+    result = compared([mine], tmp_path, rounds=2, client_map=..., grid={"learning_rate": [0.1, 0.2]})
+    assert "bytes_up" not in result.grid("mine").curves

@@ -10,8 +10,8 @@ from compared import MODEL, compared
 
 import jfed
 from jfed import _marks, compress, core, local, models, privacy, report
-from jfed.experiment.folder import _changes
-from jfed.experiment.folder._described import described
+from jfed.experiment._described import described
+from jfed.experiment.folder import _identity
 
 
 def test_an_object_of_jfed_is_its_public_call():
@@ -70,10 +70,9 @@ def test_a_change_is_named_and_one_flag_accepts_and_records_it(out):
 def test_another_version_with_other_private_functions_and_programs_refuses_no_folder(out, monkeypatch):
     uplink = compress.top_k(0.5)
     uplink.update.__name__ = uplink.update.__qualname__ = "renamed"
-    monkeypatch.setattr(_changes, "_versions", lambda: "a later jfed")
+    monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
     monkeypatch.setattr("jfed._programs._jaxpr.digest", lambda program: "another")
-    with pytest.warns(jfed.messages.RunChanged, match="values are the same"):
-        assert with_share(out, 0.5, "first.py", uplink=uplink).warnings
+    assert not with_share(out, 0.5, "first.py", uplink=uplink).warnings
 
 
 @pytest.mark.parametrize("file", ["cells.json", "config.json", "fedavg/config.json"])

@@ -9,13 +9,13 @@ from started import HOUSE
 
 from jfed import algorithms, declare, messages, run
 from jfed.experiment import command, options, registry
-from jfed.experiment.plan import _ambiguous, _recipe
-from jfed.experiment.plan._resolving import resolve
+from jfed.experiment.plan import _ambiguities, _recipe
+from jfed.experiment.plan._sources import resolve
 
 
 def checked(cells, shared):
     for cell in cells:
-        _ambiguous.warn(cell, cells, shared)
+        _ambiguities.warn(cell, shared)
 
 
 def test_the_manual_and_the_help_have_the_rows_of_the_table(capsys):
@@ -38,7 +38,9 @@ def test_each_row_has_its_use():
 
 def test_each_value_has_its_source_and_its_receiver():
     given = {"method": algorithms.heterofl, "tune": {"decay": [0.9]}, "grid": {}, "epochs": 3, "remat": True}
-    found = resolve(given, asked={"decay"}, of_protocol={"batch_size": 7}, of_data={"standardise": True, "epochs": 2})
+    found = resolve(
+        given, withheld={"remat"}, of_protocol={"batch_size": 7}, of_data={"standardise": True, "epochs": 2}
+    )
     assert {name: found[name] for name in found.keys() - {"method", "tune", "grid"}} == {
         "learning_rate": (0.05, "default", "by name"),
         "clip": (1.0, "declared", "recipe"),

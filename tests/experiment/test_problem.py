@@ -7,8 +7,8 @@ from compared import X, Y, caption_of, cells_of, compared
 
 from jfed import algorithms, declare, experiment, report, run
 from jfed.experiment import command, registry
+from jfed.experiment._workloads.data import reading
 from jfed.experiment.folder import _repeat
-from jfed.experiment.plan import _data
 
 SMALL = {"problem": "quadratics:10,dimension=4", "num_clients": 3, "seeds": 1}
 
@@ -53,7 +53,7 @@ def test_a_command_goes_from_a_file_to_figures_and_resumes_to_the_same_bits(file
 
 @pytest.mark.slow
 def test_a_model_takes_a_libsvm_file_as_a_table(file):
-    read = _data.read(file, file, {})
+    read = reading.read(file, file, {})
     np.testing.assert_array_equal(read.train["x"], X)
     np.testing.assert_array_equal(read.test["y"], Y > 0)
 
@@ -91,6 +91,7 @@ def test_compressed_gossip_takes_the_same_words():
     assert cell.made().algorithm and "Compressor: rand_k:2." in caption_of([cell])
 
 
+@pytest.mark.filterwarnings("ignore:compare.*so fedavg will run without this option")
 def test_a_users_method_keeps_its_own_values_of_these_names():
     got = []
 

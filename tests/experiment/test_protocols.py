@@ -12,10 +12,13 @@ from compared import MODEL, TEST, TRAIN, X, Y, caption_of, cells_of, compared
 
 from jfed import algorithms, data, declare, experiment, local, models, report, run
 from jfed.__main__ import main
-from jfed.experiment import protocols
+from jfed.experiment import _by_name, protocols
+from jfed.experiment._workloads import blueprints
+from jfed.experiment._workloads.data import reading
+from jfed.experiment._workloads.protocol import offer
 from jfed.experiment.cell import initial
 from jfed.experiment.folder import _config
-from jfed.experiment.plan import _alone, _by_name, _cells, _data, _design, _following, _models
+from jfed.experiment.plan import _cells, _local_only, _planning
 from jfed.experiment.training import _running
 
 KEY = jax.random.key(0)
@@ -26,10 +29,15 @@ FEW_SHOTS = "ways_and_shots:min_ways=1,max_ways=3,min_shots=4,max_shots=5"
 
 def followed(protocol, methods=("fedavg",), *, train=TRAIN, test=TEST, settings=None, **values):
     """The design and the cells under a protocol."""
-    protocol = protocols.named(protocol)
-    shared = {"model": MODEL, "rounds": protocol.values["rounds"], "tune": {}, "grid": {}} | values
-    design = _design.design(methods, settings, shared)
-    return design, _cells.cells(design, _following.read(protocol, train, test, {}), protocol)
+    shared = {
+        "model": MODEL,
+        "test": test,
+        "rounds": protocols.named(protocol).values["rounds"],
+        "tune": {},
+        "grid": {},
+    }
+    design, options = _planning.designed(methods, settings, shared | values, train, {"protocol": protocol})
+    return design, _cells.cells(design, _planning.workloads_of(design, options))
 
 
 def cell_of(protocol, method="fedavg", **values):
@@ -61,13 +69,13 @@ def test_heterofl_trains_a_hundred_rounds_at_the_full_rate():
 
 
 def test_the_model_is_that_for_the_data_set_and_none_for_vectors():
-    moon, design = protocols.named("moon"), _design.design(["fedavg"], None, {})
-    given = design.methods["fedavg"] | {"model": None, "test": None, "tune": {}, "grid": {}}
-    model = lambda train, name: _following.followed(moon, "", given, train, name, set()).values.get("model")  # noqa: E731
+    def model(train, name):
+        return offer(protocols.named("moon"), {"train": train, "test": None}, name).values.get("model")
+
     assert model(IMAGES, "cifar10") == "lenet5:projection=256"
     assert model(IMAGES, "cifar100") == "resnet50:norm=batch,projection=256"
     assert model(TRAIN, "adult") is None
-    assert _data.read("Fashion-Small", None, {}, "mine").data_set == "fashion_small"
+    assert reading.read("Fashion-Small", None, {}, "mine").data_set == "fashion_small"
 
 
 def test_given_values_come_before_the_usual_ones_of_a_method_and_these_before_the_protocol():
@@ -116,7 +124,7 @@ def test_pfllib_scales_pixels_to_lie_between_minus_one_and_one_unless_they_do():
     assert "between -1 and 1" in caption_of([cell])
     assert cell_of("pfllib", train=IMAGES | {"x": 2 * x - 1}, test=None, model=identity).model is identity
     by_moments = cell_of("pfllib", train=IMAGES, test=None, model=identity, standardise=True)
-    np.testing.assert_allclose(by_moments.blueprint.inputs, _models.moments(IMAGES))
+    np.testing.assert_allclose(by_moments.blueprint.inputs, blueprints.moments(IMAGES))
 
 
 def test_a_client_has_some_ways_with_the_same_number_of_shots():
@@ -158,7 +166,7 @@ def test_training_alone_joins_personal_methods_where_clients_have_their_own_test
         return algorithms.ditto(work, strength=0.1, num_clients=num_clients)
 
     def joins(protocol, *methods, **values):
-        return _alone.added(*followed(protocol, methods, **values)) is not None
+        return _local_only.added(*followed(protocol, methods, **values)) is not None
 
     assert joins("pfllib", "fedavg", "ditto") and joins("fedproto", undeclared) and joins("moon", "ditto", test=0.2)
     assert not (joins("pfllib", "fedavg") or joins("moon", "perfedavg") or joins("pfllib", "ditto", "A=local_only"))

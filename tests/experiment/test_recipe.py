@@ -10,10 +10,11 @@ import optax
 import pytest
 
 from jfed import algorithms, clients, data, local, models, run
-from jfed.experiment import registry
+from jfed.experiment import _by_name, registry
 from jfed.experiment._released._checksums import described
+from jfed.experiment._workloads import blueprints
 from jfed.experiment.options import names
-from jfed.experiment.plan import _by_name, _cells, _models
+from jfed.experiment.plan import _recipe
 from jfed.statistics import Running, measure
 
 KEY = jax.random.key(0)
@@ -118,8 +119,9 @@ def taken_by_work(cells):
     return [_by_name.takes(cell.work) & {*names("recipe")} for cell in cells]
 
 
+@pytest.mark.filterwarnings("ignore:compare.decay=.*so fedavg will run without")
 def test_a_value_that_a_function_names_goes_to_no_recipe():
-    assert [cell.work for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_cells._sgd] * 2
+    assert [cell.work for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_recipe.plain_sgd] * 2
     assert taken_by_work(cells_of([ours, "fedavg"], tune={"decay": [0.5, 0.9]}, clip=1.0)) == [{"clip"}] * 2
     cells = cells_of([ours, "fedavg:decay=0.9"], decay=0.5)
     assert taken_by_work(cells) == [set(), {"decay"}]
@@ -127,6 +129,7 @@ def test_a_value_that_a_function_names_goes_to_no_recipe():
 
 
 @pytest.mark.parametrize("work", [local.sgd, functools.partial(local.sgd, optimizer=optax.sgd(0.1))])
+@pytest.mark.filterwarnings("ignore:compare.augment=.*so fedavg will run without")
 def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work(work):
     def semi_supervised(work, augment):
         return algorithms.fedavg(work)
@@ -136,7 +139,7 @@ def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work
 
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():
     (cell,) = cells_of(["fedavg"], momentum=0.9, clip=None)
-    assert described(cell.work) == "_sgd eda6819f"
+    assert described(cell.work) == "plain_sgd eda6819f"
     assert "clip" not in cell.reads and "clipped" not in compared.caption_of([cell])
 
 
@@ -157,12 +160,12 @@ def test_an_augmentation_is_a_name_a_function_of_a_file_or_a_function(tmp_path):
 
 @pytest.mark.parametrize("shape", [(50, 3, 2, 3), (50, 3, 2), (50, 4)])
 def test_moments_are_those_of_each_channel_of_the_clients_rows(shape, monkeypatch):
-    monkeypatch.setattr(_models, "_CHUNK", 60)
+    monkeypatch.setattr(blueprints, "_CHUNK", 60)
     x = RNG.integers(0, 256, shape, np.uint8) if len(shape) > 2 else 1e4 + X[:50]
     population = data.population({"x": x}, [20, 30])._replace(size=np.array([20, 10]))
     pixels = (x[:30] / 255 if len(shape) > 2 else x[:30].astype(float)).reshape(-1, 1 if len(shape) == 3 else shape[-1])
-    np.testing.assert_allclose(_models.moments(population), (pixels.mean(0), pixels.std(0)), rtol=1e-6)
-    assert _models.moments({"x": np.full(shape, 0.1, np.float32)})[1].max() == 1
+    np.testing.assert_allclose(blueprints.moments(population), (pixels.mean(0), pixels.std(0)), rtol=1e-6)
+    assert blueprints.moments({"x": np.full(shape, 0.1, np.float32)})[1].max() == 1
 
 
 @pytest.mark.parametrize("name", ["standardise", "standardize"])

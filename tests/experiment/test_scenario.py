@@ -6,8 +6,8 @@ import pytest
 from compared import TEST, TRAIN, Y, caption_of, cells_of
 
 from jfed import data, messages, models
-from jfed.experiment.plan import _contents, _data
-from jfed.experiment.plan._clients import examples_of
+from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.data import contents, reading
 from jfed.experiment.training import _checks
 
 DOMAINS = data.population(TRAIN | {"id": np.arange(240)}, [60] * 4)  # domain i has the ids from 60 i
@@ -95,7 +95,7 @@ def test_local_steps_are_the_same_for_clients_of_any_size():
 
 def test_a_function_keeps_an_argument_with_the_name_of_an_option():
     cell = cell_of(lambda work, shift, tasks, clock: None, shift=0.5, tasks="a", clock=3)
-    assert (cell.clients.scenario, cell.clock, cell.values["shift"]) == (None, None, 0.5)
+    assert (cell.clients.have_test_sets, cell.clock, cell.values["shift"]) == (False, None, 0.5)
     _, baseline = cells_of([lambda work, replay=5: None, "fedreplay"], tasks=2)
     assert baseline.clients.scenario.replay == 300
 
@@ -141,7 +141,7 @@ def series(tmp_path, days, form="2024-01-{:02}", **options):
     rows = [f"{form.format(day)},{site},{day + level}" for day in days for site, level in (("a", 0), ("b", 100))]
     (tmp_path / "load.csv").write_text("\n".join(["day,site,load", *rows]))
     given = {"label": "load", "client": "site", "time": "day", "window": 3, "horizon": 2} | options
-    return _data.read(tmp_path / "load.csv", None, given)
+    return reading.read(tmp_path / "load.csv", None, given)
 
 
 @pytest.mark.parametrize("form", ["2024-01-{:02}", "{}", "{:02}.01.2024", "1/{}/2024", "2024-01-01T00:{:02}:00+01:00"])
@@ -149,7 +149,7 @@ def test_a_table_is_sorted_by_its_times_and_its_end_is_held_out(tmp_path, form):
     read = series(tmp_path, np.random.default_rng(0).permutation(14) + 1, form)
     assert read.test.examples["y"].tolist() == [[12, 13], [13, 14], [112, 113], [113, 114]]
     assert data.client(read.train, 0)["x"][-1].tolist() == [[7], [8], [9]]
-    assert _contents.contents(read)["clients"] == [{"name": name, "train": 7, "test": 2} for name in "ab"]
+    assert contents.contents(read)["clients"] == [{"name": name, "train": 7, "test": 2} for name in "ab"]
 
 
 def test_times_that_are_missing_repeated_or_ambiguous_are_named(tmp_path):
@@ -169,5 +169,5 @@ def test_adam_with_a_kept_state_has_moments_for_each_client():
 
 @pytest.mark.parametrize("test", [{"x": TEST["x"]}, {"y": TEST["x"][:, 0]}, TEST["x"], ()])
 def test_the_contents_are_listed_also_beside_test_examples_without_classes(test):
-    read = _data.read(data.Images({"y": np.array([0, 1, 1])}, None, ["a", "b"], []), test, {})
-    assert _contents.contents(read)["classes"] == [{"name": "a", "train": 1}, {"name": "b", "train": 2}]
+    read = reading.read(data.Images({"y": np.array([0, 1, 1])}, None, ["a", "b"], []), test, {})
+    assert contents.contents(read)["classes"] == [{"name": "a", "train": 1}, {"name": "b", "train": 2}]

@@ -9,8 +9,8 @@ from compared import cells_of, compared
 
 from jfed import aggregate, algorithms, clients, local, models, poisoning, report, run, sampling
 from jfed.experiment import command, registry
+from jfed.experiment._attacks import checks, threat_model
 from jfed.experiment.cell import initial
-from jfed.experiment.plan import _futile, _threat
 from jfed.experiment.training import _checks
 from jfed.report import _cells, _columns
 from jfed.report._orders import order_of
@@ -147,7 +147,7 @@ def test_the_command_writes_all_tables_and_repeats_from_its_file(tmp_path, capsy
 )
 def test_a_defence_is_set_for_the_attackers_of_most_rounds(values, expected):
     [cell] = cells_of(["fedavg"], num_clients=100, aggregator="krum", **values)
-    numbers = _threat.numbers_of(cell.threat, cell.by_name())
+    numbers = threat_model.numbers_of(cell.threat, cell.by_name())
     assert (numbers.malicious, numbers.tolerated) == expected
 
 
@@ -202,7 +202,7 @@ def test_what_cannot_work_is_refused_with_a_fix(method, values, words):
 def test_a_trigger_that_is_faint_beside_the_pixels_warns():
     [cell] = cells_of(["fedavg"], **IMAGES | {"train": {"x": 255 * X, "y": Y}}, attack="backdoor")
     with pytest.warns(UserWarning, match="the trigger is faint"):
-        _futile.check(cell.threat, cell.by_name())
+        checks.check(cell.threat, cell.by_name())
 
 
 def test_a_backdoor_of_one_round_is_measured_from_the_first_evaluation_after_it():
@@ -231,7 +231,7 @@ def test_values_that_follow_from_the_cohort_are_not_guessed_for_a_sampler_of_one
 
 def test_the_attackers_are_the_same_for_all_methods_also_if_one_reads_their_number():
     cells = cells_of({"own": lambda work, attackers: algorithms.fedavg(work), "b": "fedavg"}, attack="ipm", attackers=3)
-    assert [_threat.numbers_of(cell.threat, cell.by_name()).malicious for cell in cells] == [3, 3]
+    assert [threat_model.numbers_of(cell.threat, cell.by_name()).malicious for cell in cells] == [3, 3]
 
 
 def test_a_users_own_metric_called_attack_success_still_rises():

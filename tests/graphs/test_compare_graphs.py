@@ -6,22 +6,19 @@ import jax
 import numpy as np
 import pandas as pd
 import pytest
+from compared import planned
 from small_graphs import KEY, MOLECULES, SMALL, UNEQUAL, close, matrix, some_params, two_layers
 
 from jfed import clients, experiment, graphs, messages, run
 from jfed.__main__ import main
-from jfed.experiment import comparing, protocols
-from jfed.experiment.plan import _data, _design
+from jfed.experiment._workloads.data import reading
 from jfed.experiment.training import _checks
 
 QUICK = {"rounds": 2, "seeds": 1, "client_map": clients.lanes(1)}
 
 
 def cells_of(methods, graph=SMALL, protocol=None, **values):
-    design = _design.design(methods, None, {"model": None, "test": None, "rounds": 2, "tune": {}, "grid": {}} | values)
-    return comparing._resolved(
-        design, {"train": graph, "last": 1, "metric": None}, protocol and protocols.named(protocol)
-    )[1]
+    return planned(methods, None, graph, {"rounds": 2, "protocol": protocol} | values)[1]
 
 
 def test_training_alone_is_a_row_and_a_batch_is_a_whole_client():
@@ -109,7 +106,7 @@ def test_a_protocol_warns_if_it_cannot_test_local_models():
 
 def test_two_frames_are_a_graph():
     nodes, edges = pd.DataFrame({"id": ["u", "v"], "age": [1, 2], "y": [0, 1]}), pd.DataFrame({"a": ["u"], "b": ["v"]})
-    assert _data.read(nodes, None, {"edges": edges, "label": "y"}).train.edges.tolist() == [[0, 1]]
+    assert reading.read(nodes, None, {"edges": edges, "label": "y"}).train.edges.tolist() == [[0, 1]]
 
 
 def test_clients_without_training_nodes_put_a_comparison_in_doubt():
@@ -120,11 +117,11 @@ def test_clients_without_training_nodes_put_a_comparison_in_doubt():
 def test_a_folder_with_the_name_of_a_graph_is_data_unless_it_holds_a_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pubmed").mkdir()
-    assert not _data._is_path("pubmed")
+    assert not reading._is_path("pubmed")
     (tmp_path / "pubmed/first").mkdir()
-    assert _data._is_path("pubmed") and not _data._is_path("cora")
+    assert reading._is_path("pubmed") and not reading._is_path("cora")
     (tmp_path / "pubmed/first/cells.json").touch()
-    assert not _data._is_path("pubmed")
+    assert not reading._is_path("pubmed")
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from cases import cases
 from flax import linen, nnx
 
 from jfed import models
-from jfed.experiment.plan import _models
+from jfed.experiment._workloads import blueprints
 
 KEY, SHAPE = jax.random.key(0), (16, 16, 1)
 IMAGES = np.random.default_rng(0).uniform(size=(3, *SHAPE)).astype(np.float32)
@@ -49,7 +49,7 @@ OF_IMAGES = {
     "rematerialised": lambda: models.rematerialised(models.lenet5(SHAPE)),
     "with_cpu_kernels": lambda: with_kernels(models.lenet5(SHAPE)),
     "projected": lambda: models.standardised(models.projected(models.lenet5(SHAPE), 4), 0.5, 2.0),
-    "regression": lambda: _models.built(_models.Blueprint("mlp:4", SHAPE, 1, targets=[1.0, 2.0])),
+    "regression": lambda: blueprints.built(blueprints.Blueprint("mlp:4", SHAPE, 1, targets=[1.0, 2.0])),
 }
 OF_TOKENS = {
     "char_lstm": lambda: models.char_lstm(11, embedding=3, hidden=4),

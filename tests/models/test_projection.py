@@ -7,7 +7,7 @@ import pytest
 from compared import TEST, TRAIN, compared
 
 from jfed import experiment, models, tree
-from jfed.experiment.plan import _models
+from jfed.experiment._workloads import blueprints
 
 KEY = jax.random.key(0)
 IMAGES = {"x": np.zeros((10, 32, 32, 3), np.uint8), "y": np.arange(10)}
@@ -35,7 +35,7 @@ def test_a_projected_model_is_its_formula_and_has_no_old_head():
 
 @pytest.mark.parametrize(("name", "count"), [("lenet5:projection=256", 92_626), ("mlp:2,projection=4", 6_214)])
 def test_the_last_argument_of_a_name_adds_the_projection(name, count):
-    model = _models.built(_models.blueprint(name, IMAGES, IMAGES, of_images=True))
+    model = blueprints.built(blueprints.blueprint(name, IMAGES, IMAGES, of_images=True))
     assert sum(x.size for x in jax.tree.leaves(jax.eval_shape(model.init, KEY))) == count
 
 

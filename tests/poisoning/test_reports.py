@@ -7,7 +7,7 @@ import pytest
 from compared import caption_of, cells_of, compared
 
 from jfed import models, poisoning
-from jfed.experiment.plan import _futile
+from jfed.experiment._attacks import checks
 
 RNG = np.random.default_rng(0)
 X = RNG.random((120, 6, 10, 1)).astype(np.float32)
@@ -19,7 +19,7 @@ IMAGES = {"train": {"x": X, "y": Y}, "test": {"x": X[:60], "y": Y[:60]}, "model"
 def checked(method="fedavg", **values):
     [cell] = cells_of([method], **IMAGES | values)
     cell.made()
-    _futile.check(cell.threat, cell.by_name())
+    checks.check(cell.threat, cell.by_name())
     return cell
 
 
@@ -85,7 +85,7 @@ def test_a_function_of_a_file_that_makes_nothing_is_told_what_to_return(kind, tm
 
 def test_a_trigger_of_ones_own_gets_arrays_of_jax():
     cell = checked(attack=poisoning.backdoor(trigger=lambda x: x.at[:, 0].set(5)))
-    wanted, _ = _futile.goal_of(cell.values["attack"], cell.threat.of_classes)
+    wanted, _ = checks.goal_of(cell.values["attack"], cell.threat.of_classes)
     assert np.all(wanted["x"][:, 0] == 5)
 
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 from cases import cases
 from compared import cells_of, compared
-from experiment.test_methods_by_name import NEEDS, ON_NODES
+from experiment.test_methods_by_name import GIVEN, NEEDS, ON_NODES
 from pytorch import nets
 from pytorch.nets import ROWS, Calling, Net, X, Y
 from torch import nn
@@ -107,7 +107,8 @@ FURTHER = sorted(registry.spellings("method").keys() - NEEDS.keys() - {*QUICK, *
 def test_every_method_traces_its_round_and_evaluation_with_a_converted_model(name):
     model = with_units(nn.BatchNorm2d if name in QUICK else nn.Identity)
     with warnings.catch_warnings(action="ignore"):
-        traced = _checks.traced(*cells_of([name], model=model, train=ROWS, test=0.25, cohort=...), "accuracy", 1)
+        values = {"model": model, "train": ROWS, "test": 0.25, "cohort": ...} | GIVEN.get(name, {})
+        traced = _checks.traced(*cells_of([name], **values), "accuracy", 1)
     assert traced.parameters == (255 if name in QUICK else 239)
 
 

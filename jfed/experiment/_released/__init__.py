@@ -1,110 +1,152 @@
 """Reads the folders of `compare` that earlier releases wrote. What these hold is fixed, so this package is frozen.
 
-Formats 1 and 2 describe objects by checksums of their closures. A cell of such a folder is translated once, when it is
-resumed, and then has the current format.
+Formats 1 and 2 describe objects by checksums of their closures. Formats up to 3 describe a user's function by all lines
+of its source, and do not hold what it reads. A cell of such a folder is translated once, when it is resumed, and then
+has the current format. `_readings` has the cases in which a file is read otherwise than it was.
 """
 
-import contextlib
-from pathlib import Path
+import inspect
+import re
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jfed import _validate, algorithms, declare, messages
-from jfed._storage import _files
+from jfed import algorithms, declare, messages
+from jfed.experiment import _by_name, _described
 from jfed.experiment._released import _checksums, _format1
+from jfed.experiment._released._readings import other_readings, with_former_reading
+from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _described
-from jfed.experiment.folder._changes import Held
-from jfed.experiment.plan import _by_name
+from jfed.experiment.folder import _identity
+from jfed.experiment.folder._changes import ANEW
+from jfed.experiment.folder._identity import Description
 from jfed.report._folder import _plain
 
-LAST_FORMAT = 2
+__all__ = ["other_readings", "with_former_reading"]
+
+LAST_FORMAT = 3
+_LAST_WITH_CLOSURES = 2
+_FORMER_NAMES = {"plain_sgd": "_sgd", "uniform": "_uniform"}  # of the default work and sampler
 
 
 class Former(NamedTuple):
-    """A value of a cell, as formats 1 and 2 would describe it."""
+    """The values of a cell, as earlier formats would describe them."""
 
-    text: Any
-    is_private: bool  # whether that depends on private functions of jfed, which may have changed
+    config: dict[str, Any]  # of format 3
+    closures: dict[str, Any]  # of formats 1 and 2
 
 
-def as_begun(cell: Cell, held: Held, folder: Path) -> Cell:
-    """Gives a cell the defaults of the release that began its runs.
-
-    Args:
-      cell: as the call has made it.
-      held: what its folder holds.
-      folder: that folder.
-
-    Returns:
-      The cell that continues these runs.
-    """
+def as_begun(cell: Cell, stored: Description) -> Cell:
+    """Gives a cell the defaults and the standardisation with which an earlier release began its runs."""
     is_heterofl = getattr(cell.method, "func", cell.method) is algorithms.heterofl
-    if held.begun_in <= LAST_FORMAT and is_heterofl and "rescale" in _by_name.takes(cell.method) - cell.given:
+    if stored.begun_in <= _LAST_WITH_CLOSURES and is_heterofl and "rescale" in _by_name.takes(cell.method) - cell.given:
         cell = cell.with_values({"rescale": False})
-    return _format1.as_begun(cell, folder) if held.begun_in == 1 else cell
+    if stored.begun_in == 3 and stored.blueprint is not None:
+        cell = _with_stored_statistics(cell, stored.blueprint)
+    return _format1.as_begun(cell) if stored.begun_in == 1 else cell
 
 
-def with_categories(options: dict[str, Any], out: Path) -> dict[str, Any]:
-    """Adds to the option `words` those columns of amounts, such as "10%", that a folder's runs read as categories."""
-    from jfed.data._tables import _names
+def _with_stored_statistics(cell: Cell, stored: Blueprint) -> Cell:
+    """Format 3 also took the moments of labels from held-out clients, and all moments from the clients to forget.
 
-    held = []
-    with contextlib.suppress(OSError, *_files.MISFIT):
-        for name, learned in _files.read_json(out / "rules.json")["columns"].items():
-            if isinstance(learned, list) and _names.no_plain_numbers(out, name, learned):
-                held.append(name)
-    words = _validate.listed(options.get("words") or ())
-    added = [name for name in held if name not in (*words, *_validate.listed(options.get("leave_out") or ()))]
-    if added:
-        messages.note(f"The columns {added} stay categories, as in the runs of {out}.")
-    return options | {"words": [*words, *added]} if added else options
+    Its runs keep them, so that their checkpoints and models stay valid; `_revisions` puts the second kind in doubt.
+    """
+    workload = cell.workload
+    if not workload.clients.have_test_sets:
+        return cell
+    pairs = {name: (getattr(stored, name), getattr(workload.blueprint, name)) for name in ("inputs", "targets")}
+    statistics = {name: old for name, (old, new) in pairs.items() if old and new and old != new}
+    return cell.with_workload(workload.with_blueprint(statistics)) if statistics else cell
 
 
-def former(cell: Cell) -> dict[str, Former]:
-    """Describes the values of a cell, which must not have been traced yet."""
-    values = cell.first().by_name() | {"model": cell.blueprint.name or cell.model}
-    return {
-        name: Former(_plain(_checksums.described(x), name, nonfinite=str), _checksums.is_private(x))
-        for name, x in values.items()
-        if name in cell.reads
-    }
+def blueprint(stored: Description, facts: Mapping[str, str]) -> Blueprint:
+    """The blueprint of a cell's kept models; formats up to 3 lack the parts that only such a model needs."""
+    assert stored.blueprint is not None
+    if stored.format > LAST_FORMAT:
+        return stored.blueprint
+    if re.search("standardised|normalised", facts.get("graph", "") + facts.get("problem", "")):
+        messages.warn(
+            messages.Notice,
+            "load_model: the folder does not hold how features were scaled, so this model needs scaled ones",
+            "Resume the comparison once, and it takes them as they are",
+        )
+    return stored.blueprint._replace(dimension=stored.config["dimension"] if "problem" in facts else None)
 
 
-def translated(held: Held, now: Held, cell: Cell, described: dict[str, Former]) -> Held:
+def former(cell: Cell, metric: str, last: float) -> Former:
+    """Describes the values of a cell, which must not have been traced yet; the others are those of `compare`."""
+    before = _described.SOURCE.set(inspect.getsource)
+    try:
+        config = _identity.config(cell, metric, last)
+    finally:
+        _described.SOURCE.reset(before)
+    values = {name: x for name, x in _identity.values_of(cell).items() if name in cell.reads}
+    return Former(config, {name: _plain(_checksums.described(x), name, nonfinite=str) for name, x in values.items()})
+
+
+def translated(
+    stored: Description, current: Description, cell: Cell, former: Former | None
+) -> tuple[Description, list[str]]:
     """Translates what a folder holds to the current format; a value that has changed keeps its old text.
 
     Args:
-      held: what the folder holds, in any format.
-      now: what the cell would write.
+      stored: what the folder holds, in any format.
+      current: what the cell would write.
       cell: the cell.
-      described: its `former` description.
+      former: its description in earlier formats; None if the folder had none of these when the call began.
 
     Returns:
-      What `_changes.check` compares with `now`.
+      What `_changes.check` compares with `current`, and the names of the values that may differ for all it can tell.
     """
-    if held.format > LAST_FORMAT:
-        return held
-    config = _format1.config(held.config, cell) if held.format == 1 else dict(held.config)
-    values, unknown = cell.first().by_name(), []
-    for name in sorted(config.keys() & described.keys()):
-        value, (text, is_private) = values[name], described[name]
-        has_same_name = str(config[name]).partition(" ")[0] == str(text).partition(" ")[0]
+    if stored.format > LAST_FORMAT or former is None:
+        return stored, []
+    if stored.format > _LAST_WITH_CLOSURES:
+        same = [name for name, text in former.config.items() if stored.config.get(name) == text]
+        config, unverified = stored.config | {name: current.config[name] for name in same}, list[str]()
+    else:
+        config, unverified = _of_closures(stored, current, cell, former.closures)
+    numbers = {name: x for name, x in stored.fingerprint.read.items() if isinstance(x, int | float)}
+    is_same_program = stored.fingerprint.program == current.fingerprint.program
+    description = stored._replace(config=config, fingerprint=stored.fingerprint._replace(read=numbers))
+    return description, [] if is_same_program else unverified
+
+
+def report_unverified(cell: Cell, stored: Description, names: Sequence[str]) -> None:
+    """Says what a folder of an earlier format cannot show.
+
+    Args:
+      cell: the one that resumes.
+      stored: what its folder holds.
+      names: of the values that `translated` could not verify.
+    """
+    if stored.format <= LAST_FORMAT and any(name.startswith("the source") for name in _identity.code_of(cell).source):
+        messages.note(f"The folder of {cell.label} does not hold what your functions read. It does from now on.")
+    if names:
+        messages.warn(
+            messages.RunChanged,
+            f"compare: the {' and '.join(names)} of {cell.label} may differ from what an earlier jfed ran",
+            f"If you have changed it, {ANEW}",
+        )
+
+
+def _of_closures(
+    stored: Description, current: Description, cell: Cell, closures: Mapping[str, Any]
+) -> tuple[dict[str, Any], list[str]]:
+    config = _format1.config(stored.config, cell) if stored.format == 1 else dict(stored.config)
+    values, unverified = cell.first().by_name(), []
+    for name in sorted(config.keys() & closures.keys()):
+        value, text = values[name], closures[name]
+        function = str(text).partition(" ")[0]
+        has_same_name = str(config[name]).partition(" ")[0] in (function, _FORMER_NAMES.get(function))
         is_default = name not in cell.given and not _described.is_plain(value) and has_same_name
         is_method = declare.of(value) is not None and _described.is_public(value) and has_same_name
         if config[name] != text and not (is_default or is_method):
-            if not is_private or _described.is_public(value):
+            is_name = name == "model" and cell.workload.blueprint.name is not None
+            if is_name or not _checksums.is_private(value) or _described.is_public(value):
                 continue
-            unknown.append(name)
-        config[name] = now.config.get(name)
-    if unknown and held.fingerprint.program != now.fingerprint.program:
-        messages.warn(
-            messages.RunChanged,
-            f"compare: the {' and '.join(unknown)} of {cell.label} may differ from what an earlier jfed ran",
-            "If you have changed it, remove the method's folder to train it anew",
-        )
-    if "whole_model" in now.config.keys() - config.keys() and held.begun_in == 1:
+            unverified.append(name)
+        config[name] = current.config.get(name)
+    if "whole_model" in current.config.keys() - config.keys() and stored.begun_in == 1:
         config["whole_model"] = True
-    if "rescale" in now.config.keys() - config.keys():
+    if "rescale" in current.config.keys() - config.keys():
         config["rescale"] = False
-    read = now.fingerprint.read | {name: x for name, x in held.fingerprint.read.items() if isinstance(x, int | float)}
-    return held._replace(config=config, fingerprint=held.fingerprint._replace(read=read))
+    return config, unverified

@@ -12,7 +12,7 @@ import numpy as np
 
 from jfed import _marks, local, models
 from jfed._programs import _jaxpr
-from jfed.experiment.folder._described import _is_users, _sample, checksum
+from jfed.experiment._described import _sample, checksum, is_outside_jax
 from jfed.models.precision import MixedPretrained
 from jfed.models.published.forward import Architecture
 
@@ -74,7 +74,7 @@ def _parts(value: Any) -> Sequence[Any]:
     for cell in value.__closure__ or ():
         with contextlib.suppress(ValueError):  # not yet assigned
             parts.append(cell.cell_contents)
-    if _is_users(value):
+    if is_outside_jax(value):
         with contextlib.suppress(OSError):  # typed at a prompt
             parts.append(inspect.getsource(value))
     return parts

@@ -7,40 +7,40 @@ last layer by name for the head, gave FedRep one epoch, and made new LoRA matric
 import dataclasses
 import re
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
 import jax
 
 from jfed import algorithms, gossip, messages, tree
+from jfed.experiment import _by_name
 from jfed.experiment._released._checksums import described
 from jfed.experiment.cell import Cell
-from jfed.experiment.plan import _by_name
+from jfed.experiment.folder._changes import ANEW
 
 _KEEP_HEAD = (algorithms.fedper, algorithms.fedrep, algorithms.partially_local, gossip.personalised)
 _LORA = (algorithms.fedit, algorithms.ffa_lora, algorithms.fedex_lora, algorithms.flora)
 _LESS_IS_BETTER = {"loss", "losses", "perplexity", "nll", "error", "errors", "mse", "mae", "rmse"}
 
 
-def as_begun(cell: Cell, folder: Path) -> Cell:
+def as_begun(cell: Cell) -> Cell:
     """Gives a cell the defaults of format 1, and warns where these do not train the method of the paper."""
     function, declared = getattr(cell.method, "func", cell.method), dataclasses.replace(cell.declared, check=None)
     if declared.tested == "adapted" or (declared.tested == "peers" and not cell.clients.have_own_tests):
         declared = dataclasses.replace(declared, tested="global", adapt=None)
-    begun = dataclasses.replace(cell, declared=declared, clients=cell.clients._replace(same_test=False))
+    begun = dataclasses.replace(cell.with_workload(cell.workload.with_clients(same_test=False)), declared=declared)
     if function in (*_KEEP_HEAD, algorithms.lg_fedavg) and "is_local" in _by_name.takes(cell.method) - cell.given:
         paths = list(tree.by_path(jax.eval_shape(cell.model.init, jax.random.key(0))))
         is_local = _by_layer_name(paths, keeps_head=function in _KEEP_HEAD)
         begun = begun.with_values({"is_local": is_local})
         if list(map(is_local, paths)) != _local_today(cell, paths, is_local):
-            _warn(cell, folder, f"keep {[path for path in paths if is_local(path)]} at the clients, against the paper")
+            _warn(cell, f"keep {[path for path in paths if is_local(path)]} at the clients, against the paper")
     if function in _LORA and "whole_model" not in cell.given:
         begun = begun.with_values({"whole_model": True})
     if function is algorithms.fedrep:
         begun = begun if "epochs" in cell.given else begun.with_values({"epochs": 1})
         values = begun.first().by_name()
         if "epochs" in _by_name.takes(cell.work) and values["epochs"] <= values.get("head_epochs", 0):
-            _warn(cell, folder, "have no epoch for the shared layers")
+            _warn(cell, "have no epoch for the shared layers")
     return begun
 
 
@@ -72,7 +72,7 @@ def _local_today(cell: Cell, paths: list[str], unless_known: Callable[[str], boo
         return list(map(unless_known, paths))
 
 
-def _warn(cell: Cell, folder: Path, fault: str) -> None:
+def _warn(cell: Cell, fault: str) -> None:
     messages.warn(
-        messages.DoubtfulComparison, f"compare: the runs of {cell.label} {fault}", f"Remove {folder} to train it anew"
+        messages.DoubtfulComparison, f"compare: the runs of {cell.label} {fault}", f"To train it anew, {ANEW}"
     )

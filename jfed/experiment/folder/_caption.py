@@ -5,20 +5,17 @@ calls. Where the facts of methods differ, the caption says whose they are.
 """
 
 import dataclasses
-import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jfed import declare
-from jfed._training._linked import store_of
-from jfed.core import Population
+from jfed.experiment import _by_name, _dp_fedavg
+from jfed.experiment._attacks import factories
+from jfed.experiment._described import described
+from jfed.experiment._workloads.workload import Facts, Outline
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder._described import described
-from jfed.experiment.options import OPTIONS, names
-from jfed.experiment.plan import _armed, _by_name, _graphs, _private, _problem, _recipe
-from jfed.experiment.plan._data import Data
-from jfed.experiment.plan.scenario import facts as of_scenario
+from jfed.experiment.options import OPTIONS, STANDARDISE, names
 from jfed.experiment.training._checks import Traced
 from jfed.report._cells import Plan
 
@@ -74,70 +71,35 @@ _TESTED = {
 }
 
 
-def facts(cell: Cell, traced: Traced, examples: Data) -> dict[str, str]:
-    """The facts of a cell that are known before it trains."""
-    values = {name: x for name, x in cell.first().by_name().items() if name not in (*cell.tune, *cell.grid)}
-    is_shared = cell.clients.train is examples.train or examples.kind != "arrays" or cell.graph is not None
-    name = f"{examples.name}, " if examples.name and is_shared else ""
-    model = f"{cell.blueprint.name}, " if cell.blueprint.name else ""
-    kept = " with those for replay" if cell.clients.scenario and cell.clients.scenario.replay else ""
-    found = {
+def facts(cell: Cell, traced: Traced) -> Facts:
+    """The facts of a cell that are known before it trains: those of its method, completed by its workload."""
+    tried, workload = {*cell.tune, *cell.grid}, cell.workload
+    values = {name: x for name, x in cell.first().by_name().items() if name not in tried}
+    own = {
         "protocol": _protocol(cell),
-        "data": f"{name}{traced.examples[0]:,} training {_unit(cell)}{kept}",
-        "note": examples.note,
-        "model": f"{model}{traced.parameters:,} parameters",
         "rounds": str(cell.rounds),
         "every": str(cell.every),
-        "clients": str(cell.clients.number),
         "cohort": _cohort(cell, values),
-        "partition": _partition(cell),
-        "standardised": _scaling(cell),
-        "precision": "" if cell.blueprint.precision == "float32" else cell.blueprint.precision,
-        "remat": "rematerialised" if cell.blueprint.remat else "",
         "hyperparameters": _hyperparameters(cell, values),
         "tested": _tested(cell, traced),
-        "test": _test(cell, traced),
         "target": "" if cell.target is None else _word(cell.target),
         "stop": "at the target" if cell.stop else "",
+        "clock": "" if cell.clock is None else str(described(values["clock"])),
+        "bits": "counted" if workload.counts_bits or cell.links & cell.reads else "",
+        "privacy": _privacy(cell, values),
     }
-    found |= _training(cell, values) | _choice(cell) | _metrics(cell)
-    found["clock"] = "" if cell.clock is None else str(described(values["clock"]))
-    if cell.clients.scenario is not None:
-        found |= of_scenario.facts(cell.clients.scenario, has_own_tests=cell.clients.domains_have_tests)
-    if cell.clients.stages and cell.clients.stages.classes and not cell.given & {"metrics", "evaluate"}:
-        found["tasks"] += ", tested among all classes so far"
-    found |= {name: str(described(values[name] or "none")) for name in cell.links & cell.reads & values.keys()}
-    if cell.problem is not None:
-        found |= {"problem": _problem.text(cell.problem), "model": "", "partition": "", "tested": ""}
-        found["data"] = f"{examples.name}, {traced.examples[0]:,} examples" if examples.name else ""
-        found["at_start"] = _problem.at_start(cell.problem)
-        found["chosen"] = found["chosen"] and "on the objective"
-        if "batch_size" not in {*cell.given, *cell.tune, *cell.grid}:
-            found["batch_size"] = "all examples of a client"
-        if "learning_rate" in found.keys() - cell.given and {*cell.tune, *cell.grid} & _problem.DECIDE_RATE:
-            found["learning_rate"] = "1 / (largest L × local steps)"
-    if cell.graph is not None:
-        found |= cell.graph.facts
-    if _unit(cell) == "nodes" and "batch_size" not in {*cell.given, *cell.tune, *cell.grid, *cell.declared.usual}:
-        found["batch_size"] = "all training nodes of a client"
-    found["bits"] = "counted" if cell.problem or cell.links & cell.reads else ""
+    own |= _training(cell, values) | _choice(cell)
+    own |= {name: str(described(values[name] or "none")) for name in cell.links & cell.reads & values.keys()}
     if cell.threat is not None:
-        found |= _armed.facts(cell.threat, values)
-    if found.get("forget") and "attackers" in found and "attackers" not in cell.given:
-        found["attackers"] = found["forget"]
-    if cell.method is _private.dp_fedavg:
-        delta = values.get("delta") or _private.delta_of(cell.clients.number)
-        found["privacy"] = f"ε = {values['epsilon']:g} and δ = {delta:.2g}"
-        found["privacy"] += ", which do not cover the choice of hyperparameters" * bool(cell.tune or cell.grid)
-    return {name: text for name, text in found.items() if text}
+        own |= factories.facts(cell.threat, values)
+    chosen = {name for name in (*cell.given, *cell.declared.usual) if values.get(name) is not None} | tried
+    outline = Outline(*traced.examples, traced.parameters, traced.tested, chosen, tried)
+    return {name: text for name, text in workload.caption(own, outline).items() if text}
 
 
-def tuned_with(cell: Cell, rounds: int) -> dict[str, str]:
+def tuned_with(cell: Cell, rounds: int) -> Facts:
     """The fact that says what a cell was tuned on, in runs of so many rounds."""
-    share = cell.clients.validation
-    what = f"{100 * share:g} % of the training examples of seed 0" if isinstance(share, float) else "given examples"
-    what = "the objective" if cell.problem else f"validation data, {what}"
-    return {"validation": what + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
+    return {"validation": cell.workload.tuning_text() + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
 
 
 def caption(plans: Sequence[Plan], last: float, *, kind: str = "last") -> str:
@@ -209,10 +171,6 @@ def _each(having: Sequence[tuple[Plan, str]], plans: Sequence[Plan], only: str =
     return " or ".join(text + whose for text, whose in own.items())
 
 
-def _unit(cell: Cell) -> str:
-    return _graphs.kind_of(cell.clients.train) or "examples"
-
-
 def _protocol(cell: Cell) -> str:
     if cell.following is None:
         return ""
@@ -220,11 +178,12 @@ def _protocol(cell: Cell) -> str:
     return cell.following.protocol.name + f", except for {replaced}" * bool(replaced)
 
 
-def _scaling(cell: Cell) -> str:
-    if not cell.blueprint.inputs:
+def _privacy(cell: Cell, values: Mapping[str, Any]) -> str:
+    if cell.method is not _dp_fedavg.dp_fedavg:
         return ""
-    is_symmetric = cell.following is not None and cell.following.symmetric_pixels
-    return "scaled to lie between -1 and 1" if is_symmetric else "standardised by channel"
+    delta = values.get("delta") or _dp_fedavg.delta_of(cell.clients.number)
+    limit = ", which do not cover the choice of hyperparameters" if cell.tune or cell.grid else ""
+    return f"ε = {values['epsilon']:g} and δ = {delta:.2g}{limit}"
 
 
 def _cohort(cell: Cell, values: Mapping[str, Any]) -> str:
@@ -234,15 +193,7 @@ def _cohort(cell: Cell, values: Mapping[str, Any]) -> str:
     if cell.declared.clients == "pooled" or "cohort" not in taken or "concurrency" in taken or "cohort" not in values:
         return ""
     is_sampled = values["cohort"] not in (None, cell.clients.number)
-    return f"{values['cohort']}{' on average' * (cell.method is _private.dp_fedavg)}" if is_sampled else "all"
-
-
-def _partition(cell: Cell) -> str:
-    rule = cell.clients.partition
-    if isinstance(cell.clients.train, Population):
-        return "given with the data, the same for all seeds"
-    drawn = "the same for all seeds" if cell.clients.have_one_partition else "drawn anew for each seed"
-    return drawn + (f" ({_word(rule)})" if rule is not None else "")
+    return f"{values['cohort']}{' on average' * (cell.method is _dp_fedavg.dp_fedavg)}" if is_sampled else "all"
 
 
 def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
@@ -250,20 +201,20 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
         return {}
     taken = ("batch_size",) if cell.declared.gradients else (*names("sgd"), *cell.recipe.intersection(names("recipe")))
-    found = {name: _word(values[name]) for name in sorted(taken) if values.get(name) is not None}
+    words = {name: _word(values[name]) for name in sorted(taken) if values.get(name) is not None}
     if "local_steps" in cell.recipe:
-        found.pop("epochs", None)
-    if "decay" in found:
-        found["decay"] += "(t) in round t" if callable(values["decay"]) else " a round"
-    return found
+        words.pop("epochs", None)
+    if "decay" in words:
+        words["decay"] += "(t) in round t" if callable(values["decay"]) else " a round"
+    return words
 
 
 def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     """The numbers and names that a declared method takes itself."""
     if declare.of(cell.method) is None:
         return ""
-    said = {"num_clients", *cell.links, *_recipe.spellings("standardise")}
-    said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _private.dp_fedavg else set()
+    said = {"num_clients", *cell.links, *STANDARDISE}
+    said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _dp_fedavg.dp_fedavg else set()
     stages = _by_name.takes(cell.declared.adapt) | _by_name.takes(cell.declared.before_test)
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())
     own = {name: x for name, x in values.items() if name in taken - said}
@@ -276,8 +227,6 @@ def _tested(cell: Cell, traced: Traced) -> str:
     if traced.tested == "function":
         name = _by_name.name_of(cell.evaluate)
         return "the results of a custom evaluation" + f", {name}" * name.isidentifier()
-    if cell.clients.pooled and _unit(cell) == "nodes" and store_of(cell.clients.train).parts == 1:
-        return f"{_TESTED['global']} with all edges"
     if traced.tested == "personal" and cell.following and cell.following.protocol.local_models:
         if dataclasses.replace(cell.first(), following=None).made().algorithm.personal is None:
             return "each client's model after its local training"
@@ -290,48 +239,13 @@ def _tested(cell: Cell, traced: Traced) -> str:
     return _TESTED[traced.tested]
 
 
-def _test(cell: Cell, traced: Traced) -> str:
-    is_plain_mean = cell.following is not None and cell.following.protocol.mean_over_clients
-    is_by_client = cell.clients.have_own_tests and traced.tested != "function"
-    return _test_examples(cell, traced) + ", as a mean over clients" * (is_plain_mean and is_by_client)
-
-
-def _test_examples(cell: Cell, traced: Traced) -> str:
-    test, count = cell.clients.test, traced.examples[1]
-    if cell.clients.scenario and cell.clients.scenario.held_out:
-        return "all examples of the clients that are held out from training"
-    if cell.clients.test_shots is not None:
-        return f"up to {cell.clients.test_shots} test examples of each of a client's own classes"
-    if isinstance(test, float):
-        drawn = "the same examples for all seeds" if cell.clients.same_test else "drawn anew for each seed"
-        return f"the {100 * test:g} % of each client's {_unit(cell)} that are held out, {drawn}"
-    if isinstance(test, Population):
-        return f"each client's own test {_unit(cell)}, {count:,} in all"
-    return f"{count:,} test {_unit(cell)[:-1]}{'s' * (count > 1)}" if count else ""
-
-
 def _choice(cell: Cell) -> dict[str, str]:
     """What was tuned, and what was chosen without validation data."""
     tuned = [name.replace("_", " ") for name in cell.tune]
     grid = [name.replace("_", " ") for name, tried in cell.grid.items() if len(tried) > 1]
     how = "among all runs, without validation data" if cell.pick or cell.evaluate else "on the test data"
-    found = {"tuned": "; ".join(tuned), "grid": "; ".join(grid)}
-    if cell.clients.scenario and cell.clients.scenario.validates:
-        share, how = cell.clients.validation, "among all runs" if cell.pick else "on validation data"
-        what = (
-            f"{100 * share:g} % of each client's training examples"
-            if isinstance(share, float)
-            else f"given {_unit(cell)}"
-        )
-        found["validated"] = f"validation data, {what}"
-    found["chosen"] = how if grid else ""
-    return found | (tuned_with(cell, cell.rounds) if tuned else {})
-
-
-def _metrics(cell: Cell) -> dict[str, str]:
-    """The definitions of the metrics that the host computes, and the names of those for the table."""
-    sentences = [f"{name} is {one.text[:1].lower()}{one.text[1:]}" for name, one in cell.scored.metrics.items()]
-    return {"definitions": " ".join(sentences), "metrics": json.dumps(cell.scored.shown) if cell.scored.shown else ""}
+    choice = {"tuned": "; ".join(tuned), "grid": "; ".join(grid), "chosen": how if grid else ""}
+    return choice | (tuned_with(cell, cell.rounds) if tuned else {})
 
 
 def _word(value: Any) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from jfed._storage import _files
-from jfed.experiment.plan._by_name import Values, literal
+from jfed.experiment._by_name import Values, literal
 
 FILE = "config.yaml"
 """The name under which a run saves its options."""

@@ -22,9 +22,9 @@ import filelock
 from jfed import report
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
+from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder._changes import Fingerprint, Held
-from jfed.experiment.plan._models import Blueprint
+from jfed.experiment.folder._identity import Description, Fingerprint
 from jfed.report._cells import Plan, as_json, key_of, last_round, read_grid, read_plans, seed_folder
 from jfed.report._folder import of_seeds, start
 
@@ -83,12 +83,12 @@ def write_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any])
     report.save(whole, cells=about | {"seeds": max(plan.seeds for plan in plans), "cells": list(map(as_json, plans))})
 
 
-def merged(held: Sequence[Plan], own: Sequence[Plan]) -> list[Plan]:
+def merged(stored: Sequence[Plan], own: Sequence[Plan]) -> list[Plan]:
     """The plans of a call with those that the folder has besides; a call that names all of them sets their order."""
     by_key = {key_of(plan): plan for plan in own}
-    if all(key_of(plan) in by_key for plan in held):
+    if all(key_of(plan) in by_key for plan in stored):
         return list(own)
-    plans = list(({key_of(plan): plan for plan in held} | by_key).values())
+    plans = list(({key_of(plan): plan for plan in stored} | by_key).values())
     settings = list(dict.fromkeys(plan.setting for plan in plans))
     return sorted(plans, key=lambda plan: settings.index(plan.setting))
 
@@ -107,11 +107,11 @@ def folders_of(out: Path, cells: Sequence[Cell], index: Sequence[Plan]) -> list[
 
 
 def _is_of_another(folder: Path, key: tuple[str, str]) -> bool:
-    held = read_cell(folder)
-    return held is not None and held.key not in (None, key)
+    stored = read_cell(folder)
+    return stored is not None and stored.key not in (None, key)
 
 
-def read_cell(folder: Path) -> Held | None:
+def read_cell(folder: Path) -> Description | None:
     """Reads the config of a cell; None if it has no folder yet."""
     if not (folder / "config.json").exists():
         return None
@@ -119,9 +119,9 @@ def read_cell(folder: Path) -> Held | None:
     try:
         whole = _files.read_json(folder / "config.json")
         if "cell" not in whole:
-            return Held(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1, begun_in=1)
+            return Description(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1, begun_in=1)
         about = whole["cell"]
-        held = Held(
+        stored = Description(
             config=dict(whole["config"]),
             fingerprint=Fingerprint(**about["fingerprint"]),
             format=about["format"],
@@ -135,16 +135,16 @@ def read_cell(folder: Path) -> Held | None:
         raise ValueError(
             f"compare({folder}): config.json is damaged ({error}); restore it, or remove the folder."
         ) from error
-    _formats.check(folder / "config.json", held.format, _formats.COMPARISON)
-    return held
+    _formats.check(folder / "config.json", stored.format, _formats.COMPARISON)
+    return stored
 
 
-def open_cell(whole: report.Run, folder: Path, held: Held, *, single: bool) -> report.Run:
+def open_cell(whole: report.Run, folder: Path, stored: Description, *, single: bool) -> report.Run:
     """Opens the folder of a cell and writes what it holds; unless it has a `single` seed, each has its own folder."""
-    assert held.blueprint is not None
-    about = held._asdict() | {"fingerprint": held.fingerprint._asdict(), "blueprint": held.blueprint._asdict()}
+    assert stored.blueprint is not None
+    about = stored._asdict() | {"fingerprint": stored.fingerprint._asdict(), "blueprint": stored.blueprint._asdict()}
     del about["config"]
-    run = _opened(folder, held.config, whole.track, cell=about)
+    run = _opened(folder, stored.config, whole.track, cell=about)
     was_moving = (folder / "seed_0").exists()
     if (was_moving or not single) and seed_folder(folder, 0) == folder:
         with locked_cell(folder, 0, wait=False) as is_free:
@@ -181,7 +181,7 @@ def _opened(folder: Path, config: dict[str, Any], track: str | None, **more: Any
 
 
 def _update(folder: Path, **parts: Any) -> None:
-    held = _files.read_json(folder / "config.json")
-    text = json.dumps(held | parts, indent=2)
-    if text != json.dumps(held, indent=2):
+    stored = _files.read_json(folder / "config.json")
+    text = json.dumps(stored | parts, indent=2)
+    if text != json.dumps(stored, indent=2):
         _files.write(folder / "config.json", text)

@@ -8,11 +8,12 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
-from jfed.experiment import registry
+from jfed.experiment import _by_name, registry
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.data import reading
 from jfed.experiment.folder import _config
 from jfed.experiment.options import OPTIONS, Option, names
-from jfed.experiment.plan import _by_name, _data, _design
-from jfed.experiment.plan._by_name import Values
+from jfed.experiment.plan import _design
 
 _LISTS = names("cell", kind="list")
 _ONE_LIST = names("scenario", "parts", kind="list")  # their values are no settings
@@ -26,7 +27,7 @@ def arguments(options: Values) -> Values:
         defaults["data"] = None
     options = defaults | ({"rounds": None} if "protocol" in options else {}) | options
     source, found = _single("data", options["data"]), {}
-    of_reader = {name.removesuffix("_part") for name in _data.reader_options(source)}
+    of_reader = {name.removesuffix("_part") for name in reading.reader_options(source)}
     settings = _values(options.get("settings") or {})
     taken = _taken(options)
     for name, value in options.items():
@@ -36,7 +37,7 @@ def arguments(options: Values) -> Values:
             found[name] = _lists(name, value)
         elif name in _ONE_LIST and name not in taken:
             found[name] = _one_list(value)
-        elif _data.is_list(source, name) and name not in taken:
+        elif reading.is_list(source, name) and name not in taken:
             found[name] = [_text(name, x) for x in value] if isinstance(value, list) else value
         elif name in names(single=True) or name in of_reader - taken:
             found[name] = _typed(OPTIONS["train_part" if name == "train" else name], _single(name, value))

@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 
 from jfed import plot, poisoning
+from jfed.experiment._attacks import checks, factories
 from jfed.experiment.cell import Cell
-from jfed.experiment.plan import _armed, _futile
 
 FILE = "stamped.png"
 _MOST = 8  # examples in a row
@@ -20,12 +20,12 @@ def draw(cells: Sequence[Cell], folder: Path) -> None:
         if cell.threat is None or cell.threat.of_classes is None:
             continue
         values = cell.first().by_name()
-        attack, clean = _armed.attack_of(cell.threat, values), cell.threat.of_classes
+        attack, clean = factories.attack_of(cell.threat, values), cell.threat.of_classes
         name = values["attack"] if isinstance(values.get("attack"), str) else cell.title
         if name in rows or not isinstance(attack, poisoning.Attack) or attack.goal is None:
             continue
-        wanted = _futile.goal_of(attack, clean)[0]
-        if _futile.stamps_images(clean, wanted):
+        wanted = checks.goal_of(attack, clean)[0]
+        if checks.stamps_images(clean, wanted):
             for row, examples in {"clean": clean, name: wanted}.items():
                 rows[row] = _from_0_to_1(examples["x"][:_MOST], clean["x"])
                 captions[row] = [f"class {label}" for label in examples["y"][:_MOST]]

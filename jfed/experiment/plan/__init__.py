@@ -1,1 +1,5 @@
-"""From the options of a comparison to its cells: data, clients, models, recipe, threat and protocol."""
+"""Turns the arguments of `compare` into cells: `_design`, then for each cell `_routing`, `_sources` and `_cells`."""
+
+from jfed._moved import old_paths
+
+old_paths(__name__)

@@ -1,12 +1,10 @@
-"""The training recipe of a comparison: augmentation, standardisation, precision, weight and rate decay, clipping.
+"""The local training and the sampler that a comparison makes, and its recipe: augmentation, decays and clipping.
 
 A local step with gradient g, which includes a method's terms, is that of PyTorch's `clip_grad_norm_` and `SGD`:
 
     g <- g min(1, clip / |g|) + weight_decay w
     m <- momentum m + g
     w <- w - learning_rate decay^round m
-
-The recipe takes a value only if no function of the comparison has an argument of that name.
 """
 
 import functools
@@ -16,20 +14,37 @@ from typing import Any
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, local
-from jfed.core import ClientWork
-from jfed.experiment import options, registry
-from jfed.experiment.plan import _by_name
-from jfed.experiment.plan._by_name import Values
+from jfed import _marks, _validate, local, sampling
+from jfed.core import ClientWork, Sampler
+from jfed.experiment import _by_name, options, registry
+from jfed.experiment._by_name import Values
 from jfed.local import regularisers
-from jfed.models.precision import precision_name
 
-_STANDARDISE = ("standardise", "standardize")
+
+def plain_sgd(
+    loss: Callable, learning_rate: optax.ScalarOrSchedule, batch_size: int, epochs: int, momentum: Any = None
+) -> ClientWork:
+    """Makes the work of a cell without a recipe."""
+    return local.sgd(loss, optax.sgd(learning_rate, momentum), batch_size=batch_size, epochs=epochs)
+
+
+def gradient(loss: Callable, batch_size: int | None, chunk_size: int = 64) -> ClientWork:
+    """Makes the work of a method whose clients only compute a gradient; None takes all of a client's examples."""
+    if batch_size is None:
+        return local.gradient(loss, chunk_size=chunk_size)
+    return local.stochastic_gradient(loss, batch_size=batch_size)
+
+
+def uniform(work: ClientWork, cohort: int | None, num_clients: int = 1) -> Sampler:
+    """Makes the default sampler."""
+    if cohort is None or cohort == num_clients:
+        return sampling.full(steps=work.steps)
+    return sampling.uniform(cohort, steps=work.steps)
 
 
 def sgd(
     loss: Callable,
-    learning_rate: Any,
+    learning_rate: optax.ScalarOrSchedule,
     batch_size: int,
     epochs: int,
     momentum: Any = None,
@@ -97,65 +112,12 @@ def _check_number(name: str, value: Any) -> None:
         raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; None leaves it out.")
 
 
-def spellings(name: str) -> set[str]:
-    """The names of a value."""
-    return {*_STANDARDISE} if name in _STANDARDISE else {name}
-
-
-def set_in(given: Values) -> set[str]:
-    """Returns the names of the recipe's values that are not None, or have a list to try."""
-    names = {name for name, value in given.items() if value is not None}
-    return names.union(given.get("tune", {}), given.get("grid", {})) & {*options.names("recipe", "model")}
-
-
 def makes_work(values: Values) -> bool:
     """Whether a cell with these values trains by the work that `compare` makes."""
     return "work" not in values and _by_name.takes_work(values["method"], values)
-
-
-def check_has_default_work(label: str, names: Set[str], values: Values) -> None:
-    """Refuses values of the recipe for a method that does not train by the work that `compare` makes."""
-    if not makes_work(values):
-        name = min(names & {*options.names("recipe")})
-        raise ValueError(
-            f"compare({name}=...): {label} has its own work, which does not take it; give the value to "
-            f"single methods, as in fedavg:{name}=..., or build it into that work."
-        )
 
 
 def work(names: Set[str]) -> Callable[..., ClientWork]:
     """Returns `sgd` as a function that takes only these of the recipe's values."""
     left_out: Values = {name: None for name in options.names("recipe") if name not in names}
     return functools.partial(sgd, **left_out)
-
-
-def standardises(given: Values, names: Set[str]) -> bool:
-    """Whether a cell standardises its inputs, by either spelling; `names` are those that the recipe takes."""
-    flags = {name: given[name] for name in _STANDARDISE if name in names and name in given}
-    _validate.flags("compare", **flags)
-    if any(flags.values()) and (_trains_own_model(given) or "metrics" in given):
-        raise ValueError(
-            "compare(standardise=True): it cannot be applied to a custom loss, metrics or work. Give "
-            "standardise=False, and build them from models.standardised(model, mean, deviation)."
-        )
-    return any(flags.values())
-
-
-def arithmetic(given: Values, names: Set[str]) -> tuple[str, bool]:
-    """A cell's precision, and whether it recomputes activations; `names` are those that the recipe takes."""
-    taken = {name: given[name] for name in names if name in given}
-    precision = precision_name("compare", taken.get("precision", options.OPTIONS["precision"].default))
-    remat = taken.get("remat", False)
-    _validate.flags("compare", remat=remat)
-    if (remat or precision != "float32") and _trains_own_model(given):
-        value = "remat=True" if remat else f"precision={precision!r}"
-        model = "rematerialised(model)" if remat else f"mixed_precision(model, {precision!r})"
-        raise ValueError(
-            f"compare({value}): it cannot be applied to a custom loss or work. Remove it, and build the loss from "
-            f"models.{model}."
-        )
-    return precision, bool(remat)
-
-
-def _trains_own_model(given: Values) -> bool:
-    return "loss" in given or ("work" in given and not {"loss", "model"} & _by_name.takes(given["work"]))

@@ -1,14 +1,15 @@
 """Checks the values that are given to `compare`: each is read by something, and means what its words say."""
 
 import inspect
+import typing
 from collections.abc import Sequence
 from typing import Any
 
-from jfed import _validate, declare
+from jfed import _marks, _validate, declare
+from jfed.experiment import _by_name
+from jfed.experiment._by_name import Values
 from jfed.experiment.cell import FUNCTIONS, Cell
 from jfed.experiment.options import OPTIONS, Owner, names
-from jfed.experiment.plan import _by_name
-from jfed.experiment.plan._by_name import Values
 
 _CHECKED: tuple[Owner, ...] = ("cell", "parts", "sgd", "method")  # the other owners check their values themselves
 _NUMBERS = names(*_CHECKED, kind="number") + names(*_CHECKED, kind="whole")
@@ -18,11 +19,11 @@ _OF_METHODS = (
 _OBJECTS = (*names(kind="object"), *FUNCTIONS, *_OF_METHODS.split())  # which no word or number can stand for
 
 
-def understood(given: Values) -> Values:
+def understood(values: Values) -> Values:
     """Gives the words among a cell's values the meaning that they have for the functions which take them."""
-    functions = [given.get(name) for name in FUNCTIONS]
+    functions = [values.get(name) for name in FUNCTIONS]
     defaults: Values = dict.fromkeys(_NUMBERS + names("recipe"))
-    of_users = named_by_users(given)
+    of_users = _by_name.named_by_users(values)
     defaults |= {name: False for name in names("cell", "model", kind="flag") if name != "remat" or name not in of_users}
     defaults |= {name: False for name in names("recipe", kind="flag") if name not in of_users}
     for function in reversed(functions):
@@ -30,11 +31,11 @@ def understood(given: Values) -> Values:
             default = _by_name.default_of(parameter)
             if default is not parameter.empty:
                 defaults[name] = default
-    usual = _by_name.declaration(given["method"]).usual
+    usual = _by_name.declaration(values["method"]).usual
     defaults |= {name: x for name, x in usual.items() if isinstance(x, int | float)}
 
-    of_kit = _by_name.takes(given["method"]) | {*names("cell", "parts")}
-    of_kit |= set() if "work" in given else {*_NUMBERS}
+    of_kit = _by_name.takes(values["method"]) | {*names("cell", "parts")}
+    of_kit |= set() if "work" in values else {*_NUMBERS}
 
     switches = {name for f in functions for name, one in _by_name.named(f).items() if _by_name.is_switch(one)}
 
@@ -46,21 +47,10 @@ def understood(given: Values) -> Values:
             return value
         return _checked(name, value, is_number=isinstance(defaults.get(name), float))
 
-    found = {name: one(name, value) for name, value in given.items()}
+    meanings = {name: one(name, value) for name, value in values.items()}
     for kind in ("tune", "grid"):
-        found[kind] = {name: [one(name, x) for x in tried] for name, tried in given[kind].items()}
-    return found
-
-
-def named_by_users(given: Values) -> set[str]:
-    """The values that a function of the user's has as arguments of its own, and so gets as they are."""
-    functions = (given.get(name) for name in FUNCTIONS)
-    return set().union(*(_by_name.named(function) for function in functions if not is_of_jfed(function)))
-
-
-def is_of_jfed(function: Any) -> bool:
-    """Whether a function is one of jfed's own methods."""
-    return declare.of(function) is not None and str(getattr(function, "__module__", "")).startswith("jfed.")
+        meanings[kind] = {name: [one(name, x) for x in tried] for name, tried in values[kind].items()}
+    return meanings
 
 
 def _checked(name: str, value: Any, *, is_number: bool) -> Any:
@@ -85,24 +75,24 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     )
 
 
-def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bool = False) -> None:
+def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: bool = False) -> None:
     """Refuses a value or a list that none of the cells reads; shared values may be mistyped arguments of `compare`."""
     read, tunable = set().union(*(cell.reads for cell in cells)), set().union(*(cell.tunable for cell in cells))
     for kind in ("tune", "grid"):
-        if odd := given.get(kind, {}).keys() - tunable:
+        if odd := values.get(kind, {}).keys() - tunable:
             hint = _hint(min(odd), (tunable | {*names("recipe")}) - {*_OBJECTS})
             hint = (
                 "give its values as `settings`." if min(odd) in names("attack", "threat", "model", "scenario") else hint
             )
             raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
-    if given.get("pick") and not any(cell.grid for cell in cells):
+    if values.get("pick") and not any(cell.grid for cell in cells):
         raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
-    if odd := {name for name, value in given.items() if value is not None} - read:
+    if odd := {name for name, value in values.items() if value is not None} - read:
         name = min(odd)
         if name == "learning_rate" and "step_size" in read:
             raise ValueError(f"compare(learning_rate=...): this is no value of {whom}; give step_size in its place.")
-        if not is_shared and isinstance(given.get("uplink"), str) and name not in OPTIONS:
-            quoted = f"uplink='{given['uplink']},{name}={given[name]}'"
+        if not is_shared and isinstance(values.get("uplink"), str) and name not in OPTIONS:
+            quoted = f"uplink='{values['uplink']},{name}={values[name]}'"
             raise ValueError(f"compare({name}=...): this is no value of {whom}; if it is the uplink's, write {quoted}.")
         if name in names("call"):
             raise ValueError(f"compare({name}=...): it is the same for all methods and settings; give it beside them.")
@@ -115,9 +105,30 @@ def check_read(given: Values, cells: Sequence[Cell], whom: str, *, is_shared: bo
             *names(help="")
         }
         known |= {*names("call"), "epsilon"} if is_shared else set()
-        if isinstance(given[name], str | int | float):
+        if isinstance(values[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")
+
+
+def check_filled(cell: Cell) -> None:
+    """Refuses None, which an empty entry of a file also gives, where a function of jfed needs a value."""
+    lists = {**cell.tune, **cell.grid}
+    empty = {name for name in cell.given if name in cell.values and cell.values[name] is None and name not in lists}
+    empty |= {name for name, tried in lists.items() if any(x is None for x in tried)}
+    trains_by_work = _by_name.takes_work(cell.method, cell.values)
+    for function in (cell.method, cell.sampler, *([cell.work] if trains_by_work else [])):
+        if not str(getattr(_marks.behind_partial(function), "__module__", "")).startswith("jfed."):
+            continue
+        for name, parameter in _by_name.named(function).items():
+            if name in empty and _needs_value(name, parameter, cell.declared):
+                raise ValueError(f"compare({name}=None): {cell.label} needs a value. Give one, or leave {name} out.")
+
+
+def _needs_value(name: str, parameter: inspect.Parameter, declared: declare.Method) -> bool:
+    if parameter.default is None or type(None) in typing.get_args(parameter.annotation):
+        return False
+    defaults = parameter.default, declared.usual.get(name), OPTIONS[name].default if name in OPTIONS else None
+    return parameter.annotation in (int, float) or any(type(x) in (int, float, str) for x in defaults)
 
 
 def _hint(name: str, known: set[str]) -> str:

@@ -13,15 +13,13 @@ from jfed._distributed import _processes
 from jfed._programs import _jaxpr
 from jfed._training import _linked, _needs
 from jfed.core import Population, Tree
-from jfed.experiment import registry
+from jfed.experiment import _by_name, _described, registry
+from jfed.experiment._attacks import checks
+from jfed.experiment._described import described
+from jfed.experiment._workloads.clients import checksums, examples_of, length
+from jfed.experiment._workloads.evaluation import Tested
 from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
-from jfed.experiment.folder import _described
-from jfed.experiment.folder._changes import CALLS_HOST
-from jfed.experiment.folder._described import described
-from jfed.experiment.plan import _by_name, _futile
-from jfed.experiment.plan._clients import checksums, examples_of, length
-from jfed.experiment.plan._evaluation import Tested
-from jfed.experiment.plan.scenario.records import main_of
+from jfed.experiment.folder._identity import CALLS_HOST
 from jfed.report._orders import base_of
 from jfed.run import client_state
 
@@ -43,7 +41,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     """Checks a cell, and traces the initial model, a round and an evaluation of each of its programs."""
     _check_values(cell, metric, last)
     population, test = cell.clients.of_seed(0)
-    _check_validation(cell, main_of(test))
+    _check_validation(cell, cell.clients.main_test(test))
     first = cell.first()
     if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
         first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
@@ -53,50 +51,50 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     digests, suffix = [], ""
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
-        _check_declared(one)
         _check_augment(one, population)
-        made = one.made()
+        parts = one.made()
         cohort = one.by_name().get("cohort") if "cohort" in one.reads else None
-        _needs.check_sampler(made.algorithm, made.sampler, population, rounds=one.rounds, cohort=cohort)
+        _needs.check_sampler(parts.algorithm, parts.sampler, population, rounds=one.rounds, cohort=cohort)
+        _check_declared(one)
         if one.threat is not None:
-            _futile.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
+            checks.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
         before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make
         try:
-            program, state, means, calls_host = _run(one, made, population, test)
+            program, state, means, calls_host = _run(one, parts, population, test)
         finally:
             _validate.EXAMPLES.reset(before)
         _check_devices(program)
         if metric not in means:
             known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
             raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
-        _check_validated(one, made, metric, means)
-        with _jaxpr.reading("A resumed comparison notices changes of its values only"):
+        _check_validated(one, parts, metric, means)
+        with _jaxpr.reading("A resumed comparison notices changes of values and of source only"):
             digests.append([_jaxpr.digest(program), sorted(means)])
         suffix = CALLS_HOST if calls_host else suffix
-    test = main_of(test)
+    test = cell.clients.main_test(test)
     parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
-    has_personal = made.algorithm.personal is not None
+    has_personal = parts.algorithm.personal is not None
     examples = int(population.size.sum()), tested
     shapes = _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
     return Traced(
-        _described.checksum(digests) + suffix, made.evaluation.tested, has_personal, parameters, examples, shapes
+        _described.checksum(digests) + suffix, parts.evaluation.tested, has_personal, parameters, examples, shapes
     )
 
 
-def _run(cell: Cell, made: Made, population: Population, test: Tree) -> tuple[ClosedJaxpr, Tree, list[str], bool]:
+def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> tuple[ClosedJaxpr, Tree, list[str], bool]:
     """The program of a run, the shapes of its state, the names of its metrics, and whether it calls the host."""
-    on_host = evaluates_on_host(cell, made, population, test)
+    on_host = evaluates_on_host(cell, parts, population, test)
 
     def run(key: jax.Array, t: jax.Array, population: Population, test: Tree) -> Tree:
-        state = made.algorithm.init(cell.model.init(key))
-        state, log = made.algorithm.round(state, made.sampler(population, key, t), key)
-        return state, log, {} if on_host else made.evaluation.means(state, test, population)
+        state = parts.algorithm.init(cell.model.init(key))
+        state, log = parts.algorithm.round(state, parts.sampler(population, key, t), key)
+        return state, log, {} if on_host else parts.evaluation.means(state, test, population)
 
     program, (state, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
     if on_host:
-        first = client_state.init(made.algorithm, initial(cell, 0)[0], client_state="auto")
-        means = made.evaluation.means(first, test, population)
+        first = client_state.init(parts.algorithm, initial(cell, 0)[0], client_state="auto")
+        means = parts.evaluation.means(first, test, population)
     if on_host and (cell.tune or cell.grid):
         messages.note("evaluate cannot be compiled, so the values to try run one after another. See run.score.")
     return (
@@ -141,8 +139,9 @@ def _check_values(cell: Cell, metric: str, last: float) -> None:
 
 
 def _check_validation(cell: Cell, test: Tree) -> None:
-    validation, scenario = cell.clients.validation, cell.clients.scenario
-    validates = cell.tune or (scenario is not None and scenario.validates)
+    validation, validates = cell.clients.validation, cell.tune or cell.clients.validate
+    if validation is None and validates:
+        raise ValueError("compare(validation=None): it has no value. Give a share such as 0.1, or leave it out.")
     if isinstance(validation, float):
         return
     if described(validation) == described(cell.clients.test):
@@ -158,14 +157,14 @@ def _check_validation(cell: Cell, test: Tree) -> None:
             )
 
 
-def _check_validated(cell: Cell, made: Made, metric: str, evaluated: list[str]) -> None:
+def _check_validated(cell: Cell, parts: Made, metric: str, evaluated: list[str]) -> None:
     """Refuses to choose by a metric of a test set for which validation data have no counterpart."""
-    scenario, plain = cell.clients.scenario, base_of(metric)
-    if scenario is None or plain == metric or plain not in evaluated:
+    plain = base_of(metric)
+    if not cell.clients.have_test_sets or plain == metric or plain not in evaluated:
         return
-    is_missing = scenario.validates and f"validation_{metric}" not in evaluated
+    is_missing = cell.clients.validate and f"validation_{metric}" not in evaluated
     if cell.tune and not is_missing:
-        _, _, validated, _ = _run(cell, made, *cell.clients.for_tuning())
+        _, _, validated, _ = _run(cell, parts, *cell.clients.for_tuning())
         is_missing = metric not in validated
     if is_missing:
         raise ValueError(f"compare(metric={metric!r}): validation data do not have it. Give metric={plain!r}.")

@@ -19,11 +19,10 @@ import numpy as np
 from jfed import clients, mesh, report
 from jfed._storage import _files
 from jfed.core import Algorithm, Population, Tree
+from jfed.experiment._by_name import Values
 from jfed.experiment._released import _format1
 from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial, traffic_of_test
-from jfed.experiment.folder import _folder
-from jfed.experiment.plan import _problem
-from jfed.experiment.plan._by_name import Values
+from jfed.experiment.folder import _changes, _folder
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
 from jfed.experiment.training._beginning import with_own_memory
 from jfed.experiment.training._training import Goal
@@ -54,7 +53,7 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
     if tuning["order"] != order:
         raise ValueError(
             f"compare: {cell.label} has changed (it was tuned for the {tuning['order']} of {goal.metric}, not the "
-            f"{order}); remove {run.folder} to tune it anew, or give order={tuning['order']}."
+            f"{order}). Give order={tuning['order']} to resume it; to tune it anew, {_changes.ANEW}."
         )
     return _as_given(_files.read_json(run.folder / "tuned.json"), cell.tune), tuning["rounds"]
 
@@ -70,7 +69,8 @@ def _as_given(chosen: Values, lists: Lists) -> Values:
 def best_on_validation(cell: Cell, goal: Goal) -> Values:
     """Runs all combinations of `tune`, and returns the best."""
     population, validation = cell.clients.for_tuning()
-    every = cell.every if (goal.last != 1 or cell.problem) and cell.rounds % cell.every == 0 else cell.rounds
+    needs_curves = goal.last != 1 or cell.workload.solved is not None
+    every = cell.every if needs_curves and cell.rounds % cell.every == 0 else cell.rounds
     grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
     best = _best(grid, cell, goal, lambda: (population, validation))
     if best is None:
@@ -178,9 +178,9 @@ def _best(
     """The best setting. If nothing says whether more is better, that is refused where training lowers the metric."""
     if goal.order is None and len(grid.settings) > 1:
         population, examples = clients_and_examples()
-        made = cell.first().made()
-        state = client_state.init(made.algorithm, initial(cell, 0)[0], client_state=goal.client_state)
-        untrained = made.evaluation.means(state, examples, population)[goal.metric]
+        parts = cell.first().made()
+        state = client_state.init(parts.algorithm, initial(cell, 0)[0], client_state=goal.client_state)
+        untrained = parts.evaluation.means(state, examples, population)[goal.metric]
         ends = ending(grid.curves[goal.metric], goal.last).mean(1)
         if np.sum(ends < untrained) > np.sum(ends > untrained):
             raise ValueError(
@@ -188,9 +188,9 @@ def _best(
                 "give order=min if it is, or order=max."
             )
     best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
-    if cell.problem is None or goal.order is not min:
+    if cell.workload.solved is None or goal.order is not min:
         return best
-    solved = np.log(_problem.solved_at(cell.problem))
+    solved = np.log(cell.workload.solved)  # runs that get there end in rounding errors, so the first is the best
     curves, rounds = logarithm(grid.curves[goal.metric].max(1)), grid.rounds.tolist()
     solving = np.flatnonzero(curves[:, -1] <= solved).tolist()
     return min(solving, key=lambda i: reached(rounds, curves[i], solved, order=min) or 0, default=best)
@@ -204,20 +204,20 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
     traced = cell.fractions(lists) or {"nothing": [0.0]}
     settings, curves, began = [], [], time.monotonic()
     for fixed in cell.programs(lists):
-        given = cell.with_values(fixed), traced, population, examples
+        arguments = cell.with_values(fixed), traced, population, examples
         first = cell.first().with_values(fixed)
         if _is_on_device(first, place) and not evaluates_on_host(first, first.made(), population, examples):
-            found = _side_by_side(*given, options)
+            swept = _side_by_side(*arguments, options)
         else:
-            found = _one_by_one(*given, place, **options)
-        settings += [{name: (fixed | setting)[name] for name in lists} for setting in found.settings]
-        curves.append(found.curves)
+            swept = _one_by_one(*arguments, place, **options)
+        settings += [{name: (fixed | setting)[name] for name in lists} for setting in swept.settings]
+        curves.append(swept.curves)
         if first.declared.before_test and (once := traffic_of_test(first, first.made(), population)):
             for name, sent in {"bytes_up": once.up, "bytes_down": once.down}.items():
                 curves[-1][name] = curves[-1][name] + np.sum(np.asarray(sent), dtype=float)
     seeds = options.get("seeds", 1)
     seconds = np.full(seeds, (time.monotonic() - began) / seeds)
-    return Grid(settings, found.rounds, jax.tree.map(lambda *parts: np.concatenate(parts), *curves), seconds)
+    return Grid(settings, swept.rounds, jax.tree.map(lambda *parts: np.concatenate(parts), *curves), seconds)
 
 
 def _is_on_device(cell: Cell, place: str) -> bool:
@@ -241,20 +241,22 @@ def _one_by_one(
 ) -> Sweep:
     """What `_side_by_side` returns, for a user's evaluation on the host, or for large client states."""
 
-    def curves_of(made: Made, seed: int) -> dict[str, np.ndarray]:
+    def curves_of(parts: Made, seed: int) -> dict[str, np.ndarray]:
         params, key = initial(cell, seed)
         older = jax.live_arrays()
-        state = with_own_memory(client_state.init(made.algorithm, params, client_state=place), older)
-        points, given = [], (made.algorithm, made.sampler, population, state, key)
-        for _, state, log in iterate(*given, rounds=cell.rounds, every=every, donate=True):
-            points.append(jax.device_get((_training(log) | _evaluated(made, state, examples, population), _costs(log))))
+        state = with_own_memory(client_state.init(parts.algorithm, params, client_state=place), older)
+        points, arguments = [], (parts.algorithm, parts.sampler, population, state, key)
+        for _, state, log in iterate(*arguments, rounds=cell.rounds, every=every, donate=True):
+            points.append(
+                jax.device_get((_training(log) | _evaluated(parts, state, examples, population), _costs(log)))
+            )
         means, costs = _stacked(points)
         return {name: np.cumsum(x, dtype=float) for name, x in costs.items()} | means
 
     settings, curves = _product(lists), []
     for setting in settings:
-        made = cell.with_values(setting).made()
-        curves.append(_stacked([curves_of(made, first_seed + i) for i in range(seeds)]))
+        parts = cell.with_values(setting).made()
+        curves.append(_stacked([curves_of(parts, first_seed + i) for i in range(seeds)]))
     return Sweep(settings, np.arange(every, cell.rounds + 1, every), _stacked(curves), (), len(settings))
 
 
@@ -262,9 +264,9 @@ def _stacked(trees: list[Tree]) -> Tree:
     return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
 
 
-def _evaluated(made: Made, state: Tree, examples: Tree, population: Population) -> dict[str, jax.Array]:
-    flag = {"diverged": has_diverged(made.algorithm, state).astype(float)}
-    return flag | made.evaluation.means(state, examples, population)
+def _evaluated(parts: Made, state: Tree, examples: Tree, population: Population) -> dict[str, jax.Array]:
+    flag = {"diverged": has_diverged(parts.algorithm, state).astype(float)}
+    return flag | parts.evaluation.means(state, examples, population)
 
 
 def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: Tree, options: Values) -> Sweep:

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jfed import _validate, messages
+from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _by_name
 
 _PARTS = ("seed", "method", "setting", "cell")
 _SEEDS = OPTIONS["seeds"].default

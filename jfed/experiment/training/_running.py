@@ -7,15 +7,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import messages, report
+from jfed import _origins, messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.experiment import _released
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _caption, _changes, _folder
-from jfed.experiment.folder._changes import Held
-from jfed.experiment.plan import _ambiguous
-from jfed.experiment.plan._data import Data
+from jfed.experiment.folder import _caption, _changes, _folder, _identity, _user_code
+from jfed.experiment.folder._identity import Description
+from jfed.experiment.plan import _ambiguities
 from jfed.experiment.training import _checks, _grids, _training
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
@@ -31,11 +30,11 @@ class Task(NamedTuple):
 
     cell: Cell
     seeds: list[int]  # that this call trains
-    held: Held  # what its folder is to hold
+    description: Description  # what its folder is to hold
     facts: dict[str, str]
     tested: str  # which model
     doubts: list[messages.Doubt]  # that its checks have raised
-    former: dict[str, _released.Former]  # if the folder has cells of an earlier release
+    former: _released.Former | None  # if the folder has cells of an earlier release
 
 
 class Call(NamedTuple):
@@ -56,58 +55,60 @@ def tasks(
     cells: Sequence[Cell],
     chosen: Mapping[int, list[int]],
     goal: Goal,
-    examples: Data,
     shared: Mapping[str, Any],
 ) -> dict[int, Task]:
     """Checks the chosen cells, each as it continues the runs that `out` has of it; nothing is written."""
     index = [] if out is None else _folder.read_index(out)[0]
     folders = [] if out is None else _folder.folders_of(out, cells, index)
     others = [_folder.read_cell(plan.folder) for plan in index]
-    same_test = any(held.same_test for held in others if held is not None)
+    same_test = any(stored.same_test for stored in others if stored is not None)
     folder_of = {place: folders[place] if folders else None for place in chosen}
     begun, doubts = {}, {}
     for place in chosen:
         with messages.collected() as doubts[place]:
-            _ambiguous.warn(cells[place], cells, shared)
+            _ambiguities.warn(cells[place], shared)
             begun[place] = _begun(cells[place], folder_of[place], same_test)
-    others += [held for _, held in begun.values()]
-    has_released = any(held is not None and held.format <= _released.LAST_FORMAT for held in others)
+    others += [stored for _, stored in begun.values()]
+    has_released = any(stored is not None and stored.format <= _released.LAST_FORMAT for stored in others)
     # Before any cell is traced: a function may change what it holds when it is called, as optax's cosine schedule does.
-    configs = {place: _changes.config(cell, goal.metric, goal.last) for place, (cell, _) in begun.items()}
-    former = {place: _released.former(cell) if has_released else {} for place, (cell, _) in begun.items()}
-    found = {}
+    configs = {place: _identity.config(cell, goal.metric, goal.last) for place, (cell, _) in begun.items()}
+    code = {place: _identity.code_of(cell) for place, (cell, _) in begun.items()}
+    former = {
+        place: _released.former(cell, goal.metric, goal.last) for place, (cell, _) in begun.items() if has_released
+    }
+    checked = {}
     with report.progress(max(len(chosen), 1), "checking", unit="cells", writer=len(chosen) > _FEW) as advance:
         for place, seeds in chosen.items():
-            task = _task(*begun[place], configs[place], seeds, goal, examples)
-            found[place] = task._replace(doubts=doubts[place] + task.doubts, former=former[place])
+            task = _task(*begun[place], configs[place], code[place], seeds, goal)
+            checked[place] = task._replace(doubts=doubts[place] + task.doubts, former=former.get(place))
             advance()
-    return found
+    return checked
 
 
-def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Held | None]:
+def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Description | None]:
     """A cell as it continues the runs in its folder, and what that folder holds."""
-    held = None if folder is None else _folder.read_cell(folder)
-    cell = _with_same_test(cell, same_test or cell.clients.same_test) if held is None else _continued(cell, held)
-    if folder is not None and held is not None:
-        cell = _released.as_begun(cell, held, folder)
-    return cell, held
+    stored = None if folder is None else _folder.read_cell(folder)
+    cell = _with_same_test(cell, same_test or cell.clients.same_test) if stored is None else _continued(cell, stored)
+    return cell if stored is None else _released.as_begun(cell, stored), stored
 
 
-def _task(cell: Cell, held: Held | None, config: dict, seeds: list[int], goal: Goal, examples: Data) -> Task:
+def _task(
+    cell: Cell, stored: Description | None, config: dict, code: _user_code.Reached, seeds: list[int], goal: Goal
+) -> Task:
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
-    with messages.collected() as doubts:
+    with messages.collected() as doubts, _origins.calls() as called:
         traced = _checks.traced(cell, goal.metric, goal.last)
-    now = Held(
+    now = Description(
         config=config,
-        fingerprint=_changes.fingerprint(cell, traced.program, {0, *seeds})._replace(state=traced.state),
-        begun_in=_formats.COMPARISON if held is None else held.begun_in,
+        fingerprint=_identity.fingerprint(cell, code, called, traced.program, traced.state, {0, *seeds}),
+        begun_in=_formats.COMPARISON if stored is None else stored.begun_in,
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,
         key=(cell.label, cell.setting),
     )
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
-    return Task(cell, seeds, now, _caption.facts(cell, traced, examples), traced.tested, doubts, former={})
+    return Task(cell, seeds, now, _caption.facts(cell, traced), traced.tested, doubts, former=None)
 
 
 def new_folder() -> Path:
@@ -130,8 +131,8 @@ def opened(out: Path | None, config: dict[str, Any], *, resume: bool, track: str
         run = _opened(out or new_folder(), config, resume, track)
         return str(run.folder), run.config
 
-    folder, held = _processes.by_first("folders", open_it)
-    return report.Run(_files.stored(folder), held, _processes.index() == 0, track)
+    folder, stored = _processes.by_first("folders", open_it)
+    return report.Run(_files.stored(folder), stored, _processes.index() == 0, track)
 
 
 def _opened(out: Path, config: dict[str, Any], resume: bool, track: str | None) -> report.Run:
@@ -139,8 +140,8 @@ def _opened(out: Path, config: dict[str, Any], resume: bool, track: str | None) 
     if not resume:
         return report.open_run(out, config, track=track)
     with _folder.locked(out):
-        held = _folder.read_cell(out)
-        return report.open_run(out, config if held is None else held.config, resume=True, track=track)
+        stored = _folder.read_cell(out)
+        return report.open_run(out, config if stored is None else stored.config, resume=True, track=track)
 
 
 def shared(whole: report.Run) -> report.Run:
@@ -166,7 +167,7 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         checked = {place: _verified(task, folders[place], call.accepts_changes) for place, task in call.tasks.items()}
         call, runs = call._replace(tasks=checked), {}
         for place, task in checked.items():
-            runs[place] = _folder.open_cell(whole, folders[place], task.held, single=call.seeds == 1)
+            runs[place] = _folder.open_cell(whole, folders[place], task.description, single=call.seeds == 1)
             _doubts.keep(folders[place], [*call.doubts, *task.doubts])
         known = {key_of(plan): plan for plan in index}
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
@@ -201,16 +202,18 @@ def gathered(whole: report.Run, call: Call) -> report.Comparison:
     return dataclasses.replace(result, run=dataclasses.replace(result.run, writer=_processes.index() == 0))
 
 
-def _continued(cell: Cell, held: Held) -> Cell:
+def _continued(cell: Cell, stored: Description) -> Cell:
     """A cell with the test examples of its runs so far, and their evaluations if it has more rounds than it had."""
-    cell = _with_same_test(cell, held.same_test)
+    cell = _with_same_test(cell, stored.same_test)
     if "every" in cell.given or cell.grid:
         return cell
-    return dataclasses.replace(cell, every=held.config.get("every", cell.every))
+    return dataclasses.replace(cell, every=stored.config.get("every", cell.every))
 
 
 def _with_same_test(cell: Cell, same_test: bool) -> Cell:
-    return dataclasses.replace(cell, clients=cell.clients._replace(same_test=same_test))
+    if cell.clients.same_test == same_test:
+        return cell
+    return cell.with_workload(cell.workload.with_clients(same_test=same_test))
 
 
 def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
@@ -218,34 +221,37 @@ def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
     task, named = call.tasks[place], {(cell.label, cell.setting) for cell in call.cells}
     for plan in index:
         is_part = {*plan.setting.split(", ")} <= {"", *task.cell.setting.split(", ")}
-        held = _folder.read_cell(plan.folder) if plan.method == task.cell.label and is_part else None
-        if held is None or key_of(plan) in named or held.fingerprint.program != task.held.fingerprint.program:
+        stored = _folder.read_cell(plan.folder) if plan.method == task.cell.label and is_part else None
+        if stored is None or key_of(plan) in named:
             continue
-        held = _released.translated(held, task.held, task.cell, task.former)
-        is_alike = (held.same_test, held.config.get("rounds")) == (task.held.same_test, task.cell.rounds)
-        if is_alike and not _changes.differences(task.cell, held, task.held):
+        stored, unverified = _released.translated(stored, task.description, task.cell, task.former)
+        is_alike = (stored.same_test, stored.config.get("rounds")) == (task.description.same_test, task.cell.rounds)
+        if is_alike and not unverified and not _changes.differences(task.cell, stored, task.description):
             return plan
     return None
 
 
 def _verified(task: Task, folder: Path, accept: bool) -> Task:
     """The task with what its folder is to hold, once it is known that it continues the runs there."""
-    held, now = _folder.read_cell(folder), task.held
-    if held is None or held.config == {"migrated": True}:
+    stored, now = _folder.read_cell(folder), task.description
+    if stored is None or stored.config == {"migrated": True}:
         return task
     with messages.collected() as doubts:
-        held = _released.translated(held, now, task.cell, task.former)
-        held = held._replace(config=_as_run(held.config, task, folder))
-        changes = _changes.check(task.cell, folder, held, now, accept=accept)
-    is_renewed = changes or held.fingerprint.program in ("", now.fingerprint.program)
-    fingerprint = now.fingerprint if is_renewed else held.fingerprint
-    fingerprint = fingerprint._replace(clients=held.fingerprint.clients | now.fingerprint.clients)
-    now = now._replace(fingerprint=fingerprint, accepted=(*held.accepted, *changes))
+        hint = _released.other_readings(stored, task.cell)
+        stored, unverified = _released.translated(stored, now, task.cell, task.former)
+        stored = stored._replace(config=_as_run(stored.config, task, folder))
+        changes = _changes.check(task.cell, stored, now, accept=accept, hint=hint)
+        _released.report_unverified(task.cell, stored, unverified)
+    old, fingerprint = stored.fingerprint, now.fingerprint
+    if not changes:  # what is in doubt stays so, until it is accepted
+        fingerprint = fingerprint._replace(read=fingerprint.read | old.read, revisions=old.revisions)
+    fingerprint = fingerprint._replace(clients=old.clients | fingerprint.clients)
+    now = now._replace(fingerprint=fingerprint, accepted=(*stored.accepted, *changes))
     facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})
     if changes:
         text = f"{task.cell.label} was resumed after a change that was accepted: {', '.join(changes)}."
         doubts.append(messages.Doubt(messages.RunChanged.__name__, text))
-    return task._replace(held=now, facts=facts, doubts=task.doubts + doubts)
+    return task._replace(description=now, facts=facts, doubts=task.doubts + doubts)
 
 
 def _as_run(config: dict[str, Any], task: Task, folder: Path) -> dict[str, Any]:
@@ -253,7 +259,7 @@ def _as_run(config: dict[str, Any], task: Task, folder: Path) -> dict[str, Any]:
     if config.get("rounds", 0) > task.cell.rounds:  # a call may have asked for more rounds than it has trained
         config = config | {"rounds": min(config["rounds"], max(task.cell.rounds, _folder.rounds_run(folder)))}
     has_summary = any(any(folder.glob(pattern)) for pattern in ("summary.json", "*/summary.json"))
-    return config if has_summary else config | {"summarise": task.held.config.get("summarise")}
+    return config if has_summary else config | {"summarise": task.description.config.get("summarise")}
 
 
 def _plan(call: Call, place: int, folder: Path, known: Mapping[tuple[str, str], Plan]) -> Plan:
@@ -271,13 +277,13 @@ def _write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
     index, about = _folder.read_index(whole.folder)
     known, own = {key_of(plan): plan for plan in index}, []
     for place, plan in enumerate(plans):
-        held = known.get(key_of(plan))
-        if held is not None and call.is_job:
+        stored = known.get(key_of(plan))
+        if stored is not None and call.is_job:
             if place not in call.tasks:
-                plan = held._replace(rounds=plan.rounds)
-            plan = plan._replace(seeds=max(plan.seeds, held.seeds, call.seeds))
-        if held is not None and plan.at_grid_edge is None and held.at_grid_edge is not None:
-            plan = plan._replace(tuned=held.tuned, at_grid_edge=held.at_grid_edge)
+                plan = stored._replace(rounds=plan.rounds)
+            plan = plan._replace(seeds=max(plan.seeds, stored.seeds, call.seeds))
+        if stored is not None and plan.at_grid_edge is None and stored.at_grid_edge is not None:
+            plan = plan._replace(tuned=stored.tuned, at_grid_edge=stored.at_grid_edge)
         own.append(plan)
     index = [plan for plan in index if all(plan.folder != one.folder or key_of(plan) == key_of(one) for one in own)]
     about |= {
@@ -345,16 +351,14 @@ def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
     """Warns if the table will set a method beside one of another call that is tested on other examples."""
     named = {(cell.label, cell.setting) for cell in call.cells}
     for plan in index:
-        held = _folder.read_cell(plan.folder)
-        rivals = [task.held for task in call.tasks.values() if task.cell.setting == plan.setting]
-        if held is None or "test" not in held.config or not rivals:
+        stored = _folder.read_cell(plan.folder)
+        rivals = [task.description for task in call.tasks.values() if task.cell.setting == plan.setting]
+        if stored is None or "test" not in stored.config or not rivals:
             continue
-        if key_of(plan) not in named and all(held.config["test"] != one.config.get("test") for one in rivals):
+        if key_of(plan) not in named and all(stored.config["test"] != one.config.get("test") for one in rivals):
             cure = "give both the same data, or give each its own `out`"
-        elif isinstance(held.config["test"], float) and not held.same_test and any(one.same_test for one in rivals):
-            cure = (
-                f"with tuning or FLTrust all seeds hold out the same ones, so remove {plan.folder} to train it on these"
-            )
+        elif isinstance(stored.config["test"], float) and not stored.same_test and any(one.same_test for one in rivals):
+            cure = f"with tuning or FLTrust all seeds hold out the same ones; to train it on these, {_changes.ANEW}"
         else:
             continue
         with _doubts.kept(plan.folder, writer=True):

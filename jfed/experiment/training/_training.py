@@ -14,10 +14,9 @@ from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.clients.sharded import over_devices
 from jfed.core import Tree
-from jfed.experiment import kept
+from jfed.experiment import _by_name, kept
 from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
-from jfed.experiment.plan import _by_name
 from jfed.experiment.recording import fairness, record
 from jfed.experiment.training._beginning import is_large
 from jfed.report._cells import final_summary, last_round
@@ -56,22 +55,22 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
         if "client_map" in _by_name.takes(cell.method):
             client_map, place = over_devices(clients.lanes("auto"))
             cell = cell.with_values({"client_map": client_map})
-    made, left = cell.made(), list(seeds)
-    if cell.graph is not None and cell.evaluate is None:
-        made = made._replace(evaluation=made.evaluation._replace(means=_traced_once(made.evaluation.means)))
+    parts, left = cell.made(), list(seeds)
+    if cell.workload.compiles_evaluation and cell.evaluate is None:
+        parts = parts._replace(evaluation=parts.evaluation._replace(means=_traced_once(parts.evaluation.means)))
     for waits in (False, True) if wait else (False,):
         for seed in list(left):
             with _folder.locked_cell(run.folder, seed, wait=waits) as is_mine:
                 if is_mine:
                     own = _folder.open_seed(run, seed)
                     if not _is_done(own, cell, goal):
-                        _train_seed(own, cell, made, seed, goal, place, f"{title}, seed {seed}")
+                        _train_seed(own, cell, parts, seed, goal, place, f"{title}, seed {seed}")
                     left.remove(seed)
     return not left
 
 
 def _traced_once(means: Callable) -> Callable:
-    """An evaluation traces its metrics in each call, which for a graph takes longer than many rounds."""
+    """An evaluation traces its metrics in each call, which may take longer than many rounds."""
     compiled = jax.jit(means)
     return lambda state, *examples: (means if _offload.holds(state) else compiled)(state, *examples)
 
@@ -84,7 +83,7 @@ def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
 
 
 def _train_seed(
-    run: report.Run, cell: Cell, made: Made, seed: int, goal: Goal, place: Callable[[Tree], Tree], title: str
+    run: report.Run, cell: Cell, parts: Made, seed: int, goal: Goal, place: Callable[[Tree], Tree], title: str
 ) -> None:
     had_models = (run.folder / kept.FILE).exists()
     _reopen(run, title)
@@ -92,30 +91,30 @@ def _train_seed(
     params, key = place(initial(cell, seed))
     rows = record(
         run,
-        made.algorithm,
-        made.sampler,
+        parts.algorithm,
+        parts.sampler,
         population,
         params,
         key,
         rounds=cell.rounds,
         every=cell.every,
-        evaluate=lambda state: made.evaluation.means(state, test, population),
+        evaluate=lambda state: parts.evaluation.means(state, test, population),
         description=title,
         of_state=True,
         client_state=goal.client_state,
-        donate=_donates(cell, jax.eval_shape(made.algorithm.init, params)),
-        sent_once=traffic_of_test(cell, made, population),
+        donate=_donates(cell, jax.eval_shape(parts.algorithm.init, params)),
+        sent_once=traffic_of_test(cell, parts, population),
     )
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:
             if _stops(row, cell, goal):
                 break
     ends = {name: np.array([value], float) for name, value in row.items()}
-    summary = {"diverged": bool(diverged(ends) or has_diverged(made.algorithm, state))} | row
-    if made.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
-        accuracies = made.evaluation.by_client(state, test, population)["accuracy"]
+    summary = {"diverged": bool(diverged(ends) or has_diverged(parts.algorithm, state))} | row
+    if parts.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
+        accuracies = parts.evaluation.by_client(state, test, population)["accuracy"]
         summary |= fairness(run, accuracies) if np.isfinite(accuracies).any() else {}
-    own = made.summarise(state, test, population)
+    own = parts.summarise(state, test, population)
     if taken := sorted(own.keys() & row.keys()):
         messages.warn(
             messages.Notice, f"compare(summarise): tables take {taken} from the rows of a run", "Choose other names"
@@ -123,7 +122,8 @@ def _train_seed(
     summary = summary | own | {"round": row["round"]}
     keeps = goal.keep_models or had_models
     if keeps:
-        kept.write(run.folder, made, cell.declared, state, population)
+        kept.write(run.folder, parts, cell.declared, state, population)
+        kept.write_blueprint(run.folder, cell.blueprint)
     report.finish(run, summary, show=False)
     _prune(run, sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0)
 

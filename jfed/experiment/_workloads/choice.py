@@ -1,0 +1,169 @@
+"""Chooses the kind of workload for the options of a cell, and makes each workload once for a call of `compare`."""
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+from jfed import graphs, messages
+from jfed.experiment import protocols
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads import blueprints, convex, examples, graph, graph_features, protocol
+from jfed.experiment._workloads.blueprints import Blueprint
+from jfed.experiment._workloads.data import contents, reading
+from jfed.experiment._workloads.request import Memo, Request
+from jfed.experiment._workloads.scenario import staging, wrapping
+from jfed.experiment._workloads.scenario.facts import label_of
+from jfed.experiment._workloads.workload import Workload
+from jfed.experiment.options import names
+
+_OF_DATA_AND_MODEL = ("train", "test", "validation", "partition", "num_clients", "model", "problem", *names("model"))
+
+OPTIONS = (*_OF_DATA_AND_MODEL, *names("scenario"), "loss", "metrics", "evaluate", "work", "rounds")
+"""The options that may decide a workload."""
+
+
+class Workloads:
+    """The data of one call of `compare`, and the workloads of its cells.
+
+    Attributes:
+      protocol: the one that the call names, if any.
+    """
+
+    def __init__(self, call: Values, settings: Sequence[Values], *, validates: bool = False, tests: bool = True):
+        """Reads nothing yet.
+
+        Args:
+          call: the options that are the same for all cells: `train`, `test`, `metric`, `protocol`, those of the reader.
+          settings: the options that all methods have in each setting.
+          validates: whether validation data choose the round.
+          tests: False if nothing is evaluated, so that the data need no test part.
+        """
+        self.protocol = protocols.named(call["protocol"]) if "protocol" in call else None
+        self._call, self._validates, self._tests = call, validates, tests
+        self._is_convex = any(options.get("problem") is not None for options in settings)
+        self._memo = Memo()
+
+    def precision(self) -> contextlib.AbstractContextManager:
+        """The context in which the data are read, and the workloads are made and trained."""
+        return convex.in_float64() if self._is_convex else contextlib.nullcontext()
+
+    @functools.cached_property
+    def data(self) -> reading.Data:
+        """What the shared `train` and `test` stand for."""
+        call = self._call
+        if self._is_convex:
+            convex.check_call(call)
+            call = call | {"for_problem": True}
+        data = protocol.read(self.protocol, call["train"], call.get("test"), call)
+        if data.kind != "arrays" and self._tests:
+            messages.note(contents.text(data.name, contents.contents(data)))
+        if data.test is None and not self._tests and not isinstance(data.train, graphs.Graph):
+            return data._replace(test=data.train)
+        return data
+
+    def shared(self, values: Values) -> Values:
+        """The shared values of the call, with the examples that its `train` and `test` stand for."""
+        validation = {} if self.data.validation is None else {"validation": self.data.validation}
+        return validation | values | {"train": self.data.train, "test": self.data.test}
+
+    def files(self) -> Values:
+        """What the folder keeps about the data, by the names of its files."""
+        rules = {"rules": self.data.rules} if self.data.rules else {}
+        return rules | ({} if self.data.kind == "arrays" else {"data": contents.contents(self.data)})
+
+    def variants(self, options: Values) -> dict[str, Values]:
+        """The settings that one setting stands for, by the end of their labels: each client for `hold_out="each"`."""
+        if str(options.get("hold_out")) != "each":
+            return {"": {}}
+        if isinstance(options["train"], graphs.Graph) and "num_clients" not in options:
+            raise ValueError("compare(hold_out='each'): the graph has no number of clients yet. Give num_clients.")
+        clients = examples.clients_of(self.with_partition(options))
+        return {label_of(name): {"hold_out": name} for name in wrapping.domains(clients, self.data)}
+
+    def with_partition(self, values: Values) -> Values:
+        """Pools the examples of a file's clients if the values ask for other clients."""
+        return values if self.data.kind == "arrays" else reading.pooled_for_partition(values)
+
+    def suggested(self, values: Values) -> Values:
+        """The values that suit the data of a cell better than the defaults, such as the standardisation of a table."""
+        return self.data.usual if values["train"] is self.data.train else {}
+
+    def offer(self, values: Values) -> protocol.Offer | None:
+        """What the protocol has for the data of a cell; graphs have one by default."""
+        if self._is_convex or isinstance(values["train"], Workload):
+            return None
+        data_set = self.data.data_set if values["train"] is self.data.train else ""
+        return protocol.offer(self.protocol, values, data_set)
+
+    def of(self, options: Values, usual: Values, named_metrics: Any, followed: Any, *, pooled: bool) -> Workload:
+        """Makes the workload of a cell, unless a cell with equal options has it already.
+
+        Args:
+          options: those of the cell among `OPTIONS`.
+          usual: the method's usual values of the others.
+          named_metrics: the option `metrics` if it names some.
+          followed: what the cell has taken from its protocol, if it has one.
+          pooled: whether one client trains on the examples of all.
+
+        Returns:
+          The workload.
+        """
+        request = Request(
+            options=options,
+            usual=usual,
+            named_metrics=named_metrics,
+            protocol=followed and followed.protocol,
+            symmetric_pixels=followed is not None and followed.symmetric_pixels,
+            data=self.data,
+            metric=self._call.get("metric"),
+            validates=self._validates,
+            memo=self._memo,
+        )
+        workload = self._memo.once(("workload", *request), lambda: self._new(request))
+        return self._memo.once(("pooled", workload), workload.pooled) if pooled else workload
+
+    def _new(self, request: Request) -> Workload:
+        if isinstance(request.options["train"], Workload):
+            workload = _ready_made(request)
+        elif self._is_convex:
+            workload = convex.workload(request)
+        elif request.protocol is not None and request.protocol.graph is not None:
+            workload = graph.workload(request, request.protocol.graph)
+        else:
+            workload = examples.workload(request)
+        workload = wrapping.in_scenario(workload, request)
+        if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
+            raise ValueError(wrapping.NO_TEST)
+        return workload
+
+
+def _ready_made(request: Request) -> Workload:
+    """A workload that is given as `train` has decided its data and its model."""
+    workload, options = request.options["train"], request.options
+    decided = [name for name in (*_OF_DATA_AND_MODEL[1:], "loss", "metrics") if options.get(name) is not None]
+    if decided or request.named_metrics or request.protocol:
+        name = decided[0] if decided else "metrics" if request.named_metrics else "protocol"
+        raise ValueError(f"compare({name}=...): the workload has decided it. Leave it out.")
+    return dataclasses.replace(workload, options=options | dict(workload.options))
+
+
+def kept_model(blueprint: Blueprint, model: Any) -> Any:
+    """Rebuilds the model of a workload, so that it takes the inputs as the user gave them.
+
+    Args:
+      blueprint: from the folder of a cell.
+      model: the user's, if the comparison was given one; else None.
+
+    Returns:
+      The model that predicts as the comparison has.
+    """
+    if model is None and blueprint.dimension is not None:
+        model = convex.linear_model(blueprint.dimension)
+    if model is None and blueprint.name is None:
+        raise ValueError("load_model(model=None): the comparison was given no name of a model; pass that model.")
+    model = blueprints.built(blueprint, model)
+    if blueprint.features is not None:
+        model = graph_features.with_preparation(model, graph_features.Preparation(**blueprint.features))
+    return model if blueprint.classes is None else staging.among_classes(model, blueprint.classes)

@@ -1,0 +1,64 @@
+"""What a comparison has read from files: parts, classes and clients, with their names and counts."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed.core import Population, Tree
+from jfed.experiment._workloads.clients import examples_of, length
+from jfed.experiment._workloads.data.reading import Data
+
+_MOST_NAMES = 12  # in a line; the file has all
+
+
+def contents(read: Data) -> dict[str, Any]:
+    """The content of `data.json`. The lists are in the order of the classes' and clients' numbers."""
+    parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if _has_rows(part)}
+    summary: dict[str, Any] = {"parts": {name: length(examples_of(part)) for name, part in parts.items()}}
+    summary["sources"] = [
+        {
+            "name": name,
+            "role": "left out" if role == "validation" and read.validation is None else role,
+            "images": count,
+        }
+        for name, role, count in read.parts
+        if name != "."
+    ]
+    of_classes = {name: _by_class(examples_of(part), len(read.classes)) for name, part in parts.items() if read.classes}
+    of_clients = {name: np.asarray(part.size) for name, part in parts.items() if isinstance(part, Population)}
+    for kind, names, counts in (("classes", read.classes, of_classes), ("clients", read.clients, of_clients)):
+        counts = {part: x for part, x in counts.items() if len(x) >= len(names)}
+        summary[kind] = [
+            {"name": name} | {part: int(x[i]) for part, x in counts.items()} for i, name in enumerate(names)
+        ]
+    return summary
+
+
+def text(name: str, summary: dict[str, Any]) -> str:
+    """The contents in a few lines."""
+    parts = " and ".join(f"{count:,} examples to {part} on" for part, count in summary["parts"].items())
+    lines = [f"{name or 'The data'}: {parts}."]
+    if sources := [f"{one['name']!r} is {one['role']} ({one['images']:,})" for one in summary["sources"]]:
+        lines.append(f"  Parts: {', '.join(sources)}")
+    for kind in ("classes", "clients"):
+        named = ", ".join(f"{one['name']!r} ({one.get('train', 0):,})" for one in summary[kind][:_MOST_NAMES])
+        more = ", ...; data.json has all" if len(summary[kind]) > _MOST_NAMES else ""
+        if named:
+            counted = "labels" if kind == "classes" else "examples"
+            lines.append(f"  {len(summary[kind])} {kind}, with their training {counted}: {named}{more}")
+    return "\n".join(lines)
+
+
+def _has_rows(part: Tree) -> bool:
+    leaves = jax.tree.leaves(examples_of(part))
+    return bool(leaves) and np.ndim(leaves[0]) > 0
+
+
+def _by_class(examples: Tree, classes: int) -> np.ndarray:
+    """The count of each class; none for examples without classes, which a user's `evaluate` may take."""
+    y = np.asarray(examples.get("y", ()) if isinstance(examples, Mapping) else ())
+    if y.dtype.kind not in "iub":
+        return np.zeros(0, int)
+    return np.sum(y == 1, 0) if y.ndim == 2 else np.bincount(y[y >= 0], minlength=classes)

@@ -1,0 +1,55 @@
+"""LIBSVM data in a comparison: a problem takes their rows sparse, and a model as those of a table."""
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from jfed import _machine, data
+from jfed.experiment._by_name import Values
+
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.svmlight import SparseTable
+    from jfed.data.table import Table
+
+
+def spelled(text: str) -> str:
+    """The name of a data set as the registry has it: "a9a" is "libsvm:a9a"."""
+    from jfed.data.svmlight import NAMES
+
+    name = text.lower().replace("-", "_")
+    return f"libsvm:{name}" if name in NAMES else text
+
+
+def is_file(path: Path, options: Values) -> bool:
+    """Whether a file is in LIBSVM's format; one whose label column is named is a table."""
+    from jfed.data.svmlight import is_libsvm
+
+    return options.get("label") is None and is_libsvm(path)
+
+
+def read(path: Path, options: Values) -> "SparseTable":
+    """Reads a file, for which the options of tables mean nothing."""
+    if odd := sorted(name for name, x in options.items() if x is not None and name != "task"):
+        raise ValueError(f"compare({odd[0]}=...): {path.name} is a LIBSVM file, and no table. Leave it out.")
+    return data.read_libsvm(path)
+
+
+def tables(train: "SparseTable", test: Any) -> tuple["Table", Any]:
+    """Makes the rows dense; `test` may be the path of a second file."""
+    if isinstance(test, str | os.PathLike):
+        test = data.read_libsvm(test, like=train)
+    return _dense(train), _dense(test) if isinstance(test, data.SparseTable) else test
+
+
+def _dense(rows: "SparseTable") -> "Table":
+    count, width = rows.x.shape
+    if 4 * count * width > _machine.host_memory() / 8:  # a comparison holds several copies
+        raise ValueError(
+            f"compare(train): a model takes dense rows, and {count:,} of {width:,} features do not fit in memory. Give "
+            "problem='logistic' or 'least_squares', which keep them sparse."
+        )
+    is_whole = np.all(rows.y % 1 == 0) and np.abs(rows.y).max() < 2**31
+    examples = {"x": rows.x.astype(np.float32).toarray(), "y": rows.y.astype(np.int32 if is_whole else np.float32)}
+    return data.Table(examples=examples, owner=None, names={}, classes=[], clients=[], missing={})

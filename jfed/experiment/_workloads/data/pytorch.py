@@ -1,0 +1,77 @@
+"""Converts the PyTorch modules and data sets that a comparison is given."""
+
+import functools
+import inspect
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import data, messages, models
+from jfed.core import Population
+from jfed.models.pytorch import logits_among
+
+_MOST_CHANNELS = 4  # by which the layout of images is guessed
+
+
+def is_module(value: Any) -> bool:
+    """Whether a value is a PyTorch module or the class of one, also in a `functools.partial`."""
+    kind, torch = value.func if isinstance(value, functools.partial) else value, sys.modules.get("torch")
+    return torch is not None and issubclass(kind if isinstance(kind, type) else type(kind), torch.nn.Module)
+
+
+def is_model(value: Any) -> bool:
+    """Whether a comparison's model is a PyTorch module, or a class or function that may make one."""
+    return is_module(value) or ("torch" in sys.modules and inspect.isfunction(value) and not _is_of(value, "jfed"))
+
+
+def is_criterion(value: Any) -> bool:
+    """Whether a comparison's loss is a PyTorch module, or one of PyTorch's functions."""
+    return is_module(value) or _is_of(value, "torch")
+
+
+def _is_of(function: Any, package: str) -> bool:
+    return str(getattr(function, "__module__", "")).partition(".")[0] == package
+
+
+def converted(module: Any, shape: Sequence[int], dtype: str, outputs: int) -> models.Model:
+    """Converts a module for the data.
+
+    Args:
+      module: as in `models.from_torch`.
+      shape: of one input.
+      dtype: of the inputs.
+      outputs: the number of classes.
+
+    Returns:
+      The model, which takes the inputs as they are stored.
+    """
+    has_channels_last = len(shape) > 2 and shape[-1] <= _MOST_CHANNELS < shape[0]
+    shape = (shape[-1], *shape[:-1]) if has_channels_last else shape
+    are_bytes = dtype == "uint8" and len(shape) > 1
+    example = np.random.default_rng(0).random((2, *shape))
+    example = example if are_bytes or jnp.issubdtype(dtype, jnp.floating) else np.ones(example.shape, dtype)
+    if len(shape) > 2:
+        messages.note(
+            f"The PyTorch module gets inputs [batch, {', '.join(map(str, shape))}]{' in [0, 1]' * are_bytes}."
+        )
+    return models.from_torch(module, example, output=logits_among(outputs), channels_last=has_channels_last)
+
+
+def examples(source: Any) -> Any:
+    """Reads a PyTorch data set, or a list of them; its images get channels last, as all of a comparison's."""
+    if "torch" not in sys.modules:
+        return source
+    from jfed.data.pytorch import is_dataset
+
+    if not is_dataset(source):
+        return source
+    arrays = data.from_torch(source)
+    rows = arrays.examples if isinstance(arrays, Population) else arrays
+    x = rows.get("x")
+    if getattr(x, "ndim", 0) > 3 and x.shape[1] <= _MOST_CHANNELS < x.shape[2]:
+        rows = jax.tree.map(lambda y: y.transpose(0, *range(2, x.ndim), 1) if y.ndim == x.ndim else y, rows)
+    return arrays._replace(examples=rows) if isinstance(arrays, Population) else rows

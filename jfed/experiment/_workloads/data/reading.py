@@ -1,0 +1,386 @@
+"""The data of a comparison: a data set by name, images or a table in files, or arrays; and their test part."""
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import _validate, data, graphs, messages
+from jfed._storage import _files
+from jfed.core import Population, Tree
+from jfed.experiment import registry
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.data import libsvm, pytorch
+from jfed.experiment.options import OPTIONS, of_reader
+from jfed.graphs.readers import is_graph
+from jfed.graphs.readers._common import is_a
+
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.images import Images
+    from jfed.data.table import Rules, Table
+
+_HELD_OUT = 0.2
+_MOST_CLASSES = 20  # whole numbers in a table's label that are taken for classes without a word
+_ROWS_OF_A_CLIENT = 50  # at least, by default, if a table names no clients
+_TABLE_ENDINGS = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".parquet")
+
+
+class Data(NamedTuple):
+    """The examples of a comparison, and what is known about them."""
+
+    train: Any
+    test: Any
+    name: str = ""
+    kind: Literal["arrays", "images", "classes", "regression"] = "arrays"  # the last two are tables
+    note: str = ""  # a sentence for the caption, if the test part was held out here
+    rules: "Rules | None" = None  # of a table, by which `data.read_table` reads the next one for its models
+    own_test: Any = None  # the test part that the data have, also if `test` was given in its place
+    data_set: str = ""  # the name by which the kit's data set was given
+    classes: Sequence[str] = ()  # their names, if files have them
+    clients: Sequence[str] = ()
+    parts: Sequence[Any] = ()  # as in `data.Images`
+    validation: Any = None  # the validation part of images, if it is used
+    gap: int | None = None  # the rows between training and test, if they are split by time
+    window: int | None = None  # the time steps of an input, if it is a window of a series
+    features: Any = None  # of a problem: the sparse matrix whose rows the examples name under "row"
+
+    @property
+    def usual(self) -> Values:
+        """The values that differ from the defaults for such data."""
+        if self.kind in ("arrays", "images"):
+            return {}
+        if isinstance(self.train, Population):
+            return {"standardise": True}
+        return {"standardise": True, "num_clients": min(100, max(2, len(self.train["y"]) // _ROWS_OF_A_CLIENT))}
+
+
+def reader_options(source: Any) -> tuple[str, ...]:
+    """The names of the values that go to the reader of a source."""
+    if not isinstance(source, str | os.PathLike):
+        if is_a(source, "pandas", "DataFrame"):
+            return ("edges", "node", "ends", "label", "client", "part", "task", "leave_out", "words", "missing")
+        if is_graph(source):
+            return ("label", "client")
+        return ("task",) if isinstance(source, data.Table | data.SparseTable) else ()
+    if not _is_path(source):
+        return of_reader("name") + ("task",) * (_name_in(libsvm.spelled(str(source))) == "libsvm")
+    return of_reader("table" if is_graph(source) or _is_table(_files.located(source)) else "images")
+
+
+def is_list(source: Any, name: str) -> bool:
+    """Whether several values of an option are one list for the reader of a source, and not settings."""
+    return name in OPTIONS and OPTIONS[name].kind == "list" and name in reader_options(source)
+
+
+def read(train: Any, test: Any, options: Values, name: str | None = None) -> Data:
+    """Reads the data if `train` is a name or a path, and finds their test part.
+
+    Args:
+      train: as in `compare`.
+      test: as in `compare`.
+      options: has the values that `reader_options` names. With "for_problem" there is no test part.
+      name: for the caption; by default the name of the data set or the file.
+
+    Returns:
+      The data, whose `test` is None only if `train` are arrays and `test` is None.
+    """
+    own_test, data_set, is_whole = None, "", options.get("for_problem", False) and test is None
+    in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
+    time = options.get("time")
+    if time is not None:
+        if reader_options(train) != of_reader("table"):
+            raise ValueError(
+                f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
+            )
+        in_time.setdefault("split", "time")
+    if options.get("edges") is not None or (is_graph(train) and (not isinstance(train, str) or _is_path(train))):
+        name = name or (_files.located(train).absolute().name if isinstance(train, str | os.PathLike) else "")
+        train = _graph(train, {name: options[name] for name in options.keys() & {*reader_options(train)}})
+    train, test = pytorch.examples(train), pytorch.examples(test)
+    if isinstance(train, str | os.PathLike):
+        options = {name: x for name, x in options.items() if name in (*reader_options(train), "validation")}
+        download = options.pop("download", False)
+        if _is_path(train):
+            path = _files.located(train)
+            name = name or path.absolute().name
+            if libsvm.is_file(path, options):
+                train = libsvm.read(path, options | {"time": time})
+            elif _is_table(path):
+                train, test = _table(path, test, options, time, are_series="window" in in_time)
+            else:
+                train, test = _images(path, test, options)
+        else:
+            name = name or os.fspath(train).rpartition(".py:")[2]
+            data_set = _name_in(os.fspath(train))
+            train, own_test = _data_set(libsvm.spelled(os.fspath(train)), download=download)
+            test = own_test if test is None else test
+    if isinstance(train, graphs.Graph) and (in_time or is_whole):
+        raise ValueError(f"compare({min(in_time, default='problem')}=...): it does not apply to a graph. Leave it out.")
+    if isinstance(train, data.SparseTable):
+        if is_whole:
+            return Data({"row": np.arange(len(train.y)), "y": train.y}, None, name or "", features=train.x)
+        train, test = libsvm.tables(train, test)
+    if isinstance(train, data.Images):
+        whole = _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
+        whole = whole._replace(parts=train.parts, validation=train.validation if "validation" in options else None)
+    elif isinstance(train, data.Table):
+        are_amounts = "window" in in_time or (is_whole and not train.classes)  # a problem takes labels as they are
+        task = options.get("task", "regression" if are_amounts else None)
+        whole = _of_table(train, test, task, by_client="window" in in_time)._replace(name=name or "")
+    else:
+        whole = Data(train, test, name or "", own_test=own_test, data_set=data_set)
+    if in_time and time is None:
+        messages.note("The rows are taken to be in the order of time. For a table, `time` names a column to sort by.")
+    if is_whole:
+        return whole._replace(test=None)
+    whole = _in_time(whole, **in_time)
+    return _with_held_out(whole) if whole.test is None and whole.kind != "arrays" else whole
+
+
+def _in_time(whole: Data, split: str | None = None, window: int | None = None, horizon: int | None = None) -> Data:
+    """Cuts windows, and holds out the last rows unless there are test examples; both precede any partition."""
+    if split not in (None, "time"):
+        raise ValueError(f"compare(split={split!r}): give 'time', or leave it out for a random split.")
+    if horizon is not None and window is None:
+        raise ValueError(f"compare(horizon={horizon}): it has no effect by itself. Give window too, such as 24.")
+    if split is None and window is None:
+        return whole
+    if callable(whole.train):
+        raise ValueError(
+            "compare(train): a function makes its clients. Let it call data.windows or data.split_by_time."
+        )
+    train, test, horizon, notes = whole.train, whole.test, 1 if horizon is None else horizon, []
+    is_split = test is None or isinstance(test, float)
+    if window is not None:
+        label = whole.rules.label if whole.rules else "y"
+        train = data.windows(train, past=window, horizon=horizon)
+        test = test if is_split else data.windows(test, past=window, horizon=horizon)
+        notes.append(f"Windows of {window} rows forecast {label} in the next {horizon}.")
+    if is_split:
+        share = _HELD_OUT if test is None else test
+        train, test = data.split_by_time(train, 1 - share, gap=horizon - 1)
+        notes.append(
+            f"The last {100 * share:g} % of the {'windows' if window else 'rows'} of each series are held out."
+        )
+    return whole._replace(train=train, test=test, note=" ".join(notes), gap=horizon - 1, window=window)
+
+
+def _name_in(text: str) -> str:
+    return text.partition(":")[0].lower().replace("-", "_")
+
+
+def pooled_for_partition(values: Values) -> Values:
+    """Returns the values of a cell; the examples of all clients are pooled if it asks for other clients."""
+    train = values["train"]
+    if not isinstance(train, Population):
+        return values
+    if "partition" not in values and values.get("num_clients", len(train.size)) == len(train.size):
+        return values
+    return values | {"train": train.examples, "test": examples_of(values["test"])}
+
+
+def _is_path(source: str | os.PathLike) -> bool:
+    """Whether the data are meant to be a folder or a file; the name of a data set keeps its meaning."""
+    if not isinstance(source, str):
+        return True
+    if _name_in(source) in graphs.__all__ and _holds_data(_files.located(source)):  # such as one's own folder "pubmed"
+        return True
+    if _name_in(source) in registry.spellings("data") or ".py:" in source or source.endswith(".py"):
+        return False
+    return _files.located(source).exists() or "/" in source or source.lower().endswith(_TABLE_ENDINGS)
+
+
+def _holds_data(path: Path) -> bool:
+    """Whether a path is a file, a graph, or a folder that is neither empty nor one of comparisons."""
+    if not path.is_dir() or is_graph(path):
+        return path.exists()
+    return any(path.iterdir()) and not any(any(path.glob("*/" * depth + "cells.json")) for depth in range(3))
+
+
+def _is_table(path: Path) -> bool:
+    """Whether a path is that of a table; folders, and Parquet files with a column of images, hold images."""
+    if not path.is_file():
+        return not path.exists() and path.suffix.lower() in _TABLE_ENDINGS
+    from jfed.data._images import _parquet
+
+    with open(path, "rb") as file:
+        is_parquet = file.read(4) == b"PAR1"
+    return not (is_parquet and _parquet.holds_images(path))
+
+
+def _data_set(text: str, *, download: bool) -> tuple[Any, Any]:
+    """The examples or clients to train on and those to test on; or a `data.Images` or `data.Table`, and None."""
+    supplied: Values = {"key": jax.random.key(0), "download": download}
+    function = None
+    if ".py:" not in text:
+        function, unnamed, named = registry.found("data", text)
+        if function is data.femnist and not unnamed and "writers" not in named:
+            supplied["key"] = None  # it draws a number of writers, and all of them need no key
+    loaded = registry.made("data", text, supplied)
+    if isinstance(loaded, data.Images | data.Table):
+        return loaded, None
+    if is_graph(loaded):
+        return graphs.read(loaded), None
+    if function is data.libsvm:
+        return loaded
+    if function is data.mnist_by_writer:
+        return loaded[2], loaded[1]
+    if function is data.adult:
+        loaded = [{"x": np.hstack([part["person"], part["work"]]), "y": part["y"]} for part in loaded[:2]]
+    return pytorch.examples(loaded[0]), pytorch.examples(loaded[1])
+
+
+def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
+    """Reads images; a `test` that is no share and no examples names their test part."""
+    own = {name: str(x) if OPTIONS[name].kind == "text" else x for name, x in options.items() if x is not None}
+    own |= {"train": own.pop("train_part")} if "train_part" in own else {}
+    if isinstance(test, str | int):
+        return data.read_images(path, test=str(test), **own), None
+    return data.read_images(path, **own), test
+
+
+def _with_columns(options: Values) -> Values:
+    """The options that are given, with the names of columns as texts."""
+    own = {name: x for name, x in options.items() if x is not None}
+    own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
+    return own | {name: str(own[name]) for name in own.keys() & {"label", "client", "node", "part"}}
+
+
+def _graph(source: Any, options: Values) -> graphs.Graph:
+    return graphs.read(source, **_with_columns(options | {"download": None}))
+
+
+def _table(path: Path, test: Any, options: Values, time: Any, *, are_series: bool) -> tuple["Table", Any]:
+    """Reads a table, in the order of a column `time`; a `test` that is a path is a second one like it."""
+    own = _with_columns({name: x for name, x in options.items() if name != "task"})
+    if odd := own.keys() & {"node", "ends", "part"}:
+        raise ValueError(f"compare({min(odd)}=...): it is for a table of nodes. Give edges too, or leave it out.")
+    if not path.exists():
+        raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
+    if "label" not in own:
+        raise ValueError(f"compare({path}): name the column to predict, as in --label COLUMN.")
+    of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
+
+    def in_order(file: Any, table: "Table") -> "Table":
+        from jfed.data._tables._times import order_of
+
+        if time is None:
+            return table
+        order = order_of(file, str(time), table.owner, are_series=are_series, **of_file)
+        examples, owner = jax.tree.map(lambda x: x[order], (table.examples, table.owner))
+        return table._replace(examples=examples, owner=owner)
+
+    if time is not None:
+        own["leave_out"] = [*own.get("leave_out", ()), str(time)]
+    table = in_order(path, data.read_table(path, needs_features=not are_series, **own))
+    if not isinstance(test, str | os.PathLike):
+        return table, test
+    return table, in_order(test, data.read_table(test, like=table, needs_features=not are_series, **of_file))
+
+
+def _of_images(images: "Images", test: Any) -> Data:
+    if isinstance(test, data.Images):
+        raise ValueError(
+            "compare(test): images that are read apart may number their classes differently; read the folder that "
+            "holds both train/ and test/, and give test=None."
+        )
+    test = images.test if test is None else test
+    return Data(images.train, test, kind="images", classes=images.classes, clients=images.clients)
+
+
+def _of_table(table: "Table", test: Any, task: str | None, *, by_client: bool) -> Data:
+    """Numbers the classes from 0, or makes the labels floats; a second table may keep its clients."""
+    if "x" not in table.examples:
+        raise ValueError("compare(train): the table has a leaf for each party; give table.examples and your model.")
+    if isinstance(test, data.Table) and "y" not in test.examples:
+        raise ValueError("compare(test): the table has no column of labels; give one that has.")
+    kind = _task(table, task)
+    tables = [table, test] if isinstance(test, data.Table) else [table]
+    classes = np.unique(np.concatenate([one.examples["y"] for one in tables]))
+
+    def labelled(examples: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+        if kind == "regression":
+            return {**examples, "y": examples["y"].astype(np.float32)}
+        return {**examples, "y": np.searchsorted(classes, examples["y"]).astype(np.int32)}
+
+    rules, names = table.rules, []
+    if rules is not None and kind == "classes":
+        names = [table.classes[one] if table.classes else str(one) for one in classes]
+        rules = rules._replace(classes=names)
+        if not table.classes and not np.array_equal(classes, np.arange(len(classes))):
+            messages.note(f"the labels {_validate.shown(names)} become the classes 0 to {len(names) - 1}")
+    train: Tree = labelled(table.examples)
+    if table.owner is not None:
+        train = data.by_owner(train, table.owner)
+    if isinstance(test, data.Table) and test.owner is not None and by_client:
+        if strangers := set(test.clients) - set(table.clients):
+            raise ValueError(
+                f"compare(test): it has the series {min(strangers)!r}. Put it in the first table, and give hold_out."
+            )
+        owner = np.array([table.clients.index(name) for name in test.clients])[test.owner]
+        test = data.by_owner(labelled(test.examples), owner, num_clients=len(table.clients), allow_empty=True)
+    test = labelled(test.examples) if isinstance(test, data.Table) else test
+    return Data(train, test, kind=kind, rules=rules, classes=names, clients=table.clients)
+
+
+def _task(table: "Table", task: str | None) -> Literal["classes", "regression"]:
+    y, label = table.examples["y"], table.rules.label if table.rules else "y"
+    distinct = len(np.unique(y))
+    if task not in (None, "classification", "regression"):
+        raise ValueError(f"compare(task={task!r}): choose classification or regression.")
+    if distinct < 2:
+        raise ValueError(f"compare(label={label!r}): all rows have the same label; name another column.")
+    if task == "regression" and table.classes:
+        raise ValueError(f"compare(task='regression'): {label!r} holds words, which are classes; leave the task out.")
+    if task is not None:
+        return "regression" if task == "regression" else "classes"
+    if y.dtype.kind == "f":
+        return "regression"
+    if not table.classes and distinct > _MOST_CLASSES:
+        raise ValueError(
+            f"compare(label={label!r}): it holds {distinct} different whole numbers, which may be classes or amounts; "
+            "give --task classification or --task regression."
+        )
+    return "classes"
+
+
+def _with_held_out(whole: Data) -> Data:
+    """Holds out a share of each class, or else of all rows, the same for all methods and seeds."""
+    examples, has_clients = examples_of(whole.train), isinstance(whole.train, Population)
+    y = np.asarray(examples["y"])
+    owner = data.owner(whole.train) if has_clients else np.zeros(len(y), np.int32)
+    by_class, unit = whole.kind != "regression" and y.ndim == 1, "images" if whole.kind == "images" else "rows"
+    is_test = _held_out(y if by_class else np.zeros(len(y), int), owner, keep_clients=has_clients)
+    if not is_test.any():
+        cure = "add a folder test/" if whole.kind == "images" else "give a second table as --test FILE"
+        raise ValueError(f"compare(train): it has no test part, and too few {unit} to hold some out; {cure}.")
+
+    def part(chosen: np.ndarray) -> Tree:
+        rows = jax.tree.map(lambda x: np.asarray(x)[chosen], examples)
+        if not has_clients:
+            return rows
+        return data.by_owner(rows, owner[chosen], num_clients=len(whole.train.size), allow_empty=True)
+
+    note = (
+        f"The data have no test part, so {100 * _HELD_OUT:g} % of {'each class' if by_class else f'the {unit}'} "
+        f"({is_test.sum()} of {is_test.size} {unit}) are held out, the same for all methods and seeds."
+    )
+    messages.note(note)
+    return whole._replace(train=part(~is_test), test=part(is_test), note=note)
+
+
+def _held_out(labels: np.ndarray, owner: np.ndarray, *, keep_clients: bool) -> np.ndarray:
+    """Marks the test rows, [E] bool. A class of two or more rows is in both parts, and spread evenly over clients."""
+    order = np.lexsort((np.random.RandomState(0).random(labels.size), owner))  # numpy never changes this stream
+    if keep_clients:  # each keeps a row to train on
+        order = order[1:][np.diff(owner[order]) == 0]
+    is_test = np.zeros(labels.size, bool)
+    for label, count in zip(*np.unique(labels[labels >= 0], return_counts=True), strict=True):
+        rows = order[labels[order] == label]
+        wanted = min(max(round(_HELD_OUT * count), 1), count - 1, rows.size)
+        is_test[rows[((np.arange(wanted) + 0.5) * rows.size / wanted).astype(int)]] = True
+    return is_test

@@ -1,0 +1,170 @@
+"""Evaluates the model that a method's paper tests: the global one, personal ones, adapted ones, or those of peers.
+
+Notation: N clients.
+"""
+
+import functools
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import clients, declare
+from jfed.core import Algorithm, Population, Tree
+from jfed.experiment import _by_name
+from jfed.experiment._workloads.clients import Clients, examples_of, length
+from jfed.experiment._workloads.host_metrics import Scored
+from jfed.run import scoring
+from jfed.run.evaluation import evaluate, evaluate_adapted, evaluate_clients
+
+Means = dict[str, jax.Array]
+Tested = Literal["global", "personal", "adapted", "peers", "everyone", "function"]
+"""With "everyone", as with "peers", each client's own model is tested on the same examples."""
+
+
+class Evaluation(NamedTuple):
+    """How the state of a method is evaluated; functions take `(state, test examples, training population)`."""
+
+    tested: Tested  # "function" is one of the user's
+    means: Callable[[Tree, Tree, Population], Means]
+    by_client: Callable[[Tree, Tree, Population], Means] | None = None  # leaves [N]
+
+
+def global_model(
+    algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], state: Tree, population: Population
+) -> Tree:
+    """The global model of a state, after the stage that its method has after training, if it has one."""
+    params = algorithm.params(state)
+    if declared.before_test is None:
+        return params
+    return _by_name.call(declared.before_test, {**values, "params": params, "population": population})
+
+
+def as_seen(declared: declare.Method, values: Mapping[str, Any], examples: Tree) -> Tree:
+    """Test examples as the clients of a method see them."""
+    if declared.test_examples is None:
+        return examples
+    return _by_name.call(declared.test_examples, {**values, "examples": examples})
+
+
+def of_metrics(
+    algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], who: Clients, scored: Scored
+) -> Evaluation:
+    """Makes the evaluation of a method by `values["metrics"]`.
+
+    Args:
+      algorithm: the method.
+      declared: its declaration.
+      values: those of its cell, by name.
+      who: its clients.
+      scored: further metrics, for the host.
+
+    Returns:
+      The evaluation. A mean over clients' own examples is all their totals over all their counts.
+    """
+    metrics, tested = values["metrics"], _tested(algorithm, declared, who)
+    adapting = _by_name.call(declared.adapt, values) if declared.adapt and tested == "adapted" else None
+
+    model_of = functools.partial(global_model, algorithm, declared, values)
+
+    def scores(params: Tree, examples: Population, **options: Any) -> Means:
+        return (
+            scoring.score_clients(scored.metrics, scored.model, params, examples, **options) if scored.metrics else {}
+        )
+
+    def of_clients(state: Tree, examples: Population, population: Population, *, pooled: bool = False) -> Means:
+        if adapting is not None:
+            params, key = model_of(state, population), jax.random.key(0)
+            results = evaluate_adapted(metrics, adapting, params, population, examples, key, pooled=pooled)
+            return results | scores(
+                (params, population, key), examples, personal=scoring.adapted(adapting), pooled=pooled
+            )
+        params, personal = (model_of(state, population), None) if tested == "global" else (state, algorithm.personal)
+        options: dict[str, Any] = {"personal": personal, "pooled": pooled}
+        return evaluate_clients(metrics, params, examples, **options) | scores(params, examples, **options)
+
+    def of_peers(state: Tree, examples: Tree, peers: int) -> Means:
+        size = length(examples)
+        everyone = Population(examples, jnp.zeros(peers, jnp.int32), jnp.full(peers, size, jnp.int32))
+        options: dict[str, Any] = {"batch_size": min(size, 256), "personal": algorithm.personal}
+        results = evaluate_clients(metrics, state, everyone, client_map=_ONE_AT_A_TIME, **options)
+        known: Any = np.full(peers, size, np.int32)  # also in a compiled program
+        return results | scores(state, everyone._replace(size=known), **options)
+
+    def means(state: Tree, examples: Tree, population: Population) -> Means:
+        def of_global(prefix: str = "") -> Means:
+            arguments = model_of(state, population), examples_of(examples)
+            results = evaluate(metrics, *arguments)
+            results |= scoring.score(scored.metrics, scored.model, *arguments) if scored.metrics else {}
+            return {prefix + name: x for name, x in with_root(results).items()}
+
+        has_clients = isinstance(examples, Population)
+        if who.have_test_sets and tested in ("personal", "everyone") and not has_clients:
+            each = with_root(of_peers(state, examples, len(population.size)))
+            stays = ~np.isin(np.arange(len(population.size)), who.leaving)
+            results = {name: jnp.mean(x, where=stays) for name, x in each.items()}
+            return results | (of_global("global_") if declared.global_model else {})
+        if tested == "peers":
+            each = with_root(of_peers(state, examples_of(examples), len(population.size)))
+            return jax.tree.map(jnp.mean, each) | of_global("averaged_")
+        if tested == "global" or not has_clients:  # validation examples may have no clients
+            return of_global()
+        results = with_root(of_clients(state, examples, population, pooled=True))
+        return results | (of_global("global_") if declared.global_model else {})
+
+    def by_client(state: Tree, examples: Tree, population: Population) -> Means:
+        if tested in ("peers", "everyone"):
+            return of_peers(state, examples, len(population.size))
+        return of_clients(state, examples if isinstance(examples, Population) else population, population)
+
+    def on_seen(function: Callable) -> Callable:
+        return lambda state, examples, population: function(state, as_seen(declared, values, examples), population)
+
+    return Evaluation(tested, on_seen(means), on_seen(by_client))
+
+
+_ONE_AT_A_TIME = clients.lanes(1)  # a batch of 256 test examples fills a device
+
+
+def _tested(algorithm: Algorithm, declared: declare.Method, who: Clients) -> Tested:
+    own_tests = who.have_own_tests
+    if declared.tested == "adapted":
+        return "adapted" if own_tests else "global"
+    if declared.tested == "global" or algorithm.personal is None:
+        return "global"
+    if own_tests:
+        return "personal"
+    if declared.tested == "peers":
+        return "peers"
+    if who.share_tests:
+        return "everyone"
+    raise ValueError(
+        "compare(test): a method has personal models, which need each client's own test examples; give test=0.2, "
+        "to hold out that share of them."
+    )
+
+
+def with_mean_over_clients(evaluation: Evaluation, scored: Collection[str]) -> Evaluation:
+    """Lets each client with test examples of its own count the same; `scored` are the metrics of the host."""
+    by_client = evaluation.by_client
+    assert by_client is not None
+
+    def counts(name: str, values: jax.Array, examples: Population) -> jax.Array:
+        """A metric of the host, such as AUC, may not be defined for all clients that have examples."""
+        return ~jnp.isnan(values) if name in scored else examples.size > 0
+
+    def means(state: Tree, examples: Tree, population: Population) -> Means:
+        pooled = evaluation.means(state, examples, population)
+        if not isinstance(examples, Population):
+            return pooled
+        each = by_client(state, examples, population)
+        return pooled | {name: jnp.mean(x, where=counts(name, x, examples)) for name, x in each.items()}
+
+    return evaluation._replace(means=means)
+
+
+def with_root(means: Means) -> Means:
+    """Adds the root of a mean squared error, which is no mean over examples."""
+    return means | {"rmse": jnp.sqrt(means["mse"])} if "mse" in means and "rmse" not in means else means

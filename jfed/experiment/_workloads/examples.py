@@ -1,0 +1,126 @@
+"""The workload of examples in arrays: a partition among clients, and a model with the loss that suits their labels."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from jfed import _validate, data
+from jfed.core import Population
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads import blueprints, host_metrics, objective
+from jfed.experiment._workloads.blueprints import Blueprint, Task
+from jfed.experiment._workloads.clients import Clients, examples_of
+from jfed.experiment._workloads.data import pytorch
+from jfed.experiment._workloads.request import Request
+from jfed.experiment._workloads.workload import Facts, Outline, Workload
+from jfed.experiment.options import OPTIONS
+
+
+@dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
+class Examples(Workload):
+    """Examples with a model that is built from a blueprint.
+
+    Attributes:
+      request: what it was made from.
+      task: what the model predicts.
+    """
+
+    request: Request
+    task: Task
+
+    def statistics_of(self, population: Population) -> Values:
+        """The moments of the inputs if the model standardises them, and of the labels if it predicts numbers."""
+        statistics: Values = {}
+        if self.blueprint.inputs is not None:
+            statistics["inputs"] = objective.input_moments(self.request, population)
+        if self.blueprint.targets is not None and self.blueprint.targets != blueprints.UNSCALED:
+            statistics["targets"] = blueprints.target_moments(np.asarray(examples_of(population)["y"]))
+        return statistics
+
+    def with_blueprint(self, fields: Values) -> "Examples":
+        """The workload with model, loss and metrics for these fields."""
+        return dataclasses.replace(self, **_with_model(self.request, self.blueprint._replace(**fields), self.task))
+
+    def caption(self, facts: Facts, outline: Outline) -> Facts:
+        """Adds how the inputs are scaled."""
+        scaling = "scaled to lie between -1 and 1" if self.request.symmetric_pixels else "standardised by channel"
+        return super().caption(facts, outline) | {"standardised": scaling if self.blueprint.inputs else ""}
+
+    def fields_of_cell(self) -> Values:
+        """Adds whether it is a regression."""
+        return super().fields_of_cell() | {"regression": self.task.is_regression}
+
+
+def workload(request: Request) -> Examples:
+    """Makes the workload of examples, a population, or a function from the number of a seed to one."""
+    options, source, protocol = request.options, request.data, request.protocol
+    test_shots = protocol.test_shots if protocol is not None and isinstance(options["test"], Mapping) else None
+    clients = dataclasses.replace(clients_of(options), gap=source.gap, test_shots=test_shots)
+    train = first_examples(options["train"])
+    blueprint, task = objective.planned(request, train)
+    parts = _with_model(request, blueprint, task)
+    blueprints.note_bytes(parts["model"], train)
+    has_criterion = pytorch.is_criterion(options.get("loss"))  # which the loss replaces
+    return Examples(
+        clients=clients,
+        metric="rmse" if task.is_regression else "accuracy",
+        options={name: x for name, x in options.items() if name != "loss" or not has_criterion},
+        reads=frozenset({"metrics"} if parts["scored"].shown else ()),
+        name=source.name if options["train"] is source.train or source.kind != "arrays" else "",
+        note=source.note,
+        mean_over_clients=protocol is not None and protocol.mean_over_clients,
+        request=request,
+        task=task,
+        **parts,
+    )
+
+
+def first_examples(train: Any) -> Any:
+    """The examples or the population of seed 0."""
+    if isinstance(train, data.Images | data.Table | str):
+        raise ValueError(
+            "compare(settings): only the shared `train` may be a name, a file, images or a table; give its examples, "
+            "or call compare once for each data set."
+        )
+    if train is None:
+        raise ValueError("compare(train=None): there is nothing to train on; give examples, or a name such as 'mnist'.")
+    if not callable(train):
+        return train
+    population = train(0)
+    if not isinstance(population, Population):
+        raise ValueError(f"compare(train): its function returned a {type(population).__name__}; return a Population.")
+    return population
+
+
+def clients_of(options: Values) -> Clients:
+    """Checks the options that decide the clients, and completes them by the defaults."""
+    train, test = first_examples(options["train"]), options["test"]
+    number, partition, validation = (
+        options.get(name, OPTIONS[name].default) for name in ("num_clients", "partition", "validation")
+    )
+    if isinstance(train, Population):
+        if options.get("num_clients", len(train.size)) != len(train.size) or "partition" in options:
+            raise ValueError(
+                f"compare(train): it has its {len(train.size)} clients already; leave out partition and num_clients, "
+                "or give plain examples."
+            )
+        number, partition = len(train.size), None
+    elif partition is None:
+        raise ValueError("compare(partition=None): it has no value. Give one such as iid, or leave it out.")
+    _validate.at_least_one("compare", "num_clients", number, "100 is usual")
+    for name, share in (("test", test), ("validation", options.get("validation"))):
+        if isinstance(share, str | int | float) and not (isinstance(share, float) and 0 < share < 1):
+            raise ValueError(
+                f"compare({name}={share}): a share of each client's examples lies in (0, 1); 0.2 is usual."
+            )
+    return Clients(options["train"], test, number, partition, validation)
+
+
+def _with_model(request: Request, blueprint: Blueprint, task: Task) -> Values:
+    """The fields of a workload that hold its model."""
+    model = objective.model_of(request, blueprint)
+    loss, metrics = objective.loss_and_metrics(request, model, blueprint, task)
+    scored = host_metrics.scored(request.metric, request.named_metrics, model, task, request.values)
+    return {"model": model, "blueprint": blueprint, "loss": loss, "metrics": metrics, "scored": scored}

@@ -1,0 +1,83 @@
+"""The metrics that the options `metric` and `metrics` add to the usual ones of a workload."""
+
+import functools
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from jfed import _validate, declare, metrics
+from jfed.experiment import _by_name, registry
+from jfed.experiment._workloads.blueprints import Task
+from jfed.metrics.named import Metric, by_name
+from jfed.report._orders import base_of
+
+_OF_REGRESSIONS = ("mae", "mse", "rmse")
+
+
+class Scored(NamedTuple):
+    """The metrics that the host computes."""
+
+    metrics: Mapping[str, Metric] = {}
+    model: Any = None  # as `run.score` takes it
+    shown: tuple[str, ...] = ()  # the names of all that were asked for, which the table shows
+
+
+def are_named(value: Any) -> bool:
+    """Whether a value of `metrics` names metrics, and is no function of parameters and batch."""
+    if _by_name.required(value)[:1] in (["y_true"], ["labels"], ["y1"]):
+        raise ValueError("compare(metrics=...): this is a function of labels and predictions. Put it in a list.")
+    return isinstance(value, str | list | tuple | Mapping)
+
+
+def name_of(metric: Any) -> str | None:
+    """The column of the argument `metric`."""
+    if metric is None or (isinstance(metric, str) and ".py:" not in metric):
+        return metric
+    if type(metric) in (list, tuple, dict):
+        raise ValueError("compare(metric=...): it takes the one metric that decides. Give the others as `metrics`.")
+    return min(by_name(_loaded(metric)))
+
+
+def scored(metric: Any, others: Any, model: Any, task: Task, values: Mapping[str, Any]) -> Scored:
+    """Finds the metrics that a workload adds to its usual ones.
+
+    Args:
+      metric: the argument of `compare`.
+      others: the value of `metrics` if it names some, or else None.
+      model: as `run.score` takes it.
+      task: what the model predicts.
+      values: of the cell. If they have `metrics` or `evaluate`, a name refers to the results of these.
+
+    Returns:
+      The metrics.
+    """
+    has_own = values.get("metrics") is not None or values.get("evaluate") is not None
+    usual = ("loss", *(_OF_REGRESSIONS if task.is_regression else ["accuracy"]))
+    load = functools.partial(_loaded, regression=task is Task.NUMBERS)
+    if isinstance(others, Mapping):
+        chosen = by_name({name: load(one) for name, one in others.items()})
+        shown = list(chosen)
+    else:
+        listed = [others] if isinstance(others, Metric) else _validate.listed(others or ())
+        chosen = by_name([load(one) for one in listed if one not in usual])
+        shown = [str(name_of(one)) for one in listed]
+    if metric is not None and name_of(metric) != metric:
+        chosen |= by_name(load(metric))
+    elif metric is not None and not has_own and base_of(metric) in metrics.NAMED.keys() - {*usual, *chosen}:
+        chosen |= by_name(base_of(metric))
+    if chosen and values.get("evaluate") is not None:
+        raise ValueError(f"compare(evaluate=...): it replaces all metrics. Let it compute {min(chosen)} by run.score.")
+    return Scored(chosen, model, tuple(shown))
+
+
+def _loaded(metric: Any, regression: bool = False) -> Any:
+    """A function as a metric, with the order that it declares; "file.py:function" may have arguments."""
+    named: dict[str, Any] = {}
+    if isinstance(metric, str) and ".py:" in metric:
+        function, unnamed, named = registry.found("metric", metric)
+        if unnamed:
+            raise ValueError(f"compare(metric={metric!r}): a value has no name. Write it as in average=macro.")
+        metric = function
+    if not callable(metric):
+        return metric
+    order = next(iter(declare.orders_of(metric).values()), None)
+    return metrics.of(metric, **{"order": order, "reads": "outputs" if regression else None} | named)

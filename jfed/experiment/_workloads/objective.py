@@ -1,0 +1,136 @@
+"""Finds out from options and labels what a model predicts, and makes it with the loss and the metrics for that."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import _validate, messages, models
+from jfed.core import Tree
+from jfed.experiment import _by_name
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads import blueprints
+from jfed.experiment._workloads.blueprints import Blueprint, Task
+from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.data import pytorch
+from jfed.experiment._workloads.request import Request
+from jfed.experiment.options import OPTIONS, STANDARDISE
+from jfed.models.precision import precision_name
+
+
+def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
+    """The blueprint of a workload's model, and its task; `train` are the examples or the population of seed 0."""
+    options, source = request.options, request.data
+    has_criterion = pytorch.is_criterion(options.get("loss"))
+    has_own_loss = "loss" in options and not has_criterion
+    has_own_metrics = options.get("metrics") is not None or options.get("evaluate") is not None
+    regression = not has_own_metrics and blueprints.is_regression(train, has_loss="loss" in options)
+    regression = regression or (source.kind == "regression" and not has_own_loss)
+    regression = regression or (source.window is not None and examples_of(train)["y"].dtype.kind == "f")
+    model = blueprints.usual_name(train) if options["model"] is None else options["model"]
+    plan = blueprints.blueprint(model, train, options["test"], of_images=source.kind == "images", regression=regression)
+    builds_own_model = has_own_loss or ("work" in options and not {"loss", "model"} & _by_name.takes(options["work"]))
+    plan = _with_arithmetic(plan, options, builds_own_model)
+    if standardises(options):
+        if builds_own_model or "metrics" in options:
+            raise ValueError(
+                "compare(standardise=True): it cannot be applied to a custom loss, metrics or work. Give "
+                "standardise=False, and build them from models.standardised(model, mean, deviation)."
+            )
+        plan = plan._replace(inputs=input_moments(request, train))
+    if has_criterion and plan.targets:  # its outputs may be logits
+        plan = plan._replace(targets=blueprints.UNSCALED)
+    if regression:
+        return plan, Task.ZEROS_AND_ONES if np.isin(np.asarray(examples_of(train)["y"]), (0, 1)).all() else Task.NUMBERS
+    is_all_custom = has_own_metrics and (has_own_loss or "work" in options)
+    binary = None if is_all_custom else _with_logit_for_each_label(plan, model_of(request, plan), train)
+    return (plan, Task.CLASSES) if binary is None else (binary, Task.LABELS)
+
+
+def standardises(options: Values) -> bool:
+    """Whether the inputs are standardised, by either spelling of the option."""
+    flags = {name: options[name] for name in STANDARDISE if options.get(name) is not None}
+    _validate.flags("compare", **flags)
+    if len({*map(bool, flags.values())}) > 1:
+        raise ValueError("compare(standardise=..., standardize=...): they are one option, and disagree. Give one.")
+    return any(flags.values())
+
+
+def input_moments(request: Request, train: Tree) -> list[list[float]]:
+    """The mean and the deviation by channel with which a model standardises the inputs of these examples."""
+    moments = [x.tolist() for x in blueprints.moments(train, of_windows=request.data.window is not None)]
+    return [[0.5], [0.5]] if request.symmetric_pixels else moments
+
+
+def model_of(request: Request, blueprint: Blueprint) -> Any:
+    """The model of a blueprint; PyTorch modules are converted once for all workloads."""
+    return blueprints.built(blueprint, request.options["model"], request.memo.once(("converted",), dict))
+
+
+def loss_and_metrics(request: Request, model: Any, blueprint: Blueprint, task: Task) -> tuple[Callable, Callable]:
+    """Makes what a workload trains by, and what it evaluates.
+
+    Args:
+      request: may have a loss of the user's or of the method's, or a criterion of PyTorch's.
+      model: the workload's.
+      blueprint: of that model.
+      task: what it predicts.
+
+    Returns:
+      The loss, and the usual metrics of the task.
+    """
+    loss = request.values.get("loss")
+    if pytorch.is_criterion(request.options.get("loss")):
+        loss = models.torch_loss(model, request.options["loss"])
+    if task.is_regression:
+        loss = loss or blueprints.regression_loss(model, blueprint)
+        return loss, blueprints.regression_metrics(model, loss)
+    if task is Task.LABELS:
+        return loss or models.binary_cross_entropy(model), models.binary_metrics(model)
+    return loss or models.cross_entropy(model), models.metrics(model)
+
+
+def _with_arithmetic(plan: Blueprint, options: Values, builds_own_model: bool) -> Blueprint:
+    """Adds the precision of a model, and whether it recomputes activations."""
+    precision, remat = options.get("precision"), options.get("remat") or False
+    precision = precision_name("compare", OPTIONS["precision"].default if precision is None else precision)
+    _validate.flags("compare", remat=remat)
+    if (remat or precision != "float32") and builds_own_model:
+        value = "remat=True" if remat else f"precision={precision!r}"
+        model = "rematerialised(model)" if remat else f"mixed_precision(model, {precision!r})"
+        raise ValueError(
+            f"compare({value}): it cannot be applied to a custom loss or work. Remove it, and build the loss from "
+            f"models.{model}."
+        )
+    return plan._replace(precision=precision, remat=bool(remat))
+
+
+def _with_logit_for_each_label(plan: Blueprint, model: Any, train: Tree) -> Blueprint | None:
+    """For labels of 0 and 1 that are no classes for a model, the blueprint with a logit for each; else None."""
+    examples = examples_of(train)
+    y: Any = examples.get("y") if isinstance(examples, Mapping) and "x" in examples else None
+    if not hasattr(y, "shape") or not y.size or not np.isin(np.asarray(y), (0, 1, -1, -100)).all():
+        return None
+    is_one_hot = y.ndim > 1 and y.shape[-1] > 1 and np.all(np.asarray(y).sum(-1) == 1)
+    shape = None if is_one_hot else output_shape(model, examples["x"])
+    if shape in (y.shape[1:], (*y.shape[1:], 1)):
+        binary = plan
+    elif shape is not None and plan.outputs and shape == (*y.shape[1:-1], plan.outputs) and y.ndim > 1:
+        binary = plan._replace(outputs=y.shape[-1])
+    else:
+        return None
+    messages.note("The labels are 0 and 1 with a logit for each, so the test loss is binary cross-entropy.")
+    return binary
+
+
+def output_shape(model: Any, x: Tree) -> tuple[int, ...] | None:
+    """The shape of a model's output for one of these inputs; None if it cannot take them."""
+
+    def apply(key: jax.Array, x: Tree) -> Any:
+        return model.apply(model.init(key), x)
+
+    try:
+        return jax.eval_shape(apply, jax.random.key(0), jax.tree.map(lambda leaf: leaf[:2], x)).shape[1:]
+    except Exception:  # the checks of the cell explain it, if the model is used in this way at all
+        return None

@@ -1,0 +1,192 @@
+"""Reads the options of a scenario: changes, clients by name, test sets, tasks and clients to forget."""
+
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from jfed import _validate
+from jfed.availability.stages import Stages
+from jfed.core import Population, Tree
+from jfed.data.changes import Change
+from jfed.experiment import _by_name, registry
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.scenario.records import Changes, Scenario
+
+_NEEDS = {"shifted": ("shift",), "replay": ("tasks",), "stage_rounds": ("tasks", "forget")}
+_APART = (("tasks", "forget"), ("tasks", "tests"), ("forget", "tests"))
+
+
+def scenario(given: Values, examples: Tree, domains: Sequence[str], rounds: int, *, validates: bool) -> Scenario | None:
+    """Understands the options of a cell.
+
+    Args:
+      given: those of the owner "scenario" that it has.
+      examples: the training examples of all clients.
+      domains: the names of the clients of the data or the partition.
+      rounds: of a run.
+      validates: whether validation data choose the round.
+
+    Returns:
+      The scenario; None if there is nothing to do.
+    """
+    if not given and not validates:
+        return None
+    _check_together(given)
+    per_domain, replay = given.get("clients_per_domain", 1), given.get("replay", 0)
+    _validate.at_least_one("compare", "clients_per_domain", per_domain, "leave it out for one")
+    _validate.whole_number("compare", "replay", replay, "it is the number of examples that a client keeps")
+    columns, sets = _tests(given.get("tests", {}), examples)
+    without_stages = Scenario(
+        given=given,
+        domains=tuple(domains),
+        shift=_changes("shift", given.get("shift", "none"), examples),
+        shifted=ids_of("shifted", given.get("shifted", 1.0), domains),
+        held_out=ids_of("hold_out", given["hold_out"], domains, leaves_some=True) if "hold_out" in given else (),
+        per_domain=per_domain,
+        columns=columns,
+        sets=sets,
+        validates=validates,
+        replay=replay,
+    )
+    if "forget" in given:
+        leaving = ids_of("forget", given["forget"], without_stages.clients, leaves_some=True)
+        fifth = max(rounds // 5, 1)
+        lengths = _lengths(given.get("stage_rounds", [rounds - 2 * fifth, fifth, fifth]), 3, rounds)
+        return without_stages._replace(stages=Stages(lengths, leaving=leaving))
+    if "tasks" in given:
+        tasks, classes = _tasks(given["tasks"], examples)
+        lengths = _lengths(given.get("stage_rounds", max(rounds // len(tasks), 1)), len(tasks), rounds)
+        return without_stages._replace(stages=Stages(lengths, classes), tasks=tasks, columns="tasks")
+    return without_stages
+
+
+def _check_together(options: Values) -> None:
+    for name, needed in _NEEDS.items():
+        if name in options and not options.keys() & set(needed):
+            raise ValueError(f"compare({name}=...): it has no effect by itself. Give {' or '.join(needed)} too.")
+    for one, other in _APART:
+        if one in options and other in options:
+            raise ValueError(f"compare({one}=..., {other}=...): a table shows only one of them. Leave one out.")
+
+
+def _listed(value: Any) -> list[Any]:
+    is_list = type(value) in (list, tuple, range) or isinstance(value, np.ndarray)
+    return list(value) if is_list else [value]
+
+
+def ids_of(option: str, given: Any, names: Sequence[str], *, leaves_some: bool = False) -> tuple[int, ...]:
+    """Finds some clients.
+
+    Args:
+      option: that names them, for errors.
+      given: their names or numbers, or a share, which takes the last ones.
+      names: of all clients.
+      leaves_some: whether it is an error to name all.
+
+    Returns:
+      Their ids.
+    """
+    listed, known = _listed(given), {name: i for i, name in enumerate(names)}
+    if len(listed) == 1 and isinstance(listed[0], float) and 0 < listed[0] <= 1:
+        listed = list(names[-max(round(listed[0] * len(names)), 1) :])
+    are_numbers = any(name.isdecimal() for name in names)  # then a number is a name, and no place
+    for one in listed:
+        if str(one) not in known and (are_numbers or not _validate.is_whole(one) or one >= len(names)):
+            raise ValueError(
+                f"compare({option}={one!r}): there is no such client. Give a share such as 0.2, or choose among "
+                f"{_validate.shown(list(names))}."
+            )
+    ids = tuple(dict.fromkeys(int(known.get(str(one), one)) for one in listed))
+    if not ids or (leaves_some and len(ids) == len(names)):
+        raise ValueError(
+            f"compare({option}={_validate.shown(given)}): it names {len(ids)} of {len(names)} clients. Name some."
+        )
+    return ids
+
+
+def _changes(option: str, value: Any, examples: Tree) -> Changes:
+    """The changes of a text such as "long_tail:0.1+noisy_labels:0.2", of functions, or of a list of these."""
+
+    def change_of(one: Any) -> Change:
+        if isinstance(one, str) and ".py:" in one:
+            function, unnamed, named = registry.found("shift", one)
+            return Change(lambda key, examples: function(key, examples, *unnamed, **named))
+        if isinstance(one, str):
+            needs_classes = "num_classes" in _by_name.takes(registry.found("shift", one).function)
+            return registry.made("shift", one, {"num_classes": _classes(option, examples)} if needs_classes else {})
+        if not isinstance(one, Change) and (not callable(one) or one in registry.functions("shift").values()):
+            raise ValueError(
+                f"compare({option}={_validate.shown(one)}): this is no change of examples. Give a name such as "
+                "'rotate:30', data.changes.rotate(30), or a function (key, examples) -> examples."
+            )
+        return one if isinstance(one, Change) else Change(one)
+
+    parts = [part for one in _listed(value) for part in (registry.parts_of(one) if isinstance(one, str) else [one])]
+    return Changes(tuple(change_of(part) for part in parts if str(part).lower() != "none"))
+
+
+def _classes(option: str, examples: Tree) -> int:
+    y = np.asarray(examples["y"] if isinstance(examples, Mapping) and "y" in examples else ())
+    if y.ndim != 1 or y.dtype.kind not in "iu":
+        raise ValueError(f"compare({option}=...): it needs classes. Give each example one integer label 'y'.")
+    return int(y.max()) + 1
+
+
+def _by_label(option: str, value: Any) -> dict[str, Any]:
+    """A dict as it is, or a list of texts by these."""
+    if isinstance(value, Mapping):
+        return {str(name): one for name, one in value.items()}
+    listed = _listed(value)
+    if not all(isinstance(one, str) for one in listed) or len(set(listed)) < len(listed):
+        raise ValueError(f"compare({option}=...): each needs a name of its own for its column. Give a dict by name.")
+    return {"clean" if one.lower() == "none" else one.rpartition(".py:")[2]: one for one in listed}
+
+
+def _tests(value: Any, examples: Tree) -> tuple[str, dict[str, Any]]:
+    """What parts the test examples, or else the other test sets by name."""
+    sets = _by_label("tests", value)
+    if not isinstance(value, Mapping) and list(sets) in (["clients"], ["domains"]):
+        return min(sets), {}
+    changes = functools.partial(_changes, "tests", examples=examples)
+    return "", {name: one if isinstance(one, Mapping | Population) else changes(one) for name, one in sets.items()}
+
+
+def _tasks(value: Any, examples: Tree) -> tuple[dict[str, Changes | None], tuple[tuple[int, ...], ...]]:
+    """The tasks by name, and their classes if these define them."""
+    listed, classes = _listed(value), list[Any]()
+    if len(listed) == 1 and isinstance(listed[0], str) and listed[0] == "stage":
+        if not isinstance(examples, Mapping) or "stage" not in examples:
+            raise ValueError("compare(tasks='stage'): the examples have no such leaf. Join them by data.in_stages.")
+        return {f"task {i + 1}": None for i in range(int(np.max(examples["stage"])) + 1)}, ()
+    if len(listed) == 1 and isinstance(listed[0], int | float):
+        count = _classes("tasks", examples)
+        if not _validate.is_whole(listed[0], 1) or listed[0] > count:
+            raise ValueError(f"compare(tasks={listed[0]}): the data have {count} classes. Give 1 to {count} tasks.")
+        classes = np.array_split(np.arange(count), int(listed[0]))
+    elif listed and all(_validate.is_whole(label) for task in listed for label in _listed(task)):
+        _classes("tasks", examples)
+        if all(map(_validate.is_whole, listed)):
+            raise ValueError(
+                f"compare(tasks={listed}): give one number of tasks, or their classes as in [[0, 1], [2]]."
+            )
+        classes = list(map(_listed, listed))
+    elif listed:
+        return {name: _changes("tasks", one, examples) for name, one in _by_label("tasks", value).items()}, ()
+    if not classes or not all(map(len, classes)):
+        raise ValueError("compare(tasks=...): a list is empty. Give each task its classes, as in [[0, 1], [2, 3]].")
+    return {f"task {i + 1}": None for i in range(len(classes))}, tuple(tuple(map(int, task)) for task in classes)
+
+
+def _lengths(value: Any, count: int, rounds: int) -> tuple[int, ...]:
+    """The rounds of each stage."""
+    lengths = _listed(value) * (count if len(_listed(value)) == 1 else 1)
+    if len(lengths) != count or not all(_validate.is_whole(one, 1) for one in lengths):
+        raise ValueError(f"compare(stage_rounds={lengths}): there are {count} stages. Give each at least one round.")
+    if sum(lengths) != rounds:
+        raise ValueError(
+            f"compare(rounds={rounds}): the stages have {_validate.shown(lengths)} rounds. Give rounds={sum(lengths)}, "
+            "or other stage_rounds."
+        )
+    return tuple(map(int, lengths))

@@ -1,0 +1,206 @@
+"""What a comparison trains and measures: all that does not depend on the method.
+
+A kind of workload fills the fields of `Workload`, and overrides those of its methods that do not suit it. Nothing here
+assumes inputs under "x", classes, or a single device.
+"""
+
+import dataclasses
+import json
+from collections.abc import Callable, Mapping, Set
+from typing import Any, NamedTuple
+
+import jax
+
+from jfed import declare
+from jfed._programs._head import head_of
+from jfed.availability.stages import Stages
+from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.experiment import _by_name
+from jfed.experiment._by_name import Values
+from jfed.experiment._described import described
+from jfed.experiment._workloads.blueprints import Blueprint
+from jfed.experiment._workloads.clients import Clients
+from jfed.experiment._workloads.evaluation import Evaluation, Tested, of_metrics, with_mean_over_clients
+from jfed.experiment._workloads.host_metrics import Scored
+
+Facts = dict[str, str]
+"""The short texts by name from which a caption is written; an empty one is left out."""
+
+
+class Made(NamedTuple):
+    """What a cell runs."""
+
+    algorithm: Algorithm
+    sampler: Sampler
+    evaluation: Evaluation
+    summarise: Callable[[Tree, Tree, Population], dict[str, Any]]  # (state, examples, population) -> results
+    global_model: Callable[[Tree, Population], Tree]  # (state, population) -> params
+
+
+class Outline(NamedTuple):
+    """What a workload's caption needs to know about the runs of one method."""
+
+    training_examples: int  # of seed 0
+    test_examples: int
+    parameters: int
+    tested: Tested
+    chosen: Set[str]  # the names of the values that are no defaults of `compare` or of the workload
+    tried: Set[str]  # the names of the lists of `tune` and `grid`
+
+
+@dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
+class Workload:
+    """Clients, model, loss, evaluation, columns and caption. The methods with equal options share one.
+
+    Attributes:
+      clients: draws the clients and the test examples of each seed.
+      model: has `init(key)`; methods get it by name.
+      loss: `(params, batch, key) -> losses`.
+      metrics: `(params, batch) -> {name: (totals, counts)}`, each of which becomes a column.
+      metric: the column that decides, unless the user names another.
+      scored: further columns, which the host computes.
+      blueprint: rebuilds the model without the data, with all that is done to its inputs.
+      options: those that it was made from, as its kind has completed them; they replace the user's in a cell.
+      reads: the names of further options that have had an effect on it.
+      refuses: options of a method that have no meaning for it, each with the reason and the fix.
+      stages: those of a run, if it has any.
+      name: of its data, for the caption.
+      note: a sentence about its data, for the caption.
+      unit: what its examples are, in the plural.
+      mean_over_clients: whether all clients count the same in a metric over their own test examples.
+      solved: the value of a falling metric below which runs only differ by rounding, if there is one.
+      needs_local_only: whether training alone may beat any method, so that every table needs that row.
+      counts_bits: whether all methods get their compressors made, and figures show the metric over bits.
+      compiles_evaluation: whether tracing an evaluation takes so long that a run should do it once.
+    """
+
+    clients: Clients
+    model: Any
+    loss: Callable
+    metrics: Callable
+    metric: str = "accuracy"
+    scored: Scored = Scored()  # noqa: RUF009
+    blueprint: Blueprint = Blueprint()  # noqa: RUF009
+    options: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    reads: frozenset[str] = frozenset()
+    refuses: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    stages: Stages | None = None
+    name: str = ""
+    note: str = ""
+    unit: str = "examples"
+    mean_over_clients: bool = False
+    solved: float | None = None
+    needs_local_only: bool = False
+    counts_bits: bool = False
+    compiles_evaluation: bool = False
+
+    def with_clients(self, **fields: Any) -> "Workload":
+        """The workload with other fields of its `Clients`."""
+        return dataclasses.replace(self, clients=dataclasses.replace(self.clients, **fields))
+
+    def pooled(self) -> "Workload":
+        """The workload of central training, in which one client holds the examples of all."""
+        return self.with_clients(pooled=True)
+
+    def statistics_of(self, population: Population) -> Values:
+        """Measures on these clients what the model has taken from its data, as fields of its blueprint."""
+        return {}
+
+    def with_blueprint(self, fields: Values) -> "Workload":
+        """The workload whose model is built with other fields of its blueprint, such as those of `statistics_of`."""
+        return self
+
+    def defaults(self, declared: declare.Method) -> Values:
+        """The values that replace the defaults of `compare` for a method of this kind, such as its sampler."""
+        return {}
+
+    def by_name(self) -> Values:
+        """Its parts under the names by which functions take them."""
+        clients = self.clients
+        parts = {"model": self.model, "train": clients.train, "test": clients.test}
+        parts |= {"partition": clients.partition, "num_clients": clients.number}
+        return parts | ({"validation": clients.validation} if "validation" in self.options else {})
+
+    def head(self) -> Callable[[str], bool]:
+        """Tells whether the path of a parameter belongs to the model's head."""
+        examples = self.clients.first_examples()
+        inputs = examples["x"] if isinstance(examples, Mapping) and "x" in examples else examples
+        return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs))
+
+    def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
+        """Evaluates the model that a method's paper tests, by `values["metrics"]` and by the host's metrics."""
+        evaluation = of_metrics(algorithm, declared, values, self.clients, self.scored)
+        return with_mean_over_clients(evaluation, self.scored.metrics) if self.mean_over_clients else evaluation
+
+    def around(self, parts: Made, values: Values, order_of: Callable[[str], Callable]) -> Made:
+        """Wraps what a method runs.
+
+        Args:
+          parts: its algorithm, sampler and evaluation.
+          values: those from which they were made, with the method and its work.
+          order_of: `min` or `max` for the name of a metric.
+
+        Returns:
+          What trains on the workload's clients, and evaluates on its test examples.
+        """
+        return parts
+
+    def description(self) -> Values:
+        """What identifies its runs in their folder besides its options, as JSON."""
+        entries = {f"metric {name}": described(one.function) for name, one in self.scored.metrics.items()}
+        return entries | ({} if self.clients.gap is None else {"split": "time"})
+
+    def caption(self, facts: Facts, outline: Outline) -> Facts:
+        """Adds its facts to those of a method, and may put some of these in words of its own."""
+        plan, scored = self.blueprint, self.scored
+        definitions = [f"{name} is {one.text[:1].lower()}{one.text[1:]}" for name, one in scored.metrics.items()]
+        return facts | {
+            "data": _named(self.name, f"{outline.training_examples:,} training {self.unit}"),
+            "note": self.note,
+            "model": _named(plan.name, f"{outline.parameters:,} parameters"),
+            "clients": str(self.clients.number),
+            "partition": self._partition(),
+            "precision": "" if plan.precision == "float32" else plan.precision,
+            "remat": "rematerialised" if plan.remat else "",
+            "test": self._test(outline),
+            "definitions": " ".join(definitions),
+            "metrics": json.dumps(scored.shown) if scored.shown else "",
+        }
+
+    def tuning_text(self) -> str:
+        """Words for what hyperparameters are tuned on."""
+        share = self.clients.validation
+        if isinstance(share, float):
+            return f"validation data, {100 * share:g} % of the training examples of seed 0"
+        return "validation data, given examples"
+
+    def fields_of_cell(self) -> Values:
+        """The fields of the public `Cell` that repeat parts of its workload."""
+        return {"model": self.model, "blueprint": self.blueprint, "clients": self.clients, "scored": self.scored}
+
+    def _partition(self) -> str:
+        rule = self.clients.partition
+        if isinstance(self.clients.train, Population):
+            return "given with the data, the same for all seeds"
+        drawn = "the same for all seeds" if self.clients.have_one_partition else "drawn anew for each seed"
+        return drawn if rule is None else f"{drawn} ({_by_name.name_of(rule) if callable(rule) else rule})"
+
+    def _test(self, outline: Outline) -> str:
+        examples = self._test_examples(outline.test_examples)
+        is_by_client = self.mean_over_clients and self.clients.have_own_tests and outline.tested != "function"
+        return f"{examples}, as a mean over clients" if is_by_client else examples
+
+    def _test_examples(self, count: int) -> str:
+        clients = self.clients
+        if clients.test_shots is not None:
+            return f"up to {clients.test_shots} test examples of each of a client's own classes"
+        if isinstance(clients.test, float):
+            drawn = "the same examples for all seeds" if clients.same_test else "drawn anew for each seed"
+            return f"the {100 * clients.test:g} % of each client's {self.unit} that are held out, {drawn}"
+        if isinstance(clients.test, Population):
+            return f"each client's own test {self.unit}, {count:,} in all"
+        return f"{count:,} test {self.unit if count > 1 else self.unit.removesuffix('s')}" if count else ""
+
+
+def _named(name: str | None, text: str) -> str:
+    return f"{name}, {text}" if name else text

@@ -1,0 +1,169 @@
+"""Identifies the runs of a cell by what the user gave.
+
+    config                  the values, with a checksum of the data and the public call of each of jfed's objects
+    source, read            the user's functions and the constants that they read
+    revisions               of those functions of jfed whose results have changed
+    clients, state          checksums of the examples that a user's function makes, and of the shapes of the state
+
+Nothing in these depends on the machine, or on how jfed computes a result. The checksum of the traced program does, so
+it only counts where `traced_with` is the same, and only for code that jfed cannot describe by name.
+"""
+
+import functools
+import os
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Set
+from importlib import metadata
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from jfed import _machine, _xla_cpu
+from jfed._distributed import _processes
+from jfed._storage import _formats
+from jfed.experiment import _described, registry
+from jfed.experiment._by_name import Values
+from jfed.experiment._described import described
+from jfed.experiment._workloads.blueprints import Blueprint
+from jfed.experiment.cell import STRUCTURE, Cell
+from jfed.experiment.folder import _revisions, _user_code
+from jfed.experiment.options import names
+from jfed.models.pytorch import origin_of
+from jfed.report._folder import _plain
+
+NOT_TRACED = STRUCTURE - {"method", "model"}
+"""The values that the program of a run does not show."""
+
+CALLS_HOST = "+callback"
+"""Ends the checksum of a program that calls Python functions, whose changes it cannot show."""
+
+_OF_DATA = ("train", "test", "validation", "partition", *names("scenario"))  # whose examples have checksums
+
+
+class Fingerprint(NamedTuple):
+    """What identifies the runs of a cell besides its config."""
+
+    program: str  # "" if it is not known
+    traced_with: str  # all that `program` depends on besides the cell: versions, machine, switches for speed
+    clients: dict[str, str]  # a checksum of the examples of each seed, if a function of the user's makes them
+    read: dict[str, Any]  # as `source`, for `summarise` and callbacks, which may read what changes no result
+    state: str = ""  # a checksum of the shapes and dtypes in its checkpoints
+    source: dict[str, Any] | None = None  # as in `_user_code.Reached`; None if it is not known
+    revisions: dict[str, list[int]] = {}  # as in `_revisions.of`
+
+
+class Description(NamedTuple):
+    """What the folder of a cell says about the runs in it."""
+
+    config: dict[str, Any]
+    fingerprint: Fingerprint
+    format: int = _formats.COMPARISON  # of this description
+    begun_in: int = _formats.COMPARISON  # the format in which its runs were begun
+    same_test: bool = False  # as in `Clients`
+    blueprint: Blueprint | None = None
+    key: tuple[str, str] | None = None
+    accepted: tuple[str, ...] = ()  # changes with which the user has continued the runs
+
+
+def values_of(cell: Cell) -> Values:
+    """The values of a cell as the user would write them."""
+    return cell.first().by_name() | {"model": cell.workload.blueprint.name or cell.workload.model}
+
+
+def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
+    """The values that have an effect on the runs of a cell, as JSON."""
+    read = cell.reads - {"target", "pick", *cell.tune, *cell.grid} - (set() if cell.grid else {"grid"})
+    read |= {"target"} if cell.stop else set()
+    chosen = {name: x for name, x in values_of(cell).items() if name in cell.given or _described.is_plain(x)}
+    entries = {name: described(value) for name, value in chosen.items() if name in read}
+    if cell.following is not None:
+        entries["protocol"] = cell.following.protocol.name
+    entries |= cell.workload.description()
+    return _plain(entries | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
+
+
+def code_of(cell: Cell) -> _user_code.Reached:
+    """The code that the rounds and the evaluation of a cell reach; call it before tracing, which may run a counter."""
+    values = {name: x for name, x in values_of(cell).items() if name in cell.reads - {*_OF_DATA, "summarise", "pick"}}
+    of_host = [metric.function for metric in cell.workload.scored.metrics.values()]
+    return _user_code.reached([values, *_in_files(values), *of_host, cell.workload.model, cell.workload.loss])
+
+
+def fingerprint(
+    cell: Cell, code: _user_code.Reached, called: Set[str], program: str, state: str, seeds: Iterable[int]
+) -> Fingerprint:
+    """Collects the fingerprint of a cell.
+
+    Args:
+      cell: the cell.
+      code: its `code_of` before it was traced.
+      called: the public names of the factories that were called when it was traced.
+      program: the checksum of its program.
+      state: that of the shapes of its state.
+      seeds: those whose clients to describe.
+
+    Returns:
+      The fingerprint.
+    """
+    workload = cell.workload
+    # Tracing has run the imports inside functions, and what it has changed is a counter or a log, and no constant.
+    source = {name: x for name, x in code_of(cell).source.items() if code.source.get(name, x) == x}
+    seeds = seeds if workload.clients.are_by_function else ()
+    clients = {str(seed): _described.checksum(described(workload.clients.of_seed(seed))) for seed in seeds}
+    untraced = (
+        [x for x in values_of(cell).values() if callable(x)] if program.endswith(CALLS_HOST) else [cell.summarise]
+    )
+    read = _user_code.reached(untraced, with_lists=False).source
+    switches = [described(cell.values.get(name)) for name in names(for_speed=True)]
+    traced_with = f"{_installation()}, {_machine_and_switches()}, {switches}"
+    if converted := origin_of(workload.model):
+        read["the checksum of the initial weights"] = converted.checksum
+        traced_with += f", torch {metadata.version('torch')}"
+    return Fingerprint(
+        program=program,
+        traced_with=traced_with,
+        clients=clients,
+        read=_plain(read, "read", nonfinite=str),
+        state=state,
+        source=_plain(source, "source", nonfinite=str),
+        revisions=_revisions.of(cell, code.public | called),
+    )
+
+
+def is_all_by_name(cell: Cell) -> bool:
+    """Whether the config of a cell says all about its program: it has only numbers, words and jfed's public calls."""
+    values = values_of(cell)
+    if (
+        origin_of(cell.workload.model) is not None
+    ):  # the modules of other libraries, and their losses, have no such call
+        return False
+    return all(_described.is_by_name(values[name]) for name in (cell.given & values.keys()) - NOT_TRACED - {*_OF_DATA})
+
+
+def _in_files(value: Any) -> Iterator[Callable]:
+    """The functions that texts such as "mine.py:attack" name among some values."""
+    if isinstance(value, str):
+        yield from filter(None, map(registry.in_file, {value, *registry.parts_of(value)}))
+    elif isinstance(value, dict | list):
+        for one in value.values() if isinstance(value, dict) else value:
+            yield from _in_files(one)
+
+
+@functools.cache
+def _installation() -> str:
+    source = 0
+    for path in sorted(Path(__file__).parents[2].rglob("*.py")):
+        source = zlib.crc32(path.read_bytes(), source)
+    versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("jax", "optax", "flax"))
+    return f"jfed {source:08x}, {versions}"
+
+
+def _machine_and_switches() -> str:
+    """What decides how jfed traces a program: default client maps follow the cores and the memory of a device."""
+    devices = (
+        f"{_processes.device_count()} {jax.local_devices()[0].device_kind} of {_machine.device_memory():.3g} bytes"
+    )
+    switches = f"kernels {os.environ.get('JFED_KERNELS') != '0'}, workarounds {_xla_cpu.APPLIED}"
+    precision = f"precision {jax.config.jax_default_matmul_precision}"
+    return f"{devices}, {_machine.usable_cores()} cores, {switches}, {precision}"

@@ -1,0 +1,91 @@
+"""The revision of each public function of jfed whose results have changed since a release stored runs of it.
+
+Add a row with the function's next number only if the same call now gives other numbers than by rounding. A faster way
+to the same result needs none. A folder whose runs lack a revision that applies to them resumes with a warning.
+"""
+
+from collections.abc import Callable, Set
+from typing import NamedTuple
+
+import jax
+
+from jfed.experiment.cell import Cell, traffic_of_test
+
+
+class Revision(NamedTuple):
+    """A change of results. All functions begin with the number 1."""
+
+    functions: str  # their public names
+    number: int
+    change: str  # follows the name of a function in a sentence
+    applies: Callable[[Cell, Set[str]], bool] = lambda cell, used: True  # False for runs whose results are the same
+
+
+def _in_float64(cell: Cell, used: Set[str]) -> bool:
+    return bool(jax.config.read("jax_enable_x64"))
+
+
+def _forgets_with_moments(cell: Cell, used: Set[str]) -> bool:
+    clients, blueprint = cell.workload.clients, cell.workload.blueprint
+    return bool(clients.leaving) and bool(blueprint.inputs or blueprint.targets)
+
+
+def _sends_after_training(cell: Cell, used: Set[str]) -> bool:
+    first = cell.first()
+    traffic = traffic_of_test(first, first.made(), cell.workload.clients.of_seed(0)[0])
+    return traffic is not None and bool(traffic.up.any())
+
+
+def _has_downlink(cell: Cell, used: Set[str]) -> bool:
+    return "algorithms.compressed_downlink" in used or str(cell.values.get("downlink")).lower() != "none"
+
+
+def _counts_work(cell: Cell, used: Set[str]) -> bool:
+    has_clock = cell.clock is not None or "duration" in cell.reads or "systems.clocked" in used
+    return has_clock or cell.workload.counts_bits
+
+
+def _of_algorithms(names: str) -> str:
+    return " ".join(f"algorithms.{name}" for name in names.split())
+
+
+_RANKING = "compress.top_k compress.threshold compress.ternary compress.nonzeros compress.prune compress.fetch_sgd"
+_SEVERAL_GRADIENTS = (
+    "ditto apfl fedmatch perfedavg perfedavg_fo perfedavg_hf mime mimelite pfedme fedewc fedpac fedala fedmd"
+)
+
+REVISIONS = (
+    Revision(f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin", 2, "ranks float64 in float64", _in_float64),
+    Revision(
+        _of_algorithms("retrain centralised"),
+        2,
+        "begins its runs with a model that is standardised without the clients to forget",
+        _forgets_with_moments,
+    ),
+    Revision(_of_algorithms("ccvr heterofl fedrolex"), 2, "counts the bytes of its statistics", _sends_after_training),
+    Revision(_of_algorithms("local_only centralised"), 3, "trains without a downlink", _has_downlink),
+    Revision(f"{_of_algorithms(_SEVERAL_GRADIENTS)} local.sam", 2, "counts all its gradients", _counts_work),
+    Revision(
+        _of_algorithms("adiana scaffnew"), 2, "counts all its gradients", lambda _, used: "systems.clocked" in used
+    ),
+)
+
+
+def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
+    """For the functions that a cell uses, by their public names, the revisions that have changed its results."""
+    numbers: dict[str, list[int]] = {}
+    for row in REVISIONS:
+        names = sorted(used & {*row.functions.split()})
+        for name in names if names and row.applies(cell, used) else ():
+            numbers.setdefault(name, []).append(row.number)
+    return numbers
+
+
+def since(stored: dict[str, list[int]], current: dict[str, list[int]]) -> list[str]:
+    """Says what has changed between two results of `of`."""
+    return [
+        f"{name} now {row.change}"
+        for row in REVISIONS
+        for name in row.functions.split()
+        if row.number in current.get(name, ()) and row.number not in stored.get(name, ())
+    ]

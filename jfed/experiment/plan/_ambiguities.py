@@ -1,0 +1,46 @@
+"""Warns of values in a comparison that may mean something else to the user than to `compare`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from jfed import _marks, messages
+from jfed.experiment import _by_name, _dp_fedavg
+from jfed.experiment.cell import Cell
+
+
+def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
+    """Checks the values of a cell; `shared` are those that are given to all methods."""
+    _check_server(cell)
+    _check_epsilon(cell, shared)
+    if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
+        messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
+    if callable(cell.values["learning_rate"]) and "learning_rate" in _by_name.takes(cell.work):
+        messages.warn(
+            messages.DoubtfulComparison,
+            "compare(learning_rate): the schedule counts a client's local steps, and starts anew in every round",
+            "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
+        )
+
+
+def _check_server(cell: Cell) -> None:
+    """Without a declaration such an argument is the server's, and with one that is silent it is the clients'."""
+    if cell.declared.states_server:
+        return
+    for name in _by_name.undeclared(cell.method).at_server:
+        if name in _by_name.takes(cell.method) and name in {**cell.values, **cell.tune, **cell.grid}:
+            messages.warn(
+                messages.DoubtfulComparison,
+                f"compare: {cell.label} gets the clients' {name} in place of its own default",
+                f"In declare.method, give at_server=({name!r},) if it is the server's, or at_server=() if it is not",
+            )
+
+
+def _check_epsilon(cell: Cell, shared: Mapping[str, Any]) -> None:
+    """Finds a shared `epsilon` that a method of jfed takes with another meaning."""
+    takes_it = shared.get("epsilon") is not None and "epsilon" in _by_name.named(cell.method)
+    if takes_it and _by_name.is_of_jfed(cell.method) and cell.method is not _dp_fedavg.dp_fedavg:
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            f"compare(epsilon={shared['epsilon']}): {cell.label} has an epsilon of its own, which gives no privacy",
+            f"Give it to one method, as in {cell.method.__name__}:epsilon=0.001 or dp_fedavg:epsilon=8",
+        )

@@ -1,0 +1,221 @@
+"""Decides for each value of a cell whether it is an option of `compare`, or an argument of one of its functions.
+
+Most options are both: a method with an argument `rounds` gets that option. But `compare` has gained options whose names
+programs already used for arguments of their own. So the options in `options.YIELDING` leave their value to a function
+that has an argument of that name. If such a value is shared, these programs meant it for that function alone, and it is
+withheld from the other cells; since that may be a mistake, it puts the comparison in doubt.
+
+No other module looks at the signatures of a neighbouring cell.
+"""
+
+import functools
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from jfed import _validate, declare, messages
+from jfed.experiment import _by_name, registry
+from jfed.experiment._by_name import Values
+from jfed.experiment.cell import FUNCTIONS, NOT_PASSED, Cell
+from jfed.experiment.options import OPTIONS, YIELDING, names
+from jfed.experiment.plan._design import Design, merged_lists
+
+_LISTS = names("cell", kind="list")
+_CHANGE_NO_RESULT = (*names(saved=False), "keep_models", "data_name")
+
+
+class Routed(NamedTuple):
+    """The values of one method in one setting."""
+
+    values: Values  # all that the user has given to it; functions take them by name
+    arguments: frozenset[str]  # the names of options that are only arguments of its functions here
+    withheld: frozenset[str]  # those of shared values that are arguments of another cell's functions
+
+    def is_option(self, name: str) -> bool:
+        """Whether the value of this name, or its list to try, has the meaning that the table of options gives it."""
+        return name not in self.arguments and name not in self.withheld
+
+
+def routed(design: Design, shared: Values, label: str, setting: str) -> Routed | None:
+    """Collects the values of a cell; a later level counts: shared, of the setting, of the method, of both.
+
+    Args:
+      design: of the comparison.
+      shared: its shared values, with the data read.
+      label: of the method.
+      setting: its label.
+
+    Returns:
+      The values; None if the method is left out of this setting.
+    """
+    own_levels = design.levels_of(label, setting)
+    if own_levels is None:
+        return None
+    levels = shared, design.settings[setting], *own_levels
+    values = {name: x for level in levels for name, x in level.items()} | merged_lists(*levels)
+    own = own_levels[0] | own_levels[1]
+    arguments = _arguments([values])
+    if "problem" in own:
+        if any(options.get("problem") is not None for options in shared_options(design).values()):
+            raise ValueError(f"compare({label}): all methods share a problem. Give several problems as settings.")
+        arguments |= {"problem"}
+    withheld = _arguments_in(design, setting) & _set_in(levels[:2]) - _set_in(own_levels) - arguments
+    return Routed(_with_own_arguments(values, own), frozenset(arguments), frozenset(withheld))
+
+
+def shared_options(design: Design) -> dict[str, Values]:
+    """The options that all methods have, for each setting."""
+
+    def options_in(setting: str) -> Values:
+        arguments = _arguments_in(design, setting)
+        return {name: x for name, x in (design.shared | design.settings[setting]).items() if name not in arguments}
+
+    return {setting: options_in(setting) for setting in design.settings}
+
+
+def with_dp_fedavg(design: Design) -> Design:
+    """Adds DP-FedAvg for an `epsilon` that no function takes."""
+    has_epsilon = any(level.get("epsilon") is not None for level in (design.shared, *design.settings.values()))
+    if not has_epsilon or any("epsilon" in _by_name.taken_by(level) for level in design.levels):
+        return design
+    label, values = registry.method("dp_fedavg")
+    return design.with_method(label, values, label)
+
+
+def with_call_options(design: Design, options: Values, of_reader: Sequence[str]) -> tuple[Design, Values]:
+    """Parts the options of the whole call from the values of its cells.
+
+    Args:
+      design: its shared values still have the options of the reader.
+      options: the arguments of `compare` that a function may have too.
+      of_reader: the names that the reader of the data takes.
+
+    Returns:
+      The design, whose shared values have those options that are a function's arguments; and the other options.
+    """
+    options, arguments = {name: x for name, x in options.items() if x is not None}, _arguments(design.levels)
+    of_call = options | {name: x for name, x in design.shared.items() if name in of_reader}
+    of_call = {name: x for name, x in of_call.items() if name not in arguments}
+    if "layout" in of_reader and type(design.shared.get("validation")) in (str, _by_name.Word):  # a part of a folder
+        of_call["validation"] = design.shared["validation"]
+    shared = {name: x for name, x in (design.shared | options).items() if name not in of_call}
+    return design._replace(shared=shared), of_call
+
+
+def report_collisions(design: Design, cells: Sequence[Cell], of_reader: Sequence[str]) -> None:
+    """Warns of each shared value that is a function's argument, and that other cells would take for an option.
+
+    Args:
+      design: of the comparison.
+      cells: all of it.
+      of_reader: the names that the reader of the data takes.
+    """
+    takers: dict[str, dict[str, None]] = {}
+    losers: dict[str, dict[str, None]] = {}
+    for cell in cells:
+        routes = routed(design, design.shared, cell.label, cell.setting)
+        assert routes is not None
+        for name in routes.arguments & _set_in([design.shared, design.settings[cell.setting]]):
+            takers.setdefault(name, {})[cell.label] = None
+        for name in routes.withheld - cell.reads:
+            if name not in routes.values or _could_be_option(name, routes.values[name]):
+                losers.setdefault(name, {})[cell.label] = None
+        _check_every(cell, design.settings[cell.setting])
+        _note_own_values(cell, design.methods[cell.label])
+    for name in sorted({*takers, *losers}):
+        if OPTIONS[name].owner == "reader" and name not in of_reader:
+            continue
+        whose = ", ".join(takers.get(name, ["another function"]))
+        what = f"compare({name}=...): it goes to the argument of that name of {whose}"
+        if name not in losers or name in _CHANGE_NO_RESULT:
+            messages.note(f"{what}, and is not the option of compare.")
+            continue
+        is_by_method = OPTIONS[name].owner not in ("call", "reader") and name != "problem"
+        fix = f"give it to each method that needs it, as in METHOD:{name}=VALUE"
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"{what}, so {', '.join(losers[name])} will run without this option",
+            fix if is_by_method else f"{fix}, or rename the argument if you mean the option",
+        )
+
+
+def _arguments(levels: Iterable[Values]) -> set[str]:
+    """The yielding options that the functions among some values have as arguments with a meaning of their own."""
+    arguments: set[str] = set()
+    for function in (level[name] for level in levels for name in FUNCTIONS if name in level):
+        own = _by_name.takes(function) & YIELDING
+        if _by_name.is_of_jfed(function):
+            own -= {"downlink"}
+        if _by_name.declaration(function).gradients:
+            own -= {"problem"}
+        arguments |= own
+    return arguments
+
+
+def _arguments_in(design: Design, setting: str) -> set[str]:
+    """The names whose values in a setting reach an argument: a shared one in any cell, and the setting's in its own."""
+    of_methods = [level for label in design.methods for level in design.levels_of(label, setting) or ()]
+    in_setting = _arguments([design.shared, design.settings[setting], *of_methods])
+    return in_setting | (_arguments(design.levels) & _set_in([design.shared]) - design.settings[setting].keys())
+
+
+def _set_in(levels: Iterable[Values]) -> set[str]:
+    """The names that have a value other than None, or a list to try."""
+    named: set[str] = set()
+    for level in levels:
+        named |= {name for name, x in level.items() if x is not None}
+        named |= {name for kind in _LISTS for name in level.get(kind, {})}
+    return named
+
+
+def _with_own_arguments(values: Values, own: Values) -> Values:
+    """Binds the values that a method has been given for arguments to which `compare` passes no shared value."""
+    method = values["method"]
+    parameters = _by_name.named(method)
+    bound = {
+        name: _by_name.meant(name, own[name], _by_name.default_of(parameters[name]))
+        for name in sorted({*NOT_PASSED} - {"work"})
+        if name in own and name in parameters
+    }
+    if not bound:
+        return values
+    no_options = {name for name, x in bound.items() if x is None or not _could_be_option(name, x)}
+    return {n: x for n, x in values.items() if n not in no_options} | {"method": functools.partial(method, **bound)}
+
+
+def _check_every(cell: Cell, of_setting: Mapping[str, Any]) -> None:
+    if "every" in of_setting and "every" in _by_name.named(cell.method):
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"compare(settings): `every` sets the rounds between evaluations, and not the argument of {cell.label}",
+            "To vary the argument, name the method once for each value, as in METHOD:every=2",
+        )
+
+
+def _note_own_values(cell: Cell, own: Values) -> None:
+    """Says who gets those values of a method that have two meanings."""
+    for name in own.keys() & {*NOT_PASSED} & cell.given & getattr(cell.method, "keywords", {}).keys():
+        messages.note(f"The {name} of {cell.label} goes to its argument, and is also the option of compare.")
+    for name in own.keys() & {*cell.declared.at_server} if declare.of(cell.method) is None else ():
+        of_server = _by_name.spelled(cell.method, name)
+        messages.note(f"The {name} of {cell.label} goes to its clients. For its own argument, give {of_server}.")
+
+
+def _could_be_option(name: str, value: Any) -> bool:
+    """False if the option of this name would refuse a value of this type, which is then meant for an argument."""
+    option = OPTIONS[name]
+    if option.kind in ("function", "object"):
+        return not isinstance(value, str | int | float)
+    if isinstance(value, bool):
+        return option.kind == "flag" or name in ("labels", "masks")
+    if isinstance(value, int | float):
+        is_share = name in ("test", "hold_out") and 0 < value < 1
+        is_whole = _validate.is_whole(value, 1 if name == "every" else 0)
+        return (
+            is_share
+            or option.kind in ("number", "list")
+            or (is_whole and (option.kind == "whole" or name == "hold_out"))
+        )
+    if isinstance(value, _by_name.Word) and option.kind == "flag":
+        return True
+    return option.kind in ("text", "list", "any") or not isinstance(value, str | os.PathLike)

@@ -1,5 +1,0 @@
-"""What happens to the clients of a comparison beyond their partition, and on what they are tested.
-
-`reading` makes a `Scenario` of the options, `drawing` applies it to the clients of a seed, `testing` evaluates its test
-sets, and `staging` carries a method through its stages.
-"""
