@@ -32,11 +32,21 @@ ELEMENTWISE = frozenset(
 )
 """Primitives that compute each number of their result from the numbers at its place."""
 
+INLINE: Any = getattr(getattr(jax, "Inline", None), "JAX_EARLY", True)
+"""For `jax.jit`: a caller's trace takes a copy of the operations, and the constants become its own."""
+
 _PIECE = 2**22  # numbers of an array that a checksum holds on the host at once
+_failures: list[type] = []
+
+
+def failures() -> int:
+    """How often this process has failed to read or rewrite a program."""
+    return len(_failures)
 
 
 def warn_unread(error: Exception, consequence: str) -> None:
     """The rule for a program that jfed cannot read or rewrite: it runs as it is, and a warning says what is lost."""
+    _failures.append(type(error))
     cause = str(error).partition("\n")[0][:120]
     what = f"jfed cannot examine this program with JAX {jax.__version__} ({type(error).__name__}: {cause})"
     messages.warn(messages.ProgramNotRead, what, consequence)
@@ -251,6 +261,8 @@ def digest(closed: ClosedJaxpr, *, up_to_rounding: bool = False) -> str:
     def hashed(*parts: Any) -> str:
         return hashlib.blake2b(repr(parts).encode(), digest_size=8).hexdigest()
 
+    of_texts = functools.cache(hashed)  # shapes and axes repeat
+
     def of_results(body: ClosedJaxpr | Jaxpr, operands: Sequence[str]) -> list[str]:
         key = id(body), *operands
         if key not in known:
@@ -275,7 +287,7 @@ def digest(closed: ClosedJaxpr, *, up_to_rounding: bool = False) -> str:
             inputs = [*jaxpr.constvars[len(getattr(value, "consts", ())) :], *jaxpr.invars]
             return hashed(of_results(value, [hashed(i, _kind(v.aval)) for i, v in enumerate(inputs)]))
         if isinstance(value, tuple | list):
-            return hashed(*map(described, value))
+            return of_texts(*map(described, value))
         if value is None or isinstance(value, bool | int | float | complex | str | enum.Enum | np.dtype):
             return str(value)
         if is_array(value):

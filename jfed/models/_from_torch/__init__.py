@@ -2,7 +2,8 @@
 
 initial     where the weights of each seed come from
 probe       runs the module in PyTorch, and refuses what a graph would lose
-exporting   makes a graph without mutation by `torch.export`
+recording   makes a graph without mutation in one pass
+exporting   makes it by `torch.export` where that pass declines
 graph       computes a graph by the table in `operations`
 converted   the `Model`: parameters, inputs, outputs, and a graph for each mode and shape
 criteria    losses

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _cpu, _marks, _torch, _validate, messages, tree
+from jfed import _cpu, _marks, _stopwatch, _torch, _validate, messages, tree
+from jfed._programs import _jaxpr
 from jfed.core import Tree
 from jfed.models._from_torch import calling, exporting, graph, initial, lines, probe
 from jfed.models._from_torch.operations import TABLE, Operation
@@ -41,6 +42,8 @@ class Options:
 class _Exported(NamedTuple):
     graph: graph.Graph
     structure: Any  # of its outputs, (features, predictions)
+    compute: Callable  # the graph with the frozen tensors
+    traced: Callable  # the same, which JAX traces and differentiates once
 
 
 class Converted:
@@ -66,7 +69,7 @@ class Converted:
         self._head = self._last_dense_layer() if options.head is None else self._named(options.head)
         self._training = self._exported(True, tuple(tuple(x.shape) for x in self._example)).graph
         self._first_names = graph.first_names(self.module)
-        tensors = {name: x for name, x in graph.tensors_of(self.module).items() if self._first_names[name] == name}
+        tensors = {name: x for name, x in exporting.tensors_of(self.module).items() if self._first_names[name] == name}
         trained = {name for name, x in self.module.named_parameters() if x.requires_grad}
         if changed := trained & self._training.updates.keys():
             what = f"the module changes its parameter {min(changed)} in place. Compute the new value without storing it"
@@ -118,7 +121,7 @@ class Converted:
             module.load_state_dict(state)
         except RuntimeError as error:
             raise ValueError(f"from_state_dict: {' '.join(str(error).split()):.400}") from None
-        arrays = {name: _torch.array(x) for name, x in graph.tensors_of(module).items()}
+        arrays = {name: _torch.array(x) for name, x in exporting.tensors_of(module).items()}
         for name, x in self._fixed.items():
             if name not in self._training.counters and x.tobytes() != arrays[name].tobytes():
                 raise ValueError(
@@ -130,7 +133,7 @@ class Converted:
     def state_dict(self, params: Tree) -> dict[str, Any]:
         """That of a copy of the module with these parameters."""
         module = initial.copied(self.module)
-        tensors = graph.tensors_of(module)
+        tensors = exporting.tensors_of(module)
         for name, x in self._arrays(params).items():
             tensors[name].data.copy_(_torch.tensor(x))
         return module.state_dict()
@@ -165,7 +168,7 @@ class Converted:
 
     def _drawn(self, seed: Any) -> dict[str, np.ndarray]:
         with _torch.seeded(int(seed)):
-            tensors = graph.tensors_of(self._materialised(self._make()))
+            tensors = exporting.tensors_of(self._materialised(self._make()))
         return {name: _torch.array(tensors[name]) for name in self._own}
 
     def _check_frozen_copies(self) -> None:
@@ -183,7 +186,7 @@ class Converted:
 
     def _materialised(self, module: torch.nn.Module) -> torch.nn.Module:
         """Lets lazy layers find their shapes."""
-        if any(map(torch.nn.parameter.is_lazy, graph.tensors_of(module).values())):
+        if any(map(torch.nn.parameter.is_lazy, exporting.tensors_of(module).values())):
             module.eval()
             with torch.no_grad(), exporting.OnTheCpu():
                 self._predictions(module, *self._example)
@@ -236,14 +239,19 @@ class Converted:
             return leaves
 
         tensors = [torch.empty(shape, dtype=x.dtype) for shape, x in zip(shapes, self._example, strict=True)]
-        with _torch.seeded(0):  # it also keeps other threads from changing the mode
+        with _stopwatch.doing("converting"), _torch.seeded(0):  # it also keeps other threads from changing the mode
             self.module.train(training)
             found = graph.Graph(exporting.Caller(self.module, call), tensors, self._table)
         if not training and found.reading_rows:
             name = found.reading_rows[0]
             what = f"the buffer {name} keeps inputs in eval() mode, and evaluation has no state. Make it an input"
             raise lines.refusal(what, lines.of_node(found.updates[name]))
-        return self._graphs.setdefault((training, shapes), _Exported(found, structures[-1]))
+
+        def compute(arrays: dict[str, Any], *others: Any) -> tuple[list[jax.Array], dict[str, jax.Array]]:
+            return found(self._fixed | arrays, *others)
+
+        exported = _Exported(found, structures[-1], compute, jax.jit(compute, inline=_jaxpr.INLINE))
+        return self._graphs.setdefault((training, shapes), exported)
 
     def _takes_one_row(self, training: bool, shapes: Shapes) -> bool:
         """False if BatchNorm refuses a single row, or `squeeze` removes its axis."""
@@ -260,7 +268,7 @@ class Converted:
         if is_doubled:
             inputs, real = [jnp.concatenate([x, x]) for x in inputs], jnp.array([True, False])
         exported = self._exported(training, _shapes(inputs))
-        outputs, new = exported.graph(self._fixed | arrays, inputs, key, real)
+        outputs, new = (exported.traced if _jaxpr.is_compiling() else exported.compute)(arrays, inputs, key, real)
         if is_doubled:
             outputs = [y[:1] if y.shape[:1] == (2,) else y for y in outputs]
         outputs = [jnp.moveaxis(y, 1, -1) if self.has_channels_last(y) else y for y in outputs]

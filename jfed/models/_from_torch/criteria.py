@@ -122,7 +122,7 @@ class _Criterion:
                 "torch_loss: the loss of a batch is not the mean of the losses of its examples, which jfed minimises",
                 "Use reduction='mean', or nn.CrossEntropyLoss for class weights and ignored labels, or write it in JAX",
             )
-        return _Exported(exported, {name: _torch.array(x) for name, x in graph.tensors_of(module).items()}, copies)
+        return _Exported(exported, {name: _torch.array(x) for name, x in exporting.tensors_of(module).items()}, copies)
 
 
 def _trials(predictions: jax.Array, y: jax.Array) -> Iterator[list[torch.Tensor]]:

@@ -1,13 +1,16 @@
 """Exports a function of a module to a graph that has no mutation, and only operations of a table."""
 
 import contextlib
+import functools
 import io
 import logging
 import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from torch.export.graph_signature import InputKind, OutputKind
+from torch.fx import Node
 from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 from torch.nn import functional
 from torch.utils._pytree import tree_map, tree_map_only
@@ -19,6 +22,29 @@ DEPENDS_ON_DATA = (
     "a branch, a number or a shape depends on the values of a tensor, which a compiled round cannot follow. Use "
     "torch.where, or padding with a mask"
 )
+_MUTATIONS = (OutputKind.BUFFER_MUTATION, OutputKind.PARAMETER_MUTATION)
+
+
+class Program(NamedTuple):
+    """The operations of a call, without mutation. Names are those of the caller's parameters and buffers."""
+
+    nodes: list[Node]  # in their order; each has an example of its result under `meta["val"]`
+    inputs: list[Node]
+    outputs: list[Node]
+    names: dict[Node, str]
+    constants: dict[Node, torch.Tensor]  # the other tensors that it reads
+    changed: dict[str, Node]  # the new values of parameters and buffers
+
+
+def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Parameters and buffers under each of their names."""
+    return dict(module.named_parameters(remove_duplicate=False)) | dict(module.named_buffers(remove_duplicate=False))
+
+
+def held_by(module: torch.nn.Module) -> list[torch.Tensor]:
+    """The tensors in any attributes of a module's layers, also in lists and dicts."""
+    attributes = torch.utils._pytree.tree_leaves([vars(layer) for layer in module.modules()])
+    return list(filter(torch.is_tensor, attributes))
 
 
 class Caller(torch.nn.Module):
@@ -82,12 +108,13 @@ class _Explicit(OnTheCpu):
         return result if is_in_place else tree_map_only(torch.Tensor, torch.Tensor.detach, result)
 
 
+@functools.cache
 def name_of(target: Any) -> str:
     """The name of an operation in a table, such as "add.Tensor", "relu" or "torchvision.roi_align"."""
     return str(target).removeprefix("aten.").removesuffix(".default")
 
 
-def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[str]) -> torch.export.ExportedProgram:
+def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[str]) -> Program:
     """Exports a call.
 
     Args:
@@ -102,8 +129,8 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
     for target in [target for target in decompositions if name_of(target) in known]:
         del decompositions[target]
     try:
-        with _quietly(), _machine.garbage_kept(), _torch.seeded(0):
-            return torch.export.export(caller, tuple(tensors), strict=False).run_decompositions(decompositions)
+        with quietly(), _machine.garbage_kept(), _torch.seeded(0):
+            program = torch.export.export(caller, tuple(tensors), strict=False).run_decompositions(decompositions)
     except lines.NotConverted:
         raise
     except GuardOnDataDependentSymNode as error:
@@ -112,10 +139,21 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
         shapes = " and ".join(str(list(x.shape)) for x in tensors)
         what = f"torch.export cannot trace the module for inputs {shapes} ({lines.first_line(error)})"
         raise lines.refusal(what, lines.of_error(error)) from error
+    signature, nodes = program.graph_signature, {node.name: node for node in program.graph.nodes}
+    held = {nodes[spec.arg.name]: spec.target for spec in signature.input_specs if spec.kind != InputKind.USER_INPUT}
+    names = tensors_of(caller).keys()
+    return Program(
+        nodes=list(nodes.values()),
+        inputs=[nodes[name] for name in signature.user_inputs],
+        outputs=[nodes[name] for name in signature.user_outputs],
+        names={node: target for node, target in held.items() if target in names},
+        constants={node: program.constants[target] for node, target in held.items() if target not in names},
+        changed={spec.target: nodes[spec.arg.name] for spec in signature.output_specs if spec.kind in _MUTATIONS},
+    )
 
 
 @contextlib.contextmanager
-def _quietly() -> Iterator[None]:
+def quietly() -> Iterator[None]:
     """The exporter warns about PyTorch's own layers, and prints pages of a graph before it raises."""
     before = logging.root.manager.disable
     logging.disable(logging.ERROR)

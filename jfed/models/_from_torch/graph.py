@@ -7,27 +7,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import torch
-from torch.export.graph_signature import InputKind, OutputKind
 from torch.fx import Node
 
 from jfed import _torch
 from jfed.models import layers
-from jfed.models._from_torch import exporting, lines
+from jfed.models._from_torch import exporting, lines, recording
+from jfed.models._from_torch.exporting import held_by, tensors_of
 from jfed.models._from_torch.operations import Call, Operation, Unsupported
 
 _OF_THE_RESULT = {"dtype", "layout", "device", "pin_memory", "memory_format", "non_blocking", "generator"}
-_MUTATIONS = (OutputKind.BUFFER_MUTATION, OutputKind.PARAMETER_MUTATION)
-
-
-def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Parameters and buffers under each of their names."""
-    return dict(module.named_parameters(remove_duplicate=False)) | dict(module.named_buffers(remove_duplicate=False))
-
-
-def held_by(module: torch.nn.Module) -> list[torch.Tensor]:
-    """The tensors in any attributes of a module's layers, also in lists and dicts."""
-    attributes = torch.utils._pytree.tree_leaves([vars(layer) for layer in module.modules()])
-    return list(filter(torch.is_tensor, attributes))
 
 
 def first_names(module: torch.nn.Module) -> dict[str, str]:
@@ -52,28 +40,21 @@ class Graph:
     """
 
     def __init__(self, caller: exporting.Caller, tensors: Sequence[torch.Tensor], table: Mapping[str, Operation]):
-        program = exporting.exported(caller, tensors, table)
-        signature, nodes = program.graph_signature, {node.name: node for node in program.graph.nodes}
+        program = recording.recorded(caller, tensors, table) or exporting.exported(caller, tensors, table)
         names = {name: first.removeprefix("module.") for name, first in first_names(caller).items()}
         self._table = table
-        self._inputs = [nodes[name] for name in signature.user_inputs]
-        self._outputs = [nodes[name] for name in signature.user_outputs]
-        changed = {names[s.target]: nodes[s.arg.name] for s in signature.output_specs if s.kind in _MUTATIONS}
+        self._inputs, self._outputs = program.inputs, program.outputs
+        changed = {names[name]: node for name, node in program.changed.items()}
         self.updates = {name: node for name, node in changed.items() if node.meta["val"].is_floating_point()}
         needed = _ancestors([*self._outputs, *self.updates.values()])  # without assertions and counts of batches
-        self._nodes = [node for node in nodes.values() if node in needed and node.op != "get_attr"]
-        self._names: dict[Node, str] = {}
+        self._nodes = [node for node in program.nodes if node in needed and node.op != "get_attr"]
+        self._names = {node: names[name] for node, name in program.names.items()}
         self._constants: dict[Node, Any] = {}
-        for spec in signature.input_specs:
-            node = nodes[spec.arg.name]
-            if spec.target in names:
-                self._names[node] = names[spec.target]
-            elif spec.kind != InputKind.USER_INPUT and node in needed:
-                constant = program.constants[spec.target]
-                if name := _registered_as(constant, caller, node):
-                    self._names[node] = names[name]
-                else:
-                    self._constants[node] = _torch.array(constant)
+        for node in filter(needed.__contains__, program.constants):
+            if name := _registered_as(program.constants[node], caller, node):
+                self._names[node] = names[name]
+            else:
+                self._constants[node] = _torch.array(program.constants[node])
         self.counters = changed.keys() - self.updates.keys()
         self._channels_last: set[Node] = set()
         for node in self._nodes:

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from jfed import _torch, messages
-from jfed.models._from_torch import exporting, graph
+from jfed.models._from_torch import exporting
 
 _SAMPLE = 2**16  # entries of a tensor that are compared with a new draw
 # Two samples of one distribution exceed each of these bounds with a probability of about 1e-12.
@@ -19,7 +19,7 @@ _BEYOND_ALL = 40
 
 def copied(module: torch.nn.Module) -> torch.nn.Module:
     """A copy on the CPU, also if attributes hold results of a pass, as with `weight_norm`."""
-    computed = {id(x): x.detach().cpu().clone().requires_grad_() for x in graph.held_by(module) if not x.is_leaf}
+    computed = {id(x): x.detach().cpu().clone().requires_grad_() for x in exporting.held_by(module) if not x.is_leaf}
     with torch.inference_mode(False):
         return copy.deepcopy(module, computed).cpu()
 
@@ -74,8 +74,8 @@ def _inner_first(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 def _set_otherwise(module: torch.nn.Module) -> str | None:
     """The name of a tensor that was trained, loaded or initialised in another way than by `reset_parameters`."""
     with _torch.seeded(0):
-        drawn, again = (graph.tensors_of(_redrawn(module)) for _ in range(2))
-    for name, x in graph.tensors_of(module).items():
+        drawn, again = (exporting.tensors_of(_redrawn(module)) for _ in range(2))
+    for name, x in exporting.tensors_of(module).items():
         if torch.nn.parameter.is_lazy(x) or not x.numel():
             continue
         own, new, other = (_sample(one) for one in (x, drawn[name], again[name]))

@@ -34,7 +34,8 @@ def refusal(what: str, frames: Iterable[traceback.FrameSummary] = ()) -> NotConv
 
 def of_node(node: torch.fx.Node) -> list[traceback.FrameSummary]:
     """The calls in which an operation of a graph was recorded."""
-    calls = re.findall(r'File "(.+)", line (\d+), in (\S+)', node.meta.get("stack_trace") or "")
+    exported = node.meta.get("stack_trace") or ""
+    calls = node.meta.get("frames") or re.findall(r'File "(.+)", line (\d+), in (\S+)', exported)
     return [traceback.FrameSummary(file, int(line), name) for file, line, name in calls]
 
 

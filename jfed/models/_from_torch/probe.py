@@ -10,7 +10,7 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from jfed import _torch, messages
-from jfed.models._from_torch import exporting, graph, initial, lines
+from jfed.models._from_torch import exporting, initial, lines
 
 _BY_DETACH = (
     "Write it with detach: x + (f(x) - x).detach() passes the gradient through f, and 2 * x.detach() - x reverses it"
@@ -45,8 +45,8 @@ def check_training(module: torch.nn.Module, call: Callable, tensors: Sequence[to
     trained.train()
     first = forward(trained, call, tensors)
     _check_gradients(first)
-    numbers, now = _numbers(trained), graph.tensors_of(trained)
-    for name, x in graph.tensors_of(module).items():
+    numbers, now = _numbers(trained), exporting.tensors_of(trained)
+    for name, x in exporting.tensors_of(module).items():
         now[name].data = x.detach().clone()
     for a, b in zip(first, forward(trained, call, tensors), strict=True):
         if not torch.allclose(a, b, rtol=1e-3, atol=1e-5, equal_nan=True):

@@ -82,10 +82,26 @@ def _batch_norm(
 ) -> tuple[Array | None, ...]:
     if not training:
         return *_fixed_norm(x, weight, bias, old_mean, old_variance, momentum, eps), None, None, old_mean, old_variance
-    mean, variance, count = _batch_moments(x, call.real)
+    y, *running = _by_the_batch(x, weight, bias, old_mean, old_variance, call.real, momentum, eps)
+    return y, None, None, *running
+
+
+@functools.partial(jax.jit, static_argnums=(6, 7))  # so that the layers of one shape are differentiated once
+def _by_the_batch(
+    x: Array,
+    weight: Array | None,
+    bias: Array | None,
+    old_mean: Array,
+    old_variance: Array,
+    real: Array | None,
+    momentum: float,
+    eps: float,
+) -> tuple[Array, ...]:
+    """The normalised input, and the new running mean and variance."""
+    mean, variance, count = _batch_moments(x, real)
     unbiased = jnp.where(count > 1, variance * count / jnp.maximum(count - 1, 1), old_variance)
     running = [old + momentum * (new - old) for old, new in ((old_mean, mean), (old_variance, unbiased))]
-    return *_fixed_norm(x, weight, bias, mean, variance, momentum, eps), None, None, *lax.stop_gradient(running)
+    return *_fixed_norm(x, weight, bias, mean, variance, momentum, eps), *lax.stop_gradient(running)
 
 
 @operation("native_layer_norm")

@@ -16,6 +16,8 @@ from jax import Array, lax
 from jfed.models import layers
 from jfed.models._from_torch.operations.table import Call, operation, operations
 
+_FEW_ROWS = 16  # of a batch
+
 
 def _lstm(of_input: Array, of_state: Array, h: Array, c: Array) -> tuple[Array, ...]:
     i, f, g, o = jnp.split(of_input + of_state, 4, -1)
@@ -37,14 +39,18 @@ def _direction(
     input_bias, state_bias = (rest[0], rest[1]) if has_biases else (0, 0)
     projection = rest[2:] if has_biases else rest
 
+    is_ahead = x.shape[1] < _FEW_ROWS  # one product for all steps then saves more than its result costs
+
     def step(state: tuple, x_t: Array) -> tuple[tuple, Array]:
-        h, *memory = cell(jnp.inner(x_t, of_input) + input_bias, jnp.inner(state[0], of_state) + state_bias, *state)
+        x_t = x_t if is_ahead else jnp.inner(x_t, of_input)
+        h, *memory = cell(x_t + input_bias, jnp.inner(state[0], of_state) + state_bias, *state)
         h = jnp.inner(h, projection[0]) if projection else h
         return (h, *memory), h
 
     # Inside `shard_map` a carry must vary over devices from the start, as the input and the weights do.
     zero = jnp.zeros_like(x.ravel()[0] + of_state[0, 0])
-    return lax.scan(step, tuple(part + zero for part in state), x, reverse=reverse)
+    inputs = jnp.inner(x, of_input) if is_ahead else x
+    return lax.scan(step, tuple(part + zero for part in state), inputs, reverse=reverse)
 
 
 def _recurrent(

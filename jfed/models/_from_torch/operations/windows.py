@@ -15,9 +15,15 @@ import numpy as np
 import torch
 from jax import Array, lax
 
+from jfed.models._from_torch.operations.reductions import first_largest
 from jfed.models._from_torch.operations.table import Call, operation
 
 Sizes = Sequence[int]
+
+_DENSE = 16  # a matrix product may take so many times the multiplications of a sum of gathered entries
+_BLOCK = 64  # new entries of one such product, at most
+_FEW_TAPS = 4
+_ANTIALIASING = (torch.ops.aten._upsample_bilinear2d_aa.vec, torch.ops.aten._upsample_bicubic2d_aa.vec)
 
 
 def _each(sizes: Sizes | int, n: int) -> tuple[int, ...]:
@@ -126,7 +132,16 @@ def _adaptive_windows(size: int, count: int) -> tuple[np.ndarray, np.ndarray]:
 @operation("adaptive_max_pool2d adaptive_max_pool3d")
 def _adaptive_max_pool(x: Array, counts: Sizes) -> tuple[Array, Array]:
     windows = map(_adaptive_windows, x.shape[-len(counts) :], counts)
-    return _largest_of(x, [np.minimum(start + np.arange((end - start).max()), end - 1) for start, end in windows])
+    places = [np.minimum(start + np.arange((end - start).max()), end - 1) for start, end in windows]
+    _, positions = _largest_of(x, places)
+    for axis, along in reversed(list(enumerate(places, x.ndim - len(counts)))):  # for the first of equal entries
+        x = (
+            _taken(x, axis, along)
+            if along.size != x.shape[axis]
+            else x.reshape(*x.shape[:axis], *along.shape, *x.shape[axis + 1 :])
+        )
+        x = first_largest(x, axis + 1)
+    return x, positions
 
 
 @operation("adaptive_avg_pool1d adaptive_avg_pool2d adaptive_avg_pool3d", takes_call=True)
@@ -136,8 +151,8 @@ def _adaptive_average_pool(call: Call, x: Array, counts: Sizes) -> Array:
         return x.mean(axes, keepdims=True)
     for axis in axes:
         start, end = _adaptive_windows(x.shape[axis], call.shape[axis])
-        i = np.arange(x.shape[axis])
-        x = _mapped(x, axis, ((start <= i) & (i < end)) / (end - start))
+        places = start + np.arange((end - start).max())
+        x = _mapped(x, axis, np.minimum(places, end - 1), (places < end) / (end - start))
     return x
 
 
@@ -148,27 +163,76 @@ def _adaptive_average_pool(call: Call, x: Array, counts: Sizes) -> Array:
     takes_call=True,
 )
 def _resize(call: Call, x: Array, sizes: Sizes | None, *options: Any) -> Array:
-    """Resizes axis by axis, with the weights that PyTorch gives when it resizes unit vectors."""
+    """Resizes axis by axis, those that shrink first, with the weights that PyTorch uses."""
     *align_corners, factors = options
-    ones = [1] * (x.ndim - 3)
-    for i, length in enumerate(x.shape[2:]):
-        units = torch.eye(length, dtype=torch.float64 if x.dtype == np.float64 else torch.float32, device="cpu")
+    ones, dtype = [1] * (x.ndim - 3), torch.float64 if x.dtype == np.float64 else torch.float32
+    for i in np.argsort(np.divide(call.shape[2:], x.shape[2:]), kind="stable").tolist():
         given = sizes and [*ones, sizes[i]], *align_corners, factors and [*ones, factors[i]]
-        resized = call.target(units.reshape(length, 1, *ones, length), *given)
-        x = _mapped(x, i + 2, resized.reshape(length, -1).numpy().T)
+
+        def resize(rows: np.ndarray, given: tuple = given) -> np.ndarray:
+            images = torch.from_numpy(rows).to(dtype).reshape(len(rows), 1, *ones, -1)
+            return call.target(images, *given).reshape(len(rows), -1).numpy()
+
+        old, new = x.shape[i + 2], call.shape[i + 2]
+        scale = max(old / new, (old - 1) / max(new - 1, 1), 1 / factors[i] if factors else 1, 1)
+        span = 4 * math.ceil(scale) + 2 if call.target in _ANTIALIASING else 4
+        x = _mapped(x, i + 2, *_taps_of(resize, old, min(span, old)))
     return x
 
 
-def _mapped(x: Array, axis: int, weights: np.ndarray) -> Array:
-    """Applies a matrix [new length, old length] along an axis."""
-    new, old = weights.shape
-    nearest = weights.argmax(1)
-    if not np.array_equal(weights, np.eye(old)[nearest]):
-        last = jnp.tensordot(weights.astype(jnp.result_type(x, float)), x, (1, axis), precision="highest")
-        return jnp.moveaxis(last, 0, axis)
-    if np.array_equal(nearest, np.arange(old).repeat(new // old)):
-        return x if new == old else jnp.repeat(x, new // old, axis)
-    return jnp.take(x, nearest, axis)
+def _taps_of(resize: Callable[[np.ndarray], np.ndarray], length: int, span: int) -> tuple[np.ndarray, np.ndarray]:
+    """The places and weights [new length, taps] of a linear function whose outputs read `span` adjacent inputs.
+
+    Each output meets one tooth of a comb. A comb of ones gives its weight, and one of numbered teeth its place.
+    """
+    tooth, comb = np.divmod(np.arange(length), span)
+    combs = (comb == np.arange(span)[:, None]).astype(float)
+    weights, numbered = resize(combs).T, resize(combs * tooth).T
+    teeth = np.divide(numbered, weights, out=np.zeros_like(weights), where=weights != 0)
+    places = np.rint(teeth).astype(int) * span + np.arange(span)
+    order = np.argsort(weights == 0, axis=1, kind="stable")[:, : max(np.count_nonzero(weights, 1).max(), 1)]
+    places, weights = (np.take_along_axis(one, order, 1) for one in (places, weights))
+    return np.where(weights == 0, places[:, :1], places), weights
+
+
+def _mapped(x: Array, axis: int, places: np.ndarray, weights: np.ndarray) -> Array:
+    """Along an axis, makes each new entry a weighted sum of some old ones; `places` and `weights` are [new, taps]."""
+    (new, taps), old = places.shape, x.shape[axis]
+    if taps == 1 and np.all(weights == 1):
+        if np.array_equal(places[:, 0], np.arange(old).repeat(new // old)):
+            return x if new == old else jnp.repeat(x, new // old, axis)
+        return jnp.take(x, places[:, 0], axis, mode="clip")
+    if taps * new <= old and taps <= _FEW_TAPS:
+        terms = _taken(x, axis, places.T)
+        return jnp.sum(
+            terms * np.expand_dims(weights.T.astype(jnp.result_type(x, float)), tuple(range(2, x.ndim - axis + 1))),
+            axis,
+        )
+    return _by_blocks(x, axis, places, weights)
+
+
+def _by_blocks(x: Array, axis: int, places: np.ndarray, weights: np.ndarray) -> Array:
+    """`_mapped` as a banded matrix: each block of new entries is a product with the few old ones that it reads."""
+    (new, taps), old = places.shape, x.shape[axis]
+    length = new if old <= _DENSE * taps else min(max((_DENSE - 2) * taps * new // old, 1), _BLOCK)
+    block, within = np.divmod(np.arange(new)[:, None], length)
+    first = np.minimum.reduceat(places.min(1), np.arange(0, new, length))
+    offsets = places - first[block]
+    matrices = np.zeros((len(first), length, offsets.max() + 1), jnp.result_type(x, float))
+    np.add.at(matrices, (block, within, offsets), weights)
+    if len(first) == 1:
+        x = lax.slice_in_dim(x, first[0], first[0] + matrices.shape[2], axis=axis)
+        return jnp.moveaxis(jnp.tensordot(matrices[0], x, (1, axis), precision="highest"), 0, axis)
+    read = _taken(x, axis, np.minimum(first[:, None] + np.arange(matrices.shape[2]), old - 1))
+    before, after = "abcde"[:axis], "fghij"[: x.ndim - axis - 1]
+    y = jnp.einsum(f"{before}ko{after},kno->{before}kn{after}", read, matrices, precision="highest")
+    return lax.slice_in_dim(y.reshape(*x.shape[:axis], -1, *x.shape[axis + 1 :]), 0, new, axis=axis)
+
+
+def _taken(x: Array, axis: int, places: np.ndarray) -> Array:
+    """The entries at some places along an axis, in whose stead come the axes of `places`."""
+    entries = jnp.take(x, places.ravel(), axis, mode="clip")
+    return entries.reshape(*x.shape[:axis], *places.shape, *x.shape[axis + 1 :])
 
 
 for _n in (1, 2, 3):
