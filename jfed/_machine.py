@@ -8,10 +8,13 @@ import gc
 import importlib
 import math
 import os
+import platform
+import re
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -21,6 +24,8 @@ from jfed._storage import _files
 if TYPE_CHECKING:
     import jax
 
+_CPU_INFO = Path("/proc/cpuinfo")
+_SECONDS_OF_GARBAGE = 60.0
 FEWEST_THREADS = 2  # of XLA on a CPU, which leaks memory with one
 
 
@@ -35,6 +40,27 @@ def garbage_kept() -> Iterator[None]:
         yield
     finally:
         gc.enable()
+
+
+@contextlib.contextmanager
+def old_garbage_kept() -> Iterator[Callable[[], None]]:
+    """Keeps the garbage collector from old objects, of which libraries and traces have millions.
+
+    Yields a function for the end of a piece of work, which collects all garbage unless that was done lately.
+    """
+    thresholds, collected_at = gc.get_threshold(), time.monotonic()
+
+    def collect() -> None:
+        nonlocal collected_at
+        if gc.isenabled() and time.monotonic() - collected_at > _SECONDS_OF_GARBAGE:
+            gc.collect()
+            collected_at = time.monotonic()
+
+    gc.set_threshold(*thresholds[:2], max(thresholds[2], 1000))
+    try:
+        yield collect
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def cache_folder() -> Path:
@@ -127,6 +153,22 @@ def usable_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
+def processor() -> list[str]:
+    """The processor's model and instruction sets; where the system does not list them, the name of the machine."""
+    text = _CPU_INFO.read_text(encoding="utf-8", errors="replace") if os.access(_CPU_INFO, os.R_OK) else ""
+    features = re.findall(r"^(?:flags|Features|features|isa)\s*:.*", text, re.MULTILINE)
+    model = re.findall(r"^(?:vendor_id|cpu family|model|CPU implementer|CPU part)\s*:.*", text, re.MULTILINE)
+    return sorted({*features, *model}) if features else [platform.node()]
+
+
+def x64(is_on: bool) -> contextlib.AbstractContextManager:
+    """Sets `jax_enable_x64` for one thread."""
+    import jax
+
+    home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until jax 0.8
+    return home.enable_x64(is_on)
+
+
 def cpu() -> "jax.Device":
     """A CPU device, or the first device if JAX was configured without CPUs."""
     import jax
@@ -194,10 +236,10 @@ def peak_memory() -> int:
 
 
 def cache_reads_back() -> bool:
-    """Whether this machine can use programs again that JAX has kept.
+    """Whether this machine loads stored programs quietly.
 
-    From jax 0.9.1 on XLA refuses those it has compiled for Intel CPUs with AVX-512, with lines on SIGILL for each;
-    0.12.1 reads them. Asking for the device would start JAX, so a plugin for accelerators counts as one.
+    From jax 0.9.1 on XLA prints lines on SIGILL for each that it has compiled for Intel CPUs with AVX-512; 0.12.1
+    does not. Asking for the device would start JAX, so a plugin for accelerators counts as one.
     """
     import jax
 

@@ -17,6 +17,7 @@ the same up to rounding, and `benchmarks/simulation.py` shows the time of a roun
                       of a long program (jax 0.12), by gigabytes a minute. Importing this module asks for a second one.
 """
 
+import functools
 import os
 from collections.abc import Callable
 from typing import Any
@@ -29,6 +30,8 @@ from jfed.core import Tree
 
 APPLIED = os.environ.get("JFED_XLA_WORKAROUNDS", "1") != "0"
 DIVISIONS_STAY = APPLIED and jax.__version_info__ >= (0, 10)
+KERNELS = "jfed_kernels"
+"""As a platform of `lax.platform_dependent`: a CPU, in a program that jfed rewrites for its kernels."""
 _LARGE = 10**4  # entries; below, all ways of reducing are as quick
 
 if APPLIED and _machine.usable_cores() < _machine.FEWEST_THREADS:
@@ -65,6 +68,7 @@ def _by_row(x: jax.Array) -> jax.Array:
 _by_row.defjvp(lambda x, x_dot: (_by_row(*x), _at_once(*x_dot)))
 
 
+@functools.partial(jax.jit, inline=True)  # so that each shape is traced once
 def is_finite(x: jax.Array) -> jax.Array:
     """Whether all numbers of an array are finite; [] bool."""
 
@@ -77,7 +81,10 @@ def is_finite(x: jax.Array) -> jax.Array:
         # 0 times any number is 0, unless it is not finite. At a lower precision a large number may overflow.
         return plain(jnp.matmul(nothing, rows, precision=jax.lax.Precision.HIGHEST))
 
-    return on_cpu(x, cpu=by_product, default=plain) if x.ndim > 1 and x.size > _LARGE else plain(x)
+    if not APPLIED or x.ndim < 2 or x.size <= _LARGE:
+        return plain(x)
+    in_kernels = {KERNELS: plain} if x.dtype.itemsize >= 4 else {}  # which check in the pass that computes `x`
+    return jax.lax.platform_dependent(x, cpu=by_product, default=plain, **in_kernels)
 
 
 def sum_of_squares(x: jax.Array) -> jax.Array:

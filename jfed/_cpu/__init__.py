@@ -6,7 +6,8 @@ _cores/       runs the parts of a program side by side on the cores of one devic
 winograd      Winograd's convolution in plain JAX
 """
 
-from jfed._cpu._rewriting.call import marked, with_kernels, without_slow_ways
+from jfed._cpu._rewriting.call import is_marking, marked, with_kernels, without_slow_ways
+from jfed._cpu._rewriting.flat import expanded
 from jfed._cpu._rewriting.lowering import PLAIN, is_marked
 
-__all__ = ["PLAIN", "is_marked", "marked", "with_kernels", "without_slow_ways"]
+__all__ = ["PLAIN", "expanded", "is_marked", "is_marking", "marked", "with_kernels", "without_slow_ways"]

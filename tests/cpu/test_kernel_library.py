@@ -121,20 +121,20 @@ def test_a_library_is_built_once_for_each_dtype_source_and_command(cache, monkey
 
 
 def test_a_node_without_a_compiler_uses_the_library_of_the_same_processor_only(tmp_path, monkeypatch):
-    monkeypatch.setattr(library, "_CPU_INFO", tmp_path / "cpuinfo")
-    library._CPU_INFO.write_text("processor\t: 0\ncpu MHz\t: 2445\nflags\t\t: sse2 avx2\n")
+    monkeypatch.setattr(_machine, "_CPU_INFO", tmp_path / "cpuinfo")
+    _machine._CPU_INFO.write_text("processor\t: 0\ncpu MHz\t: 2445\nflags\t\t: sse2 avx2\n")
     size()
     monkeypatch.setenv("PATH", "")
     monkeypatch.setattr("platform.node", lambda: "another node")
-    library._CPU_INFO.write_text("processor\t: 0\ncpu MHz\t: 800\nflags\t\t: sse2 avx2\n" * 2)
+    _machine._CPU_INFO.write_text("processor\t: 0\ncpu MHz\t: 800\nflags\t\t: sse2 avx2\n" * 2)
     assert size() == 4
-    library._CPU_INFO.write_text("processor\t: 0\ncpu MHz\t: 2445\nflags\t\t: sse2\n")
+    _machine._CPU_INFO.write_text("processor\t: 0\ncpu MHz\t: 2445\nflags\t\t: sse2\n")
     with pytest.raises(FileNotFoundError, match="no C compiler"):
         size()
 
 
 def test_machines_that_do_not_describe_their_processors_share_no_library(tmp_path, monkeypatch):
-    monkeypatch.setattr(library, "_CPU_INFO", tmp_path / "missing")
+    monkeypatch.setattr(_machine, "_CPU_INFO", tmp_path / "missing")
     first = library._fingerprint("float")
     monkeypatch.setattr("platform.node", lambda: "another node")
     assert library._fingerprint("float") != first
@@ -292,7 +292,7 @@ def test_folders_that_jfed_creates_are_trusted_whatever_the_umask(cache, monkeyp
 
 
 def test_a_library_for_instructions_that_the_processor_lacks_is_not_loaded(monkeypatch, capsys):
-    features = " ".join(library._processor()).split()
+    features = " ".join(_machine.processor()).split()
     if "sse2" not in features or "xop" in features:
         pytest.skip("needs an x86 processor without XOP")
     monkeypatch.setenv("CC", "cc -mxop")

@@ -17,6 +17,7 @@ from double import enable_x64
 from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from jax import lax
 
+from jfed import tree
 from jfed._cpu._kernels import library
 from jfed.models import conv2d, with_cpu_kernels
 
@@ -271,3 +272,43 @@ print({zlib.crc32(b"".join(np.asarray(a).tobytes() for a in both(x, k))) for _ i
     environment = os.environ | {"XLA_FLAGS": ""}
     one, all_ = (subprocess.check_output([sys.executable, "-c", code, n], env=environment) for n in ("1", "64"))
     assert one == all_ and b"," not in one
+
+
+@pytest.mark.parametrize("draws", [(5000,), (3, 100_003)])
+def test_a_kernel_draws_the_bits_that_jax_draws(draws):
+    def function(key, x):
+        return jax.vmap(lambda key: jax.random.bits(key, draws))(jax.random.split(key, 2)), x @ x
+
+    given = jax.random.key(7), np.ones((128, 128), np.float32)
+    assert "jfed_random_bits" in jax.jit(with_cpu_kernels(function)).lower(*given).as_text()
+    for is_partitionable in (True, False):
+        with jax.threefry_partitionable(is_partitionable):
+            np.testing.assert_array_equal(jax.jit(with_cpu_kernels(function))(*given)[0], function(*given)[0])
+
+
+@pytest.mark.parametrize("shape", [(90, 70), (9, 70, 5), (4, 70, 3, 20)])
+@pytest.mark.parametrize("mode", ["clip", "promise_in_bounds"])
+def test_a_gather_along_an_inner_axis_and_its_gradient_equal_lax(shape, mode):
+    places = np.random.default_rng(0).integers(-3, 80, 100).astype(np.int32)
+
+    def function(x, w):
+        return jnp.asarray(x).at[:, places].get(mode=mode) * (w @ w).mean()
+
+    text = assert_equals_lax(with_gradients(function), draw(np.random.default_rng(0), shape, (128, 128)))
+    assert "hlo.gather" not in text and "hlo.scatter" not in text
+
+
+@pytest.mark.parametrize("value", [1.0, np.inf, np.nan])
+def test_the_kernels_find_a_number_that_is_not_finite_without_a_product(value):
+    x, w = draw(np.random.default_rng(0), (300, 50, 3), (128, 128))
+    x[299, 7, 2] = value
+    function = jax.jit(with_cpu_kernels(lambda x, w: (tree.all_finite(2 * x), w @ w)))
+    assert function(x, w)[0] == np.isfinite(value) and "optimization_barrier" not in function.lower(x, w).as_text()
+
+
+def test_a_slice_of_a_stack_is_its_piece():
+    def function(x, y):
+        both = jnp.stack([x @ y, y], 1)
+        return 2 * both[:, 0] + both[:, 1], both[:64, 1] * 2
+
+    assert_equals_lax(function, draw(np.random.default_rng(0), (128, 128), (128, 128)))

@@ -89,6 +89,11 @@ def is_available(dtype: str) -> bool:
     return outcome.is_available
 
 
+def have_failed() -> bool:
+    """Whether kernels were wanted that could not be built."""
+    return not all(outcome.is_available for outcome in list(_outcomes.values()))
+
+
 @functools.cache
 def prepare() -> None:
     """Starts to build the kernels for float32 on another core, unless the machine has an accelerator.

@@ -3,8 +3,8 @@
 //     c[batch, row, column] = sum over depth of a[batch, row, depth] b[batch, depth, column]
 //
 // Each of the four indices runs over several axes. Kernels find an entry by adding offsets from tables, so the patches
-// of a convolution are never copied (Matthews 2016, arXiv:1607.00291; Dukhan 2019, arXiv:1907.02129). The columns of c
-// are contiguous. A contraction `by_channel` reads a[batch, row, depth, column] instead, as a depthwise convolution
+// of a convolution are never copied (Matthews 2016, arXiv:1607.00291; Dukhan 2019, arXiv:1907.02129). Unless the columns
+// of c are contiguous, it is computed in a copy. A contraction `by_channel` reads a[batch, row, depth, column] instead, as a depthwise convolution
 // does; then the columns of all three are contiguous, and fill whole vectors. Where a `may_be_banded`, as the
 // matrix of a linear interpolation is, each tile skips the zeros at both ends of its rows.
 
@@ -15,6 +15,7 @@
 enum {
   ROWS = 6,                  // of a tile of c, which stays in registers
   SHORT = 4,                 // rows of the last tiles, if that wastes fewer
+  FLAT = 2,                  // likewise, if there are no more
   VECTORS = REGISTERS / 8,   // along its columns
   WIDTH = VECTORS * LANES,
   DEPTH = 256,               // that a tile adds up at once
@@ -37,9 +38,10 @@ typedef struct {
   const real *a, *b;
   real *c;
   bool by_channel, may_be_banded, packs_b;
+  bool has_runs;  // whether the columns of c are contiguous
   Axes batch, rows, columns, depth;
   Int batch_of_task, row_tasks, column_tasks, parts;
-  real *sums;  // [parts, batch, rows, columns], if there are several parts
+  real *sums;  // [parts, batch, rows, columns], if there are several parts, or c has no runs
 } Contraction;
 
 // Some rows of a contraction over a range of its depth. Entry k of row i of a is `a_at[k]` bytes after `a[i]`. The
@@ -152,6 +154,10 @@ OUT_OF_LINE void multiply(Band *band, bool may_be_banded) {
         UNROLLED for (int i = 0; i < ROWS; i++) FETCH(band->a[top + ROWS + i], band->a_at[k]);
       }
       if (may_be_banded) fetch_next_rows(band, left);
+      if (band->rows <= FLAT && band->columns - left >= WIDTH) {
+        multiply_tile(FLAT, VECTORS, PRODUCT, band, top, left);
+        continue;
+      }
       rows == SHORT ? multiply_tile(SHORT, VECTORS, PRODUCT, band, top, left) : multiply_at(PRODUCT, band, top, left);
     }
   }
@@ -178,13 +184,41 @@ INLINE Int contiguous(const Int *offsets, Int count) {
   return n;
 }
 
+// Packs a panel whose columns lie far apart, four at a time: the lines of all would compete for a few sets of the cache.
+INLINE void pack_by_columns(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
+                            real *panel) {
+  for (Int j = 0; j < count; j += 4) {
+    Int at[4], next[4], n = least(4, count - j);
+    UNROLLED for (int i = 0; i < 4; i++) at[i] = across[least(j + i, count - 1)];
+    UNROLLED for (int i = 0; i < 4; i++) next[i] = across[least(j + 4 + i, count - 1)];
+    real *to = panel + j;
+    for (Int k = 0; k < depth; k++, to += width) {
+      const real *row = from + down[k];
+      UNROLLED for (int i = 0; i < 4; i++) FETCH(row + next[i], 0);
+      if (n == 4 && k + 4 <= depth && contiguous(down + k, 4) == 4) {
+        transpose_square(row, at, to, width);
+        k += 3, to += 3 * width;
+      } else {
+        UNROLLED for (int i = 0; i < 4; i++) if (i < n) to[i] = row[at[i]];
+      }
+    }
+  }
+}
+
 // Copies the entries `from[down[k] + across[j]]` to one panel [depth, width], and fills it up with zeros.
 OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
                             real *to) {
   if (count < width) memset(to, 0, depth * width * sizeof(real));
   bool is_run = contiguous(across, count) == count;
+  if (!is_run && depth >= LINE && labs(across[1] - across[0]) > most(labs(down[1] - down[0]), LINE)) {
+    return pack_by_columns(width, from, down, depth, across, count, to);
+  }
+  Int span = across[count - 1] - across[0];
   for (Int k = 0; k < depth; k++, to += width) {
     const real *row = from + down[k];
+    for (Int j = 0; !is_run && span <= count * LINE && j <= span; j += LINE) {
+      FETCH(from + down[least(k + 2, depth - 1)] + across[0], j * sizeof(real));
+    }
     if (is_run) {
       FETCH(from + down[least(k + ROWS_AHEAD, depth - 1)] + across[0], 0);
       for (Int j = 0; j < count; j += LANES) store(to + j, count - j, load(row + across[0] + j, count - j));
@@ -309,12 +343,18 @@ static void contract_task(const void *job, Int task, real *scratch) {
 // Adds up the sums of all parts, in their order.
 static void add_up_parts(const Contraction *j) {
   Int rows = j->batch.size * j->rows.size, columns = j->columns.size;
-  for (Int row = 0; row < rows; row++) {
-    real *c = j->c + offset_of(j->batch, C, row / j->rows.size) + offset_of(j->rows, C, row % j->rows.size);
-    for (Int k = 0; k < columns; k += LANES) {
-      Vector sum = {0};
-      for (Int part = 0; part < j->parts; part++) sum += load(j->sums + (part * rows + row) * columns + k, columns - k);
-      store(c + k, columns - k, sum);
+  for (Int first = 0, at[DEPTH]; first < columns; first += DEPTH) {
+    Int count = least(DEPTH, columns - first);
+    find_offsets(j->columns, C, first, count, at);
+    for (Int row = 0; row < rows; row++) {
+      real *c = j->c + offset_of(j->batch, C, row / j->rows.size) + offset_of(j->rows, C, row % j->rows.size);
+      for (Int k = 0; k < count; k += LANES) {
+        Int n = least(LANES, count - k);
+        Vector sum = {0};
+        for (Int part = 0; part < j->parts; part++) sum += load(j->sums + (part * rows + row) * columns + first + k, n);
+        if (j->has_runs) store(c + first + k, n, sum);
+        for (Int i = 0; !j->has_runs && i < n; i++) c[at[k + i]] = sum[i];
+      }
     }
   }
 }
@@ -346,7 +386,11 @@ static bool contract(Reader *r) {
   Int tasks = divided_up(j.batch.size, j.batch_of_task) * j.row_tasks * j.column_tasks;
   j.parts = least(least(DEPTH_PARTS / tasks, j.depth.size / (4 * DEPTH)), PARTS_NUMBERS / (j.batch.size * outputs));
   j.parts = most(1, j.parts);
-  if (j.parts > 1 && !(j.sums = allocate(j.parts * j.batch.size * outputs))) return false;
+  j.has_runs = true;
+  for (Int i = j.columns.rank - 1, run = 1; i >= 0; run *= j.columns.axis[i--].size) {
+    j.has_runs &= j.columns.size == 1 || j.columns.axis[i].stride[C] == run;
+  }
+  if ((j.parts > 1 || !j.has_runs) && !(j.sums = allocate(j.parts * j.batch.size * outputs))) return false;
   bool is_small = j.batch.size * outputs * j.depth.size < 4 * TASK_PRODUCTS;  // ends before a helper wakes up
   bool done = run(is_small ? NULL : r->call, contract_task, &j, tasks * j.parts, (BAND + COLUMNS) * DEPTH);
   if (done && j.sums) add_up_parts(&j);

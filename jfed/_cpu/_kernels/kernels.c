@@ -6,9 +6,11 @@
 #include "gram.h"
 #include "map.h"
 #include "pool.h"
+#include "random.h"
 #include "rows.h"
 #include "sorted.h"
 #include "sparse.h"
+#include "take.h"
 #include "winograd.h"
 
 // XLA maps new memory for each run of a program, and the first write to each page is a fault. So large results ask for
@@ -32,7 +34,7 @@ static bool reserve(const Call *call) {
 // Runs the jobs in the call's only attribute, one after another.
 static bool jobs(const Call *call) {
   // In the order of `KINDS` in jfed/_cpu/_rewriting/jobs.py.
-  static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient};
+  static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient, take};
   const XLA_FFI_Array *numbers = call->attrs.attrs[0];
   reserve(call);
   Reader reader = {call, numbers->data};
@@ -44,6 +46,7 @@ static bool jobs(const Call *call) {
 
 EXPORT(jobs)
 EXPORT(reserve)
+EXPORT(random_bits)
 EXPORT(gram)
 EXPORT(squared_distances)
 EXPORT(products_and_squares)

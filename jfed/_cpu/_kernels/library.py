@@ -31,7 +31,6 @@ import jax
 from jfed import _machine
 
 _SOURCE = Path(__file__).with_name("kernels.c")
-_CPU_INFO = Path("/proc/cpuinfo")
 _PATIENCE = 120.0  # seconds for the compiler
 
 # These follow the flags in $CC, and so undo -Ofast and -ffast-math. -fno-fast-math resets the two flags after it.
@@ -106,7 +105,7 @@ def compiler() -> list[str]:
 
 def has_wide_vectors() -> bool:
     """Whether the processor has vectors of 64 bytes. Blocks are cut to suit them; a wrong answer costs only speed."""
-    return any("avx512f" in line.split() for line in _processor())
+    return any("avx512f" in line.split() for line in _machine.processor())
 
 
 def _load_from(folder: Path, c_type: str, is_wanted: Callable[[], bool]) -> dict[str, Any]:
@@ -142,17 +141,9 @@ def _fingerprint(c_type: str) -> str:
     """A checksum of all that a library depends on, except the compiler's version."""
     interface = Path(jax.ffi.include_dir()) / "xla" / "ffi" / "api" / "c_api.h"
     texts = [path.read_bytes() for path in (interface, *sorted(_SOURCE.parent.glob("*.[ch]")))]
-    machine = sys.platform, platform.machine(), platform.libc_ver(), _processor()
+    machine = sys.platform, platform.machine(), platform.libc_ver(), _machine.processor()
     command = os.environ.get("CC", "").strip(), _FLAGS, _GUARD, c_type
     return hashlib.sha256(repr((machine, command, texts)).encode()).hexdigest()[:20]
-
-
-def _processor() -> list[str]:
-    """The processor's model and instruction sets; where the system does not list them, the name of the machine."""
-    text = _CPU_INFO.read_text(encoding="utf-8", errors="replace") if os.access(_CPU_INFO, os.R_OK) else ""
-    features = re.findall(r"^(?:flags|Features|features|isa)\s*:.*", text, re.MULTILINE)
-    model = re.findall(r"^(?:vendor_id|cpu family|model|CPU implementer|CPU part)\s*:.*", text, re.MULTILINE)
-    return sorted({*features, *model}) if features else [platform.node()]
 
 
 def _compile(scratch: Path, c_type: str, is_wanted: Callable[[], bool]) -> Path:

@@ -34,6 +34,19 @@ INLINE void route(const Pool *p, Int n, const real *x, const real *dy, real *dx)
   }
 }
 
+// The same for a single channel.
+INLINE void route_one(const Pool *p, const real *x, const real *dy, real *dx) {
+  const Int *at = p->tap_at[A];
+  real best = *x;
+  Int place = 0;
+  for (Int k = 1, taps = p->taps.size; k < taps; k++) {
+    real entry = x[at[k]];
+    place += (k - place) & ((Int)(best >= entry) - 1);  // without a branch, which no processor could predict
+    best = best > entry ? best : entry;
+  }
+  dx[p->tap_at[C][place]] += *dy;
+}
+
 static void pool_task(const void *job, Int task, real *scratch) {
   enum { AT_ONCE = 64 };
   const Pool *p = job;
@@ -45,8 +58,10 @@ static void pool_task(const void *job, Int task, real *scratch) {
       Int count = least(AT_ONCE, p->windows.size - first);
       for (int array = A; array <= C; array++) find_offsets(p->windows, array, first, count, at[array]);
       for (Int i = 0; i < count; i++) {
-        for (Int k = 0; k < p->channels; k += LANES) {
-          route(p, p->channels - k, x + at[A][i] + k, dy + at[B][i] + k, dx + at[C][i] + k);
+        for (Int k = 0, n; k < p->channels; k += n) {
+          n = p->channels - k < LANES / 2 ? 1 : LANES;
+          if (n == 1) route_one(p, x + at[A][i] + k, dy + at[B][i] + k, dx + at[C][i] + k);
+          if (n > 1) route(p, p->channels - k, x + at[A][i] + k, dy + at[B][i] + k, dx + at[C][i] + k);
         }
       }
     }

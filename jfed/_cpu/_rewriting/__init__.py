@@ -4,14 +4,14 @@
 is flattened (`flat`), and its operations are rewritten (`rewrite`) as jobs for the C kernels of `jfed._cpu._kernels`:
 
     views           transposes, slices, reshapes and broadcasts only change strides
-    elementwise     elementwise operations and reductions are fused into passes (`lazy`, `schedule`, `maps`)
+    elementwise     elementwise operations and reductions are fused into passes (`lazy`, `schedule`, `maps`, `blocks`)
     products        matrix products are contractions of strided arrays
     convolutions    so are all convolutions, phase by phase (`geometry`), unless Winograd's algorithm is faster
     pools           windows are views
-    repeats         a nearest-neighbour resize is a broadcast
+    gathers         a nearest-neighbour resize is a broadcast, or a copy of rows
 
 No rule knows a layer, so norms, activations, attention and recurrent cells are fast however a model writes them.
 Before the rules apply, `recurrent` moves the gradients of a cell's kernels out of its loop, `loops` lays its matrices
-out once, and `groups` joins the narrow groups of a kernel's gradient. Kernels take no time to compile.
-Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
+out once, `groups` joins the narrow groups of a kernel's gradient, and `draws` takes over random bits. Kernels take no
+time to compile. Where they cannot run, `by_xla` replaces the operations that XLA computes slowly.
 """

@@ -60,6 +60,11 @@ def without_slow_ways(function: Callable[..., Tree]) -> Callable[..., Tree]:
     return _marks.in_place_of(function, without_slow_ways_fn)
 
 
+def is_marking() -> bool:
+    """Whether `with_kernels` is tracing its function, within which `without_slow_ways` adds nothing."""
+    return _is_marking.get()
+
+
 @contextlib.contextmanager
 def _marking() -> Iterator[None]:
     token = _is_marking.set(True)

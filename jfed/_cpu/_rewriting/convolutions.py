@@ -4,7 +4,7 @@
     depthwise             the same, with the groups as the axis of vectors
     3 x 3 and 5 x 5       Winograd's algorithm, between many channels and with strides of 1
 
-Results have their channels last in memory, whatever the order of their axes, and elementwise operations keep that.
+Most results have their channels last in memory, whatever the order of their axes, and elementwise operations keep that.
 
 Notation: G groups, N entries of the batch, and I input and O output channels in a group; P are the spatial axes of the
 output, and T those of the kernel. Operands are viewed as x [G, N, I, ...], kernel [G, O, I, *T] and y [G, N, O, *P].
@@ -14,6 +14,8 @@ import itertools
 import math
 from collections.abc import Sequence
 from typing import Any
+
+import numpy as np
 
 from jfed._cpu._rewriting import elementwise, geometry, jobs, maps
 from jfed._cpu._rewriting.geometry import Geometry, Phase
@@ -25,14 +27,15 @@ from jfed._cpu._rewriting.views import Shape, View
 
 _VECTOR = 16  # numbers in the widest one, of which depthwise convolutions and tiles need a whole number of channels
 _FEWEST_GROUPS = 4  # that are worth a vector
-_FEW_JOBS, _MOST_JOBS = 25, 1024  # of one convolution
+_FEW_JOBS, _MOST_JOBS = 25, 256  # of one convolution
+_JOB = 2**16  # multiplications that take as long as a job's start
 _SIDE = 6  # of Winograd's tiles
 
 
 def convolution(schedule: Schedule, x: Lazy, kernel: Lazy, *, shape: Shape, **of: Any) -> Lazy:
     """Computes a `conv_general_dilated` whose result has this shape."""
     sizes = geometry.of_convolution(x.shape, kernel.shape, shape, of)
-    if not all(sizes.phases):
+    if not all(sizes.unpadded().phases):
         return schedule.filled(0, shape)
     of_x, of_kernel, of_y = of["dimension_numbers"]
     grouped = of_x[0] if of["batch_group_count"] > 1 else of_x[1]
@@ -41,7 +44,19 @@ def convolution(schedule: Schedule, x: Lazy, kernel: Lazy, *, shape: Shape, **of
     result = _Operand(schedule.filled(0, shape), of_y, of_y[1])
     if _are_tiles_faster(sizes, of):
         return _by_tiles(schedule, *operands, result, order, sizes, of)
+    if of_y[0] != 0 and _is_written_as_kernel(sizes):  # the result of a layer has the batch first
+        order = tuple(range(len(shape)))
     return _by_contractions(schedule, *operands, result, order, sizes)
+
+
+def _is_written_as_kernel(sizes: Geometry) -> bool:
+    """Whether a kernel's gradient takes the layout of the kernel, which saves its update a transposition.
+
+    That may need a copy of all patches, which pays if they are fewer than the channels.
+    """
+    inputs, outputs = sizes.channels
+    are_few = inputs * math.prod(sizes.taps) <= outputs or math.prod(sizes.outputs) == 1
+    return sizes.groups == 1 and are_few
 
 
 class _Operand:
@@ -80,8 +95,7 @@ def _by_contractions(
     by_channel = sizes.channels[1] == 1 and sizes.groups >= _FEWEST_GROUPS
     width = -(-sizes.groups // _VECTOR) * _VECTOR if by_channel else None
     is_copy_dear = by_channel or x.array.size > _FEW_JOBS * kernel.array.size  # each job packs the kernel
-    if _is_faster_unpadded(sizes, copies=is_copy_dear and x.array.view is not None):
-        sizes = sizes.unpadded()
+    sizes = _in_jobs(sizes, copies=is_copy_dear and x.array.view is not None)
     inputs = x.padded(schedule, sizes.padding, sizes.groups, width)
     weights = kernel.padded(schedule, (), sizes.groups, width)
     shape = y.array.shape
@@ -98,35 +112,43 @@ def _by_contractions(
     return of_view(schedule.by_jobs(held, order, jobs_for).taken([range(size) for size in shape]))
 
 
-def _is_faster_unpadded(sizes: Geometry, *, copies: bool) -> bool:
-    """Whether the edges should be jobs of their own.
+def _in_jobs(sizes: Geometry, *, copies: bool) -> Geometry:
+    """The phases whose every combination is a job.
 
-    They should if at least half of the multiplications are by padding, or if padding `copies` a large input, which
-    costs about as much as a depthwise layer.
+    The edges are jobs of their own if at least half of the multiplications are by padding, or if padding `copies` a
+    large input, which costs about as much as a depthwise layer. If these are too many, some padding stays.
     """
-    unpadded = sizes.unpadded()
-    if not 0 < unpadded.choices <= _MOST_JOBS:
-        return False
-    return 2 * unpadded.pairs <= sizes.pairs or (copies and not sizes.is_gradient and unpadded.choices <= _FEW_JOBS)
+    unpadded = sizes.unpadded().joined()
+    saved = (sizes.pairs - unpadded.pairs) * sizes.groups * sizes.batch * math.prod(sizes.channels)
+    are_few = unpadded.choices <= _FEW_JOBS
+    if 2 * unpadded.pairs <= sizes.pairs and (are_few or unpadded.choices <= min(saved // _JOB, _MOST_JOBS)):
+        return unpadded
+    if copies and not sizes.is_gradient and are_few:
+        return unpadded
+    return (sizes.less_padded() if 2 * unpadded.pairs <= sizes.pairs else sizes).joined()
 
 
 def _patches(x: View, kernel: View, y: View, phases: Sequence[Phase], before: Sequence[int]) -> list[View]:
-    """Views the operands and the result of one phase along each axis as [G, N, O, I, *P, *T]."""
-    (groups, batch, inputs, *_), outputs, rank = x.shape, y.shape[2], len(phases)
-    kernel = kernel.taken([*map(range, kernel.shape[:3]), *(phase.taps for phase in phases)])
-    y = y.taken([*map(range, y.shape[:3]), *(phase.outputs for phase in phases)])
-    shape = (groups, batch, outputs, inputs, *y.shape[3:], *kernel.shape[3:])
-    spatial = list(zip(phases, x.strides[3:], strict=True))
-    strides = [*x.strides[:2], 0, x.strides[2]]
-    strides += [phase.stride * stride for phase, stride in spatial] + [
-        phase.dilation * stride for phase, stride in spatial
+    """Views the operands and the result of one phase along each axis as [G, N, O, I, *(P, copies, T)]."""
+    (groups, batch, inputs, *_), outputs = x.shape, y.shape[2]
+    axes = [  # each with its length, and its strides in the three arrays
+        (groups, x.strides[0], kernel.strides[0], y.strides[0]),
+        (batch, x.strides[1], 0, y.strides[1]),
+        (outputs, 0, kernel.strides[1], y.strides[2]),
+        (inputs, x.strides[2], kernel.strides[2], 0),
     ]
-    moved = sum((phase.first + edge) * stride for (phase, stride), edge in zip(spatial, before, strict=True))
-    return [
-        x.with_axes(zip(shape, strides, strict=True), moved),
-        kernel.broadcast(shape, (0, 2, 3, *range(4 + rank, 4 + 2 * rank))),
-        y.broadcast(shape, (0, 1, 2, *range(4, 4 + rank))),
-    ]
+    moved = np.zeros(3, int)
+    for phase, edge, *strides in zip(phases, before, x.strides[3:], kernel.strides[3:], y.strides[3:], strict=True):
+        moved += np.multiply(strides, (phase.first + edge, phase.taps[0], phase.outputs[0]))
+        of_x, of_kernel, of_y = strides
+        axes += [
+            (len(phase.outputs), phase.stride * of_x, 0, phase.outputs.step * of_y),
+            (phase.copies, phase.shift.input * of_x, phase.shift.tap * of_kernel, phase.shift.output * of_y),
+            (len(phase.taps), phase.dilation * of_x, phase.taps.step * of_kernel, 0),
+        ]
+    shape, *of_arrays = zip(*axes, strict=True)
+    views = zip((x, kernel, y), of_arrays, moved, strict=True)
+    return [view.with_axes(zip(shape, own, strict=True), first) for view, own, first in views]
 
 
 # Winograd's algorithm, for a convolution with a small kernel, or for one with a small result: a kernel's gradient.

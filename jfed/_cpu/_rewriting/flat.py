@@ -15,12 +15,15 @@ Expansion = Callable[[JaxprEqn], Callable | None]
 
 
 class Flat:
-    """The operations of a program without calls. Its `constants` are further inputs, by their variables."""
+    """The operations of a program without calls. Its `constants` are further inputs, by their variables.
 
-    def __init__(self, program: ClosedJaxpr, expansion: Expansion):
+    Of the branches of `lax.platform_dependent` it has that for the first of `platforms` which has one.
+    """
+
+    def __init__(self, program: ClosedJaxpr, expansion: Expansion, platforms: Sequence[str] = ("cpu",)):
         self.inputs = list(program.jaxpr.invars)
         self.constants: dict[Var, Any] = {}
-        self._expansion = expansion
+        self._expansion, self._platforms = expansion, platforms
         self._eqns: list[JaxprEqn] = []
         self._known: dict[tuple, list] = {}
         self.results = self._open(program, self.inputs, None)
@@ -37,7 +40,7 @@ class Flat:
         return _jaxpr.evaluate(program.jaxpr, [*constants, *operands], rule, lambda literal: literal)
 
     def _add(self, eqn: JaxprEqn, operands: list, by: Any) -> list:
-        if (body := _called(eqn)) is not None:
+        if (body := _called(eqn, self._platforms)) is not None:
             return self._open(body, operands[len(operands) - len(body.jaxpr.invars) :], eqn, by)
         question = _question(eqn, operands)
         if question in self._known:
@@ -77,11 +80,13 @@ def unnamed(eqn: JaxprEqn) -> Any:
     return eqn.source_info.replace(name_stack=eqn.source_info.name_stack[:0])
 
 
-def _called(eqn: JaxprEqn) -> ClosedJaxpr | None:
+def _called(eqn: JaxprEqn, platforms: Sequence[str]) -> ClosedJaxpr | None:
     """The program that an operation runs once on a CPU, with its last operands; None if it must stay as it is."""
-    if platforms := eqn.params.get("branches_platforms"):  # of `lax.platform_dependent`
-        branch = next((i for i, names in enumerate(platforms) if names is None or "cpu" in names), None)
-        return None if branch is None else eqn.params["branches"][branch]
+    if of_branches := eqn.params.get("branches_platforms"):  # of `lax.platform_dependent`
+        branches = {
+            name: x for names, x in zip(of_branches, eqn.params["branches"], strict=True) for name in names or [None]
+        }
+        return next((branches[name] for name in (*platforms, None) if name in branches), None)
     if not are_arrays(eqn.invars):
         return None
     shardings = (*eqn.params.get("in_shardings", ()), *eqn.params.get("out_shardings", ()))

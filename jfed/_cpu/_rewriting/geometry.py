@@ -8,6 +8,7 @@ Notation: G groups, N entries of the batch, and I input and O output channels in
 
 import itertools
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -16,11 +17,19 @@ from jax import lax
 from jfed._cpu._rewriting.views import Shape
 
 
+class Shift(NamedTuple):
+    """From one copy of a phase to the next."""
+
+    output: int
+    tap: int
+    input: int
+
+
 class Phase(NamedTuple):
     """Along one axis, evenly spaced outputs that meet the input with the same taps of the kernel.
 
     The i-th of these outputs multiplies the j-th of these taps by the input at `first + i stride + j dilation`, which
-    is 0 outside the input.
+    is 0 outside the input. A phase stands for several `copies` of itself, each of which is shifted further.
     """
 
     outputs: range
@@ -28,11 +37,24 @@ class Phase(NamedTuple):
     first: int
     stride: int
     dilation: int
+    copies: int = 1
+    shift: Shift = Shift(0, 0, 0)
 
     @property
     def last(self) -> int:
-        """The last position of the input that it reads."""
+        """The last position of the input that its first copy reads."""
         return self.first + (len(self.outputs) - 1) * self.stride + (len(self.taps) - 1) * self.dilation
+
+    @property
+    def read(self) -> range:
+        """The positions of the input, from the lowest to the highest that a copy reads."""
+        moved = (self.copies - 1) * self.shift.input
+        return range(self.first + min(moved, 0), self.last + max(moved, 0) + 1)
+
+    @property
+    def pairs(self) -> int:
+        """The number of pairs of an output and a tap that it multiplies."""
+        return self.copies * len(self.outputs) * len(self.taps)
 
 
 class Geometry(NamedTuple):
@@ -54,21 +76,30 @@ class Geometry(NamedTuple):
     @property
     def is_complete(self) -> bool:
         """Whether every output belongs to a phase; the others are 0."""
-        counts = tuple(sum(len(phase.outputs) for phase in phases) for phases in self.phases)
+        counts = tuple(sum(phase.copies * len(phase.outputs) for phase in phases) for phases in self.phases)
         return counts == self.outputs
 
     @property
     def padding(self) -> list[tuple[int, int]]:
         """The zeros before and after the input that the phases read, along each axis."""
         return [
-            (max(0, *(-phase.first for phase in phases)), max(0, *(phase.last + 1 - size for phase in phases)))
+            (max(0, *(-phase.read.start for phase in phases)), max(0, *(phase.read.stop - size for phase in phases)))
             for phases, size in zip(self.phases, self.inputs, strict=True)
         ]
 
     def unpadded(self) -> "Geometry":
-        """The same convolution in more phases, which read no padding."""
+        """The same convolution in more phases, which read no padding; call it before `joined`."""
         pairs = zip(self.phases, self.inputs, strict=True)
         return self._replace(phases=[[part for x in phases for part in _split(x, size)] for phases, size in pairs])
+
+    def less_padded(self) -> "Geometry":
+        """The same convolution in a few more phases, whose every axis multiplies more input than padding."""
+        pairs = zip(self.phases, self.inputs, strict=True)
+        return self._replace(phases=[[part for x in phases for part in _in_runs(x, size)] for phases, size in pairs])
+
+    def joined(self) -> "Geometry":
+        """The same convolution in fewer phases, which have copies."""
+        return self._replace(phases=list(map(_joined, self.phases)))
 
     @property
     def choices(self) -> int:
@@ -78,7 +109,7 @@ class Geometry(NamedTuple):
     @property
     def pairs(self) -> int:
         """The number of pairs of an output position and a tap that are multiplied."""
-        return math.prod(sum(len(phase.outputs) * len(phase.taps) for phase in phases) for phases in self.phases)
+        return math.prod(sum(phase.pairs for phase in phases) for phases in self.phases)
 
 
 def of_convolution(x: Shape, kernel: Shape, y: Shape, parameters: dict[str, Any]) -> Geometry:
@@ -168,3 +199,42 @@ def _split(phase: Phase, inputs: int) -> list[Phase]:
         outputs = phase.outputs[i : i + 1 + len(others)]
         parts += [phase._replace(outputs=outputs, taps=phase.taps[start:stop], first=first)] if start < stop else []
     return parts
+
+
+def _in_runs(phase: Phase, inputs: int) -> list[Phase]:
+    """Cuts a phase that multiplies much padding into runs of outputs, each with only the taps that it needs.
+
+    >>> [(len(part.outputs), len(part.taps)) for part in _in_runs(Phase(range(11), range(8), -7, 1, 1), 4)]
+    [(2, 2), (2, 4), (2, 5), (2, 5), (2, 3), (1, 1)]
+    """
+    exact = _split(phase, inputs)
+    if 2 * phase.pairs <= 3 * sum(part.pairs for part in exact):
+        return [phase]
+    seen = max((len(part.taps) for part in exact), default=1)  # by one output
+    length = max(seen * phase.dilation // (2 * phase.stride), 1)
+    runs = (
+        phase._replace(outputs=phase.outputs[i : i + length], first=phase.first + i * phase.stride)
+        for i in range(0, len(phase.outputs), length)
+    )
+    return [part for part in (_trimmed(run, inputs) for run in runs) if part.outputs and part.taps]
+
+
+def _joined(phases: Sequence[Phase]) -> list[Phase]:
+    """Makes phases that differ by equal shifts the copies of one, as all those of a kernel as wide as its stride."""
+    alike = defaultdict(list)
+    for phase in phases:
+        steps = (len(x) > 1 and x.step for x in (phase.outputs, phase.taps))
+        alike[len(phase.outputs), len(phase.taps), *steps].append(phase)
+    joined: list[Phase] = []
+    for first, *others in alike.values():
+        joined.append(previous := first)
+        for phase in others:
+            shift = Shift(
+                phase.outputs[0] - previous.outputs[0], phase.taps[0] - previous.taps[0], phase.first - previous.first
+            )
+            if joined[-1].copies == 1 or joined[-1].shift == shift:
+                joined[-1] = joined[-1]._replace(copies=joined[-1].copies + 1, shift=shift)
+            else:
+                joined.append(phase)
+            previous = phase
+    return joined

@@ -11,8 +11,9 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive, Var, jaxpr_as_fun
 from jax.interpreters import mlir
 
+from jfed import _xla_cpu
 from jfed._cpu import _kernels
-from jfed._cpu._rewriting import by_xla, flat, groups, in_place, recurrent, rewrite
+from jfed._cpu._rewriting import by_xla, draws, flat, groups, in_place, recurrent, rewrite
 from jfed._programs import _jaxpr
 
 PLAIN: dict[Primitive, Callable] = {}
@@ -76,7 +77,8 @@ def _on_cpus(context: Any, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool, ca
 def _rewritten(program: ClosedJaxpr, kernels: bool, can_call: bool, carried: range) -> ClosedJaxpr:
     dtype = _main_dtype(program.jaxpr)
     has_kernels = kernels and can_call and _kernels.is_available(dtype.name)
-    found = flat.Flat(program, functools.partial(_expansion, dtype if has_kernels else None, not kernels))
+    expansion = functools.partial(_expansion, dtype if has_kernels else None, not kernels)
+    found = flat.Flat(program, expansion, (_xla_cpu.KERNELS, "cpu") if has_kernels else ("cpu",))
     eqns, results = [_with_marked_bodies(eqn, kernels) for eqn in found.eqns], found.results
     if has_kernels:
         eqns, results = rewrite.rewritten(eqns, results, dtype, program.jaxpr)
@@ -97,6 +99,8 @@ def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Calla
         return PLAIN[eqn.primitive]
     if eqn.primitive.name == "scan" and not is_counted:
         return recurrent.replacement(eqn, lambda body: None if _is_small(body) else dtype)
+    if eqn.primitive.name == draws.PRIMITIVE and dtype is not None:
+        return draws.replacement(eqn)
     if eqn.primitive.name not in WINDOWS:
         return None
     avals = _avals(eqn)

@@ -2,15 +2,17 @@
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from jfed._cpu._rewriting import elementwise, jobs
 from jfed._cpu._rewriting.jobs import Job
 from jfed._cpu._rewriting.lazy import Lazy, of_view, operation
 from jfed._cpu._rewriting.schedule import Schedule
-from jfed._cpu._rewriting.views import Shape, View
+from jfed._cpu._rewriting.views import Shape, View, merged
 
 _FEW_ROWS = 32
+_LANES = 16  # numbers in the widest vector
+_CLEARLY = 0.7  # of the estimated time, below which other axes become the columns
 
 
 def contraction(
@@ -22,22 +24,60 @@ def contraction(
       a: an operand; all three views have one shape.
       b: the other operand.
       c: the result.
-      columns: axes along which c is contiguous, and a broadcast.
+      columns: axes along which c is contiguous, and a broadcast. Others take their place if these are few.
       by_channel: whether instead all three are contiguous along the one axis in `columns`.
       may_be_banded: whether to look for zeros at the ends of a's rows, and skip them.
 
     Returns:
       The job.
     """
+    plan = _plan(a, b, c, columns)
+    if not by_channel and not may_be_banded:
+        others = [_plan(x, y, c, _only_of(y, x, c)) for x, y in ((a, b), (b, a))]
+        best = min(others, key=_cycles)
+        plan = best if _cycles(best) < _CLEARLY * _cycles(plan) else plan
+    groups = plan.batch, plan.rows, plan.columns, plan.depth
+    sizes = [number for group in groups for number in jobs.axes(group)]
+    return Job("contract", [plan.a, plan.b, c, by_channel, may_be_banded, *sizes])
+
+
+class _Plan(NamedTuple):
+    """The roles of the axes of a contraction; each has its length, and its strides in a, b and c."""
+
+    a: View
+    b: View
+    batch: list[Shape]
+    rows: list[Shape]
+    columns: list[Shape]
+    depth: list[Shape]
+
+
+def _plan(a: View, b: View, c: View, columns: Sequence[int]) -> _Plan:
     axes = list(zip(a.shape, a.strides, b.strides, c.strides, strict=True))
     others = [axis for axis in a.order if axis not in columns]
     depth = [axes[axis] for axis in others if c.strides[axis] == 0]
     rows = [axes[axis] for axis in others if c.strides[axis] != 0 and b.strides[axis] == 0]
     batch = [axes[axis] for axis in others if c.strides[axis] != 0 and b.strides[axis] != 0]
-    groups = batch, rows, [axes[axis] for axis in columns], depth
-    return Job(
-        "contract", [a, b, c, by_channel, may_be_banded, *(number for group in groups for number in jobs.axes(group))]
-    )
+    return _Plan(a, b, *map(merged, (batch, rows, [axes[axis] for axis in columns], depth)))
+
+
+def _only_of(b: View, a: View, c: View) -> list[int]:
+    """All axes that can be columns."""
+    return [axis for axis in c.order if c.strides[axis] != 0 and a.strides[axis] == 0]
+
+
+def _cycles(plan: _Plan) -> float:
+    """Estimates the time of the kernel, which fills its vectors along the columns, and first copies b to panels."""
+    batch, rows, columns, depth = (math.prod(axis[0] for axis in group) for group in plan[2:])
+    (run, _, across, _), (_, _, down, _) = ((group or [(1, 0, 0, 0)])[-1] for group in (plan.columns, plan.depth))
+    vectors, blocks = -(-columns // _LANES), -(-depth // 256)
+    tiled_rows = 3 if rows <= 2 and vectors >= 4 else 6 * -(-rows // 6)
+    multiplying = tiled_rows * (0.5 * vectors + 0.4) * depth
+    of_entry = 0.15 if across == 1 and run >= _LANES else 0.6 if down == 1 else 1.2
+    packing = (of_entry * columns + 10) * depth * -(-rows // 768)
+    has_runs = [stride for _, stride in merged((size, of_c) for size, _, _, of_c in plan.columns)] in ([], [1])
+    storing = rows * blocks * (3 * vectors + 10) + (0 if has_runs else 3 * rows * columns)
+    return batch * (multiplying + packing + storing + 200 * blocks)
 
 
 def _is_cheaper_transposed(a: View, b: View, of_a: range, of_b: range) -> bool:

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed._cpu._rewriting import convolutions, elementwise, lazy, pools, products, repeats
+from jfed._cpu._rewriting import convolutions, elementwise, gathers, lazy, pools, products
 from jfed._cpu._rewriting.lazy import Lazy, Operation, of_view
 from jfed._cpu._rewriting.schedule import Schedule
 from jfed._cpu._rewriting.views import Buffer, laid_out
@@ -46,7 +46,7 @@ class _Rewriter:
         self.readers: dict[Any, list[JaxprEqn | None]] = defaultdict(list)  # None reads the program's results
         self.writers = {v: eqn for eqn in eqns for v in eqn.outvars}
         self.like = like
-        self.repeats: dict[int, Callable | None] = {}  # the rules for gathers and scatters, by their ids
+        self.gathers: dict[int, Callable | None] = {}  # the rules for gathers and scatters, by their ids
         self.taken: set[int] = set()  # the ids of the operations that rules take
         self.fixed: set[Any] = set()  # the variables that depend on no input
         for eqn in eqns:
@@ -76,10 +76,10 @@ class _Rewriter:
     def has_rule(self, eqn: Any) -> bool:
         """Whether a rule takes an operation; this is known for all that read its results."""
         name = eqn.primitive.name
-        if name in repeats.PRIMITIVES and all(self.suits(v.aval) for v in (eqn.invars[0], *eqn.outvars)):
+        if name in gathers.PRIMITIVES and all(self.suits(v.aval) for v in (eqn.invars[0], *eqn.outvars)):
             is_float = eqn.outvars[0].aval.dtype != bool
-            self.repeats[id(eqn)] = repeats.rule_for(eqn, self.writers, self.like) if is_float else None
-            return self.repeats[id(eqn)] is not None
+            self.gathers[id(eqn)] = gathers.rule_for(eqn, self.writers, self.like) if is_float else None
+            return self.gathers[id(eqn)] is not None
         if name not in _RULED or name == "bitcast_convert_type":
             return False
         if not all(self.suits(v.aval) for v in (*eqn.invars, *eqn.outvars)):
@@ -92,8 +92,12 @@ class _Rewriter:
             return False
         if name == "transpose" and self.writer_of(eqn.invars[0]) == _PRODUCT:  # which writes its result in that order
             return True
+        if name == "slice" and eqn.outvars[0].aval.size == 1 and self.writer_of(eqn.invars[0]) in _RULED:
+            return True  # for XLA all of the operand would be copied to its layout
+        if name == "stack" and all(map(self.ends_in_xla, eqn.outvars)):  # which fuses it into a gather
+            return False
         if name in elementwise.VIEWS or (is_huge and name in elementwise.FORMULAS):  # XLA fuses it for nothing
-            return not all(self.is_fused_by_xla(reader) for v in eqn.outvars for reader in self.readers[v])
+            return not all(map(self.ends_in_xla, eqn.outvars))
         return any(v.aval.size > 1 for v in (*eqn.invars, *eqn.outvars))
 
     def suits(self, aval: Any) -> bool:
@@ -111,6 +115,9 @@ class _Rewriter:
 
     def is_fused_by_xla(self, reader: JaxprEqn | None) -> bool:
         return reader is not None and id(reader) not in self.taken and not _jaxpr.inner(reader)
+
+    def ends_in_xla(self, v: Any) -> bool:
+        return all(map(self.is_fused_by_xla, self.readers[v]))
 
     def through_integers(self, eqn: JaxprEqn) -> list[JaxprEqn]:
         """The operations from this one on, if they are one of `_THROUGH_INTEGERS` and nothing else reads those."""
@@ -141,11 +148,13 @@ class _Rewriter:
         if name == _PRODUCT:
             order, are_fixed = self.order_of(result), [self.fixed.issuperset(_variables([v])) for v in eqn.invars]
             return products.dot_general(self.schedule, *operands, order=order, are_fixed=are_fixed, **eqn.params)
-        if repeat := self.repeats.get(id(eqn)):
-            return repeat(self.schedule, *operands)
+        if gather := self.gathers.get(id(eqn)):
+            return gather(self.schedule, *operands)
         if name == "reduce_window_sum" and (spread := self.spread_by(eqn.invars[0])) is not None:
             if found := pools.sum_of_spread(self.schedule, *spread, shape=result.aval.shape, **eqn.params):
                 return found
+        if name == "slice" and (piece := self.piece_of_stack(eqn)) is not None:
+            return elementwise.reshaped(self.schedule, self.array(piece), result.aval.shape)
         rule: Callable = elementwise.VIEWS.get(name) or elementwise.PASSES.get(name) or pools.RULES[name]
         return rule(self.schedule, *operands, **eqn.params)
 
@@ -155,6 +164,15 @@ class _Rewriter:
             return None
         (x, value), edges = map(self.array, self.writers[v].invars), self.writers[v].params["padding_config"]
         return (x, edges) if value.expression == lazy.ZERO and any(between for *_, between in edges) else None
+
+    def piece_of_stack(self, eqn: Any) -> Any:
+        """The operand of a `stack` that a slice takes out again, as from the sums of the cores; else None."""
+        if self.writer_of(eqn.invars[0]) != "stack":
+            return None
+        stack = self.writers[eqn.invars[0]]
+        axis, shape = stack.params["axis"], eqn.invars[0].aval.shape
+        is_piece = eqn.outvars[0].aval.shape == (*shape[:axis], 1, *shape[axis + 1 :])
+        return stack.invars[eqn.params["start_indices"][axis]] if is_piece else None
 
     def by_xla(self, eqn: JaxprEqn) -> None:
         buffers = self.schedule.by_xla(eqn.replace(invars=[self.atom(v) for v in eqn.invars]))

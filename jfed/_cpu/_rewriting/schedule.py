@@ -204,6 +204,8 @@ def order_of(x: Lazy, last: int | None = None) -> Shape:
     views = [view for view in views_in(x.expression) if not view.is_broadcast]
     orders = [view.order for view in views] or [tuple(range(len(x.shape)))]
     most_common = max(orders, key=orders.count)
+    if _significant(most_common, x.shape) == _significant(sorted(most_common), x.shape):
+        most_common = tuple(sorted(most_common))  # an axis of length 1 stays in its place, in case it grows
     return tuple(sorted(most_common, key=lambda axis: axis == last))
 
 
