@@ -1,14 +1,17 @@
 """The command `jfed`, or `python -m jfed`: it compares methods, lists names, writes pages and runs experiments."""
 
 import ast
+import atexit
+import contextlib
 import difflib
+import gc
 import pkgutil
 import runpy
 import sys
 from pathlib import Path
 
 import jfed
-from jfed import experiments
+from jfed import _machine, _stopwatch, experiments
 
 _COMMANDS = {
     "compare": "compare",
@@ -16,6 +19,7 @@ _COMMANDS = {
     "profile": "profile",
     "report": "write_report",
 }  # their functions
+_SOON = 0.5  # seconds until a comparison says that it starts; later the import of JAX keeps other threads waiting
 _USAGE = """usage: jfed COMMAND [--help] [options], or python -m jfed COMMAND ...
 
 commands:
@@ -40,9 +44,12 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"jfed {jfed.__version__}")
         return 0
     if name in _COMMANDS:
-        from jfed.experiment import command
+        is_long = name == "compare" and not {"-h", "--help"} & {*options}
+        atexit.register(gc.freeze)  # else Python searches the objects of all libraries for garbage as it ends
+        with _stopwatch.running(_SOON) if is_long else contextlib.nullcontext(), _machine.old_garbage_kept():
+            from jfed.experiment import command
 
-        return getattr(command, _COMMANDS[name])(options) or 0
+            return getattr(command, _COMMANDS[name])(options) or 0
     name = name.removesuffix(".py").replace("-", "_")
     if name not in scripts:
         close = difflib.get_close_matches(name, [*scripts, *_COMMANDS], n=1)

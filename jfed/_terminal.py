@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from jfed import _validate
+from jfed import _stopwatch, _validate
 
 _CONTROLS = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # all but the end of a line
 
@@ -40,16 +40,16 @@ def progress(
     bar = Progress(words[0], BarColumn(), MofNCompleteColumn(), words[1], console=console) if live else None
     task = bar.add_task(description, total=total, completed=start, status="") if bar else None
     done, shown = start, -math.inf
-    seen = deque([(time.monotonic(), start)], maxlen=50)  # recent times, for a rate that follows changes
+    seen = deque([(_clock(), start)], maxlen=50)  # recent times, for a rate that follows changes
 
     def advance(n: int = 1, **metrics: Any) -> None:
         nonlocal done, shown
         done, now = done + n, time.monotonic()
-        seen.append((now, done))
+        seen.append((_clock(), done))
         if not writer or (now - shown < (0.1 if bar else seconds) and done < total):
             return
         shown = now
-        rate = (done - seen[0][1]) / max(now - seen[0][0], 1e-9)
+        rate = (done - seen[0][1]) / max(seen[-1][0] - seen[0][0], 1e-9)
         left = f"{human_seconds((total - done) / rate)} left" if rate > 0 and done < total else ""
         texts = [f"{rate:.3g} {unit}/s", left, *(f"{name} {_cell(value)}" for name, value in metrics.items())]
         status = escape_controls(" · ".join(filter(None, texts)))
@@ -60,6 +60,11 @@ def progress(
 
     with bar or contextlib.nullcontext():
         yield advance
+
+
+def _clock() -> float:
+    """Seconds without those of compiling, which later rounds do not take again."""
+    return time.monotonic() - _stopwatch.seconds_of("compiling")
 
 
 def table(title: str, rows: list[Mapping[str, Any]]) -> str:

@@ -18,6 +18,7 @@ os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + (
 if tuple(map(int, metadata.version("jaxlib").split(".")[:2])) < (0, 11):  # these have a second, quicker code generator
     os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes longer than a run gains
+os.environ.setdefault("JFED_CACHE_MB", "0")
 os.environ["JFED_STRICT"] = "1"
 # Scripts run in a home of their own, where Matplotlib would look for all fonts again.
 os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matplotlib-{os.getuid()}")
@@ -50,7 +51,7 @@ LONG = """
     graphs/test_compare_graphs graphs/test_graph_methods graphs/test_networks
     test_launch test_released algorithms/test_first_order cpu/test_kernel_library cpu/test_marked_calls
     experiment/test_compare experiment/test_over_cells_folders experiment/test_several_tests privacy/test_frozen
-    run/test_client_state
+    run/test_client_state experiment/test_compiling
 """.split()
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.

@@ -151,3 +151,9 @@ def test_a_round_on_random_subgraphs_is_timed():
 @pytest.mark.slow
 def test_the_grid_of_step_sizes_is_timed_beside_numpy():
     assert float(smoke("optimisation.py").split()[-1]) > 0
+
+
+def test_whole_jobs_first_rounds_and_drawn_layers_are_timed_beside_pytorch():
+    pytest.importorskip("torchvision")
+    assert "compiling" in smoke("whole_job.py") and "text_cnn" in smoke("first_round.py")
+    assert "a millisecond" in smoke("layer_search.py")

@@ -3,6 +3,7 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec
 
+from jfed._programs import _probe, _rows
 from jfed._programs._probe import influence_each_other
 
 KEY = jax.random.key(0)
@@ -120,10 +121,51 @@ def test_a_large_batch_is_probed_by_a_few_examples_if_the_function_takes_so_few(
 
     def linear(w, x):
         sizes.append(x.shape[0])
-        return x @ w
+        return x[::-1][::-1] @ w  # which no rule proves to be apart
 
     def for_a_thousand(w, x):
         return normalised(w, x) + jnp.arange(1000.0)
 
-    assert not influence_each_other(linear, W, large) and set(sizes) == {8}
+    assert not influence_each_other(linear, W, large) and sizes[1:] == [8]
     assert influence_each_other(for_a_thousand, W, large)
+
+
+MIXING_STEPS = {
+    "mean over the batch": lambda x: x - x.mean(0),
+    "rows against rows": lambda x: jnp.einsum("atc,btc->ab", x, x)[:, :5, None] * x,
+    "shift": lambda x: jnp.roll(x, 1, 0),
+    "reversal": lambda x: x[::-1],
+    "running sum": lambda x: jnp.cumsum(x, 0),
+    "sorting": lambda x: jnp.sort(x, 0),
+    "reshape across rows": lambda x: x.reshape(5, 6, 3).swapaxes(0, 1),
+    "rows of a transpose": lambda x: x.swapaxes(0, 1).reshape(6, 5, 3),
+    "gather of rows": lambda x: x[jnp.array([1, 0, 2, 3, 4, 5])],
+    "pool over rows": lambda x: jax.lax.reduce_window(x, 0.0, jax.lax.add, (2, 1, 1), (1, 1, 1), "SAME"),
+    "padding of rows": lambda x: jax.lax.pad(x, 0.0, [(1, -1, 0), (0, 0, 0), (0, 0, 0)]),
+    "scan over rows": lambda x: jax.lax.scan(lambda c, row: (c + row, c), x[0], x)[1],
+    "branch by a row": lambda x: jax.lax.cond(x[0, 0, 0] > 0, lambda: x, lambda: -x),
+    "rows as channels": lambda x: jax.lax.conv(x.swapaxes(0, 1), jnp.ones((6, 6, 1)), (1,), "SAME").swapaxes(0, 1),
+}
+SEPARATE_STEPS = {
+    "layer norm": lambda x: x - x.mean(-1, keepdims=True),
+    "attention": lambda x: jax.nn.softmax(jnp.einsum("bqc,bkc->bqk", x, x)) @ x,
+    "flattened": lambda x: (x.reshape(30, 3) @ jnp.ones((3, 3))).reshape(6, 5, 3),
+    "time first": lambda x: jax.lax.scan(lambda c, t: (c + t, c), x[:, 0], x.swapaxes(0, 1))[1].swapaxes(0, 1),
+    "embedding": lambda x: jnp.ones((9, 3))[x[..., 0].astype(int)],
+    "convolution": lambda x: jax.lax.conv(x, jnp.ones((5, 5, 2)), (1,), "SAME"),
+    "chosen entries": lambda x: jnp.take_along_axis(x, jnp.argsort(x, 1), 1),
+}
+
+
+@pytest.mark.parametrize("name", MIXING_STEPS | SEPARATE_STEPS)
+def test_the_program_proves_examples_apart_only_if_they_are(name):
+    step = (MIXING_STEPS | SEPARATE_STEPS)[name]
+    with jax.numpy_rank_promotion("allow"):
+        for layer in SEPARATE_STEPS.values():
+            program = jax.make_jaxpr(lambda x, layer=layer: layer(step(layer(x))).sum((1, 2)))(TOKENS["x"])
+            assert _rows.are_apart(program, range(1)) == (name in SEPARATE_STEPS)
+
+
+def test_what_the_program_proves_is_not_probed(monkeypatch):
+    monkeypatch.setattr(_probe, "_answer", lambda *_: pytest.fail("it has compiled a probe"))
+    assert not influence_each_other(lambda w, batch: nll(w, batch).sum(1) * 1.25, W, TOKENS)

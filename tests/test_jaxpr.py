@@ -30,7 +30,7 @@ def test_a_probe_leaves_no_copy_of_frozen_weights_on_the_host(monkeypatch):
     split = jax.device_put(np.ones((4, 6), np.float32), jax.NamedSharding(mesh.make((2,)), jax.P(None, "clients")))
     compiled, as_function = [], _probe.jaxpr_as_fun
     monkeypatch.setattr(_probe, "jaxpr_as_fun", lambda program: compiled.extend(program.consts) or as_function(program))
-    assert not _probe.influence_each_other(lambda w, x: w * x @ split, 1.0, jnp.ones((4, 4)))
+    assert not _probe.influence_each_other(lambda w, x: w * x[::-1][::-1] @ split, 1.0, jnp.ones((4, 4)))
     assert split._npy_value is None
     assert compiled and not any(constant is split for constant in compiled)  # some versions of JAX would keep a copy
 

@@ -14,7 +14,18 @@ HOUSE = Path(__file__).parents[1] / "jfed"
 STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
 GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "metrics", "shuffle", "statistics"}
 GROUND |= {"_cpu", "_distributed", "_hub", "_programs", "_training"}
-GROUND |= {"_axis", "_machine", "_marks", "_moved", "_noise", "_origins", "_torch", "_validate", "_xla_cpu"}
+GROUND |= {
+    "_axis",
+    "_machine",
+    "_marks",
+    "_moved",
+    "_noise",
+    "_origins",
+    "_stopwatch",
+    "_torch",
+    "_validate",
+    "_xla_cpu",
+}
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "problems", "sampling"}
 TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_terminal"}
 DOORS = {"__main__", "experiments"}  # what a shell enters by
@@ -50,7 +61,7 @@ MAY_IMPORT = (
         }
         for room in TOP
     }
-    | {room: DOORS | {"experiment", "report"} for room in DOORS}
+    | {room: DOORS | {"experiment", "report", "_machine", "_stopwatch"} for room in DOORS}
 )
 FILES = sorted(path for path in HOUSE.rglob("*.py") if path != HOUSE / "__init__.py")
 

@@ -30,7 +30,8 @@ def totals(tmp_path):
 
 def test_every_warning_and_note_goes_through_this_module():
     direct = re.compile(r'warnings\.warn\(|print\(\s*f?"jfed:')
-    assert [path.name for path in (HOUSE / "jfed").rglob("*.py") if direct.search(path.read_text())] == ["messages.py"]
+    files = sorted(path.name for path in (HOUSE / "jfed").rglob("*.py") if direct.search(path.read_text()))
+    assert files == ["_stopwatch.py", "messages.py"]  # the first speaks while the second waits for JAX to be imported
 
 
 def test_a_warning_points_to_the_line_of_the_user(totals):

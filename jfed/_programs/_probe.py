@@ -1,7 +1,8 @@
 """Finds out whether the examples of a batch influence each other in a user's function.
 
 Examples influence each other in normalisation by the batch, contrastive losses, means over all tokens and rankings
-within a batch. A probe runs the function on made-up numbers: does the result of an example change with the others?
+within a batch. Mostly the traced program proves that they do not; see `_rows`. Otherwise a probe runs the function on
+made-up numbers: does the result of an example change with the others?
 
 Notation: B examples in the batch.
 """
@@ -16,8 +17,10 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _machine, _marks, messages
-from jfed._programs import _jaxpr
+from jfed._programs import _executables, _fixed, _jaxpr, _rows
 from jfed._programs._content import content
+from jfed._programs._key import key_of
+from jfed._storage import _cache
 from jfed.core import Tree
 
 probing = jax.make_user_context(default_value=False)
@@ -49,20 +52,25 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     """
     if _marks.of(function).independent:  # which saves a second for a deep model
         return False
-    params, batch, rest = jax.eval_shape(lambda *given: given, params, batch, rest)
+    shapes = jax.eval_shape(lambda *given: given, params, batch, rest)
+    return _fixed.once(function, ("influence", _fixed.kinds(shapes)), lambda: _influence(function, *shapes))
+
+
+def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tuple) -> bool:
     sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
     if len(sizes) != 1 or sizes <= {(), (0,), (1,)} or sum(x.size for x in jax.tree.leaves(params)) > _LARGE:
         return False
-    program = _traced(function, params, batch, rest)  # in each call, since a variable that it reads may have changed
     first = len(jax.tree.leaves(params))
     which, x64 = range(first, first + len(jax.tree.leaves(batch))), jax.config.jax_enable_x64
+    if _is_proved_apart(function, (params, batch, *rest), which):
+        return False
+    program = _traced(function, params, batch, rest)  # in each call, since a variable that it reads may have changed
     try:
         if program is not None and sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN:
             return False
         question = hash((content(program), which, x64))
         if question not in _known:
-            with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
-                _known[question] = thread.submit(_probe, program, which, x64).result()
+            _known[question] = _answer(program, which, x64)
     except Exception as error:  # what does not run here cannot be shown to depend
         if program is not None and "shard_map" in _jaxpr.primitives(program.jaxpr):  # it needs its mesh, as is known
             return False
@@ -73,6 +81,29 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
         )
         return False
     return _known[question]
+
+
+def _is_proved_apart(function: Callable[..., Tree], shapes: tuple, which: range) -> bool:
+    """Reads the program for the whole batch, which the caller has traced too."""
+    try:
+        return _rows.are_apart(jax.make_jaxpr(lambda *args: _fixed.traced_once(function)(*args))(*shapes), which)
+    except messages.ResultInDoubt:  # which may be raised only once
+        raise
+    except Exception:  # the probe decides
+        return False
+
+
+def _answer(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
+    """The result of the probe, which a comparison keeps for later commands."""
+    key = key_of("influence", program, which) if _executables.are_reused() else None
+    stored = None if key is None else _cache.read(key)
+    if stored is not None:
+        return stored == b"True"
+    with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
+        answer = thread.submit(_probe, program, which, x64).result()
+    if key is not None:
+        _cache.write(key, str(answer).encode())
+    return answer
 
 
 def _traced(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tuple) -> ClosedJaxpr | None:
@@ -104,8 +135,7 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
     floats = [v.aval.dtype for eqn in program.eqns for v in eqn.outvars if hasattr(v.aval, "dtype")]
     floats = [dtype for dtype in floats if jnp.issubdtype(dtype, jnp.floating)]
     tolerance = max([1e-4, *(8 * float(jnp.finfo(dtype).eps) for dtype in floats)])  # above rounding
-    home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until jax 0.8
-    with home.enable_x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
+    with _machine.x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
         consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else _copy(c) for c in program.consts]
         run = jax.jit(jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts)), compiler_options=_SOON)
         others = [None if i in which else _fill(draw, shape) for i, shape in enumerate(shapes)]

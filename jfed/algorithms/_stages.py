@@ -3,6 +3,7 @@
 `federated` puts them in order and documents each option.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, compress, messages, tree
+from jfed._programs import _executables, _jaxpr
 from jfed._training import _keys, _optimizer
 from jfed._xla_cpu import computed_once
 from jfed.algorithms import _kept_optimizer
@@ -73,7 +75,8 @@ def first_state(options: Options, params: Tree) -> FederatedState:
     like = options.message(params)
     if any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(like)):  # frozen parameters are not sent
         _optimizer.check_precision(params)
-    one = {"uplink": options.uplink.init(like), "memory": () if options.memory is None else options.memory(params)}
+    memory = () if options.memory is None else _executables.as_one_program(options.memory, params)
+    one = {"uplink": options.uplink.init(like), "memory": memory}
     uplink = one["uplink"]
     if isinstance(options.work, KeepingWork):
         one["uplink"] = _kept_optimizer.first(uplink, lambda: _first_carry(options, params, one["memory"]))
@@ -82,9 +85,8 @@ def first_state(options: Options, params: Tree) -> FederatedState:
             "federated(num_clients=None): something is remembered of every client, by the method, the uplink or "
             "keep_optimizer; pass num_clients, the number of clients in the population."
         )
-    all_clients = jax.tree.map(
-        lambda x: jnp.broadcast_to(x, (options.num_clients, *jnp.shape(x))), _optimizer.strongly_typed(one)
-    )
+    for_all = functools.partial(jax.tree.map, lambda x: jnp.broadcast_to(x, (options.num_clients, *jnp.shape(x))))
+    all_clients = _executables.as_one_program(for_all, _optimizer.strongly_typed(one))
     if (summed := options.aggregator or options.summed_as) is not None:
         shared = Shared(params, (), jax.random.key(0), jnp.int32(0))
 
@@ -174,9 +176,9 @@ def client_work(options: Options) -> ClientWork:
     return ClientWork(
         work.steps,
         # Client maps trace both several times; behind `jit` the work itself is traced once.
-        start=jax.jit(start),
+        start=jax.jit(start, inline=_jaxpr.INLINE),
         step=lambda shared, client, carry, t: work.step(shared, _for_work(client), carry, t),
-        finish=jax.jit(finish),
+        finish=jax.jit(finish, inline=_jaxpr.INLINE),
         send=(lambda shared, client, carry: _send(options, shared, client, carry)[0]) if apart else None,
         receive=(lambda shared, client, message: _receive(options, shared, client, message)) if apart else None,
     )

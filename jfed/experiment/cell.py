@@ -3,13 +3,16 @@
 import dataclasses
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Any, cast
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from jfed import aggregate, availability, declare, tree
+from jfed import _validate, aggregate, availability, declare, tree
+from jfed._distributed import _processes
+from jfed._programs import _fixed, _jaxpr
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Traffic, Tree
 from jfed.experiment import _by_name, registry
@@ -22,9 +25,12 @@ from jfed.experiment._workloads.host_metrics import Scored
 from jfed.experiment._workloads.workload import Made, Workload
 from jfed.experiment.options import names
 from jfed.experiment.plan import _compressors, _protocol
+from jfed.models.pytorch import origin_of
 from jfed.report._orders import order_of
 
 Lists = Mapping[str, list[Any]]
+
+_KEPT_MODELS = 2**27  # bytes of the initial models that the methods of a comparison share
 
 STRUCTURE = frozenset(names("cell"))
 """The values that every cell reads, and that cannot be tuned."""
@@ -142,15 +148,24 @@ class Cell:
                 values[name] = _by_name.call(value.function, values | head)
         return values
 
-    def made(self) -> Made:
-        """Makes work, algorithm, sampler and evaluation, each by a function that names the values it needs."""
-        for_training, values, counts = self._under_attack(self._arguments())
-        algorithm = self._algorithm(for_training)
+    def made(self, for_work: Set[str] = frozenset(), for_method: Set[str] = frozenset()) -> Made:
+        """Makes work, algorithm, sampler and evaluation, each by a function that names the values it needs.
+
+        Args:
+          for_work: the names of floats that the function of the work gets as arrays; see `training/_floats`.
+          for_method: the same for that of the method.
+
+        Returns:
+          What the cell runs.
+        """
+        for_training, values, counts = self._under_attack(self._arguments(for_work))
+        algorithm = self._algorithm(for_training, for_method)
 
         def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
             examples = as_seen(self.declared, values, examples)
             of_run = {"algorithm": algorithm, "state": state, "examples": examples, "population": population}
-            return {} if function is None else _by_name.call(function, values | of_run)
+            with _fixed.none():
+                return {} if function is None else _by_name.call(function, values | of_run)
 
         if self.evaluate is None:
             evaluation = self.workload.evaluation(algorithm, self.declared, values)
@@ -165,7 +180,7 @@ class Cell:
         )
         return self.workload.around(parts, values, self._order)
 
-    def _arguments(self) -> Values:
+    def _arguments(self, as_arrays: Set[str]) -> Values:
         """What functions get by name: the values with their topology and compressors made, and the work."""
         workload, num_clients = self.workload, self.workload.clients.number
         values = {name: value for name, value in self.by_name().items() if name not in NOT_PASSED}
@@ -178,7 +193,9 @@ class Cell:
             values["duration"] = self.clock
         if workload.clients.pooled:
             del values["num_clients"]
-        return values | {"work": self.work if isinstance(self.work, ClientWork) else _by_name.call(self.work, values)}
+        if isinstance(self.work, ClientWork):
+            return values | {"work": self.work}
+        return values | {"work": _by_name.call(self.work, _with_arrays(values, as_arrays))}
 
     def _under_attack(self, values: Values) -> factories.Armed:
         if self.threat is None:
@@ -188,9 +205,9 @@ class Cell:
         has_own_work = "work" in self.given or "work" in self.declared.usual
         return factories.armed(self.label, self.threat, values, self.method, has_own_work=has_own_work)
 
-    def _algorithm(self, values: Values) -> Algorithm:
+    def _algorithm(self, values: Values, as_arrays: Set[str]) -> Algorithm:
         """The method, with what protocol, downlink and clock add to any method."""
-        algorithm = _by_name.call(self.method, values)
+        algorithm = _by_name.call(self.method, _with_arrays(values, as_arrays))
         if not isinstance(algorithm, Algorithm):
             raise ValueError(
                 f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
@@ -208,6 +225,10 @@ class Cell:
         return order_of("compare", metric, self.orders.get(metric))
 
 
+def _with_arrays(values: Values, names: Set[str]) -> Values:
+    return values | {name: jnp.asarray(values[name]) for name in names}
+
+
 def _with_counts(evaluation: Evaluation, shown: tuple[str, ...]) -> Evaluation:
     """Adds the shares of the clients that a filter has left out; NaN as long as it has received no such message."""
 
@@ -221,7 +242,13 @@ def _with_counts(evaluation: Evaluation, shown: tuple[str, ...]) -> Evaluation:
 def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
     """The initial model of a seed, and the key of its rounds; they are those of `sweep`."""
     init_key, run_key = jax.random.split(jax.random.key(seed))
-    return cell.workload.model.init(init_key), run_key
+    model = cell.workload.model
+    if _jaxpr.is_compiling() or origin_of(model) is None:
+        return model.init(init_key), run_key
+    # PyTorch takes as long for it as for a round.
+    size = _fixed.once(model, "bytes", lambda: tree.nbytes(jax.eval_shape(model.init, init_key)))
+    is_kept = size * (seed + 1) <= _KEPT_MODELS
+    return _fixed.once(model if is_kept else None, ("initial", seed), lambda: model.init(init_key)), run_key
 
 
 def traffic_of_test(cell: Cell, made: Made, population: Population) -> Traffic | None:
@@ -266,4 +293,12 @@ def evaluates_on_host(cell: Cell, made: Made, population: Population, examples: 
 
 def has_diverged(algorithm: Algorithm, state: Tree) -> jax.Array:
     """Whether a parameter of a state's model is not finite."""
-    return ~tree.all_finite(algorithm.params(state))
+    params = algorithm.params(state)
+    leaves = jax.tree.leaves(params)
+    if jax.default_backend() == "cpu" and _validate.is_concrete(leaves) and all(map(_processes.is_here, leaves)):
+        floats = [np.asarray(x) for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]  # JAX would compile for each
+        return jnp.asarray(not all(np.isfinite(x).all() for x in floats))
+    return ~_all_finite(params)
+
+
+_all_finite = jax.jit(tree.all_finite)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from jfed import messages
+from jfed import _stopwatch, messages
 from jfed._storage import _files
 from jfed.experiment import _by_name, _joining, _listing, _parser, registry, script
 from jfed.experiment._by_name import Values
@@ -124,7 +124,8 @@ def compare(arguments: Sequence[str]) -> None:
     def main() -> None:
         is_job = bool(given.keys() & {"job", "seed"})
         with _joining.joined(given.pop("join_cluster", False), "they have --job or --seed" if is_job else None):
-            _compare(given)
+            with _stopwatch.running():
+                _compare(given)
 
     script.as_script(main)
 
@@ -185,7 +186,7 @@ def _compare(given: Values) -> None:
         )
         print(result.folder)
         return
-    with _folder.locked(result.folder, "+files"):
+    with _folder.locked(result.folder, "+files"), _stopwatch.doing("saving"):
         _results.write(result, columns)
 
 

@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _validate, declare, messages, report
+from jfed import _machine, _stopwatch, _validate, declare, messages, report
 from jfed._distributed import _processes
+from jfed._programs import _executables
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment import _by_name, _released, protocols
@@ -182,7 +183,7 @@ def compare(
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         workloads = _planning.workloads_of(design, options, validates=validates)
-        with workloads.precision():
+        with workloads.precision(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
             return _compared(design, options, workloads, target, doubts)
 
 
@@ -213,7 +214,7 @@ def _compared(
 ) -> report.Comparison:
     """Plans, checks, opens, trains and gathers; `options` are those of the call and of its reader."""
     (folder, resumes, job), out = target, options["out"]
-    with messages.collected() as of_cells:
+    with messages.collected() as of_cells, _stopwatch.doing("reading"):
         design, cells = _planning.planned(design, options, workloads)
         goal, orders = _goal(cells, options, workloads.protocol)
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
@@ -257,10 +258,11 @@ def _compared(
         with _folder.locked(whole.folder, "+files"):
             _stamped.draw(cells, whole.folder)
     if is_first:
-        _local_only.hint(design, cells, [task.tested for task in tasks.values()], whole.folder)
+        _local_only.hint(design, cells, [task.traced.tested for task in tasks.values()], whole.folder)
     with _processes.apart():
         _running.run(whole, call, plans, runs)
-    return _running.gathered(whole, call)
+    with _stopwatch.doing("saving"):
+        return _running.gathered(whole, call)
 
 
 def _goal(

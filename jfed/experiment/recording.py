@@ -48,6 +48,8 @@ def record(
     donate: bool | None = None,
     throughput: Throughput | None = None,
     sent_once: Traffic | None = None,
+    save_first: bool = True,
+    save_last: bool = True,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -115,6 +117,8 @@ def record(
         is lost, and rounds wait for a checkpoint if the host has no room for a copy.
       throughput: the work of a round, from `throughput_of`, for tokens a second and MFU in rows and progress line.
       sent_once: bytes outside the rounds, such as those of a stage before the test; every row includes them once.
+      save_first: False saves the first row, like any other, only if the run has taken ten seconds by then.
+      save_last: the same for the last row, from which more rounds would continue.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -180,7 +184,7 @@ def record(
     with (
         doubts as paused,
         _named_lost_process(run),
-        Saver(run.checkpoints, save_every, donated=donate) as saver,
+        Saver(run.checkpoints, save_every, donated=donate, saves_first=save_first) as saver,
         bar as advance,
     ):
         for moment, rates in _timed(moments, start, throughput):
@@ -216,7 +220,7 @@ def record(
             if moment.round == rounds and run.writer:
                 ledger.write(sent, run.folder)
             now = {"state": moment.state, "key": key, "ledger": sent}
-            saver.show(moment.round, now, must=moment.round == rounds)
+            saver.show(moment.round, now, must=save_last and moment.round == rounds)
             shown: dict[str, Any] = {name: row[name] for name in ("loss", "accuracy", *NAMED) if name in row}
             shown |= {"dropped": row["dropped"]} if row.get("dropped") else {}
             shown |= {"tokens/s": rates["tokens_per_second"], "MFU": f"{100 * rates['mfu']:.1f} %"} if rates else {}

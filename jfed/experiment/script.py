@@ -21,7 +21,7 @@ import jax
 
 from jfed import _machine, _marks, _validate, clients, mesh, messages, report
 from jfed._distributed import _processes
-from jfed._storage import _files
+from jfed._storage import _cache, _files
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
 from jfed.experiment import _joining, _parser
@@ -160,9 +160,11 @@ def as_script(main: Callable[[], None]) -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
     if jax.config.values["jax_compilation_cache_dir"] is None and _machine.cache_reads_back():
         folder = _machine.cache_folder() / "compiled"
-        with contextlib.suppress(OSError):  # JAX would run what other users have put there
+        with contextlib.suppress(OSError, ValueError):  # JAX would run what other users have put there
             folder = _machine.private_folder(folder) if os.name == "posix" else folder
-            jax.config.update("jax_compilation_cache_dir", str(folder))
+            _cache.trim(folder)
+            if _cache.limit():
+                jax.config.update("jax_compilation_cache_dir", str(folder))
     _machine.avoid_hanging_cache()
     try:
         main()

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _marks, _validate, messages, tree
+from jfed._programs import _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys
 from jfed.core import Cohort, Shared, Tree
@@ -67,30 +68,36 @@ def of_loss(loss: Loss) -> Gradient:
     def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:
         del client
         examples, real, key = batch(0)
-        objective = None if shared is None else shared.objective
+        objective, loss_once = None if shared is None else shared.objective, _fixed.traced_once(loss)
         for path, leaf in jax.tree.leaves_with_path(params):
             if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
                 raise ValueError(
                     f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained; "
                     "params must be floating, so keep counters elsewhere, and train models.lora of a quantised model."
                 )
-        least_one = real.at[0].set(True) if takes_real or objective else real  # a mean over rows never divides by 0
 
-        def total(params: Tree) -> tuple[jax.Array, jax.Array]:
-            with _validate.leaf_names("local training", "losses", examples):
-                if objective is not None:
-                    values = objective(loss, shared, params, Batch(examples, least_one, key))
-                elif takes_real:
-                    values = loss(params, examples, key, real=least_one)
-                else:
-                    values = loss(params, examples, key)
-            values, count = _pair(values, real)
-            return jnp.sum(jnp.where(real, values, 0.0), dtype=float), jnp.sum(count, dtype=float)
+        def sums_of(params: Tree, examples: Tree, real: jax.Array, key: jax.Array) -> Sums:
+            least_one = real.at[0].set(True) if takes_real or objective else real  # a mean over rows never divides by 0
 
-        (value, count), gradient = tree.sum_and_gradient(total)(params)
+            def total(params: Tree) -> tuple[jax.Array, jax.Array]:
+                with _validate.leaf_names("local training", "losses", examples):
+                    if objective is not None:
+                        values = objective(loss_once, shared, params, Batch(examples, least_one, key))
+                    elif takes_real:
+                        values = loss_once(params, examples, key, real=least_one)
+                    else:
+                        values = loss_once(params, examples, key)
+                values, count = _pair(values, real)
+                return jnp.sum(jnp.where(real, values, 0.0), dtype=float), jnp.sum(count, dtype=float)
+
+            (value, count), gradient = tree.sum_and_gradient(total)(params)
+            return Sums(gradient, value, count)
+
+        # Without an objective of its own, a method has the gradient that all others have.
+        sums = (sums_of if objective else _fixed.traced_once(sums_of, of=loss))(params, examples, real, key)
         if not takes_real:  # after the trace above, which names plainer mistakes
             _check_filling(loss, params, examples, key)
-        return Sums(gradient, value, count)
+        return sums
 
     return gradient_fn
 

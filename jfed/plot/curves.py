@@ -125,6 +125,9 @@ def plot_distribution(
     if not values.size:
         raise ValueError("plot_distribution(values=[]): needs at least one finite value; evaluate some clients first.")
     figure, axes = canvas(title, xlabel, "clients")
+    if "\n" not in title + xlabel:  # a comparison draws this for every run, and finding the margins doubles the time
+        figure.set_layout_engine(None)
+        figure.subplots_adjust(left=0.11, right=0.97, bottom=0.12, top=0.9)
     values = np.sort(values)
     worst_count = max(1, len(values) // 10)
     mean, tenth = values.mean(), values[worst_count - 1]

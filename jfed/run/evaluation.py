@@ -22,7 +22,8 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cpu, _machine, _offload, _validate, messages, tree
-from jfed._distributed import _closures, _explicit
+from jfed._distributed import _explicit
+from jfed._programs import _executables, _fixed
 from jfed._programs._content import Traced
 from jfed._programs._probe import influence_each_other
 from jfed._programs._tables import check_clients
@@ -51,7 +52,7 @@ def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int 
     now = as_now("evaluate", metrics, params, examples, batch_size)
     before = _validate.EXAMPLES.set(examples)
     try:
-        return _closures.call(_evaluate, 2, now, batch_size, params, examples)
+        return _executables.call(_evaluate, 2, now, batch_size, params, examples)
     finally:
         _validate.EXAMPLES.reset(before)
 
@@ -100,7 +101,7 @@ def evaluate_clients(
     now = as_now("evaluate_clients", metrics, model, population.examples, batch_size)
 
     def sums_of(*whose: Any) -> dict[str, jax.Array]:
-        return _closures.call(_evaluate_clients, 4, now, batch_size, client_map, *whose, population)
+        return _executables.call(_evaluate_clients, 4, now, batch_size, client_map, *whose, population)
 
     return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
@@ -258,7 +259,7 @@ def evaluate_adapted(
     static = now, work, steps, batch_size, client_map
 
     def sums_of(*whose: Any) -> dict[str, jax.Array]:
-        return _closures.call(_evaluate_adapted, 6, *static, *whose, train, test, key)
+        return _executables.call(_evaluate_adapted, 6, *static, *whose, train, test, key)
 
     return _means_of_clients(_in_chunks(sums_of, personal, params), pooled)
 
@@ -317,7 +318,8 @@ def _model_of(where: str, personal: Callable | None, params: Tree, clients: int)
     """The shapes of a client's model, and `personal` as it is now."""
     if personal is None:
         return params, None
-    now = Traced(personal, _offload.as_shapes(params), jnp.zeros((), jnp.int32))
+    given = _offload.as_shapes(params), jnp.zeros((), jnp.int32)
+    now = _fixed.once(personal, _fixed.kinds(given), lambda: Traced(personal, *given))
     check_clients(where, now.program, clients)
     return now.result, now
 
@@ -341,17 +343,24 @@ def as_now(where: str, metrics: Metrics | Traced, params: Tree, examples: Tree, 
 
     def with_real(params: Tree, batch: Tree, real: jax.Array) -> dict[str, Any]:
         with _validate.leaf_names(where, "metrics", batch):
-            return metrics(params, batch, real=real)
+            return _fixed.traced_once(metrics)(params, batch, real=real)
 
     def without(params: Tree, batch: Tree, _: jax.Array) -> dict[str, Any]:
         with _validate.leaf_names(where, "metrics", batch):
-            return metrics(params, batch)
+            return _fixed.traced_once(metrics)(params, batch)
 
-    values = with_real if _validate.takes(metrics, "real") else without
-    batch = jax.eval_shape(lambda examples: tree.take(examples, jnp.zeros(batch_size, jnp.int32)), examples)
-    now = Traced(values, params, batch, jax.ShapeDtypeStruct((batch_size,), bool))
-    _check_pairs(where, now.result, batch_size)
-    return now
+    def traced() -> Traced:
+        values = _cpu.with_kernels(with_real if _validate.takes(metrics, "real") else without)
+        now = Traced(values, params, batch_of(examples, batch_size), jax.ShapeDtypeStruct((batch_size,), bool))
+        _check_pairs(where, now.result, batch_size)
+        return now
+
+    return _fixed.once(metrics, ("metrics", batch_size, _fixed.kinds(params, examples)), traced)
+
+
+def batch_of(examples: Tree, batch_size: int) -> Tree:
+    """The shapes of a batch of some examples."""
+    return jax.eval_shape(lambda examples: tree.take(examples, jnp.zeros(batch_size, jnp.int32)), examples)
 
 
 def _first_sums(where: str, metrics: Traced) -> dict[str, jax.Array]:
@@ -400,7 +409,7 @@ def _add(
         mask = real.reshape(real.shape + (1,) * (x.ndim - 1)) if x.ndim else real
         return jnp.sum(jnp.where(mask, x, 0.0))
 
-    values = _cpu.with_kernels(metrics)(params, tree.take(examples, row), real)
+    values = metrics(params, tree.take(examples, row), real)
     return {name: sums[name] + jnp.stack([over_rows(x) for x in pair]) for name, pair in values.items()}
 
 

@@ -320,6 +320,31 @@ def iterate(
     return watching_absence(moments(first), algorithm, population, rounds)
 
 
+def prepare(
+    algorithm: Algorithm,
+    sampler: Sampler,
+    population: Population,
+    state: Tree,
+    key: jax.Array,
+    *,
+    rounds: int,
+    donate: bool,
+) -> None:
+    """Starts to compile, on other threads, the program with which `iterate` will run so many rounds on one device.
+
+    Args:
+      algorithm: the method.
+      sampler: draws its cohorts.
+      population: the clients.
+      state: the shapes of its first state.
+      key: any key.
+      rounds: between two moments.
+      donate: as in `iterate`.
+    """
+    program = _scan_in_place if donate else _scan
+    program.prepare(None, algorithm, sampler, None, None, rounds, rounds, population, state, key, 0, ())
+
+
 def watching_absence(moments: Iterator[Moment], algorithm: Algorithm, clients: Any, rounds: int) -> Iterator[Moment]:
     """The same moments, with a warning if a method needs all clients and some miss a round.
 

@@ -15,13 +15,14 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _cpu, _machine, _offload, _validate, tree
-from jfed._distributed import _closures, _explicit
+from jfed._distributed import _explicit
+from jfed._programs import _executables, _fixed
 from jfed._programs._content import Traced
 from jfed._training import _labels, _linked
 from jfed.core import ClientWork, Population, Shared, Tree, make_cohort
 from jfed.metrics.named import Metric, by_name
 from jfed.metrics.predictions import Predictions, decided, layout_of
-from jfed.run.evaluation import _in_chunk, _model_of
+from jfed.run.evaluation import _in_chunk, _model_of, batch_of
 
 
 def score(metrics: Any, model: Any, params: Tree, examples: Tree, *, batch_size: int = 256) -> dict[str, Any]:
@@ -77,7 +78,8 @@ def score_clients(
     batch_size = _linked.at_once(population.examples, batch_size, by_client=len(population.size) > 1)
     if _validate.is_concrete(population.size):
         sizes = np.asarray(population.size)
-        rows, batch_size = int(sizes.sum()), min(batch_size, max(int(sizes.max()), 1))
+        # Rounded up, so that similar populations share a program.
+        rows, batch_size = max(rows, int(sizes.sum())), min(batch_size, 2 ** max(int(sizes.max()) - 1, 0).bit_length())
     keeps_outputs = any(metric.reads != "classes" for metric in named.values())
     kept, shape = _predicted(model, personal, keeps_outputs, rows, batch_size, params, population)
     on_host = functools.partial(_scored, named, shape, pooled)
@@ -130,16 +132,18 @@ def _predicted(
         return {"y": y, "classes": decided(outputs, layout_of(y.shape, outputs.shape))}
 
     one_model, personal = _model_of("score_clients", personal, params, len(population.size))
-    batch = jax.eval_shape(lambda examples: tree.take(examples, jnp.zeros(batch_size, jnp.int32)), population.examples)
-    now = Traced(kept_of, one_model, batch)
+    question = "outputs", keeps_outputs, batch_size, _fixed.kinds(one_model, population.examples)
+    now, shape = _fixed.once(
+        model, question, lambda: (Traced(kept_of, one_model, batch_of(population.examples, batch_size)), shapes[0])
+    )
     _check_memory(tree.nbytes(now.result) // batch_size * rows)
     kept = {name: jnp.zeros((max(rows, 1), *x.shape[1:]), x.dtype) for name, x in now.result.items()}
     parts: Any = [(personal, params, np.arange(len(population.size), dtype=np.int32))]
     if personal is not None and _offload.holds(params):
         parts = ((_in_chunk, (ids[0], models), ids) for ids, models in _offload.by_chunks(personal, params))
     for whose in parts:
-        kept = _closures.call(_collect, 2, now, *whose, population, kept)
-    return kept, shapes[0]
+        kept = _executables.call(_collect, 2, now, *whose, population, kept)
+    return kept, shape
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))

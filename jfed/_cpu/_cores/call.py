@@ -1,5 +1,6 @@
 """`jit` for functions whose clients may run side by side."""
 
+import contextlib
 import functools
 import inspect
 import threading
@@ -9,11 +10,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _validate, tree
+from jfed import _cpu, _machine, _stopwatch, _validate, tree
 from jfed._cpu._cores.operations import check_version, holds_map, read
-from jfed._cpu._cores.plan import Plan, compiled
+from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit
-from jfed._programs import _jaxpr
+from jfed._programs import _executables, _jaxpr
 
 _KEPT = 64
 """Number of cut programs that a function keeps; the one that was not used for longest goes first."""
@@ -40,7 +41,7 @@ class Jitted:
 
     def __init__(self, function: Callable, donate: int | None, inline: bool):
         given_up = () if donate is None else (donate,)
-        self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline)
+        self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline and _jaxpr.INLINE)
         self._donate = donate
         self._plans: dict[Any, Plan] = {}
         self._uncut: set[tuple] = set()
@@ -75,36 +76,44 @@ class Jitted:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
-        leaves, structure = jax.tree.flatten(args)
+        leaves = jax.tree.leaves(args)
         if any(isinstance(x, tree.OffDevice) for x in leaves):
             raise ValueError("round(state): its client states are off the device; call run.step(method, state, ...).")
-        kinds = [(getattr(x, "shape", ()), getattr(x, "dtype", type(x))) for x in leaves]
-        signature = (structure, *kinds)
-        if signature in self._uncut or (device := _cpu_of(leaves)) is None:
-            return self._whole(args)
-        with _machine.garbage_kept():
-            traced, donated = self._jitted.trace(*args), self._donated(args)
+        device = None if _signature(args) in self._uncut else _cpu_of(leaves)
+        plan, results = (None, None) if device is None else self._planned(args, device)
+        if plan is None:
+            return _executables.call(self._jitted, 0, *args, donated=self._donated(args))
         # An array that shares the memory of one of numpy's must not be given up.
+        donated = self._donated(args)
         arrays = [x if isinstance(x, jax.Array) else jnp.array(x, copy=i in donated) for i, x in enumerate(leaves)]
         with jax.default_device(device):
-            with self._lock, _machine.garbage_kept():
-                plan = self._plans.pop((traced.jaxpr, device), None) or self._cut(traced.jaxpr, arrays, donated)
-                if plan is not None:
-                    self._plans[traced.jaxpr, device] = plan
-                    if len(self._plans) > _KEPT:
-                        del self._plans[next(iter(self._plans))]
-            if plan is not None:
-                return jax.tree.unflatten(jax.tree.structure(traced.out_info), plan(*arrays))
+            return jax.tree.unflatten(results, plan(*arrays))
+
+    def prepare(self, *args: Any) -> None:
+        """Starts to compile for these arguments on other threads; shapes may stand for arrays."""
+        device = _cpu_of(jax.tree.leaves(args))
+        if device is None or self._planned(args, device, wait=False)[0] is None:
+            _executables.prepared(self._jitted, 0, *args, donated=self._donated(args))
+
+    def _planned(self, args: tuple, device: jax.Device, *, wait: bool = True) -> tuple[Plan | None, Any]:
+        """The steps of the program, unless it stays whole, and the structure of its results."""
+        with _stopwatch.doing("compiling"), _machine.garbage_kept():
+            traced = self._jitted.trace(*args)
+            with jax.default_device(device), self._lock:
+                plan = self._plans.pop((traced.jaxpr, device), None)
+                with _left_whole_on_errors():
+                    plan = plan or _cut(traced.jaxpr, jax.tree.leaves(args), self._donated(args))
+                    if plan is not None:
+                        if wait:
+                            plan.wait()
+                        self._plans[traced.jaxpr, device] = plan
+                        if len(self._plans) > _KEPT:
+                            del self._plans[next(iter(self._plans))]
+                        return plan, jax.tree.structure(traced.out_info)
         if len(self._uncut) >= _KNOWN:
             self._uncut.clear()
-        self._uncut.add(signature)
-        return self._whole(args)
-
-    def _whole(self, args: tuple) -> Any:
-        """Calls the function as one program."""
-        if not _closures.exist():
-            return self._jitted(*args)
-        return _closures.call(self._jitted, 0, *args, donated=self._donated(args))
+        self._uncut.add(_signature(args))
+        return None, None
 
     def _donated(self, args: tuple) -> range:
         """The leaves whose memory may be used."""
@@ -113,24 +122,30 @@ class Jitted:
         first = len(jax.tree.leaves(args[: self._donate]))
         return range(first, first + len(jax.tree.leaves(args[self._donate])))
 
-    def _cut(self, trace: Any, arrays: list, donated: range) -> Plan | None:
-        """The program in several steps; None if it has no maps, or closes over values of an outer trace."""
-        try:
-            check_version()
-            takes_all = len(trace.in_avals) == len(arrays)
-            if not takes_all or not _validate.is_concrete(trace.consts) or not holds_map(trace.jaxpr):
-                return None
-            if any(map(_closures.is_split, trace.consts)):  # it runs on their devices
-                return None
-            body = read(trace)
-            return compiled(body, arrays, [body.given[i] for i in donated])
-        except Exception as error:  # if the program itself is at fault, `jax.jit` says so
-            _jaxpr.warn_unread(
-                error,
-                "Clients train on one core. For all cores, call jfed.mesh.use_cores() first and give "
-                "client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1))",
-            )
-            return None
+
+def _signature(args: tuple) -> tuple:
+    leaves, structure = jax.tree.flatten(args)
+    return structure, *((getattr(x, "shape", ()), getattr(x, "dtype", type(x))) for x in leaves)
+
+
+def _cut(trace: Any, values: list, donated: range) -> Plan | None:
+    """The program in several steps; None if it has no maps, or closes over values of an outer trace."""
+    check_version()
+    takes_all = len(trace.in_avals) == len(values)
+    if not takes_all or not _validate.is_concrete(trace.consts) or not holds_map(trace.jaxpr):
+        return None
+    if any(map(_closures.is_split, trace.consts)):  # it runs on their devices
+        return None
+    body = read(trace)
+    return started(body, values, [body.given[i] for i in donated])
+
+
+def _left_whole_on_errors() -> contextlib.AbstractContextManager:
+    """If the program itself is at fault, `jax.jit` says so."""
+    return _jaxpr.reading(
+        "Clients train on one core. For all cores, call jfed.mesh.use_cores() first and give "
+        "client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1))"
+    )
 
 
 def _cpu_of(leaves: list) -> jax.Device | None:

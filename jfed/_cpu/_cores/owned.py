@@ -38,6 +38,10 @@ class OwnedJit:
     def __call__(self, *args: Any) -> Any:
         return self._program(args[: self._static])(*args[self._static :])
 
+    def prepare(self, *args: Any) -> None:
+        """Starts to compile for these arguments on other threads; shapes may stand for arrays."""
+        self._program(args[: self._static]).prepare(*args[self._static :])
+
     def is_cut(self) -> bool:
         """Whether a program of this function runs in several steps."""
         return any(program.is_cut() for program in self._alive)

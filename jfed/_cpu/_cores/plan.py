@@ -14,11 +14,26 @@ import numpy as np
 
 from jfed import _cpu
 from jfed._cpu._cores.operations import Body, Loop, OnHost, Operation, Parts, Place
-from jfed._cpu._cores.program import Program, Resources, shape_of
+from jfed._cpu._cores.program import Program
 from jfed._cpu._cores.spares import Spares
+from jfed._programs import _executables
+from jfed._programs._executables import shape_of
 
 _AHEAD = 2
 """Rounds of a loop that may be in flight: the host starts one faster than a device computes it."""
+
+
+class Resources(NamedTuple):
+    """What all steps of a cut program share."""
+
+    spares: Spares
+    executables: list[Future]
+
+    def program(self, function: Callable[..., list], shapes: Sequence[Any], **options: Any) -> Program:
+        """Starts to compile a step; the options are those of `Program`."""
+        program = Program(function, shapes, self.spares, **options)
+        self.executables.append(program.executable)
+        return program
 
 
 class Step(NamedTuple):
@@ -39,32 +54,28 @@ class Plan(NamedTuple):
     given: list[Place]
     results: list[Any]  # places and literals
     constants: dict[Place, Any]
-    spares: Spares
+    resources: Resources
+
+    def wait(self) -> None:
+        """Waits until all steps are compiled, and raises what their compilation has raised."""
+        for executable in self.resources.executables:
+            _executables.finished(executable)
 
     def __call__(self, *values: Any) -> list:
         """Returns the results for the values of the program's inputs."""
         held = self.constants | dict(zip(self.given, values, strict=True))
         for step in self.steps:
             found = step.run(*(held[place] for place in step.inputs))
-            self.spares.keep(held[place] for place in step.given_back)
+            self.resources.spares.keep(held[place] for place in step.given_back)
             for place in step.free:
                 del held[place]
             held |= ((place, x) for place, x in zip(step.outputs, found, strict=True) if place in step.needed)
         return _filled(self.results, held)
 
 
-def compiled(body: Body, values: Sequence[Any], owned: Iterable[Place] = ()) -> Plan:
-    """Compiles `body` for the inputs `values` as several programs; results may reuse the memory of `owned` inputs."""
-    started: list[Future] = []
-    with ThreadPoolExecutor(16, "jfed compiles") as threads:  # beside tracing
-
-        def compile_(lowered: Any) -> Future:
-            started.append(threads.submit(lowered.compile))
-            return started[-1]
-
-        plan, _ = _planned(body, list(map(shape_of, values)), set(owned), Resources(compile_, Spares()))
-    for program in started:
-        program.result()  # raises what its compilation raised, before anything runs
+def started(body: Body, values: Sequence[Any], owned: Iterable[Place] = ()) -> Plan:
+    """Starts to compile `body` for the inputs `values` as several programs, which may reuse the memory of `owned`."""
+    plan, _ = _planned(body, list(map(shape_of, values)), set(owned), Resources(Spares(), []))
     return plan
 
 
@@ -92,7 +103,7 @@ def _planned(body: Body, shapes: list, owned: set[Place], resources: Resources) 
             number = jax.ShapeDtypeStruct((), np.int32)
             function, total = functools.partial(_part, first, places), first.run.total
             of_part = [x in internal for x in outputs[: len(outputs) // total]]
-            program = Program(function, [number, *given], resources, internal=of_part, copies=total)
+            program = resources.program(function, [number, *given], internal=of_part, copies=total)
             run, found = functools.partial(_side_by_side, program, total), program.shapes * total
             borrowed.update(itertools.compress(outputs, program.borrowed * total))
         else:
@@ -102,13 +113,13 @@ def _planned(body: Body, shapes: list, owned: set[Place], resources: Resources) 
             donated = [x in owned & free and (x in body.given or known[x] not in of_states) for x in places]
             stored = sorted({x for op in group for x in _places(op.stored)} - {*places, *outputs})
             function = functools.partial(_evaluated, group, places, outputs + stored)
-            program = Program(function, given, resources, internal=[x in internal for x in outputs], donated=donated)
+            program = resources.program(function, given, internal=[x in internal for x in outputs], donated=donated)
             run, found = program, program.shapes
             borrowed.update(itertools.compress(outputs, program.borrowed))
         known |= zip(outputs, found, strict=True)
         owned = owned | (set(outputs) - borrowed)
         steps.append(Step(run, places, outputs, free, last.keys() & set(outputs), sorted(free & borrowed)))
-    return Plan(steps, body.given, body.results, constants, resources.spares), _filled(body.results, known)
+    return Plan(steps, body.given, body.results, constants, resources), _filled(body.results, known)
 
 
 def _cut(body: Body) -> list[list[Operation]]:

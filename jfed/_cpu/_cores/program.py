@@ -3,20 +3,14 @@
 import itertools
 import warnings
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from jfed._cpu._cores.spares import Spares
-
-
-class Resources(NamedTuple):
-    """What all steps of a cut program share."""
-
-    compile: Callable[[Any], Future]  # starts to compile a lowered program
-    spares: Spares
+from jfed._programs import _executables, _jaxpr
+from jfed._programs._executables import shape_of
 
 
 class Program:
@@ -25,12 +19,13 @@ class Program:
     Args:
       function: Returns a list of results, followed by any intermediate values that XLA would allocate memory for.
       shapes: Those of its arguments.
-      resources: The compiler and the spares.
+      spares: Those of the cut program.
       internal: For each result, whether it is only passed on to later steps. Its length is the number of results.
       donated: For each argument, whether results may use its memory.
       copies: The number of threads that run the program at once.
 
     Attributes:
+      executable: The one that another thread compiles.
       shapes: Those of its results.
       borrowed: For each result, whether the caller must give it back to the spares after its last use.
     """
@@ -39,20 +34,20 @@ class Program:
         self,
         function: Callable[..., list],
         shapes: Sequence[Any],
-        resources: Resources,
+        spares: Spares,
         *,
         internal: Sequence[bool],
         donated: Sequence[bool] = (),
         copies: int = 1,
     ):
-        whole = jax.jit(_with_own_results(function), inline=True)
+        whole = jax.jit(_with_own_results(function), inline=_jaxpr.INLINE)
         found, count = list(map(shape_of, whole.trace(*shapes).out_info)), len(internal)
-        self._spares = resources.spares
+        self._spares = spares
         in_spares = [(i >= count or internal[i]) and self._spares.reserve(x, copies) for i, x in enumerate(found)]
         self.shapes, self.borrowed = found[:count], in_spares[:count]
         self._wanted = list(itertools.compress(found, in_spares))
 
-        def step(*values_and_spares: Any) -> tuple[list, list]:
+        def jfed_step(*values_and_spares: Any) -> tuple[list, list]:
             results = whole(*values_and_spares[: len(shapes)])
             return results[:count], list(itertools.compress(results[count:], in_spares[count:]))
 
@@ -61,8 +56,8 @@ class Program:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="Some donated buffers were not usable")
             # No operation reads a spare, so JAX would drop it before it pairs it with a result.
-            jitted = jax.jit(step, donate_argnums=given_up, keep_unused=bool(self._wanted))
-            self._compiled = resources.compile(jitted.lower(*shapes, *self._wanted))
+            jitted = jax.jit(jfed_step, donate_argnums=given_up, keep_unused=bool(self._wanted))
+            self.executable = _executables.started(jitted, [*shapes, *self._wanted], (given_up, bool(self._wanted)))
 
     def __call__(self, *values: Any) -> list:
         return self.run(self.take_spares(), *values)
@@ -73,16 +68,10 @@ class Program:
 
     def run(self, spares: list[jax.Array], *values: Any) -> list:
         """Returns the results, on any thread."""
-        results, intermediate = self._compiled.result()(*values, *spares)
+        results, intermediate = self.executable.result()(*values, *spares)
         self._spares.wait_for(results)
         self._spares.keep(intermediate)
         return results
-
-
-def shape_of(x: Any) -> jax.ShapeDtypeStruct:
-    """What a program must know of an argument to be compiled."""
-    sharding = x.sharding if isinstance(x, jax.Array) and x.committed else None
-    return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding, weak_type=getattr(x, "weak_type", False))
 
 
 def _with_own_results(function: Callable[..., list]) -> Callable[..., list]:

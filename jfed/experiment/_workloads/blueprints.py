@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _torch, _validate, messages, models
+from jfed import _marks, _stopwatch, _torch, _validate, messages, models
 from jfed._training._linked import store_of
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
@@ -157,7 +157,8 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None)
     """
     converted = {} if converted is None else converted
     key = plan.name or id(own_model), tuple(plan.shape), plan.dtype, plan.outputs, plan.vocabulary
-    model = converted[key] if key in converted else _plain(plan, own_model)
+    with _stopwatch.doing("converting"):
+        model = converted[key] if key in converted else _plain(plan, own_model)
     if origin_of(model) is not None:
         converted[key] = model
     if not hasattr(model, "init"):

@@ -76,6 +76,12 @@ class Clients:
         return isinstance(self.train, Population) and not is_drawn
 
     @property
+    def may_pad_tests(self) -> bool:
+        """Whether seeds draw different numbers of test examples, after which may come rows that no client owns."""
+        is_held_out = isinstance(self.test, float) and not isinstance(self.train, Population)
+        return (is_held_out or self.test_shots is not None) and not (self.have_test_sets or self.have_one_partition)
+
+    @property
     def are_by_function(self) -> bool:
         """Whether a function of the user's takes part in making them."""
         return callable(self.train) or callable(self.partition) or ".py:" in str(self.partition)

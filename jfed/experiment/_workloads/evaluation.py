@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import clients, declare
+from jfed._programs import _fixed
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._workloads.clients import Clients, examples_of, length
@@ -67,6 +68,8 @@ def of_metrics(
     metrics, tested = values["metrics"], _tested(algorithm, declared, who)
     adapting = _by_name.call(declared.adapt, values) if declared.adapt and tested == "adapted" else None
 
+    adapted = None if adapting is None else scoring.adapted(adapting)
+    fixed = _fixed.Fixed(algorithm.personal, adapted)
     model_of = functools.partial(global_model, algorithm, declared, values)
 
     def scores(params: Tree, examples: Population, **options: Any) -> Means:
@@ -78,9 +81,7 @@ def of_metrics(
         if adapting is not None:
             params, key = model_of(state, population), jax.random.key(0)
             results = evaluate_adapted(metrics, adapting, params, population, examples, key, pooled=pooled)
-            return results | scores(
-                (params, population, key), examples, personal=scoring.adapted(adapting), pooled=pooled
-            )
+            return results | scores((params, population, key), examples, personal=adapted, pooled=pooled)
         params, personal = (model_of(state, population), None) if tested == "global" else (state, algorithm.personal)
         options: dict[str, Any] = {"personal": personal, "pooled": pooled}
         return evaluate_clients(metrics, params, examples, **options) | scores(params, examples, **options)
@@ -93,11 +94,20 @@ def of_metrics(
         known: Any = np.full(peers, size, np.int32)  # also in a compiled program
         return results | scores(state, everyone._replace(size=known), **options)
 
+    def of_model(params: Tree, examples: Tree) -> Means:
+        rows = examples_of(examples)
+        batch_size = min(256, max(length(rows), 1))
+        if who.may_pad_tests and isinstance(examples, Population):
+            as_one = Population(rows, jnp.zeros(1, jnp.int32), examples.size.sum(keepdims=True))
+            options: dict[str, Any] = {"batch_size": batch_size, "pooled": True}
+            results = evaluate_clients(metrics, params, as_one, client_map=_ONE_AT_A_TIME, **options)
+            return results | scores(params, as_one, **options)
+        results = evaluate(metrics, params, rows, batch_size=batch_size)
+        return results | (scoring.score(scored.metrics, scored.model, params, rows) if scored.metrics else {})
+
     def means(state: Tree, examples: Tree, population: Population) -> Means:
         def of_global(prefix: str = "") -> Means:
-            arguments = model_of(state, population), examples_of(examples)
-            results = evaluate(metrics, *arguments)
-            results |= scoring.score(scored.metrics, scored.model, *arguments) if scored.metrics else {}
+            results = of_model(model_of(state, population), examples)
             return {prefix + name: x for name, x in with_root(results).items()}
 
         has_clients = isinstance(examples, Population)
@@ -120,7 +130,11 @@ def of_metrics(
         return of_clients(state, examples if isinstance(examples, Population) else population, population)
 
     def on_seen(function: Callable) -> Callable:
-        return lambda state, examples, population: function(state, as_seen(declared, values, examples), population)
+        def evaluate_fn(state: Tree, examples: Tree, population: Population) -> Means:
+            with fixed.declared():
+                return function(state, as_seen(declared, values, examples), population)
+
+        return evaluate_fn
 
     return Evaluation(tested, on_seen(means), on_seen(by_client))
 

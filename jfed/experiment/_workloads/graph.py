@@ -115,7 +115,6 @@ def workload(request: Request, rules: OnGraph) -> OfGraph:
         "name": request.data.name,
         "unit": rules.examples,
         "needs_local_only": True,
-        "compiles_evaluation": True,
     }
     return OfGraph(**vars(plain) | own, split=split)
 

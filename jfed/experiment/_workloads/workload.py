@@ -71,7 +71,6 @@ class Workload:
       solved: the value of a falling metric below which runs only differ by rounding, if there is one.
       needs_local_only: whether training alone may beat any method, so that every table needs that row.
       counts_bits: whether all methods get their compressors made, and figures show the metric over bits.
-      compiles_evaluation: whether tracing an evaluation takes so long that a run should do it once.
     """
 
     clients: Clients
@@ -92,7 +91,10 @@ class Workload:
     solved: float | None = None
     needs_local_only: bool = False
     counts_bits: bool = False
-    compiles_evaluation: bool = False
+
+    def functions(self) -> tuple[Any, ...]:
+        """What its methods trace, and so need to trace only once."""
+        return self.model, self.loss, self.metrics, self.scored.model
 
     def with_clients(self, **fields: Any) -> "Workload":
         """The workload with other fields of its `Clients`."""

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-from jfed import report
+from jfed import _stopwatch, report
 from jfed._storage import _files
 from jfed.experiment.folder import _folder, _repeat
 from jfed.report import _attacks, _columns
@@ -39,6 +39,7 @@ def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
         print(f"\n{report.attack_table(result, columns=columns)}\n\nattacks by defences: {folder / 'attacks.tex'}, .md")
     else:
         print(f"\n{shown.table(columns=columns)}\n")
+    print(_stopwatch.summary())
     print(f"tables: {folder / 'table.tex'}, .md and .csv")
     if _columns.attack_ends(shown):
         report.plot_durability(result, folder / "durability.png")

@@ -84,7 +84,10 @@ def with_own_memory(state: Tree, older: list[jax.Array]) -> Tree:
 
 def copied(leaf: Any) -> Any:
     """A leaf that outlasts the donation of this one."""
-    return jnp.copy(leaf) if isinstance(leaf, jax.Array) else leaf
+    if not isinstance(leaf, jax.Array):
+        return leaf
+    is_plain = len(leaf.devices()) == 1 and not jnp.issubdtype(leaf.dtype, jax.dtypes.extended)
+    return jax.device_put(leaf, may_alias=False) if is_plain else jnp.copy(leaf)  # which compiles for each shape
 
 
 def _without_values(leaf: Any) -> Any:

@@ -1,5 +1,6 @@
 """Traces a cell before anything is written or trained, so that mistakes show at once."""
 
+import dataclasses
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -20,13 +21,16 @@ from jfed.experiment._workloads.clients import checksums, examples_of, length
 from jfed.experiment._workloads.evaluation import Tested
 from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
 from jfed.experiment.folder._identity import CALLS_HOST
+from jfed.experiment.training import _floats, _padding, _sharing
 from jfed.report._orders import base_of
 from jfed.run import client_state
+from jfed.run.rounds import sampled_round
 
 _OF_A_RUN = ("algorithm", "state", "examples", "population")
 
 
-class Traced(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Traced:
     """What tracing a cell shows."""
 
     program: str  # the checksum of all that its runs compute
@@ -35,6 +39,17 @@ class Traced(NamedTuple):
     parameters: int  # of the model
     examples: tuple[int, int]  # to train and to test on, in seed 0
     state: str = ""  # the checksum of the shapes of its state
+    has_float_arguments: bool = False  # whether the method's own floats can be arguments too
+    parts: Made | None = dataclasses.field(default=None, compare=False)  # those that were traced, if they can train
+
+
+class _Run(NamedTuple):
+    """The trace of the initial model, a round and an evaluation."""
+
+    program: ClosedJaxpr
+    state: Tree  # its shapes
+    metrics: list[str]
+    calls_host: bool
 
 
 def traced(cell: Cell, metric: str, last: float) -> Traced:
@@ -43,12 +58,13 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     population, test = cell.clients.of_seed(0)
     _check_validation(cell, cell.clients.main_test(test))
     first = cell.first()
-    if "client_map" in _by_name.takes(cell.method) - cell.values.keys():
-        first = first.with_values({"client_map": clients.lanes(1)})  # the default depends on the machine
+    is_trained_so = not (cell.tune or cell.grid or is_spread(cell))
+    if not is_trained_so and "client_map" in _by_name.takes(cell.method) - cell.values.keys():
+        first = first.with_values({"client_map": clients.lanes(1)})  # which is traced quickly
     for name, tried in cell.fractions({**cell.tune, **cell.grid}).items():
         for value in tried[1:]:  # which share the program of the first, but may be out of bounds
             first.with_values({name: value}).made()
-    digests, suffix = [], ""
+    digests, suffix, has_float_arguments = [], "", True
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_augment(one, population)
@@ -60,9 +76,10 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             checks.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
         before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make
         try:
-            program, state, means, calls_host = _run(one, parts, population, test)
+            floats, parts, (program, state, means, calls_host) = _with_most_arguments(one, parts, population, test)
         finally:
             _validate.EXAMPLES.reset(before)
+        has_float_arguments &= bool(floats.for_method)
         _check_devices(program)
         if metric not in means:
             known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
@@ -78,31 +95,57 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     examples = int(population.size.sum()), tested
     shapes = _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
     return Traced(
-        _described.checksum(digests) + suffix, parts.evaluation.tested, has_personal, parameters, examples, shapes
+        program=_described.checksum(digests) + suffix,
+        tested=parts.evaluation.tested,
+        has_personal=has_personal,
+        parameters=parameters,
+        examples=examples,
+        state=shapes,
+        has_float_arguments=has_float_arguments,
+        parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
 
 
-def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> tuple[ClosedJaxpr, Tree, list[str], bool]:
-    """The program of a run, the shapes of its state, the names of its metrics, and whether it calls the host."""
+def is_spread(cell: Cell) -> bool:
+    """Whether the comparison assigns the clients of a cell to several devices."""
+    is_chosen = {"client_map", "topology"} & cell.values.keys()
+    return _processes.device_count() > 1 and not is_chosen and "client_map" in _by_name.takes(cell.method)
+
+
+def _with_most_arguments(
+    cell: Cell, plain: Made, population: Population, test: Tree
+) -> tuple[_floats.Floats, Made, _Run]:
+    """Traces a cell with its floats as arguments, or only those of its work if the round needs the others."""
+    floats = _floats.of_cell(cell)
+    if floats.for_method:
+        try:
+            parts = cell.made(*floats)
+            return floats, parts, _run(cell, parts, population, test)
+        except messages.ResultInDoubt:  # which may be raised only once
+            raise
+        except Exception:  # a mistake shows again below
+            floats = _floats.of_work(cell)
+    parts = cell.made(*floats) if floats.for_work else plain
+    return floats, parts, _run(cell, parts, population, test)
+
+
+def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> _Run:
     on_host = evaluates_on_host(cell, parts, population, test)
 
-    def run(key: jax.Array, t: jax.Array, population: Population, test: Tree) -> Tree:
+    def run(key: jax.Array, t: jax.Array, trained_on: Population, population: Population, test: Tree) -> Tree:
         state = parts.algorithm.init(cell.model.init(key))
-        state, log = parts.algorithm.round(state, parts.sampler(population, key, t), key)
+        state, log = sampled_round(parts.algorithm, parts.sampler, state, trained_on, key, t)
         return state, log, {} if on_host else parts.evaluation.means(state, test, population)
 
-    program, (state, _, means) = jax.make_jaxpr(run, return_shape=True)(jax.random.key(0), 0, population, test)
+    arguments = jax.random.key(0), jnp.int32(0), *_padding.Room(cell).padded(population, test)
+    program, (state, _, means) = jax.make_jaxpr(run, return_shape=True)(*arguments)
     if on_host:
         first = client_state.init(parts.algorithm, initial(cell, 0)[0], client_state="auto")
         means = parts.evaluation.means(first, test, population)
     if on_host and (cell.tune or cell.grid):
         messages.note("evaluate cannot be compiled, so the values to try run one after another. See run.score.")
-    return (
-        program,
-        state,
-        list(means),
-        on_host or bool(_jaxpr.primitives(program.jaxpr) & {"pure_callback", "io_callback"}),
-    )
+    calls_host = on_host or bool(_jaxpr.primitives(program.jaxpr) & {"pure_callback", "io_callback"})
+    return _Run(program, state, list(means), calls_host)
 
 
 def _check_devices(program: ClosedJaxpr) -> None:
@@ -164,8 +207,7 @@ def _check_validated(cell: Cell, parts: Made, metric: str, evaluated: list[str])
         return
     is_missing = cell.clients.validate and f"validation_{metric}" not in evaluated
     if cell.tune and not is_missing:
-        _, _, validated, _ = _run(cell, parts, *cell.clients.for_tuning())
-        is_missing = metric not in validated
+        is_missing = metric not in _run(cell, parts, *cell.clients.for_tuning()).metrics
     if is_missing:
         raise ValueError(f"compare(metric={metric!r}): validation data do not have it. Give metric={plain!r}.")
 

@@ -1,21 +1,24 @@
 """Opens the cells of a comparison in its folder, runs those of a job, and gathers the results of all jobs."""
 
+import contextlib
 import dataclasses
+import itertools
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _origins, messages, report
+from jfed import _machine, _origins, _stopwatch, messages, report
 from jfed._distributed import _processes
+from jfed._programs._fixed import Fixed
 from jfed._storage import _files, _formats
 from jfed.experiment import _released
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _caption, _changes, _folder, _identity, _user_code
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.plan import _ambiguities
-from jfed.experiment.training import _checks, _grids, _training
+from jfed.experiment.training import _checks, _grids, _sharing, _training
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report import _doubts
@@ -23,6 +26,7 @@ from jfed.report._cells import Plan, final_summary, folders_of, key_of
 from jfed.report._numbers import at_edge
 
 _FEW = 12  # cells, whose checks are over before a progress bar would help
+_MANY = 32  # cells, whose traces wait in memory until they train
 
 
 class Task(NamedTuple):
@@ -32,7 +36,8 @@ class Task(NamedTuple):
     seeds: list[int]  # that this call trains
     description: Description  # what its folder is to hold
     facts: dict[str, str]
-    tested: str  # which model
+    traced: _checks.Traced
+    fixed: Fixed
     doubts: list[messages.Doubt]  # that its checks have raised
     former: _released.Former | None  # if the folder has cells of an earlier release
 
@@ -41,7 +46,7 @@ class Call(NamedTuple):
     """What one call of `compare` adds to a folder."""
 
     cells: Sequence[Cell]  # all that it names
-    tasks: Mapping[int, Task]  # by the place of their cell
+    tasks: dict[int, Task]  # by the place of their cell
     seeds: int
     goal: Goal
     orders: Mapping[str, str]  # "min" or "max" for the metrics that declare it
@@ -76,10 +81,12 @@ def tasks(
     former = {
         place: _released.former(cell, goal.metric, goal.last) for place, (cell, _) in begun.items() if has_released
     }
-    checked = {}
+    checked: dict[int, Task] = {}
+    fixed = dict(zip(chosen, _sharing.shared_traces([cell for cell, _ in begun.values()]), strict=True))
     with report.progress(max(len(chosen), 1), "checking", unit="cells", writer=len(chosen) > _FEW) as advance:
         for place, seeds in chosen.items():
-            task = _task(*begun[place], configs[place], code[place], seeds, goal)
+            task = _task(*begun[place], configs[place], code[place], fixed[place], seeds, goal)
+            task = task if len(checked) < _MANY else _without_programs(task)
             checked[place] = task._replace(doubts=doubts[place] + task.doubts, former=former.get(place))
             advance()
     return checked
@@ -93,12 +100,19 @@ def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Desc
 
 
 def _task(
-    cell: Cell, stored: Description | None, config: dict, code: _user_code.Reached, seeds: list[int], goal: Goal
+    cell: Cell,
+    stored: Description | None,
+    config: dict,
+    code: _user_code.Reached,
+    fixed: Fixed,
+    seeds: list[int],
+    goal: Goal,
 ) -> Task:
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
-    with messages.collected() as doubts, _origins.calls() as called:
-        traced = _checks.traced(cell, goal.metric, goal.last)
+    with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
+        with fixed.declared():
+            traced = _checks.traced(cell, goal.metric, goal.last)
     now = Description(
         config=config,
         fingerprint=_identity.fingerprint(cell, code, called, traced.program, traced.state, {0, *seeds}),
@@ -108,7 +122,11 @@ def _task(
         key=(cell.label, cell.setting),
     )
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
-    return Task(cell, seeds, now, _caption.facts(cell, traced), traced.tested, doubts, former=None)
+    return Task(cell, seeds, now, _caption.facts(cell, traced), traced, fixed, doubts, former=None)
+
+
+def _without_programs(task: Task) -> Task:
+    return task._replace(traced=dataclasses.replace(task.traced, parts=None))
 
 
 def new_folder() -> Path:
@@ -179,16 +197,36 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
 def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:
     """Trains the runs of a call that `registered` has opened; those that others hold are waited for at the end."""
     left = list(call.tasks)
-    for wait in (False, True):
-        for place in list(left):
-            title = f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
-            with _doubts.kept(runs[place].folder, writer=True):
-                plan = _trained(runs[place], call.tasks[place], plans[place], call, title, wait=wait)
-            if plan is not None:
-                plans[place] = plan
-                left.remove(place)
-                with _folder.locked(whole.folder):
-                    _write_index(whole, call, plans)
+    is_ahead = _machine.usable_cores() > 1 and _processes.joined() == 1  # other processes may take the next cell
+    following = dict(itertools.pairwise(left)) if is_ahead else {}
+    _prepare(call, runs, left[:1] if is_ahead else [])
+    with _machine.old_garbage_kept() as collect_garbage:
+        for wait in (False, True):
+            for place in list(left):
+                _prepare(call, runs, [following.pop(place)] if place in following else [])
+                task, title = call.tasks[place], f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
+                with _working_on(task, runs[place], "training"):
+                    plan = _trained(runs[place], task, plans[place], call, title, wait=wait)
+                if plan is not None:
+                    plans[place], call.tasks[place] = plan, _without_programs(task)
+                    left.remove(place)
+                    with _folder.locked(whole.folder):
+                        _write_index(whole, call, plans)
+                    collect_garbage()
+
+
+def _prepare(call: Call, runs: Mapping[int, report.Run], places: Sequence[int]) -> None:
+    """Starts to compile some cells, for which a core is free while Python works or an accelerator trains."""
+    for place in places:
+        task = call.tasks[place]
+        with _working_on(task, runs[place], "compiling"):
+            _training.prepare(runs[place], task.cell, task.traced, task.seeds, call.goal)
+
+
+@contextlib.contextmanager
+def _working_on(task: Task, run: report.Run, activity: str) -> Iterator[None]:
+    with _doubts.kept(run.folder, writer=True), _stopwatch.doing(activity, task.cell.title), task.fixed.declared():
+        yield
 
 
 def gathered(whole: report.Run, call: Call) -> report.Comparison:
@@ -313,7 +351,7 @@ def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *,
         plan = plan._replace(facts=plan.facts | _caption.tuned_with(cell, rounds))
         cell = cell.with_values(best)
     if not cell.grid:
-        if not _training.train(run, cell, task.seeds, call.goal, title, wait=wait):
+        if not _training.train(run, cell, task.traced, task.seeds, call.goal, title, wait=wait):
             return None
     else:
         if not _grids.run_seeds(run, cell, task.seeds, of_cell, title, wait=wait):

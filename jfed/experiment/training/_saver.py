@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _offload, checkpoint, messages
+from jfed import _machine, _offload, _stopwatch, checkpoint, messages
 from jfed._checkpoints import shards
 from jfed._distributed import _processes, _sigterm
 from jfed._storage import _files
@@ -37,12 +37,13 @@ class Saver:
     After SIGTERM to any process, all save the next state that they are shown, and stop.
     """
 
-    def __init__(self, folder: Path, every: int | None, *, donated: bool = False):
+    def __init__(self, folder: Path, every: int | None, *, donated: bool = False, saves_first: bool = True):
         self._folder, self._every, self._donated = folder, every, donated
         self._thread = ThreadPoolExecutor(1, _processes.thread_name("checkpoint"))
         self._writing: Future[None] | None = None
         self._saved: int | None = None
-        self._next = 0.0
+        self._saves_first = saves_first
+        self._next = time.monotonic() + _PAUSE
         self._unsaved: tuple[int, Tree] | None = None
         self._is_interrupted = self._is_terminated = self._is_paused = self._has_stopped = False
         self._sigterm = _sigterm.handled(self._terminate)
@@ -77,7 +78,7 @@ class Saver:
         if stops:
             self._unsaved = step, tree
             self._stop()
-        if must or self._saved is None:  # the first at once, so that a state that cannot be saved is an early error
+        if must or (self._saves_first and self._saved is None):  # so that a state that cannot be saved shows early
             self._save(step, tree)
         elif not is_early:
             self._save(step, tree, behind=not any(_processes.any_of(not self._has_room(tree))))
@@ -143,6 +144,7 @@ class Saver:
         neighbours = min(_processes.joined(), max(_ACCELERATORS // jax.local_device_count(), 1))
         return neighbours * sum(map(shards.own_bytes, jax.tree.leaves(tree))) <= _ROOM * _machine.host_memory()
 
+    @_stopwatch.doing("saving")
     def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
         self._wait()
         self._saved, self._unsaved = step, None

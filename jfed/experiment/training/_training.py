@@ -8,19 +8,24 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, _offload, checkpoint, clients, messages, models, report, tree
+from jfed import _machine, checkpoint, clients, mesh, messages, models, report, tree
 from jfed._checkpoints import steps
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.clients.sharded import over_devices
 from jfed.core import Tree
-from jfed.experiment import _by_name, kept
+from jfed.experiment import kept
+from jfed.experiment._by_name import Values
 from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.recording import fairness, record
+from jfed.experiment.training import _floats
 from jfed.experiment.training._beginning import is_large
-from jfed.report._cells import final_summary, last_round
+from jfed.experiment.training._checks import Traced, is_spread
+from jfed.experiment.training._padding import Padded, Room
+from jfed.report._cells import final_summary, last_round, seed_folder
 from jfed.report._numbers import diverged
+from jfed.run import client_state, rounds
 
 _SMALL_STATE = 64 * 2**20  # bytes of a last checkpoint that is kept by default; those of many runs would fill a disk
 
@@ -36,12 +41,30 @@ class Goal(NamedTuple):
     client_state: str = "auto"
 
 
-def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: str, *, wait: bool) -> bool:
+def prepare(run: report.Run, cell: Cell, traced: Traced, seeds: Sequence[int], goal: Goal) -> None:
+    """Starts to compile the rounds of a cell on other threads, if they were checked as they run, and are needed."""
+    if traced.parts is None or _processes.device_count() > 1:
+        return
+    if all(final_summary(seed_folder(run.folder, seed), cell.rounds) for seed in seeds):
+        return
+    algorithm, key = traced.parts.algorithm, jax.random.key(0)
+    state = jax.eval_shape(lambda: mesh.onto(algorithm.init(cell.model.init(key)), None))
+    place, _ = client_state.parsed("compare", goal.client_state)
+    if (client_state.fitting(state) if place == "auto" else place) == "device":
+        population = Room(cell).padded(*cell.clients.of_seed(seeds[0])).trained_on
+        options: Values = {"rounds": min(cell.every, cell.rounds), "donate": _donates(cell, state)}
+        rounds.prepare(algorithm, traced.parts.sampler, population, state, key, **options)
+
+
+def train(
+    run: report.Run, cell: Cell, traced: Traced, seeds: Sequence[int], goal: Goal, title: str, *, wait: bool
+) -> bool:
     """Trains the seeds that have not finished, all with one program, and on all devices.
 
     Args:
       run: the folder of the cell.
       cell: with its tuned values.
+      traced: the result of its checks.
       seeds: those to train.
       goal: of the comparison.
       title: for the progress bar.
@@ -51,28 +74,23 @@ def train(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, title: 
       Whether all these seeds have finished.
     """
     place: Callable[[Tree], Tree] = lambda arrays: arrays  # noqa: E731
-    if _processes.device_count() > 1 and not {"client_map", "topology"} & cell.values.keys():
-        if "client_map" in _by_name.takes(cell.method):
-            client_map, place = over_devices(clients.lanes("auto"))
-            cell = cell.with_values({"client_map": client_map})
-    parts, left = cell.made(), list(seeds)
-    if cell.workload.compiles_evaluation and cell.evaluate is None:
-        parts = parts._replace(evaluation=parts.evaluation._replace(means=_traced_once(parts.evaluation.means)))
+    if is_spread(cell):
+        client_map, place = over_devices(clients.lanes("auto"))
+        cell = cell.with_values({"client_map": client_map})
+    parts = traced.parts or cell.made(*(_floats.of_cell if traced.has_float_arguments else _floats.of_work)(cell))
+    room, left = Room(cell), list(seeds)
     for waits in (False, True) if wait else (False,):
         for seed in list(left):
             with _folder.locked_cell(run.folder, seed, wait=waits) as is_mine:
                 if is_mine:
                     own = _folder.open_seed(run, seed)
                     if not _is_done(own, cell, goal):
-                        _train_seed(own, cell, parts, seed, goal, place, f"{title}, seed {seed}")
+                        examples = place(room.padded(*cell.clients.of_seed(seed)))
+                        start = place(initial(cell, seed))
+                        _train_seed(own, cell, parts, examples, start, goal, f"{title}, seed {seed}")
+                        del examples, start
                     left.remove(seed)
     return not left
-
-
-def _traced_once(means: Callable) -> Callable:
-    """An evaluation traces its metrics in each call, which may take longer than many rounds."""
-    compiled = jax.jit(means)
-    return lambda state, *examples: (means if _offload.holds(state) else compiled)(state, *examples)
 
 
 def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
@@ -83,17 +101,19 @@ def _is_done(run: report.Run, cell: Cell, goal: Goal) -> bool:
 
 
 def _train_seed(
-    run: report.Run, cell: Cell, parts: Made, seed: int, goal: Goal, place: Callable[[Tree], Tree], title: str
+    run: report.Run, cell: Cell, parts: Made, examples: Padded, start: tuple[Tree, jax.Array], goal: Goal, title: str
 ) -> None:
-    had_models = (run.folder / kept.FILE).exists()
+    keeps = goal.keep_models or (run.folder / kept.FILE).exists()
+    most = sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0
     _reopen(run, title)
-    population, test = place(cell.clients.of_seed(seed))
-    params, key = place(initial(cell, seed))
+    (trained_on, population, test), (params, key) = examples, start
+    shapes = jax.eval_shape(parts.algorithm.init, params)
+    keeps_last = tree.nbytes(shapes) <= most and most > 0
     rows = record(
         run,
         parts.algorithm,
         parts.sampler,
-        population,
+        trained_on,
         params,
         key,
         rounds=cell.rounds,
@@ -102,8 +122,10 @@ def _train_seed(
         description=title,
         of_state=True,
         client_state=goal.client_state,
-        donate=_donates(cell, jax.eval_shape(parts.algorithm.init, params)),
+        donate=_donates(cell, shapes),
         sent_once=traffic_of_test(cell, parts, population),
+        save_first=False,
+        save_last=keeps_last,
     )
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:
@@ -120,12 +142,11 @@ def _train_seed(
             messages.Notice, f"compare(summarise): tables take {taken} from the rows of a run", "Choose other names"
         )
     summary = summary | own | {"round": row["round"]}
-    keeps = goal.keep_models or had_models
     if keeps:
         kept.write(run.folder, parts, cell.declared, state, population)
         kept.write_blueprint(run.folder, cell.blueprint)
     report.finish(run, summary, show=False)
-    _prune(run, sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0)
+    _prune(run, keeps_last)
 
 
 def _donates(cell: Cell, state: Tree) -> bool:
@@ -158,11 +179,11 @@ def _stops(row: dict[str, Any], cell: Cell, goal: Goal) -> bool:
     return (goal.order or max)(value, cell.target) == value
 
 
-def _prune(run: report.Run, most: int) -> None:
-    """Removes all checkpoints but the last, and this too if it has more than `most` bytes."""
-    steps.clear(run.checkpoints)
-    *earlier, last = steps.listed(run.checkpoints)[0]
-    for step in earlier:
-        steps.remove(run.checkpoints, step)
-    if steps.nbytes(run.checkpoints, last) > most:
+def _prune(run: report.Run, keeps_last: bool) -> None:
+    """Removes the checkpoints of a finished run, or all but the last."""
+    if not keeps_last:
         _files.remove_folder(run.checkpoints)
+        return
+    steps.clear(run.checkpoints)
+    for step in steps.listed(run.checkpoints)[0][:-1]:
+        steps.remove(run.checkpoints, step)
