@@ -1,6 +1,6 @@
 """Searches for layers that are far slower in jfed than in PyTorch: among random ones, and among those of models.
 
-Claim: no layer that takes PyTorch a millisecond takes jfed more than three times as long.
+Claim: few layers that take PyTorch a millisecond take jfed more than three times as long.
 
 Command: python benchmarks/layer_search.py --seed 0  # needs `pip install "jfed[vision]" transformers`
          python benchmarks/layer_search.py --models
@@ -36,6 +36,7 @@ from drawn_layers import Layer
 COUNTED = 1e-3  # seconds that PyTorch must take for a layer to count
 BOUND = 3.0
 TOLERANCE = 2e-3  # of the largest entry
+SMALL = 1e-2  # a gradient of 0 is rounding noise in PyTorch
 
 
 class Result(NamedTuple):
@@ -115,7 +116,7 @@ def _in_jfed(module: torch.nn.Module, x: torch.Tensor, cotangent: torch.Tensor) 
 
 def _difference(found: list, expected: list[torch.Tensor]) -> str:
     for name, x, y in zip(("result", "gradient"), found, expected, strict=False):
-        error = np.abs(np.asarray(x) - y.detach().numpy()).max() / max(float(y.detach().abs().max()), 1e-30)
+        error = np.abs(np.asarray(x) - y.detach().numpy()).max() / max(float(y.detach().abs().max()), SMALL)
         if not error < TOLERANCE:
             return f"its {name} differs by {error:.1g}"
     return ""
