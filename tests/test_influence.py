@@ -132,6 +132,7 @@ def test_a_large_batch_is_probed_by_a_few_examples_if_the_function_takes_so_few(
 
 MIXING_STEPS = {
     "mean over the batch": lambda x: x - x.mean(0),
+    "sum with as many entries as rows": lambda x: (x[:, 0, :1] * jnp.ones(6)).sum(0)[:, None, None] * x,
     "rows against rows": lambda x: jnp.einsum("atc,btc->ab", x, x)[:, :5, None] * x,
     "shift": lambda x: jnp.roll(x, 1, 0),
     "reversal": lambda x: x[::-1],
