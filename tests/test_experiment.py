@@ -474,6 +474,7 @@ def test_programs_are_kept_where_jax_is_told_and_else_in_the_cache_folder(told, 
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])  # put back what `cli` adds
     monkeypatch.setenv("JFED_CACHE", str(tmp_path))
     monkeypatch.setattr(sys, "argv", ["script.py"])
+    monkeypatch.delenv("JFED_CACHE_MB")
     monkeypatch.setattr(_machine, "cache_reads_back", lambda: readable)
     before, kept = jax.config.jax_compilation_cache_dir, []
     jax.config.update("jax_compilation_cache_dir", told)
@@ -487,6 +488,7 @@ def test_programs_are_kept_where_jax_is_told_and_else_in_the_cache_folder(told, 
 def test_programs_are_not_read_from_a_cache_that_others_can_write(tmp_path, monkeypatch):
     tmp_path.chmod(0o777)
     monkeypatch.setenv("JFED_CACHE", str(tmp_path))
+    monkeypatch.delenv("JFED_CACHE_MB")
     monkeypatch.setattr(_machine, "cache_reads_back", lambda: True)
     before = jax.config.jax_compilation_cache_dir
     jax.config.update("jax_compilation_cache_dir", None)
