@@ -140,7 +140,8 @@ QUICK = ["function kfed", "function input_of", "function clip_gradient", "functi
 
 
 @pytest.mark.parametrize("name", cases(*QUICK, further=[name for name in PROGRAMS if name not in QUICK]))
-def test_only_the_models_own_products_may_round(name):
+def test_only_the_models_own_products_may_round(name, monkeypatch):
+    monkeypatch.setattr(_jaxpr, "INLINE", False)  # inlined operations take the line of their caller
     assert not {(file, line) for file, line in rounding(PROGRAMS[name]()) if file not in MAY_ROUND}
 
 
