@@ -55,6 +55,8 @@ def costs_of(function, shapes, monkeypatch):
             moved += math.prod(settings[2 : 2 + rank]) * settings[5 + 2 * rank]
         if kind == "contract":
             multiplications += product_of_axes(settings[5:])
+        if kind == "thin":
+            multiplications += product_of_axes(settings[3:])
         if kind == "pool_gradient":
             moved += settings[3] * product_of_axes(settings[4:])
     return Costs(multiplications, moved, len(seen))

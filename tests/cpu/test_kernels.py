@@ -5,6 +5,7 @@ import os
 import platform
 import subprocess
 import sys
+from unittest import mock
 
 import drawn_programs
 import jax
@@ -19,6 +20,7 @@ from jax import lax
 
 from jfed import tree
 from jfed._cpu._kernels import library
+from jfed._cpu._rewriting import products
 from jfed.models import conv2d, with_cpu_kernels
 
 slow = pytest.mark.slow
@@ -86,6 +88,7 @@ def test_a_convolution_and_its_gradients_equal_the_sums(case, dtype, tolerance):
 
 FUNCTIONS = {
     lax.exp: np.exp,
+    lax.expm1: np.expm1,
     lax.tanh: np.tanh,
     lax.logistic: scipy.special.expit,
     lax.erf: scipy.special.erf,
@@ -101,6 +104,46 @@ def test_elementwise_functions_are_accurate_up_to_their_limits(function):
         exact = FUNCTIONS[function](np.float64(x)).astype(np.float32)
     tolerance = 1e-5 if function is lax.erfc else 1e-6  # the square of its argument is rounded
     np.testing.assert_allclose(jax.jit(with_cpu_kernels(function))(x), exact, rtol=tolerance, atol=2e-38)
+
+
+THIN = [  # input, kernel and groups
+    ((1, 1, 1400), (5, 1, 70), 1),  # more lanes than are added at once
+    ((20, 3, 30, 43), (3, 1, 5, 2), 3),  # no whole vectors, several tasks, and results that lie apart
+    ((2, 1, 300), (33, 1, 260), 1),  # the kernel of the input's gradient runs backwards
+]
+
+
+@pytest.mark.parametrize(("x", "kernel", "groups"), THIN)
+def test_convolutions_with_few_channels_equal_lax(x, kernel, groups):
+    window = {"window_strides": [1] * len(x[2:]), "padding": "VALID", "feature_group_count": groups}
+    function = with_gradients(functools.partial(lax.conv_general_dilated, **window))
+    with mock.patch.object(products, "Job", wraps=products.Job) as made:
+        assert_equals_lax(function, draw(np.random.default_rng(0), x, kernel))
+    assert "thin" in [call.args[0] for call in made.call_args_list]
+
+
+@pytest.mark.parametrize("window", [(1, 13), (1, 40), (3, 5)])
+@pytest.mark.parametrize("odd", [0, -np.inf, np.nan])
+def test_a_max_pool_of_long_rows_chooses_as_lax_does_among_equal_entries(window, odd):
+    x = np.random.default_rng(0).choice(np.float32([-3, -2, -1, odd]), (2, 6, 80), p=[0.4, 0.3, 0.25, 0.05])
+    x[0, :3] = odd
+
+    def both(x):
+        y, pull = jax.vjp(lambda x: lax.reduce_window(x, -np.inf, lax.max, (1, *window), (1, 1, 7), "VALID"), x)
+        return y, *pull(jnp.arange(y.size, dtype=y.dtype).reshape(y.shape))
+
+    for found, wanted in zip(jax.jit(with_cpu_kernels(both))(x), jax.jit(both)(x), strict=True):
+        np.testing.assert_array_equal(found, wanted)
+
+
+@pytest.mark.parametrize("row", [5, 16, 19, 33])
+@pytest.mark.parametrize("reduction", [np.sum, np.max, np.min])
+def test_short_rows_are_reduced_as_in_numpy(reduction, row):
+    x = np.random.default_rng(0).integers(1, 50, (300, row)).astype(np.float32)
+    x[100:] *= -1
+    x[np.arange(row), np.arange(row)] = np.nan
+    found = jax.jit(with_cpu_kernels(lambda x: reduction(x, axis=1)))(x)
+    np.testing.assert_array_equal(found, reduction(x, axis=1))
 
 
 def test_numbers_that_are_not_finite_pass_through_as_in_lax():

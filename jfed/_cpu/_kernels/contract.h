@@ -3,10 +3,11 @@
 //     c[batch, row, column] = sum over depth of a[batch, row, depth] b[batch, depth, column]
 //
 // Each of the four indices runs over several axes. Kernels find an entry by adding offsets from tables, so the patches
-// of a convolution are never copied (Matthews 2016, arXiv:1607.00291; Dukhan 2019, arXiv:1907.02129). Unless the columns
-// of c are contiguous, it is computed in a copy. A contraction `by_channel` reads a[batch, row, depth, column] instead, as a depthwise convolution
-// does; then the columns of all three are contiguous, and fill whole vectors. Where a `may_be_banded`, as the
-// matrix of a linear interpolation is, each tile skips the zeros at both ends of its rows.
+// of a convolution are never copied (Matthews 2016, arXiv:1607.00291; Dukhan 2019, arXiv:1907.02129). Unless the
+// columns of c are contiguous, each task computes its part in a copy. A contraction `by_channel` reads
+// a[batch, row, depth, column] instead, as a depthwise convolution does; then the columns of all three are contiguous,
+// and fill whole vectors. Where a `may_be_banded`, as the matrix of a linear interpolation is, each tile skips the
+// zeros at both ends of its rows.
 
 #pragma once
 
@@ -31,6 +32,7 @@ enum {
   DEPTH_PARTS = 16,          // into which the depth is cut at most, if there are few other tasks
   PARTS_NUMBERS = 1 << 18,   // of their sums together, at most
   ROWS_AHEAD = 8,            // of the row that is packed, another is fetched
+  PACKED = (BAND + COLUMNS) * DEPTH,  // numbers of a task's copies of a and b
   BYTES_AHEAD = 8192,        // likewise, of a pixel that is multiplied by channel
 };
 
@@ -41,7 +43,7 @@ typedef struct {
   bool has_runs;  // whether the columns of c are contiguous
   Axes batch, rows, columns, depth;
   Int batch_of_task, row_tasks, column_tasks, parts;
-  real *sums;  // [parts, batch, rows, columns], if there are several parts, or c has no runs
+  real *sums;  // [parts, batch, rows, columns], if there are several parts
 } Contraction;
 
 // Some rows of a contraction over a range of its depth. Entry k of row i of a is `a_at[k]` bytes after `a[i]`. The
@@ -275,14 +277,19 @@ INLINE Range part_of(Int length, Int unit, Int number, Int parts) {
   return (Range){first, least(length, units * (number + 1) / parts * unit) - first};
 }
 
+// The sums of some rows and columns, where they lie outside c.
+typedef struct {
+  real *first;
+  Int pitch;
+} Sums;
+
 // Contracts one range of the depth, at most DEPTH long, for some rows and columns of one entry of the batch.
-static void contract_block(const Contraction *j, Int entry, Int part, Range rows, Range columns, Range depth, bool add,
+static void contract_block(const Contraction *j, Int entry, Sums sums, Range rows, Range columns, Range depth, bool add,
                            real *scratch) {
   Band band;
   Int a_at[DEPTH], column_at[COLUMNS], row_at[BAND + ROWS], c_at[BAND + ROWS];
   const real *a = j->a + offset_of(j->batch, A, entry), *b = j->b + offset_of(j->batch, B, entry);
   real *c = j->c + offset_of(j->batch, C, entry), *packed_a = scratch, *packed_b = scratch + BAND * DEPTH;
-  if (j->sums) c = j->sums + (part * j->batch.size + entry) * j->rows.size * j->columns.size;
   find_offsets(j->depth, A, depth.first, depth.count, a_at);
   find_offsets(j->depth, B, depth.first, depth.count, band.b_at);
   band.first = 0, band.end = band.depth = depth.count, band.columns = columns.count, band.add = add;
@@ -310,15 +317,40 @@ static void contract_block(const Contraction *j, Int entry, Int part, Range rows
     Int count = least(BAND + ROWS, end - first);
     band.rows = least(BAND, count);
     find_offsets(j->rows, A, first, count, row_at);
-    if (!j->sums) find_offsets(j->rows, C, first, count, c_at);
+    if (!sums.first) find_offsets(j->rows, C, first, count, c_at);
     if (packs_a) pack_rows(a, a_at, depth.count, row_at, band.rows, packed_a);
     for (Int i = 0; i < rounded_up(band.rows, ROWS) + ROWS; i++) {
       Int row = least(i, count - 1);
       Int tile = least(row, BAND - 1) / ROWS;
       band.a[i] = packs_a ? packed_a + tile * ROWS * depth.count + row % ROWS : a + row_at[row];
-      band.c[i] = c + columns.first + (j->sums ? (first + row) * j->columns.size : c_at[row]);
+      band.c[i] = sums.first ? sums.first + (first - rows.first + row) * sums.pitch : c + columns.first + c_at[row];
     }
     j->by_channel ? multiply_by_channel(&band) : multiply(&band, j->may_be_banded);
+  }
+}
+
+// Copies sums to their places in c, along whichever of rows and columns lie closer there.
+static void write_sums(const Contraction *j, Int entry, Sums sums, Range rows, Range columns) {
+  Int down = j->rows.axis[j->rows.rank - 1].stride[C], across = j->columns.axis[j->columns.rank - 1].stride[C];
+  real *c = j->c + offset_of(j->batch, C, entry);
+  for (Int left = 0, column_at[DEPTH]; left < columns.count; left += DEPTH) {
+    Int width = least(DEPTH, columns.count - left);
+    find_offsets(j->columns, C, columns.first + left, width, column_at);
+    for (Int top = 0, row_at[BAND]; top < rows.count; top += BAND) {
+      Int height = least(BAND, rows.count - top);
+      const real *from = sums.first + top * sums.pitch + left;
+      find_offsets(j->rows, C, rows.first + top, height, row_at);
+      if (height > 1 && down < across) {
+        for (Int k = 0; k < width; k++) {
+          for (Int i = 0; i < height; i++) c[column_at[k] + row_at[i]] = from[i * sums.pitch + k];
+        }
+        continue;
+      }
+      for (Int i = 0; i < height; i++, from += sums.pitch) {
+        if (j->has_runs) memcpy(c + row_at[i] + column_at[0], from, width * sizeof(real));
+        for (Int k = 0; !j->has_runs && k < width; k++) c[row_at[i] + column_at[k]] = from[k];
+      }
+    }
   }
 }
 
@@ -332,30 +364,31 @@ static void contract_task(const void *job, Int task, real *scratch) {
   Range depth = part_of(j->depth.size, 1, part, j->parts);
   Int blocks = divided_up(depth.count, j->by_channel || (j->packs_b && j->rows.size <= FEW_ROWS) ? SHALLOW : DEPTH);
   for (Int entry = first; entry < least(j->batch.size, first + j->batch_of_task); entry++) {
+    Sums sums = {j->has_runs ? NULL : scratch + PACKED, columns.count};
+    if (j->sums) {
+      Int row = (part * j->batch.size + entry) * j->rows.size + rows.first;
+      sums = (Sums){j->sums + row * j->columns.size + columns.first, j->columns.size};
+    }
     for (Int block = 0; block < blocks; block++) {
       Range some = part_of(depth.count, 1, block, blocks);
       some.first += depth.first;
-      contract_block(j, entry, part, rows, columns, some, block > 0, scratch);
+      contract_block(j, entry, sums, rows, columns, some, block > 0, scratch);
     }
+    if (!j->sums && !j->has_runs) write_sums(j, entry, sums, rows, columns);
   }
 }
 
 // Adds up the sums of all parts, in their order.
 static void add_up_parts(const Contraction *j) {
-  Int rows = j->batch.size * j->rows.size, columns = j->columns.size;
-  for (Int first = 0, at[DEPTH]; first < columns; first += DEPTH) {
-    Int count = least(DEPTH, columns - first);
-    find_offsets(j->columns, C, first, count, at);
-    for (Int row = 0; row < rows; row++) {
-      real *c = j->c + offset_of(j->batch, C, row / j->rows.size) + offset_of(j->rows, C, row % j->rows.size);
-      for (Int k = 0; k < count; k += LANES) {
-        Int n = least(LANES, count - k);
-        Vector sum = {0};
-        for (Int part = 0; part < j->parts; part++) sum += load(j->sums + (part * rows + row) * columns + first + k, n);
-        if (j->has_runs) store(c + first + k, n, sum);
-        for (Int i = 0; !j->has_runs && i < n; i++) c[at[k + i]] = sum[i];
-      }
-    }
+  Int outputs = j->rows.size * j->columns.size, numbers = j->batch.size * outputs;
+  for (Int k = 0; k < numbers; k += LANES) {
+    Vector sum = {0};
+    for (Int part = 0; part < j->parts; part++) sum += load(j->sums + part * numbers + k, numbers - k);
+    store(j->sums + k, numbers - k, sum);
+  }
+  for (Int entry = 0; entry < j->batch.size; entry++) {
+    Sums sums = {j->sums + entry * outputs, j->columns.size};
+    write_sums(j, entry, sums, (Range){0, j->rows.size}, (Range){0, j->columns.size});
   }
 }
 
@@ -390,9 +423,10 @@ static bool contract(Reader *r) {
   for (Int i = j.columns.rank - 1, run = 1; i >= 0; run *= j.columns.axis[i--].size) {
     j.has_runs &= j.columns.size == 1 || j.columns.axis[i].stride[C] == run;
   }
-  if ((j.parts > 1 || !j.has_runs) && !(j.sums = allocate(j.parts * j.batch.size * outputs))) return false;
+  if (j.parts > 1 && !(j.sums = allocate(j.parts * j.batch.size * outputs))) return false;
   bool is_small = j.batch.size * outputs * j.depth.size < 4 * TASK_PRODUCTS;  // ends before a helper wakes up
-  bool done = run(is_small ? NULL : r->call, contract_task, &j, tasks * j.parts, (BAND + COLUMNS) * DEPTH);
+  Int of_task = j.has_runs ? 0 : least(j.rows.size, TASK_ROWS) * least(j.columns.size, LONG_ROW);
+  bool done = run(is_small ? NULL : r->call, contract_task, &j, tasks * j.parts, PACKED + of_task);
   if (done && j.sums) add_up_parts(&j);
   free(j.sums);
   return done;

@@ -6,9 +6,6 @@
 
 #include "runtime.h"
 
-// The bits of a vector; a comparison sets all bits of the lanes in which it holds.
-typedef FOR_TYPE(WORD_, REAL) Bits __attribute__((vector_size(VECTOR_BYTES)));
-
 INLINE Vector only(Bits where, Vector x) { return (Vector)(where & (Bits)x); }
 INLINE Vector choose(Bits where, Vector x, Vector y) { return (Vector)((where & (Bits)x) | (~where & (Bits)y)); }
 
@@ -41,6 +38,32 @@ INLINE Vector with_sign_of(Vector sign, Vector x) { return choose((Bits)all(-0.0
 // Sets `y` to an expression of `x[i]`, lane by lane.
 #define BY_LANE(y, expression) \
   for (int i = 0; i < LANES; i++) y[i] = expression
+
+// Exchanges the lanes that are `half` apart.
+INLINE Vector swapped(Vector x, int half) {
+#ifdef __clang__
+  Vector y;
+  BY_LANE(y, x[i ^ half]);
+  return y;
+#else
+  return __builtin_shuffle(x, lane_numbers() ^ half);
+#endif
+}
+
+// The largest lane, or NaN if one is.
+INLINE real largest_of_lanes(Vector x) {
+  Bits has_nan = x != x;  // whose bits are those of a NaN
+  UNROLLED for (int half = LANES / 2; half; half /= 2) {
+    x = above(x, swapped(x, half));
+    has_nan |= (Bits)swapped((Vector)has_nan, half);
+  }
+  return ((Vector)((Bits)x | has_nan))[0];
+}
+
+// Loads min(n, LANES) numbers; the other lanes have the value `rest`.
+INLINE Vector load_or(real rest, const real *from, Int n) {
+  return n >= LANES ? VECTOR_AT(from) : choose(lane_numbers() < (Word)n, load(from, n), all(rest));
+}
 
 INLINE Vector square_root(Vector x) {
   BY_LANE(x, sizeof(real) == 4 ? sqrtf(x[i]) : sqrt(x[i]));

@@ -11,6 +11,7 @@
 #include "sorted.h"
 #include "sparse.h"
 #include "take.h"
+#include "thin.h"
 #include "winograd.h"
 
 // XLA maps new memory for each run of a program, and the first write to each page is a fault. So large results ask for
@@ -34,7 +35,7 @@ static bool reserve(const Call *call) {
 // Runs the jobs in the call's only attribute, one after another.
 static bool jobs(const Call *call) {
   // In the order of `KINDS` in jfed/_cpu/_rewriting/jobs.py.
-  static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient, take};
+  static bool (*const kinds[])(Reader *) = {map, contract, winograd, winograd_weights, pool_gradient, take, thin};
   const XLA_FFI_Array *numbers = call->attrs.attrs[0];
   reserve(call);
   Reader reader = {call, numbers->data};

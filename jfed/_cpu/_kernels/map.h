@@ -17,6 +17,7 @@ enum {
   MOST_REGISTERS = 256,
   TASK_NUMBERS = 1 << 18,
   RUN_TERMS = 32,   // are accumulated in `real`; their sums are added in double, so that rounding stays small
+  FEW_LANES = 2,    // are moved or combined one by one
   MAP_PARTS = 16,   // of a long reduction, at most
 };
 
@@ -100,6 +101,7 @@ OUT_OF_LINE void gather(const char *from, bool is_bool, Block block, real *to) {
     } else if (step == 1) {
       for (Int line = 0; line < n; line += LINE) FETCH(row + line, ahead * sizeof(real));
       for (; k + LANES <= n; k += LANES) VECTOR_AT(to + k) = VECTOR_AT(row + k);
+      if (k + FEW_LANES < n) VECTOR_AT(to + k) = load(row + k, n - k), k = n;
     }
     for (; !is_bool && k < n; k++) to[k] = row[k * step];
     for (; k < n; k++) to[k] = from[offset + k * step];
@@ -114,6 +116,7 @@ OUT_OF_LINE void scatter(const real *from, bool is_bool, Block block, char *to) 
     Int k = 0;
     for (Int line = 0; !is_bool && step == 1 && line < n; line += LINE) FETCH(row + line, n * sizeof(real));
     for (; !is_bool && step == 1 && k + LANES <= n; k += LANES) VECTOR_AT(row + k) = VECTOR_AT(from + k);
+    if (!is_bool && step == 1 && k + FEW_LANES < n) store(row + k, n - k, VECTOR_AT(from + k)), k = n;
     for (; !is_bool && k < n; k++) row[k * step] = from[k];
     for (; k < n; k++) to[offset + k * step] = from[k] != 0;
     from += n;
@@ -135,20 +138,19 @@ INLINE double combined_number(Int role, double x, double y) {
   return role == SUM ? x + y : x != x || (role == LARGEST ? x > y : x < y) ? x : y;
 }
 
+INLINE real combined_lanes(Int role, Vector x) {
+  return role == SUM ? sum_of_lanes(x) : role == LARGEST ? largest_of_lanes(x) : -largest_of_lanes(-x);
+}
+
 // Combines the numbers of a register with the totals at their places; a reduced axis has the stride 0.
 INLINE void fold_as(Int role, const real *from, Block block, double *totals) {
   Int n = block.size[2], step = block.stride[2];
   FOR_ROWS(block, offset) {
     Int k = 0;
-    if (step == 0) {
-      double total = totals[offset];
-      if (n >= 2 * LANES) {
-        Vector lanes = VECTOR_AT(from);
-        for (k = LANES; k + LANES <= n; k += LANES) lanes = combined(role, lanes, VECTOR_AT(from + k));
-        for (int lane = 0; lane < LANES; lane++) total = combined_number(role, total, lanes[lane]);
-      }
-      for (; k < n; k++) total = combined_number(role, total, from[k]);
-      totals[offset] = total;
+    if (step == 0 && n > FEW_LANES) {
+      Vector lanes = all(identity_of(role));
+      for (; k < n; k += LANES) lanes = combined(role, lanes, load_or(identity_of(role), from + k, n - k));
+      totals[offset] = combined_number(role, totals[offset], combined_lanes(role, lanes));
     }
     for (; role == SUM && step == 1 && k + LANES <= n; k += LANES) {
       *(Doubles *)(totals + offset + k) += __builtin_convertvector(VECTOR_AT(from + k), Doubles);
@@ -168,11 +170,7 @@ OUT_OF_LINE void fold(Int role, const real *from, Block block, double *totals) {
 INLINE double folded_chunk(Int role, const real *chunk, double total) {
   Vector half[2] = {VECTOR_AT(chunk), VECTOR_AT(chunk + LANES)};
   UNROLLED for (int i = 2; i < HELD; i++) half[i % 2] = combined(role, half[i % 2], VECTOR_AT(chunk + i * LANES));
-  Vector lanes = combined(role, half[0], half[1]);
-  UNROLLED for (int i = 0; i < LANES; i += 2) {
-    total = combined_number(role, total, combined_number(role, lanes[i], lanes[i + 1]));
-  }
-  return total;
+  return combined_number(role, total, combined_lanes(role, combined(role, half[0], half[1])));
 }
 
 INLINE void fill_chunk(real value, real *to) {

@@ -75,18 +75,3 @@ static bool sum_over_columns(const Call *call, const Stack *s, AddColumns *add, 
   free(p.sums);
   return has_memory;
 }
-
-// The sum of the lanes of a vector, by halves.
-INLINE real sum_of_lanes(Vector v) {
-  typedef real Quarter __attribute__((vector_size(16)));
-  union {
-    Vector whole;
-    Quarter quarters[VECTOR_BYTES / 16];
-  } parts = {v};
-  UNROLLED for (int half = VECTOR_BYTES / 32; half; half /= 2) {
-    UNROLLED for (int i = 0; i < half; i++) parts.quarters[i] += parts.quarters[i + half];
-  }
-  real sum = 0;
-  UNROLLED for (int i = 0; i < 16 / sizeof(real); i++) sum += parts.quarters[0][i];
-  return sum;
-}

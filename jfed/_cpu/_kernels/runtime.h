@@ -75,11 +75,32 @@ INLINE void copy_few(real *to, const real *from, Int n) {
   }
 }
 
+// The bits of a vector; a comparison sets all bits of the lanes in which it holds.
+typedef FOR_TYPE(WORD_, REAL) Word;
+typedef Word Bits __attribute__((vector_size(VECTOR_BYTES)));
+
+INLINE Bits lane_numbers(void) {
+  static const Word numbers[16] = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
+  Bits bits;
+  return memcpy(&bits, numbers, sizeof bits), bits;
+}
+
+// Masked moves touch no memory outside their lanes. A sanitizer could not check that.
+#if defined(ON_X86) && !defined(__SANITIZE_ADDRESS__)
+#define MASKED(name) name FOR_TYPE(SUFFIX_, REAL)
+#endif
+
 // Loads min(n, LANES) numbers; the other lanes are zero.
 INLINE Vector load(const real *from, Int n) {
   if (__builtin_expect(n >= LANES, 1)) return VECTOR_AT(from);
   Vector v = {0};
+#if defined(MASKED) && defined(__AVX512F__)
+  __asm__(MASKED("vmovu") " %1, %0%{%2%}%{z%}" : "=v"(v) : "m"(VECTOR_AT(from)), "Yk"((uint16_t)((1 << n) - 1)));
+#elif defined(MASKED)
+  __asm__(MASKED("vmaskmov") " %1, %2, %0" : "=x"(v) : "m"(VECTOR_AT(from)), "x"(lane_numbers() < (Word)n));
+#else
   copy_few((real *)&v, from, n);
+#endif
   return v;
 }
 
@@ -88,9 +109,28 @@ INLINE void store(real *to, Int n, Vector v) {
   if (__builtin_expect(n >= LANES, 1)) {
     VECTOR_AT(to) = v;
   } else {
+#if defined(MASKED) && defined(__AVX512F__)
+    __asm__(MASKED("vmovu") " %1, %0%{%2%}" : "+m"(VECTOR_AT(to)) : "v"(v), "Yk"((uint16_t)((1 << n) - 1)));
+#else
     Vector held = v;
     copy_few(to, (real *)&held, n);
+#endif
   }
+}
+
+// The sum of the lanes of a vector, by halves.
+INLINE real sum_of_lanes(Vector v) {
+  typedef real Quarter __attribute__((vector_size(16)));
+  union {
+    Vector whole;
+    Quarter quarters[VECTOR_BYTES / 16];
+  } parts = {v};
+  UNROLLED for (int half = VECTOR_BYTES / 32; half; half /= 2) {
+    UNROLLED for (int i = 0; i < half; i++) parts.quarters[i] += parts.quarters[i + half];
+  }
+  real sum = 0;
+  UNROLLED for (int i = 0; i < 16 / sizeof(real); i++) sum += parts.quarters[0][i];
+  return sum;
 }
 
 INLINE real *allocate(Int numbers) { return aligned_alloc(64, rounded_up(most(numbers, 1) * sizeof(real), 64)); }

@@ -123,10 +123,17 @@ def cycles(axes: Sequence[Axis], spanned: Shape, tiles: Shape) -> float:
         if not any(stride for _, stride in block):
             total += 40 / length
         elif terms and all((stride == 0) == axis.is_reduced for axis, stride in pairs if axis.size > 1):  # its result
-            total += (16 / row + (4 if row < 2 * _LINE or step > 1 else 0.5)) / min(math.prod(terms), 32)
+            total += _folding(row, step) / min(math.prod(terms), 32)
         elif [stride for _, stride in block] != [1]:
             total += _copying(row, step) + 12 / _used_of_a_line(block) - 12 / _used_of_a_line(whole)
     return total
+
+
+def _folding(row: int, step: int) -> float:
+    """The cycles for each number of a row that is combined with totals which are `step` apart."""
+    if step == 0:
+        return 30 / row + 0.2
+    return 16 / row + (4 if row < 2 * _LINE or step > 1 else 0.5)
 
 
 def _copying(row: int, step: int) -> float:
@@ -134,7 +141,7 @@ def _copying(row: int, step: int) -> float:
     if step == 0:
         return 16 / row + 0.15
     if step == 1:
-        return (16 + 1.5 * (row % _LINE)) / row + 0.15
+        return (16 + min(1.5 * (row % _LINE), 6)) / row + 0.15
     return 16 / row + (2.5 if abs(step) > _PAGE else 1.5)
 
 

@@ -98,6 +98,8 @@ def _by_contractions(
     sizes = _in_jobs(sizes, copies=is_copy_dear and x.array.view is not None)
     inputs = x.padded(schedule, sizes.padding, sizes.groups, width)
     weights = kernel.padded(schedule, (), sizes.groups, width)
+    if sizes.channels[1] < _FEWEST_GROUPS and min(weights.strides) < 0 and not by_channel:
+        weights = kernel.by_group(schedule.dense(kernel.array), sizes.groups)  # thin jobs read their vectors forwards
     shape = y.array.shape
     held = (*shape[: y.grouped], width or shape[y.grouped], *shape[y.grouped + 1 :])
 

@@ -41,6 +41,13 @@ def _one_minus_square(schedule: Schedule, x: Expression) -> Expression:
     return operation("mul", operation("sub", one, x), operation("add", one, x))
 
 
+def _expm1(schedule: Schedule, x: Expression, **_: Any) -> Expression:
+    """Near 0, where `exp(x) - 1` cancels, it is `tanh(x / 2) (exp(x) + 1)`."""
+    half, one, power = schedule.constant(0.5), schedule.constant(1), operation("exp", x)
+    small = operation("mul", operation("tanh", operation("mul", x, half)), operation("add", power, one))
+    return operation("where", operation("lt", operation("abs", x), half), small, operation("sub", power, one))
+
+
 def _select(schedule: Schedule, which: Expression, *cases: Expression) -> Expression | None:
     return operation("where", which, cases[1], cases[0]) if len(cases) == 2 else None
 
@@ -73,6 +80,7 @@ FORMULAS: dict[str, Callable[..., Expression | None]] = {
     "ge": lambda schedule, x, y: operation("le", y, x),
     "not": lambda schedule, x: operation("eq", x, schedule.constant(0)),
     "square": lambda schedule, x: operation("mul", x, x),
+    "expm1": _expm1,
     "one_minus_square": _one_minus_square,
     "rsqrt": lambda schedule, x, **_: operation("div", schedule.constant(1), operation("sqrt", x)),
     "is_finite": lambda schedule, x: operation("lt", operation("abs", x), schedule.constant(np.inf)),

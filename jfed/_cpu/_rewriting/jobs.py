@@ -11,7 +11,7 @@ from jax.interpreters import mlir
 from jfed._cpu import _kernels
 from jfed._cpu._rewriting.views import Buffer, View, merged
 
-KINDS = ("map", "contract", "winograd", "winograd_weights", "pool_gradient", "take")
+KINDS = ("map", "contract", "winograd", "winograd_weights", "pool_gradient", "take", "thin")
 OPERATIONS = (
     *("load", "neg", "abs", "sqrt", "exp", "tanh", "logistic", "erf", "erfc"),
     *("add", "sub", "mul", "div", "max", "min", "and", "or", "eq", "ne", "lt", "le", "where"),

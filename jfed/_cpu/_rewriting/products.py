@@ -1,4 +1,4 @@
-"""The rule for matrix products, and the job of `jfed/_cpu/_kernels/contract.h` that convolutions share with it."""
+"""The rule for matrix products, and the jobs of `contract.h` and `thin.h` that convolutions share with it."""
 
 import math
 from collections.abc import Sequence
@@ -36,9 +36,15 @@ def contraction(
         others = [_plan(x, y, c, _only_of(y, x, c)) for x, y in ((a, b), (b, a))]
         best = min(others, key=_cycles)
         plan = best if _cycles(best) < _CLEARLY * _cycles(plan) else plan
-    groups = plan.batch, plan.rows, plan.columns, plan.depth
-    sizes = [number for group in groups for number in jobs.axes(group)]
+        thin = min((*_thin_plans(a, b, c), *_thin_plans(b, a, c)), key=_thin_cycles, default=None)
+        if thin is not None and _thin_cycles(thin) < _CLEARLY * _cycles(plan):
+            return Job("thin", [thin.a, thin.b, c, *_sizes([thin.lanes], thin.outputs, thin.depth)])
+    sizes = _sizes(plan.batch, plan.rows, plan.columns, plan.depth)
     return Job("contract", [plan.a, plan.b, c, by_channel, may_be_banded, *sizes])
+
+
+def _sizes(*groups: Sequence[Shape]) -> list[int]:
+    return [number for group in groups for number in jobs.axes(group)]
 
 
 class _Plan(NamedTuple):
@@ -78,6 +84,38 @@ def _cycles(plan: _Plan) -> float:
     has_runs = [stride for _, stride in merged((size, of_c) for size, _, _, of_c in plan.columns)] in ([], [1])
     storing = rows * blocks * (3 * vectors + 10) + (0 if has_runs else 3 * rows * columns)
     return batch * (multiplying + packing + storing + 200 * blocks)
+
+
+class _Thin(NamedTuple):
+    """The roles of the axes of a thin contraction, whose vectors lie along `lanes`."""
+
+    a: View
+    b: View
+    lanes: Shape
+    outputs: list[Shape]
+    depth: list[Shape]
+
+
+def _thin_plans(a: View, b: View, c: View) -> list[_Thin]:
+    """A plan for each axis along which b is contiguous, and a either broadcast, or contiguous and summed."""
+    axes = list(zip(a.shape, a.strides, b.strides, c.strides, strict=True))
+    outputs = merged(axes[axis] for axis in c.order if c.strides[axis] != 0)
+    depth = merged(axes[axis] for axis in b.order if c.strides[axis] == 0)
+    plans = []
+    for lanes in (*outputs, *depth):
+        _, of_a, of_b, of_c = lanes
+        if of_b == 1 and (of_a == 1 if of_c == 0 else of_a == 0 and of_c > 0):
+            plans.append(_Thin(a, b, lanes, *([x for x in group if x is not lanes] for group in (outputs, depth))))
+    return plans
+
+
+def _thin_cycles(plan: _Thin) -> float:
+    """Estimates the time of the kernel, which loads both factors of each multiplication, for four sums at once."""
+    (lanes, _, _, of_c), vectors = plan.lanes, -(-plan.lanes[0] // _LANES)
+    outputs, depth = (math.prod(axis[0] for axis in group) for group in (plan.outputs, plan.depth))
+    if of_c == 0:
+        return max(outputs, 4) * (3 * vectors * depth + 30)
+    return max(outputs * vectors, 4) * (2.5 * depth + 20) + (0 if of_c == 1 else 1.5 * outputs * lanes)
 
 
 def _is_cheaper_transposed(a: View, b: View, of_a: range, of_b: range) -> bool:
