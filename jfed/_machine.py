@@ -4,6 +4,7 @@ Functions import JAX themselves, because `jfed.launch` starts sooner without it.
 """
 
 import contextlib
+import ctypes
 import gc
 import importlib
 import math
@@ -61,6 +62,12 @@ def old_garbage_kept() -> Iterator[Callable[[], None]]:
         yield collect
     finally:
         gc.set_threshold(*thresholds)
+
+
+def release_freed_memory() -> None:
+    """Returns to the system what glibc holds on to: a thread that has compiled leaves hundreds of megabytes."""
+    if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+        libc.malloc_trim(0)
 
 
 def cache_folder() -> Path:

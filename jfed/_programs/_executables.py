@@ -36,6 +36,7 @@ from jfed.core import Tree
 _FEW_ARRAYS = 16
 _KEPT = 48  # executables in memory; the one that was not used for longest goes first
 _WORTH_KEEPING = 0.1  # seconds of building
+_LONG_WAIT = 1.0  # seconds of compiling, after which its memory is worth returning
 _LARGE = 10**5  # numbers of an array of numpy that becomes an argument; XLA may fold smaller ones
 _KERNELS = re.compile(rb"jfed_\w+?_(float32|float64)")
 
@@ -89,8 +90,12 @@ def finished(executable: Future) -> Any:
     """Waits for what `started` has returned."""
     if executable.done():
         return executable.result()
+    began = time.monotonic()
     with _stopwatch.doing("compiling"):
-        return executable.result()
+        wait([executable])
+        if time.monotonic() - began > _LONG_WAIT:
+            _machine.release_freed_memory()
+    return executable.result()
 
 
 def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tree:

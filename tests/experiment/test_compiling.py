@@ -132,6 +132,16 @@ def test_a_short_run_writes_only_the_checkpoint_that_it_keeps(keep_models, steps
     assert saved == steps
 
 
+@pytest.mark.parametrize(("rate", "saves"), [(1e12, True), (1e-3, False)])
+def test_a_first_checkpoint_waits_until_the_run_has_taken_longer_than_it_will(rate, saves, tmp_path, monkeypatch):
+    saved = []
+    monkeypatch.setattr(checkpoint, "save", lambda folder, step, tree: saved.append(step))
+    monkeypatch.setattr("jfed.experiment.training._saver._PAUSE", 0)
+    monkeypatch.setattr("jfed.experiment.training._saver._RATE", rate)
+    compared(["fedavg"], tmp_path, keep_models=False)
+    assert bool(saved) == saves
+
+
 FILES = {
     "mine.py": """
         import optax

@@ -24,6 +24,7 @@ _PAUSE = 10.0  # seconds between two checkpoints, at least
 _ROOM = 0.25  # of the host's memory may be taken by the copies of a state
 _ACCELERATORS = 8  # of a host, which may each have a process
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
+_RATE = 5e7  # bytes that are taken to be written in a second, until a checkpoint has been timed
 
 
 class Saver:
@@ -43,7 +44,8 @@ class Saver:
         self._writing: Future[None] | None = None
         self._saved: int | None = None
         self._saves_first = saves_first
-        self._next = time.monotonic() + _PAUSE
+        self._began = time.monotonic()
+        self._next = self._began + _PAUSE
         self._unsaved: tuple[int, Tree] | None = None
         self._is_interrupted = self._is_terminated = self._is_paused = self._has_stopped = False
         self._sigterm = _sigterm.handled(self._terminate)
@@ -74,7 +76,9 @@ class Saver:
         if self._is_interrupted:
             self._unsaved = step, tree
             raise KeyboardInterrupt
-        stops, is_early = _processes.any_of(self._is_terminated or _processes.any_stopped(), not self._is_due(step))
+        stops, is_early = _processes.any_of(
+            self._is_terminated or _processes.any_stopped(), not self._is_due(step, tree)
+        )
         if stops:
             self._unsaved = step, tree
             self._stop()
@@ -128,9 +132,11 @@ class Saver:
         if signal.getsignal(signal.SIGINT) == self._defer:
             signal.signal(signal.SIGINT, signal.default_int_handler)
 
-    def _is_due(self, step: int) -> bool:
+    def _is_due(self, step: int, tree: Tree) -> bool:
         if self._every is not None:
             return step // self._every > (self._saved or 0) // self._every
+        if self._saved is None:
+            return time.monotonic() >= max(self._next, self._began + _own_bytes(tree) / _RATE / _SHARE)
         if self._writing is not None and not self._writing.done():
             return False
         self._wait()
@@ -142,7 +148,7 @@ class Saver:
         if self._donated and jax.default_backend() == "cpu" and is_large(arrays):
             return False
         neighbours = min(_processes.joined(), max(_ACCELERATORS // jax.local_device_count(), 1))
-        return neighbours * sum(map(shards.own_bytes, jax.tree.leaves(tree))) <= _ROOM * _machine.host_memory()
+        return neighbours * _own_bytes(tree) <= _ROOM * _machine.host_memory()
 
     @_stopwatch.doing("saving")
     def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
@@ -164,6 +170,10 @@ class Saver:
             wait([self._writing])  # if this is interrupted, the last save waits for the same future
             writing, self._writing = self._writing, None
             writing.result()
+
+
+def _own_bytes(tree: Tree) -> int:
+    return sum(map(shards.own_bytes, jax.tree.leaves(tree)))
 
 
 def _say(text: str) -> None:
