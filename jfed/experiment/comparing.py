@@ -29,7 +29,7 @@ from jfed.experiment.folder import _folder, _repeat, _stamped
 from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
 from jfed.experiment.plan import _local_only, _planning
 from jfed.experiment.plan._design import Design
-from jfed.experiment.training import _jobs, _running
+from jfed.experiment.training import _jobs, _registering, _running, _tasks
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report._numbers import known_order
@@ -223,11 +223,11 @@ def _compared(
     chosen = _jobs.chosen(job, cells, seeds)
     with _processes.apart():
         _check_storage(folder, job, goal)
-        tasks = _running.tasks(folder if resumes else None, cells, chosen, goal, shared)
+        tasks = _tasks.tasks(folder if resumes else None, cells, chosen, goal, shared)
     with messages.collected() as of_goal:
         _show_guessed_order(cells, goal, orders)
 
-    call = _running.Call(
+    call = _tasks.Call(
         cells=cells,
         tasks=tasks,
         seeds=seeds,
@@ -242,10 +242,10 @@ def _compared(
     else:
         plain = {name: x for name, x in design.shared.items() if isinstance(x, str | int | float) and name != "target"}
         plain |= {} if workloads.protocol is None else {"protocol": workloads.protocol.name}
-        whole = _running.opened(folder, plain, resume=resumes, track=options["track"])
-    whole, is_first = _running.shared(whole), _processes.index() == 0
+        whole = _registering.opened(folder, plain, resume=resumes, track=options["track"])
+    whole, is_first = _registering.shared(whole), _processes.index() == 0
     with _processes.apart():
-        plans, runs, relabelled = _running.registered(whole, call)
+        plans, runs, relabelled = _registering.registered(whole, call)
     if is_first and not isinstance(out, report.Run):
         saved = {name: x for name, x in options.items() if name not in (*names(saved=False), "test")}
         arguments = design.shared | saved | {"seeds": seeds, "metric": options["metric"] or goal.metric}

@@ -28,7 +28,7 @@ from jfed.experiment import _joining, _parser
 from jfed.experiment._released import _over_cells_folders
 from jfed.experiment.comparing import compare as _compare
 from jfed.experiment.folder import _config, _single_seed, _stored_options
-from jfed.experiment.training import _running
+from jfed.experiment.training import _registering
 from jfed.report import _doubts, _trackers
 from jfed.report._folder import _plain, of_seeds
 
@@ -264,7 +264,7 @@ def over_cells(
 
         if not deal:
             return whole, {cell: computed(cell) for cell in cells}
-        _running.shared(whole)
+        _registering.shared(whole)
         with _processes.apart():
             own = {cell: computed(cell) for cell in cells if _processes.claims(cell)}
         results = collections.ChainMap(*_processes.by_each("cells", lambda: own))

@@ -1,0 +1,207 @@
+"""Opens the folder of a comparison, and enters its cells in the index unless they have changed."""
+
+import dataclasses
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from jfed import messages, report
+from jfed._distributed import _processes
+from jfed._storage import _files, _formats
+from jfed.experiment import _released
+from jfed.experiment.folder import _caption, _changes, _folder
+from jfed.experiment.training._tasks import Call, Task
+from jfed.report import _doubts
+from jfed.report._cells import Plan, final_summary, folders_of, key_of
+
+
+def new_folder() -> Path:
+    """The folder of a comparison that is given none."""
+    name = f"runs/compare-{time.strftime('%Y%m%d-%H%M%S')}"
+    for number in range(1, sys.maxsize):  # processes that start in the same second get one each
+        folder = Path(name if number == 1 else f"{name}-{number}")
+        try:
+            folder.mkdir(parents=True)
+            break
+        except FileExistsError:
+            continue
+    return folder
+
+
+def opened(out: Path | None, config: dict[str, Any], *, resume: bool, track: str | None) -> report.Run:
+    """Opens the folder of a comparison, or a new one, in the first process, and tells the others."""
+
+    def open_it() -> tuple[str, dict[str, Any]]:
+        run = _opened(out or new_folder(), config, resume, track)
+        return str(run.folder), run.config
+
+    folder, stored = _processes.by_first("folders", open_it)
+    return report.Run(_files.stored(folder), stored, _processes.index() == 0, track)
+
+
+def _opened(out: Path, config: dict[str, Any], resume: bool, track: str | None) -> report.Run:
+    """Each cell compares its own values, so a resumed comparison may have another config."""
+    if not resume:
+        return report.open_run(out, config, track=track)
+    with _folder.locked(out):
+        stored = _folder.read_cell(out)
+        return report.open_run(out, config if stored is None else stored.config, resume=True, track=track)
+
+
+def shared(whole: report.Run) -> report.Run:
+    """A folder that the first process has opened, as one in which every process writes its own runs."""
+    if not all(_processes.by_each("folders", lambda: _files.appears(whole.folder))):
+        raise ValueError(
+            f"{whole.folder}: not all processes see it; give --out on a shared file system or in a bucket."
+        )
+    return dataclasses.replace(whole, writer=True) if _processes.count() > 1 else whole
+
+
+def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, report.Run], set[str]]:
+    """Refuses cells that have changed, and then opens all.
+
+    Returns the plans of the call, the runs of its tasks, and the methods whose earlier runs it has taken over.
+    """
+    with _folder.locked(whole.folder):
+        index = _folder.read_index(whole.folder)[0]
+        folders = _folder.folders_of(whole.folder, call.cells, index)
+        same = {place: _same_cell(call, place, index) for place in call.tasks if not folders[place].exists()}
+        taken = {place: plan for place, plan in same.items() if plan is not None}
+        folders = [taken[place].folder if place in taken else folder for place, folder in enumerate(folders)]
+        checked = {place: _verified(task, folders[place], call.accepts_changes) for place, task in call.tasks.items()}
+        call, runs = call._replace(tasks=checked), {}
+        for place, task in checked.items():
+            runs[place] = _folder.open_cell(whole, folders[place], task.description, single=call.seeds == 1)
+            _doubts.keep(folders[place], [*call.doubts, *task.doubts])
+        known = {key_of(plan): plan for plan in index}
+        plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
+        write_index(whole, call, plans)
+        _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
+    return plans, runs, {plan.method for plan in taken.values()}
+
+
+def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
+    """The earlier cell that a new one equals, where a single value has become a list and so a part of the setting."""
+    task, named = call.tasks[place], {(cell.label, cell.setting) for cell in call.cells}
+    for plan in index:
+        is_part = {*plan.setting.split(", ")} <= {"", *task.cell.setting.split(", ")}
+        stored = _folder.read_cell(plan.folder) if plan.method == task.cell.label and is_part else None
+        if stored is None or key_of(plan) in named:
+            continue
+        stored, unverified = _released.translated(stored, task.description, task.cell, task.former)
+        is_alike = (stored.same_test, stored.config.get("rounds")) == (task.description.same_test, task.cell.rounds)
+        if is_alike and not unverified and not _changes.differences(task.cell, stored, task.description):
+            return plan
+    return None
+
+
+def _verified(task: Task, folder: Path, accept: bool) -> Task:
+    """The task with what its folder is to hold, once it is known that it continues the runs there."""
+    stored, now = _folder.read_cell(folder), task.description
+    if stored is None or stored.config == {"migrated": True}:
+        return task
+    with messages.collected() as doubts:
+        hint = _released.other_readings(stored, task.cell)
+        stored, unverified = _released.translated(stored, now, task.cell, task.former)
+        stored = stored._replace(config=_as_run(stored.config, task, folder))
+        changes = _changes.check(task.cell, stored, now, accept=accept, hint=hint)
+        _released.report_unverified(task.cell, stored, unverified)
+    old, fingerprint = stored.fingerprint, now.fingerprint
+    if not changes:  # what is in doubt stays so, until it is accepted
+        fingerprint = fingerprint._replace(read=fingerprint.read | old.read, revisions=old.revisions)
+    fingerprint = fingerprint._replace(clients=old.clients | fingerprint.clients)
+    now = now._replace(fingerprint=fingerprint, accepted=(*stored.accepted, *changes))
+    facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})
+    if changes:
+        text = f"{task.cell.label} was resumed after a change that was accepted: {', '.join(changes)}."
+        doubts.append(messages.Doubt(messages.RunChanged.__name__, text))
+    return task._replace(description=now, facts=facts, doubts=task.doubts + doubts)
+
+
+def _as_run(config: dict[str, Any], task: Task, folder: Path) -> dict[str, Any]:
+    """A stored config without what has had no effect on the runs so far."""
+    if config.get("rounds", 0) > task.cell.rounds:  # a call may have asked for more rounds than it has trained
+        config = config | {"rounds": min(config["rounds"], max(task.cell.rounds, _folder.rounds_run(folder)))}
+    has_summary = any(any(folder.glob(pattern)) for pattern in ("summary.json", "*/summary.json"))
+    return config if has_summary else config | {"summarise": task.description.config.get("summarise")}
+
+
+def _plan(call: Call, place: int, folder: Path, known: Mapping[tuple[str, str], Plan]) -> Plan:
+    cell, task = call.cells[place], call.tasks.get(place)
+    plan = known.get((cell.label, cell.setting), Plan(cell.label, cell.setting, folder, call.seeds))
+    plan = plan._replace(folder=folder, seeds=call.seeds, rounds=None if cell.stop else cell.rounds, target=cell.target)
+    if task is None:
+        return plan
+    plan = plan._replace(every=task.cell.every, facts=task.facts)
+    return plan if cell.tune or cell.grid else plan._replace(tuned={}, at_grid_edge=[])
+
+
+def write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
+    """Merges the plans of a call into the index; a job leaves what other jobs have found, and their seeds."""
+    index, about = _folder.read_index(whole.folder)
+    known, own = {key_of(plan): plan for plan in index}, []
+    for place, plan in enumerate(plans):
+        stored = known.get(key_of(plan))
+        if stored is not None and call.is_job:
+            if place not in call.tasks:
+                plan = stored._replace(rounds=plan.rounds)
+            plan = plan._replace(seeds=max(plan.seeds, stored.seeds, call.seeds))
+        if stored is not None and plan.at_grid_edge is None and stored.at_grid_edge is not None:
+            plan = plan._replace(tuned=stored.tuned, at_grid_edge=stored.at_grid_edge)
+        own.append(plan)
+    index = [plan for plan in index if all(plan.folder != one.folder or key_of(plan) == key_of(one) for one in own)]
+    about |= {
+        "format": _formats.COMPARISON,
+        "metric": call.goal.metric,
+        "last": call.goal.last,
+        "result": call.goal.result,
+    }
+    _save_index(whole, _folder.merged(index, own), about | {"orders": {**about.get("orders", {}), **call.orders}})
+
+
+def _save_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any]) -> None:
+    caption = _caption.caption(plans, about["last"], kind=about.get("result", "last"))
+    _folder.write_index(whole, plans, about | {"caption": caption})
+
+
+def leave_out_unfinished(whole: report.Run, call: Call) -> None:
+    """Lists the cells of other calls with the seeds that they have finished; their folders keep all."""
+    index, about = _folder.read_index(whole.folder)
+    own, kept = {(cell.label, cell.setting) for cell in call.cells}, []
+    for plan in index:
+        done = [*(final_summary(folder, plan.rounds) is not None for folder in folders_of(plan)), False].index(False)
+        if key_of(plan) in own or done == plan.seeds:
+            kept.append(plan)
+            continue
+        if plan.folder.exists():
+            messages.note(
+                f"{plan.method} has finished {done} of {plan.seeds} seeds. Name it among the methods to continue it."
+            )
+        if done and plan.at_grid_edge is not None:
+            kept.append(plan._replace(seeds=done))
+    if kept != index:
+        _save_index(whole, kept, about)
+
+
+def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
+    """Warns if the table will set a method beside one of another call that is tested on other examples."""
+    named = {(cell.label, cell.setting) for cell in call.cells}
+    for plan in index:
+        stored = _folder.read_cell(plan.folder)
+        rivals = [task.description for task in call.tasks.values() if task.cell.setting == plan.setting]
+        if stored is None or "test" not in stored.config or not rivals:
+            continue
+        if key_of(plan) not in named and all(stored.config["test"] != one.config.get("test") for one in rivals):
+            cure = "give both the same data, or give each its own `out`"
+        elif isinstance(stored.config["test"], float) and not stored.same_test and any(one.same_test for one in rivals):
+            cure = f"with tuning or FLTrust all seeds hold out the same ones; to train it on these, {_changes.ANEW}"
+        else:
+            continue
+        with _doubts.kept(plan.folder, writer=True):
+            messages.warn(
+                messages.DoubtfulComparison,
+                f"compare: {plan.method}, from an earlier call, is tested on other examples",
+                cure,
+            )

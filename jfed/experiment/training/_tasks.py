@@ -1,0 +1,134 @@
+"""Checks the cells that a call of `compare` works on, before anything is written."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jfed import _origins, _stopwatch, messages, report
+from jfed._programs._fixed import Fixed
+from jfed._storage import _formats
+from jfed.experiment import _released
+from jfed.experiment.cell import Cell
+from jfed.experiment.folder import _caption, _folder, _identity, _user_code
+from jfed.experiment.folder._identity import Description
+from jfed.experiment.plan import _ambiguities
+from jfed.experiment.training import _checks, _sharing
+from jfed.experiment.training._training import Goal
+
+_FEW = 12  # cells, whose checks are over before a progress bar would help
+_MANY = 32  # cells, whose traces wait in memory until they train
+
+
+class Task(NamedTuple):
+    """A cell that this call works on, after it was checked."""
+
+    cell: Cell
+    seeds: list[int]  # that this call trains
+    description: Description  # what its folder is to hold
+    facts: dict[str, str]
+    traced: _checks.Traced
+    fixed: Fixed
+    doubts: list[messages.Doubt]  # that its checks have raised
+    former: _released.Former | None  # if the folder has cells of an earlier release
+
+
+class Call(NamedTuple):
+    """What one call of `compare` adds to a folder."""
+
+    cells: Sequence[Cell]  # all that it names
+    tasks: dict[int, Task]  # by the place of their cell
+    seeds: int
+    goal: Goal
+    orders: Mapping[str, str]  # "min" or "max" for the metrics that declare it
+    is_job: bool  # whether other calls may have to train some of its runs
+    doubts: Sequence[messages.Doubt] = ()  # about its data and values
+    accepts_changes: bool = False
+
+
+def tasks(
+    out: Path | None,
+    cells: Sequence[Cell],
+    chosen: Mapping[int, list[int]],
+    goal: Goal,
+    shared: Mapping[str, Any],
+) -> dict[int, Task]:
+    """Checks the chosen cells, each as it continues the runs that `out` has of it; nothing is written."""
+    index = [] if out is None else _folder.read_index(out)[0]
+    folders = [] if out is None else _folder.folders_of(out, cells, index)
+    others = [_folder.read_cell(plan.folder) for plan in index]
+    same_test = any(stored.same_test for stored in others if stored is not None)
+    folder_of = {place: folders[place] if folders else None for place in chosen}
+    begun, doubts = {}, {}
+    for place in chosen:
+        with messages.collected() as doubts[place]:
+            _ambiguities.warn(cells[place], shared)
+            begun[place] = _begun(cells[place], folder_of[place], same_test)
+    others += [stored for _, stored in begun.values()]
+    has_released = any(stored is not None and stored.format <= _released.LAST_FORMAT for stored in others)
+    # Before any cell is traced: a function may change what it holds when it is called, as optax's cosine schedule does.
+    configs = {place: _identity.config(cell, goal.metric, goal.last) for place, (cell, _) in begun.items()}
+    code = {place: _identity.code_of(cell) for place, (cell, _) in begun.items()}
+    former = {
+        place: _released.former(cell, goal.metric, goal.last) for place, (cell, _) in begun.items() if has_released
+    }
+    checked: dict[int, Task] = {}
+    fixed = dict(zip(chosen, _sharing.shared_traces([cell for cell, _ in begun.values()]), strict=True))
+    with report.progress(max(len(chosen), 1), "checking", unit="cells", writer=len(chosen) > _FEW) as advance:
+        for place, seeds in chosen.items():
+            task = _task(*begun[place], configs[place], code[place], fixed[place], seeds, goal)
+            task = task if len(checked) < _MANY else without_programs(task)
+            checked[place] = task._replace(doubts=doubts[place] + task.doubts, former=former.get(place))
+            advance()
+    return checked
+
+
+def without_programs(task: Task) -> Task:
+    return task._replace(traced=dataclasses.replace(task.traced, parts=None))
+
+
+def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Description | None]:
+    """A cell as it continues the runs in its folder, and what that folder holds."""
+    stored = None if folder is None else _folder.read_cell(folder)
+    cell = _with_same_test(cell, same_test or cell.clients.same_test) if stored is None else _continued(cell, stored)
+    return cell if stored is None else _released.as_begun(cell, stored), stored
+
+
+def _continued(cell: Cell, stored: Description) -> Cell:
+    """A cell with the test examples of its runs so far, and their evaluations if it has more rounds than it had."""
+    cell = _with_same_test(cell, stored.same_test)
+    if "every" in cell.given or cell.grid:
+        return cell
+    return dataclasses.replace(cell, every=stored.config.get("every", cell.every))
+
+
+def _with_same_test(cell: Cell, same_test: bool) -> Cell:
+    if cell.clients.same_test == same_test:
+        return cell
+    return cell.with_workload(cell.workload.with_clients(same_test=same_test))
+
+
+def _task(
+    cell: Cell,
+    stored: Description | None,
+    config: dict,
+    code: _user_code.Reached,
+    fixed: Fixed,
+    seeds: list[int],
+    goal: Goal,
+) -> Task:
+    if cell.grid and goal.keep_models:
+        raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
+    with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
+        with fixed.declared():
+            traced = _checks.traced(cell, goal.metric, goal.last)
+    now = Description(
+        config=config,
+        fingerprint=_identity.fingerprint(cell, code, called, traced.program, traced.state, {0, *seeds}),
+        begun_in=_formats.COMPARISON if stored is None else stored.begun_in,
+        same_test=cell.clients.same_test,
+        blueprint=cell.blueprint,
+        key=(cell.label, cell.setting),
+    )
+    doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
+    return Task(cell, seeds, now, _caption.facts(cell, traced), traced, fixed, doubts, former=None)
