@@ -4694,9 +4694,30 @@ FAULTS = [
     Fault(
         "wait: a large first checkpoint is written after ten seconds",
         "jfed/experiment/training/_saver.py",
-        "self._began + _own_bytes(tree) / _RATE / _SHARE",
-        "self._began",
+        "min(worth_saving, _FIRST_PAUSE)",
+        "0",
         "tests/experiment/test_compiling.py -k first_checkpoint",
+    ),
+    Fault(
+        "cliffs: a thin contraction drops a part of its depth",
+        "jfed/_cpu/_kernels/thin.h",
+        "Int part = 1; part <",
+        "Int part = 2; part <",
+        "tests/cpu/test_kernels.py -k few_channels",
+    ),
+    Fault(
+        "wait: the first checkpoint of a huge state never comes",
+        "jfed/experiment/training/_saver.py",
+        "min(worth_saving, _FIRST_PAUSE)",
+        "worth_saving",
+        "tests/experiment/test_compiling.py -k first_checkpoint",
+    ),
+    Fault(
+        "wait: a key takes the text of an array",
+        "jfed/_programs/_key.py",
+        ' or "array(" in text.lower()',
+        "",
+        "tests/test_cache.py -k code_of_others",
     ),
     Fault(
         "cliffs: the last of equal entries of one channel gets the gradient",

@@ -73,6 +73,13 @@ def test_a_program_that_holds_code_of_others_has_no_key():
     assert key(own.bind) is None
     assert key(lambda x: jax.pure_callback(np.sin, x, x)) is None
     assert key(lambda x: jax.debug.print("{}", x)) is None
+    assert key(lambda x: jax.ffi.ffi_call("mine", x)(x, table=np.zeros(2000))) is None
+
+
+def test_the_functions_of_numpy_that_jax_keeps_whole_have_keys():
+    found = [key(lambda x, side=side: jnp.searchsorted(x.ravel(), x, side=side)) for side in ("left", "right")]
+    found.append(key(lambda x: jnp.nonzero(x.ravel(), size=2)))
+    assert None not in found and len(set(found)) == 3
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from jfed._programs import _jaxpr
 _MOST_BYTES = 2**25  # of a constant within a program
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, range, enum.Enum, np.dtype, np.generic)
 _OF_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr")  # whose rules are not compiled
+_COMPOSITES = "jax._src.numpy.hijax"  # has operations such as `nonzero` as objects, since jax 0.12
 _VARIABLES = ("XLA_FLAGS", "NPROC", "CC", "JFED_KERNELS", "JFED_XLA_WORKAROUNDS")
 
 _known: "weakref.WeakKeyDictionary[Jaxpr, str]" = weakref.WeakKeyDictionary()
@@ -104,8 +105,11 @@ def _of_object(value: Any) -> str:
         if getattr(sys.modules.get(module), name, None) is not value:  # a closure, or a wrapper
             raise _Opaque
         return f"{module}.{name}"
+    if module == _COMPOSITES:
+        return f"{module}.{type(value).__qualname__} {_text(value.params)}"
     text = repr(value)
-    if callable(value) or " at 0x" in text or module.startswith("jfed"):
+    is_partial = " at 0x" in text or "array(" in text.lower()  # the text of an array rounds, and leaves out entries
+    if callable(value) or is_partial or module.startswith("jfed"):
         raise _Opaque
     if isinstance(value, jax.sharding.Sharding) and not getattr(getattr(value, "mesh", None), "empty", False):
         raise _Opaque

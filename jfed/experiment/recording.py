@@ -117,8 +117,8 @@ def record(
         is lost, and rounds wait for a checkpoint if the host has no room for a copy.
       throughput: the work of a round, from `throughput_of`, for tokens a second and MFU in rows and progress line.
       sent_once: bytes outside the rounds, such as those of a stage before the test; every row includes them once.
-      save_first: False saves the first row, like any other, only if the run has taken ten seconds by then, and
-        ten times as long as saving probably will.
+      save_first: False saves the first row, like any other, only if the run has taken ten seconds by then, or up
+        to a minute if its state is large.
       save_last: the same for the last row, from which more rounds would continue.
 
     Yields:

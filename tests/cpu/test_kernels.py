@@ -109,6 +109,7 @@ def test_elementwise_functions_are_accurate_up_to_their_limits(function):
 THIN = [  # input, kernel and groups
     ((1, 1, 1400), (5, 1, 70), 1),  # more lanes than are added at once
     ((20, 3, 30, 43), (3, 1, 5, 2), 3),  # no whole vectors, several tasks, and results that lie apart
+    ((9, 5, 60, 70), (1, 5, 3, 3), 1),  # several parts of the depth
     ((2, 1, 300), (33, 1, 260), 1),  # the kernel of the input's gradient runs backwards
 ]
 

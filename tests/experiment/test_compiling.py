@@ -132,12 +132,13 @@ def test_a_short_run_writes_only_the_checkpoint_that_it_keeps(keep_models, steps
     assert saved == steps
 
 
-@pytest.mark.parametrize(("rate", "saves"), [(1e12, True), (1e-3, False)])
-def test_a_first_checkpoint_waits_until_the_run_has_taken_longer_than_it_will(rate, saves, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("rate", "limit", "saves"), [(1e12, 1e9, True), (1e-3, 1e9, False), (1e-3, 0, True)])
+def test_a_first_checkpoint_waits_longer_if_it_is_slow_to_write(rate, limit, saves, tmp_path, monkeypatch):
     saved = []
     monkeypatch.setattr(checkpoint, "save", lambda folder, step, tree: saved.append(step))
     monkeypatch.setattr("jfed.experiment.training._saver._PAUSE", 0)
     monkeypatch.setattr("jfed.experiment.training._saver._RATE", rate)
+    monkeypatch.setattr("jfed.experiment.training._saver._FIRST_PAUSE", limit)
     compared(["fedavg"], tmp_path, keep_models=False)
     assert bool(saved) == saves
 

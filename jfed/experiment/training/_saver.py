@@ -21,6 +21,7 @@ from jfed.experiment.training._beginning import is_large
 from jfed.run.client_state import of_clients, to_save
 
 _PAUSE = 10.0  # seconds between two checkpoints, at least
+_FIRST_PAUSE = 60.0  # seconds before the first, at most
 _ROOM = 0.25  # of the host's memory may be taken by the copies of a state
 _ACCELERATORS = 8  # of a host, which may each have a process
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
@@ -136,7 +137,8 @@ class Saver:
         if self._every is not None:
             return step // self._every > (self._saved or 0) // self._every
         if self._saved is None:
-            return time.monotonic() >= max(self._next, self._began + _own_bytes(tree) / _RATE / _SHARE)
+            worth_saving = _own_bytes(tree) / _RATE / _SHARE
+            return time.monotonic() >= max(self._next, self._began + min(worth_saving, _FIRST_PAUSE))
         if self._writing is not None and not self._writing.done():
             return False
         self._wait()
