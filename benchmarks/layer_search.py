@@ -30,7 +30,7 @@ from jfed import models, report
 
 sys.path.insert(0, str(Path(__file__).parent / "peers"))
 import drawn_layers
-import published_models
+import named_models
 from drawn_layers import Layer
 
 COUNTED = 1e-3  # seconds that PyTorch must take for a layer to count
@@ -67,8 +67,8 @@ def seconds_of(run: Callable[[], Any]) -> float:
 def measured(source: str, layer: Layer) -> Result:
     """Times a layer in both libraries, if it takes PyTorch long enough."""
     module = layer.module.to_empty(device="cpu").train()
-    for x in (*module.parameters(), *(x for x in module.buffers() if x.is_floating_point())):
-        x.data.uniform_(-0.1, 0.1)
+    for x in (*module.parameters(), *module.buffers()):
+        x.data.copy_(torch.empty(x.shape).uniform_(-0.1, 0.1))  # indices become 0
     x = torch.randint(layer.tokens, layer.shape) if layer.tokens else torch.randn(layer.shape, requires_grad=True)
     module.inplace = False
     varied = [one for one in (x, *module.parameters()) if one.requires_grad]
@@ -130,8 +130,8 @@ def layers_of(options: argparse.Namespace) -> Iterator[tuple[str, Layer]]:
             yield f"{kind} {number}", layer
         return
     seen = set()
-    for name in options.only or published_models.NAMES:
-        for layer in drawn_layers.of_model(*published_models.without_weights(name)):
+    for name in options.only or named_models.NAMES:
+        for layer in drawn_layers.of_model(*named_models.without_weights(name)):
             if layer.name not in seen:
                 seen.add(layer.name)
                 yield name, layer

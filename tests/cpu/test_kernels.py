@@ -115,7 +115,8 @@ THIN = [  # input, kernel and groups
 
 
 @pytest.mark.parametrize(("x", "kernel", "groups"), THIN)
-def test_convolutions_with_few_channels_equal_lax(x, kernel, groups):
+def test_convolutions_with_few_channels_equal_lax(x, kernel, groups, monkeypatch):
+    monkeypatch.setattr(products, "_thin_cycles", lambda plan: 1 / plan.lanes[0])
     window = {"window_strides": [1] * len(x[2:]), "padding": "VALID", "feature_group_count": groups}
     function = with_gradients(functools.partial(lax.conv_general_dilated, **window))
     with mock.patch.object(products, "Job", wraps=products.Job) as made:

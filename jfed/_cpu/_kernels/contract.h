@@ -207,24 +207,38 @@ INLINE void pack_by_columns(int width, const real *from, const Int *down, Int de
   }
 }
 
+// Packs a panel whose columns lie in runs, as the rows of an image do; false if these are too short for vectors.
+INLINE bool pack_by_runs(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
+                         real *to) {
+  Int starts[WIDTH + 1] = {0}, pieces = 0;
+  for (Int j = 0; j < count; starts[++pieces] = j) j += contiguous(across + j, least(LANES, count - j));
+  if (pieces > divided_up(count, least(LANES, 4))) return false;
+  for (Int k = 0; k < depth; k++, to += width) {
+    const real *row = from + down[k], *later = from + down[least(k + ROWS_AHEAD, depth - 1)];
+    for (Int i = 0; i < pieces; i++) {
+      Int j = starts[i], n = starts[i + 1] - j;
+      FETCH(later + across[j], 0);
+      store(to + j, n, load(row + across[j], n));
+    }
+  }
+  return true;
+}
+
 // Copies the entries `from[down[k] + across[j]]` to one panel [depth, width], and fills it up with zeros.
 OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
                             real *to) {
   if (count < width) memset(to, 0, depth * width * sizeof(real));
-  bool is_run = contiguous(across, count) == count;
-  if (!is_run && depth >= LINE && labs(across[1] - across[0]) > most(labs(down[1] - down[0]), LINE)) {
+  if (pack_by_runs(width, from, down, depth, across, count, to)) return;
+  if (depth >= LINE && labs(across[1] - across[0]) > most(labs(down[1] - down[0]), LINE)) {
     return pack_by_columns(width, from, down, depth, across, count, to);
   }
   Int span = across[count - 1] - across[0];
   for (Int k = 0; k < depth; k++, to += width) {
     const real *row = from + down[k];
-    for (Int j = 0; !is_run && span <= count * LINE && j <= span; j += LINE) {
+    for (Int j = 0; span <= count * LINE && j <= span; j += LINE) {
       FETCH(from + down[least(k + 2, depth - 1)] + across[0], j * sizeof(real));
     }
-    if (is_run) {
-      FETCH(from + down[least(k + ROWS_AHEAD, depth - 1)] + across[0], 0);
-      for (Int j = 0; j < count; j += LANES) store(to + j, count - j, load(row + across[0] + j, count - j));
-    } else if (count % 4 == 0 && k + 4 <= depth && contiguous(down + k, 4) == 4) {
+    if (count % 4 == 0 && k + 4 <= depth && contiguous(down + k, 4) == 4) {
       for (Int j = 0; j < count; j += 4) transpose_square(row, across + j, to + j, width);
       k += 3, to += 3 * width;
     } else {

@@ -20,7 +20,7 @@ _TRANSFORMERS = """albert bert bloom convbert deberta-v2 distilbert electra gemm
 mistral mobilebert mpnet opt phi qwen2 roberta squeezebert hubert wav2vec2 segformer yolos"""
 _OF_VIDEOS = ("r3d_18", "mc3_18", "r2plus1d_18")
 _OF_SEGMENTS = ("fcn_resnet50", "deeplabv3_mobilenet_v3_large", "lraspp_mobilenet_v3_large")
-_WIDTH = 512  # of language models whose published ones are wider than 1024
+_WIDTH = 512  # of language models whose usual ones are wider than 1024
 
 NAMES = [
     f"{library}:{name}"
