@@ -12,6 +12,7 @@
 #pragma once
 
 #include "job.h"
+#include "packing.h"
 
 enum {
   ROWS = 6,                  // of a tile of c, which stays in registers
@@ -31,9 +32,8 @@ enum {
   TASK_PRODUCTS = 1 << 20,   // small contractions of a batch make one task, up to so many multiplications
   DEPTH_PARTS = 16,          // into which the depth is cut at most, if there are few other tasks
   PARTS_NUMBERS = 1 << 18,   // of their sums together, at most
-  ROWS_AHEAD = 8,            // of the row that is packed, another is fetched
   PACKED = (BAND + COLUMNS) * DEPTH,  // numbers of a task's copies of a and b
-  BYTES_AHEAD = 8192,        // likewise, of a pixel that is multiplied by channel
+  BYTES_AHEAD = 8192,        // of a pixel that is multiplied by channel, another is fetched
 };
 
 typedef struct {
@@ -177,99 +177,7 @@ OUT_OF_LINE void multiply_by_channel(const Band *band) {
   }
 }
 
-// Packing.
-
-// How many of the first `count` offsets follow each other.
-INLINE Int contiguous(const Int *offsets, Int count) {
-  Int n = 1;
-  while (n < count && offsets[n] == offsets[0] + n) n++;
-  return n;
-}
-
-// Packs a panel whose columns lie far apart, four at a time: the lines of all would compete for a few sets of the cache.
-INLINE void pack_by_columns(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
-                            real *panel) {
-  for (Int j = 0; j < count; j += 4) {
-    Int at[4], next[4], n = least(4, count - j);
-    UNROLLED for (int i = 0; i < 4; i++) at[i] = across[least(j + i, count - 1)];
-    UNROLLED for (int i = 0; i < 4; i++) next[i] = across[least(j + 4 + i, count - 1)];
-    real *to = panel + j;
-    for (Int k = 0; k < depth; k++, to += width) {
-      const real *row = from + down[k];
-      UNROLLED for (int i = 0; i < 4; i++) FETCH(row + next[i], 0);
-      if (n == 4 && k + 4 <= depth && contiguous(down + k, 4) == 4) {
-        transpose_square(row, at, to, width);
-        k += 3, to += 3 * width;
-      } else {
-        UNROLLED for (int i = 0; i < 4; i++) if (i < n) to[i] = row[at[i]];
-      }
-    }
-  }
-}
-
-// Packs a panel whose columns lie in runs, as the rows of an image do; false if these are too short for vectors.
-INLINE bool pack_by_runs(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
-                         real *to) {
-  Int starts[WIDTH + 1] = {0}, pieces = 0;
-  for (Int j = 0; j < count; starts[++pieces] = j) j += contiguous(across + j, least(LANES, count - j));
-  if (pieces > divided_up(count, least(LANES, 4))) return false;
-  for (Int k = 0; k < depth; k++, to += width) {
-    const real *row = from + down[k], *later = from + down[least(k + ROWS_AHEAD, depth - 1)];
-    for (Int i = 0; i < pieces; i++) {
-      Int j = starts[i], n = starts[i + 1] - j;
-      FETCH(later + across[j], 0);
-      store(to + j, n, load(row + across[j], n));
-    }
-  }
-  return true;
-}
-
-// Copies the entries `from[down[k] + across[j]]` to one panel [depth, width], and fills it up with zeros.
-OUT_OF_LINE void pack_panel(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
-                            real *to) {
-  if (count < width) memset(to, 0, depth * width * sizeof(real));
-  if (pack_by_runs(width, from, down, depth, across, count, to)) return;
-  if (depth >= LINE && labs(across[1] - across[0]) > most(labs(down[1] - down[0]), LINE)) {
-    return pack_by_columns(width, from, down, depth, across, count, to);
-  }
-  Int span = across[count - 1] - across[0];
-  for (Int k = 0; k < depth; k++, to += width) {
-    const real *row = from + down[k];
-    for (Int j = 0; span <= count * LINE && j <= span; j += LINE) {
-      FETCH(from + down[least(k + 2, depth - 1)] + across[0], j * sizeof(real));
-    }
-    if (count % 4 == 0 && k + 4 <= depth && contiguous(down + k, 4) == 4) {
-      for (Int j = 0; j < count; j += 4) transpose_square(row, across + j, to + j, width);
-      k += 3, to += 3 * width;
-    } else {
-      for (Int j = 0; j < count; j++) to[j] = row[across[j]];
-    }
-  }
-}
-
-// The same for any count, to several panels. Those whose entries follow each other are filled together, row by row.
-INLINE void pack_as(int width, const real *from, const Int *down, Int depth, const Int *across, Int count,
-                    real *panels) {
-  Int ahead = depth > 1 ? ROWS_AHEAD * (down[1] - down[0]) * (Int)sizeof(real) : 0;  // also into the next range
-  for (Int first = 0, done; first < count; first += done, panels += done * depth) {
-    done = contiguous(across + first, count - first) / width * width;
-    for (Int k = 0; done && k < depth; k++) {
-      const real *row = from + down[k] + across[first];
-      real *to = panels + k * width;
-      _Pragma("GCC unroll 2") for (Int j = 0; j < done; j += width, to += width * depth) {
-        UNROLLED for (int i = 0; i < width; i += LINE) FETCH(row + j + i, ahead);
-        if (width % LANES) {
-          memcpy(to, row + j, width * sizeof(real));
-        } else {
-          UNROLLED for (int i = 0; i < width; i += LANES) VECTOR_AT(to + i) = VECTOR_AT(row + j + i);
-        }
-      }
-    }
-    if (done) continue;
-    done = least(width, count - first);
-    pack_panel(width, from, down, depth, across + first, done, panels);
-  }
-}
+_Static_assert((int)WIDTH <= (int)WIDEST && (int)ROWS <= (int)WIDEST, "a panel is too wide");
 
 OUT_OF_LINE void pack_columns(const real *b, const Int *down, Int depth, const Int *across, Int count, real *panels) {
   pack_as(WIDTH, b, down, depth, across, count, panels);
