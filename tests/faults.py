@@ -4720,6 +4720,20 @@ FAULTS = [
         "tests/test_cache.py -k code_of_others",
     ),
     Fault(
+        "pytorch: an adaptive pool takes the last of equal entries",
+        "jfed/models/_from_torch/operations/windows.py",
+        "candidates, size).min(axis)",
+        "candidates, 0).max(axis)",
+        "tests/pytorch/test_recording.py -k its_gradient",
+    ),
+    Fault(
+        "pytorch: an adaptive pool loses a NaN",
+        "jfed/models/_from_torch/operations/windows.py",
+        " | (entries != entries)",
+        "",
+        "tests/pytorch/test_recording.py -k not_finite",
+    ),
+    Fault(
         "cliffs: the last of equal entries of one channel gets the gradient",
         "jfed/_cpu/_kernels/pool.h",
         "(Int)(best >= entry)",

@@ -80,6 +80,14 @@ def test_a_much_smaller_image_equals_pytorch(dtype, options, tolerance):
     np.testing.assert_allclose(model.apply(model.init(jax.random.key(0)), x.numpy()), layer(x), atol=tolerance)
 
 
+@pytest.mark.parametrize("layer", [nn.AdaptiveMaxPool2d((2, 3)), nn.AdaptiveMaxPool2d(1), nn.MaxPool2d(2, dilation=2)])
+def test_a_max_pool_passes_on_numbers_that_are_not_finite(layer):
+    x = torch.randn(3, 2, 7, 8, generator=torch.Generator().manual_seed(0))
+    model = models.from_torch(layer, x)
+    x[0, 0, 4, 2], x[1], x[2, 1, 2, 6] = math.nan, -math.inf, math.inf
+    np.testing.assert_array_equal(model.apply({}, x.numpy()), layer(x))
+
+
 @pytest.mark.parametrize("seed", [x if x < 12 else pytest.param(x, marks=pytest.mark.slow) for x in range(100)])
 def test_a_resize_and_its_gradient_equal_pytorch_and_cost_a_small_multiple_of_what_they_must(seed):
     rng = np.random.default_rng(seed)

@@ -30,16 +30,6 @@ def _reducing(function: Callable) -> Callable:
     return lambda x, dim=None, keepdim=False: function(x, _axes(x, dim), keepdims=keepdim)
 
 
-def first_largest(x: Array, axis: int) -> Array:
-    """The maximum along an axis, whose gradient goes to the first largest entry, as that of a pool does."""
-    if x.shape[axis] == 1:
-        return x.squeeze(axis)
-    if not jnp.issubdtype(x.dtype, jnp.floating):
-        return x.max(axis)
-    window = tuple(size if i == axis % x.ndim else 1 for i, size in enumerate(x.shape))
-    return lax.reduce_window(x, -math.inf, lax.max, window, window, "VALID").squeeze(axis)
-
-
 def _with_place(find: Callable, x: Array, dim: int, keepdim: bool = False) -> tuple[Array, Array]:
     """The first extreme entry, which gets the whole gradient, and its place."""
     place = find(x, dim, keepdims=True)

@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from jax import Array, lax
 
-from jfed.models._from_torch.operations.reductions import first_largest
 from jfed.models._from_torch.operations.table import Call, operation
 
 Sizes = Sequence[int]
@@ -23,6 +22,7 @@ Sizes = Sequence[int]
 _DENSE = 16  # a matrix product may take so many times the multiplications of a sum of gathered entries
 _BLOCK = 64  # new entries of one such product, at most
 _FEW_TAPS = 4
+_EXACT = 2**24  # float32 holds all whole numbers below
 _ANTIALIASING = (torch.ops.aten._upsample_bilinear2d_aa.vec, torch.ops.aten._upsample_bicubic2d_aa.vec)
 
 
@@ -70,14 +70,22 @@ def _pooled(
 
 
 def _largest_of(x: Array, places: Sequence[np.ndarray]) -> tuple[Array, Array]:
-    """The first largest entry of any windows, and its flat position; `places` is [windows, entries] for each axis."""
+    """The first largest entry of any windows, and its flat position; `places` is [windows, entries] for each axis.
+
+    The axes are searched from the first, so that the largest gather moves whole rows.
+    """
     n = len(places)
-    grids = [np.expand_dims(p, tuple(a for a in range(2 * n) if a % n != axis)) for axis, p in enumerate(places)]
-    positions = np.ravel_multi_index(grids, x.shape[-n:])
-    positions = positions.reshape(*positions.shape[:n], -1)
-    entries = x.reshape(*x.shape[:-n], -1)[..., positions]
-    is_first = jnp.argmax(entries, -1, keepdims=True) == np.arange(positions.shape[-1])
-    return jnp.where(is_first, entries, 0).sum(-1), jnp.where(is_first, positions, 0).sum(-1)
+    batch, size = x.shape[:-n], math.prod(x.shape[-n:])
+    dtype = np.float32 if size < _EXACT else np.int32  # the CPU kernels compute with floats
+    largest, positions = lax.stop_gradient(x), jnp.arange(size, dtype=dtype).reshape(x.shape[-n:])
+    for axis, along in enumerate(places, -n):
+        entries, candidates = (_taken(array, axis % array.ndim, along) for array in (largest, positions))
+        largest = entries.max(axis)
+        is_largest = (entries == jnp.expand_dims(largest, axis)) | (entries != entries)
+        positions = jnp.where(is_largest, candidates, size).min(axis)
+    positions = positions.astype(np.int32)
+    chosen = jnp.take_along_axis(x.reshape(*batch, size), lax.collapse(positions, len(batch)), -1, mode="clip")
+    return chosen.reshape(positions.shape), positions
 
 
 def _max_pool_with_places(
@@ -133,15 +141,11 @@ def _adaptive_windows(size: int, count: int) -> tuple[np.ndarray, np.ndarray]:
 def _adaptive_max_pool(x: Array, counts: Sizes) -> tuple[Array, Array]:
     windows = map(_adaptive_windows, x.shape[-len(counts) :], counts)
     places = [np.minimum(start + np.arange((end - start).max()), end - 1) for start, end in windows]
-    _, positions = _largest_of(x, places)
-    for axis, along in reversed(list(enumerate(places, x.ndim - len(counts)))):  # for the first of equal entries
-        x = (
-            _taken(x, axis, along)
-            if along.size != x.shape[axis]
-            else x.reshape(*x.shape[:axis], *along.shape, *x.shape[axis + 1 :])
-        )
-        x = first_largest(x, axis + 1)
-    return x, positions
+    largest, positions = _largest_of(x, places)
+    window, rest = np.divmod(x.shape[-len(counts) :], counts)
+    if not rest.any() and jnp.issubdtype(x.dtype, jnp.floating):  # a plain pool is faster
+        largest = _pooled(x, -math.inf, lax.max, counts, window.tolist(), window.tolist(), [0] * len(counts))
+    return largest, positions
 
 
 @operation("adaptive_avg_pool1d adaptive_avg_pool2d adaptive_avg_pool3d", takes_call=True)
@@ -231,7 +235,8 @@ def _by_blocks(x: Array, axis: int, places: np.ndarray, weights: np.ndarray) -> 
 
 def _taken(x: Array, axis: int, places: np.ndarray) -> Array:
     """The entries at some places along an axis, in whose stead come the axes of `places`."""
-    entries = jnp.take(x, places.ravel(), axis, mode="clip")
+    are_all = np.array_equal(places.ravel(), np.arange(x.shape[axis]))
+    entries = x if are_all else jnp.take(x, places.ravel(), axis, mode="clip")
     return entries.reshape(*x.shape[:axis], *places.shape, *x.shape[axis + 1 :])
 
 
