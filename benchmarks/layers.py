@@ -5,7 +5,7 @@ PyTorch. The layers are plain JAX, and run inside a compiled loop as they do in 
 
 Command: python benchmarks/layers.py  # or a few of them, as with --only "depthwise|pool"
 
-Expected: PyTorch's time over jfed's has a geometric mean of 1.5, and is 0.4 for the worst layer.
+Expected: the geometric mean of PyTorch's time over jfed's is above 1.
 """
 
 import argparse
