@@ -103,8 +103,8 @@ def constants(module: ModuleType) -> dict[str, str]:
     for file in sorted(path.parent.rglob("*.py")) if path.name == "__init__.py" else [path]:
         body = ast.parse(file.read_text(encoding="utf-8")).body
         for assigned, said in zip(body, body[1:], strict=False):
-            names = [node.id for node in ast.walk(assigned) if isinstance(node, ast.Name)]
             if isinstance(assigned, ast.Assign) and isinstance(said, ast.Expr) and isinstance(said.value, ast.Constant):
+                names = [node.id for left in assigned.targets for node in ast.walk(left) if isinstance(node, ast.Name)]
                 found |= dict.fromkeys(names, str(said.value.value))
     return found
 

@@ -2055,7 +2055,7 @@ FAULTS = [
     ),
     Fault(
         "held-out images stay among those to train on",
-        "jfed/experiment/_workloads/data/reading.py",
+        "jfed/experiment/_workloads/data/held_out.py",
         "train=part(~is_test), ",
         "train=part(is_test | ~is_test), ",
         "tests/experiment/test_compare_images.py",

@@ -107,7 +107,7 @@ def _table(path, header, rows):
 
 
 def _images(folder, count):
-    """Two classes, of which one is brighter."""
+    """Writes a dark and a bright class."""
     rng = np.random.default_rng(len(folder))
     for brightness, name in enumerate(("cat", "dog")):
         Path(folder, name).mkdir(parents=True)

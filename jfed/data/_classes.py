@@ -35,7 +35,7 @@ def name_of(cell: Any) -> str:
 
 
 def spelling(label: Any) -> str:
-    """What remains of a label if another program or person writes it.
+    """A normal form of a label, which is the same however a program or a person spells it.
 
     >>> [spelling(label) for label in (1.0, "+1", "01", True, " Cat")]
     ['1', '1', '1', '1', 'cat']
@@ -125,7 +125,7 @@ def joined(
       train: the different labels of the training set.
       test: those of the test set.
       order: sorts the names of the classes.
-      are_folders: whether the labels are the names of folders, each of which is a class.
+      are_folders: whether the labels are the names of folders, so that -100 is a class too.
 
     Returns:
       The names of the classes, and the number of each label that is one.

@@ -1,4 +1,4 @@
-"""Tells the classes of masks from the values that smoothing has added, and gives each such pixel a class again.
+"""Finds the values that smoothing has added to segmentation masks, and gives their pixels a class again.
 
 Resizing by interpolation and anti-aliased drawing leave ramps between classes, and JPEG leaves faint noise. Their
 values cover no area. Nor does a thin class, but its pixels lie on no ramp, and differ clearly from their neighbours.
@@ -20,7 +20,7 @@ COLOUR = 2**24
 _NOISE = 12  # the distance by which JPEG and ringing move most values
 _BRIGHT = 64  # below it, values that differ by 1 are usually the numbers of classes
 _APART = 96  # no blend or noise lies so far outside the range of the classes
-_MANY = 8  # scattered values without an area, which are hardly all classes
+_MANY = 8  # so many scattered values without an area are hardly all classes
 _SHORT_EDGE = 150  # pixels around an object, too few to tell whether its class is also the blend of two others
 _REACH = 6  # pixels from the middle of a ramp to the classes on both sides
 _LARGE = 200  # flat pixels of a code in one mask, more than a few blocks of JPEG have
@@ -37,7 +37,7 @@ _CALM_IN_AN_OBJECT = 1 / 6  # of the pixels within the noise of a code
 
 
 class Counts(NamedTuple):
-    """How many pixels of each code are of which kind."""
+    """For each code, the number of its pixels in all and of those with each property."""
 
     codes: np.ndarray
     pixels: np.ndarray
@@ -89,7 +89,7 @@ def count(codes: np.ndarray, most: int) -> Counts:
 
 
 def finding(masks: Sequence[Counts]) -> Finding:
-    """Judges masks by their counts. Negative codes are no classes."""
+    """Decides from their counts whether masks were smoothed. Negative codes are no classes."""
     total = _total(masks)
     large = _large_areas(masks)
     is_area = (total.flat > _FLAT_IN_AN_AREA * total.pixels) | np.isin(total.codes, large)
@@ -119,7 +119,7 @@ def are_numbers(codes: Collection[int]) -> bool:
 
 
 def unexplained(codes: Sequence[int], classes: Collection[int]) -> list[int]:
-    """The codes that are neither classes nor the noise of one."""
+    """The codes that are further from every class than JPEG's noise reaches."""
     noise = 0 if are_numbers(classes) else _NOISE
     return [code for code in codes if _distances(np.array([code]), [*classes]).min() > noise]
 

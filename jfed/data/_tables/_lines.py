@@ -1,7 +1,7 @@
 """Reads the lines of text files, and refuses a line that is too long before a reader splits it.
 
-A cell takes up to twenty times the memory of its characters, so a line has a limit on each. Readers that call `split`
-without a limit of their own say how they will split.
+A cell takes up to twenty times the memory of its characters, so both the characters and the cells of a line are
+limited. A reader that splits whole lines passes a `Splitting`, by which their cells are counted first.
 """
 
 import itertools
@@ -23,7 +23,7 @@ class Splitting(NamedTuple):
 
 
 def numbered(where: Any, file: TextIO, splitting: Splitting | None = None) -> Iterator[tuple[int, str]]:
-    """Yields each line with its end, after its number from 1."""
+    """Yields the number of each line, from 1, and the line with its line break."""
     short = _surely_short(splitting)
     for number, line in enumerate(iter(lambda: _rest_of_line(file), ""), 1):
         if len(line) > short:
@@ -32,7 +32,7 @@ def numbered(where: Any, file: TextIO, splitting: Splitting | None = None) -> It
 
 
 def blocks(where: Any, file: TextIO, splitting: Splitting | None = None) -> Iterator[tuple[int, str]]:
-    """Yields blocks of whole lines, each after the number of its first line, which is faster than single lines."""
+    """Yields the number of a first line and a block of whole lines, which is faster than `numbered`."""
     start = 1
     while block := file.read(_limits.BLOCK):
         block += _rest_of_line(file)
@@ -42,7 +42,7 @@ def blocks(where: Any, file: TextIO, splitting: Splitting | None = None) -> Iter
 
 
 def check(where: Any, text: str, splitting: Splitting | None = None, start: int = 1) -> None:
-    """Checks the lines of a text, the first of which has the number `start`, without a copy of any."""
+    """Refuses a text with an overlong line, without copying any line; `start` is the number of the first."""
     short = _surely_short(splitting)
     if len(text) <= short:
         return
@@ -52,8 +52,8 @@ def check(where: Any, text: str, splitting: Splitting | None = None, start: int 
             continue
         _limits.check(f"{where}, line {number}", last - first, _limits.CHARACTERS, "characters", _FIX)
         if splitting is not None:
-            gaps = itertools.islice(re.compile(splitting.separator).finditer(text, first, last), splitting.most)
-            _limits.check(f"{where}, line {number}", 1 + sum(1 for _ in gaps), splitting.most, "cells", _FIX)
+            ends = itertools.islice(re.compile(splitting.separator).finditer(text, first, last), splitting.most)
+            _limits.check(f"{where}, line {number}", 1 + sum(1 for _ in ends), splitting.most, "cells", _FIX)
 
 
 def _rest_of_line(file: TextIO) -> str:

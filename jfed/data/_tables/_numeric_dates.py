@@ -1,8 +1,9 @@
 """Dates and times of day that are written as numbers, such as 31012020, 12.2020, 2020.10 or 9.30.
 
-Each form that fits all values of a column is a reading, beside that as plain numbers. Among readings that order the
-values alike, the one with the most even steps counts. One that orders them otherwise wins if plain numbers would hardly
-look like this; if it is not the only such reading, the column is in doubt.
+A *reading* is a date format that fits all values of a column; the plain numbers are a reading too. Only the order of
+the values and the steps between them matter. If a format orders the values as the plain numbers do, the reading with
+the most even steps is taken. If it orders them otherwise, it is taken only if plain numbers would hardly fit it by
+chance, and it carries a `doubt` if another format fits as well.
 
 Notation: D different values as they are written.
 """
@@ -15,19 +16,19 @@ import numpy as np
 
 _YEAR = r"(?:1[89]|20)\d\d"
 _PERIODS = {2: "half-year", 4: "quarter", 12: "month", 52: "week", 365: "day"}  # by their number in a year
-_EVEN = 0.95  # the evenness of steps that no form of a date gives to plain numbers
-_TRIED = 20  # values on which a form is tried before all are parsed
-_MANY = 6  # values that do not all fit a form by chance
-_SURE = 2 * _MANY  # the same for a form that half of all values fit
-_DENSE = 0.6  # the evenness of days without weekends and the ends of months, at least
+_EVEN = 0.95  # steps of at least this evenness count as equal
+_TRIED = 20  # a format is tried on so many values before all are parsed
+_MANY = 6  # so many values do not all fit a format by chance
+_SURE = 2 * _MANY  # the same for a format that half of all numbers fit
+_DENSE = 0.6  # the least evenness of a series of days that skips weekends
 _MONTHS, _WEEKS = 12, 53  # the last of a year
 _HUNDREDTHS = 99  # the largest number that two digits after a point spell
 _ROUND = 5  # divides the hundredths of the usual decimal years, such as 2020.25
 _CENTURY = 69  # the first year of two digits that is before 2000, as in `strptime`
 _SHORTEST_MONTH, _LONGEST_MONTH = 28, 31  # days
-_RUN = 4  # values in a rising run, in the mean; shuffled rows have 2
+_RUN = 4  # the least mean length of rising runs that are no accident; shuffled rows have 2
 _USUAL = 0.75  # the share of the steps in regular runs that have one of two lengths
-_CROSSINGS = 3  # the neighbours in a run that one misplaced row parts, at most
+_CROSSINGS = 3  # one misplaced row separates at most so many pairs of neighbours in a run
 
 _DAYS = {"%Y%m%d": "year, month and day", "%d%m%Y": "day, month and year", "%m%d%Y": "month, day and year"}
 _CALENDARS = {
@@ -93,7 +94,10 @@ def is_sorted(times: np.ndarray) -> bool:
 
 
 def lost_octobers(plain: np.ndarray, owner: np.ndarray) -> np.ndarray:
-    """Marks the rows [E] in which a year ends with .1 after its .7, .8 or .9, if no other step in a year goes back."""
+    """Marks the rows [E] in which a spreadsheet has turned 2020.10 into 2020.1.
+
+    Such a row ends its year and follows .7, .8 or .9. No row is marked if the time goes back anywhere else in a year.
+    """
     lost = np.zeros(len(plain), bool)
     tenths = np.round(10 * plain)
     if not np.all((plain > 1800) & (plain < 2100) & (np.abs(10 * plain - tenths) < 1e-6) & (tenths % 10 > 0)):
@@ -109,9 +113,9 @@ def lost_octobers(plain: np.ndarray, owner: np.ndarray) -> np.ndarray:
 
 
 def has_interleaved_runs(plain: np.ndarray, times: np.ndarray) -> bool:
-    """Whether different numbers [D], in the order of their rows, form few regular runs that their times interleave.
+    """Whether the numbers [D] rise in a few regular runs down the rows, and sorting by `times` would interleave these.
 
-    Dates in a form that is not known look like this, if a small unit such as the month is written first.
+    Dates in an unknown format look like this if the month or the day is written first.
     """
     if len(plain) < _SURE:
         return False
@@ -229,7 +233,7 @@ def _day_and_month(written: Sequence[str], plain: np.ndarray) -> Iterator[Readin
 
 
 def _unless_in_order(reading: Reading, plain: np.ndarray) -> Reading:
-    """A reading of so few digits that only the order of the rows makes it sure."""
+    """Adds a doubt to a format with few digits, unless the rows are in its order."""
     is_likely = reading.is_likely and len(plain) >= _SURE and not _is_even(plain)
     doubt = "" if _orders_the_rows(reading.times, plain) else "or as a plain number"
     return reading._replace(is_likely=is_likely, doubt=doubt)
@@ -244,7 +248,7 @@ def _times_of_day(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading
 
 
 def _without_year(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading]:
-    """31.01 and 1.31, of which nothing says where a year ends, and 9.5 for five past nine."""
+    """31.01 and 1.31, which do not say where a year ends, and 9.5 for five past nine."""
     if not (fields := _fields(r"(\d\d?)\.(\d\d?)", written)):
         return
     is_padded = any(re.fullmatch("0[1-9]", one) for one in fields[1])
@@ -265,7 +269,7 @@ def _without_year(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading
 
 
 def _unpadded(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading]:
-    """2020131 and 3112020, which have a year, but fit no form with a fixed place for the month."""
+    """2020131 and 3112020, which have a year, but no zero before the month or the day."""
     year_first = _fields(rf"({_YEAR})\d{{2,4}}", written) if len({*map(len, written)}) > 1 else None
     if fields := year_first or _fields(rf"\d{{2,4}}({_YEAR})", written):
         years, is_likely = np.array([*map(int, fields[0])]), len(written) > 2 and not _is_even(plain)
@@ -283,7 +287,10 @@ def _fields(pattern: str, written: Sequence[str]) -> list[list[str]] | None:
 
 
 def _in_periods(name: str, years: Sequence[str], periods: Sequence[str], is_likely: bool = False) -> Iterator[Reading]:
-    """Counts the longest periods of which a year has enough; some years have a week 53 or 0, or a day 366."""
+    """Reads the periods as the first of half-years, quarters, months, weeks and days that can hold their values.
+
+    Some years have a week 0 or 53, or a day 366.
+    """
     year, period = np.array([*map(int, years)]), np.array([*map(int, periods)])
     for count, unit in _PERIODS.items():
         spare = count > _MONTHS

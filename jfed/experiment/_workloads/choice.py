@@ -12,6 +12,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import blueprints, convex, examples, graph, graph_features, protocol, words
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.data import contents, labels, reading
+from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.distributed import batches
 from jfed.experiment._workloads.request import Memo, Request
 from jfed.experiment._workloads.scenario import staging, wrapping
@@ -52,7 +53,7 @@ class Workloads:
         return convex.in_float64() if self._is_convex else contextlib.nullcontext()
 
     @functools.cached_property
-    def data(self) -> reading.Data:
+    def data(self) -> Data:
         """What the shared `train` and `test` stand for."""
         call = self._call
         if self._is_convex:

@@ -7,7 +7,7 @@ import numpy as np
 
 from jfed import messages
 from jfed.data import _classes
-from jfed.experiment._workloads.data.reading import Data
+from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.host_metrics import Scored
 from jfed.metrics import formulas
 from jfed.metrics.named import Metric

@@ -20,7 +20,7 @@ from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples, objective
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.data import reading
+from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload
 from jfed.experiment.options import OPTIONS, STANDARDISE, names
@@ -213,7 +213,7 @@ def _counting(algorithm: Algorithm, work: ClientWork, num_clients: int) -> Algor
     return _declaration.wrapped(algorithm, round=round_fn)
 
 
-def _problem(options: Values, source: reading.Data) -> tuple[Problem, _Moments | None]:
+def _problem(options: Values, source: Data) -> tuple[Problem, _Moments | None]:
     """The problem that the options name, and the moments by which its features are standardised."""
     named, train = options.get("problem"), options["train"]
     if not (isinstance(named, str | Problem) or callable(named)):

@@ -13,6 +13,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples, graph
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import reading
+from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.protocols import FOR_GRAPHS, Protocol
 
 
@@ -25,7 +26,7 @@ class Offer(NamedTuple):
     departures: list[str]  # in what else the data differ from those of the protocol
 
 
-def read(protocol: Protocol | None, train: Any, test: Any, options: Values) -> reading.Data:
+def read(protocol: Protocol | None, train: Any, test: Any, options: Values) -> Data:
     """Reads the data as `reading.read` does, and pools their parts if the protocol does.
 
     Args:

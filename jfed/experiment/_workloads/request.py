@@ -4,7 +4,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads.data.reading import Data
+from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.protocols import Protocol
 
 _Result = TypeVar("_Result")

@@ -1,4 +1,8 @@
-"""Writes a fact that differs between the cells of a comparison: what they share once, and the rest with its cells."""
+"""Words a fact of the caption that differs between the cells of a comparison.
+
+The words that all cells share are said once, and each other part names its methods or settings in brackets, as in
+"the learning rate 0.1 (FedAvg) or 0.01 (FedAdam)".
+"""
 
 import os
 import re
@@ -16,10 +20,10 @@ def each(
     """Joins the texts of some cells, each with the methods or settings that have it unless all do.
 
     Args:
-      having: cells with their texts.
+      having: each cell that has the fact, with its text.
       plans: all cells that could have a text.
-      only: stands before the cells of a single text.
-      in_clauses: whether the texts are clauses between commas, of which those that all share are said once.
+      only: the word before the names of the cells, if there is one text and some cells lack it.
+      in_clauses: whether the texts are lists of clauses; a clause that all share is then said once.
 
     Returns:
       A part of a sentence.
@@ -53,7 +57,7 @@ def _common(lists: list[list[str]]) -> tuple[list[str], list[list[str]], list[st
 
 
 def _attributed(groups: dict[str, list[_Key]], everyone: list[_Key], only: str) -> list[str]:
-    """Each text with its cells in brackets; the longest list comes last, as the others."""
+    """Each text with its cells in brackets; the text of most cells comes last, with "otherwise"."""
     settings = _settings([key for keys in groups.values() for key in keys])
     rivals = [key for key in everyone if key[1] in settings]
     is_everywhere = len(rivals) == len(everyone)
@@ -101,7 +105,7 @@ def _settings(keys: list[_Key]) -> list[str]:
 
 
 def _labels_tell(groups: dict[str, list[_Key]], rivals: list[_Key], *, untold: int) -> bool:
-    """Whether the texts go by setting, and the labels of these have what sets all but `untold` texts apart."""
+    """Whether the labels of the settings already show which text is whose; `untold` texts may be left over."""
 
     def words(text: str) -> set[str]:
         return set(re.findall(r"\w+(?:\.\d+)?", text))

@@ -83,7 +83,7 @@ def numbered(values: np.ndarray, is_given: np.ndarray) -> tuple[np.ndarray, list
 
 
 def classes_of(labels: np.ndarray, is_given: np.ndarray) -> tuple[np.ndarray, list[str]]:
-    """`numbered` for labels that are numbers, of which -100 means none."""
+    """`numbered` for labels that are numbers; -100 means no label."""
     numbers, names = numbered(labels, is_given)
     is_none = len(_classes.without_none(names)) < len(names)
     return numbered(labels, is_given & (labels != _labels.NO_LABEL)) if is_none else (numbers, names)

@@ -8,7 +8,7 @@ import numpy as np
 
 from jfed.core import Population, Tree
 from jfed.experiment._workloads.clients import examples_of, length
-from jfed.experiment._workloads.data.reading import Data
+from jfed.experiment._workloads.data.record import Data
 
 _MOST_NAMES = 12  # in a line; the file has all
 

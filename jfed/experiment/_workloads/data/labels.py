@@ -140,7 +140,7 @@ def _of_function(request: "Request", train: Callable, parts: Mapping[str, Tree])
 
 
 def _of_arrays(request: "Request", train: Tree, parts: Mapping[str, Tree]) -> tuple[dict[str, Tree], list[str]]:
-    """The parts whose labels may change, and the names of the classes unless each label is its own number."""
+    """Returns the parts with class numbers, and the names of the classes unless labels keep their values."""
     if leaf(train) is None:
         return {}, []
     y, every = np.asarray(leaf(train)), {"train": train, **parts}
@@ -194,7 +194,7 @@ def _as_amounts(where: str, part: Tree, of_train: np.ndarray) -> Tree:
 
 
 def _as_integers(where: str, part: Tree, own: Sequence[str], of_train: Sequence[str]) -> Tree:
-    """Arrays whose labels `own` are the numbers of their classes, in any type."""
+    """Makes integers of labels that are class numbers in another type; `own` are the different ones."""
     labels, known = _classes.without_none(own), [name for name in of_train if name and int(name) >= 0]
     if not all(map(_classes.WHOLE.fullmatch, labels)):
         return part
@@ -208,7 +208,10 @@ def _as_integers(where: str, part: Tree, own: Sequence[str], of_train: Sequence[
 
 
 def _report_amounts(request: "Request", labels: Sequence[str], count: int) -> None:
-    """Says so if whole numbers in ascending order hardly repeat; it is a warning if no option speaks for classes."""
+    """Reports sorted integer labels that hardly repeat, since they may be the targets of a regression.
+
+    This is a note if the user has chosen a model or a metric, and else a warning.
+    """
     if len(labels) <= max(_classes.MOST, count / 4) or int(labels[-1]) <= 2 * len(labels):
         return
     found = f"compare(train): {count:,} labels have {len(labels):,} values up to {labels[-1]}, and each is a class"

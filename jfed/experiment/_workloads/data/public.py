@@ -10,7 +10,7 @@ from jfed.experiment._workloads.clients import examples_of
 
 if TYPE_CHECKING:
     from jfed.data.table import Rules
-    from jfed.experiment._workloads.data.reading import Data
+    from jfed.experiment._workloads.data.record import Data
 
 _FIX = "Give public_data=FILE, or public_data=test if the test examples are public and no client's"
 

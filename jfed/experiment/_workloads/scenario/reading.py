@@ -219,7 +219,7 @@ def _by_numbers(listed: list[Any], examples: Tree) -> tuple[tuple[Any, ...], ...
 
 
 def _even_tasks(y: np.ndarray, count: int, tasks: int) -> list[np.ndarray]:
-    """Splits the numbers below `count` evenly; or, if the labels leave gaps that make this uneven, those that occur."""
+    """Splits the numbers below `count` evenly, or only those that occur if the tasks would else be uneven."""
     present, classes = np.unique(y[y >= 0]), np.array_split(np.arange(count), tasks)
     sizes = [np.isin(task, present).sum() for task in classes]
     if len(present) < tasks:

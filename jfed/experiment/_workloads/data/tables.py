@@ -1,0 +1,129 @@
+"""Tables in a comparison: their files, their order in time, and whether their labels are classes or amounts."""
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import jax
+import numpy as np
+
+from jfed import _validate, data
+from jfed._training import _labels
+from jfed.core import Tree
+from jfed.data import _classes
+from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.data import labels
+from jfed.experiment._workloads.data.record import Data
+from jfed.experiment.options import OPTIONS, of_reader
+
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.table import Table
+
+
+def read(path: Path, test: Any, options: Values, time: Any, like: Any, *, are_series: bool) -> tuple["Table", Any, Any]:
+    """Reads a table, in the order of a column `time`; a `test` that is a path is a second one like it.
+
+    The rules come from the file `like` if there is one, whose examples are the third result.
+    """
+    own = with_columns({name: x for name, x in options.items() if name != "task"})
+    if odd := own.keys() & {"node", "ends", "part"}:
+        raise ValueError(f"compare({min(odd)}=...): it is for a table of nodes. Give edges too, or leave it out.")
+    if odd := own.keys() & {"vocabulary", "length"}:
+        raise ValueError(f"compare({min(odd)}=...): it is for texts. Name their column as `text`, or leave it out.")
+    if not path.exists():
+        raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
+    if "label" not in own:
+        raise ValueError(f"compare({path}): name the column to predict, as in --label COLUMN, or of texts by --text.")
+    of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
+
+    def in_order(file: Any, table: "Table") -> "Table":
+        from jfed.data._tables._times import order_of
+
+        if time is None:
+            return table
+        order = order_of(file, str(time), table.owner, are_series=are_series, **of_file)
+        examples, owner = jax.tree.map(lambda x: x[order], (table.examples, table.owner))
+        return table._replace(examples=examples, owner=owner)
+
+    if time is not None:
+        own["leave_out"] = [*own.get("leave_out", ()), str(time)]
+    first = None
+    if like is not None:  # which need not name clients
+        first = _public_table(like, own, needs_features=not are_series)
+        own = of_file | {"like": first, "client": own.get("client")}
+    table = in_order(path, data.read_table(path, needs_features=not are_series, **own))
+    if isinstance(test, str | os.PathLike):
+        test = in_order(test, data.read_table(test, like=table, needs_features=not are_series, **of_file))
+    return table, test, None if first is None else first.examples
+
+
+def _public_table(path: Any, options: Values, *, needs_features: bool) -> "Table":
+    """Reads a table whose column of clients may be missing."""
+    try:
+        return data.read_table(path, needs_features=needs_features, **options)
+    except ValueError:
+        if "client" not in options:
+            raise
+        return data.read_table(path, needs_features=needs_features, **options | {"client": None})
+
+
+def with_columns(options: Values) -> Values:
+    """The options that are given, with the names of columns as texts."""
+    own = {name: x for name, x in options.items() if x is not None}
+    own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
+    return own | {name: str(own[name]) for name in own.keys() & {"label", "client", "node", "part"}}
+
+
+def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool) -> Data:
+    """Numbers the classes from 0, or makes the labels floats; a second table may keep its clients."""
+    if "x" not in table.examples:
+        raise ValueError("compare(train): the table has a leaf for each party; give table.examples and your model.")
+    if isinstance(test, data.Table) and "y" not in test.examples:
+        raise ValueError("compare(test): the table has no column of labels; give one that has.")
+    kind, rules = _task(table, test, task), table.rules
+    train: Tree
+    if kind == "regression":
+        train, names = _as_amounts(table).examples, list[str]()
+        test = _as_amounts(test) if isinstance(test, data.Table) else test
+    else:
+        train, test, names = labels.of_table(table, test, is_declared=task is not None)
+        rules = rules and rules._replace(classes=names)
+    if table.owner is not None:
+        train = data.by_owner(train, table.owner)
+    if isinstance(test, data.Table) and test.owner is not None and by_client:
+        if strangers := set(test.clients) - set(table.clients):
+            raise ValueError(
+                f"compare(test): it has the series {min(strangers)!r}. Put it in the first table, and give hold_out."
+            )
+        owner = np.array([table.clients.index(name) for name in test.clients])[test.owner]
+        test = data.by_owner(test.examples, owner, num_clients=len(table.clients), allow_empty=True)
+    test = test.examples if isinstance(test, data.Table) else test
+    return Data(
+        train, test, kind=kind, rules=rules, classes=names, clients=table.clients, is_renumbered=not table.classes
+    )
+
+
+def _as_amounts(table: "Table") -> "Table":
+    return table._replace(examples={**table.examples, "y": table.examples["y"].astype(np.float32)})
+
+
+def _task(table: "Table", test: Any, task: str | None) -> Literal["classes", "regression"]:
+    y, label = table.examples["y"], table.rules.label if table.rules else "y"
+    distinct = len(np.unique(y))
+    if task not in (None, "classification", "regression"):
+        raise ValueError(f"compare(task={task!r}): choose classification or regression.")
+    if distinct < 2:
+        raise ValueError(f"compare(label={label!r}): all rows have the same label; name another column.")
+    if task == "regression" and table.classes:
+        raise ValueError(f"compare(task='regression'): {label!r} holds words, which are classes; leave the task out.")
+    if task is not None:
+        return "regression" if task == "regression" else "classes"
+    has_fractions = isinstance(test, data.Table) and np.any(test.examples["y"] % 1)
+    if y.dtype.kind == "f" or (has_fractions and not table.classes):
+        return "regression"
+    if not table.classes and distinct - (_labels.NO_LABEL in y) > _classes.MOST:
+        raise ValueError(
+            f"compare(label={label!r}): it holds {distinct} different whole numbers, which may be classes or amounts; "
+            "give --task classification or --task regression."
+        )
+    return "classes"
