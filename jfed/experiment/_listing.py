@@ -225,7 +225,9 @@ def _defaults(kind: str, spelling: str) -> str:
     free = [name for name in parameters if name not in registry.KINDS[kind].supplied.split()]
     values = {name: parameters[name].default for name in free} | dict(zip(free, unnamed, strict=False)) | named
     values |= blueprints.USUAL.get(function, {})
-    return ", ".join(f"{name}={_text(x)}" for name, x in values.items() if _text(x))
+    usual = ", ".join(f"{name}={_text(x)}" for name, x in values.items() if _text(x))
+    optional = ", ".join(name for name in free if values[name] is None)
+    return "; ".join(filter(None, [usual, optional and f"optional: {optional}"]))
 
 
 def _line(function: Callable) -> str:

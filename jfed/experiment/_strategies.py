@@ -44,8 +44,8 @@ def _steps_of(work: ClientWork) -> int:
         return int(work.steps(jnp.int32(1)))
 
 
-def _strategy(name: str, paper: str = "") -> Callable:
-    return declare.method(name, paper=paper, usual={"devices": "all"} | SIZES, clients="all")
+def _strategy(name: str, paper: str = "", **usual: Any) -> Callable:
+    return declare.method(name, paper=paper, usual={"devices": "all"} | SIZES | usual, clients="all")
 
 
 def _optimizer_of(work: ClientWork) -> optax.GradientTransformation:
@@ -71,8 +71,10 @@ def _on_mesh(work: ClientWork, model: Any, axis: str, workers: int, **options: A
 
 
 @_strategy("One device")
-def single(work: ClientWork, loss: Callable) -> Algorithm:
-    """One device computes the whole batch."""
+def single(work: ClientWork, model: Any, loss: Callable, batch: Tree, microbatches: int = 1) -> Algorithm:
+    """One device computes the whole batch, or its microbatches one after another as a pipeline would."""
+    if microbatches != 1:
+        return _on_mesh(work, model, "data", 1, loss=loss, batch=batch, microbatches=microbatches)
     return _data_parallel(work, loss, meshes.make((1,), ("data",)), jax.lax.psum, None)
 
 
@@ -121,14 +123,14 @@ def tensor(work: ClientWork, model: Any, loss: Callable, workers: int, batch: Tr
     return _on_mesh(work, model, "tensor", workers, loss=loss, batch=batch)
 
 
-@_strategy("Pipeline", "Narayanan et al. 2019, doi:10.1145/3341301.3359646")
+@_strategy("Pipeline", "Narayanan et al. 2019, doi:10.1145/3341301.3359646", microbatches=8)
 def pipeline(
     work: ClientWork,
     model: Any,
     loss: Callable,
     workers: int,
     batch: Tree,
-    microbatches: int = 8,
+    microbatches: int,
     schedule: str = "one_f_one_b",
 ) -> Algorithm:
     """Each device computes some layers, through which the microbatches pass."""

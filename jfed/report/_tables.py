@@ -104,7 +104,8 @@ def written(
     fields = [entries(cells, column) for column in columns]
     marked = [column for column, own in zip(columns, fields, strict=True) if any(entry.best for entry in own)]
     sentences = [caption, *dict.fromkeys(column.note for column in columns)]
-    sentences.append(_marks(marked, "*" if style == "text" else "Bold", settings != [""]))
+    all_ranked = all(column.order for column, own in zip(columns, fields, strict=True) if _has_numbers(own))
+    sentences.append(_marks(marked, "*" if style == "text" else "Bold", settings != [""], all_ranked))
     if len(columns) == 1 and settings != [""]:
         of_cell = dict(zip(cells, fields[0], strict=True))
         head, labels = ["method", *settings], 1
@@ -187,8 +188,12 @@ def _shown(values: Any, decimals: int | None) -> str:
     return " ± ".join(f"{round(x, decimals):z.{max(decimals, 0)}f}" for x in numbers)
 
 
-def _marks(columns: Sequence[Column], mark: str, has_settings: bool) -> str:
-    """The sentence that says what bold or a star means."""
+def _has_numbers(fields: Sequence[Entry]) -> bool:
+    return any(math.isfinite(entry.number) for entry in fields)
+
+
+def _marks(columns: Sequence[Column], mark: str, has_settings: bool, all_ranked: bool) -> str:
+    """The sentence that says what bold or a star means; it names the columns unless one rule holds for all."""
     titles = {
         word: [column.title.partition(",")[0] for column in columns if column.order is order]
         for word, order in (("highest", max), ("lowest", min))
@@ -196,9 +201,12 @@ def _marks(columns: Sequence[Column], mark: str, has_settings: bool) -> str:
     words = [word for word in titles if titles[word]]
     if not words:
         return ""
-    means = [f"the {word} mean" + f" ({'; '.join(titles[word])})" * (len(words) > 1) for word in words]
-    where = "each column and setting" if has_settings else "each column"
-    return f"{mark} marks {' or '.join(means)} in {where}, unless it ties as shown."
+    if len(words) == 1 and all_ranked:
+        means = f"the {words[0]} mean in each column{' and setting' * has_settings}"
+    else:
+        means = " or ".join(f"the {word} mean ({'; '.join(titles[word])})" for word in words)
+        means += " in each setting" * has_settings
+    return f"{mark} marks {means}, unless it ties as shown."
 
 
 def _one_line(text: str) -> str:

@@ -57,6 +57,7 @@ def test_a_topic_shows_its_own_options_in_its_example_and_names_a_page(name, pri
         ("list charging", "While a phone charges", "fedavg"),
         ("list charging", "--train-when X", "--send-when X"),
         ("list FED-PUB", "fedpub", "fedgta "),
+        ("list privacy", "optional: delta, clip, apart", "fedavg"),
         ("list fleets conditions", "fedscale_devices", "fedavg"),
     ],
 )

@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import pytest
 from compared import TEST, TRAIN
+from flax import nnx
 
 from jfed import experiment, models, parallel, run
 from jfed.experiment import _listing
@@ -61,7 +62,20 @@ def test_a_synchronous_strategy_equals_a_plain_loop(name, tmp_path):
     )
     assert (cost["pipeline_bubble"] > 0) == (name == "pipeline")
     assert "on Ethernet, ms" in result.table() and "Devices: 4, virtual CPU" in result.caption
-    assert "client" not in result.caption
+    assert "client" not in result.caption and "BatchNorm" not in result.caption
+
+
+@slow
+def test_with_batchnorm_a_pipeline_equals_one_device_with_as_many_microbatches(tmp_path):
+    def make(rngs):
+        layers = nnx.Linear(4, 16, rngs=rngs), nnx.BatchNorm(16, rngs=rngs), nnx.relu, nnx.Linear(16, 3, rngs=rngs)
+        return nnx.Sequential(*layers)
+
+    methods = {"whole": "single", "parts": "single:microbatches=8", "pipeline": "pipeline"}
+    result = run.compare(methods, models.from_nnx(make), TRAIN, TEST, out=tmp_path, **OPTIONS | {"devices": 2})
+    whole, parts, pipeline = (result.final(name, metric="loss")[0] for name in methods)
+    assert parts == pytest.approx(pipeline, rel=1e-5) and whole != pytest.approx(pipeline, rel=1e-3)
+    assert "microbatches 8 (parts, pipeline)" in result.caption and "BatchNorm normalises over each" in result.caption
 
 
 @slow

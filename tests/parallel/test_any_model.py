@@ -289,6 +289,7 @@ def test_the_plan_names_the_operation_that_prevents_even_stages():
 def test_only_activations_cross_a_cut():
     model, batch = model_of("transformer")
     plan = parallel.explain(method_of(model, batch, {"pipe": 2}, cuts=["block_1"]))
+    assert f"for one of {plan.microbatches} microbatches; the bubble is {100 * plan.bubble:.0f} %" in str(plan)
     assert plan.stages[0]["sends"] == 8 * 6 * 16 * 4 and plan.sent["pipe"] == 16 * 6 * 16 * 4 + 32 * 16 * 4
     plan = parallel.explain(method_of(*model_of("U-Net"), {"pipe": 2}, cuts=["Dense_1"]))
     assert plan.stages[0]["sends"] == 8 * 8 * 8 * 4 * 4 and not any("lends" in note for note in plan.notes)

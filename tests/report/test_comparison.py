@@ -245,6 +245,7 @@ def test_a_column_has_one_number_of_decimals_and_no_tie_is_marked(tmp_path):
     )
     beside = {"paper": {"a": 80, "b": -1.25, "c": -0.0}}
     assert re.findall(r"(\S+) \|\n", result.table(style="markdown", beside=beside))[2:5] == ["80.00", "-1.25", "0.00"]
+    assert "marks the highest mean (test accuracy) in each setting, unless" in result.table(beside=beside)
     assert [row[-1] for row in sheet(result, beside=beside)[1:3]] == ["80", "-1.25"]
 
 

@@ -64,9 +64,14 @@ def _devices(cell: Cell, declaration: _declaration.Declaration) -> Facts:
 def _budget(cell: Cell, declaration: _declaration.Declaration) -> Facts:
     assert cell.private is not None and declaration.guarantee is not None
     budget, mechanism = cell.private.budget, cell.mechanism()
-    clip = "adaptive clipping" if budget.clip is None else f"clipping norm {budget.clip:g}"
+    clip = (
+        "adaptive clipping, whose first round only measures norms"
+        if budget.clip is None
+        else f"clipping norm {budget.clip:g}"
+    )
     uncovered = ["test and validation data", "losses, counts and other files beside the model"]
     uncovered += ["the names of columns and the set of classes, which count as public", "anyone who knows the seed"]
+    uncovered += ["what the server sees"] * (budget.kind == "central")
     uncovered += ["attackers"] * (cell.threat is not None and "attack" in cell.threat.names)
     if getattr(mechanism.sampler, "capacity", None) is None:
         uncovered.append("the sizes of clients and when they take part")

@@ -40,6 +40,7 @@ class MeshPlan(NamedTuple):
         estimate from the program, which a compiler usually undercuts.
       bubble: the fraction of a step in which the mean device of a pipeline is idle, by the counted operations.
       notes: sentences on what stays whole, and on what prevents even stages.
+      microbatches: their number in a step.
     """
 
     mesh: dict[str, int]
@@ -50,11 +51,19 @@ class MeshPlan(NamedTuple):
     memory: dict[str, int]
     bubble: float
     notes: list[str]
+    microbatches: int
 
     def __str__(self) -> str:
         """The tables and the notes."""
         stages = [
-            row | {"bytes": _terminal.human_bytes(row["bytes"]), "sends": _terminal.human_bytes(row["sends"])}
+            {
+                "device": row["device"],
+                "first": row["first"],
+                "last": row["last"],
+                "forward pass, MFLOP": _terminal.human_number(row["flops"] / 1e6),
+                "parameters": _terminal.human_bytes(row["bytes"]),
+                "activations sent on": _terminal.human_bytes(row["sends"]),
+            }
             for row in self.stages
         ]
         memory = {
@@ -64,8 +73,8 @@ class MeshPlan(NamedTuple):
         sent = {f"over {axis}": _terminal.human_bytes(size) for axis, size in self.sent.items()}
         tables: dict[str, list] = {
             f"Parameters on the mesh {', '.join(f'{axis}={size}' for axis, size in self.mesh.items())}": self._alike(),
-            f"Stages, with a bubble of {100 * self.bubble:.0f} %": stages,
-            "Memory of a device": [memory],
+            f"Stages, for one of {self.microbatches} microbatches; the bubble is {100 * self.bubble:.0f} %": stages,
+            "Memory of a device; the compiler usually needs less for activations": [memory],
             "A device sends in a step": [sent] if sent else [],
         }
         return "\n\n".join([*(_terminal.table(title, rows) for title, rows in tables.items() if rows), *self.notes])
@@ -140,6 +149,7 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
         memory,
         _bubble(request.schedule, stages),
         notes,
+        request.microbatches,
     )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _validate, declare, mesh
+from jfed import _machine, _validate, declare, mesh, tree
 from jfed._distributed import _processes
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _strategies, registry
@@ -25,6 +25,10 @@ from jfed.experiment.plan import _recipe
 
 _OF_CLIENTS = ("partition", "num_clients", "problem", *names("scenario"))
 _OF_OPTIMIZER = ("momentum", "weight_decay", "clip", "client_optimizer")
+_OF_STATISTICS = (
+    "BatchNorm normalises over each microbatch; over a device's share of the batch in an all-reduce, a parameter "
+    "server and DiLoCo; and else over the whole batch."
+)
 _REFUSED = {
     "decay": "a strategy does not know the round. Give a schedule of optax as the learning_rate.",
     "keep_optimizer": "a strategy always keeps its optimizer. Leave it out.",
@@ -84,9 +88,10 @@ class Distributed(examples.Examples):
         """Has the devices in place of clients."""
         facts = super().caption(facts, outline)
         kind = "virtual CPU" if not _machine.on_accelerator() else _processes.devices()[0].device_kind
+        has_statistics = tree.has_running(jax.eval_shape(self.model.init, jax.random.key(0)))
         of_devices = {
             "devices": f"{self.devices}, {kind}",
-            "costs": costs.note(),
+            "costs": f"{_OF_STATISTICS} {costs.note()}" if has_statistics else costs.note(),
         }
         unused = dict.fromkeys(("clients", "cohort", "partition", "local_steps", "epochs", "bits"), "")
         return facts | unused | of_devices
