@@ -38,6 +38,48 @@ class Fault(NamedTuple):
 
 FAULTS = [
     Fault(
+        "first hour: an error names one refused column",
+        "jfed/data/table.py",
+        "        if others:\n",
+        "        if not others:\n",
+        "tests/data/test_table.py -k all_columns",
+    ),
+    Fault(
+        "first hour: a missing value is named as a new word",
+        "jfed/data/table.py",
+        '{*texts} - {"", *kinds}',
+        "{*texts} - {*kinds}",
+        "tests/data/test_table.py -k new_word",
+    ),
+    Fault(
+        "first hour: examples that are still to be held out count as training",
+        "jfed/experiment/_workloads/data/contents.py",
+        "isinstance(read.test, float)",
+        "False",
+        "tests/experiment/test_labels_of_data.py -k summary_of_a_table",
+    ),
+    Fault(
+        "first hour: one device ignores its microbatches",
+        "jfed/experiment/_strategies.py",
+        "if microbatches != 1:",
+        "if microbatches < 1:",
+        "tests/experiment/test_strategies.py -k batchnorm",
+    ),
+    Fault(
+        "first hour: bold is said to mark columns without an order",
+        "jfed/report/_tables.py",
+        "len(words) == 1 and all_ranked",
+        "len(words) == 1",
+        "tests/report/test_comparison.py -k no_tie",
+    ),
+    Fault(
+        "first hour: a server's bytes are explained as those of peers",
+        "jfed/experiment/folder/_caption.py",
+        '"yes" if traced.tested == "peers" else ""',
+        '"yes"',
+        "tests/experiment/test_caption.py -k columns_of_peers",
+    ),
+    Fault(
         "malicious: honest clients keep the attack's results too",
         "jfed/poisoning/wrapper.py",
         "return tree.select(self.is_malicious, changed, honest)",

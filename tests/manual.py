@@ -162,7 +162,7 @@ _FILES = {
     "load.csv": lambda: _table(
         "load.csv",
         "site,date,load",
-        [(site, np.datetime64("2024-01-01") + day, np.sin(day).round(3)) for site in "ab" for day in range(200)],
+        [(site, np.datetime64(19_723 + day, "D"), np.sin(day).round(3)) for site in "ab" for day in range(200)],
     ),
     "posts.jsonl": lambda: _frame("posts.jsonl", [{"author": f"a{i % 12}", "post": _sentence(i)} for i in range(240)]),
     "alpaca.parquet": lambda: _frame(

@@ -12,7 +12,7 @@ import numpy as np
 from jfed import _machine, messages
 from jfed._storage import _files, _formats
 from jfed._training._labels import NO_LABEL
-from jfed._validate import listed
+from jfed._validate import listed, shown
 from jfed.data import _classes
 from jfed.data._tables import _cells, _frames, _limits, _names
 
@@ -153,8 +153,15 @@ def read_table(
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
     of_ends = [mark for mark in missing if mark not in _names.DASHES] if missing == list(MISSING) else missing
     gap_words = {name: of_ends if name in ends else missing for name in held}
-    read = _on_cores(lambda name: _column(cells, name, known.get(name), gap_words[name], name == label, decimal), held)
-    found = dict(zip(held, read, strict=True))
+
+    def read_column(name: str) -> _Column:
+        column = _column(cells, name, known.get(name), gap_words[name], name == label, decimal)
+        if name in features and isinstance(column.learned, list) and len(column.learned) > _WORDS:
+            count = len(column.learned)
+            raise ValueError(f"{cells.where}: {name!r} has {count} different words; name it in leave_out=.")
+        return column
+
+    found = _all_columns(read_column, held)
     for name in ends:
         if name in found and found[name].gap.any():
             cure = "fill it in, delete the row if it holds totals or units, or take its word out of missing="
@@ -169,7 +176,7 @@ def read_table(
             _check_dates(cells, name, found[name])
         learned = {name: found[name].learned for name in features}
         rules = Rules(label, client, leaves, learned, gaps, classes if isinstance(classes, list) else [], missing)
-    width = sum(min(len(one), _WORDS) if isinstance(one, list) else 1 for one in rules.columns.values())
+    width = sum(len(one) if isinstance(one, list) else 1 for one in rules.columns.values())
     _limits.check(cells.where, len(cells.frame) * width, _limits.VALUES, "values", "name columns in leave_out=")
     names, examples = {}, {}
     for leaf, own in leaves.items():
@@ -193,6 +200,25 @@ class _Column(NamedTuple):
     value: np.ndarray  # [E] numbers, or places among the words; any value in a gap
     gap: np.ndarray  # [E] bool
     learned: Any  # the mean of the numbers, or the words
+
+
+def _all_columns(read: Callable[[str], _Column], names: Sequence[str]) -> dict[str, _Column]:
+    """Reads columns by threads. The error of the first that fails names the others, so that one edit mends all."""
+
+    def attempt(name: str) -> _Column | ValueError:
+        try:
+            return read(name)
+        except ValueError as error:
+            return error
+
+    columns: dict[str, Any] = dict(zip(names, _on_cores(attempt, names), strict=True))
+    if refused := [name for name in names if isinstance(columns[name], ValueError)]:
+        first, *others = refused
+        error = columns[first]
+        if others:
+            error.args = (f"{error} These columns are refused too: {shown(others)}.",)
+        raise error
+    return columns
 
 
 def _column(
@@ -224,6 +250,8 @@ def _column(
             if is_label:
                 return _of_classes(cells.where, name, texts, place, known)
             kinds = _kinds(cells.where, name, {*texts} - {""}, known, int((~gap).sum()))
+            if new := sorted({*texts} - {"", *kinds}):
+                messages.note(f"{cells.where}: {name!r} has the new words {shown(new)}, which count as missing.")
             order = {kind: i for i, kind in enumerate(kinds)}
             value = np.array([order.get(text, -1) for text in texts])[place]
             return _Column(value, value < 0, kinds)
@@ -269,8 +297,6 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
     value, gap, learned = column
     if not isinstance(learned, list):
         yield name, _short(cells, name, np.where(gap, learned, value) if gap.any() else value)
-    elif len(learned) > _WORDS:
-        raise ValueError(f"{cells.where}: {name!r} has {len(learned)} different words; name it in leave_out=.")
     else:
         yield from ((f"{name}={word}", value == i) for i, word in enumerate(learned))
     if flag:

@@ -73,7 +73,7 @@ _ROWS = (
     Option("grid", "list", "cell", "values to run with all seeds; the best on the test data is shown",
            parsed_as=_WORDS, topic="results"),
     Option("columns", "list", "command", "of the table, such as accuracy, best, best_round, last_5, bytes_up, "
-           "bytes_down, simulated_seconds, epsilon, or server_NAME for what a method logs",
+           "bytes_down, simulated_seconds, epsilon, tuned, or server_NAME for what a method logs",
            continues=True, parsed_as=_WORDS, topic="results"),
     Option("config", "list", "command", "a TOML or YAML file of these options, which the command line overrides",
            saved=False, parsed_as=_WORDS),

@@ -115,7 +115,11 @@ def with_stages(cell: Cell, plan: Plan, metric: str, order: Callable) -> Cell:
 
 
 def note_of(result: "Comparison", column: str) -> str:
-    """The definition of a result of stages, for the caption of a table."""
+    """The definition of a result of stages or of peers, for the caption of a table."""
+    if "peers" in facts_of(result) and column in ("bytes_up", "bytes_down"):
+        return "A message between peers counts both as sent by a client and as sent to one."
+    if "peers" in facts_of(result) and column.startswith("averaged_"):
+        return "Averaged results are those of the average of the peers' models."
     return _NOTES.get(column.rpartition("/")[2], "") if "stage_ends" in facts_of(result) else ""
 
 

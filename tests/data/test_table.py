@@ -192,6 +192,21 @@ def test_a_second_table_is_read_by_the_rules_of_the_first(tmp_path):
         table(tmp_path, CLEAN, like=first, words=["age"])
 
 
+def test_a_new_word_in_a_second_table_is_named(tmp_path, caplog):
+    first = table(tmp_path, CLEAN, client=None)
+    assert "new words" not in caplog.text
+    second = table(tmp_path, "age,sugar,town\n30,5,Oslo\n31,5,Rome\n32,5,\n", label=None, client=None, like=first)
+    assert second.missing == {"town": 2} and "'town' has the new words ['Oslo'], which count" in caplog.text
+
+
+def test_one_error_names_all_columns_that_are_no_features(tmp_path):
+    rows = [f"P{i:05}x,{np.datetime64('2020-01-01') + np.timedelta64(i, 'D')},{i % 7},{i % 2}" for i in range(1200)]
+    content = "\n".join(["id,admitted,age,state", *rows])
+    with pytest.raises(ValueError, match=r"'id' has 1200 different words.* refused too: \['admitted'\]\.$"):
+        table(tmp_path, content, client=None)
+    assert table(tmp_path, content, client=None, leave_out=["id", "admitted"]).names == {"x": ["age"]}
+
+
 def test_marks_for_gaps_may_be_numbers_and_a_minus_beside_a_plus_is_none(tmp_path):
     for mark, cell in (("-999", "-999"), (["-999"], "-999.0"), ([-999], "-999")):
         found = table(tmp_path, f"pain,state\n9,ill\n{cell},well\n8,ill\n", client=None, missing=mark)

@@ -4,7 +4,7 @@ import dataclasses
 import re
 
 import pytest
-from compared import TEST, TRAIN, caption_of, planned
+from compared import TEST, TRAIN, caption_of, compared, planned
 from written import seed, write
 
 from jfed import report
@@ -164,3 +164,11 @@ def test_stored_facts_are_put_in_words():
         "is 60 %.",
     ):
         assert words in text
+
+
+@pytest.mark.slow
+def test_a_table_defines_the_columns_of_peers(tmp_path):
+    alone = compared(["fedavg"], tmp_path, cohort=None).table(columns=["bytes_up"])
+    result = compared(["fedavg", "adapt_then_combine"], tmp_path, cohort=None, resume=True)
+    assert "between peers" not in alone + result.table() and "between peers" in result.table(columns=["bytes_up"])
+    assert "average of the peers' models" in result.table(columns=["averaged_accuracy"])

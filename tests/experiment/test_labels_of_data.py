@@ -13,7 +13,7 @@ from PIL import Image
 from jfed import algorithms, data, declare, local, messages, metrics, models, poisoning
 from jfed.experiment._attacks import checks, factories
 from jfed.experiment._workloads import choice
-from jfed.experiment._workloads.data import libsvm, reading
+from jfed.experiment._workloads.data import contents, libsvm, reading
 from jfed.experiment.folder import _identity, _repeat, _revisions
 
 
@@ -296,3 +296,19 @@ def test_whole_numbers_are_amounts_if_the_set_the_metric_or_the_test_labels_say_
     assert [libsvm.task_of(name) for name in ("abalone", "libsvm:abalone_scale", "a9a")] == ["regression"] * 2 + [None]
     assert task_for_mae([3, 5, 9]).is_regression
     assert reading.read(table([3, 5, 9]), table([3.5, 5, 9]), {}).kind == "regression"
+
+
+@pytest.mark.parametrize(
+    ("test", "first_line"),
+    [
+        (0.25, "60 examples, with 25 % still to be held out."),
+        (None, "48 examples to train on and 12 examples to test on."),
+    ],
+)
+def test_the_summary_of_a_table_counts_what_is_split_and_shows_how_columns_were_read(test, first_line):
+    frame = pd.DataFrame(
+        {"age": np.where(np.arange(60) == 3, np.nan, X[:60, 0]), "ward": [*"abc"] * 20, "y": [0, 1] * 30}
+    )
+    first, classes, *columns = contents.text(reading.read(data.read_table(frame, label="y"), test, {})).splitlines()
+    assert first.endswith(first_line) and ("training labels" in classes) == (test is None)
+    assert columns == ["  Numeric columns: 'age'", "  One-hot columns: 'ward'", "  Columns with missing values: 'age'"]

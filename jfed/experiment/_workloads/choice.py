@@ -61,7 +61,7 @@ class Workloads:
             call = call | {"for_problem": True}
         data = protocol.read(self.protocol, call["train"], call.get("test"), call)
         if data.kind != "arrays" and self._tests:
-            messages.note(contents.text(data.name, contents.contents(data)))
+            messages.note(contents.text(data))
         if data.test is None and not self._tests and not isinstance(data.train, graphs.Graph):
             return data._replace(test=data.train)
         return data

@@ -98,6 +98,7 @@ def facts(cell: Cell, traced: Traced) -> Facts:
         "cohort": _cohort(cell, values, traced.protections),
         "hyperparameters": _hyperparameters(cell, values),
         "tested": _tested(cell, traced),
+        "peers": "yes" if traced.tested == "peers" else "",
         "target": "" if cell.target is None else _word(cell.target),
         "stop": "at the target" if cell.stop else "",
         "clock": "" if cell.clock is None else str(described(values["clock"])),

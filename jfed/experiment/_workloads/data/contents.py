@@ -1,7 +1,7 @@
 """What a comparison has read from files: parts, classes and clients, with their names and counts."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import jax
 import numpy as np
@@ -9,6 +9,9 @@ import numpy as np
 from jfed.core import Population, Tree
 from jfed.experiment._workloads.clients import examples_of, length
 from jfed.experiment._workloads.data.record import Data
+
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.table import Rules
 
 _MOST_NAMES = 12  # in a line; the file has all
 
@@ -36,10 +39,14 @@ def contents(read: Data) -> dict[str, Any]:
     return summary
 
 
-def text(name: str, summary: dict[str, Any]) -> str:
+def text(read: Data) -> str:
     """The contents in a few lines."""
-    parts = " and ".join(f"{count:,} examples to {part} on" for part, count in summary["parts"].items())
-    lines = [f"{name or 'The data'}: {parts}."]
+    summary, is_share = contents(read), isinstance(read.test, float)
+    if is_share:
+        parts = f"{summary['parts'].get('train', 0):,} examples, with {100 * read.test:g} % still to be held out"
+    else:
+        parts = " and ".join(f"{count:,} examples to {part} on" for part, count in summary["parts"].items())
+    lines = [f"{read.name or 'The data'}: {parts}."]
     if sources := [f"{one['name']!r} is {one['role']} ({one['images']:,})" for one in summary["sources"]]:
         lines.append(f"  Parts: {', '.join(sources)}")
     for kind in ("classes", "clients"):
@@ -47,8 +54,26 @@ def text(name: str, summary: dict[str, Any]) -> str:
         more = ", ...; data.json has all" if len(summary[kind]) > _MOST_NAMES else ""
         if named:
             counted = "labels" if kind == "classes" else "examples"
-            lines.append(f"  {len(summary[kind])} {kind}, with their training {counted}: {named}{more}")
-    return "\n".join(lines)
+            lines.append(
+                f"  {len(summary[kind])} {kind}, with their {'' if is_share else 'training '}{counted}: {named}{more}"
+            )
+    return "\n".join(lines + ([] if read.rules is None else _columns(read.rules)))
+
+
+def _columns(rules: "Rules") -> list[str]:
+    """A line for each way in which columns of a table were read."""
+    of_words = [name for name, learned in rules.columns.items() if isinstance(learned, list)]
+    kinds = {
+        "Numeric columns": [name for name in rules.columns if name not in of_words],
+        "One-hot columns": of_words,
+        "Columns with missing values": rules.gaps,
+    }
+    return [f"  {kind}: {_listed(names)}" for kind, names in kinds.items() if names]
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f", and {len(names) - _MOST_NAMES:,} more" if len(names) > _MOST_NAMES else ""
+    return ", ".join(map(repr, names[:_MOST_NAMES])) + more
 
 
 def _has_rows(part: Tree) -> bool:
