@@ -38,6 +38,27 @@ class Fault(NamedTuple):
 
 FAULTS = [
     Fault(
+        "first hour: 7.0 is a new category beside 7",
+        "jfed/data/table.py",
+        "{_classes.name_of(kind): i for kind, i in order.items()}",
+        "dict(order)",
+        "tests/data/test_table.py -k decimal_of_pandas",
+    ),
+    Fault(
+        "first hour: a class number beyond a table's words passes",
+        "jfed/experiment/_workloads/data/labels.py",
+        "np.max(y)) >= len(classes)",
+        "np.max(y)) > len(classes)",
+        "tests/experiment/test_labels_of_data.py -k beyond_the_words",
+    ),
+    Fault(
+        "first hour: a strategy gets the usual clients of a table",
+        "jfed/experiment/_workloads/choice.py",
+        'name != "num_clients" or devices is None',
+        'name != "num_clients" or "devices" not in values',
+        "tests/experiment/test_labels_of_data.py -k strategy_takes",
+    ),
+    Fault(
         "first hour: an error names one refused column",
         "jfed/data/table.py",
         "        if others:\n",
@@ -68,8 +89,8 @@ FAULTS = [
     Fault(
         "first hour: bold is said to mark columns without an order",
         "jfed/report/_tables.py",
-        "len(words) == 1 and all_ranked",
-        "len(words) == 1",
+        "if has_one_order:",
+        "if len(words) == 1:",
         "tests/report/test_comparison.py -k no_tie",
     ),
     Fault(

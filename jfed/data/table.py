@@ -156,9 +156,10 @@ def read_table(
 
     def read_column(name: str) -> _Column:
         column = _column(cells, name, known.get(name), gap_words[name], name == label, decimal)
-        if name in features and isinstance(column.learned, list) and len(column.learned) > _WORDS:
-            count = len(column.learned)
-            raise ValueError(f"{cells.where}: {name!r} has {count} different words; name it in leave_out=.")
+        if name not in ends:
+            _check_words(cells, name, column)
+            if rules is None:
+                _check_dates(cells, name, column)
         return column
 
     found = _all_columns(read_column, held)
@@ -172,8 +173,6 @@ def read_table(
         classes = found[label].learned
         if isinstance(classes, list) and missing == list(MISSING):
             _names.warn_of_marks(cells.where, label, classes, "delete such rows if it does")
-        for name in features:
-            _check_dates(cells, name, found[name])
         learned = {name: found[name].learned for name in features}
         rules = Rules(label, client, leaves, learned, gaps, classes if isinstance(classes, list) else [], missing)
     width = sum(len(one) if isinstance(one, list) else 1 for one in rules.columns.values())
@@ -250,10 +249,7 @@ def _column(
             if is_label:
                 return _of_classes(cells.where, name, texts, place, known)
             kinds = _kinds(cells.where, name, {*texts} - {""}, known, int((~gap).sum()))
-            if new := sorted({*texts} - {"", *kinds}):
-                messages.note(f"{cells.where}: {name!r} has the new words {shown(new)}, which count as missing.")
-            order = {kind: i for i, kind in enumerate(kinds)}
-            value = np.array([order.get(text, -1) for text in texts])[place]
+            value = _places(cells.where, name, texts, kinds)[place]
             return _Column(value, value < 0, kinds)
     if wrong.any():
         cure = "mend it, add it to missing=, or name the column in words= or leave_out="
@@ -290,6 +286,17 @@ def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | Non
         # A few may be categories, as doses are.
         messages.warn(messages.DoubtfulData, f"{found}, and are read as words", cure)
     return kinds
+
+
+def _places(where: Any, name: str, texts: list[str], kinds: list[str]) -> np.ndarray:
+    """The place of each text among the words of its column, or -1. Beside a missing value pandas writes 7 as 7.0."""
+    order = {kind: i for i, kind in enumerate(kinds)}
+    if others := {*texts} - {"", *kinds}:
+        plain = {_classes.name_of(kind): i for kind, i in order.items()}
+        order |= {text: plain[_classes.name_of(text)] for text in others if _classes.name_of(text) in plain}
+    if new := sorted(others - order.keys()):
+        messages.note(f"{where}: {name!r} has the new words {shown(new)}, which count as missing.")
+    return np.array([order.get(text, -1) for text in texts])
 
 
 def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> Iterator[tuple[str, np.ndarray]]:
@@ -337,6 +344,11 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
     if sums:
         cure = "delete this row if it holds totals"
         messages.warn(messages.DoubtfulData, f"{cells.place(-1)}: its numbers are the sums of those above", cure)
+
+
+def _check_words(cells: _cells.Cells, name: str, column: _Column) -> None:
+    if isinstance(column.learned, list) and len(column.learned) > _WORDS:
+        raise ValueError(f"{cells.where}: {name!r} has {len(column.learned)} different words; name it in leave_out=.")
 
 
 def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:

@@ -104,8 +104,8 @@ def written(
     fields = [entries(cells, column) for column in columns]
     marked = [column for column, own in zip(columns, fields, strict=True) if any(entry.best for entry in own)]
     sentences = [caption, *dict.fromkeys(column.note for column in columns)]
-    all_ranked = all(column.order for column, own in zip(columns, fields, strict=True) if _has_numbers(own))
-    sentences.append(_marks(marked, "*" if style == "text" else "Bold", settings != [""], all_ranked))
+    orders = {column.order for column, own in zip(columns, fields, strict=True) if _has_numbers(own)}
+    sentences.append(_marks(marked, "*" if style == "text" else "Bold", settings != [""], len(orders) == 1))
     if len(columns) == 1 and settings != [""]:
         of_cell = dict(zip(cells, fields[0], strict=True))
         head, labels = ["method", *settings], 1
@@ -192,7 +192,7 @@ def _has_numbers(fields: Sequence[Entry]) -> bool:
     return any(math.isfinite(entry.number) for entry in fields)
 
 
-def _marks(columns: Sequence[Column], mark: str, has_settings: bool, all_ranked: bool) -> str:
+def _marks(columns: Sequence[Column], mark: str, has_settings: bool, has_one_order: bool) -> str:
     """The sentence that says what bold or a star means; it names the columns unless one rule holds for all."""
     titles = {
         word: [column.title.partition(",")[0] for column in columns if column.order is order]
@@ -201,7 +201,7 @@ def _marks(columns: Sequence[Column], mark: str, has_settings: bool, all_ranked:
     words = [word for word in titles if titles[word]]
     if not words:
         return ""
-    if len(words) == 1 and all_ranked:
+    if has_one_order:
         means = f"the {words[0]} mean in each column{' and setting' * has_settings}"
     else:
         means = " or ".join(f"the {word} mean ({'; '.join(titles[word])})" for word in words)

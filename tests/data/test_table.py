@@ -199,12 +199,19 @@ def test_a_new_word_in_a_second_table_is_named(tmp_path, caplog):
     assert second.missing == {"town": 2} and "'town' has the new words ['Oslo'], which count" in caplog.text
 
 
+@pytest.mark.parametrize(("first", "second"), [("", ".0"), (".0", "")])
+def test_a_code_is_the_same_category_with_and_without_the_decimal_of_pandas(first, second, tmp_path):
+    rules = table(tmp_path, f"zip,state\n10115{first},a\n20095{first},b\n", client=None, words=["zip"])
+    found = table(tmp_path, f"zip,state\n20095{second},a\n,b\n10115{second},b\n", client=None, like=rules)
+    assert found.examples["x"].tolist() == [[0, 1], [0, 0], [1, 0]]
+
+
 def test_one_error_names_all_columns_that_are_no_features(tmp_path):
     rows = [f"P{i:05}x,{np.datetime64('2020-01-01') + np.timedelta64(i, 'D')},{i % 7},{i % 2}" for i in range(1200)]
-    content = "\n".join(["id,admitted,age,state", *rows])
-    with pytest.raises(ValueError, match=r"'id' has 1200 different words.* refused too: \['admitted'\]\.$"):
+    content = "\n".join(["id,admitted,age,state,hour", *(f"{row},{2020010100 + i % 24}" for i, row in enumerate(rows))])
+    with pytest.raises(ValueError, match=r"'id' has 1200 different words.* refused too: \['admitted', 'hour'\]\.$"):
         table(tmp_path, content, client=None)
-    assert table(tmp_path, content, client=None, leave_out=["id", "admitted"]).names == {"x": ["age"]}
+    assert table(tmp_path, content, client=None, leave_out=["id", "admitted", "hour"]).names == {"x": ["age"]}
 
 
 def test_marks_for_gaps_may_be_numbers_and_a_minus_beside_a_plus_is_none(tmp_path):

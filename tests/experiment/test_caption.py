@@ -125,7 +125,7 @@ def test_rounds_and_clients_make_a_sentence(rounds, clients, cohorts, sentence):
     [
         (["A, B, C", "A, C"], "A, B (only a), C"),
         (["A, at most 5 rounds, C", "A, at most 9 rounds, C"], "A, at most 5 (a) or 9 (b) rounds, C"),
-        (["A, B, Z", "C, D, Z"], "A, B (a) or C, D (b); in each case Z"),
+        (["A, B, Z", "C, D, Z"], "A, B (a); or C, D (b); in each case Z"),
         (["f(1, 2), Z", "f(1, 3), Z"], "f(1, 2) (a) or f(1, 3) (b), Z"),
     ],
 )

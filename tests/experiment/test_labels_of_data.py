@@ -312,3 +312,23 @@ def test_the_summary_of_a_table_counts_what_is_split_and_shows_how_columns_were_
     first, classes, *columns = contents.text(reading.read(data.read_table(frame, label="y"), test, {})).splitlines()
     assert first.endswith(first_line) and ("training labels" in classes) == (test is None)
     assert columns == ["  Numeric columns: 'age'", "  One-hot columns: 'ward'", "  Columns with missing values: 'age'"]
+
+
+def test_a_class_number_beyond_the_words_of_a_table_is_a_warning():
+    train = table(["a", "b", "b"])
+    assert cell_of(train, arrays([0, 1, 1], slice(240, None)))
+    with pytest.warns(messages.DoubtfulData, match=r"class number 2, but \['a', 'b'\] end with 1"):
+        cell_of(train, arrays([1, 2, 2], slice(240, None)))
+
+
+def test_texts_beside_integer_arrays_are_their_spellings_or_refused():
+    cell = cell_of(arrays([0, 1, 1]), arrays(["False", "True", "True"], slice(240, None)))
+    np.testing.assert_array_equal(cell.clients.test["y"], Y[240:] > 0)
+    with pytest.raises(ValueError, match="the label 'cat', but the training set numbers"):
+        cell_of(arrays([0, 1, 1]), arrays(["cat", "dog", "dog"], slice(240, None)))
+
+
+@pytest.mark.parametrize("devices", [{"devices": 2}, {}])
+def test_a_strategy_takes_a_table_without_its_usual_clients(devices):
+    values = {"model": "mlp:4", "num_clients": ..., "cohort": ...} | devices
+    assert cells_of(["ring"], train=table([0, 1, 2]), test=None, **values)[0].clients.number == 1

@@ -240,6 +240,7 @@ def test_a_column_has_one_number_of_decimals_and_no_tie_is_marked(tmp_path):
     assert page_of(result)[0].count(", best</div>") == 1
     assert "Bold marks the highest mean in each column and setting" in result.table(style="latex")
     assert "highest mean (test accuracy) or the lowest mean (test loss)" in result.table(columns=["accuracy", "loss"])
+    assert "highest mean (test accuracy) in each setting" in result.table(columns=["accuracy", "bytes_up"])
     assert "*" not in result.table(columns=["bytes_up"]) and "Bold" not in result.table(
         columns="bytes_up", style="latex"
     )

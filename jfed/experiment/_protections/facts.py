@@ -65,7 +65,7 @@ def _budget(cell: Cell, declaration: _declaration.Declaration) -> Facts:
     assert cell.private is not None and declaration.guarantee is not None
     budget, mechanism = cell.private.budget, cell.mechanism()
     clip = (
-        "adaptive clipping, whose first round only measures norms"
+        "adaptive clipping (its first round only measures norms)"
         if budget.clip is None
         else f"clipping norm {budget.clip:g}"
     )

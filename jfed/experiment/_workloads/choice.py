@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from jfed import graphs, messages
-from jfed.experiment import protocols
+from jfed.experiment import _by_name, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import blueprints, convex, examples, graph, graph_features, protocol, words
 from jfed.experiment._workloads.blueprints import Blueprint
@@ -96,7 +96,9 @@ class Workloads:
 
     def suggested(self, values: Values) -> Values:
         """The values that suit the data of a cell better than the defaults, such as the standardisation of a table."""
-        return self.data.usual if values["train"] is self.data.train else {}
+        usual = self.data.usual if values["train"] is self.data.train else {}
+        devices = values.get("devices") or _by_name.declaration(values["method"]).usual.get("devices")
+        return {name: x for name, x in usual.items() if name != "num_clients" or devices is None}
 
     def offer(self, values: Values) -> protocol.Offer | None:
         """What the protocol has for the data of a cell; graphs have one by default."""

@@ -33,7 +33,8 @@ def each(
         cells.setdefault(text, []).append(key_of(plan))
     before, own, after = _factored(list(cells)) if in_clauses and len(cells) > 1 else ("", list(cells), "")
     groups = {part: keys for part, keys in zip(own, cells.values(), strict=True) if part}
-    return before + " or ".join(_attributed(groups, list(map(key_of, plans)), only)) + after
+    separator = "; or " if in_clauses and any(map(_BETWEEN_CLAUSES.search, groups)) else " or "
+    return before + separator.join(_attributed(groups, list(map(key_of, plans)), only)) + after
 
 
 def _factored(texts: list[str]) -> tuple[str, list[str], str]:

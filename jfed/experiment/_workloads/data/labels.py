@@ -196,15 +196,18 @@ def _as_amounts(where: str, part: Tree, of_train: np.ndarray) -> Tree:
 def _as_integers(where: str, part: Tree, own: Sequence[str], of_train: Sequence[str]) -> Tree:
     """Makes integers of labels that are class numbers in another type; `own` are the different ones."""
     labels, known = _classes.without_none(own), [name for name in of_train if name and int(name) >= 0]
-    if not all(map(_classes.WHOLE.fullmatch, labels)):
+    spelled = {label: _classes.spelling(label) for label in labels}
+    if words := sorted(label for label in labels if not _classes.WHOLE.fullmatch(spelled[label])):
+        if leaf(part).dtype.kind in "OSU":
+            raise ValueError(f"{where}: it has the label {words[0]!r}, but the training set numbers. Write both alike.")
         return part
     places = _classes.numbers(labels, known) if "-1" in of_train else _classes.matched(where, labels, known)
     number = {label: int(known[i]) for label, i in places.items()}
-    new = {label for label in labels - number.keys() if int(label) >= 0}
+    new = {label for label in labels - number.keys() if int(spelled[label]) >= 0}
     _classes.report_new(where, new, {*map(str, number.values())}, known)
     if leaf(part).dtype.kind in "iu" and "-1" not in number:
         return part
-    return _renumbered(part, {label: int(label) for label in labels} | number)
+    return _renumbered(part, {label: int(spelled[label]) for label in labels} | number)
 
 
 def _report_amounts(request: "Request", labels: Sequence[str], count: int) -> None:
@@ -245,7 +248,10 @@ def _like(name: str, part: Any, classes: list[str], *, has_labels: bool) -> tupl
     """
     y, where = leaf(part), f"compare({name})"
     are_numbers = y is not None and y.dtype.kind not in "OSU"
-    if y is None or y.ndim != 1 or (are_numbers and not has_labels):
+    if y is None or y.ndim != 1:
+        return part, classes
+    if are_numbers and not has_labels:
+        _check_numbers(where, y, classes)
         return part, classes
     own = _names_in(y)
     number = _classes.matched(where, own, classes)
@@ -259,6 +265,17 @@ def _like(name: str, part: Any, classes: list[str], *, has_labels: bool) -> tupl
     _classes.report_new(where, new, {classes[i] for i in number.values()}, classes)
     added = _classes.in_order(new)
     return _renumbered(part, number | {label: len(classes) + i for i, label in enumerate(added)}), classes + added
+
+
+def _check_numbers(where: str, y: Any, classes: Sequence[str]) -> None:
+    """Warns of a class number beyond the classes that the training set names."""
+    if classes and len(y) and (largest := np.max(y)) >= len(classes):
+        messages.warn(
+            messages.DoubtfulData,
+            f"{where}: it has the class number {largest}, but {_validate.shown(list(classes))} end with "
+            f"{len(classes) - 1}",
+            "Number the classes from 0 in this order, or give the labels as text",
+        )
 
 
 def _report_numbers(where: str, values: set[str], number: Mapping[str, int]) -> None:
