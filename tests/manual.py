@@ -1,16 +1,16 @@
 """The pages of the manual, their code and their commands, and the files of a user that these name."""
 
 import ast
+import os
 import re
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
-
-from jfed.__main__ import main
 
 HOUSE = Path(__file__).parents[1]
 DOCS = HOUSE / "docs"
@@ -83,17 +83,20 @@ def write_files(page, line):
             write()
 
 
-def run(page, line, folder, monkeypatch, words=shortened):
-    """Runs a command of a page in a folder with the files that it names, and returns its exit code."""
+def run(page, line, folder, monkeypatch):
+    """Runs a command of a page, shortened, in a folder with the files that it names, and returns what it prints.
+
+    It gets a process of its own: without the compiler's optimisations, which tests turn off, it would take minutes.
+    """
     monkeypatch.chdir(folder)
-    monkeypatch.setattr(sys, "path", [*sys.path])  # the command adds the folder of mine.py
     write_files(page, line)
-    try:
-        return main(words(line))
-    except SystemExit as ended:
-        if "--download" in str(ended.code):
-            pytest.skip("its data set is not on this machine")
-        raise
+    env = os.environ | {"XLA_FLAGS": "", "PYTHONPATH": str(HOUSE)}
+    command = [sys.executable, "-m", "jfed", *shortened(line)]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=800)
+    if done.returncode and "--download" in done.stderr.splitlines()[-1]:
+        pytest.skip("its data set is not on this machine")
+    assert done.returncode == 0, done.stderr[-2500:]
+    return done.stdout + done.stderr
 
 
 def _definitions(block):
