@@ -18,6 +18,7 @@ PAGES = [HOUSE / "README.md", HOUSE / "CONTRIBUTING.md", HOUSE / "CHANGELOG.md",
 
 _COMMAND = re.compile(r"^(?:srun |exec |python -m )*jfed (.*)$", re.M)
 _NEEDS_PYTORCH = re.compile(r"net\.py:Net|torchvision:|timm:")
+_SMALLER = {"fashion_mnist": "fashion_small", "rotated_mnist:1000": "rotated_mnist:50"}
 _UNET = """
 from flax import nnx
 from jfed import models
@@ -57,10 +58,11 @@ def words_of(line):
 
 
 def shortened(line):
-    """The words of a comparison with one seed and few rounds; all else stays as it is."""
+    """The words of a comparison with one seed, few rounds and no large set of images; all else stays as it is."""
     words = words_of(line)
     if words[0] != "compare":
         return words
+    words = [_SMALLER.get(word, word) for word in words]
     has_stages = {"--tasks", "--forget", "--attack"} & {*words}
     values = {"--seeds": "1", "--rounds": "5" if has_stages else "2"}
     values |= {"--attack-end": "4"} if "--attack-end" in words else {}

@@ -65,7 +65,8 @@ def test_the_command_for_a_pretrained_model_runs_with_a_tiny_one(page, line, tmp
     manual.write_files(page, line)
     for name, small in IN_PLACE_OF.items():
         line = line.replace(name, str(tiny.FOLDER / small))
-    line = re.sub(r"--(rounds|steps|every|periods) \d+", r"--\1 2", re.sub(r"--length \d+", "--length 32", line))
+    line = re.sub(r"--(rounds|steps|every|periods) \d+", r"--\1 4", line)
+    line = line.replace("--length 512", "--length 64").replace("--length 128", "--length 32")
     ended(process("-m", "jfed", *manual.shortened(line), "--smoke", "--out", tmp_path / "out"))
     assert (tmp_path / "out" / "summary.json").exists()
 
