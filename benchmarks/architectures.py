@@ -5,7 +5,7 @@ fast in jfed, with its defaults, as the same architecture does in PyTorch with a
 
 Command: python benchmarks/architectures.py  # the TCN needs `pip install equinox`
 
-Expected: PyTorch's round over jfed's is 1.1 to 2.0, with a geometric mean of 1.5.
+Expected: PyTorch's round over jfed's is 1.1 to 2.1, with a geometric mean of 1.5.
 """
 
 import argparse

@@ -6,7 +6,7 @@ ResNets, also as plain flax modules, train faster than in PyTorch.
 
 Command: python benchmarks/simulation.py  # hours on two cores, half an hour with --tasks 2nn logreg lstm --slow 4
 
-Expected: FedJAX takes four to five times as long as jfed for the 2NN with clients of one size.
+Expected: FedJAX takes four to six times as long as jfed for the 2NN with clients of one size.
 """
 
 import argparse

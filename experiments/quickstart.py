@@ -1,6 +1,6 @@
 """FedAvg with a thousand clients on real images: training, evaluation and plots with jfed in one script.
 
-Claim: on 1000 clients with very different data (Dirichlet(0.3) over labels, ten images each on average), FedAvg trains
+Claim: on 1000 clients with non-IID data (Dirichlet(0.3) over labels, ten images each on average), FedAvg trains
 a small network that classifies at least 80 % of the test images, not far below the same network trained with all data
 in one place.
 
