@@ -34,6 +34,7 @@ class Fault(NamedTuple):
     right: str  # occurs once in the file
     wrong: str
     tests: str  # the files that find it
+    needs: str = ""  # a program without which these tests are skipped
 
 
 FAULTS = [
@@ -1156,6 +1157,7 @@ FAULTS = [
         "if len(blocks[-1]) > labels and",
         "if not blocks and",
         "tests/report/test_latex.py",
+        needs="pdflatex",
     ),
     Fault(
         "legible: a warning is repeated for each method",
@@ -1191,6 +1193,7 @@ FAULTS = [
         "x === null || line.at.includes(i)",
         "x === null",
         "tests/report/test_page.py -k two_ticks",
+        needs="chromium",
     ),
     Fault(
         "wording: a metric named like a cost to the target is taken for one",
@@ -6414,6 +6417,9 @@ def main(arguments: list[str]) -> int:
     if of_pytorch and not importlib.util.find_spec("torch"):
         faults = [fault for fault in faults if fault not in of_pytorch]
         print(f"PyTorch is not installed, so {len(of_pytorch)} faults of its models are left out")
+    for program in sorted({fault.needs for fault in faults if fault.needs and not shutil.which(fault.needs)}):
+        faults = [fault for fault in faults if fault.needs != program]
+        print(f"{program} is not installed, so the faults that need it are left out")
     deadline = None if options.seconds is None else time.monotonic() + options.seconds
     counts: collections.Counter[str] = collections.Counter()
     with ThreadPoolExecutor(os.cpu_count()) as pool:

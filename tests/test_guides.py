@@ -43,6 +43,11 @@ class TestCpu:
         before, after = (np.mean(page.net.apply(p, page.x) ** 2) for p in (page.params, page.step(page.params, page.x)))
         assert after < before
 
+    def test_a_step_of_nnx_runs_kernels_and_descends(self, page):
+        assert "@jfed_jobs" in page.nnx_step.lower(page.state, page.x).as_text()
+        trained, _ = page.nnx.merge(page.graph, page.state)
+        assert np.mean(trained(page.x) ** 2) < np.mean(page.conv(page.x) ** 2)
+
 
 class TestData:
     PAGE = "data"

@@ -42,6 +42,12 @@ def test_any_text_many_columns_and_a_long_caption_compile_and_fit(tmp_path):
     assert tables[1].count("little") == 170 and all(f"m{i}]" in tables[2] for i in range(9))
 
 
+def test_a_long_name_is_broken_into_lines_that_fit(tmp_path):
+    table = write(tmp_path, {name: [seed([0.5])] for name in ("a", "long name " * 10)}).table(style="latex")
+    lines = [line for line in table.split(r"\\") if "long name" in line]
+    assert table.count("long") == 10 and len(lines) > 1 and max(line.count("long") for line in lines) <= 8
+
+
 def test_a_warning_that_several_methods_share_is_said_once(tmp_path):
     result = write(tmp_path, {"a": [seed([0.5])]})
     texts = ["a: it clips. Lower it.", "b: it clips. Lower it.", "c: it drops.", "No colon."]
