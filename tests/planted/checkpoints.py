@@ -1,0 +1,27 @@
+"""Faults in `jfed._checkpoints`."""
+
+from planted import Fault
+
+FAULTS = [
+    Fault(
+        "a damaged file of a checkpoint is read",
+        "jfed/_checkpoints/steps.py",
+        "if _files.sha256(path / name) != digest:",
+        "if False:",
+        "tests/test_checkpoint.py",
+    ),
+    Fault(
+        "cluster: an incomplete step in a bucket counts",
+        "jfed/_checkpoints/steps.py",
+        ' or f"{n}.incomplete" in names',
+        "",
+        "tests/cluster/test_buckets.py -k any_request",
+    ),
+    Fault(
+        "cluster: pieces forget where they start",
+        "jfed/_checkpoints/shards.py",
+        "first.shape[axis] * (i == axis)",
+        "0",
+        "tests/cluster/test_buckets.py -k from_pieces",
+    ),
+]

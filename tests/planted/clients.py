@@ -1,0 +1,62 @@
+"""Faults in `jfed.clients`."""
+
+from planted import Fault
+
+FAULTS = [
+    Fault(
+        "an empty slot of a device weighs like a client",
+        "jfed/clients/sharded.py",
+        "jnp.where(place < count, assigned.weight, 0.0)",
+        "assigned.weight",
+        "tests/clients/test_maps.py",
+    ),
+    Fault(
+        "a lane that is done forgets the sum before it",
+        "jfed/clients/lanes.py",
+        "added = jax.tree.map(jnp.add, added, tree.total(client_added))",
+        "added = tree.total(client_added)",
+        "tests/clients/test_maps.py",
+    ),
+    Fault(
+        "the last wave is left out unless it is full",
+        "jfed/clients/lanes.py",
+        "-(-waiting // at_once)",
+        "waiting // at_once",
+        "tests/clients/test_maps.py",
+    ),
+    Fault(
+        "blocks repeat their steps",
+        "jfed/clients/_accelerators.py",
+        "number * length + i",
+        "i",
+        "tests/clients/test_accelerators.py -k plain_loop",
+    ),
+    Fault(
+        "single steps start over",
+        "jfed/clients/_accelerators.py",
+        "fori_loop(done,",
+        "fori_loop(0,",
+        "tests/clients/test_accelerators.py -k plain_loop",
+    ),
+    Fault(
+        "the width ignores examples",
+        "jfed/clients/_accelerators.py",
+        "(memory - common)",
+        "memory",
+        "tests/clients/test_accelerators.py -k leaves_room",
+    ),
+    Fault(
+        "the width ignores frozen models",
+        "jfed/clients/_accelerators.py",
+        " + _memory.constant_bytes(program)",
+        "",
+        "tests/clients/test_accelerators.py -k leaves_room",
+    ),
+    Fault(
+        "spare slots widen a wave",
+        "jfed/clients/_accelerators.py",
+        "clients.drawn.usual_clients or ",
+        "",
+        "tests/clients/test_accelerators.py -k spare_slots",
+    ),
+]

@@ -1,0 +1,27 @@
+"""Faults in `jfed.gossip`."""
+
+from planted import Fault
+
+FAULTS = [
+    Fault(
+        "CHOCO counts a message that a receiver missed",
+        "jfed/gossip/choco.py",
+        "q = tree.select(reached, q, tree.zeros(q))",
+        "q = tree.select(net.trained, q, tree.zeros(q))",
+        "tests/gossip/test_rough.py",
+    ),
+    Fault(
+        "two receivers' masks are drawn from one key",
+        "jfed/gossip/masks.py",
+        "jax.random.fold_in(jax.random.fold_in(words, receiver), pair)",
+        "jax.random.fold_in(jax.random.fold_in(words, 0 * receiver), pair)",
+        "tests/gossip/test_masks.py",
+    ),
+    Fault(
+        "a dropped peer's loss counts",
+        "jfed/gossip/decentralised.py",
+        "trained = tree.select(sound & tree.all_finite(trained), trained, tree.zeros(trained))",
+        "trained = tree.select(client.weight != 0, trained, tree.zeros(trained))",
+        "tests/gossip/test_common.py",
+    ),
+]

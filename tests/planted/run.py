@@ -1,0 +1,118 @@
+"""Faults in `jfed.run`."""
+
+from planted import Fault
+
+FAULTS = [
+    Fault(
+        "declared: absent clients of the last rounds go unnoticed",
+        "jfed/run/rounds.py",
+        "(0 if moment.round == rounds else _AHEAD)",
+        "_AHEAD",
+        "tests/algorithms/test_declaration.py -k run_warns",
+    ),
+    Fault(
+        "a run taken up again draws the keys of its first rounds",
+        "jfed/run/rounds.py",
+        "jax.lax.scan(stretch, state, start + jnp.arange(0, rounds, every))",
+        "jax.lax.scan(stretch, state, jnp.arange(0, rounds, every))",
+        "tests/run/test_rounds.py",
+    ),
+    Fault(
+        "cpu: clients adapt without kernels",
+        "jfed/run/evaluation.py",
+        "_cpu.with_kernels(client_map or",
+        "(client_map or",
+        "tests/cpu/test_marked_calls.py -k adapt",
+    ),
+    Fault(
+        "donation: an array that a state has twice is not copied",
+        "jfed/run/rounds.py",
+        "        seen.add(id(x))\n",
+        "",
+        "tests/run/test_client_state.py -k has_an_array_twice",
+    ),
+    Fault(
+        "init: a jitted init makes a row for each client",
+        "jfed/run/client_state.py",
+        "(body, operands, single)",
+        "(body, operands, set())",
+        "tests/run/test_client_state.py -k jitted_init",
+    ),
+    Fault(
+        "auto: a model on one CPU device gets sharded states",
+        "jfed/run/client_state.py",
+        "devices = 1 if home is None else devices",
+        "pass",
+        "tests/run/test_client_state.py -k cpu_devices_share",
+    ),
+    Fault(
+        "manual: an argument is not explained",
+        "jfed/run/client_state.py",
+        "      params: the initial model.\n",
+        "",
+        "tests/test_docstrings.py",
+    ),
+    Fault(
+        "cluster: offloaded states of a split model are made whole",
+        "jfed/run/client_state.py",
+        "if not any(places[i].spec[:1])",
+        "if False",
+        "tests/run/test_split_client_state.py -k never_made_whole",
+    ),
+    Fault(
+        "cluster: a batch starts in the wrong client",
+        "jfed/run/_batches.py",
+        'side="right"',
+        'side="left"',
+        "tests/run/test_stream.py -k batches_from",
+    ),
+    Fault(
+        "cluster: the compiler moves the state of a split model",
+        "jfed/run/rounds.py",
+        "if is_split else None",
+        "if False else None",
+        "tests/models/test_shards.py -k keeps_the_shardings",
+    ),
+    Fault(
+        "settings: all clients are scored with one's model",
+        "jfed/run/scoring.py",
+        "(personal)(params, i)",
+        "(personal)(params, 0 * i)",
+        "tests/test_metrics.py",
+    ),
+    Fault(
+        "debug: the last step with a NaN is named",
+        "jfed/run/debugging.py",
+        "if failed is None and not _nan.is_finite(carry):",
+        "if not _nan.is_finite(carry):",
+        "tests/run/test_debugging.py -k found_in_any",
+    ),
+    Fault(
+        "debug: a NaN that the server has sent is blamed on clients",
+        "jfed/run/debugging.py",
+        'if origin == "got" and len(states) > 1 and not self._in_python:',
+        "if False:",
+        "tests/run/test_debugging.py -k found_in_any",
+    ),
+    Fault(
+        "debug: print shows tracers",
+        "jfed/run/_quiet.py",
+        "always or _jaxpr.trace_state() != outside",
+        "always",
+        "tests/run/test_debugging.py -k real_values_once",
+    ),
+    Fault(
+        "seeds: they take turns, but never train at once",
+        "jfed/run/_ahead.py",
+        "if self._may_start:",
+        "if False:",
+        "tests/experiment/test_seeds_side_by_side.py -k at_once",
+    ),
+    Fault(
+        "seeds: a thread loses the settings of JAX",
+        "jfed/run/_ahead.py",
+        "if self._may_start:",
+        "if True:",
+        "tests/experiment/test_seeds_side_by_side.py -k settings",
+    ),
+]

@@ -1,0 +1,41 @@
+"""Faults in `jfed.systems`."""
+
+from planted import Fault
+
+FAULTS = [
+    Fault(
+        "declared: a device that is cut short skips its further pass",
+        "jfed/systems/_trips.py",
+        "jnp.maximum(examples - self.further, 0)",
+        "examples",
+        "tests/algorithms/test_declaration.py -k deadline",
+    ),
+    Fault(
+        "a round ends one client late",
+        "jfed/systems/clock.py",
+        "back[jnp.maximum(wanted - 1, 0)]",
+        "back[jnp.minimum(wanted, len(back) - 1)]",
+        "tests/systems/test_clock.py",
+    ),
+    Fault(
+        "protections: a device rests a round too few",
+        "jfed/systems/invitations.py",
+        '.set(apart - 1, mode="drop")',
+        '.set(apart - 2, mode="drop")',
+        "tests/systems/test_invitations.py -k rests",
+    ),
+    Fault(
+        "protections: an update waits for no condition",
+        "jfed/systems/_trips.py",
+        "needs = needs + waiting(",
+        "needs = needs + 0 * waiting(",
+        "tests/systems/test_invitations.py -k waits_for_its",
+    ),
+    Fault(
+        "protections: a late client fills the buffer",
+        "jfed/systems/_in_flight.py",
+        "returns & (needs <= latest) &",
+        "returns &",
+        "tests/systems/test_invitations.py -k holds_its_place",
+    ),
+]
