@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from jfed._jax import compatibility
 from jfed.core import Tree
 
 Pairs = Sequence[tuple[int, int]]
@@ -39,9 +40,8 @@ def vary(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:
         missing = tuple(name for name in _names(axis_name) if name not in _varying(x))
         if not missing:
             return x
-        if hasattr(lax, "pcast"):
+        if compatibility.has_pcast():
             return lax.pcast(x, missing, to="varying")
-        # Before jax 0.10 a cast is differentiated as a sum over devices, even with `check_vma=False`.
         return differing(x, axis_name)
 
     return jax.tree.map(one, tree)
@@ -167,7 +167,4 @@ def _names(axis_name: str | tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _varying(x: jax.Array) -> frozenset[str]:
-    kind = jax.typeof(x)
-    if hasattr(kind, "manual_axis_type"):
-        return kind.manual_axis_type.varying
-    return kind.vma
+    return compatibility.varying_axes(jax.typeof(x))

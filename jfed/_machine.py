@@ -168,14 +168,6 @@ def processor() -> list[str]:
     return sorted({*features, *model}) if features else [platform.node()]
 
 
-def x64(is_on: bool) -> contextlib.AbstractContextManager:
-    """Sets `jax_enable_x64` for one thread."""
-    import jax
-
-    home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until jax 0.8
-    return home.enable_x64(is_on)
-
-
 def cpu() -> "jax.Device":
     """A CPU device, or the first device if JAX was configured without CPUs."""
     import jax
@@ -255,12 +247,14 @@ def peak_memory() -> int:
 def cache_reads_back() -> bool:
     """Whether this machine loads stored programs quietly.
 
-    From jax 0.9.1 on XLA prints lines on SIGILL for each that it has compiled for Intel CPUs with AVX-512; 0.12.1
-    does not. Asking for the device would start JAX, so a plugin for accelerators counts as one.
+    Some versions of XLA print lines on SIGILL for each that they have compiled for Intel CPUs with AVX-512. Asking for
+    the device would start JAX, so a plugin for accelerators counts as one.
     """
     import jax
 
-    if is_accelerated(jax.config) or not (0, 9, 1) <= jax.__version_info__ < (0, 12, 1):
+    from jfed._jax import compatibility
+
+    if is_accelerated(jax.config) or not compatibility.warns_of_stored_programs():
         return True
     cpu = Path("/proc/cpuinfo")
     text = cpu.read_text(encoding="utf-8", errors="replace") if cpu.exists() else ""
@@ -270,13 +264,15 @@ def cache_reads_back() -> bool:
 def avoid_hanging_cache() -> None:
     """Disables JAX's cache if programs of several processes would hang with it.
 
-    From jax 0.11 on, processes on CPUs whose copies of a program differ in a bit wait for each other for ever in its
+    In some versions, processes on CPUs whose copies of a program differ in a bit wait for each other for ever in its
     first sum. Copies that were read back from the cache do.
     """
     import jax
     from jax.experimental.compilation_cache import compilation_cache
 
-    if jax.__version_info__ >= (0, 11) and jax.distributed.is_initialized() and not is_accelerated(jax.config):
+    from jfed._jax import compatibility
+
+    if compatibility.waits_for_equal_programs() and jax.distributed.is_initialized() and not is_accelerated(jax.config):
         jax.config.update("jax_enable_compilation_cache", False)
         compilation_cache.reset_cache()  # JAX decides at the first compilation whether to use the cache: decide again
 

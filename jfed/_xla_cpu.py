@@ -26,10 +26,11 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _machine
+from jfed._jax import compatibility
 from jfed.core import Tree
 
 APPLIED = os.environ.get("JFED_XLA_WORKAROUNDS", "1") != "0"
-DIVISIONS_STAY = APPLIED and jax.__version_info__ >= (0, 10)
+DIVISIONS_STAY = APPLIED and compatibility.keeps_divisions()
 KERNELS = "jfed_kernels"
 """As a platform of `lax.platform_dependent`: a CPU, in a program that jfed rewrites for its kernels."""
 _LARGE = 10**4  # entries; below, all ways of reducing are as quick
@@ -143,5 +144,5 @@ def after(x: jax.Array, tree: Tree) -> jax.Array:
 def placed_alike(*arrays: jax.Array) -> bool:
     """Whether inside `shard_map` all or none differ from device to device, and no axis is sharded explicitly."""
     kinds = [jax.typeof(a) for a in arrays]
-    varying = [getattr(kind, "manual_axis_type", getattr(kind, "vma", None)) for kind in kinds]  # vma until jax 0.9
+    varying = list(map(compatibility.manual_type, kinds))
     return all(v == varying[0] for v in varying) and not any(axis for kind in kinds for axis in kind.sharding.spec)

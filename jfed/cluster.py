@@ -18,11 +18,10 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax._src import xla_bridge
-from jax._src.distributed import global_state
 
 from jfed import _machine, messages
 from jfed._distributed import _processes, _roll_call, _sigterm
+from jfed._jax import compatibility
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
 _LOCAL = "127.0.0.1"
@@ -64,7 +63,7 @@ def join(*, required: bool = False) -> int:
     tasks = _tasks()
     if os.environ.get("JFED_CLUSTER") == "0" or (not required if tasks is None else tasks.size == 1):
         return 1
-    if xla_bridge.backends_are_initialized():
+    if compatibility.has_started():
         raise ValueError("cluster.join: JAX has started already; call it before anything makes an array.")
     _settle(_connected(tasks))
     return _processes.joined()
@@ -80,7 +79,7 @@ def _join_unasked(reason_against: str | None) -> None:
         if tasks.rank == 0:
             messages.note(f"the {tasks.size} tasks of {tasks.launcher} {text}")
 
-    if xla_bridge.backends_are_initialized():
+    if compatibility.has_started():
         say("are not joined, since JAX has started; call jfed.cluster.join() before anything makes an array")
     elif reason_against:
         say(f"are not joined by default, since {reason_against}; --join-cluster joins them")
@@ -195,10 +194,12 @@ def _settle(seats: Sequence[_Seat]) -> None:
         return len(seat.cores) // sum((other.host, other.cores) == (seat.host, seat.cores) for other in seats)
 
     _processes.set_cores(min(map(share, seats)))  # equal in all, since each core may become a device of a mesh
-    _processes.set_neighbours(sum(seat.host == seats[global_state.process_id].host for seat in seats))
+    _processes.set_neighbours(
+        sum(seat.host == seats[compatibility.distributed_state().process_id].host for seat in seats)
+    )
     os.environ.setdefault("NPROC", str(max(_processes.cores(), _machine.FEWEST_THREADS)))  # the threads of XLA
     _machine.avoid_hanging_cache()
-    if own := _own_gpus(seats, global_state.process_id):
+    if own := _own_gpus(seats, compatibility.distributed_state().process_id):
         for platform in ("cuda", "rocm"):
             jax.config.update(f"jax_{platform}_visible_devices", ",".join(map(str, own)))
 

@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax._src import xla_bridge
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jfed import _axis, _machine, _marks, _validate
 from jfed._distributed import _explicit, _processes
+from jfed._jax import compatibility
 from jfed.core import Tree
 from jfed.tree import OffDevice
 
@@ -78,7 +78,7 @@ def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
         raise ValueError(f"{where}: each process needs as many devices; take a multiple of {_processes.joined()}.")
     forced = re.findall(r"xla_force_host_platform_device_count=(\d+)", os.environ.get("XLA_FLAGS", ""))
     is_open = _processes.joined() > 1 or each > max(jax.config.jax_num_cpu_devices, *map(int, forced), 1)
-    if is_open and each <= _MOST_VIRTUAL and not xla_bridge.backends_are_initialized():
+    if is_open and each <= _MOST_VIRTUAL and not compatibility.has_started():
         use_cores(each)
     return sizes
 
@@ -137,7 +137,7 @@ def _be_patient() -> None:
     XLA ends the process if a device waits a minute at a sum over devices, as happens if another has a large client.
     """
     flags = os.environ.get("XLA_FLAGS", "")
-    if jax.__version_info__ >= (0, 10) and "collective_call_terminate" not in flags:  # older versions have no such flag
+    if compatibility.has_timeouts_of_collectives() and "collective_call_terminate" not in flags:
         waits = "warn_stuck_timeout_seconds=3600", "terminate_timeout_seconds=86400"
         os.environ["XLA_FLAGS"] = " ".join([flags, *(f"--xla_cpu_collective_call_{wait}" for wait in waits)]).strip()
 

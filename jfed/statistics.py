@@ -18,7 +18,8 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from jfed._programs import _jaxpr, _pruning
+from jfed._jax import bodies, compatibility
+from jfed._programs import _pruning
 from jfed.core import Tree
 
 # Whether the gradient of `measure` counts passes. JAX traces compiled functions anew when such a context changes.
@@ -86,7 +87,7 @@ def _measure_backward(change: Tree, output: Tree) -> tuple[Tree, Tree, Tree]:
     if _labels_changes.value:
         change = jax.tree.map(lambda x: checkpoint_name(x, _CHANGE), change)
         # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
-        if jax.__version_info__ >= (0, 10):  # older versions need the same structure in every call
+        if compatibility.takes_absent_gradients():
             return output, change, None
     return output, change, jax.tree.map(jnp.zeros_like, change)
 
@@ -128,7 +129,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
             totals = [x.array if x.is_pruned else total for total, x in zip(totals, changes, strict=True)]
             counting, _ = _needed(functools.partial(_counts, counting))
         # With one pass and no penalty, the program stays that of `jax.vjp`.
-        if _jaxpr.primitives(counting.jaxpr) & {"add", "add_any", "reduce_sum", "scatter-add"}:
+        if bodies.primitives(counting.jaxpr) & {"add", "add_any", "reduce_sum", "scatter-add"}:
             passes = jaxpr_as_fun(counting)()
             totals = [total / jnp.maximum(count, 1) for total, count in zip(totals, passes, strict=True)]
         return _with_statistics(gradients, totals)

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _xla_cpu
-from jfed._programs import _jaxpr
+from jfed._programs import _inventory
 from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp
 
@@ -181,7 +181,7 @@ def sum_and_gradient(total: Callable) -> Callable:
     """
 
     def gradient_fn(*args: Any) -> tuple[tuple, Tree]:
-        floats = _jaxpr.floats(jax.make_jaxpr(lambda *args: total(*args))(*args).jaxpr)
+        floats = _inventory.floats(jax.make_jaxpr(lambda *args: total(*args))(*args).jaxpr)
         overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does
 
         def divided(*args: Any) -> tuple[jax.Array, tuple]:

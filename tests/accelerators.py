@@ -44,7 +44,7 @@ import tiny
 from jax.experimental import topologies
 
 from jfed import algorithms, clients, compress, data, graphs, local, mesh, models, parallel, run, sampling, vertical
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 
 KEY = jax.random.key(0)
 PLATFORMS = {"t4": "cuda", "a100": "cuda", "v5e": "tpu"}
@@ -227,7 +227,7 @@ def outcome(title, make, target, dtype):
         place = jax.NamedSharding(made[-1] if made else on(one=1), jax.P())
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=place), arguments)
         traced = jax.jit(function).trace(*shapes)
-    calls_host = bool(_jaxpr.primitives(traced.jaxpr.jaxpr) & {"pure_callback", "io_callback"})
+    calls_host = bool(bodies.primitives(traced.jaxpr.jaxpr) & {"pure_callback", "io_callback"})
     assert calls_host == (title in CALLS_HOST), "CALLS_HOST must list the programs with host callbacks"
     if calls_host:
         return f"left out for host callbacks ({title})"

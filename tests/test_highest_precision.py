@@ -15,7 +15,7 @@ from cases import cases
 
 import jfed
 from jfed import aggregate, algorithms, clients, compress, gossip, incentives, models, privacy, vertical
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, compatibility
 from jfed.algorithms.non_iid.ccvr import calibrate_head
 from jfed.local import regularisers, unlabelled
 from jfed.run import probe
@@ -39,7 +39,7 @@ def rounding(function):
 
 def places_in(jaxpr, caller):
     for eqn in jaxpr.eqns:
-        for body in _jaxpr.inner(eqn):
+        for body in bodies.inner(eqn):
             yield from places_in(body, place_of(eqn) or caller)
         if eqn.primitive.name in ("dot_general", "conv_general_dilated"):
             is_float32 = any(v.aval.dtype == jnp.float32 for v in eqn.invars)
@@ -141,7 +141,7 @@ QUICK = ["function kfed", "function input_of", "function clip_gradient", "functi
 
 @pytest.mark.parametrize("name", cases(*QUICK, further=[name for name in PROGRAMS if name not in QUICK]))
 def test_only_the_models_own_products_may_round(name, monkeypatch):
-    monkeypatch.setattr(_jaxpr, "INLINE", False)  # inlined operations take the line of their caller
+    monkeypatch.setattr(compatibility, "INLINE", False)  # inlined operations take the line of their caller
     assert not {(file, line) for file, line in rounding(PROGRAMS[name]()) if file not in MAY_ROUND}
 
 

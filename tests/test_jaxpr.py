@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from jfed import mesh, models, tree
-from jfed._programs import _jaxpr, _probe
+from jfed._jax.equality import arrays
+from jfed._programs import _probe
 from jfed.experiment._described import described
 
 
@@ -36,10 +37,10 @@ def test_a_probe_leaves_no_copy_of_frozen_weights_on_the_host(monkeypatch):
 
 
 def test_the_checksums_of_a_frozen_model_leave_no_copy_on_the_host(monkeypatch):
-    monkeypatch.setattr(_jaxpr, "_PIECE", 120)
+    monkeypatch.setattr(arrays, "_PIECE", 120)
     kernel = np.arange(4000, dtype=np.float32).reshape(100, 40)
     split = jax.device_put(kernel, jax.NamedSharding(mesh.make((2,)), jax.P(None, "clients")))  # numpy must fetch it
     layer = models.from_pair(lambda key: {}, lambda params, x: x @ params["dense"]["kernel"])
     here, there = (described(models.lora(layer, {"dense": {"kernel": x}}, rank=2)) for x in (kernel, split))
-    assert here == there and _jaxpr.checksum(split) == f"[100, 40] {zlib.crc32(kernel.tobytes()):08x}"
+    assert here == there and arrays.checksum(split) == f"[100, 40] {zlib.crc32(kernel.tobytes()):08x}"
     assert split._npy_value is None

@@ -4,6 +4,7 @@ import ast
 import functools
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 HOUSE = Path(__file__).parents[1] / "jfed"
 STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
 GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "metrics", "shuffle", "statistics"}
-GROUND |= {"_cpu", "_distributed", "_hub", "_programs", "_training"}
+GROUND |= {"_cpu", "_distributed", "_hub", "_jax", "_programs", "_training"}
 GROUND |= {
     "_axis",
     "_machine",
@@ -122,6 +123,50 @@ def test_the_lower_floors_need_only_jax_optax_and_numpy():
         path: {name.split(".")[0] for name in imported(path)} - known for path in FILES if room_of(path) in lower
     }
     assert not {path: names for path, names in outside.items() if names}
+
+
+OUTSIDE_JAX = [path for path in FILES if room_of(path) != "_jax"]
+# What JAX calls its operations with bodies, and their parameters. The last words also have other meanings.
+OF_BODIES = set(
+    "jit pjit closed_call core_call eval_jaxpr remat remat2 custom_jvp custom_jvp_call custom_vjp custom_vjp_call "
+    "custom_vjp_call_jaxpr custom_vmap_call cond shard_map jaxpr call_jaxpr fun_jaxpr body_jaxpr cond_jaxpr branches "
+    "branches_platforms num_consts num_carry ft_in cond_nconsts body_nconsts prevent_cse differentiated manual_axes "
+    "newly_manual_axes in_shardings out_shardings "
+    "checkpoint scan while policy length reverse unroll in_specs mesh".split()
+)
+
+
+def strings_near(path, attributes):
+    """The strings in a file's constants, and in its expressions that read one of these attributes."""
+    module = ast.parse(path.read_text())
+    parts = [node for node in module.body if isinstance(node, ast.Assign | ast.AnnAssign)]
+    for node in ast.walk(module):
+        if isinstance(node, ast.Compare | ast.Subscript | ast.Call):
+            if any(isinstance(one, ast.Attribute) and one.attr in attributes for one in ast.walk(node)):
+                parts.append(node)
+    texts = [one.value for part in parts for one in ast.walk(part) if isinstance(one, ast.Constant)]
+    return {text for text in texts if isinstance(text, str)}
+
+
+def test_only_one_package_knows_what_jax_calls_its_calls_checkpoints_and_loops():
+    readers = [
+        path
+        for path in OUTSIDE_JAX
+        if any(name.startswith(("jax.extend.core", "jfed._jax.bodies")) for name in imported(path))
+        or ".primitive" in path.read_text()
+    ]
+    known = {path.name: OF_BODIES & strings_near(path, {"params", "primitive"}) for path in readers}
+    assert len(readers) > 40 and not {name: words for name, words in known.items() if words}
+
+
+def test_only_one_file_knows_the_private_modules_and_the_versions_of_jax():
+    marks = re.compile(r"jax\._src|__version_info__|(hasattr|getattr|setattr|vars)\((jax|lax)\b(?!\.core\.Tracer)")
+    assert [path.name for path in FILES if marks.search(path.read_text())] == ["compatibility.py"]
+
+
+def test_the_reader_of_programs_needs_only_the_messages_of_jfed():
+    names = {name for path in FILES if room_of(path) == "_jax" for name in imported(path)}
+    assert {name.split(".")[1] for name in names if name.startswith("jfed.")} == {"_jax", "messages"}
 
 
 def test_plots_leave_the_global_state_of_matplotlib_alone():

@@ -13,7 +13,7 @@ from cases import cases
 
 from jfed import algorithms, clients, data, local, models, run, sampling
 from jfed._cpu import _kernels
-from jfed._programs import _jaxpr
+from jfed._jax.equality.digest import digest
 
 KEY, PLAIN = jax.random.key(0), models.mlp(4, 8, 3)
 ROWS = {"x": np.ones((4, 4), np.float32), "y": np.arange(4) % 3}
@@ -22,7 +22,7 @@ AROUND = [lambda model: model, models.chain, models.rematerialised, lambda model
 
 
 def traced(function, model):
-    return _jaxpr.digest(jax.make_jaxpr(function)(jax.eval_shape(model.init, KEY), ROWS["x"]))
+    return digest(jax.make_jaxpr(function)(jax.eval_shape(model.init, KEY), ROWS["x"]))
 
 
 @pytest.mark.parametrize("around", AROUND)

@@ -15,7 +15,7 @@ import jax
 import numpy as np
 
 from jfed._distributed import _processes
-from jfed._programs import _jaxpr
+from jfed._jax.equality.arrays import checksum
 from jfed._storage import _files
 
 _FILE = 2**26  # bytes of a file and of a piece, at most
@@ -90,7 +90,7 @@ def differing(arrays: Mapping[str, Any]) -> list[str]:
     if _processes.count() == 1:
         return []
     whole = {name: x for name, x in arrays.items() if not isinstance(x, Share) and not _spans_processes(x)}
-    own = {name: [f"{x.dtype}{x.shape}", _jaxpr.checksum(x)] for name, x in whole.items()}
+    own = {name: [f"{x.dtype}{x.shape}", checksum(x)] for name, x in whole.items()}
     first, *others = _processes.by_each("save", lambda: own)
     pairs = [(name, first[name], other[name]) for other in others for name in first.keys() & other.keys()]
     if any(ours[0] != theirs[0] for _, ours, theirs in pairs):

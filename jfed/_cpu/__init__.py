@@ -7,7 +7,6 @@ winograd      Winograd's convolution in plain JAX
 """
 
 from jfed._cpu._rewriting.call import is_marking, marked, with_kernels, without_slow_ways
-from jfed._cpu._rewriting.flat import expanded
-from jfed._cpu._rewriting.lowering import PLAIN, is_marked
+from jfed._cpu._rewriting.lowering import is_marked
 
-__all__ = ["PLAIN", "expanded", "is_marked", "is_marking", "marked", "with_kernels", "without_slow_ways"]
+__all__ = ["is_marked", "is_marking", "marked", "with_kernels", "without_slow_ways"]

@@ -12,6 +12,7 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jfed import messages, tree
+from jfed._jax import compatibility
 from jfed.core import Tree
 
 _LARGE = 10**8  # bytes of a frozen model
@@ -32,7 +33,7 @@ def declare(frozen: Tree) -> None:
 def warn_of_copies(where: str, frozen: Tree) -> None:
     """Warns if large arrays that programs will close over, and that are not split, are copied into each of them."""
     whole = [x for x in jax.tree.leaves(frozen) if not is_split(x)]
-    if tree.nbytes(whole) > _LARGE and not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True):
+    if tree.nbytes(whole) > _LARGE and compatibility.copies_constants():
         messages.warn(
             messages.SlowOrLarge,
             f"{where}: JAX {jax.__version__} copies the frozen model into every program that it compiles",

@@ -12,11 +12,10 @@ from typing import Any, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
-from jax.interpreters import batching
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
 
 from jfed import _marks, _validate
-from jfed._programs import _jaxpr
+from jfed._jax import compatibility, programs
 from jfed.core import Tree
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -132,7 +131,7 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
                 found = applied(*relabelled((args, kwargs), automatic(own)))
             return relabelled(found, own)
 
-        is_traced = not _validate.is_concrete((args, kwargs)) or _jaxpr.is_compiling()
+        is_traced = not _validate.is_concrete((args, kwargs)) or programs.is_compiling()
         return _or_else(traced if is_traced else at_once, lambda: (as_given or function)(*args, **kwargs))
 
     _marks.in_place_of(function, call)
@@ -212,23 +211,4 @@ def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Call
         return jax.tree.map(lambda x, spec: typed(x, spec, mesh), found, wanted)
 
 
-def _batch_convolutions_on_meshes() -> None:
-    """JAX cannot always `vmap` a convolution's gradient inside `shard_map`, where it names a sharding of no axis."""
-    primitive = jax.lax.conv_general_dilated_p
-    tables: list[Any] = [batching.fancy_primitive_batchers, batching.primitive_batchers]  # the latter until JAX 0.8
-    rules = next((table for table in tables if isinstance(table, dict) and primitive in table), None)
-    if rules is None:
-        return
-    rule = rules[primitive]
-
-    def batch(*operands_and_axes: Any, **of: Any) -> Any:
-        sharding: Any = of.get("out_sharding")
-        says_nothing = sharding is not None and not any(sharding.spec)
-        if says_nothing and (rules is batching.primitive_batchers or not sharding.mesh.explicit_axes):
-            of["out_sharding"] = None
-        return rule(*operands_and_axes, **of)
-
-    rules[primitive] = batch
-
-
-_batch_convolutions_on_meshes()
+compatibility.batch_convolutions_on_meshes()

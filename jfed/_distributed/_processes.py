@@ -15,11 +15,11 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax._src.distributed import global_state  # JAX has no public name for its store; Orbax reads this one too
 
 from jfed import _machine
 from jfed._distributed import _sigterm
 from jfed._distributed._sigterm import Stopped
+from jfed._jax import compatibility
 
 _LONGEST_PAUSE = 0.25  # seconds between two questions to the store
 _FAILING = 10.0  # seconds in which processes that meet the same mistake all fail
@@ -61,12 +61,12 @@ def device_count() -> int:
 
 def joined() -> int:
     """The number of all processes of the program; this starts no backend."""
-    return global_state.num_processes if jax.distributed.is_initialized() else 1
+    return compatibility.distributed_state().num_processes if jax.distributed.is_initialized() else 1
 
 
 def rank() -> int:
     """The number that the launcher has given to this process; this starts no backend."""
-    return global_state.process_id
+    return compatibility.distributed_state().process_id
 
 
 def is_apart() -> bool:
@@ -121,7 +121,7 @@ def exchanged(topic: str, value: Any = None) -> list[Any]:
     thread = threading.current_thread().name
     topic = f"{topic} in {thread}" if thread.startswith("jfed-") else topic
     _own.exchanges[topic] += 1
-    number, me = _own.exchanges[topic], global_state.process_id
+    number, me = _own.exchanges[topic], compatibility.distributed_state().process_id
     _store().key_value_set(f"jfed/{topic}/{number}/{me}", json.dumps([me, value]))
     for _ in _patiently():
         found = _store().key_value_dir_get(f"jfed/{topic}/{number}")
@@ -184,7 +184,7 @@ def apart() -> Iterator[None]:
             exchanged(_span())
     except BaseException:
         with contextlib.suppress(jax.errors.JaxRuntimeError):  # the store has ended with process 0
-            _store().key_value_set(f"{_STOP}/{_span()}/{global_state.process_id}", "")
+            _store().key_value_set(f"{_STOP}/{_span()}/{compatibility.distributed_state().process_id}", "")
             _own.has_stopped_others = True
         raise
     finally:
@@ -217,7 +217,7 @@ def claims(name: str) -> bool:
     if any_stopped():
         raise Stopped
     try:
-        _store().key_value_set(_claim(name), str(global_state.process_id))
+        _store().key_value_set(_claim(name), str(compatibility.distributed_state().process_id))
     except jax.errors.JaxRuntimeError:  # the key exists; if the store is gone, the next question raises
         return False
     return True
@@ -254,7 +254,7 @@ def _claim(name: str) -> str:
 
 
 def _store() -> Any:
-    return global_state.client
+    return compatibility.distributed_state().client
 
 
 def _patiently() -> Iterator[None]:

@@ -21,8 +21,8 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jfed import tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
+from jfed._jax import bodies, programs
 from jfed._offload.store import Offloaded, stores
-from jfed._programs import _jaxpr
 from jfed.core import Tree
 
 _FIX = "take client_state='device' or 'sharded'"
@@ -202,13 +202,13 @@ class _Rules(NamedTuple):
     place: Callable[[_Absent, jax.Array, bool], jax.Array]  # (leaf, ids, whether they are written) -> their rows
 
     def of_program(self, program: ClosedJaxpr, values: list) -> list:
-        return _jaxpr.evaluate(program.jaxpr, [*program.consts, *values], self.of_operation)
+        return programs.run(program, *values, rule=self.of_operation)
 
     def of_operation(self, eqn: JaxprEqn, operands: list) -> list:
         parts = [x for x in operands if isinstance(x, _Part)]
         if not parts:
-            return _jaxpr.bound(eqn, operands)
-        if (body := _jaxpr.callee(eqn)) is not None:
+            return programs.bound(eqn, operands)
+        if (body := bodies.opened(eqn)) is not None:
             return self.of_program(body, operands)
         first, *others = operands
         leaf = parts[0].leaf
@@ -216,12 +216,12 @@ class _Rules(NamedTuple):
             which = tree.take(first, self.windows[leaf.store]) if jnp.ndim(first) else first
             return [_Part(leaf, jax.lax.select_n(which, *(part.rows for part in parts)))]
         if eqn.primitive.name == "sharding_constraint":  # of a split model
-            return [_Part(leaf, *_jaxpr.bound(eqn, [first.rows]))]
+            return [_Part(leaf, *programs.bound(eqn, [first.rows]))]
         if len(parts) == 1 and first is parts[0] and _is_by_client(eqn):
             index, *updates = others
             index = jnp.asarray(index)
             index = index.at[..., 0].set(self.place(leaf, index[..., 0], bool(updates)))
-            (result,) = _jaxpr.bound(eqn, [first.rows, index, *updates])
+            (result,) = programs.bound(eqn, [first.rows, index, *updates])
             return [_Part(leaf, result) if updates else result]
         raise ValueError(
             f"client_state: the method computes {eqn.primitive.name} of the states of all clients; {_FIX}."

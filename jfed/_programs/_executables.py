@@ -7,7 +7,6 @@ learning rates share an executable. Those for a CPU are also kept in `_storage._
 
 import contextlib
 import contextvars
-import copyreg
 import functools
 import os
 import pickle
@@ -28,7 +27,7 @@ from jax.extend.core import ClosedJaxpr
 from jfed import _machine, _stopwatch, _validate
 from jfed._cpu import _kernels
 from jfed._distributed import _closures
-from jfed._programs import _jaxpr
+from jfed._jax import compatibility, programs, unread
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
@@ -118,7 +117,7 @@ def prepared(jitted: Any, static: int, *args: Any, donated: range = range(0)) ->
     """Starts to compile what `call` will run, of whose arrays only shapes matter; None if `jax.jit` must do that."""
     leaves = jax.tree.leaves(args[static:])
     is_checked = jax.config.jax_disable_jit or jax.config.jax_debug_nans or jax.config.jax_debug_infs
-    if not are_reused() or is_checked or _jaxpr.is_compiling() or not _validate.is_concrete(leaves):
+    if not are_reused() or is_checked or programs.is_compiling() or not _validate.is_concrete(leaves):
         return None
     placed = tuple(shape_of(x).sharding for x in leaves)
     if any(x is not None and len(x.device_set) > 1 for x in placed) or not jax.sharding.get_abstract_mesh().empty:
@@ -180,14 +179,15 @@ def _on_a_thread(function: Callable[[], Any]) -> Future:
 
 
 def _built(key: str, traced: Any, device: jax.Device) -> Future:
-    began, failures = time.monotonic(), _jaxpr.failures()
+    began, failures = time.monotonic(), unread.failures()
     lowered = traced.lower()
     if device.platform != "cpu" or not _cache.limit():
         return _on_a_thread(lowered.compile)
-    is_as_meant = _jaxpr.failures() == failures and not _kernels.have_failed()  # else the next command tries again
+    is_as_meant = unread.failures() == failures and not _kernels.have_failed()  # else the next command tries again
 
     def compile_and_keep() -> Any:
-        with _past_cache_of_jax():
+        # XLA cannot store an executable for a CPU that it has loaded, so JAX's own cache must not get these programs.
+        with compatibility.without_persistent_cache():
             executable = lowered.compile()
         if is_as_meant and time.monotonic() - began >= _WORTH_KEEPING:
             with contextlib.suppress(ValueError, NotImplementedError, TypeError, RuntimeError, pickle.PicklingError):
@@ -195,21 +195,6 @@ def _built(key: str, traced: Any, device: jax.Device) -> Future:
         return executable
 
     return _on_a_thread(compile_and_keep)
-
-
-def _usual_layout() -> Any:
-    return getattr(jax.core.ShapedArray((), jnp.dtype("float32")), "layout", None)
-
-
-if _usual_layout() is not None:  # JAX compares it by identity, so a copy would give each loaded result a new type
-    copyreg.pickle(type(_usual_layout()), lambda layout: (_usual_layout, ()))
-
-
-def _past_cache_of_jax() -> contextlib.AbstractContextManager:
-    """XLA cannot store an executable for a CPU that it has loaded, so JAX's own cache must not get these programs."""
-    from jax._src import config
-
-    return config.persistent_cache_min_compile_time_secs(1e9)
 
 
 def _loaded(key: str, traced: Any, device: jax.Device) -> Future | None:
@@ -224,11 +209,11 @@ def _loaded(key: str, traced: Any, device: jax.Device) -> Future | None:
         try:
             with _without_false_alarms():
                 executable = serialize_executable.deserialize_and_load(stored, *trees, device.client, [device])
-            if list(executable._executable.out_avals) != traced.jaxpr.out_avals:
+            if compatibility.result_types(executable) != traced.jaxpr.out_avals:
                 raise TypeError("its results have other types")
             return executable
         except Exception:  # it is built again
-            with jax.default_device(device), _machine.x64(has_x64):
+            with jax.default_device(device), compatibility.x64(has_x64):
                 return _built(key, traced, device).result()
 
     is_terminal, loaded = os.isatty(2), _on_a_thread(load)
@@ -251,3 +236,6 @@ def _without_false_alarms() -> Iterator[None]:
             os.dup2(stderr.fileno(), 2)
             caught.seek(0)
             stderr.writelines(line for line in caught if b"Target machine feature +prefer-no-" not in line)
+
+
+compatibility.unpickle_one_layout()  # else each result of a loaded program would have a new type

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import jax
 
 from jfed import _cpu, _marks, _validate, messages
-from jfed._programs import _jaxpr
+from jfed._jax import compatibility
 
 _Answer = TypeVar("_Answer")
 _Answers = dict[int, tuple[Any, dict]]  # by the id of a function: the function, and what is known about it
@@ -100,7 +100,7 @@ def _inlined(function: Callable, batch: int | None, args: tuple, kwargs: dict) -
         finally:
             _validate.BATCH.reset(before)
 
-    jitted = jax.jit(call, inline=_jaxpr.INLINE)
+    jitted = jax.jit(call, inline=compatibility.INLINE)
     try:
         jitted.trace(*args, **kwargs)
     except messages.ResultInDoubt:  # which may be raised only once

@@ -19,14 +19,15 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
 from jfed import _validate
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, operations, passes, unread
+from jfed._jax.operations import Kind
+from jfed._programs import _dependence
 from jfed._training import _keys
 
 SCALE = "jfed_lora_scale="
 """Begins the label by which a traced program states alpha / r, so that `jfed.deploy` can compare it."""
 
 _LARGE = 1024  # numbers; fewer, such as a matrix of costs, may differ from node to node
-_LAYERS = {"dot_general", "conv_general_dilated", "half_product", "gather"}
 _EXAMPLES, _INPUT = frozenset({"examples"}), frozenset({"another input"})  # origins of a value, beside ids of constants
 _COLUMNS, _PROJECTIONS = 1024, 4
 _LIMIT = 1e9  # masks hold infinities
@@ -76,7 +77,7 @@ def of(program: ClosedJaxpr, is_example: Sequence[bool], paths: dict[int, str]) 
     Returns:
       The arrays of any `Part` among its constants, and other weights.
     """
-    with _jaxpr.reading("Make sure yourself that server and nodes have the same frozen model"):
+    with unread.reading("Make sure yourself that server and nodes have the same frozen model"):
         return _found(program, is_example, paths)
     return Frozen([], [])
 
@@ -87,7 +88,9 @@ def _found(program: ClosedJaxpr, is_example: Sequence[bool], paths: dict[int, st
     constants = [x for one in programs for x in getattr(one, "consts", ())]
     constants += [v.val for eqn in equations for v in eqn.invars if isinstance(v, Literal)]
     arrays = {id(x): x for x in constants if _validate.is_concrete(x) and np.ndim(x) and not _keys.is_key(x)}
-    weights = _weights(program, is_example) - paths.keys()
+    origins = _Origins()
+    passes.propagate(program, [_EXAMPLES if x else _INPUT for x in is_example], origins)
+    weights = origins.weights - paths.keys()
     others = [x for number, x in arrays.items() if number in weights and x.size > max(x.shape)]  # no vectors
     found: list = [(paths[number], x) for number, x in arrays.items() if number in paths]
     if sum(x.size for x in others) >= _LARGE:
@@ -95,47 +98,39 @@ def _found(program: ClosedJaxpr, is_example: Sequence[bool], paths: dict[int, st
     return Frozen(found, sorted(set(filter(None, map(_scale_in, equations)))))
 
 
-def _weights(program: ClosedJaxpr, is_example: Sequence[bool]) -> set:
-    """The ids of the constants that first meet the examples in a matrix product, a convolution or a lookup."""
-    found: set = set()
+class _Origins(passes.Analysis[frozenset]):
+    """Tells whether an array depends on the examples, or else on which constants. An unknown operation is no layer.
 
-    def origin(constant: Any) -> frozenset:
-        return frozenset({id(constant)} if np.ndim(constant) else ())
+    Attributes:
+      weights: the ids of the constants that first meet the examples in a product or a lookup.
+    """
 
-    def results(body: Any, operands: list[frozenset]) -> list[frozenset]:
-        jaxpr = getattr(body, "jaxpr", body)
-        constants = list(map(origin, getattr(body, "consts", ())))
-        count = len(jaxpr.constvars) + len(jaxpr.invars) - len(constants)
-        padded = [_INPUT] * count + operands  # branches and bodies of loops take the last operands
-        return _jaxpr.evaluate(jaxpr, constants + padded[len(operands) :], rule, lambda atom: origin(atom.val))
+    keep = (bodies.PlainForm,)
 
-    def joined(*origins: frozenset) -> frozenset:
-        return _EXAMPLES if _EXAMPLES in origins else frozenset().union(*origins)
+    def __init__(self) -> None:
+        self.weights: set = set()
 
-    def rule(eqn: JaxprEqn, operands: list[frozenset]) -> list[frozenset]:
-        name, bodies = eqn.primitive.name, _bodies(eqn)
-        if name in _LAYERS and _EXAMPLES in operands and all(getattr(v.aval, "ndim", 0) for v in eqn.invars):
-            found.update(*(operands[:1] if name == "gather" else operands))
-        if name in ("mul", "select_n") and _INPUT in operands and _EXAMPLES not in operands:
+    def constant(self, array: Any) -> frozenset:
+        return frozenset({id(array)} if np.ndim(array) else ())
+
+    def join(self, first: frozenset, second: frozenset) -> frozenset:
+        return _EXAMPLES if _EXAMPLES in (first, second) else first | second
+
+    def decided_by(self, value: frozenset, predicate: frozenset) -> frozenset:
+        return value  # weights that an example chooses are still weights
+
+    def operation(self, eqn: JaxprEqn, operands: list[frozenset]) -> list[frozenset]:
+        kind, has_examples = operations.kind(eqn), _EXAMPLES in operands
+        if kind & (Kind.PRODUCT | Kind.LOOKUP) and has_examples and all(getattr(v.aval, "ndim", 0) for v in eqn.invars):
+            self.weights.update(*(operands[:1] if kind & Kind.LOOKUP else operands))
+        if eqn.primitive.name in ("mul", "select_n") and _INPUT in operands and not has_examples:
             return [_INPUT]  # a mask on parameters
-        within = [results(body, operands) for body in bodies]
-        within = [one for one in within if len(one) == len(eqn.outvars)]
-        if within and not name.startswith("scatter"):  # whose body only combines two numbers
-            return list(map(joined, *within))
-        return [joined(*operands)] * len(eqn.outvars)
-
-    results(program, [_EXAMPLES if x else _INPUT for x in is_example])
-    return found
-
-
-def _bodies(eqn: JaxprEqn) -> list:
-    callee = _jaxpr.callee(eqn)
-    return _jaxpr.inner(eqn) if callee is None else [callee]
+        return [functools.reduce(self.join, operands, frozenset())] * len(eqn.outvars)
 
 
 def _scale_in(eqn: JaxprEqn) -> str:
     """The scale of LoRA, if an operation is the label that states it; else ""."""
-    return (_jaxpr.label(eqn) or "").partition(SCALE)[2]
+    return (_dependence.label(eqn) or "").partition(SCALE)[2]
 
 
 def difference(of_server: str, of_node: str) -> str:
@@ -174,7 +169,7 @@ def _programs(program: Any) -> Iterator[Any]:
     """A program and all within it, with their constants."""
     yield program
     for eqn in program.eqns:
-        for inner in _bodies(eqn):
+        for inner in bodies.held(eqn):
             yield from _programs(inner)
 
 

@@ -5,10 +5,16 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+from jax.extend.core import JaxprEqn
 
 from jfed import _marks, tree
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, operations, passes
 from jfed.core import Tree
+
+_FIX = (
+    "give is_local, a function that tells for the path of a parameter whether it stays at the client, or name the head "
+    "with models.classifier"
+)
 
 
 class _Sources(NamedTuple):
@@ -18,6 +24,7 @@ class _Sources(NamedTuple):
     has_input: bool = False
     is_kernel: bool = False  # whether it is computed from parameters alone, and one of them is a matrix
     features: frozenset[str] | None = None  # the parameters before the last kernel that has acted on it
+    hidden_by: str | None = None  # an unknown operation that has got that kernel together with others
 
 
 def declares_head(model: Any) -> bool:
@@ -26,7 +33,7 @@ def declares_head(model: Any) -> bool:
     return _marks.of(whole.apply).head is not None or hasattr(whole, "architecture")
 
 
-def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
+def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = ()) -> Callable[[str], bool]:
     """Returns whether a path belongs to the head of a model, which is the declared one if there is one.
 
     Otherwise the head is the last kernel that acts on activations, with all parameters that act after it.
@@ -34,6 +41,7 @@ def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
     Args:
       model: a `Model` or a `Part`.
       x: a batch of inputs, or their shapes.
+      keep: the kinds of `bodies` that count as one layer.
 
     Raises:
       ValueError: if the model has no such layer, as with tied embeddings.
@@ -41,26 +49,41 @@ def head_of(model: Any, x: Tree) -> Callable[[str], bool]:
     if declares_head(model):
         return model.is_head
     params = jax.eval_shape(model.init, jax.random.key(0))
-    program = _jaxpr.flat(lambda params, x: model.apply(params, x), params, x)
-    given = [_Sources()] * len(program.consts)
-    given += [_Sources(frozenset([path]), is_kernel=_is_matrix(x)) for path, x in tree.by_path(params).items()]
+    program = jax.make_jaxpr(lambda params, x: model.apply(params, x))(params, x)
+    given = [_Sources(frozenset([path]), is_kernel=_is_matrix(x)) for path, x in tree.by_path(params).items()]
     given += [_Sources(has_input=True)] * len(jax.tree.leaves(x))
-    output = _joined(_jaxpr.evaluate(program.jaxpr, given, _through, lambda literal: _Sources()))
+    output = _joined(passes.propagate(program, given, _Layers(keep)))
     head = frozenset() if output.features is None else output.params - output.features
+    if output.hidden_by is not None:
+        raise ValueError(f"The last layer of this model lies in {output.hidden_by}, which jfed cannot read; {_FIX}.")
     if not head:
-        raise ValueError(
-            "This model has no last layer with parameters of its own; give is_local, a function that tells for the "
-            "path of a parameter whether it stays at the client, or name the head with models.classifier."
-        )
+        loops = " It may run in a lax.scan, which holds the parameters of all its steps in one array."
+        has_loop = bodies.find(program.jaxpr, bodies.Scan)
+        raise ValueError(f"This model has no last layer with parameters of its own; {_FIX}.{loops if has_loop else ''}")
     return head.__contains__
 
 
-def _through(eqn: Any, operands: list[_Sources]) -> list[_Sources]:
-    result = _joined(operands)
-    activations = [one for one in operands if one.has_input]
-    if activations and any(one.is_kernel for one in operands):
-        result = result._replace(features=_joined(activations).params)
-    return [result] * len(eqn.outvars)
+class _Layers(passes.Analysis[_Sources]):
+    """A layer is any operation in which a kernel meets activations. An unknown one may hold several."""
+
+    def __init__(self, keep: bodies.Kinds):
+        self.keep = (bodies.PlainForm, *keep)
+
+    def constant(self, array: Any) -> _Sources:
+        return _Sources()
+
+    def join(self, first: _Sources, second: _Sources) -> _Sources:
+        return _joined([first, second])
+
+    def operation(self, eqn: JaxprEqn, operands: list[_Sources]) -> list[_Sources]:
+        result = _joined(operands)
+        activations = [one for one in operands if one.has_input]
+        if activations and any(one.is_kernel for one in operands):
+            is_unknown = bodies.of(eqn) is None and eqn.primitive.name not in operations.ROWS
+            has_several = sum(one.is_kernel for one in operands) > 1
+            hidden_by = f"the operation {eqn.primitive.name}" if is_unknown and has_several else None
+            result = result._replace(features=_joined(activations).params, hidden_by=hidden_by)
+        return [result] * len(eqn.outvars)
 
 
 def _is_matrix(leaf: Any) -> bool:
@@ -76,4 +99,5 @@ def _joined(sources: list[_Sources]) -> _Sources:
         has_input,
         not has_input and any(one.is_kernel for one in sources),
         frozenset().union(*features) if features else None,
+        next((one.hidden_by for one in sources if one.hidden_by), None),
     )

@@ -7,7 +7,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, dataflow
 
 
 def live_bytes(jaxpr: Jaxpr, *, vectorised: bool = False) -> int:
@@ -20,17 +20,16 @@ def live_bytes(jaxpr: Jaxpr, *, vectorised: bool = False) -> int:
     >>> live_bytes(jax.make_jaxpr(lambda x: -(-(-x)))(jax.numpy.ones(100, "float32")).jaxpr)
     800
     """
-    readers = [*(eqn.invars for eqn in jaxpr.eqns), jaxpr.outvars]
-    last_read = {v: i for i, atoms in enumerate(readers) for v in atoms if not isinstance(v, Literal)}
-    freed = [0] * len(readers)
+    last_read = dataflow.last_uses(jaxpr.eqns, jaxpr.outvars)
+    freed = [0] * (len(jaxpr.eqns) + 1)
     live = peak = 0
     for i, eqn in enumerate(jaxpr.eqns):
         if patches := _patches(eqn, vectorised):  # the kernel's gradient reads them again
             live += patches
             freed[i if isinstance(eqn.invars[0], Literal) else last_read[eqn.invars[0]]] += patches
         results = _nbytes(eqn.outvars)
-        within = max((live_bytes(body, vectorised=vectorised) for body in _jaxpr.inner(eqn)), default=0)
-        is_loop = eqn.primitive.name in ("while", "scan")  # which holds its results while its body runs
+        within = max((live_bytes(body, vectorised=vectorised) for body in bodies.inner(eqn)), default=0)
+        is_loop = isinstance(bodies.of(eqn), bodies.Scan | bodies.While)  # which holds its results while its body runs
         peak = max(peak, live + (results + within if is_loop else max(results, within)))
         for v in eqn.outvars:
             freed[last_read.get(v, i)] += _nbytes([v])
@@ -41,9 +40,9 @@ def live_bytes(jaxpr: Jaxpr, *, vectorised: bool = False) -> int:
 def constant_bytes(closed: ClosedJaxpr) -> int:
     """Bytes of the arrays that a program closes over at any depth, such as a frozen model; each counts once."""
     constants = list(closed.consts)
-    for eqn in _jaxpr.operations(closed.jaxpr):
+    for eqn in bodies.equations(closed.jaxpr):
         constants += [atom.val for atom in eqn.invars if isinstance(atom, Literal)]
-        constants += [x for body in eqn.params.values() if isinstance(body, ClosedJaxpr) for x in body.consts]
+        constants += [x for body in bodies.held(eqn) for x in getattr(body, "consts", ())]
     return sum({id(x): _size(x) for x in constants}.values())
 
 

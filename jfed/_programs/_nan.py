@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed._programs import _jaxpr, _variables
+from jfed._jax import bodies, operations, programs
+from jfed._programs import _variables
 from jfed.core import Tree
 
 Origin = JaxprEqn | str
@@ -45,14 +46,15 @@ def origin_in(function: Callable[..., Tree], **arguments: Tree) -> Origin | None
 
 def place_of(eqn: JaxprEqn) -> str:
     """Words for the function and the line of an operation, which follow "arises"."""
+    name = operations.of(eqn).name
     frames = _users_frames(eqn) or [x for x in _frames(eqn) if "jax" not in Path(x.file_name).parts][:1]
     if not frames:
-        return f"by the operation {eqn.primitive.name}"
+        return f"by the operation {name}"
     inner, outer = (frame.function_name.rpartition(".")[2] for frame in (frames[0], frames[-1]))
     gradient = " or its gradient" if "jvp" in str(eqn.source_info.name_stack) else ""
     caller = f" within `{outer}`" if outer != inner else ""
     line = f"{Path(frames[0].file_name).name}:{frames[0].line_num}"
-    return f"in `{inner}`{caller}{gradient}, by the operation {eqn.primitive.name} at {line}"
+    return f"in `{inner}`{caller}{gradient}, by the operation {name} at {line}"
 
 
 def _frames(eqn: JaxprEqn) -> list[Any]:
@@ -78,20 +80,23 @@ def _evaluated(program: ClosedJaxpr, inputs: Sequence[_Value], found: list[Origi
     """Runs a program, and adds each new origin to `found`."""
 
     def rule(eqn: JaxprEqn, operands: list[_Value]) -> list[_Value]:
-        if (body := _jaxpr.callee(eqn)) is not None:
-            return _evaluated(body, operands, found)
-        if eqn.primitive.name == "cond":
-            return _evaluated(eqn.params["branches"][int(operands[0].array)], operands[1:], found)
-        results = _jaxpr.bound(eqn, [x.array for x in operands])
+        holder = bodies.of(eqn)
+        if isinstance(holder, bodies.Once):
+            return _evaluated(holder.body, operands, found)
+        if isinstance(holder, bodies.Cond):
+            return _evaluated(holder.bodies[int(operands[0].array)], operands[1:], found)
+        results = programs.bound(eqn, [x.array for x in operands])
         if is_finite(results):
             return list(map(_Value, results))
-        if eqn.primitive.name == "while":
-            return _looped(eqn, operands, found)
+        if isinstance(holder, bodies.While):
+            return _looped(eqn, holder, operands, found)
         origin = _origin_of(eqn, operands, results)
         found.extend([eqn] if origin is eqn else [])
         return [_Value(x, None if is_finite(x) else origin) for x in results]
 
-    return _jaxpr.evaluate(program.jaxpr, [*map(_Value, program.consts), *inputs], rule, lambda atom: _Value(atom.val))
+    return programs.evaluate(
+        program.jaxpr, [*map(_Value, program.consts), *inputs], rule, lambda atom: _Value(atom.val)
+    )
 
 
 def _origin_of(eqn: JaxprEqn, operands: list[_Value], results: list) -> Origin | None:
@@ -101,13 +106,13 @@ def _origin_of(eqn: JaxprEqn, operands: list[_Value], results: list) -> Origin |
     return None if is_written and not _has_nan(results) else eqn
 
 
-def _looped(eqn: JaxprEqn, operands: list[_Value], found: list[Origin]) -> list[_Value]:
+def _looped(eqn: JaxprEqn, loop: bodies.While, operands: list[_Value], found: list[Origin]) -> list[_Value]:
     """Runs a `while` loop until its state has a new origin, which then stands for all results."""
-    start, end = eqn.params["cond_nconsts"], eqn.params["cond_nconsts"] + eqn.params["body_nconsts"]
-    state, known = operands[end:], {id(x.origin) for x in operands[end:]}
-    while _evaluated(eqn.params["cond_jaxpr"], operands[:start] + state, found)[0].array:
-        state = _evaluated(eqn.params["body_jaxpr"], operands[start:end] + state, found)
+    of_test, constants, state = loop.parts(operands)
+    known = {id(x.origin) for x in state}
+    while _evaluated(loop.test, of_test + state, found)[0].array:
+        state = _evaluated(loop.body, constants + state, found)
         if new := [x.origin for x in state if x.origin is not None and id(x.origin) not in known]:
-            results = _jaxpr.bound(eqn, [x.array for x in operands])
+            results = programs.bound(eqn, [x.array for x in operands])
             return [_Value(x, None if is_finite(x) else new[0]) for x in results]
     return state

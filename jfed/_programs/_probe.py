@@ -17,8 +17,9 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _machine, _marks, messages
-from jfed._programs import _executables, _fixed, _jaxpr, _rows
-from jfed._programs._content import content
+from jfed._jax import bodies, compatibility, unread
+from jfed._jax.equality.content import content
+from jfed._programs import _executables, _fixed, _rows
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
@@ -72,9 +73,9 @@ def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: t
         if question not in _known:
             _known[question] = _answer(program, which, x64)
     except Exception as error:  # what does not run here cannot be shown to depend
-        if program is not None and "shard_map" in _jaxpr.primitives(program.jaxpr):  # it needs its mesh, as is known
+        if program is not None and bodies.find(program.jaxpr, bodies.ShardMap):  # it needs its mesh, as is known
             return False
-        _jaxpr.warn_unread(
+        unread.warn(
             error,
             "It assumes that the examples of a batch do not influence each other. If they do, let the loss or the "
             "metrics take an argument `real`",
@@ -135,7 +136,7 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
     floats = [v.aval.dtype for eqn in program.eqns for v in eqn.outvars if hasattr(v.aval, "dtype")]
     floats = [dtype for dtype in floats if jnp.issubdtype(dtype, jnp.floating)]
     tolerance = max([1e-4, *(8 * float(jnp.finfo(dtype).eps) for dtype in floats)])  # above rounding
-    with _machine.x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
+    with compatibility.x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
         consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else _copy(c) for c in program.consts]
         run = jax.jit(jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts)), compiler_options=_SOON)
         others = [None if i in which else _fill(draw, shape) for i, shape in enumerate(shapes)]

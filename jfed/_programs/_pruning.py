@@ -12,10 +12,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.interpreters import ad
 
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, passes, programs
+from jfed._programs import _dependence
 
 
 class _Source(enum.Flag):
@@ -53,32 +54,29 @@ def _dropped(aval: Any) -> Value:
     return Value(ad.zeros_like_aval(aval), _Source.COTANGENT)
 
 
-def _pruned(body: ClosedJaxpr | Jaxpr, operands: Sequence[Value], name: str) -> list[Value]:
-    jaxpr: Any = getattr(body, "jaxpr", body)
-    constants = [Value(x, _Source.NONE) for x in getattr(body, "consts", ())]
+def _pruned(body: ClosedJaxpr, operands: Sequence[Value], name: str) -> list[Value]:
+    constants = [Value(x, _Source.NONE) for x in body.consts]
     rule = functools.partial(_operation, name)
-    return _jaxpr.evaluate(jaxpr, [*constants, *operands], rule, lambda atom: Value(atom.val, _Source.NONE))
+    return programs.evaluate(body.jaxpr, [*constants, *operands], rule, lambda atom: Value(atom.val, _Source.NONE))
 
 
 def _operation(name: str, eqn: JaxprEqn, operands: list[Value]) -> list[Value]:
     kind, arrays, sources = eqn.primitive.name, [x.array for x in operands], [x.source for x in operands]
     source = functools.reduce(operator.or_, sources, _Source.NONE)
-    within = (one for body in _jaxpr.inner(eqn) for one in _jaxpr.operations(body))
-    if any(_jaxpr.label(one) == name for one in (eqn, *within)):
+    within = (one for body in bodies.inner(eqn) for one in bodies.equations(body))
+    if any(_dependence.label(one) == name for one in (eqn, *within)):
         source |= _Source.LABEL
     if source == _Source.COTANGENT:
         return [_dropped(v.aval) for v in eqn.outvars]
     if _Source.LABEL in source:
         if kind == "add_any" and _Source.COTANGENT in sources:  # a caller can then tell whether labelled terms add up
             return [Value(arrays[1 - sources.index(_Source.COTANGENT)], source)]
-        if (body := _jaxpr.callee(eqn)) is not None:
+        if (body := bodies.opened(eqn, keep=(bodies.PlainForm,))) is not None:
             return _pruned(body, operands, name)
-        if kind in ("checkpoint", "remat2"):
-            return _pruned(eqn.params["jaxpr"], operands, name)
-        if kind in _CONTROL_FLOW:
-            results, reached = _CONTROL_FLOW[kind](eqn, arrays, sources, name)
+        if control_flow := _CONTROL_FLOW.get(type(bodies.of(eqn))):
+            results, reached = control_flow(eqn, arrays, sources, name)
             return list(map(Value, results, reached))
-    return [Value(x, source) for x in _jaxpr.bound(eqn, arrays)]
+    return [Value(x, source) for x in programs.bound(eqn, arrays)]
 
 
 def _as_function(body: Any, sources: Sequence[_Source], name: str, reached: list[_Source]) -> Callable[..., list]:
@@ -93,36 +91,28 @@ def _as_function(body: Any, sources: Sequence[_Source], name: str, reached: list
 
 
 def _cond(eqn: JaxprEqn, arrays: list, sources: list[_Source], name: str) -> tuple[list, list[_Source]]:
-    reached = [_Source.NONE] * len(eqn.outvars)
-    branches = tuple(
-        jax.make_jaxpr(_as_function(body, sources[1:], name, reached))(*body.in_avals)
-        for body in eqn.params["branches"]
-    )
-    return _jaxpr.bound(eqn.replace(params=eqn.params | {"branches": branches}), arrays), reached
+    cond, reached = bodies.Cond(eqn.params, len(arrays)), [_Source.NONE] * len(eqn.outvars)
+    branches = [jax.make_jaxpr(_as_function(body, sources[1:], name, reached))(*body.in_avals) for body in cond.bodies]
+    return programs.bound(bodies.with_bodies(eqn, branches), arrays), reached
 
 
 def _scan(eqn: JaxprEqn, arrays: list, sources: list[_Source], name: str) -> tuple[list, list[_Source]]:
-    body, (constants, carried) = eqn.params["jaxpr"], _jaxpr.scanned(eqn)
-    carry = slice(constants, constants + carried)
-    reached = [*sources[carry], *[_Source.NONE] * (len(eqn.outvars) - carried)]
-    while True:  # until no further source reaches the carry
-        pruned = jax.make_jaxpr(_as_function(body, sources, name, reached))(*body.in_avals)
-        if sources[carry] == reached[:carried]:
-            return _jaxpr.bound(eqn.replace(params=eqn.params | {"jaxpr": pruned}), arrays), reached
-        sources[carry] = reached[:carried]
+    loop, traces = bodies.Scan(eqn.params, len(arrays)), []
+    constants, carry, sequences = loop.parts(sources)
+
+    def step(carry: list[_Source]) -> list[_Source]:
+        reached = [_Source.NONE] * len(eqn.outvars)
+        function = _as_function(loop.body, [*constants, *carry, *sequences], name, reached)
+        traces.append(jax.make_jaxpr(function)(*loop.body.in_avals))
+        return reached
+
+    carry, reached = passes.fixed_point(step, carry, operator.or_)
+    return programs.bound(bodies.with_bodies(eqn, traces[-1:]), arrays), [*carry, *reached[len(carry) :]]
 
 
 def _shard_map(eqn: JaxprEqn, arrays: list, sources: list[_Source], name: str) -> tuple[list, list[_Source]]:
-    reached, of = [_Source.NONE] * len(eqn.outvars), eqn.params
-    mapped = jax.shard_map(
-        _as_function(of["jaxpr"], sources, name, reached),
-        mesh=of["mesh"],
-        in_specs=tuple(of["in_specs"]),
-        out_specs=list(of["out_specs"]),
-        axis_names=of["newly_manual_axes" if "newly_manual_axes" in of else "manual_axes"],  # JAX has renamed it
-        check_vma=of["check_vma"],
-    )
-    return mapped(*arrays), reached
+    mapped, reached = bodies.ShardMap(eqn.params, len(arrays)), [_Source.NONE] * len(eqn.outvars)
+    return mapped.around(_as_function(mapped.body, sources, name, reached))(*arrays), reached
 
 
-_CONTROL_FLOW = {"cond": _cond, "scan": _scan, "shard_map": _shard_map}
+_CONTROL_FLOW: dict[type, Callable] = {bodies.Cond: _cond, bodies.Scan: _scan, bodies.ShardMap: _shard_map}

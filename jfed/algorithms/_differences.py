@@ -6,15 +6,16 @@ from collections.abc import Callable
 import jax
 
 from jfed import _machine
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
+from jfed._programs import _inventory
 from jfed.core import Tree
 
 
 def half_dtypes(function: Callable[[Tree], Tree], params: Tree) -> set[str]:
     """The names of the 16-bit floats in which a function computes, also under `models.mixed_precision`."""
     program = jax.make_jaxpr(lambda params: function(params))(params).jaxpr
-    products = [eqn.params["product"] for eqn in _jaxpr.operations(program) if eqn.primitive.name == "half_product"]
-    return {dtype.name for dtype in _jaxpr.floats(program) if dtype.itemsize == 2} | {one.dtype for one in products}
+    products = [eqn.params["product"] for eqn in bodies.equations(program) if eqn.primitive.name == "half_product"]
+    return {dtype.name for dtype in _inventory.floats(program) if dtype.itemsize == 2} | {one.dtype for one in products}
 
 
 def all_digits() -> contextlib.AbstractContextManager:

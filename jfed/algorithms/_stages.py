@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, compress, messages, tree
-from jfed._programs import _executables, _jaxpr
+from jfed._jax import compatibility
+from jfed._programs import _executables
 from jfed._training import _keys, _optimizer, _stepping, _summands
 from jfed._training._influence import OwnNoise
 from jfed._xla_cpu import computed_once
@@ -200,9 +201,9 @@ def client_work(options: Options) -> ClientWork:
     return ClientWork(
         work.steps,
         # Client maps trace both several times; behind `jit` the work itself is traced once.
-        start=jax.jit(start, inline=_jaxpr.INLINE),
+        start=jax.jit(start, inline=compatibility.INLINE),
         step=lambda shared, client, carry, t: work.step(shared, _for_work(client), carry, t),
-        finish=jax.jit(finish, inline=_jaxpr.INLINE),
+        finish=jax.jit(finish, inline=compatibility.INLINE),
         send=(lambda shared, client, carry: _send(options, shared, client, carry)[0]) if apart else None,
         receive=(lambda shared, client, message: _receive(options, shared, client, message)) if apart else None,
     )

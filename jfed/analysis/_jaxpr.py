@@ -1,16 +1,16 @@
-"""Reads jaxprs: their collectives, the axes of these, the bodies of equations and their lines in the user's code."""
+"""Reads jaxprs: their collectives, the axes of these, and their lines in the user's code."""
 
 import math
 import pathlib
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed._programs._jaxpr import inner
+from jfed._jax import bodies
 
 SUMS = {"psum", "psum2", "psum_invariant"}
 REDUCES = SUMS | {"pmax", "pmin"}
@@ -27,7 +27,7 @@ _LIBRARIES += [path for name, path in sysconfig.get_paths().items() if name in (
 def trace(where: str, f: Callable, args: Sequence[Any]) -> Jaxpr:
     """Returns the jaxpr of `f(*args)`; args may be `jax.ShapeDtypeStruct`s."""
     jaxpr = jax.make_jaxpr(f)(*args).jaxpr
-    if not any(eqn.primitive.name == "shard_map" for eqn in equations(jaxpr)):
+    if not bodies.find(jaxpr, bodies.ShardMap):
         raise ValueError(f"{where}(f): f does not call jax.shard_map, where devices communicate; wrap f in one.")
     return jaxpr
 
@@ -56,26 +56,17 @@ def is_collective(eqn: JaxprEqn) -> bool:
     return bool(axes(eqn)) and name(eqn) not in NO_MESSAGES
 
 
-def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
-    """Yields all equations of a program, including those within others."""
-    for eqn in jaxpr.eqns:
-        yield eqn
-        for body in inner(eqn):
-            yield from equations(body)
-
-
 def called(eqn: JaxprEqn) -> Jaxpr | None:
-    """Returns the body that an equation applies once to its operands: of jit, remat, shard_map and the like."""
-    bodies = inner(eqn)
-    if len(bodies) == 1 and len(bodies[0].invars) == len(eqn.invars) and len(bodies[0].outvars) == len(eqn.outvars):
-        return bodies[0]
+    """Returns the body that an equation applies once to its operands, as a call or a `shard_map` does.
+
+    An unknown operation counts as a call if its one body has as many inputs and results as it has.
+    """
+    holder, inner = bodies.of(eqn), bodies.inner(eqn)
+    if holder is not None:
+        return holder.body.jaxpr if isinstance(holder, bodies.Once | bodies.ShardMap) else None
+    if len(inner) == 1 and len(inner[0].invars) == len(eqn.invars) and len(inner[0].outvars) == len(eqn.outvars):
+        return inner[0]
     return None
-
-
-def loop(eqn: JaxprEqn, operands: Sequence) -> tuple[Jaxpr, Jaxpr, Sequence, Sequence, Sequence]:
-    """Returns test and body of a while loop, and of its operands the test's constants, the body's, and the carry."""
-    i, j = eqn.params["cond_nconsts"], eqn.params["cond_nconsts"] + eqn.params["body_nconsts"]
-    return eqn.params["cond_jaxpr"].jaxpr, eqn.params["body_jaxpr"].jaxpr, operands[:i], operands[i:j], operands[j:]
 
 
 def divides(eqn: JaxprEqn, atom: Any, n: int, jaxpr: Jaxpr) -> bool:

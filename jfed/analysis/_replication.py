@@ -13,15 +13,14 @@ from typing import NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from jfed._programs._jaxpr import evaluate, scanned
+from jfed._jax import bodies, operations, passes
+from jfed._jax.operations import Kind
+from jfed._jax.programs import evaluate
 from jfed.analysis import _jaxpr
 
 _ADDITIONS = {"add", "add_any", "sub"}
-_PRODUCTS = {"mul", "div", "dot_general"}
-_LINEAR = {"neg", "convert_element_type", "reduce_precision", "reshape", "squeeze", "expand_dims", "broadcast_in_dim"}
-_LINEAR |= {"transpose", "rev", "slice", "dynamic_slice", "dynamic_update_slice", "concatenate", "split", "pad", "copy"}
-_LINEAR |= {"tile", "select_n", "reduce_sum", "optimization_barrier", "pvary", "pcast"}
-"""Primitives through which the gradient of a sum stays one, until it is summed itself."""
+_LINEAR = {"neg", "optimization_barrier", "pcast", "pvary", "reduce_precision", "reduce_sum", "select_n"}
+"""With views and moves, the primitives through which the gradient of a sum stays one, until it is summed itself."""
 
 _KINDS = ("all_reduce", "reduce_scatter", "all_gather")
 _COLLECTIVES = str(pathlib.Path(__file__).parents[1] / "collectives" / "_call.py")
@@ -67,14 +66,15 @@ def interpret(jaxpr: Jaxpr, visit: Callable[[JaxprEqn, Jaxpr, list[Value], Conte
 
 def called_collective(eqn: JaxprEqn) -> tuple[str, tuple[str, ...]]:
     """Returns the kind (one of `_KINDS`) and the axes of a call of one of jfed's collectives, else "" and ()."""
-    if eqn.primitive.name not in ("jit", "pjit"):
+    call = bodies.of(eqn)
+    if not isinstance(call, bodies.Call):
         return "", ()
-    (body,) = _jaxpr.inner(eqn)
-    kind = next((kind for kind in _KINDS if eqn.params["name"].endswith(f"_{kind}")), "")
+    body = call.body.jaxpr
+    kind = next((kind for kind in _KINDS if call.name.endswith(f"_{kind}")), "")
     source = str(getattr(body.debug_info, "func_src_info", ""))
     if not kind or _COLLECTIVES not in source:
         return "", ()
-    axes = next((_jaxpr.axes(one) for one in _jaxpr.equations(body) if _jaxpr.is_collective(one)), ())
+    axes = next((_jaxpr.axes(one) for one in bodies.equations(body) if _jaxpr.is_collective(one)), ())
     return (kind, axes) if axes else ("", ())
 
 
@@ -102,21 +102,25 @@ def _at(eqn: JaxprEqn, context: Context) -> Context:
 
 def _equation(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -> list[Value]:
     """Returns the values of an equation's results."""
-    kind, body = eqn.primitive.name, _jaxpr.called(eqn)
-    if control := {"scan": _scan, "while": _while, "cond": _cond}.get(kind):
-        return control(eqn, ins, context)
-    if kind == "shard_map":
-        cut = [_differing(value, _named_in(spec)) for value, spec in zip(ins, eqn.params["in_specs"], strict=True)]
-        _program(_jaxpr.inner(eqn)[0], cut, context._replace(sizes=dict(eqn.params["mesh"].shape)))
-        return [Value()] * len(eqn.outvars)
+    match holder := bodies.of(eqn):
+        case bodies.Scan():
+            return _scan(holder, ins, context)
+        case bodies.While():
+            return _while(holder, ins, context)
+        case bodies.Cond():
+            return _cond(holder, ins, context)
+        case bodies.ShardMap():
+            cut = [_differing(value, _named_in(spec)) for value, spec in zip(ins, holder.operand_specs, strict=True)]
+            _program(holder.body.jaxpr, cut, context._replace(sizes=dict(holder.mesh.shape)))
+            return [Value()] * len(eqn.outvars)
     if _jaxpr.axes(eqn):
         each = ins if len(ins) == len(eqn.outvars) else [_any_of(ins)] * len(eqn.outvars)
         return [_collective(eqn, value, context) for value in each]
-    if body is not None:
+    if (body := _jaxpr.called(eqn)) is not None:
         return _called(eqn, body, ins, context)
     if context.visit is not None:  # of other bodies, as in a linear solve, the operands are not known
-        for opaque in _jaxpr.inner(eqn):
-            for one in _jaxpr.equations(opaque):
+        for opaque in bodies.inner(eqn):
+            for one in bodies.equations(opaque):
                 context.visit(one, opaque, [], context)
     return [_computed(eqn, jaxpr, ins, context)] * len(eqn.outvars)
 
@@ -170,30 +174,30 @@ def _computed(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Context) -
     n = context.devices_along(made.of_sum)
     if kind in _ADDITIONS:
         return made._replace(of_sum=_any_of(ins).of_sum)
-    if kind in _PRODUCTS:
+    if kind in ("mul", "div") or operations.kind(eqn) & Kind.PRODUCT:
         divided = any(_jaxpr.divides(eqn, atom, n, jaxpr) for atom in eqn.invars)
         return made if len(of_sums) == 1 and not divided else made._replace(of_sum=frozenset())
-    return made if kind in _LINEAR else made._replace(of_sum=frozenset())
+    is_linear = kind in _LINEAR or operations.kind(eqn) & (Kind.VIEW | Kind.MOVE)
+    return made if is_linear else made._replace(of_sum=frozenset())
 
 
-def _cond(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
+def _cond(cond: bodies.Cond, ins: list[Value], context: Context) -> list[Value]:
     which, *operands = ins
-    branches = [_program(branch.jaxpr, operands, context.under("cond", which)) for branch in eqn.params["branches"]]
+    branches = [_program(branch.jaxpr, operands, context.under("cond", which)) for branch in cond.bodies]
     return [_differing(_any_of(values), which.differs) for values in zip(*branches, strict=True)]
 
 
-def _scan(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
-    body = eqn.params["jaxpr"].jaxpr
-    consts, carried = scanned(eqn)
-    before, carry, rows = ins[:consts], ins[consts : consts + carried], ins[consts + carried :]
+def _scan(loop: bodies.Scan, ins: list[Value], context: Context) -> list[Value]:
+    body, (before, carry, rows) = loop.body.jaxpr, loop.parts(ins)
     unvisited = context._replace(visit=None)
-    carry = _settled(lambda carry: _program(body, [*before, *carry, *rows], unvisited)[:carried], carry)
+    carry, _ = passes.fixed_point(lambda carry: _program(body, [*before, *carry, *rows], unvisited), carry, _either)
     outs = _program(body, [*before, *carry, *rows], context)
-    return outs if eqn.params["length"] else [*carry, *outs[carried:]]
+    return outs if loop.length else [*carry, *outs[len(carry) :]]
 
 
-def _while(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
-    test, body, test_consts, consts, carry = _jaxpr.loop(eqn, ins)
+def _while(loop: bodies.While, ins: list[Value], context: Context) -> list[Value]:
+    test, body = loop.test.jaxpr, loop.body.jaxpr
+    test_consts, consts, carry = loop.parts(ins)
     unvisited = context._replace(visit=None)
 
     def predicate(carry: Sequence[Value], context: Context = unvisited) -> Value:
@@ -203,16 +207,13 @@ def _while(eqn: JaxprEqn, ins: list[Value], context: Context) -> list[Value]:
         disagreed = predicate(carry, context).differs
         return [_differing(value, disagreed) for value in _program(body, [*consts, *carry], context)]
 
-    carry = _settled(once, list(carry))
+    carry, _ = passes.fixed_point(once, carry, _either)
     once(carry, context.under("while", predicate(carry)))
     return carry
 
 
-def _settled(once: Callable[[list[Value]], list[Value]], carry: list[Value]) -> list[Value]:
-    """Returns the values of a loop's variables that hold after any number of iterations."""
-    while (after := [_any_of(pair) for pair in zip(carry, once(carry), strict=True)]) != carry:
-        carry = after
-    return carry
+def _either(first: Value, second: Value) -> Value:
+    return _any_of([first, second])
 
 
 def _named_in(spec: Sequence) -> frozenset[str]:

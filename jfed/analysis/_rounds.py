@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from jfed._programs._jaxpr import evaluate, scanned
+from jfed._jax import bodies
+from jfed._jax.programs import evaluate
 from jfed.analysis import _jaxpr
 from jfed.analysis._jaxpr import COLLECTIVES, Sent, groups, least, permuted, unknown
 from jfed.tree import nbytes
@@ -44,7 +45,7 @@ def follow(jaxpr: Jaxpr, trips: int | None) -> tuple[int, list[Sent], list[tuple
 
 def devices_of(where: str, jaxpr: Jaxpr) -> int:
     """Returns the number of devices, which must be the same in all meshes of a program."""
-    sizes = {eqn.params["mesh"].size for eqn in _jaxpr.equations(jaxpr) if eqn.primitive.name == "shard_map"}
+    sizes = {mapped.mesh.size for mapped in bodies.find(jaxpr, bodies.ShardMap)}
     if len(sizes) > 1:
         raise ValueError(f"{where}(f): its meshes have {sorted(sizes)} devices; count the parts of f one by one.")
     return sizes.pop()
@@ -52,17 +53,15 @@ def devices_of(where: str, jaxpr: Jaxpr) -> int:
 
 def mapped_in(eqn: JaxprEqn, mapped: tuple) -> tuple:
     """Returns the mesh and its mapped axes inside an equation, from those outside."""
-    if eqn.primitive.name != "shard_map":
-        return mapped
-    manual = eqn.params["newly_manual_axes" if "newly_manual_axes" in eqn.params else "manual_axes"]
-    return eqn.params["mesh"], (*mapped[1], *manual)
+    holder = bodies.of(eqn)
+    return (holder.mesh, (*mapped[1], *holder.axes)) if isinstance(holder, bodies.ShardMap) else mapped
 
 
 def sent_by(eqn: JaxprEqn, mapped: tuple, devices: int) -> np.ndarray:
     """Returns the bytes that each device sends in one equation, with all that it holds; [n] int64."""
     analysis, sent = _Analysis(None, devices, [], {}, {}), np.zeros(devices, np.int64)
-    if eqn.primitive.name == "cond":  # its branches may send to different devices
-        each = [[sent_by(one, mapped, devices) for one in branch.jaxpr.eqns] for branch in eqn.params["branches"]]
+    if isinstance(cond := bodies.of(eqn), bodies.Cond):  # its branches may send to different devices
+        each = [[sent_by(one, mapped, devices) for one in branch.jaxpr.eqns] for branch in cond.bodies]
         return np.max([sum(branch, sent) for branch in each], 0)
     if not (_jaxpr.is_collective(eqn) or _communicates(eqn)):
         return sent
@@ -100,25 +99,30 @@ def _equation(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple, depths: list[in
         if not analysis.sends[place].sent.any():
             return Followed([latest] * len(eqn.outvars), [])
         return Followed([latest + 1] * len(eqn.outvars), [(latest + 1, place)])
-    kind = eqn.primitive.name
-    if control := {"scan": _scan, "while": _while, "cond": _cond}.get(kind):
-        return control(analysis, eqn, mapped, depths)
+    match holder := bodies.of(eqn):
+        case bodies.Scan():
+            return _scan(analysis, holder, mapped, depths)
+        case bodies.While():
+            return _while(analysis, eqn, holder, mapped, depths)
+        case bodies.Cond():
+            return _cond(analysis, eqn, holder, mapped, depths)
     body = _jaxpr.called(eqn)
     if body is not None:
         return _program(analysis, body, mapped_in(eqn, mapped), depths)
     if _communicates(eqn):
-        raise ValueError(f"traced(f): it sends within {kind!r}, which cannot be followed; call it outside.")
+        raise ValueError(
+            f"traced(f): it sends within {eqn.primitive.name!r}, which cannot be followed; call it outside."
+        )
     return Followed([latest] * len(eqn.outvars), [])
 
 
-def _scan(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple, depths: list[int]) -> Followed:
-    body = eqn.params["jaxpr"].jaxpr
-    consts, carried = scanned(eqn)
+def _scan(analysis: _Analysis, loop: bodies.Scan, mapped: tuple, depths: list[int]) -> Followed:
+    consts, carry, rows = loop.parts(depths)
     return _again(
-        lambda carry: _program(analysis, body, mapped, [*depths[:consts], *carry, *depths[consts + carried :]]),
-        eqn.params["length"],
-        depths[consts : consts + carried],
-        [max(depths, default=0)] * (len(eqn.outvars) - carried),
+        lambda carry: _program(analysis, loop.body.jaxpr, mapped, [*consts, *carry, *rows]),
+        loop.length,
+        carry,
+        [max(depths, default=0)] * (len(loop.body.out_avals) - len(carry)),
     )
 
 
@@ -136,9 +140,10 @@ def _again(once: Callable, times: Any, carry: Sequence[int], collected: list[int
     return Followed([*carry, *collected], events)
 
 
-def _while(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple, depths: list[int]) -> Followed:
-    test, body, test_consts, consts, carry = _jaxpr.loop(eqn, depths)
-    sends, trips = _communicates(eqn), _counted(eqn)
+def _while(analysis: _Analysis, eqn: JaxprEqn, loop: bodies.While, mapped: tuple, depths: list[int]) -> Followed:
+    test, body = loop.test.jaxpr, loop.body.jaxpr
+    test_consts, consts, carry = loop.parts(depths)
+    sends, trips = _communicates(eqn), _counted(eqn, loop)
     trips = analysis.trips if trips is None else trips
     if sends and trips is None:
         raise ValueError(
@@ -158,9 +163,10 @@ def _while(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple, depths: list[int])
     return Followed([max(depth, last.depths[0]) for depth in came.depths], came.events + last.events)
 
 
-def _counted(eqn: JaxprEqn) -> int | None:
+def _counted(eqn: JaxprEqn, loop: bodies.While) -> int | None:
     """Returns the number of iterations of `while i < end: i += step`, or `<=`, with constant numbers, else None."""
-    test, body, test_consts, consts, carry = _jaxpr.loop(eqn, eqn.invars)
+    test, body = loop.test.jaxpr, loop.body.jaxpr
+    test_consts, consts, carry = loop.parts(eqn.invars)
     if len(test.eqns) != 1 or test.eqns[0].primitive.name not in ("lt", "le"):
         return None
     counter, end = test.eqns[0].invars
@@ -177,11 +183,10 @@ def _counted(eqn: JaxprEqn) -> int | None:
     return max(-(-(last - first) // step), 0) if step > 0 else None
 
 
-def _cond(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple, depths: list[int]) -> Followed:
+def _cond(analysis: _Analysis, eqn: JaxprEqn, cond: bodies.Cond, mapped: tuple, depths: list[int]) -> Followed:
     go, *operands = depths
     branches = [
-        _program(analysis, branch.jaxpr, mapped, [max(depth, go) for depth in operands])
-        for branch in eqn.params["branches"]
+        _program(analysis, branch.jaxpr, mapped, [max(depth, go) for depth in operands]) for branch in cond.bodies
     ]
     if any(Counter(one.events) != Counter(branches[0].events) for one in branches):
         raise ValueError(
@@ -226,4 +231,4 @@ def _sent(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple) -> int:
 
 def _communicates(eqn: JaxprEqn) -> bool:
     """Returns whether the bodies of an equation contain a collective."""
-    return any(_jaxpr.is_collective(one) for body in _jaxpr.inner(eqn) for one in _jaxpr.equations(body))
+    return any(_jaxpr.is_collective(one) for body in bodies.inner(eqn) for one in bodies.equations(body))

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from jfed._programs._jaxpr import evaluate
+from jfed._jax import bodies
+from jfed._jax.programs import evaluate
 from jfed.analysis import _jaxpr, _rounds
 
 LOCAL_STEPS = "local_steps"
@@ -33,12 +34,12 @@ def transfers(f: Callable, *args: Any) -> list[Transfer]:
     `f` calls `jax.shard_map` over a mesh, whose devices need not exist; `args` are arrays or their shapes.
     """
     program = _jaxpr.trace("transfers", f, args)
-    devices = next(eqn for eqn in _jaxpr.equations(program) if eqn.primitive.name == "shard_map").params["mesh"].size
+    devices = bodies.find(program, bodies.ShardMap)[0].mesh.size
     events: list[tuple[JaxprEqn, Any, frozenset[int]]] = []  # steps or messages, their bytes, the events before them
 
     def followed(jaxpr: Jaxpr, given: Sequence[frozenset[int]], mapped: tuple) -> list[frozenset[int]]:
         def rule(eqn: JaxprEqn, operands: list[frozenset[int]]) -> list[frozenset[int]]:
-            if eqn.primitive.name != "scan" and (body := _jaxpr.called(eqn)) is not None:
+            if (body := _jaxpr.called(eqn)) is not None:
                 return followed(body, operands, _rounds.mapped_in(eqn, mapped))
             before, sent = frozenset().union(*operands), _rounds.sent_by(eqn, mapped, devices)
             if _steps(eqn) or sent.any():
@@ -76,5 +77,5 @@ def peak(found: Sequence[Transfer]) -> float:
 
 
 def _steps(eqn: JaxprEqn) -> int:
-    is_steps = eqn.primitive.name == "scan" and LOCAL_STEPS in str(eqn.source_info.name_stack)
-    return eqn.params["length"] if is_steps else 0
+    loop = bodies.of(eqn)
+    return loop.length if isinstance(loop, bodies.Scan) and LOCAL_STEPS in str(eqn.source_info.name_stack) else 0

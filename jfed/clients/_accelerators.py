@@ -10,7 +10,8 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _machine, _validate, tree
-from jfed._programs import _jaxpr, _memory
+from jfed._jax import bodies, unread
+from jfed._programs import _memory
 from jfed.core import ClientWork, Cohort, Tree
 
 TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
@@ -35,7 +36,7 @@ def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int
     except Exception as error:
         first = jax.eval_shape(tree.take, clients, 0)
         jax.eval_shape(lambda s, c: _one_step(work, s, c), shared, first)  # raises the user's mistakes
-        _jaxpr.warn_unread(error, "Clients train one at a time unless you give a client_map")
+        unread.warn(error, "Clients train one at a time unless you give a client_map")
         return 1
     memory = _machine.device_memory()
     share = _SHARE_BESIDE_STATES if tree.nbytes(clients.state) else _SHARE
@@ -90,7 +91,7 @@ def repeat(steps: jax.Array | int, step: Callable, carry: Tree, clients: Cohort)
     def block(number: jax.Array, carry: Tree) -> Tree:
         return lax.fori_loop(0, length, lambda i, carry: step(number * length + i, carry), carry)
 
-    if length > 1 and len(list(_jaxpr.operations(jax.make_jaxpr(step)(done, carry).jaxpr))) < _LONG_STEP:
+    if length > 1 and len(list(bodies.equations(jax.make_jaxpr(step)(done, carry).jaxpr))) < _LONG_STEP:
         with jax.named_scope(f"blocks_of_{length}"):
             carry = lax.fori_loop(0, steps // length, block, carry)
         done = jnp.maximum(steps, 0) // length * length

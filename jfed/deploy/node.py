@@ -20,7 +20,8 @@ from jax.extend.core import ClosedJaxpr
 from jfed import _cpu, _machine, _validate, clients, messages
 from jfed._axis import as_bits, from_bits
 from jfed._cpu import _cores
-from jfed._programs import _content, _frozen
+from jfed._jax.equality.content import summary
+from jfed._programs import _frozen
 from jfed._training import _keys
 from jfed._training._keys import portable
 from jfed.algorithms._builder._down import delivered
@@ -340,7 +341,7 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     versions: tuple = jax.__version__, jax.default_backend(), _LAYERS  # others may compute the same by other operations
     program, is_example = _first_step(work, shared, client)
     frozen = _frozen.of(program, is_example, frozen_paths())
-    parts = zip((kinds, versions, _content.summary(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
+    parts = zip((kinds, versions, summary(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)
     name = "".join(hashlib.sha256(repr(part).encode()).hexdigest()[:length] for part, length in parts)
     return Asked(work, sent[0], sent[1], reply, name, frozen)
 

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, models
-from jfed._programs import _jaxpr
+from jfed._jax.equality import arrays
 from jfed._programs._variables import LIBRARIES, closure_of, is_public, package_of
 from jfed._training._linked import InGraph
 from jfed.core import Population, Tree
@@ -56,7 +56,7 @@ def is_by_name(value: Any) -> bool:
         return is_by_name([origin.args, origin.kwargs])
     if isinstance(value, functools.partial):
         return is_by_name([value.func, value.args, value.keywords])
-    return is_plain(value) or is_public(value) or _jaxpr.is_array(value)
+    return is_plain(value) or is_public(value) or arrays.is_array(value)
 
 
 def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
@@ -65,7 +65,7 @@ def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
         return value
     if isinstance(value, jax.Array | np.ndarray | np.generic):
         is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
-        return value.item() if is_number else _jaxpr.checksum(value)
+        return value.item() if is_number else arrays.checksum(value)
     if id(value) in seen:
         return "itself"
     seen = seen | {id(value)}

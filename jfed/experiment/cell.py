@@ -12,7 +12,8 @@ import numpy as np
 
 from jfed import _validate, aggregate, availability, declare, privacy, sampling, tree
 from jfed._distributed import _processes
-from jfed._programs import _fixed, _jaxpr
+from jfed._jax.programs import is_compiling
+from jfed._programs import _fixed
 from jfed._training import _declaration, _influence
 from jfed._training._declaration import with_guarantee
 from jfed.core import Algorithm, ClientWork, Population, Traffic, Tree
@@ -281,7 +282,7 @@ def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
     """The initial model of a seed, and the key of its rounds; they are those of `sweep`."""
     init_key, run_key = jax.random.split(jax.random.key(seed))
     model = cell.workload.model
-    if _jaxpr.is_compiling() or origin_of(model) is None:
+    if is_compiling() or origin_of(model) is None:
         return model.init(init_key), run_key
     # PyTorch takes as long for it as for a round.
     size = _fixed.once(model, "bytes", lambda: tree.nbytes(jax.eval_shape(model.init, init_key)))

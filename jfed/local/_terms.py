@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import tree
-from jfed._programs import _jaxpr
+from jfed._jax import compatibility
 from jfed.core import Shared, Tree
 
 Terms = dict[str, jax.Array]
@@ -49,12 +49,12 @@ class Log:
     """The terms of further phases. Those of a phase within a `cond` or a loop cannot leave it, and are left out."""
 
     def __init__(self) -> None:
-        self._trace = _jaxpr.trace_state()
+        self._trace = compatibility.trace_state()
         self.phases: list[Terms] = []
 
     def add(self, terms: Terms) -> None:
         """Takes those of one phase."""
-        if terms and _jaxpr.trace_state() == self._trace:
+        if terms and compatibility.trace_state() == self._trace:
             self.phases.append(terms)
 
     def means(self) -> dict[str, jax.Array]:

@@ -29,6 +29,8 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed import _axis, _cpu, _validate, _xla_cpu
+from jfed._jax import operations
+from jfed._jax.axes import by_letters
 from jfed.models import _conv_ways as ways
 from jfed.models._conv_ways import Window
 
@@ -127,12 +129,14 @@ def _pairs(padding: Padding, image: tuple, kernel: tuple, strides: tuple) -> tup
         ) from None
 
 
-def _bilinear(name: str, shape: Callable, *, xla: Callable, matmul: Callable, by_image: bool) -> Primitive:
+def _bilinear(
+    name: str, letters: str, shape: Callable, *, xla: Callable, matmul: Callable, by_image: bool
+) -> Primitive:
     """Makes a bilinear primitive of its ways `(a, b, window)`.
 
     With `by_image`, each image of `a` gives one of the result, so that clients that share `b` count as more images.
     """
-    primitive = Primitive(f"conv_{name}")
+    primitive, plain = Primitive(f"conv_{name}"), _over(_one_by_one, xla)
 
     def abstract(a: Any, b: Any, *, window: Window, mapped: _Mapped) -> Any:
         sizes = iter(a.shape), iter(b.shape)
@@ -153,7 +157,7 @@ def _bilinear(name: str, shape: Callable, *, xla: Callable, matmul: Callable, by
         return _over(jax.vmap, way)(a, b, window=window, mapped=mapped)
 
     def on_cpu(a: jax.Array, b: jax.Array, *, window: Window, mapped: _Mapped) -> jax.Array:
-        program = jax.make_jaxpr(functools.partial(_cpu.PLAIN[primitive], window=window, mapped=mapped))(a, b)
+        program = jax.make_jaxpr(functools.partial(plain, window=window, mapped=mapped))(a, b)
         return _cpu.marked(program, a, b, kernels=window.kernels)[0]
 
     primitive.def_impl(_over(jax.vmap, xla))
@@ -161,7 +165,7 @@ def _bilinear(name: str, shape: Callable, *, xla: Callable, matmul: Callable, by
     batching.primitive_batchers[primitive] = batch
     mlir.register_lowering(primitive, mlir.lower_fun(on_gpu, multiple_results=False))
     mlir.register_lowering(primitive, mlir.lower_fun(_over(jax.vmap, xla), multiple_results=False), platform="tpu")
-    _cpu.PLAIN[primitive] = _over(_one_by_one, xla)
+    operations.declare(primitive, operations.Row(operations.Kind.CONVOLUTION, by_letters(letters), plain))
     if _xla_cpu.APPLIED:
         mlir.register_lowering(primitive, mlir.lower_fun(on_cpu, multiple_results=False), platform="cpu")
     return primitive
@@ -193,6 +197,7 @@ def _one_by_one(function: Callable, in_axes: tuple) -> Callable:
 
 _forward = _bilinear(
     "forward",
+    "b..i ..io b..o",
     lambda x, kernel, window: (x[0], *window.out, kernel[3]),
     xla=ways.xla_forward,
     matmul=ways.matmul_forward,
@@ -200,6 +205,7 @@ _forward = _bilinear(
 )
 _input = _bilinear(
     "input",
+    "b..o ..io b..i",
     lambda dy, kernel, window: (dy[0], *window.image, kernel[2]),
     xla=ways.xla_input,
     matmul=ways.matmul_input,
@@ -207,6 +213,7 @@ _input = _bilinear(
 )
 _weights = _bilinear(
     "weights",
+    "b..i b..o ..io",
     lambda x, dy, window: (*window.kernel, x[3], dy[3]),
     xla=ways.xla_weights,
     matmul=ways.matmul_weights,

@@ -21,7 +21,8 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _cpu
+from jfed._jax import operations
+from jfed._jax.axes import by_letters
 from jfed._xla_cpu import DIVISIONS_STAY, computed_once, placed_alike
 
 FEW = 16  # rows; with more, registers cannot hold one number per row and the product is faster
@@ -63,10 +64,10 @@ def _outer_sum(x: jax.Array, dy: jax.Array) -> jax.Array:
     return sum(x[..., b, :, None] * dy[..., b, None, :] for b in range(x.shape[-2]))
 
 
-def _bilinear(name: str, shape: Callable, plain: Callable, on_cpu: Callable) -> Primitive:
+def _bilinear(name: str, letters: str, shape: Callable, plain: Callable, on_cpu: Callable) -> Primitive:
     primitive = Primitive(name)
     primitive.def_impl(plain)
-    _cpu.PLAIN[primitive] = plain
+    operations.declare(primitive, operations.Row(operations.Kind.MATRIX_PRODUCT, by_letters(letters), plain))
     primitive.def_abstract_eval(
         lambda a, b: a.update(shape=(*a.shape[:-2], *shape(a.shape, b.shape)), weak_type=a.weak_type and b.weak_type)
     )
@@ -83,9 +84,8 @@ def _bilinear(name: str, shape: Callable, plain: Callable, on_cpu: Callable) -> 
     return primitive
 
 
-_product = _bilinear("linear", lambda x, k: (x[-2], k[-1]), jnp.matmul, jnp.matmul)
-_outer = _bilinear("outer", lambda x, dy: (x[-1], dy[-1]), _outer_product, _outer_sum)
-PRIMITIVES = (_product, _outer)
+_product = _bilinear("linear", "bi io bo", lambda x, k: (x[-2], k[-1]), jnp.matmul, jnp.matmul)
+_outer = _bilinear("outer", "bi bo io", lambda x, dy: (x[-1], dy[-1]), _outer_product, _outer_sum)
 ad.defbilinear(
     _product,
     lambda dy, x, kernel: _product.bind(dy, jnp.swapaxes(kernel, -1, -2)),

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jfed import _marks, _origins
-from jfed._programs import _jaxpr
+from jfed._jax.equality.digest import compute_the_same
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.models._inner import methods
@@ -139,7 +139,7 @@ def _features_and_logits_of(model: Model) -> Callable:
 
     def checked(params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> Tree:
         both = [functools.partial(_with_real, apply) for apply in (model.apply, inner) if apply is not None]
-        if inner is None or not _jaxpr.compute_the_same(both, params, x, key, real):
+        if inner is None or not compute_the_same(both, params, x, key, real):
             raise NoFeatures(
                 "The model's `apply` is a wrapper that its features would bypass. Wrap `features_and_logits` instead, "
                 "and build the model with models.classifier."

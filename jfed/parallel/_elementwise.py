@@ -16,7 +16,8 @@ import optax
 from jax import lax
 from jax.extend.core import ClosedJaxpr
 
-from jfed._programs._jaxpr import ELEMENTWISE, bound, callee, evaluate
+from jfed._jax import bodies, operations
+from jfed._jax.programs import bound, evaluate
 from jfed.core import Tree
 
 
@@ -71,17 +72,17 @@ def on_parts(program: ClosedJaxpr, given: Sequence[Any], *, sums: bool = False) 
     def chosen(which: Any, cases: Sequence[Any]) -> Any:
         index = jnp.clip(jnp.asarray(which, jnp.int32), 0, len(cases) - 1)
         cases = list(map(total, cases))
-        return at_each_place(("cond", identity(which)), lambda cases: [lax.select_n(index, *cases)], cases)[0]
+        return at_each_place(("branch", identity(which)), lambda cases: [lax.select_n(index, *cases)], cases)[0]
 
     def results(eqn: Any, values: list[Any]) -> list[Any]:
         name, unknown = eqn.primitive.name, [None] * len(eqn.outvars)
-        if (body := callee(eqn)) is not None:
+        if (body := bodies.opened(eqn)) is not None:
             return read(body, values)
         if name in ("add", "add_any") and any(isinstance(x, _Sum) for x in values):
             return [_Sum(tuple(term for x in values for term in (x.terms if isinstance(x, _Sum) else (x,))))]
         values = list(map(total, values))
-        if name == "cond" and values[0] is not None:
-            branches = (read(branch, values[1:]) for branch in eqn.params["branches"])
+        if isinstance(cond := bodies.of(eqn), bodies.Cond) and values[0] is not None:
+            branches = (read(branch, values[1:]) for branch in cond.bodies)
             return [chosen(values[0], cases) for cases in zip(*branches, strict=True)]
         if any(x is None for x in values):
             return unknown
@@ -90,7 +91,7 @@ def on_parts(program: ClosedJaxpr, given: Sequence[Any], *, sums: bool = False) 
         if sums and name == "reduce_sum" and values[0].ndim and not eqn.outvars[0].aval.shape:
             return [_Sum((values[0],))]
         numbers = not any(v.aval.shape for v in (*eqn.invars, *eqn.outvars)) and not any(x.ndim for x in values)
-        if not numbers and name not in ELEMENTWISE:
+        if not numbers and not operations.is_elementwise(eqn):
             return unknown
         return at_each_place((eqn.primitive, str(eqn.params)), lambda values: bound(eqn, values), values)
 

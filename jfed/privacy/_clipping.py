@@ -11,19 +11,20 @@ In the last two ways, one contraction over all examples gives the sum.
 Notation: B examples, and T, P and Q as in `_factors`.
 """
 
+import functools
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _cpu, _machine, tree
-from jfed._programs import _jaxpr, _memory
+from jfed import _machine, messages, tree
+from jfed._jax import bodies, dataflow, passes, programs
+from jfed._programs import _memory
 from jfed.core import Tree
 from jfed.privacy import _factors
 from jfed.privacy._factors import Term
@@ -32,6 +33,7 @@ _SHARE = 1 / 4  # of an accelerator's memory, for all clients that train at once
 _FORMED = 2**23  # bytes of formed gradients beyond their factors, on a CPU: more would leave its caches
 _IN_PASSING = 2**20  # bytes of gradients that are formed at once for their norms
 _CANCELLED = 2.0**-20  # a squared norm below this share of the terms' own is rounding, and counts as that much
+_WORTH_A_NOTE = 2**16  # parameters whose gradients are formed only because a loop or a branch hides their factors
 _SPARE = 1.3  # standard deviations by which the first rows of a Poisson batch exceed its mean
 
 
@@ -41,6 +43,7 @@ class _Weight(NamedTuple):
     variable: Any
     way: Literal["formed", "by factors", "in passing"]
     terms: list[Term]
+    hidden_by: str | None = None  # the construct, such as "lax.scan", within which its gradient is formed
 
     @property
     def needs(self) -> list:
@@ -75,6 +78,7 @@ def clipped_sum(
     """
     count = len(real)
     program, weights, structure = _traced(one, examples)
+    _note_hidden(weights)
     needed = count if batch_size >= count else 4 * math.ceil((batch_size + _SPARE * math.sqrt(batch_size)) / 4)
     width = -(-needed // -(-needed // _fitting(program, weights, clients)))
 
@@ -109,25 +113,32 @@ def _traced(one: Callable, examples: Tree) -> tuple[ClosedJaxpr, list[_Weight], 
     """The program of one example without calls, its weights, and the structure of its results."""
     arguments = jax.eval_shape(lambda: (tree.take(examples, jnp.int32(0)), jnp.int32(0)))
     nested, shapes = jax.make_jaxpr(one, return_shape=True)(*arguments)
-    program = jax.make_jaxpr(lambda *values: _opened(nested, *values))(*jax.tree.leaves(arguments))
+    # It is differentiated already, so nothing need stay closed. Each weight then keeps the smaller of its gradient and
+    # its factors, and the barriers leave to a checkpoint the other activations that it saves.
+    program = passes.inline(nested, keep=(bodies.CustomRule,), barriers=True).program
     makers = {variable: eqn for eqn in program.jaxpr.eqns for variable in eqn.outvars}
     gradients = program.jaxpr.outvars[: len(jax.tree.leaves(shapes[0]))]
-    return program, [_planned(x, _factors.terms_of(x, makers)) for x in gradients], jax.tree.structure(shapes)
+    return program, [_planned(x, makers) for x in gradients], jax.tree.structure(shapes)
 
 
-def _opened(program: ClosedJaxpr, *values: jax.Array) -> list:
-    """Evaluates a program with JAX's plain operations in place of calls and of jfed's own products."""
+def _note_hidden(weights: list[_Weight]) -> None:
+    for construct in sorted({weight.hidden_by for weight in weights if weight.hidden_by}):
+        size = sum(weight.variable.aval.size for weight in weights if weight.hidden_by == construct)
+        if size >= _WORTH_A_NOTE:
+            _note_once(
+                f"DP-SGD forms each example's gradient of the {size:,} parameters that the model uses within "
+                f"{construct}, which takes more time and memory than for other layers"
+            )
 
-    def rule(eqn: JaxprEqn, operands: list) -> list:
-        body = _cpu.expanded(eqn, _cpu.PLAIN[eqn.primitive]) if eqn.primitive in _cpu.PLAIN else _jaxpr.callee(eqn)
-        with source_info_util.user_context(eqn.source_info.traceback):  # so that it keeps the model's line
-            return _jaxpr.bound(eqn, operands) if body is None else _opened(body, *operands)
 
-    return _jaxpr.evaluate(program.jaxpr, [*program.consts, *values], rule)
+_note_once = functools.cache(messages.note)
 
 
-def _planned(variable: Any, terms: list[Term] | None) -> _Weight:
-    if terms is None or (terms and variable.aval.size <= sum(x.aval.size for term in terms for x in term.operands)):
+def _planned(variable: Any, makers: Mapping[Any, JaxprEqn]) -> _Weight:
+    terms = _factors.terms_of(variable, makers)
+    if terms is None:
+        return _Weight(variable, "formed", [], _factors.construct_around(variable, makers))
+    if terms and variable.aval.size <= sum(x.aval.size for term in terms for x in term.operands):
         return _Weight(variable, "formed", [])
     sizes = [term.sizes for term in terms]
     if None not in sizes and (len(terms) == 1 or None not in [term.is_transposed for term in terms]):
@@ -153,19 +164,15 @@ def _fitting(program: ClosedJaxpr, weights: list[_Weight], clients: int) -> int:
 def _up_to_factors(program: ClosedJaxpr, weights: list[_Weight]) -> ClosedJaxpr:
     """The program that returns what each weight needs, and then the further sums."""
     results = [x for weight in weights for x in weight.needs] + list(program.jaxpr.outvars[len(weights) :])
-    wanted, eqns = {id(x) for x in results}, []
-    for eqn in reversed(program.jaxpr.eqns):
-        if eqn.effects or any(id(x) in wanted for x in eqn.outvars):
-            wanted |= {id(x) for x in eqn.invars}
-            eqns.append(eqn)
-    info = program.jaxpr.debug_info._replace(result_paths=None)
-    return ClosedJaxpr(program.jaxpr.replace(outvars=results, eqns=eqns[::-1], debug_info=info), program.consts)
+    jaxpr = program.jaxpr
+    constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
+    return programs.built(jaxpr.invars, dataflow.used(jaxpr.eqns, results), results, jaxpr, constants)
 
 
 def _vectorised(program: ClosedJaxpr, weights: list[_Weight], examples: Tree, rows: jax.Array) -> tuple[list, list]:
     """The values [B, ...] that each weight needs, and the further sums of each example."""
     shortened = _up_to_factors(program, weights)
-    results = iter(jax.vmap(lambda *values: _opened(shortened, *values))(*jax.tree.leaves(examples), rows))
+    results = iter(jax.vmap(functools.partial(programs.run, shortened))(*jax.tree.leaves(examples), rows))
     return [[next(results) for _ in weight.needs] for weight in weights], list(results)
 
 

@@ -19,10 +19,11 @@ import numpy as np
 from jax import lax
 from jax.extend.core import JaxprEqn, Literal
 
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, operations, programs
+from jfed._jax.operations import Kind
 
+# The contractions whose factors are known. A product of jfed is read in its plain form, which is made of these.
 _PRODUCT, _CONVOLUTION, _SCATTER = "dot_general", "conv_general_dilated", "scatter-add"
-_MOVES = ("transpose", "reshape", "squeeze", "copy", "convert_element_type", "broadcast_in_dim", "name")
 
 
 class Term(NamedTuple):
@@ -75,7 +76,7 @@ def terms_of(value: Any, makers: Mapping[Any, JaxprEqn]) -> list[Term] | None:
     name, operands = eqn.primitive.name, eqn.invars
     if _is_contraction(eqn, makers):
         return [Term(eqn)]
-    if name in _MOVES and operands[0].aval.size == value.aval.size:  # type: ignore[attr-defined]
+    if _only_moves(eqn) and operands[0].aval.size == value.aval.size:  # type: ignore[attr-defined]
         terms = terms_of(operands[0], makers)
         return terms and [term._replace(moves=(*term.moves, eqn)) for term in terms]
     if name in ("add", "add_any") and all(x.aval.shape == value.aval.shape for x in operands):  # type: ignore[attr-defined]
@@ -85,6 +86,21 @@ def terms_of(value: Any, makers: Mapping[Any, JaxprEqn]) -> list[Term] | None:
         if (scalar := _scalar(scalar, makers)) is not None and whole.aval.shape == value.aval.shape:
             terms = terms_of(whole, makers)
             return terms and [term._replace(scalars=(*term.scalars, (scalar, how))) for term in terms]
+    return None
+
+
+def construct_around(value: Any, makers: Mapping[Any, JaxprEqn]) -> str | None:
+    """The loop or branch that returns a gradient or a part of it, such as "lax.scan"; None if there is none."""
+    open_, seen = [value], set[Any]()
+    while open_:
+        v = open_.pop()
+        if isinstance(v, Literal) or v in seen or v not in makers:
+            continue
+        seen.add(v)
+        if (holder := bodies.of(makers[v])) is not None:
+            return holder.construct
+        if operations.kind(makers[v]) & (Kind.ELEMENTWISE | Kind.VIEW | Kind.MOVE):
+            open_ += [x for x in makers[v].invars if x.aval.size > 1]  # type: ignore[attr-defined]
     return None
 
 
@@ -129,8 +145,8 @@ def contracted(term: Term, left: jax.Array, right: jax.Array) -> jax.Array:
         named = ("window_strides", "padding", "lhs_dilation", "rhs_dilation", "dimension_numbers", "batch_group_count")
         total = lax.conv_general_dilated(*operands, **{name: params[name] for name in named}, precision="highest")
     for eqn in term.moves:
-        if eqn.primitive.name not in ("convert_element_type", "name"):
-            (total,) = _jaxpr.bound(eqn, [total])
+        if not operations.kind(eqn) & Kind.ELEMENTWISE:  # the sum keeps all its digits
+            (total,) = programs.bound(eqn, [total])
     return total
 
 
@@ -151,6 +167,11 @@ def _is_contraction(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> bool:
         and values == (*rows[:-1], *table[1:])
         and params["mode"] != lax.GatherScatterMode.CLIP
     )
+
+
+def _only_moves(eqn: JaxprEqn) -> bool:
+    """Whether an operation is a view, or rounds as a cast does."""
+    return bool(operations.kind(eqn) & Kind.VIEW) or eqn.primitive.name == "reduce_precision"
 
 
 def _scalings(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> list[tuple[Any, Any, str]]:
@@ -178,7 +199,7 @@ def _is_zero(value: Any, makers: Mapping[Any, JaxprEqn]) -> bool:
     if isinstance(value, Literal):
         return not np.any(value.val)
     eqn = makers.get(value)
-    return eqn is not None and eqn.primitive.name in _MOVES and _is_zero(eqn.invars[0], makers)
+    return eqn is not None and _only_moves(eqn) and _is_zero(eqn.invars[0], makers)
 
 
 def _merged(x: jax.Array, axis: int) -> jax.Array:

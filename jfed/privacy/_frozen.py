@@ -3,6 +3,7 @@
 Their gradient is set to 0 before clipping, so the sensitivity bound holds whatever a method then does with it.
 """
 
+import operator
 import warnings
 from collections.abc import Callable
 
@@ -11,7 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, tree
-from jfed._programs import _jaxpr
+from jfed._jax import passes
+from jfed._programs import _dependence
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import Gradient, Sums, training_only
 from jfed.privacy import _remade
@@ -57,9 +59,5 @@ def _trained_by(optimizer: optax.GradientTransformation, shared: Shared, client:
     except Exception:  # it needs other arguments or another tree; to clip all arrays is always safe
         return jax.tree.map(lambda x: True, params)
     reached = [place < len(leaves) for place in range(len(program.invars))]
-    while True:
-        results = _jaxpr.dependent(program, reached, {})
-        further = [was or now for was, now in zip(reached, results, strict=True)]
-        if further == reached:
-            return jax.tree.unflatten(structure, results[: len(leaves)])
-        reached = further
+    reached, results = passes.fixed_point(lambda now: _dependence.dependent(program, now, {}), reached, operator.or_)
+    return jax.tree.unflatten(structure, results[: len(leaves)])

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
 from jfed import _marks, messages
-from jfed._programs import _jaxpr
+from jfed._programs import _dependence
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys
 from jfed.core import Cohort, Shared, Tree
@@ -127,12 +127,12 @@ def _use(change: Change, shared: Shared, client: Cohort, params: Tree, batch: Ba
         program = jax.make_jaxpr(result)(rows, all_examples).jaxpr
     except Exception:  # clipping is safe for any change, and shows the error if it is the change's own
         return _Use(bypasses_noise=True)
-    if _jaxpr.times_computed(program, _NOISY) > 1:
+    if _dependence.times_computed(program, _NOISY) > 1:
         return _Use(several_gradients=True)
     is_row = [place < len(jax.tree.leaves(rows)) for place in range(len(program.invars))]
-    if len(batches_read) > 1 or any(_jaxpr.dependent(program, [not x for x in is_row], {})):
+    if len(batches_read) > 1 or any(_dependence.dependent(program, [not x for x in is_row], {})):
         return _Use(bypasses_noise=True, other_examples=True)
-    reads_batch = any(_jaxpr.dependent(program, is_row, {_NOISY: False, _EXACT: True}))
+    reads_batch = any(_dependence.dependent(program, is_row, {_NOISY: False, _EXACT: True}))
     return _Use(bypasses_noise=reads_batch or _mixes(change, shared, client, params, own))
 
 

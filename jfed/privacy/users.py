@@ -25,6 +25,7 @@ import numpy as np
 import optax
 
 from jfed import _machine, _origins, _validate, tree
+from jfed._jax import compatibility
 from jfed._training import _keys
 from jfed._training._influence import OwnNoise, with_noise
 from jfed.core import Cohort, Shared, Summation, Tree
@@ -284,6 +285,5 @@ def _on_host() -> Iterator[None]:
 
 
 def _toeplitz() -> Any:
-    if not hasattr(jax, "enable_x64"):  # jax-privacy uses this name, which JAX has from 0.8 on
-        vars(jax)["enable_x64"] = vars(jax.experimental)["enable_x64"]
+    compatibility.offer_enable_x64()
     return _machine.optional("jax_privacy.matrix_factorization.toeplitz", "privacy")

@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _offload, tree
+from jfed._jax.equality.content import Traced
 from jfed._programs import _fixed
-from jfed._programs._content import Traced
 from jfed._programs._tables import check_clients
 from jfed._storage import _snapshots
 from jfed.core import Tree

@@ -17,7 +17,8 @@ import jax
 import numpy as np
 
 from jfed import messages
-from jfed._programs import _jaxpr, _variables
+from jfed._jax import compatibility
+from jfed._programs import _variables
 
 _READERS = "__bool__", "__float__", "__int__", "__format__", "__array__", "item", "tolist"
 
@@ -30,10 +31,10 @@ def traces(*, always: bool = False) -> Iterator[None]:
 
     With `always`, it does not for real values either.
     """
-    outside, noted = _jaxpr.trace_state(), set[tuple[str, int]]()
+    outside, noted = compatibility.trace_state(), set[tuple[str, int]]()
 
     def is_quiet() -> bool:
-        return always or _jaxpr.trace_state() != outside
+        return always or compatibility.trace_state() != outside
 
     with contextlib.ExitStack() as patches, _is_quiet(True):
         for owner, name in ((builtins, "print"), (sys, "breakpointhook"), (pdb, "set_trace")):

@@ -19,8 +19,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
 from jfed import _machine, _offload, _validate, mesh, messages, tree
 from jfed._distributed import _closures, _explicit, _processes
+from jfed._jax import bodies, programs
 from jfed._offload.saving import Fetched
-from jfed._programs import _jaxpr
 from jfed._storage import _files
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Population, Sampler, Tree
@@ -200,8 +200,8 @@ def _with_single_rows(program: ClosedJaxpr, values: list, moved: set[int]) -> li
             shape, axes = eqn.params["shape"], eqn.params["broadcast_dimensions"]
             if shape and 0 not in axes:
                 return [jax.lax.broadcast_in_dim(operands[0], (1, *shape[1:]), axes)]
-        if single and (body := _jaxpr.callee(eqn)) is not None:
-            places = eqn.params.get("out_shardings", ())
+        if single and isinstance(call := bodies.of(eqn), bodies.Once):
+            body, places = call.body, call.result_shardings if isinstance(call, bodies.Call) else ()
             if not any(isinstance(x, Sharding) for x in places):
                 return _with_single_rows(body, operands, single)
             if all(isinstance(x, NamedSharding) for x in places):  # as in a split model
@@ -209,9 +209,9 @@ def _with_single_rows(program: ClosedJaxpr, values: list, moved: set[int]) -> li
                 return jax.jit(lambda *x: _with_single_rows(body, list(x), single), out_shardings=list(places))(
                     *operands
                 )
-        return _jaxpr.bound(eqn, operands)
+        return programs.bound(eqn, operands)
 
-    return _jaxpr.evaluate(program.jaxpr, [*program.consts, *values], rule)
+    return programs.run(program, *values, rule=rule)
 
 
 def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:

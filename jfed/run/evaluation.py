@@ -23,8 +23,8 @@ import jax.numpy as jnp
 
 from jfed import _cpu, _machine, _validate, messages, tree
 from jfed._distributed import _explicit
+from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed, _purity
-from jfed._programs._content import Traced
 from jfed._programs._probe import influence_each_other
 from jfed._programs._tables import check_clients  # noqa: F401  (released under this module's name)
 from jfed._training import _linked

@@ -16,8 +16,8 @@ import numpy as np
 
 from jfed import _cpu, _machine, _validate, tree
 from jfed._distributed import _explicit
+from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
-from jfed._programs._content import Traced
 from jfed._training import _labels, _linked
 from jfed.core import ClientWork, Population, Shared, Tree, make_cohort
 from jfed.metrics.named import Metric, by_name

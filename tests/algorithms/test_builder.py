@@ -16,7 +16,7 @@ from methods import KEY, ON_NET, WORK
 from problem import NET, PARAMS, SIZES, cohort_of
 
 from jfed import aggregate, algorithms, compress, data, deploy, local, models, privacy, statistics, tree
-from jfed._programs import _jaxpr
+from jfed._jax.equality.digest import digest
 from jfed.algorithms import Share
 from jfed.clients import lanes
 from jfed.core import ClientWork, make_cohort
@@ -43,11 +43,11 @@ def keep(mean, params, state, server):
 
 
 def test_without_functions_it_is_the_program_of_fedavg():
-    def digest(method):
+    def of_round(method):
         program = jax.make_jaxpr(lambda *given: method.round(*given)[0])
-        return _jaxpr.digest(program(method.init(PARAMS), cohort_of(IDS, WORK), KEY))
+        return digest(program(method.init(PARAMS), cohort_of(IDS, WORK), KEY))
 
-    assert digest(build(WORK)) == digest(algorithms.fedavg(WORK, client_map=lanes(1)))
+    assert of_round(build(WORK)) == of_round(algorithms.fedavg(WORK, client_map=lanes(1)))
 
 
 def with_penalty(batch, context):

@@ -6,7 +6,7 @@ import problem
 import pytest
 
 from jfed import algorithms, clients, local, models
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 
 MODEL = models.mlp(problem.FEATURES, 4, 3)
 
@@ -26,7 +26,7 @@ def test_mixed_precision_is_noticed():
 
 def test_an_accelerator_computes_the_losses_of_fedkseed_with_all_digits(monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    operations = _jaxpr.operations(traced(algorithms.fedkseed, MODEL))
+    operations = bodies.equations(traced(algorithms.fedkseed, MODEL))
     assert {eqn.params["precision"] for eqn in operations if "precision" in eqn.params} == {
         (jax.lax.Precision.HIGHEST,) * 2
     }

@@ -14,7 +14,8 @@ import pytest
 
 import jfed
 from jfed import _machine, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
-from jfed._programs import _jaxpr, _memory
+from jfed._jax import bodies
+from jfed._programs import _memory
 from jfed.clients import cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import node
@@ -46,7 +47,7 @@ def cohort_of(steps):
 
 
 def operations(function, *arguments):
-    return list(_jaxpr.operations(jax.make_jaxpr(function)(*arguments).jaxpr))
+    return list(bodies.equations(jax.make_jaxpr(function)(*arguments).jaxpr))
 
 
 def loops(function, *arguments):
@@ -120,7 +121,7 @@ def test_devices_leave_their_spare_slots_out_of_the_width():
 
 
 def test_a_program_that_cannot_be_examined_warns_and_trains_one_client_at_a_time(monkeypatch):
-    monkeypatch.delattr(_jaxpr, "inner")
+    monkeypatch.delattr(bodies, "inner")
     with pytest.warns(UserWarning, match="one at a time"):
         assert width_of(10, 10) == 1
 
@@ -225,7 +226,7 @@ def test_a_node_on_a_gpu_and_a_server_on_a_cpu_see_the_same_private_work(memory)
         plain = local.sgd(problem.loss, optax.sgd(0.1), batch_size=4)
         work = privacy.private_examples(plain, clip=1.0, noise=1.0, batch_size=4)
         shared = core.Shared(problem.PARAMS, problem.POPULATION.examples, KEY, jnp.int32(0))
-        return node._content.summary(node._first_step(work, shared, tree.take(cohort_of([1]), 0))[0])
+        return node.summary(node._first_step(work, shared, tree.take(cohort_of([1]), 0))[0])
 
     with jax.default_device("cpu"):
         on_cpu = seen()

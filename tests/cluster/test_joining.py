@@ -14,6 +14,7 @@ from started import COMPARE, HOUSE, ended, free_port, process, results, tasks
 
 from jfed import cluster, data, experiment, mesh, models
 from jfed._distributed import _processes, _roll_call
+from jfed._jax import compatibility
 from jfed.experiment import _joining
 
 slow = pytest.mark.slow
@@ -27,7 +28,7 @@ def initialize(monkeypatch):
     """Stands in for JAX's detection, which might ask a metadata server."""
     kept = {name: x for name, x in os.environ.items() if not name.startswith(("SLURM", "OMPI", "PMI", "JFED_CLUSTER"))}
     monkeypatch.setattr(os, "environ", kept)
-    monkeypatch.setattr(cluster, "xla_bridge", mock.Mock(backends_are_initialized=lambda: False))
+    monkeypatch.setattr(compatibility, "has_started", lambda: False)
     monkeypatch.setattr(_processes, "_own", _processes._Own())
     monkeypatch.setattr(jax.distributed, "initialize", mock.Mock())
     monkeypatch.setattr(cluster, "_roll_call", mock.Mock(PATIENCE=1))

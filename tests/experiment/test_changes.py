@@ -15,9 +15,9 @@ from compared import MODEL, TEST, TRAIN, compared
 
 import jfed
 from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, messages, report
-from jfed._programs import _jaxpr
+from jfed._jax.equality.digest import digest
 from jfed.experiment.folder import _folder, _identity, _revisions
-from jfed.experiment.training import _running, _training
+from jfed.experiment.training import _checks, _running, _training
 
 RATE = 1.0
 SETTINGS = types.SimpleNamespace(late=100, threshold=0.5)
@@ -80,7 +80,7 @@ def test_a_change_that_only_summarise_reads_warns(folder, monkeypatch):
 
 def test_after_an_upgrade_the_same_source_resumes_and_an_edited_subroutine_is_refused(folder, monkeypatch):
     monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
-    monkeypatch.setattr(_jaxpr, "digest", lambda program: "another")
+    monkeypatch.setattr(_checks, "digest", lambda program: "another")
     with monkeypatch.context() as edited:
         edited.setattr(scale, "__code__", (lambda updates: jax.tree.map(jnp.tanh, updates)).__code__)
         with pytest.raises(ValueError, match=r"ours has changed \(the source of scale\)") as refusal:
@@ -97,7 +97,7 @@ def test_in_one_installation_the_program_shows_what_the_source_does_not(folder, 
 
 @pytest.mark.parametrize("switch", ["device", "workarounds", "kernels", "client_map", "remat"])
 def test_another_device_or_switch_for_speed_refuses_no_folder(switch, folder, monkeypatch):
-    monkeypatch.setattr(_jaxpr, "digest", lambda program: "another")
+    monkeypatch.setattr(_checks, "digest", lambda program: "another")
     if switch == "device":
         monkeypatch.setattr(_machine, "device_memory", lambda: 8e10)
     if switch == "workarounds":
@@ -113,7 +113,7 @@ def test_a_run_by_names_resumes_whatever_its_program_and_only_a_revision_puts_it
         return compared(["fedavg"], tmp_path, rounds=2, uplink="top_k:0.5", resume=True, **values)
 
     resumed()
-    monkeypatch.setattr(_jaxpr, "digest", lambda program: "that of a faster kernel")
+    monkeypatch.setattr(_checks, "digest", lambda program: "that of a faster kernel")
     unused = _revisions.Revision("compress.sign", 7, "is another")
     inapplicable = _revisions.Revision("compress.top_k", 7, "is another", lambda cell, used: False)
     monkeypatch.setattr(_revisions, "REVISIONS", (unused, inapplicable))
@@ -162,14 +162,14 @@ def test_another_text_of_the_same_computation_resumes(first, folder, monkeypatch
 
 
 def test_the_checksum_of_a_program_sees_constants_and_loops_and_no_names():
-    def digest(weights, steps=3):
+    def of_loop(weights, steps=3):
         def body(x, _):
             return x @ weights, None
 
-        return _jaxpr.digest(jax.make_jaxpr(lambda x: jax.lax.scan(body, x, length=steps)[0])(jnp.ones(2)))
+        return digest(jax.make_jaxpr(lambda x: jax.lax.scan(body, x, length=steps)[0])(jnp.ones(2)))
 
     eye = np.eye(2, dtype=np.float32)
-    assert digest(eye) == digest(eye.copy()) and len({digest(eye), digest(eye[::-1]), digest(eye, 4)}) == 3
+    assert of_loop(eye) == of_loop(eye.copy()) and len({of_loop(eye), of_loop(eye[::-1]), of_loop(eye, 4)}) == 3
 
 
 def test_a_finished_method_stays_and_labels_with_one_folder_name_keep_their_own(first, folder):

@@ -71,7 +71,7 @@ def test_another_version_with_other_private_functions_and_programs_refuses_no_fo
     uplink = compress.top_k(0.5)
     uplink.update.__name__ = uplink.update.__qualname__ = "renamed"
     monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
-    monkeypatch.setattr("jfed._programs._jaxpr.digest", lambda program: "another")
+    monkeypatch.setattr("jfed.experiment.training._checks.digest", lambda program: "another")
     assert not with_share(out, 0.5, "first.py", uplink=uplink).warnings
 
 

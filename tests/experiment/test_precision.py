@@ -6,17 +6,17 @@ import pytest
 from compared import MODEL, X, caption_of, cells_of, compared
 
 from jfed import algorithms, experiment, models
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 
 
 def operations(model):
-    return _jaxpr.primitives(jax.make_jaxpr(model.apply)(jax.eval_shape(model.init, jax.random.key(0)), X).jaxpr)
+    return bodies.primitives(jax.make_jaxpr(model.apply)(jax.eval_shape(model.init, jax.random.key(0)), X).jaxpr)
 
 
 def test_a_method_gets_the_model_that_its_caption_names():
     plain, mixed = cells = cells_of({"a": "fedavg", "b": "fedavg:precision=float16,remat=true"}, model="mlp:8,8,8")
     added = operations(mixed.model) - operations(plain.model)
-    assert "half_product" in added and added & _jaxpr.primitives(jax.make_jaxpr(jax.checkpoint(abs))(1.0).jaxpr)
+    assert "half_product" in added and added & bodies.primitives(jax.make_jaxpr(jax.checkpoint(abs))(1.0).jaxpr)
     assert "Mixed precision: float16 (only b). Activations are rematerialised (only b)." in caption_of(cells)
 
 

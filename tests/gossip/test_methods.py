@@ -11,7 +11,7 @@ import pytest
 import quadratic
 
 from jfed import compress, gossip, local, parallel, run, sampling
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 from jfed.algorithms import fedavg
 from jfed.clients import lanes, vectorised
 from jfed.core import Population, make_cohort
@@ -392,7 +392,7 @@ def test_a_round_on_a_large_ring_holds_no_array_of_peers_by_peers(method):
 
     def largest(jaxpr):
         own = [v.aval.size for eqn in jaxpr.eqns for v in eqn.outvars]
-        return max(own + [largest(inner) for eqn in jaxpr.eqns for inner in _jaxpr.inner(eqn)], default=0)
+        return max(own + [largest(inner) for eqn in jaxpr.eqns for inner in bodies.inner(eqn)], default=0)
 
     algorithm = method(work, topology.ring(n), client_map=vectorised())
     ids = np.arange(n)

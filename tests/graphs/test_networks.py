@@ -22,7 +22,7 @@ from small_graphs import (
 )
 
 from jfed import algorithms, clients, data, graphs, local, mesh, models, privacy, run, sampling, tree
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 from jfed.graphs import _batching
 
 TRAIN = graphs.subgraphs(UNEQUAL).train
@@ -94,13 +94,13 @@ def test_in_training_the_nodes_of_several_clients_need_the_memory_of_one():
     close(jax.jit(of(KEY))(params), jax.jit(of(None))(params), 1e-5)
     programs = [jax.make_jaxpr(of(key))(params).jaxpr for key in (KEY, None)]
     lengths = [
-        {v.aval.shape[:1] for eqn in _jaxpr.operations(one) for v in eqn.outvars if v.aval.shape[1:] == (8,)}
+        {v.aval.shape[:1] for eqn in bodies.equations(one) for v in eqn.outvars if v.aval.shape[1:] == (8,)}
         for one in programs
     ]
     assert [max(one) for one in lengths] == [(150,), (600,)]
     pooled = algorithms.pooled(graphs.subgraphs(graph, nodes // 150).train).examples["x"][np.array([599, 0, 151, 449])]
     program = jax.make_jaxpr(lambda w: model.apply(w, pooled, KEY))(params).jaxpr
-    assert any(v.aval.shape == (600, 8) for eqn in _jaxpr.operations(program) for v in eqn.outvars)
+    assert any(v.aval.shape == (600, 8) for eqn in bodies.equations(program) for v in eqn.outvars)
 
 
 def test_a_small_graph_with_many_edges_takes_a_block_that_holds_them():
@@ -166,7 +166,7 @@ def test_an_nnx_module_keeps_its_head():
 def test_an_evaluation_computes_the_graph_once():
     program = jax.make_jaxpr(lambda w: run.evaluate(models.metrics(GCN), w, TRAIN.examples))(some_params(GCN))
     assert len(NODES) > 256
-    assert [eqn.params["length"] for eqn in _jaxpr.operations(program.jaxpr) if eqn.primitive.name == "scan"] == [1]
+    assert [eqn.params["length"] for eqn in bodies.equations(program.jaxpr) if eqn.primitive.name == "scan"] == [1]
 
 
 def test_dp_sgd_is_refused_for_nodes_and_not_for_whole_graphs():

@@ -9,7 +9,7 @@ import pytest
 from flax import linen, nnx
 
 from jfed import models, statistics, tree
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 from jfed.algorithms._builder._forward import Forward, Setting, in_one_pass
 from jfed.experiment._workloads import blueprints
 
@@ -176,7 +176,7 @@ def test_a_loss_on_layers_adds_no_product_to_the_gradient(layers_first):
 def test_a_program_has_no_labels_after_its_layers_were_read():
     model = models.Model(None, jax.jit(MLP.apply))
     assert "jfed_label" not in str(jax.make_jaxpr(lambda: dict(model.layers(PARAMS, X)))())
-    assert "jfed_label" not in _jaxpr.primitives(jax.make_jaxpr(model.apply)(PARAMS, X, None).jaxpr)
+    assert "jfed_label" not in bodies.primitives(jax.make_jaxpr(model.apply)(PARAMS, X, None).jaxpr)
 
 
 @pytest.mark.parametrize(

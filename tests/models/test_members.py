@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from jfed import _marks, models, tree
-from jfed._programs import _jaxpr
+from jfed._jax.equality.digest import compute_the_same
 from jfed.experiment._workloads import blueprints
 from jfed.models.members import members_of
 
@@ -31,7 +31,7 @@ def test_a_member_with_batch_statistics_gets_the_key_and_the_real_rows():
     def of_member(params, *others):
         return MEMBERS[2].apply(params["2"], *others)
 
-    assert _jaxpr.compute_the_same([MODEL.apply, of_member], shapes(2), X, KEY, np.array([True, True, False]))
+    assert compute_the_same([MODEL.apply, of_member], shapes(2), X, KEY, np.array([True, True, False]))
 
 
 @pytest.mark.parametrize("options", [{}, {"targets": [1.0, 2.0], "target_shape": (3,)}])

@@ -14,7 +14,8 @@ import pytest
 import tiny
 
 from jfed import _marks, _validate, clients, mesh, models, parallel, tree
-from jfed._programs import _jaxpr, _probe
+from jfed._jax import bodies
+from jfed._programs import _probe
 from jfed.models import dense
 from jfed.models._rewrites import _autocast
 
@@ -83,7 +84,7 @@ def test_accelerators_get_16_bit_operands_even_under_a_global_precision():
 def test_a_cpu_rounds_as_real_float16_does(model, w, x):
     x = x * np.float32(10.0 ** -RNG.integers(0, 9, x.shape))  # some are subnormal
     program = jax.make_jaxpr(float16(model).apply)(w, x).jaxpr
-    (product,) = (eqn.params["product"] for eqn in _jaxpr.operations(program) if "product" in eqn.params)
+    (product,) = (eqn.params["product"] for eqn in bodies.equations(program) if "product" in eqn.params)
     real = _autocast._in_16_bits(x, w, product, emulated=False)
     assert error(jax.jit(float16(model).apply)(w, x), real) < 0.1 * error(model.apply(w, x), real)
 
@@ -176,7 +177,7 @@ def test_any_model_keeps_its_gradient_and_has_no_wide_product_left(kind):
     model = make()
     params = model.init(KEY)
     wanted, mixed = gradient_of(model, x, y)(params), gradient_of(float16(models.rematerialised(model)), x, y)
-    products = [eqn for eqn in _jaxpr.operations(mixed.trace(params).jaxpr.jaxpr) if eqn.primitive.name in WIDE]
+    products = [eqn for eqn in bodies.equations(mixed.trace(params).jaxpr.jaxpr) if eqn.primitive.name in WIDE]
     assert all(eqn.params.get("precision") for eqn in products)
     assert 0 < error(mixed(params), wanted) < {"resnet": 0.2, "lora on bfloat16": 0.05}.get(kind, 0.01)  # ReLUs flip
     again = gradient_of(models.rematerialised(model), x, y)(params)
@@ -194,7 +195,7 @@ def test_a_model_keeps_what_it_declares(change):
 
 def test_features_are_computed_in_mixed_precision_too():
     program = jax.make_jaxpr(float16(problem.NET).features_and_logits)(problem.NET.init(KEY), X)
-    assert not _jaxpr.primitives(program.jaxpr) & WIDE
+    assert not bodies.primitives(program.jaxpr) & WIDE
 
 
 def layer(x, w):

@@ -104,7 +104,7 @@ def test_a_token_outside_the_vocabulary_gives_no_loss():
 
 
 def test_a_large_frozen_model_is_not_copied_to_compare_metrics():
-    from jfed._programs._content import content
+    from jfed._jax.equality.content import content
 
     large = jnp.ones(2**19)
     assert content(large) == id(large) != content(large + 0)

@@ -95,11 +95,11 @@ def test_the_largest_array_of_attention_and_its_gradient_grows_with_the_length()
 
 
 def test_the_flops_of_a_token_are_those_of_the_products_in_the_traced_gradient():
-    from jfed._programs import _jaxpr
+    from jfed._jax import bodies
 
     model, params = tiny.load("llama", recompute=False)
     program = jax.make_jaxpr(jax.grad(lambda params: model.apply(params, TOKENS).sum()))(params)
-    products = [eqn for eqn in _jaxpr.operations(program.jaxpr) if eqn.primitive.name == "dot_general"]
+    products = [eqn for eqn in bodies.equations(program.jaxpr) if eqn.primitive.name == "dot_general"]
     depths = [np.prod([e.invars[0].aval.shape[i] for i in e.params["dimension_numbers"][0][0]]) for e in products]
     counted = sum(2 * depth * eqn.outvars[0].aval.size for depth, eqn in zip(depths, products, strict=True))
     whole, frozen = (

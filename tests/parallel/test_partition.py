@@ -9,8 +9,8 @@ import pytest
 from jax import lax
 
 from jfed import models
-from jfed._programs import _jaxpr
-from jfed.parallel._traced import programs
+from jfed._jax import programs
+from jfed.parallel._traced import tracing
 from jfed.parallel._traced.partition import Array, Partition, Role
 from jfed.parallel._traced.splits import Axis, Split
 
@@ -107,7 +107,7 @@ def program_of(function, shapes):
         y, pull = jax.vjp(function, *operands)
         return [y, *pull(jnp.cos(y))]
 
-    return programs.without_calls(programs.traced(with_gradients, [jnp.zeros(shape) for shape in shapes]))
+    return tracing.without_calls(tracing.traced(with_gradients, [jnp.zeros(shape) for shape in shapes]))
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_the_devices_compute_the_parts_of_the_results_and_of_the_gradients(name)
     rng = np.random.default_rng(0)
     operands = [rng.normal(size=shape).astype("float32") for shape in shapes]
     program = program_of(function, shapes)
-    expected = _jaxpr.inlined(program, *operands)
+    expected = programs.run(program, *operands)
     cases = list(itertools.product(*map(splits_of, shapes)))[1:]
     for number, case in enumerate(rng.permutation(len(cases))[:6]):
         splits = cases[case]
@@ -127,7 +127,7 @@ def test_the_devices_compute_the_parts_of_the_results_and_of_the_gradients(name)
             for i, split in enumerate(splits)
         ]
         local = Partition(program, AXIS, inputs, [Array(), *inputs]).local([None, *splits], dict([AXIS]))
-        on_devices = jax.jit(jax.vmap(lambda *parts, local=local: _jaxpr.inlined(local, *parts), axis_name=AXIS.name))
+        on_devices = jax.jit(jax.vmap(lambda *parts, local=local: programs.run(local, *parts), axis_name=AXIS.name))
         for found, right, split in zip(
             on_devices(*map(parts_of, operands, splits)), expected, [None, *splits], strict=True
         ):

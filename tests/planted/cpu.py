@@ -172,13 +172,6 @@ FAULTS = [
         "tests/cpu/test_recurrent.py",
     ),
     Fault(
-        "cpu: a scan without its sums always runs forwards",
-        "jfed/_cpu/_rewriting/recurrent.py",
-        '("length", "reverse", "unroll")',
-        '("length", "unroll")',
-        "tests/cpu/test_recurrent.py",
-    ),
-    Fault(
         "cpu: a short block reuses the broadcast of a full one",
         "jfed/_cpu/_kernels/map.h",
         "is_full && c->gathered[i] == c->offset[i]",
@@ -538,8 +531,8 @@ FAULTS = [
     Fault(
         "kernels: the primal program decides which results have a derivative",
         "jfed/_cpu/_rewriting/call.py",
-        "_jaxpr.dependent(linear[0].jaxpr, [True] * len(directions), {})",
-        "_jaxpr.dependent(jaxpr.jaxpr, varies, {})",
+        "_dependence.dependent(linear[0].jaxpr, [True] * len(directions), {})",
+        "_dependence.dependent(jaxpr.jaxpr, varies, {})",
         "tests/cpu/test_special_values.py -k custom_gradient",
     ),
     Fault(

@@ -129,4 +129,11 @@ FAULTS = [
         "return bool(value)",
         "tests/experiment/test_config.py",
     ),
+    Fault(
+        "reader: a corrected head resumes in silence",
+        "jfed/experiment/folder/_revisions.py",
+        "any(now(path) != before(path) for path in paths)",
+        "False",
+        "tests/programs/test_checkpoints.py -k head",
+    ),
 ]

@@ -195,7 +195,7 @@ FAULTS = [
     Fault(
         "workload: a kept model prepares a graph twice",
         "jfed/experiment/_workloads/graph_features.py",
-        "if _jaxpr.checksum(x) == preparation.checksum:",
+        "if arrays.checksum(x) == preparation.checksum:",
         "if False:",
         "tests/experiment/test_workloads.py -k kept_from_a_graph",
     ),

@@ -76,7 +76,7 @@ FAULTS = [
     Fault(
         "profile: layers inside a jit or a scan share one row",
         "jfed/models/_rewrites/_scopes.py",
-        "if reads_parameter and eqn.primitive.name in _HOLD_PROGRAMS:",
+        "if reads_parameter and isinstance(bodies.of(eqn), passes.TRANSPARENT):",
         "if False:",
         "tests/experiment/test_profiling.py -k calls_and_loops",
     ),

@@ -104,7 +104,7 @@ FAULTS = [
     Fault(
         "own model: frozen weights stay whole",
         "jfed/parallel/_traced/plan.py",
-        "constants = frozen.found_in(forward, request.frozen)",
+        "constants = frozen.found_in(forward.program, request.frozen)",
         "constants = {}",
         "tests/parallel/test_any_model.py -k closes_over",
     ),
@@ -195,7 +195,7 @@ FAULTS = [
     Fault(
         "own model: new statistics cross every cut",
         "jfed/parallel/_traced/cuts.py",
-        "return list(itertools.compress(eqn.invars, are_used))",
+        "return list(itertools.compress(eqn.invars, are_read(call.body.jaxpr)))",
         "return eqn.invars",
         "tests/parallel/test_any_model.py -k cross_a_cut",
     ),
@@ -233,5 +233,12 @@ FAULTS = [
         "(len(x), -1)), size)",
         "(1, -1))[:, :size], size)",
         "tests/parallel/test_other_workers.py -k zero_goes",
+    ),
+    Fault(
+        "reader: tensor parallelism stops at a branch",
+        "jfed/parallel/_traced/tensor.py",
+        "tracing.without_branches(tracing.without_calls(forward))",
+        "tracing.without_calls(forward)",
+        "tests/programs/test_spellings.py -k mlp",
     ),
 ]

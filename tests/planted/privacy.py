@@ -164,4 +164,18 @@ FAULTS = [
         "> 0) >= fewest - 1",
         "tests/privacy/test_secure.py -k too_few",
     ),
+    Fault(
+        "reader: DP-SGD keeps checkpoints closed",
+        "jfed/privacy/_clipping.py",
+        "keep=(bodies.CustomRule,)",
+        "keep=(bodies.CustomRule, bodies.Checkpoint)",
+        "tests/programs/test_spellings.py -k mlp",
+    ),
+    Fault(
+        "reader: DP-SGD forms the gradients of a loop in silence",
+        "jfed/privacy/_clipping.py",
+        "    _note_hidden(weights)\n    needed",
+        "    needed",
+        "tests/programs/test_checkpoints.py -k dp_sgd",
+    ),
 ]

@@ -4,20 +4,6 @@ from planted import Fault
 
 FAULTS = [
     Fault(
-        "cpu: an object keeps the values of another trace",
-        "jfed/_programs/_jaxpr.py",
-        "if not always and not all(map(_is_plain, jax.tree.leaves(returned))):",
-        "if False:",
-        "tests/models/test_flax_images.py -k no_pytree",
-    ),
-    Fault(
-        "compare: the checksum of a program ignores its arrays",
-        "jfed/_programs/_jaxpr.py",
-        "= checksum(value), value",
-        "= str(value.shape), value",
-        "tests/experiment/test_changes.py",
-    ),
-    Fault(
         "compare: the head has the layer before it too",
         "jfed/_programs/_head.py",
         "output.params - output.features",
@@ -41,7 +27,7 @@ FAULTS = [
     Fault(
         "a node's mean image is a weight",
         "jfed/_programs/_frozen.py",
-        "name in _LAYERS and ",
+        "kind & (Kind.PRODUCT | Kind.LOOKUP) and ",
         "",
         "tests/deploy/test_frozen.py -k mean",
     ),
@@ -67,25 +53,11 @@ FAULTS = [
         "tests/clients/test_accelerators.py -k read_later",
     ),
     Fault(
-        "checksum: a frozen model stays on the host",
-        "jfed/_programs/_jaxpr.py",
-        "or array.size <= 1",
-        "or array.size >= 1",
-        "tests/test_jaxpr.py -k no_copy",
-    ),
-    Fault(
         "patches in mixed precision take no memory",
         "jfed/_programs/_memory.py",
         'if name == "half_product":',
         "if False:",
         "tests/clients/test_accelerators.py -k patches_of_16",
-    ),
-    Fault(
-        "house: any wrapper has the features of its model",
-        "jfed/_programs/_jaxpr.py",
-        "for function in functions}) == 1",
-        "for function in functions}) >= 1",
-        "tests/test_marks.py -k only_logits",
     ),
     Fault(
         "house: a probe swallows a doubt",
@@ -109,20 +81,6 @@ FAULTS = [
         "tests/test_jaxpr.py -k probe_leaves",
     ),
     Fault(
-        "cache: a key leaves out numbers",
-        "jfed/_programs/_key.py",
-        "={np.asarray(v.val).tobytes().hex()}",
-        "",
-        "tests/test_cache.py -k differ",
-    ),
-    Fault(
-        "cache: a key leaves out arrays",
-        "jfed/_programs/_key.py",
-        " {hashlib.sha256(b''.join(_jaxpr.pieces(numbers))).hexdigest()}",
-        "",
-        "tests/experiment/test_compiling.py -k numpy",
-    ),
-    Fault(
         "cache: a key leaves out the settings of JAX",
         "jfed/_programs/_key.py",
         "repr((settings, variables,",
@@ -135,13 +93,6 @@ FAULTS = [
         ", *_machine.processor())",
         ")",
         "tests/test_cache.py -k setting",
-    ),
-    Fault(
-        "cache: a primitive of the user's counts by its name",
-        "jfed/_programs/_key.py",
-        "        raise _Opaque\n    return primitive.name",
-        "        pass\n    return primitive.name",
-        "tests/test_cache.py -k others",
     ),
     Fault(
         "cache: nothing is kept",
@@ -160,23 +111,9 @@ FAULTS = [
     Fault(
         "rows: a sum over the batch keeps examples apart",
         "jfed/_programs/_rows.py",
-        "    _require(rows.axis not in axes)\n",
-        "",
+        "    _require(axes.keeps_places(label) and label in of_result)\n",
+        "    if label not in of_result:\n        return rows\n",
         "tests/test_influence.py -k proves",
-    ),
-    Fault(
-        "rows: a reversal keeps examples apart",
-        "jfed/_programs/_rows.py",
-        'return axis not in of["dimensions"]',
-        "return True",
-        "tests/test_influence.py -k proves",
-    ),
-    Fault(
-        "wait: a key takes the text of an array",
-        "jfed/_programs/_key.py",
-        ' or "array(" in text.lower()',
-        "",
-        "tests/test_cache.py -k code_of_others",
     ),
     Fault(
         "once: a shared trace hides the labels from their check",
@@ -188,7 +125,7 @@ FAULTS = [
     Fault(
         "statistics: an infinite slope of a penalty reaches them as NaN",
         "jfed/_programs/_pruning.py",
-        "        if kind in _CONTROL_FLOW:",
+        "        if control_flow := _CONTROL_FLOW.get(type(bodies.of(eqn))):",
         "        if False:",
         "tests/algorithms/test_statistics.py -k no_penalty",
     ),
@@ -219,5 +156,26 @@ FAULTS = [
         "place in self._flags - self._harmless",
         "place in self._flags",
         "tests/test_purity.py -k is_allowed",
+    ),
+    Fault(
+        "reader: an unknown operation is one layer",
+        "jfed/_programs/_head.py",
+        "if is_unknown and has_several else None",
+        "if False else None",
+        "tests/programs/test_operations.py -k unknown",
+    ),
+    Fault(
+        "reader: a convolution of jfed is no layer",
+        "jfed/_programs/_frozen.py",
+        "(Kind.PRODUCT | Kind.LOOKUP)",
+        "(Kind.MATRIX_PRODUCT | Kind.LOOKUP)",
+        "tests/programs/test_spellings.py -k cnn",
+    ),
+    Fault(
+        "reader: an unknown operation depends on nothing",
+        "jfed/_programs/_dependence.py",
+        "[any(operands) or any(within)]",
+        "[any(operands) and len(operands) < 3 or any(within)]",
+        "tests/programs/test_operations.py -k unknown",
     ),
 ]

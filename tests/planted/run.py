@@ -97,7 +97,7 @@ FAULTS = [
     Fault(
         "debug: print shows tracers",
         "jfed/run/_quiet.py",
-        "always or _jaxpr.trace_state() != outside",
+        "always or compatibility.trace_state() != outside",
         "always",
         "tests/run/test_debugging.py -k real_values_once",
     ),

@@ -10,7 +10,7 @@ from pytorch.nets import Calling
 from torch import nn
 
 from jfed import models
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 from jfed.models._from_torch import exporting, recording
 from jfed.models._from_torch.operations import TABLE
 
@@ -106,7 +106,7 @@ def test_a_resize_and_its_gradient_equal_pytorch_and_cost_a_small_multiple_of_wh
     for found, wanted in zip(jax.jit(both)(*given), (layer(x), *torch.autograd.grad(layer(x), x, dy)), strict=True):
         np.testing.assert_allclose(found, wanted.detach(), atol=1e-3 * float(wanted.detach().abs().max()))
     necessary = 6 * max(taps, 2) * (math.prod(old) + math.prod(new))
-    for eqn in _jaxpr.operations(jax.make_jaxpr(both)(*given).jaxpr):
+    for eqn in bodies.equations(jax.make_jaxpr(both)(*given).jaxpr):
         summed = eqn.params["dimension_numbers"][0][0] if eqn.primitive.name == "dot_general" else ()
         depth = math.prod(eqn.invars[0].aval.shape[axis] for axis in summed)
         assert all(v.aval.size * depth <= 20 * necessary for v in eqn.outvars), eqn

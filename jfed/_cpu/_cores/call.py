@@ -14,7 +14,8 @@ from jfed import _cpu, _machine, _stopwatch, _validate, tree
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit
-from jfed._programs import _executables, _jaxpr, _purity
+from jfed._jax import compatibility, unread
+from jfed._programs import _executables, _purity
 
 _KEPT = 64
 """Number of cut programs that a function keeps; the one that was not used for longest goes first."""
@@ -41,7 +42,9 @@ class Jitted:
 
     def __init__(self, function: Callable, donate: int | None, inline: bool):
         given_up = () if donate is None else (donate,)
-        self._jitted = jax.jit(_purity.checked(function), donate_argnums=given_up, inline=inline and _jaxpr.INLINE)
+        self._jitted = jax.jit(
+            _purity.checked(function), donate_argnums=given_up, inline=inline and compatibility.INLINE
+        )
         self._donate = donate
         self._plans: dict[Any, Plan] = {}
         self._uncut: set[tuple] = set()
@@ -142,7 +145,7 @@ def _cut(trace: Any, values: list, donated: range) -> Plan | None:
 
 def _left_whole_on_errors() -> contextlib.AbstractContextManager:
     """If the program itself is at fault, `jax.jit` says so."""
-    return _jaxpr.reading(
+    return unread.reading(
         "Clients train on one core. For all cores, call jfed.mesh.use_cores() first and give "
         "client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1))"
     )

@@ -12,7 +12,9 @@ from jax import lax
 
 from jfed import _cpu
 from jfed._cpu._cores import spares
-from jfed._programs._jaxpr import PLAIN_CALLS, bound, inner, scanned
+from jfed._jax import bodies
+from jfed._jax.bodies import Call, Scan
+from jfed._jax.programs import bound
 from jfed.core import Tree
 
 Place = int
@@ -139,21 +141,21 @@ class _Reader:
         """Appends the operations of a jaxpr on values `given`, and returns the places of its results."""
         places = self.opened(closed, given)
         for eqn in closed.jaxpr.eqns:
-            inputs = _at(places, eqn.invars)
+            inputs, holder = _at(places, eqn.invars), bodies.of(eqn)
             if _is_map(eqn):
                 outputs = self.parts(eqn, inputs)
             elif _is_on_host(eqn):
                 outputs = self.places(eqn.outvars)
                 avals: list[Any] = [v.aval for v in eqn.outvars]
                 shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in avals]
-                (call,) = eqn.params["jaxpr"].jaxpr.eqns
+                (call,) = _body(eqn).eqns
                 self.operations.append(
                     Operation(OnHost(call.params["callback"].callback_func, shapes), inputs, outputs)
                 )
-            elif eqn.primitive.name in PLAIN_CALLS and holds_map(eqn.params["jaxpr"].jaxpr):
+            elif isinstance(holder, Call) and holds_map(holder.body.jaxpr):
                 outputs = self.call(eqn, inputs)
-            elif eqn.primitive.name == "scan" and any(map(holds_map, _opened(eqn))):
-                outputs = self.loop(eqn, inputs)
+            elif isinstance(holder, Scan) and any(map(holds_map, _opened(eqn))):
+                outputs = self.loop(holder, inputs)
             else:
                 outputs = self.places(eqn.outvars)
                 rows = inputs[2:] if _scatters_large_rows(eqn) else []
@@ -165,7 +167,7 @@ class _Reader:
         """Appends the operations of a call, each with its mark."""
         before = self.is_marked
         self.is_marked |= _cpu.is_marked(eqn)
-        outputs = self.read(eqn.params["jaxpr"], inputs)
+        outputs = self.read(_body(eqn), inputs)
         self.is_marked = before
         return outputs
 
@@ -187,11 +189,12 @@ class _Reader:
 
     def parts(self, eqn: jex.JaxprEqn, inputs: list[Any]) -> list[Any]:
         """Appends the parts of a `side_by_side` map and a stack of each of their results."""
-        called = eqn.params["jaxpr"]
+        called = _body(eqn)
         (scan,) = called.jaxpr.eqns
+        loop = Scan(scan.params, len(scan.invars))
         places = self.opened(called, inputs)
-        (shared, _), count = scanned(scan), scan.params["length"]
-        body = jex.jaxpr_as_fun(scan.params["jaxpr"])
+        shared, count = loop.carry.start, loop.length
+        body = jex.jaxpr_as_fun(loop.body)
 
         def part(number: jax.Array, *values: Any) -> list:
             return body(*values[:shared], *(x[number] for x in values[shared:]))
@@ -202,9 +205,9 @@ class _Reader:
             (places[v],) = self.add(lambda *each: [jnp.stack(each)], found[i::width])
         return _at(places, called.jaxpr.outvars)
 
-    def loop(self, eqn: jex.JaxprEqn, inputs: list[Any]) -> list[Any]:
+    def loop(self, scan: Scan, inputs: list[Any]) -> list[Any]:
         """Appends a loop over the rounds of a scan; one over a single round needs none."""
-        (shared, carried), length, closed = scanned(eqn), eqn.params["length"], eqn.params["jaxpr"]
+        shared, carried, length, closed = scan.carry.start, len(scan.carry), scan.length, scan.body
         each = shared + carried  # inputs that a round is given whole
         if length == 1:
             rows = [self.add(lambda x: [x[0]], [x])[0] for x in inputs[each:]]
@@ -221,9 +224,7 @@ class _Reader:
         for x, array in zip(results[carried:], arrays, strict=True):
             after += inside.add(lambda i, x, xs: [xs.at[i].set(x)], [number, x, array])
         body = Body(inside.operations, [number, *held, *arrays], after, self.constants)
-        collected = [
-            jax.ShapeDtypeStruct((length, *v.aval.shape), v.aval.dtype) for v in closed.jaxpr.outvars[carried:]
-        ]
+        collected = [jax.ShapeDtypeStruct((length, *x.shape), x.dtype) for x in closed.out_avals[carried:]]
         return self.add(Loop(body, length, shared, carried, collected), inputs, len(results))
 
 
@@ -245,28 +246,32 @@ def _scatters_large_rows(eqn: jex.JaxprEqn) -> bool:
 
 def _is_map(eqn: jex.JaxprEqn) -> bool:
     """Whether an operation is a `side_by_side` map that can be cut: without effects, and not differentiated."""
-    if eqn.params.get("name") != "jfed_side_by_side" or eqn.effects:
+    if not _calls(eqn, "jfed_side_by_side") or eqn.effects or len(_body(eqn).eqns) != 1:
         return False
-    inside = eqn.params["jaxpr"].jaxpr.eqns
-    return (
-        [e.primitive.name for e in inside] == ["scan"]
-        and scanned(inside[0])[1] == 0
-        and not inside[0].params["reverse"]
-    )
+    loop = bodies.of(_body(eqn).eqns[0])
+    return isinstance(loop, Scan) and not loop.carry and not loop.is_reversed
 
 
 def _is_on_host(eqn: jex.JaxprEqn) -> bool:
     """Whether an operation is a call of `on_host`, given all its values in order."""
-    if eqn.params.get("name") != "jfed_on_host":
+    if not _calls(eqn, "jfed_on_host"):
         return False
-    inside = eqn.params["jaxpr"].jaxpr
+    inside = _body(eqn).jaxpr
     calls = [e for e in inside.eqns if hasattr(e.params.get("callback"), "callback_func")]
     return len(calls) == len(inside.eqns) == 1 and list(calls[0].invars) == list(inside.invars)
 
 
 def _opened(eqn: jex.JaxprEqn) -> list[jex.Jaxpr]:
     """Jaxprs within calls and loops that the host can run."""
-    runs = eqn.primitive.name in PLAIN_CALLS or (
-        eqn.primitive.name == "scan" and eqn.params["length"] and not eqn.params["reverse"]
-    )
-    return inner(eqn) if runs else []
+    holder = bodies.of(eqn)
+    runs = isinstance(holder, Call) or (isinstance(holder, Scan) and holder.length and not holder.is_reversed)
+    return bodies.inner(eqn) if runs else []
+
+
+def _calls(eqn: jex.JaxprEqn, name: str) -> bool:
+    call = bodies.of(eqn)
+    return isinstance(call, Call) and call.name == name
+
+
+def _body(call: jex.JaxprEqn) -> jex.ClosedJaxpr:
+    return Call(call.params, len(call.invars)).body

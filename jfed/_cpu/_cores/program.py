@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 
 from jfed._cpu._cores.spares import Spares
-from jfed._programs import _executables, _jaxpr
+from jfed._jax import compatibility
+from jfed._programs import _executables
 from jfed._programs._executables import shape_of
 
 
@@ -40,7 +41,7 @@ class Program:
         donated: Sequence[bool] = (),
         copies: int = 1,
     ):
-        whole = jax.jit(_with_own_results(function), inline=_jaxpr.INLINE)
+        whole = jax.jit(_with_own_results(function), inline=compatibility.INLINE)
         found, count = list(map(shape_of, whole.trace(*shapes).out_info)), len(internal)
         self._spares = spares
         in_spares = [(i >= count or internal[i]) and self._spares.reserve(x, copies) for i, x in enumerate(found)]

@@ -16,7 +16,8 @@ from jfed import _marks, _xla_cpu
 from jfed._cpu import _kernels
 from jfed._cpu._rewriting import flat, lowering
 from jfed._cpu._rewriting.lowering import marked_call
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, programs
+from jfed._programs import _dependence
 from jfed.core import Tree
 
 _is_marking = contextvars.ContextVar("is_marking", default=False)  # saves tracing a function for a second mark
@@ -30,10 +31,10 @@ def with_kernels(function: Callable[..., Tree], *, always: bool = False) -> Call
 
     @functools.wraps(function)
     def with_kernels_fn(*args: Any, **kwargs: Any) -> Tree:
-        if not _xla_cpu.APPLIED or not _jaxpr.is_compiling():
+        if not _xla_cpu.APPLIED or not programs.is_compiling():
             return function(*args, **kwargs)
         with _marking():
-            return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs), unless=_lacks_an_axis)
+            return programs.computed_by(run, functools.partial(function, *args, **kwargs), unless=_lacks_an_axis)
 
     def run(program: ClosedJaxpr) -> list[jax.Array]:
         if not (always or lowering.gains(program.jaxpr)):
@@ -51,12 +52,12 @@ def without_slow_ways(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """
 
     def without_slow_ways_fn(*args: Any) -> Tree:
-        if _is_marking.get() or not _xla_cpu.APPLIED or not _jaxpr.is_compiling():
+        if _is_marking.get() or not _xla_cpu.APPLIED or not programs.is_compiling():
             return function(*args)
-        return _jaxpr.computed_by(run, functools.partial(function, *args), unless=_lacks_an_axis)
+        return programs.computed_by(run, functools.partial(function, *args), unless=_lacks_an_axis)
 
     def run(program: ClosedJaxpr) -> list[jax.Array]:
-        has_windows = not lowering.WINDOWS.isdisjoint(_jaxpr.primitives(program.jaxpr))
+        has_windows = not lowering.WINDOWS.isdisjoint(bodies.primitives(program.jaxpr))
         return marked(program, kernels=False) if has_windows else jaxpr_as_fun(program)()
 
     return _marks.in_place_of(function, without_slow_ways_fn)
@@ -80,11 +81,11 @@ def marked(program: ClosedJaxpr, *operands: Any, kernels: bool = True) -> list[j
     """Calls a program as a marked one; without `kernels`, a CPU only avoids the operations that XLA is slow at."""
     jaxpr = program.jaxpr
     inputs = [*jaxpr.constvars, *jaxpr.invars]
-    eqns = list(_jaxpr.operations(jaxpr))
-    has_refs = not flat.are_arrays([*inputs, *(v for eqn in eqns for v in eqn.outvars)])
+    eqns = list(bodies.equations(jaxpr))
+    has_refs = not programs.are_arrays([*inputs, *(v for eqn in eqns for v in eqn.outvars)])
     if has_refs or any(eqn.primitive.name == "check" for eqn in eqns):  # their transformations know only JAX's calls
         return jaxpr_as_fun(program)(*operands)
-    closed = flat.program_of(inputs, jaxpr.eqns, jaxpr.outvars, jaxpr, {})
+    closed = programs.built(inputs, jaxpr.eqns, jaxpr.outvars, jaxpr, {})
     return marked_call.bind(*program.consts, *operands, jaxpr=closed, kernels=kernels)
 
 
@@ -92,7 +93,7 @@ def marked(program: ClosedJaxpr, *operands: Any, kernels: bool = True) -> list[j
 
 
 def _again(function: Callable[[], Tree], kernels: bool) -> Tree:
-    return _jaxpr.computed_by(functools.partial(marked, kernels=kernels), function)
+    return programs.computed_by(functools.partial(marked, kernels=kernels), function)
 
 
 def _of_some(jaxpr: ClosedJaxpr, operands: Sequence[Any], chosen: Sequence[bool]) -> Callable[..., list]:
@@ -111,7 +112,7 @@ def _batch(axis: Any, operands: Sequence, axes: Sequence, *, jaxpr: ClosedJaxpr,
         pairs = zip(operands, axes, strict=True)
         operands = [jax.lax.broadcast(x, (axis.size,)) if at is None else x for x, at in pairs]
         axes = [at or 0 for at in axes]
-    varies = _jaxpr.dependent(jaxpr.jaxpr, [at is not None for at in axes], {})
+    varies = _dependence.dependent(jaxpr.jaxpr, [at is not None for at in axes], {})
     has_axis = any(getattr(effect, "name", None) == axis.name for effect in jaxpr.effects)
     if not any(at is not None for at in axes) and not has_axis:
         return marked_call.bind(*operands, jaxpr=jaxpr, kernels=kernels), [None] * len(varies)
@@ -123,13 +124,13 @@ def _batch(axis: Any, operands: Sequence, axes: Sequence, *, jaxpr: ClosedJaxpr,
 
 def _ignored_operands(jaxpr: Jaxpr) -> Iterator[tuple[Any, Any]]:
     """The types `(operand, result)` wherever a result of a `custom_jvp` does not depend on a floating operand."""
-    for eqn in _jaxpr.operations(jaxpr):
-        body = _jaxpr.callee(eqn) if eqn.primitive.name == "custom_jvp_call" and len(eqn.invars) > 1 else None
-        if body is None:
+    for call in bodies.find(jaxpr, bodies.CustomJvp):
+        if call.operands < 2:
             continue
+        body = call.body
         for place, x in enumerate(body.in_avals):
             if isinstance(x, jax.core.ShapedArray) and jax.dtypes.issubdtype(x.dtype, np.inexact):
-                reads = _jaxpr.dependent(body.jaxpr, [i == place for i in range(len(eqn.invars))], {})
+                reads = _dependence.dependent(body.jaxpr, [i == place for i in range(call.operands)], {})
                 yield from ((x, y) for y, yes in zip(body.out_avals, reads, strict=True) if not yes)
 
 
@@ -157,12 +158,12 @@ def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: 
     def pushed() -> list:
         # False times infinity is 0 only in a program that sees the bools.
         given = [(x != 0).astype(x.dtype) if id(x) in masks else x for x in residuals]
-        return _jaxpr.evaluate(linear[0].jaxpr, [*given, *directions], _jaxpr.bound)
+        return programs.evaluate(linear[0].jaxpr, [*given, *directions], programs.bound)
 
-    results, residuals = _jaxpr.computed_by(forward, results_and_residuals)
+    results, residuals = programs.computed_by(forward, results_and_residuals)
     changes = _again(pushed, kernels)
     # A custom derivative may depend on operands that the result does not, so the primal program cannot tell.
-    depends = _jaxpr.dependent(linear[0].jaxpr, [True] * len(directions), {})
+    depends = _dependence.dependent(linear[0].jaxpr, [True] * len(directions), {})
     return results, [
         dy if yes and dy.dtype != jax.dtypes.float0 else ad.Zero(jax.typeof(y).to_tangent_aval())
         for y, dy, yes in zip(results, changes, depends, strict=True)
@@ -193,7 +194,7 @@ def _transpose(cotangents: Sequence, *operands: Any, jaxpr: ClosedJaxpr, kernels
         computed = marked(program, kernels=kernels)
         return [None if is_zero else x for x, is_zero in zip(computed, _are_zeros(program.jaxpr), strict=True)]
 
-    gradients = iter(_jaxpr.computed_by(without_zeros, pulled))
+    gradients = iter(programs.computed_by(without_zeros, pulled))
     return [next(gradients) if yes else None for yes in linear]
 
 
@@ -204,7 +205,7 @@ def _are_zeros(jaxpr: Jaxpr) -> list[bool]:
         return [eqn.primitive.name == "broadcast_in_dim" and operands[0]] * len(eqn.outvars)
 
     inputs = [False] * (len(jaxpr.constvars) + len(jaxpr.invars))
-    return _jaxpr.evaluate(
+    return programs.evaluate(
         jaxpr, inputs, rule, lambda atom: isinstance(atom.aval.dtype, np.dtype) and not np.any(atom.val)
     )
 

@@ -1,65 +1,53 @@
 """A traced program as one list of operations: calls are opened, repeated operations merged and unused ones dropped."""
 
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
 
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, dataflow, operations, passes, programs
+from jfed._jax.operations import Kind
 
 Expansion = Callable[[JaxprEqn], Callable | None]
 """For an operation, the function `(*operands, **parameters)` that takes its place, or None to keep it."""
 
-_KEEP_ENTRIES = set("broadcast_in_dim convert_element_type copy name reshape squeeze stop_gradient transpose".split())
+# A checkpoint stays for its barrier, and the expansion decides which of jfed's primitives lower well as they are.
+_KEPT = (bodies.Checkpoint, bodies.CustomRule, bodies.PlainForm)
 
 
-class Flat:
+class Flat(passes.Inliner):
     """The operations of a program without calls. Its `constants` are further inputs, by their variables.
 
     Of the branches of `lax.platform_dependent` it has that for the first of `platforms` which has one.
     """
 
     def __init__(self, program: ClosedJaxpr, expansion: Expansion, platforms: Sequence[str] = ("cpu",)):
+        super().__init__()
         self.inputs = list(program.jaxpr.invars)
-        self.constants: dict[Var, Any] = {}
         self._expansion, self._platforms = expansion, platforms
-        self._eqns: list[JaxprEqn] = []
+        self._expanding: list[Callable | None] = [None]  # what a function has expanded, it does not expand again
         self._known: dict[tuple, list] = {}
-        self.results = self._open(program, self.inputs, None)
-        self.eqns = _needed(self._eqns, self.results)
+        self.results = self.open(program, self.inputs)
+        self.eqns = dataflow.used(self.eqns, self.results)
 
-    def _open(self, program: ClosedJaxpr, operands: Sequence[Any], caller: JaxprEqn | None, by: Any = None) -> list:
-        """Adds the operations of a program, and returns its results; what `by` expands, it does not expand again."""
-        constants = [Var(v.aval) for v in program.jaxpr.constvars]
-        self.constants |= zip(constants, program.consts, strict=True)
-
-        def rule(eqn: JaxprEqn, operands: list) -> list:
-            return self._add(eqn if caller is None else _within(caller, eqn), operands, by)
-
-        return _jaxpr.evaluate(program.jaxpr, [*constants, *operands], rule, lambda literal: literal)
-
-    def _add(self, eqn: JaxprEqn, operands: list, by: Any) -> list:
+    def add(self, eqn: JaxprEqn, operands: list) -> list:
+        """Adds an operation, its body or its expansion, unless an equal one is there."""
         if (body := _called(eqn, self._platforms)) is not None:
-            return self._open(body, operands[len(operands) - len(body.jaxpr.invars) :], eqn, by)
+            return self.open(body, operands[len(operands) - len(body.jaxpr.invars) :], eqn)
         question = _question(eqn, operands)
         if question in self._known:
             return self._known[question]
-        if (function := self._expansion(eqn)) not in (None, by):
-            results = self._open(expanded(eqn, function), operands, eqn, function)
+        function = self._expansion(eqn)
+        if function is None or function == self._expanding[-1]:
+            results = self.append(eqn, operands)
         else:
-            results = [Var(v.aval) for v in eqn.outvars]
-            self._eqns.append(eqn.replace(invars=operands, outvars=results))
+            self._expanding.append(function)
+            results = self.open(operations.expanded(eqn, function), operands, eqn)
+            self._expanding.pop()
         if question is not None:
             self._known[question] = results
         return results
-
-
-def are_arrays(inputs: Sequence[Any]) -> bool:
-    """Whether no input is a `Ref`, whose effects name its place among the inputs, so that these must not move."""
-    return all(isinstance(v.aval, jax.core.ShapedArray) for v in inputs)
 
 
 def is_mask(v: Any, writers: Mapping[Any, JaxprEqn]) -> bool:
@@ -69,23 +57,8 @@ def is_mask(v: Any, writers: Mapping[Any, JaxprEqn]) -> bool:
         return False
     if writer.primitive.name == "convert_element_type" and writer.invars[0].aval.dtype == bool:
         return True
-    keeps_entries = writer.primitive.name in _KEEP_ENTRIES and writer.invars[0].aval.size == v.aval.size
+    keeps_entries = bool(operations.kind(writer) & Kind.VIEW) and writer.invars[0].aval.size == v.aval.size
     return keeps_entries and writer.invars[0].aval.dtype == v.aval.dtype and is_mask(writer.invars[0], writers)
-
-
-def program_of(
-    inputs: Sequence[Var], eqns: Sequence[JaxprEqn], results: Sequence[Any], like: Jaxpr, constants: dict[Var, Any]
-) -> ClosedJaxpr:
-    """A program that has the name and the effects of another."""
-    names = like.debug_info.with_unknown_names()
-    jaxpr = Jaxpr(list(constants), inputs, results, eqns, like.effects, names, like.is_high)
-    return ClosedJaxpr(jaxpr, list(constants.values()))
-
-
-def expanded(eqn: JaxprEqn, function: Callable) -> ClosedJaxpr:
-    """The program of `function(*operands, **parameters)` for an operation's operands and parameters."""
-    avals: list[Any] = [v.aval for v in eqn.invars]
-    return _traced(function, tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in avals), tuple(eqn.params.items()))
 
 
 def unnamed(eqn: JaxprEqn) -> Any:
@@ -95,21 +68,13 @@ def unnamed(eqn: JaxprEqn) -> Any:
 
 def _called(eqn: JaxprEqn, platforms: Sequence[str]) -> ClosedJaxpr | None:
     """The program that an operation runs once on a CPU, with its last operands; None if it must stay as it is."""
-    if of_branches := eqn.params.get("branches_platforms"):  # of `lax.platform_dependent`
-        branches = {
-            name: x for names, x in zip(of_branches, eqn.params["branches"], strict=True) for name in names or [None]
-        }
+    holder = bodies.of(eqn)
+    if isinstance(holder, bodies.Cond):
+        branches = holder.by_platform
         return next((branches[name] for name in (*platforms, None) if name in branches), None)
-    if not are_arrays(eqn.invars):
+    if holder is None or not programs.are_arrays(eqn.invars):
         return None
-    shardings = (*eqn.params.get("in_shardings", ()), *eqn.params.get("out_shardings", ()))
-    return None if any(isinstance(x, jax.sharding.Sharding) for x in shardings) else _jaxpr.callee(eqn)
-
-
-def _within(caller: JaxprEqn, eqn: JaxprEqn) -> JaxprEqn:
-    """The operation under the names of `jax.named_scope` around its caller, by which a profile finds its layer."""
-    outer, inner = caller.source_info.name_stack, eqn.source_info.name_stack
-    return eqn.replace(source_info=eqn.source_info.replace(name_stack=outer + inner)) if len(outer) else eqn
+    return None if isinstance(holder, bodies.Call) and holder.places_arrays else bodies.opened(eqn, _KEPT)
 
 
 def _question(eqn: JaxprEqn, operands: Sequence[Any]) -> tuple | None:
@@ -130,17 +95,3 @@ def _identity(operand: Any) -> Any:
     return operand.aval, id(operand) if np.ndim(operand.val) or not isinstance(
         operand.aval.dtype, np.dtype
     ) else np.asarray(operand.val, operand.aval.dtype).tobytes()
-
-
-@functools.lru_cache(1024)  # so that layers of one shape are traced once
-def _traced(function: Callable, shapes: tuple, parameters: tuple) -> ClosedJaxpr:
-    return jax.make_jaxpr(functools.partial(function, **dict(parameters)))(*shapes)
-
-
-def _needed(eqns: Sequence[JaxprEqn], results: Sequence[Any]) -> list[JaxprEqn]:
-    needed, kept = {v for v in results if not isinstance(v, Literal)}, []
-    for eqn in reversed(eqns):
-        if eqn.effects or not needed.isdisjoint(eqn.outvars):
-            kept.append(eqn)
-            needed.update(v for v in eqn.invars if not isinstance(v, Literal))
-    return kept[::-1]

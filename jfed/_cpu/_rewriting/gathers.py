@@ -13,11 +13,11 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, jaxpr_as_fun
 
-from jfed._cpu._rewriting import elementwise, flat, jobs, maps
+from jfed._cpu._rewriting import elementwise, jobs, maps
 from jfed._cpu._rewriting.lazy import Lazy, of_view, operation
 from jfed._cpu._rewriting.schedule import Schedule, broadcast, order_of
 from jfed._cpu._rewriting.views import View, merged
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, programs
 
 PRIMITIVES = ("gather", "scatter-add")
 
@@ -110,7 +110,7 @@ def _constant(v: Any, writers: Mapping[Any, JaxprEqn], like: Jaxpr) -> np.ndarra
         if isinstance(v, Literal):
             return True
         eqn = writers.get(v)
-        if eqn is None or eqn.effects or _jaxpr.inner(eqn) or len(eqns) + depth > _MOST_OPERATIONS:
+        if eqn is None or eqn.effects or bodies.inner(eqn) or len(eqns) + depth > _MOST_OPERATIONS:
             return False
         if v.aval.size > _MOST_NUMBERS or v.aval.sharding.mesh.axis_names:
             return False
@@ -122,4 +122,4 @@ def _constant(v: Any, writers: Mapping[Any, JaxprEqn], like: Jaxpr) -> np.ndarra
     if not collect(v, 0):
         return None
     with jax.core.eval_context():
-        return np.asarray(jax.jit(jaxpr_as_fun(flat.program_of([], list(eqns.values()), [v], like, {})))()[0])
+        return np.asarray(jax.jit(jaxpr_as_fun(programs.built([], list(eqns.values()), [v], like, {})))()[0])

@@ -16,7 +16,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
 from jfed._cpu import _kernels
 from jfed._cpu._kernels import library
-from jfed._programs import _jaxpr
+from jfed._jax import programs
 
 _PANEL = 64 if library.has_wide_vectors() else 16  # columns of a tile of `jfed/_cpu/_kernels/contract.h`, at most
 _FEWEST_STEPS = 4
@@ -56,11 +56,11 @@ def scan(step: ClosedJaxpr, given: Sequence, start: Sequence, xs: Sequence, dtyp
         with source_info_util.set_name_stack(names), eqn.ctx.manager:
             if id(eqn) in panels:
                 return [_by_panels(eqn, operands[0], panels[id(eqn)])]
-            return _jaxpr.bound(eqn, operands)
+            return programs.bound(eqn, operands)
 
     def step_fn(carry: tuple[list, dict], entry: tuple[jax.Array, Sequence]) -> tuple[tuple[list, dict], dict]:
         (state, stacks), (number, x) = carry, entry
-        found = _jaxpr.evaluate(body, [*step.consts, *given, *state, *x], rule)
+        found = programs.evaluate(body, [*step.consts, *given, *state, *x], rule)
         ys = dict(enumerate(found[carried:]))
         stacks = {i: lax.dynamic_update_index_in_dim(stack, ys.pop(i), number, 0) for i, stack in stacks.items()}
         return (found[:carried], stacks), ys
@@ -100,7 +100,7 @@ def _as_panels(product: JaxprEqn, matrix: jax.Array) -> jax.Array:
 def _by_panels(product: JaxprEqn, x: jax.Array, panels: jax.Array) -> jax.Array:
     (summed, _), batch = product.params["dimension_numbers"]
     parameters = product.params | {"dimension_numbers": ((summed, (1,)), batch)}
-    (y,) = _jaxpr.bound(product.replace(params=parameters), [x, panels])
+    (y,) = programs.bound(product.replace(params=parameters), [x, panels])
     return lax.collapse(y, -2)
 
 

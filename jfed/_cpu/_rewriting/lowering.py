@@ -14,17 +14,14 @@ from jax.interpreters import mlir
 from jfed import _xla_cpu
 from jfed._cpu import _kernels
 from jfed._cpu._rewriting import by_xla, draws, flat, groups, in_place, recurrent, rewrite
-from jfed._programs import _jaxpr
-
-PLAIN: dict[Primitive, Callable] = {}
-"""For jfed's own primitives, the function `(*operands, **parameters)` that computes one by other operations."""
+from jfed._jax import bodies, compatibility, operations, passes, programs, unread
 
 WINDOWS = {"conv_general_dilated", "conv_forward", "conv_input", "conv_weights", "select_and_scatter_add"}
 """The primitives that XLA may compute many times too slowly, whatever their size."""
 
 _LARGE_PRODUCT = 2**21  # multiplications; XLA is as fast in a program whose products are all smaller
 _SMALL_ARRAY = 2**14  # numbers; XLA is faster in a loop that computes no larger array, and no large product
-_HOLD_PROGRAMS = {"scan", "while", "cond", "shard_map", "checkpoint", "remat2", "jit", "pjit"}
+_WITH_OWN_LOWERING = (*passes.TRANSPARENT, bodies.ShardMap)  # whose bodies are marked for themselves
 
 
 def is_marked(eqn: JaxprEqn) -> bool:
@@ -42,13 +39,13 @@ def _operation_gains(eqn: JaxprEqn) -> bool:
         return False
     if eqn.primitive.name in WINDOWS:
         return True
-    if eqn.primitive in PLAIN and _has_known_sizes(eqn):
-        return gains(flat.expanded(eqn, PLAIN[eqn.primitive]).jaxpr)
+    if (plain := operations.plain(eqn)) is not None and _has_known_sizes(eqn):
+        return gains(operations.expanded(eqn, plain).jaxpr)
     if eqn.primitive is jax.lax.dot_general_p and _has_known_sizes(eqn):
         (summed, _), (batch, _) = eqn.params["dimension_numbers"]
         x, _, result = _avals(eqn)
         return math.prod([*result.shape[len(batch) :], *(x.shape[axis] for axis in summed)]) >= _LARGE_PRODUCT
-    return any(map(gains, _jaxpr.inner(eqn)))
+    return any(map(gains, bodies.inner(eqn)))
 
 
 def _avals(eqn: JaxprEqn) -> list[Any]:
@@ -61,7 +58,7 @@ def _has_known_sizes(eqn: JaxprEqn) -> bool:
 
 
 def _as_it_is(context: Any, *operands: Any, jaxpr: ClosedJaxpr, **_: Any) -> Any:
-    return mlir.core_call_lowering(context, *operands, name="jfed", call_jaxpr=jaxpr)
+    return compatibility.lowered_call(context, operands, jaxpr, "jfed")
 
 
 def _on_cpus(context: Any, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool, carried: range = range(0)) -> Any:
@@ -70,7 +67,7 @@ def _on_cpus(context: Any, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool, ca
         try:
             jaxpr = _rewritten(jaxpr, kernels, _kernels.can_call(context), carried)
         except Exception as error:
-            _jaxpr.warn_unread(error, "A CPU trains more slowly")
+            unread.warn(error, "A CPU trains more slowly")
     return _as_it_is(context, *operands, jaxpr=jaxpr)
 
 
@@ -83,21 +80,22 @@ def _rewritten(program: ClosedJaxpr, kernels: bool, can_call: bool, carried: ran
     if has_kernels:
         eqns, results = rewrite.rewritten(eqns, results, dtype, program.jaxpr)
         eqns = in_place.overwriting(eqns, results, [found.inputs[i] for i in carried])
-    return flat.program_of(found.inputs, eqns, results, program.jaxpr, found.constants)
+    return programs.built(found.inputs, eqns, results, program.jaxpr, found.constants)
 
 
 def _main_dtype(jaxpr: Jaxpr) -> np.dtype:
     """Float64 if the largest array of floats that a program computes has that dtype; else float32."""
-    avals: list[Any] = [v.aval for eqn in _jaxpr.operations(jaxpr) for v in eqn.outvars]
+    avals: list[Any] = [v.aval for eqn in bodies.equations(jaxpr) for v in eqn.outvars]
     floats = [x for x in avals if isinstance(x, jax.core.ShapedArray) and x.dtype in (np.float32, np.float64)]
     return max(floats, key=lambda x: x.size).dtype if floats else np.dtype(np.float32)
 
 
 def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Callable | None:
     """The function that takes the place of an operation, in a program with kernels for `dtype` or without any."""
-    if eqn.primitive in PLAIN and (dtype is not None or eqn.primitive.name in WINDOWS):  # others lower well to XLA
-        return PLAIN[eqn.primitive]
-    if eqn.primitive.name == "scan" and not is_counted:
+    plain = operations.plain(eqn)
+    if plain is not None and (dtype is not None or eqn.primitive.name in WINDOWS):  # others lower well to XLA
+        return plain
+    if isinstance(bodies.of(eqn), bodies.Scan) and not is_counted:
         return recurrent.replacement(eqn, lambda body: None if _is_small(body) else dtype)
     if eqn.primitive.name == draws.PRIMITIVE and dtype is not None:
         return draws.replacement(eqn)
@@ -117,45 +115,40 @@ def _expansion(dtype: np.dtype | None, is_counted: bool, eqn: JaxprEqn) -> Calla
 
 def _with_marked_bodies(eqn: JaxprEqn, kernels: bool) -> JaxprEqn:
     """Marks the bodies of a loop or a branch. They are rewritten when they are lowered, on their own devices."""
-
-    def within(name: str, value: Any) -> Any:
-        if type(value) is tuple:
-            return tuple(within(name, part) for part in value)
-        if not isinstance(value, Jaxpr | ClosedJaxpr):
-            return value
-        body: Any = getattr(value, "jaxpr", value)
-        inputs = [*body.constvars, *body.invars]
-        if _is_small(body) or not flat.are_arrays(inputs):
-            return value
-        results = [Var(v.aval) for v in body.outvars]
-        program = flat.program_of(inputs, body.eqns, body.outvars, body, {})
-        parameters = {"jaxpr": program, "kernels": kernels, "carried": _carried(eqn, name, len(body.constvars))}
-        call = body.eqns[0].replace(inputs, results, marked_call, parameters, body.effects, flat.unnamed(eqn))
-        changed = body.replace(eqns=[call], outvars=results)
-        return changed if body is value else ClosedJaxpr(changed, value.consts)
-
-    if eqn.primitive.name not in _HOLD_PROGRAMS:
+    holder = bodies.of(eqn)
+    if not isinstance(holder, _WITH_OWN_LOWERING) or is_marked(eqn):
         return eqn
-    return eqn.replace(params={name: within(name, value) for name, value in eqn.params.items()})
+
+    def marked(closed: ClosedJaxpr) -> ClosedJaxpr:
+        body = closed.jaxpr
+        inputs: list[Any] = [*body.constvars, *body.invars]
+        if _is_small(body) or not programs.are_arrays(inputs):
+            return closed
+        results = [Var(v.aval) for v in body.outvars]
+        program = programs.built(inputs, body.eqns, body.outvars, body, {})
+        parameters = dict(jaxpr=program, kernels=kernels, carried=_carried(holder, closed))
+        call = body.eqns[0].replace(inputs, results, marked_call, parameters, body.effects, flat.unnamed(eqn))
+        return ClosedJaxpr(body.replace(eqns=[call], outvars=results), closed.consts)
+
+    return bodies.with_bodies(eqn, list(map(marked, holder.bodies)))
 
 
-def _carried(eqn: JaxprEqn, name: str, before: int) -> range:
-    """The inputs of the body in the parameter `name` that a loop carries, if `before` constants come first."""
-    if name == "body_jaxpr":
-        constants, count = eqn.params["body_nconsts"], len(eqn.outvars)
-    else:
-        constants, count = _jaxpr.scanned(eqn) if eqn.primitive.name == "scan" else (0, 0)
-    return range(before + constants, before + constants + count)
+def _carried(holder: bodies.Holder, body: ClosedJaxpr) -> range:
+    """The places of what a loop carries, among the constants and inputs of one of its bodies."""
+    if not isinstance(holder, bodies.Scan | bodies.While) or body is not holder.body:
+        return range(0)
+    return range(len(body.consts) + holder.carry.start, len(body.consts) + holder.carry.stop)
 
 
 def _is_small(jaxpr: Jaxpr) -> bool:
-    results = (v.aval for eqn in _jaxpr.operations(jaxpr) for v in eqn.outvars)
+    results = (v.aval for eqn in bodies.equations(jaxpr) for v in eqn.outvars)
     return all(getattr(x, "size", 0) < _SMALL_ARRAY for x in results) and not gains(jaxpr)
 
 
-marked_call = Primitive(_jaxpr.MARKED_CALL)
+marked_call = Primitive("jfed_call")
 """Calls its parameter "jaxpr". With the parameter "kernels" False, a CPU only avoids XLA's slow operations."""
 marked_call.multiple_results = True
+bodies.declare_call(marked_call)
 marked_call.def_impl(lambda *operands, jaxpr, **_: jaxpr_as_fun(jaxpr)(*operands))
 marked_call.def_effectful_abstract_eval(lambda *operands, jaxpr, **_: (jaxpr.out_avals, jaxpr.effects))
 mlir.register_lowering(marked_call, _as_it_is)

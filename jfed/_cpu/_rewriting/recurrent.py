@@ -14,7 +14,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
 from jfed._cpu._rewriting import flat, loops
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, programs
 
 _REARRANGE = {"transpose", "split", "slice", "reshape", "squeeze"}
 _STACKED = 2  # times the size of what a scan reads, at most: one that accumulates gradients is meant to save memory
@@ -31,16 +31,16 @@ class _Sum(NamedTuple):
 def replacement(eqn: JaxprEqn, kernels_in: Callable[[Jaxpr], np.dtype | None] = lambda body: None) -> Callable | None:
     """The function that takes the place of a scan, or None; `kernels_in` gives the dtype of a body's kernels."""
     avals: list[Any] = [v.aval for v in eqn.invars]
-    if eqn.effects or not flat.are_arrays(eqn.invars) or any(x.sharding.mesh.axis_names for x in avals):
+    if eqn.effects or not programs.are_arrays(eqn.invars) or any(x.sharding.mesh.axis_names for x in avals):
         return None
-    if "dot_general" not in _jaxpr.primitives(eqn.params["jaxpr"].jaxpr):
+    loop = bodies.Scan(eqn.params, len(eqn.invars))
+    if "dot_general" not in bodies.primitives(loop.body.jaxpr):
         return None
-    body, sums = _plan(eqn.params, len(eqn.invars))
-    constants, carried = _jaxpr.scanned(eqn)
+    body, sums = _plan(loop)
     staying = _staying(body, sums)
-    dtype = kernels_in(flat.program_of(body.inputs, staying, [], eqn.params["jaxpr"].jaxpr, body.constants).jaxpr)
-    ends = body.inputs[:constants], body.results[carried:]
-    return _scan_for(dtype) if sums or loops.gains(staying, *ends, eqn.params["length"], dtype) else None
+    dtype = kernels_in(programs.built(body.inputs, staying, [], loop.body.jaxpr, body.constants).jaxpr)
+    ends = body.inputs[: loop.carry.start], body.results[len(loop.carry) :]
+    return _scan_for(dtype) if sums or loops.gains(staying, *ends, loop.length, dtype) else None
 
 
 @functools.cache  # one function for each dtype, by which `flat` knows that it has replaced a scan
@@ -48,12 +48,11 @@ def _scan_for(dtype: np.dtype | None) -> Callable:
     return functools.partial(_scan, dtype)
 
 
-def _plan(parameters: dict[str, Any], operands: int) -> tuple[flat.Flat, list[_Sum]]:
+def _plan(loop: bodies.Scan) -> tuple[flat.Flat, list[_Sum]]:
     """The flat body of a scan, and the sums that leave it."""
-    constants, carried = _jaxpr.scanned_with(parameters, operands)
-    body = flat.Flat(parameters["jaxpr"], lambda eqn: None)
-    room = _STACKED * _size(body.inputs[constants + carried :])
-    return body, _worthwhile(_sums(body, body.inputs[constants : constants + carried]), room)
+    body = flat.Flat(loop.body, lambda eqn: None)
+    _, carry, rows = loop.parts(body.inputs)
+    return body, _worthwhile(_sums(body, carry), _STACKED * _size(rows))
 
 
 def _staying(body: flat.Flat, sums: Sequence[_Sum]) -> list[JaxprEqn]:
@@ -119,25 +118,25 @@ def _worthwhile(sums: Sequence[_Sum], room: int) -> list[_Sum]:
 
 def _scan(dtype: np.dtype | None, *operands: Any, **of: Any) -> list:
     """Computes a scan with the parameters `of`, and the sums after it."""
-    body, sums = _plan(of, len(operands))
-    constants, carried = _jaxpr.scanned_with(of, len(operands))
-    given, start, xs = operands[:constants], operands[constants : constants + carried], operands[constants + carried :]
+    loop = bodies.Scan(of, len(operands))
+    body, sums = _plan(loop)
+    given, start, xs = loop.parts(operands)
+    carried = len(start)
     places = [place for found in sums for place in found.places]
     kept = [place for place in range(carried) if place not in places]
     factors = list(dict.fromkeys(v for found in sums for v in found.product.invars))
-    like = of["jaxpr"].jaxpr
-    carry = body.inputs[constants : constants + carried]
-    inputs = [*body.inputs[:constants], *(carry[place] for place in kept), *body.inputs[constants + carried :]]
+    like = loop.body.jaxpr
+    constants, carry, rows = loop.parts(body.inputs)
+    inputs = [*constants, *(carry[place] for place in kept), *rows]
     results = [*(body.results[place] for place in kept), *body.results[carried:], *factors]
-    step = flat.program_of(inputs, _staying(body, sums), results, like, body.constants)
-    options = {name: of[name] for name in ("length", "reverse", "unroll")}
-    state, ys = loops.scan(step, given, [start[place] for place in kept], xs, dtype, **options)
+    step = programs.built(inputs, _staying(body, sums), results, like, body.constants)
+    state, ys = loops.scan(step, given, [start[place] for place in kept], xs, dtype, **loop.options)
     own = len(ys) - len(factors)
     ys, stacks = ys[:own], ys[own:]
     stacked = {v: Var(jax.typeof(stack)) for v, stack in zip(factors, stacks, strict=True)}
     eqns = [eqn for found in sums for eqn in (_over_steps(found.product, stacked), *found.others)]
     inputs = [*(carry[place] for place in places), *stacked.values()]
-    after: ClosedJaxpr = flat.program_of(inputs, eqns, [body.results[place] for place in places], like, {})
+    after: ClosedJaxpr = programs.built(inputs, eqns, [body.results[place] for place in places], like, {})
     totals = jaxpr_as_fun(after)(*(start[place] for place in places), *stacks)
     final = dict(zip((*kept, *places), (*state, *totals), strict=True))
     return [*(final[place] for place in range(carried)), *ys]

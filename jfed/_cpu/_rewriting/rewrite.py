@@ -17,7 +17,7 @@ from jfed._cpu._rewriting import convolutions, elementwise, flat, gathers, lazy,
 from jfed._cpu._rewriting.lazy import Lazy, Operation, of_view
 from jfed._cpu._rewriting.schedule import Schedule
 from jfed._cpu._rewriting.views import Buffer, laid_out
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 
 _RECOMPUTED = 11  # the highest `lazy.cost` of an array that each of its readers computes again
 _MOST_PARTS = 36  # of an expression that stays lazy; three of them and an operation must fit one map
@@ -124,10 +124,10 @@ class _Rewriter:
     def is_computed_by_xla(self, v: Any) -> bool:
         """Whether XLA could fuse the operation that defines a variable, for which there is no rule."""
         writer = None if isinstance(v, Literal) else self.writers.get(v)
-        return writer is not None and writer.primitive.name not in _RULED and not _jaxpr.inner(writer)
+        return writer is not None and writer.primitive.name not in _RULED and not bodies.inner(writer)
 
     def is_fused_by_xla(self, reader: JaxprEqn | None) -> bool:
-        return reader is not None and id(reader) not in self.taken and not _jaxpr.inner(reader)
+        return reader is not None and id(reader) not in self.taken and not bodies.inner(reader)
 
     def ends_in_xla(self, v: Any) -> bool:
         return all(map(self.is_fused_by_xla, self.readers[v]))

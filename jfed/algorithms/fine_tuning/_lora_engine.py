@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, tree
-from jfed._programs import _jaxpr
+from jfed._programs import _dependence
 from jfed._training import _keys
 from jfed._training._declaration import UPDATE, Round, wrapped
 from jfed._training._summands import protection_of
@@ -271,7 +271,7 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
 def _check_added(where: str, gradient_at: Callable[[Tree], Sums], model: Tree) -> None:
     """Raises a `ValueError` if a model ignores "added", and so would lose what the server puts there."""
     is_added = [path.rpartition("/")[2] == "added" for path in tree.by_path(model)]
-    if not any(_jaxpr.dependent(jax.make_jaxpr(gradient_at)(model).jaxpr, is_added, {})):
+    if not any(_dependence.dependent(jax.make_jaxpr(gradient_at)(model).jaxpr, is_added, {})):
         raise ValueError(
             f'{where}: the model has layers of matrices "a" and "b", but ignores the change "added" beside them; take '
             "models.lora, or give whole_model=True to make new LoRA matrices."

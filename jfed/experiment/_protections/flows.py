@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed._programs import _jaxpr
+from jfed._programs import _dependence
 from jfed._training import _influence, _optimizer
 from jfed.algorithms._stages import FederatedState
 from jfed.core import Algorithm, Population, Sampler, Tree
@@ -57,7 +57,7 @@ def reveals_examples(
         of_data = [flag for flag, part in zip(are_private, others, strict=True) for _ in jax.tree.leaves(part)]
         of_state = [False] * len(jax.tree.leaves(state))
         while True:
-            results = _jaxpr.dependent(program.jaxpr, of_state + of_data, {_influence.NOISY: False})
+            results = _dependence.dependent(program.jaxpr, of_state + of_data, {_influence.NOISY: False})
             further = [was or now for was, now in zip(of_state, results, strict=False)]
             if further == of_state:
                 return results[len(of_state) :]

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _marks, local, models
-from jfed._programs import _jaxpr
+from jfed._jax.equality import arrays
 from jfed._programs._variables import closure_of
 from jfed.experiment._described import _sample, checksum, is_outside_jax
 from jfed.models.precision import MixedPretrained
@@ -24,7 +24,7 @@ def described(value: Any, seen: set[int] | None = None) -> Any:
         return value
     if isinstance(value, jax.Array | np.ndarray | np.generic):
         is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
-        return value.item() if is_number else _jaxpr.checksum(value)
+        return value.item() if is_number else arrays.checksum(value)
     value = _marks.of(value).computes_as or value
     name = getattr(value, "__name__", type(value).__name__)
     seen = seen or set()

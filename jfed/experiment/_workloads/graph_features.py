@@ -13,7 +13,7 @@ import jax
 import numpy as np
 
 from jfed import _marks, graphs, models
-from jfed._programs import _jaxpr
+from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph, is_in_graph
 from jfed.core import Tree
 from jfed.graphs import preparing
@@ -47,7 +47,7 @@ def prepared(graph: graphs.Graph, *, normalise: bool, standardise: bool) -> tupl
         smallest, graph = float(graph.x.min()), graphs.normalised(graph)
     if standardise:
         moments, graph = [x.tolist() for x in preparing._moments(graph.x)], graphs.standardised(graph)
-    return graph, Preparation(smallest, moments, _jaxpr.checksum(graph.x))
+    return graph, Preparation(smallest, moments, arrays.checksum(graph.x))
 
 
 def with_preparation(model: models.Model, preparation: Preparation) -> models.Model:
@@ -72,7 +72,7 @@ def with_preparation(model: models.Model, preparation: Preparation) -> models.Mo
 
 def _applied(preparation: Preparation, graph: graphs.Graph) -> graphs.Graph:
     x = graph.x
-    if _jaxpr.checksum(x) == preparation.checksum:
+    if arrays.checksum(x) == preparation.checksum:
         return graph
     if preparation.smallest is not None:
         x = preparing._with_normalised_rows(x, preparation.smallest)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jfed import declare
+from jfed._jax import bodies
 from jfed._programs._head import head_of
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Population, Sampler, Tree
@@ -135,11 +136,11 @@ class Workload:
         parts |= {"partition": clients.partition, "num_clients": clients.number}
         return parts | ({"validation": clients.validation} if "validation" in self.options else {})
 
-    def head(self) -> Callable[[str], bool]:
-        """Tells whether the path of a parameter belongs to the model's head."""
+    def head(self, keep: bodies.Kinds = ()) -> Callable[[str], bool]:
+        """Tells whether the path of a parameter belongs to the model's head; `keep` is that of `head_of`."""
         examples = self.clients.first_examples()
         inputs = examples["x"] if isinstance(examples, Mapping) and "x" in examples else examples
-        return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs))
+        return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs), keep=keep)
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Evaluates the model that a method's paper tests, by `values["metrics"]` and by the host's metrics."""

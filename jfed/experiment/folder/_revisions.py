@@ -9,6 +9,9 @@ from typing import NamedTuple
 
 import jax
 
+from jfed import declare, tree
+from jfed._jax import bodies
+from jfed.experiment import _by_name
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
 from jfed.experiment.cell import Cell, traffic_of_test
@@ -60,6 +63,21 @@ def _flips_from_one(cell: Cell, used: Set[str]) -> bool:
     return any(isinstance(one, str) and not is_none(one) and flips_from_one(one, cell.threat) for one in attacks)
 
 
+def _had_another_head(cell: Cell, used: Set[str]) -> bool:
+    """Until 0.6, a checkpoint, a loop or a branch counted as one layer."""
+    derived = [value for value in cell.values.values() if isinstance(value, declare.Derived)]
+    if not any("is_head" in _by_name.takes(value.function) for value in derived):
+        return False
+    whole = (bodies.Checkpoint, bodies.CustomRule, bodies.Scan, bodies.While, bodies.Cond, bodies.ShardMap)
+    paths = tree.by_path(jax.eval_shape(cell.model.init, jax.random.key(0)))
+    now = cell.workload.head()
+    try:
+        before = cell.workload.head(whole)
+    except ValueError:  # so no run is stored
+        return False
+    return any(now(path) != before(path) for path in paths)
+
+
 def _of_algorithms(names: str) -> str:
     return " ".join(f"algorithms.{name}" for name in names.split())
 
@@ -68,6 +86,7 @@ _RANKING = "compress.top_k compress.threshold compress.ternary compress.nonzeros
 _SEVERAL_GRADIENTS = (
     "ditto apfl fedmatch perfedavg perfedavg_fo perfedavg_hf mime mimelite pfedme fedewc fedpac fedala fedmd"
 )
+_OF_THE_HEAD = "takes only the last layer of a checkpoint or a loop for the head"
 
 REVISIONS = (
     Revision(f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin", 2, "ranks float64 in float64", _in_float64),
@@ -85,6 +104,13 @@ REVISIONS = (
     ),
     Revision("algorithms.build", 2, "lets no penalty on the parameters move running statistics", _has_statistics),
     Revision("poisoning.label_flip", 2, "keeps labels that count from 1 among these", _flips_from_one),
+    Revision(
+        f"{_of_algorithms('fedper lg_fedavg fedrep partially_local fine_tune fedbabu')} gossip.personalised",
+        2,
+        _OF_THE_HEAD,
+        _had_another_head,
+    ),
+    Revision("algorithms.fedala", 3, _OF_THE_HEAD, _had_another_head),
 )
 
 

@@ -11,7 +11,9 @@ from jax.extend.core import ClosedJaxpr
 
 from jfed import _validate, clients, messages, metrics
 from jfed._distributed import _processes
-from jfed._programs import _jaxpr, _purity
+from jfed._jax import bodies, unread
+from jfed._jax.equality.digest import digest
+from jfed._programs import _inventory, _purity
 from jfed._training import _declaration, _linked, _needs
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, registry
@@ -89,8 +91,8 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
             raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
         _check_validated(one, parts, metric, means)
-        with _jaxpr.reading("A resumed comparison notices changes of values and of source only"):
-            digests.append([_jaxpr.digest(program), sorted(means)])
+        with unread.reading("A resumed comparison notices changes of values and of source only"):
+            digests.append([digest(program), sorted(means)])
         suffix = CALLS_HOST if calls_host else suffix
     test = cell.clients.main_test(test)
     parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
@@ -152,7 +154,7 @@ def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> _Run:
         means = parts.evaluation.means(first, test, population)
     if on_host and not in_python and (cell.tune or cell.grid):
         messages.note("evaluate cannot be compiled, so the values to try run one after another. See run.score.")
-    calls_host = on_host or _jaxpr.calls_host(program.jaxpr)
+    calls_host = on_host or _inventory.calls_host(program.jaxpr)
     return _Run(program, state, list(means), calls_host)
 
 
@@ -160,7 +162,7 @@ def _check_devices(program: ClosedJaxpr) -> None:
     """Refuses a program that would wait for processes which train other runs."""
     if not _processes.is_apart():
         return
-    meshes = [eqn.params["mesh"] for eqn in _jaxpr.operations(program.jaxpr) if "mesh" in eqn.params]
+    meshes = [mapped.mesh for mapped in bodies.find(program.jaxpr, bodies.ShardMap)]
     is_local = all(getattr(x, "is_fully_addressable", True) for x in program.consts)
     if not is_local or any(mesh.size > _processes.device_count() for mesh in meshes):
         raise ValueError(

@@ -17,7 +17,7 @@ import jax
 import numpy as np
 
 from jfed import _machine, clients, mesh, report
-from jfed._programs import _jaxpr
+from jfed._programs import _inventory
 from jfed._storage import _files
 from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Tree
@@ -235,7 +235,7 @@ def _is_one_program(cell: Cell, population: Population, examples: Tree) -> bool:
     def untrained() -> dict[str, jax.Array]:
         return parts.evaluation.means(parts.algorithm.init(initial(cell, 0)[0]), examples, population)
 
-    return _machine.can_call_host() or not _jaxpr.calls_host(jax.make_jaxpr(untrained)().jaxpr)
+    return _machine.can_call_host() or not _inventory.calls_host(jax.make_jaxpr(untrained)().jaxpr)
 
 
 def _is_on_device(cell: Cell, place: str) -> bool:

@@ -12,13 +12,13 @@ from jax.sharding import Mesh
 
 from jfed import _machine, clients, messages
 from jfed._distributed import _closures, _processes, _sigterm
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
+from jfed._programs._inventory import multiplications
 from jfed._training import _declaration
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder._identity import CALLS_HOST
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
-from jfed.parallel._traced.labels import multiplications
 from jfed.run.client_state import parsed
 from jfed.run.rounds import sampled_round
 
@@ -64,6 +64,6 @@ def _is_small(cell: Cell) -> bool:
     key, t = jax.random.key(0), jnp.int32(0)
     state = jax.eval_shape(lambda: parts.algorithm.init(cell.model.init(key)))
     program = jax.make_jaxpr(sampled_round, static_argnums=(0, 1))(*parts[:2], state, population, key, t)
-    of_a_client = [count for count in map(multiplications, _jaxpr.operations(program.jaxpr)) if count] or [0]
+    of_a_client = [count for count in map(multiplications, bodies.equations(program.jaxpr)) if count] or [0]
     cohort = jax.eval_shape(parts.sampler, population, key, t).ids.size
     return not is_large(state) and cohort * statistics.mean(of_a_client) < _SMALL

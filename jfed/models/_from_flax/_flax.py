@@ -21,6 +21,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jfed._jax import compatibility
 from jfed._validate import takes
 from jfed.core import Tree
 
@@ -51,10 +52,7 @@ def check_linen() -> None:
 
 
 def _misfit(error: Exception) -> ImportError:
-    recent = jax.__version_info__ >= (0, 11)
-    cure = 'pip install "flax>=0.12.10"' if recent else "pip install --upgrade jax flax"
-    if jax.__version_info__ >= (0, 12, 2):
-        cure = 'pip install --upgrade flax, or if that is not enough, pip install "jax<0.12.2"'
+    cure = compatibility.command_for_flax()
     try:
         found = f"flax {importlib.metadata.version('flax')} does not work with jax {jax.__version__}"
     except importlib.metadata.PackageNotFoundError:

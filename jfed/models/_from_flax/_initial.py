@@ -18,15 +18,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.extend.random import threefry2x32_p
-from jax.interpreters.partial_eval import dce_jaxpr
 
 from jfed import _machine, _marks, _validate
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, compatibility, dataflow, operations, programs
 from jfed.core import Tree
 
 _PIECE = 2**15  # numbers
 _LARGE = 10**7  # numbers of an array, above which a program of its own is faster
-_BY_PIECES = _jaxpr.ELEMENTWISE | {"bitcast_convert_type", "erf_inv", "shift_right_logical"}
 
 
 def without_compiling(init: Callable[[jax.Array], Tree]) -> Callable[[jax.Array], Tree]:
@@ -49,10 +47,10 @@ def _by_its_trace(init: Callable[[], Tree]) -> Tree:
     traces = []
 
     def traced() -> Tree:
-        traces.append(weakref.ref(jnp.zeros(())._trace))  # type: ignore[attr-defined]
+        traces.append(weakref.ref(compatibility.current_trace()))
         return init()
 
-    found = _jaxpr.computed_by(_evaluated, traced)
+    found = programs.computed_by(_evaluated, traced)
     gc.collect(0)  # the collector is paused, so all objects of the trace are young
     if traces[0]() is not None:
         raise ValueError("init keeps what it draws")
@@ -61,41 +59,39 @@ def _by_its_trace(init: Callable[[], Tree]) -> Tree:
 
 def _runs_on_the_host(key: Any) -> bool:
     """Whether `init(key)` would compute at once, on one CPU device."""
-    if not isinstance(key, jax.Array) or not _validate.is_concrete(key) or _jaxpr.is_compiling():
+    if not isinstance(key, jax.Array) or not _validate.is_concrete(key) or programs.is_compiling():
         return False
     return jax.default_backend() == "cpu" and not key.committed and jax.sharding.get_abstract_mesh().empty
 
 
 def _evaluated(program: ClosedJaxpr) -> list[jax.Array]:
-    everything = [True] * len(program.jaxpr.outvars)  # Linen also traces a forward pass, which no parameter needs
-    jaxpr = dce_jaxpr(program.jaxpr.replace(constvars=[], invars=program.jaxpr.constvars), everything, True)[0]
-    found = _jaxpr.evaluate(jaxpr, program.consts, _results)
+    needed = dataflow.without_unused(program)  # Linen also traces a forward pass, which no parameter needs
+    found = programs.run(needed, rule=_results)
     return [jax.device_put(x.copy()) if type(x) is np.ndarray else jnp.asarray(x) for x in found]
 
 
 def _results(eqn: JaxprEqn, operands: list) -> list:
-    if (body := _jaxpr.callee(eqn)) is not None and _size(eqn) <= _LARGE:
-        return _jaxpr.evaluate(body.jaxpr, [*body.consts, *operands], _results)
+    if (body := bodies.opened(eqn, keep=(bodies.PlainForm,))) is not None and _size(eqn) <= _LARGE:
+        return programs.run(body, *operands, rule=_results)
     name, avals = eqn.primitive.name, [v.aval for v in (*eqn.invars, *eqn.outvars)]
     result: Any = avals[-1]
     if not 1 < _size(eqn) <= _LARGE or getattr(result, "weak_type", True):
-        return _jaxpr.bound(eqn, operands)
+        return programs.bound(eqn, operands)
     if name == "random_bits" and _counts(operands[0]) and eqn.params["bit_width"] == 32:
         places = np.arange(result.size, dtype=np.uint32).reshape(result.shape)
         words = [*np.asarray(jax.random.key_data(operands[0])), np.uint32(0), places]
         return [_by_pieces(lambda *words: np.bitwise_xor(*threefry2x32_p.bind(*words)), words, result)]
     if any(jnp.issubdtype(x.dtype, jax.dtypes.extended) for x in avals):  # type: ignore[attr-defined]
-        return _jaxpr.bound(eqn, operands)
+        return programs.bound(eqn, operands)
     operands = [np.asarray(x, v.aval.dtype) for x, v in zip(operands, eqn.invars, strict=True)]  # type: ignore[attr-defined]
     if name == "broadcast_in_dim":
         added = tuple(axis for axis in range(result.ndim) if axis not in eqn.params["broadcast_dimensions"])
         return [np.broadcast_to(np.expand_dims(operands[0], added), result.shape)]
     if name == "reshape" and eqn.params["dimensions"] is None:
         return [operands[0].reshape(result.shape)]
-    changes_width = name == "bitcast_convert_type" and operands[0].itemsize != result.dtype.itemsize
-    if name in _BY_PIECES and not changes_width:
-        return [_by_pieces(lambda *pieces: _jaxpr.bound(eqn, list(pieces))[0], operands, result)]
-    return _jaxpr.bound(eqn, operands)
+    if operations.is_elementwise(eqn):
+        return [_by_pieces(lambda *pieces: programs.bound(eqn, list(pieces))[0], operands, result)]
+    return programs.bound(eqn, operands)
 
 
 def _size(eqn: JaxprEqn) -> int:

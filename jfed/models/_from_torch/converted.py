@@ -18,7 +18,7 @@ import torch
 
 from jfed import _cpu, _marks, _stopwatch, _torch, _validate, messages, tree
 from jfed._distributed import _closures
-from jfed._programs import _jaxpr
+from jfed._jax import compatibility, programs
 from jfed.core import Tree
 from jfed.models._from_torch import (
     agreement,
@@ -61,7 +61,7 @@ class _Exported(NamedTuple):
 
     def outputs(self, *arguments: Any) -> tuple[list[jax.Array], dict[str, jax.Array]]:
         """The outputs and the new buffers, for the arguments of its graph."""
-        return (self.traced if _jaxpr.is_compiling() else self.compute)(*arguments)
+        return (self.traced if programs.is_compiling() else self.compute)(*arguments)
 
 
 class Converted:
@@ -314,7 +314,7 @@ class Converted:
             outputs, new = found(self._fixed | arrays, *others)
             return outputs[:count], new
 
-        return _Exported(found, structures[-1], compute, jax.jit(compute, inline=_jaxpr.INLINE))
+        return _Exported(found, structures[-1], compute, jax.jit(compute, inline=compatibility.INLINE))
 
     def _graph(self, training: bool, shapes: Shapes) -> graph.Graph:
         return self._exported(training, shapes).graph

@@ -17,6 +17,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed import tree
+from jfed._jax import axes, operations
 from jfed.core import Tree
 
 _Others = ParamSpec("_Others")
@@ -167,6 +168,7 @@ def _transformed(x: jax.Array, tag: Any) -> jax.Array:
 
 
 LABEL = Primitive("jfed_label")
+operations.declare(LABEL, operations.Row(operations.Kind.ELEMENTWISE, axes.elementwise))
 LABEL.def_impl(lambda x, tag: x)
 LABEL.def_abstract_eval(lambda x, tag: x)
 mlir.register_lowering(LABEL, lambda context, x, tag: [x])

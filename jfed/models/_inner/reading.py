@@ -1,7 +1,6 @@
 """Traces a function with the labels of its layers, finds their names, and computes it with their values."""
 
 import collections
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -9,13 +8,10 @@ import jax
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jfed import _cpu
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, operations, programs
 from jfed.core import Tree
 from jfed.models._inner import labels
 from jfed.models._inner.labels import Parameter
-
-_RECOMPUTING = ("checkpoint", "remat2")
-_KEEP_A_PARAMETER = _jaxpr.ELEMENTWISE | {"name"}  # a cast or masked parameter still names its layer
 
 Changes = Mapping[tuple[str, str, int], jax.Array]
 """Arrays to add to the inputs and outputs of layers, by name, side and leaf."""
@@ -78,15 +74,15 @@ class Program:
                 self._visit(eqn, operands[0], is_open=is_open)
                 return [eqn.params["tag"]] if isinstance(eqn.params["tag"], Parameter) else operands
             if _is_call(eqn):
-                return self._follow(_jaxpr.inner(eqn)[0], operands, is_open=is_open)
-            for body in _jaxpr.inner(eqn):
+                return self._follow(bodies.inner(eqn)[0], operands, is_open=is_open)
+            for body in bodies.inner(eqn):
                 self._follow(body, (), is_open=False)
             known = set(operands) - {None}
-            is_kept = len(known) == 1 and eqn.primitive.name in _KEEP_A_PARAMETER
+            is_kept = len(known) == 1 and operations.is_elementwise(eqn)  # a cast or a mask keeps its name
             return [known.pop() if is_kept else None] * len(eqn.outvars)
 
         unknown = [None] * (len(jaxpr.constvars) + len(jaxpr.invars) - len(operands))
-        return _jaxpr.evaluate(jaxpr, [*unknown, *operands], rule, lambda literal: None)
+        return programs.evaluate(jaxpr, [*unknown, *operands], rule, lambda literal: None)
 
     def _visit(self, eqn: JaxprEqn, parameter: Parameter | None, *, is_open: bool) -> None:
         tag, number = eqn.params["tag"], self._count
@@ -124,8 +120,8 @@ class Program:
 
 
 def _is_call(eqn: JaxprEqn) -> bool:
-    """Whether an operation runs one program once, so that values can leave it."""
-    return eqn.primitive.name in (*_jaxpr.PLAIN_CALLS, *_RECOMPUTING)
+    """Whether values can leave the body of an operation; a custom derivative would not know them."""
+    return isinstance(bodies.of(eqn), bodies.Call | bodies.Checkpoint)
 
 
 def _computed(body: Any, operands: Sequence, added: Mapping[int, jax.Array], values: list[jax.Array]) -> list:
@@ -136,24 +132,24 @@ def _computed(body: Any, operands: Sequence, added: Mapping[int, jax.Array], val
             number, (x,) = len(values), operands
             values.append(x + added[number] if number in added else x)
             return values[-1:]
-        if not _is_call(eqn) or labels.LABEL.name not in _jaxpr.primitives(_jaxpr.inner(eqn)[0]):
-            return _jaxpr.bound(eqn, operands)
+        if not _is_call(eqn) or labels.LABEL.name not in bodies.primitives(bodies.inner(eqn)[0]):
+            return programs.bound(eqn, operands)
 
         def opened() -> tuple[list, list]:
             inside = list(values)
-            return _computed(eqn.params["jaxpr"], operands, added, inside), inside[len(values) :]
+            return _computed(bodies.held(eqn)[0], operands, added, inside), inside[len(values) :]
 
         results, new = _like(eqn)(opened)()
         values.extend(new)
         return results
 
-    return _jaxpr.evaluate(getattr(body, "jaxpr", body), [*getattr(body, "consts", ()), *operands], rule)
+    return programs.evaluate(getattr(body, "jaxpr", body), [*getattr(body, "consts", ()), *operands], rule)
 
 
 def _like(eqn: JaxprEqn) -> Callable[[Callable], Callable]:
     """The transformation that has made a call, if it saves memory or time."""
-    if eqn.primitive.name in _RECOMPUTING:
-        return functools.partial(jax.checkpoint, policy=eqn.params["policy"])
-    if eqn.primitive.name == _jaxpr.MARKED_CALL:
+    if isinstance(checkpoint := bodies.of(eqn), bodies.Checkpoint):
+        return checkpoint.around
+    if _cpu.is_marked(eqn):
         return _cpu.with_kernels if eqn.params["kernels"] else _cpu.without_slow_ways
     return lambda function: function

@@ -24,15 +24,18 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
+from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _cpu
-from jfed._programs import _jaxpr, _probe
+from jfed._jax import bodies, operations, passes, programs
+from jfed._jax.axes import Operation
+from jfed._jax.operations import Kind
+from jfed._programs import _probe
 from jfed.core import Tree
-from jfed.models import conv, dense
-from jfed.models._rewrites import _rewrite
+from jfed.models import conv
 
+# Those that `half_product` can stand for. Any other product of jfed is replaced by its plain form.
 _PRODUCTS = {p.name: p for p in (jax.lax.dot_general_p, jax.lax.conv_general_dilated_p, *conv.PRIMITIVES)}
 _NORM = 240.0  # its square leaves room for rounding below 65504
 
@@ -50,11 +53,11 @@ def autocast(function: Callable[..., Tree], dtype: str) -> Callable[..., Tree]:
     """Returns a function whose products have operands of `dtype`, unless they state a precision or sum nothing."""
 
     def run(program: ClosedJaxpr) -> list[jax.Array]:
-        return jaxpr_as_fun(_rewrite.replaced(program, functools.partial(_operation, dtype)))()
+        return jaxpr_as_fun(passes.rewrite(program, functools.partial(_operation, dtype)))()
 
     def autocast_fn(*args: Any, **kwargs: Any) -> Tree:
         with jax.default_matmul_precision(None):  # else a global default would look like a layer's own choice
-            return _jaxpr.computed_by(run, functools.partial(function, *args, **kwargs), always=True)
+            return programs.computed_by(run, functools.partial(function, *args, **kwargs), always=True)
 
     return autocast_fn
 
@@ -62,20 +65,29 @@ def autocast(function: Callable[..., Tree], dtype: str) -> Callable[..., Tree]:
 def _operation(dtype: str, eqn: JaxprEqn) -> JaxprEqn:
     name = eqn.primitive.name
     if _is_eligible(eqn):
-        if eqn.primitive in dense.PRIMITIVES:
-            return _rewrite.as_call(eqn, jax.jit(autocast(eqn.primitive.impl, dtype)))
+        if name not in _PRODUCTS and eqn.primitive is not _half:
+            plain: Any = operations.plain(eqn)
+            return _as_call(eqn, jax.jit(autocast(functools.partial(plain, **eqn.params), dtype)))
         if _sums_nothing(eqn):
             return eqn.replace(params=eqn.params | {"precision": (jax.lax.Precision.HIGHEST,) * 2})
         product = eqn.params.get("product") or Product(name, tuple(eqn.params.items()), dtype)
         return eqn.replace(primitive=_half, params={"product": product._replace(dtype=dtype)})
-    if name.startswith(("custom_jvp_call", "custom_vjp_call")):
-        if any(_is_eligible(one) for body in _jaxpr.inner(eqn) for one in _jaxpr.operations(body)):
-            return _rewrite.as_call(eqn, jax.jit(_with_own_derivative(eqn, dtype)))
+    call = bodies.of(eqn)
+    if isinstance(call, bodies.CustomDerivative) and any(map(_is_eligible, bodies.equations(call.body.jaxpr))):
+        return _as_call(eqn, jax.jit(_with_own_derivative(eqn, call, dtype)))
     return eqn
 
 
+def _as_call(eqn: JaxprEqn, compiled: Callable) -> JaxprEqn:
+    """Replaces an operation by the call of a function of `jax.jit` with the same operands and results."""
+    with source_info_util.user_context(eqn.source_info.traceback):  # so that it keeps the model's line
+        (call,) = jax.make_jaxpr(compiled)(*(v.aval for v in eqn.invars)).eqns
+    return eqn.replace(primitive=call.primitive, params=call.params)
+
+
 def _is_eligible(eqn: JaxprEqn) -> bool:
-    if eqn.primitive not in (*_PRODUCTS.values(), *dense.PRIMITIVES, _half):
+    can_be_replaced = eqn.primitive.name in _PRODUCTS or operations.plain(eqn) is not None
+    if not (operations.kind(eqn) & Kind.PRODUCT and can_be_replaced):
         return False
     precision = eqn.params["window"].precision if "window" in eqn.params else eqn.params.get("precision")
     operands: list[Any] = [v.aval for v in eqn.invars]
@@ -92,12 +104,12 @@ def _sums_nothing(eqn: JaxprEqn) -> bool:
     return all(left.shape[axis] == 1 for axis in contracted)
 
 
-def _with_own_derivative(eqn: JaxprEqn, dtype: str) -> Callable:
+def _with_own_derivative(eqn: JaxprEqn, call: bodies.CustomDerivative, dtype: str) -> Callable:
     """The function of a `custom_jvp` or `custom_vjp`, with 16-bit products in its rule too."""
 
     def of_some(values: Sequence, varies: Sequence[bool]) -> tuple[Callable, list]:
         def function(some: list) -> list:
-            return _jaxpr.bound(eqn, [old if new is None else new for old, new in zip(values, some, strict=True)])
+            return programs.bound(eqn, [old if new is None else new for old, new in zip(values, some, strict=True)])
 
         return function, [x if flag else None for x, flag in zip(values, varies, strict=True)]
 
@@ -113,8 +125,8 @@ def _with_own_derivative(eqn: JaxprEqn, dtype: str) -> Callable:
         filled = [ad.zeros_like_aval(x.aval) if isinstance(x, SymbolicZero) else x for x in cotangents]
         return tuple(pull(filled)[0])
 
-    primal = autocast(jaxpr_as_fun(_jaxpr.callee(eqn)), dtype)
-    if eqn.primitive.name.startswith("custom_jvp"):
+    primal = autocast(jaxpr_as_fun(call.body), dtype)
+    if isinstance(call, bodies.CustomJvp):
         with_jvp = jax.custom_jvp(primal)
         with_jvp.defjvp(autocast(jvp, dtype), symbolic_zeros=True)
         return with_jvp
@@ -207,11 +219,16 @@ def _transpose(operand: int, cotangent: jax.Array, a: Any, b: Any, *, product: P
     return autocast(jax.linear_transpose(linear, zeros), product.dtype)(cotangent)[0]
 
 
+def _stands_for(operation: Operation) -> Operation:
+    product = operation.params["product"]
+    return Operation(product.name, dict(product.settings), operation.shapes, is_mapped=bool(product.in_axes))
+
+
 _half = Primitive("half_product")
 _half.def_impl(_mapped(_in_16_bits, emulated=True))  # outside a compiled program
 _half.def_abstract_eval(_abstract)
 batching.primitive_batchers[_half] = _batch
 ad.defbilinear(_half, functools.partial(_transpose, 0), functools.partial(_transpose, 1))
 mlir.register_lowering(_half, mlir.lower_fun(_mapped(_in_16_bits, emulated=False), multiple_results=False))
-_cpu.PLAIN[_half] = _half.impl
+operations.declare(_half, operations.Row(plain=_half.impl, stands_for=_stands_for))
 mlir.register_lowering(_half, mlir.lower_fun(_half.impl, multiple_results=False), platform="cpu")

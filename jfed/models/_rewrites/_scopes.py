@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
 
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, passes, programs
 from jfed.core import Tree
-from jfed.models._rewrites._rewrite import _HOLD_PROGRAMS
 
 _SCOPE = "jfed_layer_"
 
@@ -40,7 +39,7 @@ class Layers:
                 constants = [origins.get(id(x), _Origin(None, False)) for x in program.consts]
                 return jaxpr_as_fun(self._named(program, constants)[0])()
 
-            return _jaxpr.computed_by(run, functools.partial(function, params, *args, **kwargs))
+            return programs.computed_by(run, functools.partial(function, params, *args, **kwargs))
 
         return scoped_fn
 
@@ -49,14 +48,14 @@ class Layers:
         numbers = re.findall(rf"{_SCOPE}(\d+)", op_name)
         return self.names[int(numbers[-1])] if numbers else None
 
-    def _named(self, body: Any, given: Sequence[_Origin | None]) -> tuple[Any, list]:
+    def _named(self, body: ClosedJaxpr, given: Sequence[_Origin | None]) -> tuple[ClosedJaxpr, list]:
         """Returns a jaxpr with scopes, and the origins of its results; `given` has those of its last inputs."""
-        jaxpr, eqns = getattr(body, "jaxpr", body), []
+        jaxpr, eqns = body.jaxpr, []
 
         def rule(eqn: JaxprEqn, operands: list[_Origin | None]) -> list:
             known = [x for x in operands if x is not None]
             reads_parameter = any(x.is_parameter for x in known)
-            if reads_parameter and eqn.primitive.name in _HOLD_PROGRAMS:
+            if reads_parameter and isinstance(bodies.of(eqn), passes.TRANSPARENT):
                 eqn, results = self._within(eqn, operands)
             else:
                 origin = _Origin(self._layer(known), all(x.is_parameter for x in known))
@@ -66,18 +65,17 @@ class Layers:
 
         count = len(jaxpr.constvars) + len(jaxpr.invars)
         inputs = [*[None] * count, *given][len(given) :]
-        results = _jaxpr.evaluate(jaxpr, inputs, rule, lambda atom: None)
-        named = jaxpr.replace(eqns=eqns)
-        return named if jaxpr is body else ClosedJaxpr(named, body.consts), results
+        results = programs.evaluate(jaxpr, inputs, rule, lambda atom: None)
+        return ClosedJaxpr(jaxpr.replace(eqns=eqns), body.consts), results
 
     def _within(self, eqn: JaxprEqn, operands: list[_Origin | None]) -> tuple[JaxprEqn, list]:
         """Names the operations in a call, a loop or branches, whose inputs are the last of the operands."""
-        if eqn.primitive.name == "cond":
-            branches, results = zip(*(self._named(x, operands) for x in eqn.params["branches"]), strict=True)
-            return eqn.replace(params=eqn.params | {"branches": branches}), results[0]
-        (name,) = eqn.params.keys() & {"jaxpr", "call_jaxpr", "body_jaxpr"}
-        body, found = self._named(eqn.params[name], operands)
-        return eqn.replace(params=eqn.params | {name: body}), found
+        holder: Any = bodies.of(eqn)
+        if isinstance(holder, bodies.While):
+            body, results = self._named(holder.body, operands)
+            return bodies.with_bodies(eqn, [holder.test, body]), results
+        named, of_each = zip(*(self._named(body, operands) for body in holder.bodies), strict=True)
+        return bodies.with_bodies(eqn, named), of_each[0]
 
     def _layer(self, operands: list[_Origin]) -> str | None:
         """The layer of the parameter that an operation reads, or else the latest one that its operands come from."""

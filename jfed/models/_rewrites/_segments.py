@@ -8,80 +8,60 @@ as between residual blocks. The body of a `scan` is a segment of its own.
 import functools
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.export
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
 
-from jfed._programs import _jaxpr
+from jfed._jax import bodies, dataflow, passes, programs
 from jfed.core import Tree
 
 _MOST = 64  # segments
 _SYMBOLIC = 32  # the assumed length of a symbolic axis, such as the batch of an exported model
 _STORED = 0.5  # the assumed share of a segment's results that take memory; the compiler fuses the others
 
+# Only plain calls are opened to be cut, since the program is yet to be differentiated.
+_KEPT = (bodies.Checkpoint, bodies.CustomDerivative, bodies.CustomRule, bodies.PlainForm)
+
 
 def recomputed(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns the same function, whose gradient keeps few activations."""
 
     def recomputed_fn(*args: Any, **kwargs: Any) -> Tree:
-        return _jaxpr.computed_by(_in_segments, functools.partial(function, *args, **kwargs), always=True)
+        return programs.computed_by(_in_segments, functools.partial(function, *args, **kwargs), always=True)
 
     return recomputed_fn
 
 
 def _in_segments(program: ClosedJaxpr) -> list[jax.Array]:
-    program = jax.make_jaxpr(functools.partial(_opened, program))()
+    opened = passes.inline(program, _KEPT).program
+    program = jax.make_jaxpr(functools.partial(programs.run, opened, rule=_with_recomputed_steps))()
     jaxpr = program.jaxpr
     known = dict(zip(jaxpr.constvars, program.consts, strict=True))
-    last_use = _last_uses(jaxpr)
+    last_use = dataflow.last_uses(jaxpr.eqns, jaxpr.outvars)
     for start, end in itertools.pairwise(_cuts(jaxpr)):
         eqns = jaxpr.eqns[start:end]
         results = [v for eqn in eqns for v in eqn.outvars if last_use.get(v, 0) >= end]
-        segment = functools.partial(_evaluated, eqns, known, results)
+        segment = functools.partial(dataflow.computed, eqns, known, results)
         is_last = end == len(jaxpr.eqns)  # the backward pass needs its activations at once
         known |= zip(results, segment() if is_last else jax.checkpoint(segment)(), strict=True)
-    return _read(known, jaxpr.outvars)
+    return dataflow.computed([], known, jaxpr.outvars)
 
 
-def _opened(program: ClosedJaxpr, *values: jax.Array) -> list[jax.Array]:
-    """Evaluates a program without its calls of `jit`, so that it can be cut inside them; loops recompute their body."""
-
-    def rule(eqn: JaxprEqn, operands: list) -> list:
-        if eqn.primitive.name in _jaxpr.PLAIN_CALLS:
-            return _opened(eqn.params["jaxpr"], *operands)
-        if eqn.primitive.name == "scan":
-            body = eqn.params["jaxpr"]
-            step = jax.checkpoint(jaxpr_as_fun(body), prevent_cse=False)
-            eqn = eqn.replace(params=eqn.params | {"jaxpr": jax.make_jaxpr(step)(*body.in_avals)})
-        return _jaxpr.bound(eqn, operands)
-
-    return _jaxpr.evaluate(program.jaxpr, [*program.consts, *values], rule)
-
-
-def _evaluated(eqns: Sequence[JaxprEqn], known: dict, results: Sequence) -> list[jax.Array]:
-    known = dict(known)
-    for eqn in eqns:
-        known |= zip(eqn.outvars, _jaxpr.bound(eqn, _read(known, eqn.invars)), strict=True)
-    return _read(known, results)
-
-
-def _read(known: dict, atoms: Sequence) -> list:
-    return [atom.val if isinstance(atom, Literal) else known[atom] for atom in atoms]
-
-
-def _last_uses(jaxpr: Jaxpr) -> dict[Any, int]:
-    """The last operation that reads each variable; results are read after all."""
-    readers = [*(eqn.invars for eqn in jaxpr.eqns), jaxpr.outvars]
-    return {v: place for place, atoms in enumerate(readers) for v in atoms if not isinstance(v, Literal)}
+def _with_recomputed_steps(eqn: JaxprEqn, operands: list) -> list:
+    loop = bodies.of(eqn)
+    if isinstance(loop, bodies.Scan):
+        step = jax.checkpoint(jaxpr_as_fun(loop.body), prevent_cse=False)
+        eqn = bodies.with_bodies(eqn, [jax.make_jaxpr(step)(*loop.body.in_avals)])
+    return programs.bound(eqn, operands)
 
 
 def _cuts(jaxpr: Jaxpr) -> list[int]:
     """The first operation of each segment, and the end of the last."""
-    count, last_use = len(jaxpr.eqns), _last_uses(jaxpr)
+    count, last_use = len(jaxpr.eqns), dataflow.last_uses(jaxpr.eqns, jaxpr.outvars)
     computed, in_use = np.zeros((2, count + 1))  # bytes before each operation
     for place, eqn in enumerate(jaxpr.eqns):
         for v in eqn.outvars:

@@ -16,11 +16,10 @@ from typing import Any
 
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
-from jax.interpreters.partial_eval import dce_jaxpr
 
-from jfed._programs import _jaxpr
-from jfed.parallel._dataflow import Dataflow, variables
-from jfed.parallel._traced.labels import multiplications
+from jfed._jax import bodies
+from jfed._jax.dataflow import Checkpoints, Dataflow, are_read, variables
+from jfed._programs._inventory import multiplications_within
 from jfed.tree import nbytes
 
 EVEN = 1.25
@@ -34,6 +33,7 @@ class Chain:
 
     Attributes:
       flow: the whole program.
+      checkpoints: those that its operations stood in. A cut divides one into two.
       weights: their number.
       activations: their variables.
       eqns: the operations.
@@ -42,9 +42,10 @@ class Chain:
       main_reader: for each weight that is read, the place of the most costly operation that reads it.
     """
 
-    def __init__(self, forward: ClosedJaxpr, weights: int):
+    def __init__(self, forward: ClosedJaxpr, weights: int, checkpoints: Checkpoints):
         """Takes the program of a loss, whose inputs are so many weights, then the batch, and last a key."""
         self.flow, self.weights, inputs = Dataflow.of(forward), weights, forward.jaxpr.invars
+        self.checkpoints = checkpoints
         of_batch = self.flow.depending_on(inputs[weights:])
         sources = {v: frozenset([i]) for i, v in enumerate(inputs[:weights])}
         self.activations: set[Any] = set()
@@ -53,13 +54,13 @@ class Chain:
         for eqn in self.flow.eqns:
             operands = variables(eqn.invars)
             read = frozenset[int]().union(*(sources.get(v, ()) for v in variables(_read_by_value(eqn))))
-            if operands & self.activations or (operands & of_batch and (read or _multiplications(eqn))):
+            if operands & self.activations or (operands & of_batch and (read or multiplications_within(eqn))):
                 self.activations.update(eqn.outvars)
                 self.eqns.append(eqn)
                 self.reads.append(read)
             else:
                 sources |= dict.fromkeys(eqn.outvars, read)
-        self.costs = np.array([2 * _multiplications(eqn) + _numbers(eqn) for eqn in self.eqns], float)
+        self.costs = np.array([2 * multiplications_within(eqn) + _numbers(eqn) for eqn in self.eqns], float)
         by_cost = sorted(range(len(self.eqns)), key=lambda place: (self.costs[place], -place))
         self.main_reader = {weight: place for place in by_cost for weight in self.reads[place]}
         self._spans = self._spans_of_activations(forward.jaxpr.outvars)
@@ -80,11 +81,16 @@ class Chain:
             changes[made + 1] += nbytes(v.aval)
             changes[last_read + 1] -= nbytes(v.aval)
         sent = np.cumsum(changes)
-        anchors = [place for place, eqn in enumerate(self.eqns) if self.reads[place] or _multiplications(eqn)]
+        anchors = [place for place, eqn in enumerate(self.eqns) if self.reads[place] or multiplications_within(eqn)]
         cuts = [end - int(np.argmin(sent[end:start:-1])) for start, end in itertools.pairwise(anchors)]
         # Of equal cuts that is better which parts no bias from its matrix.
-        parts_a_layer = np.array([not _multiplications(self.eqns[place]) for place in anchors[1:]], bool)
+        parts_a_layer = np.array([not multiplications_within(self.eqns[place]) for place in anchors[1:]], bool)
         return cuts, (sent[cuts] + 1) * np.where(parts_a_layer, 1.01, 1)
+
+    def uncut(self) -> list[str]:
+        """The constructs, such as "lax.scan", in which the model multiplies, and which no cut can enter."""
+        holders = (bodies.of(eqn) for eqn in self.eqns if multiplications_within(eqn))
+        return sorted({holder.construct for holder in holders if holder is not None})
 
     def _spans_of_activations(self, results: Sequence[Any]) -> dict[Any, tuple[int, int]]:
         """Where each is computed and last read. New running statistics are no part of the loss, and cross no cut."""
@@ -165,15 +171,10 @@ def _best(costs: np.ndarray, stages: int, combine: Callable) -> tuple[float, lis
 
 def _read_by_value(eqn: JaxprEqn) -> Sequence[Any]:
     """The operands of an operation, without those that only its custom derivative reads."""
-    if (body := _jaxpr.callee(eqn)) is None:
+    call = bodies.of(eqn)
+    if not isinstance(call, bodies.Once):
         return eqn.invars
-    _, are_used = dce_jaxpr(body.jaxpr, [True] * len(body.jaxpr.outvars))
-    return list(itertools.compress(eqn.invars, are_used))
-
-
-def _multiplications(eqn: JaxprEqn) -> int:
-    within = [sum(map(_multiplications, body.eqns)) for body in _jaxpr.inner(eqn)]
-    return multiplications(eqn) + eqn.params.get("length", 1) * max(within, default=0)
+    return list(itertools.compress(eqn.invars, are_read(call.body.jaxpr)))
 
 
 def _numbers(eqn: Any) -> int:

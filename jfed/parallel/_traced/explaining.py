@@ -9,7 +9,8 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr
 
 from jfed import _marks, _terminal
-from jfed._programs import _jaxpr, _memory
+from jfed._jax import bodies
+from jfed._programs import _memory
 from jfed.analysis import _rounds
 from jfed.analysis._jaxpr import axes as axes_of
 from jfed.analysis._jaxpr import is_collective
@@ -202,7 +203,7 @@ def _sent(axis: str, training: Training, gradient: BatchGradient, programs: Sequ
 
 def _messages(request: Request, gradient: BatchGradient, programs: Sequence[Sequence[ClosedJaxpr]]) -> int:
     def collectives(jaxpr: Any) -> int:
-        within = (eqn.params.get("length", 1) * collectives(body) for eqn in jaxpr.eqns for body in _jaxpr.inner(eqn))
+        within = (bodies.steps(eqn) * collectives(body) for eqn in jaxpr.eqns for body in bodies.inner(eqn))
         return sum(within) + sum(map(is_collective, jaxpr.eqns))
 
     in_stages = sum(collectives(program.jaxpr) for own in programs for program in own)
@@ -214,8 +215,8 @@ def _sent_by(jaxpr: Any, axis: str, mesh: Any) -> int:
     """The bytes that a device sends over an axis in a program; of several branches, in the one that sends most."""
     total = 0
     for eqn in jaxpr.eqns:
-        if bodies := _jaxpr.inner(eqn):
-            total += eqn.params.get("length", 1) * max(_sent_by(body, axis, mesh) for body in bodies)
+        if inner := bodies.inner(eqn):
+            total += bodies.steps(eqn) * max(_sent_by(body, axis, mesh) for body in inner)
         elif axis in axes_of(eqn):
             total += int(_rounds.sent_by(eqn, (mesh, mesh.axis_names), mesh.size)[0])
     return total

@@ -10,15 +10,15 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import ClosedJaxpr, Var
 
 from jfed import _marks, _validate, tree
-from jfed._programs import _jaxpr
+from jfed._jax import programs
 from jfed._training import _keys
 from jfed.core import Tree
 from jfed.models.parts import AnyModel, Part
-from jfed.parallel._traced import programs
 from jfed.parallel._traced.state import Layout, Shards
 
 _SMALLEST = 256  # numbers of a constant matrix that is worth splitting
@@ -40,16 +40,19 @@ def found_in(program: ClosedJaxpr, known: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def as_inputs(program: ClosedJaxpr, arrays: Sequence[Any], start: int) -> ClosedJaxpr:
-    """The program with these constants as its inputs from `start` on."""
-    end, addresses = start + len(arrays), list(map(_address, arrays))
+    """The program with these constants as its inputs from `start` on; its other variables stay the same."""
+    jaxpr, inputs = program.jaxpr, [Var(jax.core.ShapedArray(x.shape, jnp.result_type(x))) for x in arrays]
+    input_at = dict(zip(map(_address, arrays), inputs, strict=True))
+    constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
+    replaced = {v: input_at[_address(x)] for v, x in constants.items() if _is_matrix(x) and _address(x) in input_at}
 
-    def function(*inputs: Any) -> list:
-        given = dict(zip(addresses, inputs[start:end], strict=True))
-        constants = [given.get(_address(x), x) for x in program.consts]
-        return _jaxpr.evaluate(program.jaxpr, [*constants, *inputs[:start], *inputs[end:]], _jaxpr.bound)
+    def read(atoms: Sequence[Any]) -> list:
+        return [replaced.get(v, v) if isinstance(v, Var) else v for v in atoms]
 
-    shapes = [*program.in_avals[:start], *arrays, *program.in_avals[start:]]
-    return programs.traced(function, shapes) if arrays else program
+    eqns = [eqn.replace(invars=read(eqn.invars)) for eqn in jaxpr.eqns]
+    others = {v: x for v, x in constants.items() if v not in replaced}
+    inputs = [*jaxpr.invars[:start], *inputs, *jaxpr.invars[start:]]
+    return programs.built(inputs, eqns, read(jaxpr.outvars), jaxpr, others)
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

@@ -14,14 +14,13 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax import lax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import ClosedJaxpr
 
 from jfed import _cpu
-from jfed._programs import _jaxpr
+from jfed._jax.dataflow import Dataflow, variables
 from jfed._training import _optimizer
 from jfed.core import Tree
-from jfed.parallel._dataflow import Dataflow, variables
-from jfed.parallel._traced import programs
+from jfed.parallel._traced import tracing
 from jfed.parallel._traced.packing import Buffers, as_numbers, from_numbers
 from jfed.parallel._traced.partition import Array, Partition
 from jfed.parallel._traced.splits import Axis, Split
@@ -55,7 +54,8 @@ class Step:
             updates, inner = optimizer.update(gradient, inner, before, value=value)
             return jax.tree.leaves((optax.apply_updates(before, updates), optax.tree.cast_like(inner, state)))
 
-        program = _without_branches(programs.without_calls(programs.traced(step, given)))
+        # A `cond`, as in `optax.apply_if_finite`, would be one operation that needs all parameters.
+        program = tracing.without_branches(tracing.without_calls(tracing.traced(step, given)))
         places = [Place(x.shape, x.dtype) for x in jax.tree.leaves(state)]
         for name in ("tensor", "data"):
             if sizes.get(name, 1) > 1:
@@ -190,20 +190,6 @@ def _storable(placement: Any, axis: Axis, place: Place, shape: tuple[int, ...]) 
         return None
     in_runs = place.tensor and place.tensor.dim == placement.dim and place.tensor.period < place.shape[placement.dim]
     return placement if axis.name == "tensor" or (placement.period == shape[placement.dim] and not in_runs) else None
-
-
-def _without_branches(program: ClosedJaxpr) -> ClosedJaxpr:
-    """Computes all branches of each `cond`, as in `optax.apply_if_finite`: one operation would need all parameters."""
-
-    def rule(eqn: JaxprEqn, operands: list) -> list:
-        if eqn.primitive.name != "cond" or eqn.effects or eqn.params.get("branches_platforms"):
-            return _jaxpr.bound(eqn, operands)
-        branches = [programs.evaluated(branch, rule, *operands[1:]) for branch in eqn.params["branches"]]
-        return [lax.select_n(operands[0], *cases) for cases in zip(*branches, strict=True)]
-
-    if "cond" not in _jaxpr.primitives(program.jaxpr):
-        return program
-    return programs.traced(functools.partial(programs.evaluated, program, rule), program.in_avals)
 
 
 def _summable(x: jax.Array) -> jax.Array:

@@ -17,10 +17,10 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed._programs import _jaxpr
-from jfed.parallel._dataflow import variables
-from jfed.parallel._traced import programs, rules, splits
-from jfed.parallel._traced.labels import multiplications
+from jfed._jax import bodies, passes, programs
+from jfed._jax.dataflow import variables
+from jfed._programs._inventory import multiplications
+from jfed.parallel._traced import rules, splits, tracing
 from jfed.parallel._traced.rules import Way
 from jfed.parallel._traced.splits import PARTIAL, Axis, Placement, Split
 
@@ -96,15 +96,15 @@ class Partition:
             for eqn, step in zip(jaxpr.eqns, self._steps, strict=True):
                 operands = device.operands(eqn, step.way, is_backward=any(v in (backward or ()) for v in eqn.outvars))
                 if step.bodies:
-                    bodies = [body.local(step.results_of_bodies, sizes) for body in step.bodies]
-                    values = _jaxpr.bound(programs.with_bodies(eqn, bodies), operands)
+                    local = [body.local(step.results_of_bodies, sizes) for body in step.bodies]
+                    values = programs.bound(bodies.with_bodies(eqn, local), operands)
                 else:
                     values = rules.computed(eqn, step.way, operands, self._axis)
                 known |= zip(eqn.outvars, values, strict=True)
             return [device.read(v, placement) for v, placement in zip(jaxpr.outvars, results, strict=True)]
 
         shapes = [splits.local(v.aval, self._array(v).placement, self._axis.size) for v in jaxpr.invars]
-        return programs.traced(on_device, shapes, sizes)
+        return tracing.traced(on_device, shapes, sizes)
 
     def computed_whole(self) -> set[str]:
         """The names of the operations for which split arrays are gathered, since they have no way for these."""
@@ -136,14 +136,14 @@ class Partition:
         return demands
 
     def _step(self, eqn: JaxprEqn) -> _Step:
-        operands, name = [self._array(v) for v in eqn.invars], eqn.primitive.name
-        if name == _BARRIER:
+        operands, holder = [self._array(v) for v in eqn.invars], bodies.of(eqn)
+        if eqn.primitive.name == _BARRIER:
             placements = tuple(x.placement for x in operands)
             step, results = _Step(Way(placements, placements)), operands
-        elif name == "scan":
-            step, results = self._loop(eqn, operands)
-        elif name == "cond":
-            step, results = self._branches(eqn, operands)
+        elif isinstance(holder, bodies.Scan):
+            step, results = self._loop(eqn, holder, operands)
+        elif isinstance(holder, bodies.Cond):
+            step, results = self._branches(holder, operands)
         elif way := self._way_in_storage(eqn, operands):
             step, results = _Step(way), [Array(placement, Role.STORED) for placement in way.results]
         else:
@@ -183,20 +183,24 @@ class Partition:
         ways = filter(None, (rules.way_with(eqn, position, split, self._axis.size) for position, split in seeds))
         return min(ways, key=cost, default=Way((None,) * len(operands), (None,) * len(eqn.outvars)))
 
-    def _loop(self, eqn: JaxprEqn, operands: list[Array]) -> tuple[_Step, list[Array]]:
+    def _loop(self, eqn: JaxprEqn, loop: bodies.Scan, operands: list[Array]) -> tuple[_Step, list[Array]]:
         """A carry that starts whole takes the placement in which the body returns it."""
-        shared, carried = _jaxpr.scanned(eqn)
-        constants = [_summed(_in_use(x)) for x in operands[:shared]]
-        carry = [Array(_in_use(x).placement) for x in operands[shared : shared + carried]]
-        steps = [_shifted(_summed(x), -1) for x in operands[shared + carried :]]
+        shared, start, sequences = loop.parts(operands)
+        constants, carried = [_summed(_in_use(x)) for x in shared], len(start)
+        steps = [_shifted(_summed(x), -1) for x in sequences]
         demands = [self._wanted.get(v, Array()) for v in eqn.outvars]
         wanted = [*demands[:carried], *(_shifted(x, -1) for x in demands[carried:])]
-        while True:
-            body = Partition(eqn.params["jaxpr"], self._axis, [*constants, *carry, *steps], wanted)
-            pairs = zip(carry, body.results, strict=False)
-            before, carry = carry, [Array(old.placement or _in_use(new).placement) for old, new in pairs]
-            if carry == before:
-                break
+        tried: list[Partition] = []
+
+        def step(carry: list[Array]) -> list[Array]:
+            tried.append(Partition(loop.body, self._axis, [*constants, *carry, *steps], wanted))
+            return tried[-1].results
+
+        def join(old: Array, new: Array) -> Array:
+            return Array(old.placement or _in_use(new).placement)
+
+        carry, _ = passes.fixed_point(step, [Array(_in_use(x).placement) for x in start], join)
+        body = tried[-1]
         pairs = zip(body.results[carried:], wanted[carried:], strict=True)
         rows = [Array(demand.placement) if demand.placement else row for row, demand in pairs]
         given, results = (
@@ -205,12 +209,12 @@ class Partition:
         )
         return _Step(Way(_placements(given), _placements(results)), [body], _placements([*carry, *rows])), results
 
-    def _branches(self, eqn: JaxprEqn, operands: list[Array]) -> tuple[_Step, list[Array]]:
+    def _branches(self, cond: bodies.Cond, operands: list[Array]) -> tuple[_Step, list[Array]]:
         given = [_summed(_in_use(x)) for x in operands[1:]]
-        bodies = [Partition(branch, self._axis, given) for branch in eqn.params["branches"]]
-        of_each = zip(*(_placements(body.results) for body in bodies), strict=True)
+        branches = [Partition(branch, self._axis, given) for branch in cond.bodies]
+        of_each = zip(*(_placements(branch.results) for branch in branches), strict=True)
         placements = tuple(next(filter(None, each), None) for each in of_each)
-        return _Step(Way((None, *_placements(given)), placements), bodies, placements), list(map(Array, placements))
+        return _Step(Way((None, *_placements(given)), placements), branches, placements), list(map(Array, placements))
 
 
 class _Device:

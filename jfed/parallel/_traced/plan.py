@@ -14,10 +14,11 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
 from jfed import _machine, _marks, _validate, messages, statistics, tree
-from jfed._cpu._rewriting.flat import are_arrays
+from jfed._jax import bodies, dataflow, passes
+from jfed._jax.programs import are_arrays
 from jfed.core import Tree
 from jfed.parallel._traced import cuts as cutting
-from jfed.parallel._traced import frozen, programs, tensor
+from jfed.parallel._traced import frozen, tensor, tracing
 from jfed.parallel._traced.frozen import Frozen
 from jfed.parallel._traced.splits import Split, local, local_shape
 from jfed.parallel._traced.state import Layout, Place, even_split
@@ -86,29 +87,30 @@ class Plan:
         return [*self.layout.local, *self.frozen.layout.local]
 
 
-def _forward(request: Request, batch: Tree) -> ClosedJaxpr:
-    """Traces the loss of one of the microbatches of a batch."""
+def _forward(request: Request, batch: Tree) -> passes.Inlined:
+    """Traces the loss of one of the microbatches of a batch, without its calls and checkpoints."""
     microbatch = jax.tree.map(lambda x: local(x, Split(0, x.shape[0]), request.microbatches), batch)
     key = jax.eval_shape(lambda: jax.random.key(0, impl="threefry2x32"))
     shapes, structure = jax.tree.flatten((request.params, microbatch, key))
     if request.microbatches > 1 and _marks.of(request.loss).made_of is None:
         _workers.refuse_sum("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
     total = _workers.total_of("on_mesh", request.loss)
-    program = programs.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
-    forward = programs.without_plain_calls(program)
+    program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
+    opened = passes.inline(program, (*tracing.ELEMENTARY, bodies.CustomDerivative))
+    forward = dataflow.without_unused(opened.program)
     if not all(are_arrays(eqn.invars) for eqn in forward.eqns):
         raise ValueError(
             "on_mesh(model): it changes a jax.Ref, which cannot be split or cut. Compute new arrays instead."
         )
     if any(eqn.effects and not eqn.outvars for eqn in forward.eqns):
         messages.note("on_mesh leaves out the prints and callbacks of a model that return nothing")
-    return forward
+    return opened._replace(program=forward)
 
 
-def _traced(request: Request, forward: ClosedJaxpr, constants: Sequence[Any]) -> Traced:
+def _traced(request: Request, opened: passes.Inlined, constants: Sequence[Any]) -> Traced:
     count = len(jax.tree.leaves(request.params))
-    forward = frozen.as_inputs(forward, constants, count)
-    return Traced(forward, cutting.Chain(forward, count + len(constants)))
+    forward = frozen.as_inputs(opened.program, constants, count)
+    return Traced(forward, cutting.Chain(forward, count + len(constants), opened.checkpoints))
 
 
 def of(request: Request) -> Plan:
@@ -125,7 +127,7 @@ def of(request: Request) -> Plan:
             check_batch(request, request.batch, batch_axes)
         forward = _forward(request, request.batch)
         if request.fully_sharded or request.schedule is not None or request.size("tensor") > 1:
-            constants = frozen.found_in(forward, request.frozen)
+            constants = frozen.found_in(forward.program, request.frozen)
         example = _traced(request, forward, list(constants.values()))
     names, places = [*request.names(), *constants], [Place(x.shape, x.dtype) for x in (*leaves, *constants.values())]
     if example and request.size("tensor") > 1:
@@ -274,9 +276,10 @@ def _cuts(request: Request, chain: cutting.Chain, names: Sequence[str], layout: 
         fix = f"Take {_another_mesh(request, 'pipe', size)}, without a schedule."
         if devices <= balance.most_stages:
             fix = f"Take a schedule with at most {balance.most_stages // devices} chunks on a device."
+        uncut = f"; a {' or '.join(chain.uncut())} is never cut" if chain.uncut() else ", since it has too few layers"
         raise ValueError(
             f"on_mesh(mesh with an axis 'pipe' of {devices}): the model can be cut into {balance.most_stages} stages, "
-            f"not {devices * chunks}; a loop such as lax.scan is never cut. {fix}"
+            f"not {devices * chunks}{uncut}. {fix}"
         )
     least = chunks * balance.least_memory(devices * chunks)
     memory = request.memory

@@ -1,6 +1,6 @@
 """For each operation, the ways in which devices can compute it on their parts of its operands.
 
-Dimensions with the same `labels` are split together. If no result has the label, each device gets a partial sum. An
+Dimensions with the same label are split together. If no result has the label, each device gets a partial sum. An
 operation without a way is computed whole by every device.
 """
 
@@ -13,16 +13,18 @@ import numpy as np
 from jax import lax
 from jax.extend.core import JaxprEqn
 
-from jfed._programs import _jaxpr
-from jfed.parallel._traced.labels import INDEXED, MARK, Operation, labels_of, operation_of, others
+from jfed._jax import operations, programs
+from jfed._jax.axes import INDEXED, Operation, others
+from jfed._jax.operations import Kind
 from jfed.parallel._traced.splits import PARTIAL, Axis, Placement, Split, local_shape
 
 _EXTREMES = {"reduce_max": lax.pmax, "reduce_min": lax.pmin}
 _SUMS = ("add", "add_any", "sub", "concatenate")  # linear in all operands together
-_LINEAR_IN_FIRST = {MARK} | set(
-    "all_gather broadcast_in_dim convert_element_type copy div dynamic_slice name neg psum reduce_scatter reduce_sum "
-    "reshape rev slice squeeze transpose".split()
-)
+MARK = "jfed_stage"
+"""The primitive by which `stages` marks a value; it returns its operand."""
+
+# With views, the operations that are linear in their first operand.
+_LINEAR_IN_FIRST = {MARK, *"all_gather div dynamic_slice neg psum reduce_scatter reduce_sum rev slice".split()}
 
 
 class Way(NamedTuple):
@@ -44,10 +46,10 @@ def way_with(eqn: Any, position: int, split: Split, size: int) -> Way | None:
     Returns:
       The placements of all operands and results.
     """
-    op, count = operation_of(eqn), len(eqn.invars)
+    op, count = operations.of(eqn), len(eqn.invars)
     if op.name == "reshape":
         return _way_of_reshape(op, position, split, size)
-    labels = labels_of(op)
+    labels = operations.labels(op)
     label = None if labels is None else labels[position][split.dim]
     if labels is None or label is None:
         return None
@@ -70,9 +72,10 @@ def way_of_partial_sums(eqn: Any, are_partial: Sequence[bool]) -> Way | None:
     """The way in which a linear operation works on partial sums, unless more bytes would then have to be added up."""
     name, result = eqn.primitive.name, eqn.outvars[0].aval
     terms = [v.aval for v, is_partial in zip(eqn.invars, are_partial, strict=True) if is_partial]
+    is_linear = name in _LINEAR_IN_FIRST or operations.kind(eqn) & Kind.VIEW
     if name in _SUMS:
         operands = [True] * len(are_partial)
-    elif len(terms) == 1 and (name == "mul" or (name in _LINEAR_IN_FIRST and are_partial[0])):
+    elif len(terms) == 1 and (name == "mul" or (is_linear and are_partial[0])):
         operands = list(are_partial)
     else:
         return None
@@ -86,10 +89,10 @@ def computed(eqn: Any, way: Way, operands: list, axis: Axis) -> list:
     """A device's parts of the results of an operation, from its parts of the operands."""
     name, split = eqn.primitive.name, next((x for x in (*way.operands, *way.results) if isinstance(x, Split)), None)
     if split is None:
-        return _jaxpr.bound(eqn, operands)
+        return programs.bound(eqn, operands)
     if name in ("gather", "scatter-add") and way.operands[0] == split and _is_indexed(eqn, split):
         return _by_own_rows(eqn, split, operands, axis)
-    results = _jaxpr.bound(eqn.replace(params=eqn.params | _local_params(eqn, way, axis.size)), operands)
+    results = programs.bound(eqn.replace(params=eqn.params | _local_params(eqn, way, axis.size)), operands)
     return [_EXTREMES[name](results[0], axis.name)] if name in _EXTREMES and way.results == (None,) else results
 
 
@@ -116,7 +119,7 @@ def _local_params(eqn: Any, way: Way, size: int) -> dict[str, Any]:
 
 
 def _is_indexed(eqn: JaxprEqn, split: Split) -> bool:
-    labels = labels_of(operation_of(eqn))
+    labels = operations.labels(operations.of(eqn))
     return labels is not None and labels[0][split.dim] == INDEXED
 
 
@@ -138,8 +141,8 @@ def _by_own_rows(eqn: Any, split: Split, operands: list, axis: Axis) -> list:
         return lax.select(mask, x, lax.full_like(x, 0))
 
     if updates:
-        return _jaxpr.bound(eqn, [table, indices, masked(updates[0], dims.update_window_dims)])
-    return [masked(_jaxpr.bound(eqn, [table, indices])[0], dims.offset_dims)]
+        return programs.bound(eqn, [table, indices, masked(updates[0], dims.update_window_dims)])
+    return [masked(programs.bound(eqn, [table, indices])[0], dims.offset_dims)]
 
 
 def _way_of_reshape(op: Operation, position: int, split: Split, size: int) -> Way | None:

@@ -16,15 +16,17 @@ from jax.extend.core import ClosedJaxpr, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed import statistics
+from jfed._jax import axes, operations
+from jfed._jax.dataflow import Dataflow, last_uses, variables
 from jfed.models._rewrites._segments import recomputed
-from jfed.parallel._dataflow import Dataflow, variables
-from jfed.parallel._traced import programs
+from jfed.parallel._traced import tracing
 from jfed.parallel._traced.cuts import Chain
-from jfed.parallel._traced.labels import MARK
+from jfed.parallel._traced.rules import MARK
 from jfed.parallel.pipeline._split_backward import Phases, Variables, split
 from jfed.tree import sum_and_gradient
 
 _mark = Primitive(MARK)
+operations.declare(_mark, operations.Row(operations.Kind.ELEMENTWISE, axes.elementwise))
 _mark.def_impl(lambda x, **_: x)
 _mark.def_abstract_eval(lambda x, **_: x)
 mlir.register_lowering(_mark, lambda context, x, **_: [x])
@@ -85,6 +87,12 @@ def gradient(
     copies: list[tuple[int, int | None]] = [(i, s) for s in range(stages) for i in places if inputs[i] in reads[s]]
     shared: list[tuple[int, int | None]] = [(i, None) for i in range(count) if is_running[i]]
 
+    last_use = last_uses(chain.eqns, forward.jaxpr.outvars)
+    ends = [*cuts, len(chain.eqns)]
+    leaving = [
+        [v for v in own if not variables(v) or last_use.get(v, 0) >= end] for own, end in zip(wanted, ends, strict=True)
+    ]
+
     def loss(params: tuple, others: Sequence[jax.Array], key: jax.Array) -> tuple:
         arrays = list(zip(copies + shared, jax.tree.leaves(params), strict=True))
         arrays += [((i, None), x) for i, x in zip(frozen, others, strict=False)]
@@ -95,8 +103,8 @@ def gradient(
             activations |= {v: _mark.bind(activations[v], **passes) for v in chain.crossing(cut)}
             known = {inputs[i]: x for (i, stage), x in arrays if stage in (s, None)} | {inputs[-1]: key}
             known |= {v: _mark.bind(x, **passes) for v, x in batch.items()} | activations
-            values = chain.flow.function((list(known),), wanted[s])(list(known.values()))
-            activations |= {v: x for v, x in zip(wanted[s], values, strict=True) if variables(v)}
+            values = chain.flow.function((list(known),), leaving[s], chain.checkpoints)(list(known.values()))
+            activations |= {v: x for v, x in zip(leaving[s], values, strict=True) if variables(v)}
         total, *counted = values[len(values) - len(forward.jaxpr.outvars) :]
         return _mark.bind(total, now=stages - 1, later=stages), next(iter(counted), None)
 
@@ -108,7 +116,7 @@ def gradient(
         return [total, jnp.ones_like(total) if counted is None else counted, *jax.tree.leaves(gradients)]
 
     shapes = [*(inputs[i].aval for i, _ in copies + shared), *(v.aval for v in inputs[count:])]
-    return Gradient(programs.without_calls(programs.traced(with_gradients, shapes)), copies + shared, frozen, stages)
+    return Gradient(tracing.without_calls(tracing.traced(with_gradients, shapes)), copies + shared, frozen, stages)
 
 
 def passes_of(program: ClosedJaxpr) -> dict[Any, int]:

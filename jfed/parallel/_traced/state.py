@@ -19,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jfed import _cpu, _validate
 from jfed import mesh as meshes
 from jfed import tree as trees
-from jfed._programs import _jaxpr
+from jfed._jax import programs
 from jfed.core import Tree
 from jfed.parallel._traced.packing import Buffers, Packing
 from jfed.parallel._traced.splits import Split, local_shape
@@ -68,7 +68,7 @@ class Layout:
         """Spreads a tree from wherever it lies, so that no device gets all of it."""
 
         def one(x: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
-            if _jaxpr.is_compiling() or not _validate.is_concrete(x):
+            if programs.is_compiling() or not _validate.is_concrete(x):
                 return lax.with_sharding_constraint(x, like.sharding)
             if meshes.of(x) == self.mesh:
                 return x

@@ -11,9 +11,8 @@ from jax.extend.core import ClosedJaxpr
 
 from jfed import _cpu, tree
 from jfed._axis import permute
-from jfed._programs import _jaxpr
+from jfed._jax.programs import run
 from jfed.parallel._traced import plan as planning
-from jfed.parallel._traced import programs
 from jfed.parallel._traced import stages as staging
 from jfed.parallel._traced.executor import Pipeline
 from jfed.parallel._traced.partition import Array, Partition, Role
@@ -139,7 +138,7 @@ class BatchGradient:
         def of_microbatch(given: tuple) -> list:
             examples, number = given
             weights = map(read, self._whole.places())
-            return programs.evaluated(program, _jaxpr.bound, *weights, *examples, jax.random.fold_in(key, number))
+            return run(program, *weights, *examples, jax.random.fold_in(key, number))
 
         loss, count, *gradients = _workers.added_up(of_microbatch, (batch, jnp.arange(len(batch[0]))))
         return [loss, count], Held(tree.wide(dict(zip(places, gradients, strict=True))), {})

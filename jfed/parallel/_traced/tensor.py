@@ -9,17 +9,15 @@ arXiv:1404.5997).
 """
 
 import collections
-import functools
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed._programs import _jaxpr
-from jfed.parallel._dataflow import Dataflow
-from jfed.parallel._traced import programs, rules
-from jfed.parallel._traced.labels import CONVOLUTIONS, MATRIX_PRODUCTS, operation_of
+from jfed._jax import operations
+from jfed._jax.dataflow import Dataflow
+from jfed._jax.operations import Kind
+from jfed.parallel._traced import rules, tracing
 from jfed.parallel._traced.splits import PARTIAL, Split
 from jfed.tree import nbytes
 
@@ -51,9 +49,7 @@ def choose(forward: ClosedJaxpr, count: int, size: int, fixed: Mapping[int, Spli
     Returns:
       The splits, and whether the model has convolutions.
     """
-    graph = _Graph(
-        programs.traced(functools.partial(programs.evaluated, forward, _once), forward.in_avals), count, size
-    )
+    graph = _Graph(tracing.without_loops(tracing.without_branches(tracing.without_calls(forward))), count, size)
     taken: dict[Any, Split | None] = {graph.weights[i]: split for i, split in fixed.items()}
     asked_for = [graph.region(v, split) for v, split in taken.items() if split is not None]
     for region in [*asked_for, *sorted(graph.regions(), key=graph.cost)]:
@@ -62,19 +58,6 @@ def choose(forward: ClosedJaxpr, count: int, size: int, fixed: Mapping[int, Spli
     # A matrix between arrays that stay whole is split by itself, by rows if that is possible.
     alone = {v: splits[0] for v, splits in graph.matrices.items() if splits}
     return Choice([(alone | taken).get(v) for v in graph.weights], graph.has_convolutions)
-
-
-def _once(eqn: JaxprEqn, operands: list) -> list:
-    """Evaluates an operation without calls, and a loop by its first step: only the dimensions matter."""
-    is_checkpoint = eqn.primitive.name in programs.CHECKPOINTS
-    if (body := programs.body_of_checkpoint(eqn) if is_checkpoint else _jaxpr.callee(eqn)) is not None:
-        return programs.evaluated(body, _once, *operands)
-    if eqn.primitive.name != "scan" or not eqn.params["length"]:
-        return _jaxpr.bound(eqn, operands)
-    shared, carried = _jaxpr.scanned(eqn)
-    steps = [lax.index_in_dim(x, 0, keepdims=False) for x in operands[shared + carried :]]
-    results = programs.evaluated(eqn.params["jaxpr"], _once, *operands[: shared + carried], *steps)
-    return [*results[:carried], *(lax.broadcast(x, [eqn.params["length"]]) for x in results[carried:])]
 
 
 class _Graph:
@@ -89,7 +72,7 @@ class _Graph:
             for position, v in enumerate(_atoms(eqn)):
                 if self._is_trained(v):
                     self._around[v].append((eqn, position))
-        self.has_convolutions = any(operation_of(eqn).name in CONVOLUTIONS for eqn in flow.eqns)
+        self.has_convolutions = any(operations.kind(eqn) & Kind.CONVOLUTION for eqn in flow.eqns)
         self.matrices = {v: self._splits_of_matrix(v) for v in self.weights}
 
     def regions(self) -> Iterator[_Region]:
@@ -111,7 +94,7 @@ class _Graph:
             v = open_.pop()
             for eqn, position in self._around[v]:
                 way = rules.way_with(eqn, position, splits[v], self._size)
-                if way is None or operation_of(eqn).name in CONVOLUTIONS:
+                if way is None or operations.kind(eqn) & Kind.CONVOLUTION:
                     is_closed = False
                     continue
                 for atom, placement in zip(_atoms(eqn), (*way.operands, *way.results), strict=True):
@@ -148,7 +131,7 @@ class _Graph:
             if position >= len(eqn.invars):
                 continue
             way = rules.way_with(eqn, position, split, self._size)
-            if operation_of(eqn).name in (*MATRIX_PRODUCTS, "gather"):
+            if operations.kind(eqn) & (Kind.MATRIX_PRODUCT | Kind.LOOKUP):
                 ways.append(way)
             elif way is None or not self._of_batch.isdisjoint(eqn.outvars):
                 ways.append(None)

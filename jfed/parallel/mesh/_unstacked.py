@@ -16,13 +16,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed._programs._jaxpr import evaluate, flat, inlined
+from jfed._jax import operations, passes
+from jfed._jax.operations import Kind
+from jfed._jax.programs import evaluate, run
 from jfed.core import Tree
 from jfed.parallel._elementwise import identity, on_parts
 from jfed.parallel.layers.layered import Layered, Parts
 from jfed.parallel.mesh._placement import joined
-
-_SAME_ORDER = ("reshape", "squeeze", "expand_dims", "broadcast_in_dim", "copy", "copy_p")
 
 
 class Places(NamedTuple):
@@ -71,7 +71,7 @@ def unstacked(
         program = jax.make_jaxpr(update)(*whole)
         mixed = jax.eval_shape(lambda: on_parts(program, given(stacks=None), sums=True)) is None
         if mixed or (found := on_parts(program, given(stacks=True), sums=True)) is None:
-            return _packed(places, like, inlined(program, *whole), stacks=False)
+            return _packed(places, like, run(passes.inline(program).program, *whole), stacks=False)
         return _packed(places, like, found, stacks=True)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
@@ -79,7 +79,7 @@ def unstacked(
 
 def places_of(model: Layered, params: Tree, parts: Parts) -> Places | None:
     """Finds each parameter by tracing `model.split`; None if that does more than reshape and stack."""
-    program = flat(model.split, params).jaxpr
+    program = passes.flat(model.split, params).jaxpr
     inputs = [*(None for _ in program.constvars), *range(len(program.invars))]
     found = evaluate(program, inputs, lambda eqn, given: [_source(eqn, given)] * len(eqn.outvars), lambda _: None)
     of_blocks = jax.tree.leaves(jax.tree.broadcast(Parts(False, True, False), parts))
@@ -101,8 +101,9 @@ def _source(eqn: Any, given: list[Any]) -> int | list[int] | None:
     if not given or None in given:
         return None
     name, (result, first) = eqn.primitive.name, (eqn.outvars[0].aval, eqn.invars[0].aval)
-    turned = name == "reshape" and eqn.params["dimensions"] is not None
-    if name in _SAME_ORDER and result.size == first.size and not turned:
+    turned = name == "transpose" or (name == "reshape" and eqn.params["dimensions"] is not None)
+    is_view = operations.kind(eqn) == Kind.VIEW or name == "copy"  # the elementwise ones may cast, or stop a gradient
+    if is_view and result.size == first.size and not turned:
         kept = isinstance(given[0], int) or result.shape[:1] == first.shape[:1]
         return given[0] if kept else None
     if name == "stack" and eqn.params["axis"] == 0 and all(isinstance(x, int) for x in given):

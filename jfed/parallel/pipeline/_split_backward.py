@@ -18,12 +18,11 @@ import jax
 from jax.extend.core import Literal
 
 from jfed import statistics
-from jfed._programs._jaxpr import flat
+from jfed._jax import bodies, operations, passes
+from jfed._jax.dataflow import Dataflow, variables
+from jfed._jax.operations import Kind
 from jfed.core import Tree
-from jfed.parallel._dataflow import Dataflow, variables
 from jfed.tree import nbytes
-
-_VIEWS = {"reshape", "transpose", "convert_element_type", "broadcast_in_dim", "squeeze", "expand_dims", "copy", "neg"}
 
 
 class Phases(NamedTuple):
@@ -59,7 +58,8 @@ def phases(f: Callable, params: Tree, h: Tree, *, recompute: bool) -> Phases:
         return y, *pull(dy)
 
     y = jax.eval_shape(f, params, h)
-    closed = flat(joint, params, h, y)
+    # A checkpoint stays one operation, so that nothing within it is kept.
+    closed = passes.flat(joint, params, h, y, keep=(bodies.Checkpoint, bodies.CustomRule, bodies.PlainForm))
     # From here on, trees of the program's variables.
     y, dparams, dh = jax.tree.unflatten(jax.tree.structure((y, params, h)), closed.jaxpr.outvars)
     params, h, dy = jax.tree.unflatten(jax.tree.structure((params, h, y)), closed.jaxpr.invars)
@@ -112,4 +112,5 @@ def _crossing(program: Dataflow, wanted: Tree, earlier: set, *, stop: Tree) -> l
 
 def _is_view(eqn: Any) -> bool:
     inputs = [v for v in eqn.invars if not isinstance(v, Literal)]
-    return eqn.primitive.name in _VIEWS and len(inputs) == 1 and nbytes(inputs[0].aval) <= nbytes(eqn.outvars[0].aval)
+    is_free = bool(operations.kind(eqn) & Kind.VIEW) or eqn.primitive.name == "neg"
+    return is_free and len(inputs) == 1 and nbytes(inputs[0].aval) <= nbytes(eqn.outvars[0].aval)

@@ -21,7 +21,7 @@ from jax import lax
 
 from jfed import statistics
 from jfed._axis import shifted
-from jfed._programs import _jaxpr
+from jfed._jax import bodies
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._split_backward import Phases, phases
@@ -230,7 +230,7 @@ def _chunk(parts: Parts, chunk: jax.Array | int) -> list:
 
 def _refuse_permutes(f: Callable, *given: Any) -> None:
     """Rejects models with permutes: those of XLA:CPU wait for all devices, some of which run another operation."""
-    if "ppermute" in _jaxpr.primitives(jax.make_jaxpr(f)(*given).jaxpr):
+    if "ppermute" in bodies.primitives(jax.make_jaxpr(f)(*given).jaxpr):
         raise ValueError(
             "pipeline: the model sends by permutes (ring or zigzag attention, overlap=True), and while it does other "
             "stages run something else, so messages would get lost; take all_to_all_attention, or overlap=False."

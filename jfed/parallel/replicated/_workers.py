@@ -18,7 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jfed import _axis, _marks, _validate, mesh, messages
 from jfed._checkpoints.additions import Addition
 from jfed._distributed import _explicit
-from jfed._programs import _jaxpr
+from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _optimizer
 from jfed.collectives import all_reduced, compressed, dedicated_servers_all_reduce
@@ -342,7 +342,7 @@ def refuse_sum(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.A
     def program(copies: int) -> list:
         """The loss's program for that many copies of the batch, without shapes: that of a mean divides by B."""
         longer = jax.tree.map(lambda x: jax.ShapeDtypeStruct((copies * x.shape[0], *x.shape[1:]), x.dtype), batch)
-        return _jaxpr.outline(jax.make_jaxpr(loss)(params, longer, key).jaxpr)
+        return outline(jax.make_jaxpr(loss)(params, longer, key).jaxpr)
 
     try:
         one_number = jax.eval_shape(loss, params, batch, key).shape == () and program(1) == program(2)

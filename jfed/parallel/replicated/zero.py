@@ -28,7 +28,7 @@ from jfed import _machine, _validate, statistics
 from jfed._axis import cut, joined, uncut
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
-from jfed._programs._jaxpr import inlined
+from jfed._jax import passes, programs
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts
@@ -250,7 +250,10 @@ def _of_shares(
         kinds, structure = jax.tree.flatten(results)
         found = on_parts(program, given)
         if found is None:
-            found = inlined(program, *(whole(*pair) for pair in zip(given, jax.tree.leaves(like), strict=True)))
+            found = programs.run(
+                passes.inline(program).program,
+                *(whole(*pair) for pair in zip(given, jax.tree.leaves(like), strict=True)),
+            )
             found = [_own(x, team) if kind.shape else x for x, kind in zip(found, kinds, strict=True)]
         leaves = [jnp.broadcast_to(x, kind.shape) for x, kind in zip(found, kinds, strict=True)]
         return jax.tree.unflatten(structure, leaves)

@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 
-from jfed import _validate
-from jfed._programs import _jaxpr
-from jfed._training import _keys
-from jfed.core import Tree
+from jfed._jax import bodies, unread
+from jfed._jax.equality.arrays import is_array, pieces
+
+Tree = Any
 
 _LARGE = 2**18
 """Numbers in an array of JAX above which `content` does not copy it, so that it equals only itself."""
@@ -35,7 +35,7 @@ class Traced:
         try:
             self._content = content(self.program)
         except Exception as error:
-            _jaxpr.warn_unread(error, "Each evaluation compiles anew")
+            unread.warn(error, "Each evaluation compiles anew")
             self._content = object()
         self._hash = hash(self._content)
 
@@ -62,8 +62,8 @@ def content(value: Any) -> Hashable:
             return v.aval, content(v.val) if isinstance(v, Literal) else places.setdefault(v, len(places))
 
         def parameters(eqn: JaxprEqn) -> Hashable:
-            if eqn.primitive.name.startswith(("custom_jvp", "custom_vjp")):  # each trace makes their rules anew
-                return content([x for x in eqn.params.values() if isinstance(x, ClosedJaxpr | Jaxpr)])
+            if isinstance(bodies.of(eqn), bodies.CustomDerivative):  # each trace makes their rules anew
+                return content(bodies.held(eqn))
             return content({name: getattr(x, "rule", x) for name, x in eqn.params.items()})  # that of custom_vmap
 
         given = [at(v) for v in (*jaxpr.constvars, *jaxpr.invars)]
@@ -73,14 +73,14 @@ def content(value: Any) -> Hashable:
         return tuple((name, content(value[name])) for name in sorted(value, key=str))
     if isinstance(value, tuple | list):
         return type(value), *map(content, value)
-    if _jaxpr.is_array(value):
+    if is_array(value):
         is_key = jnp.issubdtype(value.dtype, jax.dtypes.extended)
         is_large = isinstance(value, jax.Array) and value.size > _LARGE  # such as a frozen model's; it cannot change
-        if is_key or is_large or not _validate.is_concrete(value):
+        if is_key or is_large or isinstance(value, jax.core.Tracer):
             return id(value)
         if not getattr(value, "is_fully_addressable", True):
             return id(value)
-        return value.shape, value.dtype, *_jaxpr.pieces(value)
+        return value.shape, value.dtype, *pieces(value)
     try:
         hash(value)
     except TypeError:
@@ -98,15 +98,24 @@ def summary(program: ClosedJaxpr) -> list[str]:
             options = [(name, x) for name, x in eqn.params.items() if isinstance(x, int | float)]
             shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]
             yield f"{eqn.primitive.name} {numbers} {sorted(options)} {shapes}"
-            for one in _jaxpr.inner(eqn):
+            for one in bodies.inner(eqn):
                 yield from lines(one)
 
     return sorted([*lines(program.jaxpr), *(_number(x) for x in program.consts if not np.ndim(x))])
 
 
+def outline(jaxpr: Jaxpr) -> list[tuple]:
+    """The name and the literal numbers of each operation, without shapes."""
+
+    def numbers(eqn: JaxprEqn) -> list[bytes]:
+        return [np.asarray(v.val).tobytes() for v in eqn.invars if isinstance(v, Literal) and np.ndim(v.val) == 0]
+
+    return [(eqn.primitive.name, *numbers(eqn)) for eqn in bodies.equations(jaxpr)]
+
+
 def _number(x: Any) -> str:
     """A number to four digits, since machines may round its last ones differently."""
-    if not _validate.is_concrete(x) or _keys.is_key(x):
+    if isinstance(x, jax.core.Tracer) or jnp.issubdtype(jnp.result_type(x), jax.dtypes.prng_key):
         return ""
     value = np.asarray(x).item()
     return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -1,0 +1,190 @@
+"""All that depends on the version of JAX or on its private modules, each with the versions that need it.
+
+Private modules are imported where they are used, so a version that moves one breaks only the feature that reads it.
+"""
+
+import contextlib
+import copyreg
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.extend.core
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.interpreters import batching, mlir
+
+# Private modules and attributes, in all versions.
+
+PRIVATE_MODULES = "jax._src."
+"""The beginning of the name of each module in which JAX defines primitives."""
+
+COMPOSITES = "jax._src.numpy.hijax"
+"""The module that has operations such as `nonzero` as objects, from 0.12."""
+
+
+def distributed_state() -> Any:
+    """The number of processes, the index of this one, and the `client` of their store, which Orbax reads too."""
+    from jax._src.distributed import global_state
+
+    return global_state
+
+
+def has_started() -> bool:
+    """Whether JAX has started a back end, after which it takes no further devices or processes."""
+    from jax._src import xla_bridge
+
+    return xla_bridge.backends_are_initialized()
+
+
+def without_persistent_cache() -> contextlib.AbstractContextManager:
+    """Within this block, this thread writes no program to JAX's compilation cache."""
+    from jax._src import config
+
+    return config.persistent_cache_min_compile_time_secs(1e9)
+
+
+def current_trace() -> Any:
+    """The object that records the operations which are called now; it lives as long as any of its values."""
+    return jnp.zeros(())._trace  # type: ignore[attr-defined]
+
+
+def result_types(compiled: Any) -> list:
+    """The types of the results of a compiled function, with their layouts."""
+    return list(compiled._executable.out_avals)
+
+
+# Names and parameters that have changed.
+
+INLINE: Any = getattr(getattr(jax, "Inline", None), "JAX_EARLY", True)  # a bool in older versions, such as 0.7
+"""For `jax.jit`: a caller's trace takes a copy of the operations, and the constants become its own."""
+
+trace_state: Callable[[], Any] = getattr(jax.extend.core, "get_opaque_trace_state", None) or (
+    jax.core.get_opaque_trace_state  # type: ignore[attr-defined]  # until 0.10
+)
+"""Returns a value that is equal only within one trace, or outside all."""
+
+
+def x64(is_on: bool) -> contextlib.AbstractContextManager:
+    """Sets `jax_enable_x64` for one thread."""
+    home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until 0.8
+    return home.enable_x64(is_on)
+
+
+def arguments_of_bind(eqn: JaxprEqn) -> tuple[Any, dict[str, Any]]:
+    """The functions that come before the operands of `bind`, and its parameters."""
+    given = eqn.primitive.get_bind_params(eqn.params)
+    return given if isinstance(given, tuple) else ((), given)  # a pair before 0.10
+
+
+def lowered_call(context: Any, operands: Sequence[Any], program: ClosedJaxpr, name: str) -> Any:
+    """Within a rule for lowering, the call of a program as a function of this name."""
+    return mlir.core_call_lowering(context, *operands, name=name, call_jaxpr=program)
+
+
+def constants_and_carry(parameters: Mapping[str, Any], operands: int) -> tuple[int, int]:
+    """How many operands of a scan are constants, and how many after those are carried."""
+    if "num_carry" in parameters:  # before 0.12
+        return parameters["num_consts"], parameters["num_carry"]
+    constants, carry, _ = parameters["ft_in"].update(list(range(operands))).unpack()
+    return len(list(constants)), len(list(carry))
+
+
+def manual_axes(parameters: Mapping[str, Any]) -> frozenset[str]:
+    """The axes that a `shard_map` maps; 0.7 has the second name."""
+    return parameters["newly_manual_axes" if "newly_manual_axes" in parameters else "manual_axes"]
+
+
+def manual_type(aval: Any) -> Any:
+    """What the type of an array says about the axes of a `shard_map` around it."""
+    return getattr(aval, "manual_axis_type", getattr(aval, "vma", None))  # the latter until 0.9
+
+
+def varying_axes(aval: Any) -> frozenset[str]:
+    """Those of these axes along which it differs between devices."""
+    return aval.manual_axis_type.varying if hasattr(aval, "manual_axis_type") else aval.vma
+
+
+# What differs between versions.
+
+
+def has_pcast() -> bool:
+    """Whether `lax.pcast` exists. Before 0.10 a cast is differentiated as a sum, even with `check_vma=False`."""
+    return hasattr(jax.lax, "pcast")
+
+
+def takes_absent_gradients() -> bool:
+    """Whether a `custom_vjp` may return None in some calls, and arrays in others; from 0.10."""
+    return jax.__version_info__ >= (0, 10)
+
+
+def keeps_divisions() -> bool:
+    """Whether XLA computes an integer division once, and not in each of its readers; from 0.10."""
+    return jax.__version_info__ >= (0, 10)
+
+
+def has_timeouts_of_collectives() -> bool:
+    """Whether XLA has flags for how long a CPU device waits for the others; from 0.10."""
+    return jax.__version_info__ >= (0, 10)
+
+
+def warns_of_stored_programs() -> bool:
+    """Whether XLA prints lines on SIGILL when it loads a program for an Intel CPU with AVX-512; 0.9.1 to 0.12.0."""
+    return (0, 9, 1) <= jax.__version_info__ < (0, 12, 1)
+
+
+def waits_for_equal_programs() -> bool:
+    """Whether processes on CPUs hang in a program's first sum if their copies of it differ in a bit; from 0.11."""
+    return jax.__version_info__ >= (0, 11)
+
+
+def copies_constants() -> bool:
+    """Whether each compiled program holds a copy of the arrays that it closes over; the default before 0.12."""
+    return not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True)
+
+
+def command_for_flax() -> str:
+    """The command that installs a flax which works with this JAX."""
+    if jax.__version_info__ >= (0, 12, 2):
+        return 'pip install --upgrade flax, or if that is not enough, pip install "jax<0.12.2"'
+    if jax.__version_info__ >= (0, 11):
+        return 'pip install "flax>=0.12.10"'
+    return "pip install --upgrade jax flax"
+
+
+# Patches, which last as long as the process.
+
+
+def batch_convolutions_on_meshes() -> None:
+    """Lets JAX `vmap` a convolution's gradient inside `shard_map`, where it names a sharding of no axis."""
+    primitive = jax.lax.conv_general_dilated_p
+    tables: list[Any] = [batching.fancy_primitive_batchers, batching.primitive_batchers]  # the latter until 0.8
+    rules = next((table for table in tables if isinstance(table, dict) and primitive in table), None)
+    if rules is None:
+        return
+    rule = rules[primitive]
+
+    def batch(*operands_and_axes: Any, **of: Any) -> Any:
+        sharding: Any = of.get("out_sharding")
+        says_nothing = sharding is not None and not any(sharding.spec)
+        if says_nothing and (rules is batching.primitive_batchers or not sharding.mesh.explicit_axes):
+            of["out_sharding"] = None
+        return rule(*operands_and_axes, **of)
+
+    rules[primitive] = batch
+
+
+def unpickle_one_layout() -> None:
+    """Lets pickle keep the usual layout one object, in versions whose types have one and compare it by identity."""
+    if _usual_layout() is not None:
+        copyreg.pickle(type(_usual_layout()), lambda layout: (_usual_layout, ()))
+
+
+def _usual_layout() -> Any:
+    return getattr(jax.core.ShapedArray((), jnp.dtype("float32")), "layout", None)
+
+
+def offer_enable_x64() -> None:
+    """Adds `jax.enable_x64`, which jax-privacy calls and JAX has from 0.8."""
+    if not hasattr(jax, "enable_x64"):
+        vars(jax)["enable_x64"] = vars(jax.experimental)["enable_x64"]

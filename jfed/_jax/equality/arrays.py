@@ -1,0 +1,40 @@
+"""Recognises the arrays in a program, and reads their bytes without keeping a copy on the host."""
+
+import math
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import numpy as np
+
+_PIECE = 2**22  # numbers of an array that a checksum holds on the host at once
+
+
+def is_array(value: Any) -> bool:
+    """Whether a value in a program is an array; some versions of JAX have a type of their own for literals."""
+    return not isinstance(value, type) and all(hasattr(value, name) for name in ("shape", "dtype", "__array__"))
+
+
+def checksum(array: Any) -> str:
+    """The shape of an array, and a checksum of its bytes; keys of `jax.random` are arrays too."""
+    is_key = jax.dtypes.issubdtype(array.dtype, jax.dtypes.extended)
+    numbers, crc = jax.random.key_data(array) if is_key else array, 0
+    for piece in pieces(numbers):
+        crc = zlib.crc32(piece, crc)
+    return f"{list(np.shape(numbers))} {crc:08x}"
+
+
+def pieces(array: Any) -> Iterator[bytes]:
+    """The bytes of an array, some rows at a time.
+
+    JAX keeps what numpy has fetched from an accelerator for as long as the array lives, so this fetches copies.
+    """
+    devices = array.devices() if isinstance(array, jax.Array) else set()
+    if [device.platform for device in devices] in ([], ["cpu"]) or array.size <= 1:
+        array = np.atleast_1d(np.asarray(array))
+    rows = max(_PIECE // max(math.prod(array.shape[1:]), 1), 1)
+    for start in range(0, len(array), rows):
+        with jax.ensure_compile_time_eval():
+            piece = array[start : start + rows].copy()
+        yield np.asarray(piece).tobytes()

@@ -1,0 +1,90 @@
+"""Traces functions to programs, evaluates these operation by operation, and builds new ones."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend import source_info_util
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+
+from jfed._jax import compatibility
+
+
+def bound(eqn: Any, values: Sequence) -> list:
+    """The results of one operation on `values`. In a trace it keeps the line that wrote it."""
+    functions, parameters = compatibility.arguments_of_bind(eqn)
+    with source_info_util.user_context(eqn.source_info.traceback):
+        result = eqn.primitive.bind(*functions, *values, **parameters)
+    return result if eqn.primitive.multiple_results else [result]
+
+
+def evaluate(jaxpr: Jaxpr, values: Sequence, rule: Callable, literal: Callable = lambda atom: atom.val) -> list:
+    """Returns the results of a jaxpr whose constants and inputs have `values`, which may be of any kind.
+
+    `rule(eqn, operands)` returns the results of an operation, and `literal(atom)` the value of a literal.
+    """
+    known = dict(zip([*jaxpr.constvars, *jaxpr.invars], values, strict=True))
+
+    def read(atoms: Sequence) -> list:
+        return [literal(atom) if isinstance(atom, Literal) else known[atom] for atom in atoms]
+
+    for eqn in jaxpr.eqns:
+        known |= zip(eqn.outvars, rule(eqn, read(eqn.invars)), strict=True)
+    return read(jaxpr.outvars)
+
+
+def run(program: ClosedJaxpr, *operands: Any, rule: Callable = bound) -> list:
+    """The results of a program for some arrays; `rule(eqn, operands)` computes each operation."""
+    return evaluate(program.jaxpr, [*program.consts, *operands], rule)
+
+
+def built(
+    inputs: Sequence[Var], eqns: Sequence[JaxprEqn], results: Sequence[Any], like: Jaxpr, constants: Mapping[Var, Any]
+) -> ClosedJaxpr:
+    """A program that has the name and the effects of another."""
+    names = like.debug_info.with_unknown_names()
+    jaxpr = Jaxpr(list(constants), inputs, results, eqns, like.effects, names, like.is_high)
+    return ClosedJaxpr(jaxpr, list(constants.values()))
+
+
+def are_arrays(inputs: Sequence[Any]) -> bool:
+    """Whether no input is a `Ref`, whose effects name its place among the inputs, so that these must not move."""
+    return all(isinstance(v.aval, jax.core.ShapedArray) for v in inputs)
+
+
+def is_compiling() -> bool:
+    """Whether the operations that are called now become part of a program, as under `jax.jit`."""
+    return isinstance(jnp.zeros(()), jax.core.Tracer)
+
+
+def computed_by(
+    run: Callable[[ClosedJaxpr], list],
+    function: Callable[[], Any],
+    *,
+    always: bool = False,
+    unless: Callable[[ClosedJaxpr], bool] = lambda program: False,
+) -> Any:
+    """Traces `function()`, and returns its result with the arrays that `run` computes from the traced program.
+
+    If the result has an object that is no pytree, which may hold values of that trace, the function is called plainly.
+    `always` forbids that, for a `run` that changes more than the speed. It is also called plainly if `unless`
+    holds for its program.
+    """
+    returned = []
+
+    def arrays() -> list[jax.Array]:
+        returned.append(function())
+        return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.core.Tracer)]
+
+    program = jax.make_jaxpr(arrays)()
+    if not always and not all(map(_is_plain, jax.tree.leaves(returned))):
+        return function()
+    if unless(program):
+        return function()
+    computed = iter(run(program))
+    return jax.tree.map(lambda leaf: next(computed) if isinstance(leaf, jax.core.Tracer) else leaf, returned[0])
+
+
+def _is_plain(leaf: Any) -> bool:
+    return hasattr(leaf, "__array__") or isinstance(leaf, int | float | complex | str)

@@ -1,0 +1,73 @@
+"""Finds which results of a program may depend on some of its inputs, or on values with a label.
+
+All results of an unknown operation depend on all its operands, so the answer errs only towards dependence.
+"""
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+
+from jfed._jax import bodies, passes
+
+
+def label(eqn: JaxprEqn) -> str | None:
+    """The name that `jax.ad_checkpoint.checkpoint_name` gives to a value; None for other operations."""
+    return eqn.params["name"] if eqn.primitive.name == "name" else None
+
+
+def dependent(jaxpr: Jaxpr, inputs: Sequence[bool], labelled: Mapping[str, bool]) -> list[bool]:
+    """Finds the results of a jaxpr that may depend on some of its inputs.
+
+    Args:
+      jaxpr: the program.
+      inputs: for each input, whether it is one of those.
+      labelled: whether values with these `label`s count as dependent, whatever they are computed from.
+
+    Returns:
+      For each result, whether it may depend on them.
+
+    >>> import jax
+    >>> program = jax.make_jaxpr(jax.jit(lambda x, y: (x + y, 2 * y)))(1.0, 1.0)
+    >>> dependent(program.jaxpr, [True, False], {})
+    [True, False]
+    """
+    return passes.propagate(ClosedJaxpr(jaxpr, [0] * len(jaxpr.constvars)), inputs, _Dependence(labelled))
+
+
+@dataclasses.dataclass
+class _Dependence(passes.Analysis[bool]):
+    labelled: Mapping[str, bool]
+
+    # A rule for `vmap` may read operands that the body does not, and devices may exchange what they have.
+    keep = (bodies.CustomRule, bodies.ShardMap, bodies.PlainForm)
+
+    def constant(self, array: Any) -> bool:
+        return False
+
+    def join(self, first: bool, second: bool) -> bool:
+        return first or second
+
+    def operation(self, eqn: JaxprEqn, operands: list[bool]) -> list[bool]:
+        if (name := label(eqn)) is not None and name in self.labelled:
+            return [self.labelled[name]]
+        within = (any(dependent(body, [False] * len(body.invars), self.labelled)) for body in bodies.inner(eqn))
+        return [any(operands) or any(within)] * len(eqn.outvars)
+
+
+def times_computed(jaxpr: Jaxpr, name: str) -> float:
+    """How many numbers with this `label` a jaxpr computes at most; infinite if they are in a `while` loop."""
+    total = 0.0
+    for eqn in jaxpr.eqns:
+        holder, within = bodies.of(eqn), [times_computed(body, name) for body in bodies.inner(eqn)]
+        if label(eqn) == name:
+            total += getattr(eqn.outvars[0].aval, "size", 1)
+        elif isinstance(holder, bodies.Cond):
+            total += max(within)
+        elif isinstance(holder, bodies.While) and any(within):
+            return math.inf
+        else:
+            total += bodies.steps(eqn) * sum(within)
+    return total
