@@ -10,23 +10,23 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, aggregate, availability, declare, privacy, sampling, tree
+from jfed import _validate, declare, privacy, tree
 from jfed._distributed import _processes
 from jfed._jax.programs import is_compiling
 from jfed._programs import _fixed
-from jfed._training import _declaration, _influence
-from jfed._training._declaration import with_guarantee
+from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Traffic, Tree
 from jfed.experiment import _by_name, registry
-from jfed.experiment._attacks import factories, threat_model
+from jfed.experiment._attacks import threat_model
 from jfed.experiment._by_name import Values
-from jfed.experiment._protections.private import Private, arguments
+from jfed.experiment._protections.private import Private
 from jfed.experiment._protections.system import System
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.clients import Clients
 from jfed.experiment._workloads.evaluation import Evaluation, as_seen, global_model
 from jfed.experiment._workloads.host_metrics import Scored
 from jfed.experiment._workloads.workload import Made, Workload
+from jfed.experiment._wrappers import chain
 from jfed.experiment.options import names
 from jfed.experiment.plan import _compressors, _protocol
 from jfed.models.pytorch import origin_of
@@ -51,7 +51,7 @@ class Cell:
     """One method in one setting, with all defaults; `run.compare` documents the values that the fields hold.
 
     Its `workload` has all that does not depend on the method. The fields `model`, `blueprint`, `clients`, `regression`,
-    `scored`, `problem` and `graph` repeat parts of it.
+    `scored`, `problem` and `graph` repeat parts of it. What wraps its method is listed in `_wrappers/chain`.
     """
 
     label: str
@@ -107,7 +107,7 @@ class Cell:
     def tunable(self) -> set[str]:
         """The names of the values that change the training, and not the clients, the model or the length."""
         named = set().union(*map(_by_name.takes, (self.method, self.work, self.sampler)))
-        named |= self.links & {"downlink"}
+        named |= chain.tunable(self)
         return named - STRUCTURE - (set() if self.declared.clients == "sampled" else {"cohort"})
 
     @property
@@ -115,8 +115,7 @@ class Cell:
         """The names of the values that have an effect."""
         results = (_by_name.takes(self.evaluate) if self.evaluate else {"metrics"}) | _by_name.takes(self.summarise)
         stages = _by_name.takes(self.declared.adapt) | _by_name.takes(self.declared.before_test)
-        parts = self.recipe | (frozenset() if self.threat is None else self.threat.names)
-        parts |= self.workload.reads | ({"clock"} if self.clock else set()) | self.protections
+        parts = self.recipe | self.workload.reads | chain.reads(self)
         return {*STRUCTURE, *FUNCTIONS} | self.tunable | results | parts | stages & self.declared.usual.keys()
 
     def with_values(self, values: Mapping[str, Any]) -> "Cell":
@@ -167,22 +166,10 @@ class Cell:
           What the cell runs.
         """
         plain = self._arguments(for_work)
-        mechanism = None if self.private is None else self.private.mechanism(self.system, plain)
-        for_training, values, counts = self._under_attack(self._protected(plain, mechanism))
-        algorithm = self._algorithm(for_training, for_method)
-        sampler = _by_name.call(self.sampler, values) if mechanism is None else mechanism.sampler
-        if self.system.invites:  # among all clients
-            sampler = _by_name.call(self.sampler, values | {"cohort": None})
-            sampler = sampler if mechanism is None or mechanism.work.by_example else sampling.equally_weighted(sampler)
-        if mechanism is not None:
-            algorithm = with_guarantee(algorithm, mechanism.guarantee)
-        elif (self.workload.exposes or self.workload.exposes_clients) and _influence.has_noise(
-            _declaration.of(algorithm)
-        ):
-            algorithm = with_guarantee(algorithm, _declaration.VOID)
-        values = values | {
-            "work": values["work"] if mechanism is None else plain["work"]
-        }  # adaptation stays at a client
+        changes = chain.chained(self, plain)
+        algorithm = changes.algorithm(self._algorithm(changes.for_method, for_method), changes.for_method)
+        sampler = changes.sampler(_by_name.call(self.sampler, changes.for_others), changes.for_others)
+        values = changes.for_others | {"work": plain["work"]}  # adaptation stays at a client, and needs no protection
 
         def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
             examples = as_seen(self.declared, values, examples)
@@ -197,7 +184,7 @@ class Cell:
         parts = Made(
             algorithm=algorithm,
             sampler=sampler,
-            evaluation=_with_counts(evaluation, counts) if counts else evaluation,
+            evaluation=changes.evaluation(evaluation, values),
             summarise=functools.partial(with_state, self.summarise),
             global_model=functools.partial(global_model, algorithm, self.declared, values),
         )
@@ -209,14 +196,8 @@ class Cell:
         return self.private.mechanism(self.system, self._arguments(frozenset()))
 
     def protected_arguments(self) -> Values:
-        """What its method gets by name."""
-        return self._protected(self._arguments(frozenset()), None if self.private is None else self.mechanism())
-
-    def _protected(self, values: Values, mechanism: privacy.Mechanism | None) -> Values:
-        if mechanism is not None:
-            return values | arguments(mechanism, values)
-        secure = self.system.secure()
-        return values if secure is None else values | {"summed_as": secure}
+        """What its functions get by name, with its protections and without attackers."""
+        return chain.chained(dataclasses.replace(self, threat=None), self._arguments(frozenset())).for_method
 
     def _arguments(self, as_arrays: Set[str]) -> Values:
         """What functions get by name: the values with their topology and compressors made, and the work."""
@@ -235,30 +216,15 @@ class Cell:
             return values | {"work": self.work}
         return values | {"work": _by_name.call(self.work, _with_arrays(values, as_arrays))}
 
-    def _under_attack(self, values: Values) -> factories.Armed:
-        if self.threat is None:
-            return factories.Armed(values, values)
-        if self.workload.clients.pooled and self.workload.clients.leaving:
-            return factories.measured(self.threat, values)
-        has_own_work = "work" in self.given or "work" in self.declared.usual
-        return factories.armed(self.label, self.threat, values, self.method, has_own_work=has_own_work)
-
     def _algorithm(self, values: Values, as_arrays: Set[str]) -> Algorithm:
-        """The method, with what protocol, downlink, clock and fleet add to any method."""
+        """The method before any wrapper."""
         algorithm = _by_name.call(self.method, _with_arrays(values, as_arrays))
         if not isinstance(algorithm, Algorithm):
             raise ValueError(
                 f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
                 "algorithms.federated(work, ...)."
             )
-        if self.following is not None:
-            algorithm = _protocol.method_in(self.following.protocol, algorithm, self.method, values)
-        if "downlink" in self.links - _by_name.takes(self.method):
-            algorithm = _compressors.with_downlink(algorithm, values["downlink"], self.workload.clients.number)
-        if self.clock is not None and "duration" not in _by_name.takes(self.method):
-            algorithm = availability.timed(algorithm, self.clock, by_traffic=self.declared.clients == "sampled")
-        apart = None if self.private is None else self.private.apart(self.system, values.get("cohort"))
-        return self.system.around(algorithm, values, self.workload.clients.number, apart or 1)
+        return algorithm
 
     def _order(self, metric: str) -> Callable:
         return order_of("compare", metric, self.orders.get(metric))
@@ -266,16 +232,6 @@ class Cell:
 
 def _with_arrays(values: Values, names: Set[str]) -> Values:
     return values | {name: jnp.asarray(values[name]) for name in names}
-
-
-def _with_counts(evaluation: Evaluation, shown: tuple[str, ...]) -> Evaluation:
-    """Adds the shares of the clients that a filter has left out; NaN as long as it has received no such message."""
-
-    def means(state: Tree, examples: Tree, population: Population) -> dict[str, Any]:
-        shares = aggregate.shares_left_out(state)
-        return evaluation.means(state, examples, population) | {name: shares[name] for name in shown}
-
-    return evaluation._replace(means=means)
 
 
 def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:

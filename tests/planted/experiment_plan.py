@@ -110,8 +110,8 @@ FAULTS = [
     ),
     Fault(
         "convex: the downlink is ignored",
-        "jfed/experiment/plan/_compressors.py",
-        "if downlink is None:",
+        "jfed/experiment/_wrappers/kinds.py",
+        'if final["downlink"] is None:',
         "if True:",
         "tests/experiment/test_problem.py -k settings",
     ),

@@ -23,7 +23,7 @@ _OWN = {  # what a user's function returns
 
 
 class Armed(NamedTuple):
-    """The values of a cell under attack."""
+    """The values of a cell that its attack and its defence replace."""
 
     training: Values  # for the method
     testing: Values  # for the evaluation, whose work is honest
@@ -41,7 +41,7 @@ def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_o
       has_own_work: whether the work is another than the default SGD.
 
     Returns:
-      The values for the method and for its evaluation.
+      The values that change for the method and for its evaluation.
     """
     numbers, attack = numbers_of(threat, values), attack_of(threat, values)
     start, end = rounds_of(threat, values)
@@ -58,7 +58,7 @@ def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_o
     if all(isinstance(one, optax.GradientTransformation) and aggregate.is_filter(one) for one in (aggregator, *rivals)):
         aggregator = aggregate.counting(aggregator, is_malicious)
         counts = ("honest_left_out",) if attack is None else ("honest_left_out", "malicious_left_out")
-    training, testing = dict(values), _with_success(values, attack)
+    training, testing = Values(), success_metrics(values, attack)
     if attack is not None:
         _check_method(label, attack, method, values)
     if isinstance(attack, poisoning.Attack):
@@ -70,15 +70,11 @@ def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_o
     return Armed(training, testing, counts)
 
 
-def measured(threat: Threat, values: Values) -> Armed:
-    """Measures the success of an attack on a method that trains without the attackers."""
-    return Armed(values, _with_success(values, attack_of(threat, values)))
-
-
-def _with_success(values: Values, attack: Any) -> Values:
+def success_metrics(values: Values, attack: Any) -> Values:
+    """The value `metrics` with the success of an attack; nothing if the attack has no goal."""
     if not isinstance(attack, poisoning.Attack) or attack.goal is None:
-        return dict(values)
-    return values | {"metrics": poisoning.with_success(values["metrics"], attack)}
+        return {}
+    return {"metrics": poisoning.with_success(values["metrics"], attack)}
 
 
 def _own_aggregator(method: Callable) -> optax.GradientTransformation | None:

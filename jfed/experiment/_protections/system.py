@@ -14,7 +14,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._protections import fleets
 from jfed.experiment.options import names
 
-_OF_DEVICES = tuple(name for name in names("system") if name != "secure_sum")
+OF_DEVICES = tuple(name for name in names("system") if name != "secure_sum")
 _CHUNK = 64  # examples in a step of a work that only computes a gradient
 
 
@@ -94,7 +94,7 @@ def system(label: str, options: Values, num_clients: int, *, is_sampled: bool, o
         name: x for name, x in values.items() if x is not None and not (isinstance(x, str) and x.lower() == "none")
     }
     _check(label, values)
-    if not values.keys() & {*_OF_DEVICES}:
+    if not values.keys() & {*OF_DEVICES}:
         return System(values)
     given = values.get("fleet", "phones")
     fleet = (

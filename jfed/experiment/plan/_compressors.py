@@ -3,8 +3,7 @@
 from collections.abc import Set
 from typing import Any
 
-from jfed import algorithms, compress
-from jfed.core import Algorithm
+from jfed import compress
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.workload import Workload
@@ -42,10 +41,3 @@ def transforms(values: Values, links: Set[str], num_clients: int) -> Values:
         return compress.named(text, num_clients=num_clients, contraction=name != "uplink")
 
     return {name: one(name, values[name]) for name in links if isinstance(values.get(name), str)}
-
-
-def with_downlink(algorithm: Algorithm, downlink: Any, num_clients: int) -> Algorithm:
-    """The method, whose server sends compressed changes of the model unless `downlink` is None."""
-    if downlink is None:
-        return algorithm
-    return algorithms.compressed_downlink(algorithm, downlink, num_clients=num_clients)

@@ -1,0 +1,128 @@
+"""The wrappers that jfed has. Each changes nothing in a cell that lacks its options."""
+
+import functools
+from typing import TYPE_CHECKING, Any
+
+from jfed import aggregate, algorithms, availability, privacy, sampling
+from jfed._training import _declaration, _influence
+from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.experiment import _by_name
+from jfed.experiment._attacks import factories
+from jfed.experiment._by_name import Values
+from jfed.experiment._protections import private, system
+from jfed.experiment._workloads.evaluation import Evaluation
+from jfed.experiment._wrappers.wrapper import Changes, Wrapper
+from jfed.experiment.options import names
+from jfed.experiment.plan import _protocol
+
+if TYPE_CHECKING:
+    from jfed.experiment.cell import Cell
+
+
+def _in_protocol(cell: "Cell", values: Values) -> Changes:
+    """Weighs the clients, and keeps their local models, as the cell's protocol does."""
+    if cell.following is None:
+        return Changes()
+    protocol = cell.following.protocol
+    return Changes(algorithm=lambda algorithm, final: _protocol.method_in(protocol, algorithm, cell.method, final))
+
+
+def _with_downlink(cell: "Cell", values: Values) -> Changes:
+    """Compresses what the server sends, unless the method takes the compressor itself."""
+    if "downlink" not in cell.links - _by_name.takes(cell.method):
+        return Changes()
+
+    def compressed(algorithm: Algorithm, final: Values) -> Algorithm:
+        if final["downlink"] is None:
+            return algorithm
+        return algorithms.compressed_downlink(algorithm, final["downlink"], num_clients=cell.workload.clients.number)
+
+    return Changes(algorithm=compressed)
+
+
+def _with_clock(cell: "Cell", values: Values) -> Changes:
+    """Counts simulated time, unless the method takes the `duration` and counts it itself."""
+    if cell.clock is None or "duration" in _by_name.takes(cell.method):
+        return Changes()
+    duration, by_traffic = cell.clock, cell.declared.clients == "sampled"
+    return Changes(algorithm=lambda algorithm, _: availability.timed(algorithm, duration, by_traffic=by_traffic))
+
+
+def _on_fleet(cell: "Cell", values: Values) -> Changes:
+    """Runs the method on simulated devices. If the server invites those that may train, the sampler offers all."""
+    devices, num_clients = cell.system, cell.workload.clients.number
+    apart = None if cell.private is None else cell.private.apart(devices, values.get("cohort"))
+    changes = Changes(algorithm=functools.partial(devices.around, num_clients=num_clients, apart=apart or 1))
+    if not devices.invites:
+        return changes
+    return changes._replace(sampler=lambda _, final: _by_name.call(cell.sampler, final | {"cohort": None}))
+
+
+def _with_secure_sum(cell: "Cell", values: Values) -> Changes:
+    """Gives the method a sum that hides single updates."""
+    secure = cell.system.secure()
+    if secure is None:
+        return Changes()
+    return Changes(for_method={"summed_as": secure}, for_others={"summed_as": secure})
+
+
+def _with_privacy(cell: "Cell", values: Values) -> Changes:
+    """Gives the method the parts that are calibrated for the cell's budget, and declares its guarantee."""
+    if cell.private is None:
+        is_exposed = cell.workload.exposes or cell.workload.exposes_clients
+        return Changes(algorithm=_with_void_guarantee) if is_exposed else Changes()
+    mechanism = cell.private.mechanism(cell.system, values)
+    arguments = private.arguments(mechanism, values)
+    return Changes(
+        for_method=arguments,
+        for_others=arguments,
+        algorithm=lambda algorithm, _: _declaration.with_guarantee(algorithm, mechanism.guarantee),
+        sampler=lambda sampler, _: _private_sampler(sampler, mechanism, invites=cell.system.invites),
+    )
+
+
+def _with_void_guarantee(algorithm: Algorithm, values: Values) -> Algorithm:
+    """A method's own noise guarantees nothing if the model has taken something from the data without noise."""
+    has_noise = _influence.has_noise(_declaration.of(algorithm))
+    return _declaration.with_guarantee(algorithm, _declaration.VOID) if has_noise else algorithm
+
+
+def _private_sampler(sampler: Sampler, mechanism: privacy.Mechanism, *, invites: bool) -> Sampler:
+    """The sampler for which the noise is calibrated: the mechanism's own, or that of a fleet which invites clients."""
+    if not invites:
+        return mechanism.sampler
+    return sampler if mechanism.work.by_example else sampling.equally_weighted(sampler)
+
+
+def _under_attack(cell: "Cell", values: Values) -> Changes:
+    """Adds attackers and a defence to the method, and what they achieve to the evaluation."""
+    if cell.threat is None:
+        return Changes()
+    if cell.workload.clients.pooled and cell.workload.clients.leaving:  # it trains without the attackers
+        return Changes(for_others=factories.success_metrics(values, factories.attack_of(cell.threat, values)))
+    has_own_work = "work" in cell.given or "work" in cell.declared.usual
+    armed = factories.armed(cell.label, cell.threat, values, cell.method, has_own_work=has_own_work)
+    return Changes(
+        for_method=armed.training,
+        for_others=armed.testing,
+        evaluation=lambda evaluation, _: _with_counts(evaluation, armed.counts) if armed.counts else evaluation,
+    )
+
+
+def _with_counts(evaluation: Evaluation, shown: tuple[str, ...]) -> Evaluation:
+    """Adds the shares of the clients that a filter has left out; NaN as long as it has received no such message."""
+
+    def means(state: Tree, examples: Tree, population: Population) -> dict[str, Any]:
+        shares = aggregate.shares_left_out(state)
+        return evaluation.means(state, examples, population) | {name: shares[name] for name in shown}
+
+    return evaluation._replace(means=means)
+
+
+PROTOCOL = Wrapper(_in_protocol)  # an option of the whole call, which no cell has among its values
+DOWNLINK = Wrapper(_with_downlink, reads=lambda cell: cell.links & {"downlink"}, is_tunable=True)
+CLOCK = Wrapper(_with_clock, reads=lambda cell: {"clock"} if cell.clock else set())
+FLEET = Wrapper(_on_fleet, reads=lambda cell: cell.protections & {*system.OF_DEVICES})
+SECURE_SUM = Wrapper(_with_secure_sum, reads=lambda cell: cell.protections & {"secure_sum"})
+PRIVACY = Wrapper(_with_privacy, reads=lambda cell: cell.protections & {*names("privacy")})
+ATTACK = Wrapper(_under_attack, reads=lambda cell: set() if cell.threat is None else cell.threat.names)
