@@ -47,11 +47,8 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
     is_sampled = cell.values.get("cohort") not in (None, cell.clients.number) and "sampler" not in cell.given
     is_sampled &= "cohort" in _by_name.takes(cell.sampler)
     devices = system(cell.label, of_system, cell.clients.number, is_sampled=is_sampled, once=once)
-    if devices.fleet is not None and (cell.clock is not None or cell.workload.fills_devices):
-        other = "devices" if cell.clock is None else "clock"
-        raise ValueError(f"compare({other}=...): a fleet simulates the time of {cell.label}. Leave one of them out.")
-    if devices.fleet is not None and "duration" in cell.given:
-        raise ValueError(f"compare(duration=...): a fleet simulates the time of {cell.label}. Leave one of them out.")
+    if devices.fleet is not None:
+        _check_one_clock(cell)
     if "first" in devices.values and "duration" in _by_name.takes(cell.method):
         messages.note(f"{cell.label} is asynchronous, so its buffer stands for first={devices.values['first']}.")
     cell = dataclasses.replace(cell, system=devices)
@@ -62,6 +59,15 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
         if name in cell.probes:
             probe.check(cell)
     return cell
+
+
+def _check_one_clock(cell: Cell) -> None:
+    """Refuses any other source of time in a cell that gets a fleet."""
+    if cell.clock is not None:
+        raise ValueError(f"compare(clock=...): a fleet simulates the time of {cell.label}. Leave one of them out.")
+    cell.workload.check_fleet(cell.label)
+    if "duration" in cell.given:
+        raise ValueError(f"compare(duration=...): a fleet simulates the time of {cell.label}. Leave one of them out.")
 
 
 def _probes(options: Values) -> Values:

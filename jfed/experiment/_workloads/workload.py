@@ -73,8 +73,9 @@ class Workload:
       solved: the value of a falling metric below which runs only differ by rounding, if there is one.
       needs_local_only: whether training alone may beat any method, so that every table needs that row.
       counts_bits: whether all methods get their compressors made, and figures show the metric over bits.
-      fills_devices: whether one run takes all devices, so that values to try run one after another. An uplink then
-        applies to the methods that send gradients.
+      fills_devices: whether one run takes all devices, so that values to try run one after another.
+      keeps_optimizer: whether the optimizer of its work always continues over the rounds, and with it a schedule.
+      optional: options that elsewhere all methods must take if they are shared, and here only some do.
       exposes: what its model takes from the training data without noise, if anything, and after a full stop the fix.
       exposes_clients: the same for data that are public, but belong to clients that train.
       has_public_data: whether some examples are declared public.
@@ -101,6 +102,8 @@ class Workload:
     needs_local_only: bool = False
     counts_bits: bool = False
     fills_devices: bool = False
+    keeps_optimizer: bool = False
+    optional: frozenset[str] = frozenset()
     exposes: str = ""
     exposes_clients: str = ""
     has_public_data: bool = False
@@ -159,6 +162,9 @@ class Workload:
           What trains on the workload's clients, and evaluates on its test examples.
         """
         return parts
+
+    def check_fleet(self, label: str) -> None:
+        """Refuses simulated devices for the method of this label, if its runs have a time of their own."""
 
     def description(self) -> Values:
         """What identifies its runs in their folder besides its options, as JSON."""

@@ -14,8 +14,8 @@ def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
     _check_epsilon(cell, shared)
     if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
         messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
-    is_for_clients = "learning_rate" in _by_name.takes(cell.work) and not cell.workload.fills_devices
-    if callable(cell.values["learning_rate"]) and is_for_clients:
+    restarts = "learning_rate" in _by_name.takes(cell.work) and not cell.workload.keeps_optimizer
+    if callable(cell.values["learning_rate"]) and restarts:
         messages.warn(
             messages.DoubtfulComparison,
             "compare(learning_rate): the schedule counts a client's local steps, and starts anew in every round",

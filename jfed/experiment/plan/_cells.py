@@ -225,8 +225,7 @@ def _with_stage_ends(cell: Cell) -> Cell:
 
 def _check_fair(cell: Cell, shared: Values) -> None:
     """Refuses a shared uplink, aggregator, sum or server that a method would not get."""
-    for_all = {name for name in names(for_all=True) if shared.get(name) is not None}
-    for_all -= {"uplink"} if cell.workload.fills_devices else set()
+    for_all = {name for name in names(for_all=True) if shared.get(name) is not None} - cell.workload.optional
     if left_out := for_all - cell.tunable - getattr(cell.method, "keywords", {}).keys():
         raise ValueError(
             f"compare({min(left_out)}=...): {cell.label} does not take it, and others would; let it pass **options on "

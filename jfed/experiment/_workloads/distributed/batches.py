@@ -80,6 +80,10 @@ class Distributed(examples.Examples):
         measured = costs.Meter(step, self.devices)
         return parts._replace(algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn)
 
+    def check_fleet(self, label: str) -> None:
+        """Refuses any, since the steps of a strategy are timed on its devices."""
+        raise ValueError(f"compare(devices=...): a fleet simulates the time of {label}. Leave one of them out.")
+
     def description(self) -> Values:
         """Adds the number of devices."""
         return super().description() | {"devices": self.devices}
@@ -131,7 +135,8 @@ def workload(request: Request) -> Distributed:
     has_clients = isinstance(examples.first_examples(options["train"]), Population)
     plain = examples.workload(request if has_clients else request._replace(options=options | {"num_clients": 1}))
     fields = {field.name: getattr(plain, field.name) for field in dataclasses.fields(plain)}
-    fields |= {"reads": plain.reads | {"devices"}, "refuses": _REFUSED, "fills_devices": True}
+    fields |= {"reads": plain.reads | {"devices"}, "refuses": _REFUSED, "fills_devices": True, "keeps_optimizer": True}
+    fields["optional"] = frozenset({"uplink"})  # which applies to the strategies that send gradients
     return Distributed(**fields, devices=devices).pooled()  # type: ignore[return-value]
 
 
