@@ -47,6 +47,7 @@ class Outline(NamedTuple):
     tested: Tested
     chosen: Set[str]  # the names of the values that are no defaults of `compare` or of the workload
     tried: Set[str]  # the names of the lists of `tune` and `grid`
+    values: Values  # all others, by name
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
@@ -188,6 +189,10 @@ class Workload:
             "definitions": " ".join(definitions),
             "metrics": json.dumps(scored.shown) if scored.shown else "",
         }
+
+    def stated(self) -> Set[str]:
+        """The names of the values that its caption states, which are not listed as a method's hyperparameters."""
+        return frozenset()
 
     def tuning_text(self) -> str:
         """Words for what hyperparameters are tuned on."""

@@ -94,7 +94,6 @@ def facts(cell: Cell, traced: Traced) -> Facts:
         "protocol": _protocol(cell),
         "rounds": str(cell.rounds),
         "every": str(cell.every),
-        "steps": str(values.get("local_steps", "")) if workload.fills_devices else "",
         "cohort": _cohort(cell, values, traced.protections),
         "hyperparameters": _hyperparameters(cell, values),
         "tested": _tested(cell, traced),
@@ -110,7 +109,7 @@ def facts(cell: Cell, traced: Traced) -> Facts:
     if cell.threat is not None:
         own |= factories.facts(cell.threat, values)
     chosen = {name for name in (*cell.given, *cell.declared.usual) if values.get(name) is not None} | tried
-    outline = Outline(*traced.examples, traced.parameters, traced.tested, chosen, tried)
+    outline = Outline(*traced.examples, traced.parameters, traced.tested, chosen, tried, values)
     return {name: text for name, text in workload.caption(own, outline).items() if text}
 
 
@@ -264,7 +263,7 @@ def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
         return ""
     said = {"num_clients", *cell.links, *STANDARDISE}
     said |= {"duration"} if cell.system.fleet is not None else set()
-    said |= {"workers"} if cell.workload.fills_devices else set()
+    said |= cell.workload.stated()
     said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _dp_fedavg.dp_fedavg else set()
     stages = _by_name.takes(cell.declared.adapt) | _by_name.takes(cell.declared.before_test)
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())

@@ -4,7 +4,7 @@ Notation: n devices, B examples in the batch of a step, H steps in a round.
 """
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 import jax
@@ -95,10 +95,15 @@ class Distributed(examples.Examples):
         has_statistics = tree.has_running(jax.eval_shape(self.model.init, jax.random.key(0)))
         of_devices = {
             "devices": f"{self.devices}, {kind}",
+            "steps": str(outline.values.get("local_steps", "")),
             "costs": f"{_OF_STATISTICS} {costs.note()}" if has_statistics else costs.note(),
         }
         unused = dict.fromkeys(("clients", "cohort", "partition", "local_steps", "epochs", "bits"), "")
         return facts | unused | of_devices
+
+    def stated(self) -> Set[str]:
+        """The workers, which are its devices."""
+        return {"workers"}
 
     def _shapes_of_batch(self, batch_size: int) -> Tree:
         _validate.at_least_one("compare", "batch_size", batch_size, "it counts the examples of all devices in a step")
