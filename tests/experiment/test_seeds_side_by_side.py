@@ -7,11 +7,13 @@ import types
 import jax
 import numpy as np
 import pytest
+import python_rounds
+from compared import cells_of
 
 from jfed import checkpoint, clients, report, run
 from jfed._distributed import _sigterm
 from jfed.experiment import recording
-from jfed.experiment.training import _seeds
+from jfed.experiment.training import _checks, _seeds
 
 Y = np.arange(80) % 2
 ROWS = {"x": (np.random.default_rng(0).normal(size=(80, 6)) + Y[:, None]).astype("f4"), "y": Y}
@@ -100,6 +102,12 @@ def test_a_large_run_or_a_single_seed_takes_all_devices(small, seeds, tmp_path, 
     devices = watching(monkeypatch, lambda number: None)
     compared(tmp_path, seeds=seeds)
     assert list(map(len, devices)) == [jax.device_count()] * seeds
+
+
+def test_the_seeds_of_a_round_in_python_get_no_devices_of_their_own():
+    compiled, in_python = cells_of({"compiled": "fedavg", "in Python": python_rounds.fedavg})
+    assert len(_seeds.own_devices(compiled, _checks.traced(compiled, "accuracy", 1), 2, "auto")) == 2
+    assert not _seeds.own_devices(in_python, _checks.traced(in_python, "accuracy", 1), 2, "auto")
 
 
 @pytest.mark.slow

@@ -14,7 +14,6 @@ from jfed import _machine, clients, messages
 from jfed._distributed import _closures, _processes, _sigterm
 from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
-from jfed._training import _declaration
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder._identity import CALLS_HOST
 from jfed.experiment.training._beginning import is_large
@@ -59,8 +58,6 @@ def in_turns(runs: Sequence[Generator]) -> None:
 def _is_small(cell: Cell) -> bool:
     """Whether the mean product or convolution of a round is so short that starting it takes much of its time."""
     parts, (population, _) = cell.with_values({"client_map": clients.lanes(1)}).made(), cell.clients.of_seed(0)
-    if _declaration.of(parts.algorithm).in_python:
-        return False
     key, t = jax.random.key(0), jnp.int32(0)
     state = jax.eval_shape(lambda: parts.algorithm.init(cell.model.init(key)))
     program = jax.make_jaxpr(sampled_round, static_argnums=(0, 1))(*parts[:2], state, population, key, t)
