@@ -5,14 +5,16 @@ import functools
 import itertools
 import random
 import types
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import linen, nnx
 
-from jfed import algorithms, core, local, messages, run, sampling
+from jfed import algorithms, core, local, messages, models, run, sampling
 from jfed._programs import _purity
 
 CALLS = 0
@@ -276,6 +278,123 @@ def test_state_in_python_is_refused(name):
 @pytest.mark.parametrize("name", allowed())
 def test_what_changes_no_result_is_allowed(name):
     trace(allowed()[name])
+
+
+def from_numpy(key, shape, dtype="float32"):
+    return jnp.asarray(np.random.randn(*shape), dtype)
+
+
+class Layer(linen.Module):
+    initializer: Any = from_numpy
+
+    @linen.compact
+    def __call__(self, x):
+        return x @ self.param("w", self.initializer, (1, 1))
+
+
+class WithSetup(linen.Module):
+    def setup(self):
+        self.w = self.param("w", from_numpy, (1, 1))
+
+    def __call__(self, x):
+        return x @ self.w
+
+
+def compact(forward):
+    """The Linen module of a function `(module, x) -> y`."""
+
+    class Net(linen.Module):
+        @linen.compact
+        def __call__(self, x):
+            return forward(self, x)
+
+    return Net()
+
+
+def with_initialisers():
+    """Models that draw on the host only for their initial parameters."""
+    rng, seeds, dense = (
+        np.random.default_rng(0),
+        itertools.count(),
+        functools.partial(linen.Dense, kernel_init=from_numpy),
+    )
+
+    def drawn_before(module, x):
+        first = jnp.asarray(rng.normal(size=1))
+        return x * module.param("w", lambda key: first)
+
+    def with_statistics(module, x):
+        mean = module.variable("batch_stats", "mean", from_numpy, None, (1,))
+        return (x - mean.value) * module.param("w", from_numpy, (1,))
+
+    def init(key):
+        return {"w": from_numpy(key, (1,))}
+
+    forwards = {
+        "numpy": lambda module, x: x * module.param("w", lambda key: jnp.asarray(np.random.randn(1))),
+        "python": lambda module, x: x * module.param("w", lambda key: jnp.full(1, random.random())),
+        "unseeded": lambda module, x: x * module.param("w", lambda key: jnp.full(1, np.random.default_rng().normal())),
+        "counted seeds": lambda module, x: x * module.param("w", lambda key: jnp.full(1, 1.0 * next(seeds))),
+        "drawn before": drawn_before,
+        "statistics": with_statistics,
+        "keyword": lambda module, x: linen.Dense(1, kernel_init=from_numpy)(x),
+        "constant": lambda module, x: linen.Dense(1, bias_init=linen.initializers.constant(rng.normal()))(x),
+        "partial": lambda module, x: dense(1)(x),
+        "own layer": lambda module, x: Layer(initializer=from_numpy)(x),
+    }
+    modules = {name: compact(forward) for name, forward in forwards.items()}
+    modules |= {"field": linen.Dense(1, kernel_init=from_numpy), "own field": Layer(), "setup": WithSetup()}
+    applies = {
+        "own init": lambda w, x: x * w["w"],
+        "default": lambda w, x: x * w.get("w", from_numpy(None, (1,))),
+        "shape": lambda w, x: x * w["w"].reshape(init(None)["w"].shape),
+        "abstract": lambda w, x: (
+            x * jax.tree.map(lambda w, like: w.astype(like.dtype), w, jax.eval_shape(init, KEY))["w"]
+        ),
+        "beside an optimizer": lambda w, x: x * optax.trace(0.9).init(w).trace["w"] + x * w.get("w", init(None)["w"]),
+        "zeros": lambda w, x: x * w["w"] + jnp.zeros_like(init(None)["w"]),
+    }
+    return {
+        **{name: functools.partial(models.from_linen, module, jnp.ones((1, 1))) for name, module in modules.items()},
+        **{name: functools.partial(models.from_pair, init, apply) for name, apply in applies.items()},
+        "apply of linen": lambda: models.from_pair(lambda key: Layer().init(key, jnp.ones((1, 1))), Layer().apply),
+        "nnx": lambda: models.from_nnx(lambda rngs: nnx.Linear(1, 1, kernel_init=from_numpy, rngs=rngs)),
+    }
+
+
+def trace_training(model):
+    work = local.full_batch(lambda w, x, key, real: model.apply(w, x[:, None], key)[:, 0], optax.sgd(0.5))
+    method, sampler = algorithms.fedavg(work), sampling.full(steps=work.steps)
+    state = jax.eval_shape(lambda: method.init(model.init(KEY)))
+    jax.eval_shape(lambda state: run.scan_rounds(method, sampler, POPULATION, state, KEY, rounds=2), state)
+
+
+@pytest.mark.parametrize("name", with_initialisers())
+def test_an_initialiser_may_draw_on_the_host(name):
+    with jax.numpy_rank_promotion("allow"):
+        trace_training(with_initialisers()[name]())
+
+
+@pytest.mark.parametrize(
+    "forward",
+    [
+        lambda module, x: x * module.param("w", from_numpy, (1,)) + np.random.normal(),
+        lambda module, x: linen.Dense(1, kernel_init=from_numpy)(x + np.random.normal()),
+        lambda module, x: linen.Sequential([Layer(), lambda x: x + np.random.normal()])(x),
+        lambda module, x: linen.RNN(linen.GRUCell(1, carry_init=from_numpy))(x[:, None])[:, 0],
+        lambda module, x: jax.lax.scan(lambda c, _: (c, c), init=np.random.normal(), length=1)[0] * Layer()(x),
+    ],
+    ids=["output", "input", "layer", "carry", "scan"],
+)
+def test_a_draw_beside_an_initialiser_is_refused(forward):
+    with pytest.raises(ValueError, match="draws from a generator"), jax.numpy_rank_promotion("allow"):
+        trace_training(models.from_linen(compact(forward), jnp.ones((1, 1))))
+
+
+def test_an_initialiser_that_runs_in_each_round_is_refused():
+    layer = Layer()
+    with pytest.raises(ValueError, match="draws from a generator"):
+        trace(lambda x: x * layer.init(KEY, jnp.ones((1, 1)))["params"]["w"])
 
 
 def test_a_function_may_read_what_its_caller_has_stored():

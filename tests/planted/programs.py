@@ -178,4 +178,25 @@ FAULTS = [
         "[any(operands) and len(operands) < 3 or any(within)]",
         "tests/programs/test_operations.py -k unknown",
     ),
+    Fault(
+        "purity: the initialiser of a Linen parameter is refused",
+        "jfed/_programs/_purity/_flow.py",
+        "if is_method and name in _LOOKUPS:",
+        "if False:",
+        "tests/test_purity.py -k initialiser_may_draw",
+    ),
+    Fault(
+        "purity: the initialiser that a layer holds is refused",
+        "jfed/_programs/_purity/_snapshot.py",
+        " and not is_initialiser(name):",
+        ":",
+        "tests/test_purity.py -k initialiser_may_draw",
+    ),
+    Fault(
+        "purity: an initialiser may draw in each round",
+        "jfed/_programs/_purity/_flow.py",
+        "self.flow.initialises = True",
+        "self.flow.initialises = False",
+        "tests/test_purity.py -k runs_in_each_round",
+    ),
 ]

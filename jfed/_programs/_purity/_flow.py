@@ -19,6 +19,8 @@ from jfed._programs._purity._ledger import Ledger, Read, Value
 from jfed._programs._purity._snapshot import CONTAINERS, MISSING, WHOLE
 
 _CALLBACKS = {"pure_callback", "io_callback", "callback"}
+_LOOKUPS = {"param", "variable", "get_parameter", "get_state", "get"}  # by name, with an initial value
+_OF_SHAPES = {"eval_shape", "zeros_like", "ones_like", "structure"}
 _SEEDS = {"seed", "manual_seed", "set_state", "setstate", "set_rng_state"}
 _RESETS = {"clear", "fill", "zero_", "fill_", "copy_", "load_state_dict"}
 _GROWS = {"append", "appendleft", "extend", "insert", "add", "pop", "popleft", "remove", "rotate"}
@@ -45,6 +47,7 @@ class Flow:
       trained: a read of each module and optimizer of PyTorch that has changed.
       called: the functions that others have called.
       reloaded: the ids of those that a function loads; None stands for one that is not known.
+      initialises: whether the search is within the `init` of a module, where initialisers reach the result.
     """
 
     def __init__(self, ledger: Ledger, unseeded: set[tuple]):
@@ -54,6 +57,7 @@ class Flow:
         self.open: list[ast.AST] = []
         self.called: set[types.FunctionType] = set()
         self.calls = 0
+        self.initialises = False
 
     def first(self, entries: Iterable[Any]) -> Read | None:
         """The first read that makes the result of one of these callables depend on the calls before."""
@@ -84,6 +88,15 @@ class Flow:
 
 def _joined(*values: Value) -> Value:
     return Value(frozenset().union(*(value.reads for value in values)))
+
+
+def _is_of(callee: Any, *packages: str) -> bool:
+    return str(getattr(callee, "__module__", "")).partition(".")[0] in packages
+
+
+def _shape_of(value: Value) -> Value:
+    """What the shape of a value depends on: that of a history grows, and that of a draw does not."""
+    return Value(frozenset(read for read in value.reads if not read.is_draw))
 
 
 class _Frame:
@@ -289,6 +302,10 @@ class _Frame:
                 return self._attribute(node, self._value(node.value), node.attr)
             case ast.Subscript():
                 return self._item(node, self._value(node.value), self._used(node.slice))
+            case ast.Call(func=ast.Attribute(attr="init")) if not self.flow.initialises:
+                self.flow.initialises = True
+                value, self.flow.initialises = self._call(node), False
+                return value
             case ast.Call():
                 return self._call(node)
             case ast.Lambda():
@@ -316,7 +333,7 @@ class _Frame:
 
     def _attribute(self, node: ast.expr, base: Value, name: str) -> Value:
         if name in ("shape", "dtype", "ndim", "size"):
-            return _joined(base)
+            return _shape_of(base)
         if base.known is MISSING:
             return Value(base.reads, is_argument=base.is_argument)
         holder = _lookup.owner(base.known, name)
@@ -344,13 +361,18 @@ class _Frame:
         if isinstance(callee.known, _Nested) or _snapshot.called(callee.known):
             result = self.flow.call(callee.known, args, named)
             return result._replace(reads=result.reads | callee.reads)
-        given = [*map(self._used, nodes, args), *(self._used(x.value, named[x.arg or ""]) for x in node.keywords)]
+        keywords = node.keywords
+        if not self.flow.initialises and not _is_of(callee.known, "jax"):  # Linen only checks an initialiser's shape
+            keywords = [x for x in keywords if not _snapshot.is_initialiser(x.arg)]
+            if is_method and name in _LOOKUPS:
+                nodes, keywords = nodes[: 2 if name == "variable" else 1], []
+        given = [*map(self._used, nodes, args), *(self._used(x.value, named[x.arg or ""]) for x in keywords)]
         result = _joined(self._used(node.func, callee), *given, self._hidden_draw(node, name, callee.known))
         if is_method and name in _GROWS | _UPDATES | {"update", "setdefault"}:
             self._set_local(node.func, result)
         if name == "shuffle" and nodes:
             self._set_local(nodes[0], result)
-        return result
+        return _shape_of(result) if name in _OF_SHAPES else result
 
     def _of_python(self, node: ast.Call, name: str, base: Value, args: list[Value]) -> Value | None:
         """Notes what a built-in function or a method of a container does; returns its result if that is special."""
@@ -383,5 +405,5 @@ class _Frame:
             is_cached = self._tests_of_state()
             return Value(frozenset(() if is_cached else [self._read(node.func, (0, WHOLE), is_draw=True)]))
         package = "numpy" if name == "rvs" else "torch" if name in _DRAWS_OF_TORCH else None
-        is_of_jax = str(getattr(callee, "__module__", "")).partition(".")[0] in _variables.LIBRARIES
+        is_of_jax = _is_of(callee, *_variables.LIBRARIES)
         return Value() if is_of_jax else self._draw(node.func, _snapshot.global_generators().get(package or ""))

@@ -9,6 +9,7 @@ import inspect
 import itertools
 import operator
 import random
+import re
 import sys
 import types
 import weakref
@@ -33,6 +34,7 @@ _PLAIN = str | bytes | int | float | np.generic | None
 _MOST = 2**12  # objects, and entries of a container or of an array, that are looked at
 _ENTRIES, _FEW = 2**16, 16  # beyond so many entries in all, only containers with a few are looked at
 _ONCE = "init", "state", "memory"  # the arguments whose functions make a first state, and so may draw
+_INITIALISER = re.compile(r"(?!carry_)(\w+_)?init(iali[sz]er)?")  # a recurrent cell makes its carry in each call
 _ARGUMENTS = {
     *("select", "down", "begin", "loss", "gradient_term", "after_step", "up", "update", "personal", "nbytes"),
     *("tested_model", "augment", "apply", "attack", "sampler", "metrics", "round"),
@@ -73,6 +75,11 @@ def called(value: Any) -> tuple[types.FunctionType, tuple, dict] | None:
     return (function, (owner,), {}) if is_users(function) else None
 
 
+def is_initialiser(argument: Any) -> bool:
+    """Whether the argument of a layer makes initial parameters, as `kernel_init` of Flax and `w_init` of Haiku do."""
+    return isinstance(argument, str) and _INITIALISER.fullmatch(argument) is not None
+
+
 def entries(root: Any) -> list[tuple[Any, str]]:
     """The user's callables that a library's code holds, each with the argument that it was given as, or ""."""
     found: dict[int, tuple[Any, str]] = {}
@@ -90,7 +97,7 @@ def entries(root: Any) -> list[tuple[Any, str]]:
                 found[id(value)] = value, argument
                 continue
             for name, part in _held_by(value):
-                if name not in _ONCE:
+                if name not in _ONCE and not is_initialiser(name):
                     waiting.append((part, name if name in _ARGUMENTS else argument if callable(value) else ""))
     return list(found.values())
 
