@@ -16,7 +16,8 @@ training, and their number.
 A loss is `loss(params, batch, key)` and returns one value an example, [B]. The gradient is that of their mean.
 
 **Means over tokens.** A loss may return a pair `(total [B], count [B])` instead, as metrics do. The gradient is then
-that of `sum(total) / sum(count)` over all examples of a step. Clients still weigh by their examples in the average.
+that of `sum(total) / sum(count)` over all examples of a step. Clients still weigh by their examples in the average. The
+count is never differentiated. One that has a gradient gets a warning, since it may be meant as a term to log.
 
 >>> import jax, jax.numpy as jnp, optax
 >>> def by_token(w, batch, key):  # x [B, T, D], y [B, T], -1 where there is no token

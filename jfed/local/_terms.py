@@ -13,13 +13,16 @@ from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
+from jax.interpreters import ad
 
-from jfed import tree
+from jfed import messages, tree
 from jfed._jax import compatibility
 from jfed.core import Shared, Tree
 
 Terms = dict[str, jax.Array]
 """By name, the total [2] of a term over some examples, and their number."""
+
+TO_LOG = "To log a term, return (loss, {'name': term})"
 
 _Result = TypeVar("_Result")
 _names: contextvars.ContextVar[frozenset[str] | None] = contextvars.ContextVar("names of terms", default=None)
@@ -82,6 +85,18 @@ def split(returned: Any) -> tuple[Any, dict[str, Any]]:
     if isinstance(returned, tuple) and len(returned) == 2 and isinstance(returned[1], dict):
         return returned[0], returned[1]
     return returned, {}
+
+
+def as_count(count: jax.Array) -> jax.Array:
+    """The second part of a loss's pair as a constant. With a gradient it is a weight, or else a term to log."""
+    if not isinstance(getattr(count, "tangent", None), ad.Zero | None):
+        messages.warn(
+            messages.DoubtfulTraining,
+            "loss returned a pair whose second part has a gradient, but a pair is (total, count): the count divides "
+            "the gradient, and is not differentiated",
+            f"{TO_LOG}; for weights, jax.lax.stop_gradient(count) gives the same result without this warning",
+        )
+    return jax.lax.stop_gradient(count)
 
 
 def summed(terms: dict[str, Any], real: jax.Array) -> Terms:

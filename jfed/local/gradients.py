@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.interpreters import ad
 
 from jfed import _marks, _validate, messages, tree
 from jfed._programs import _fixed
@@ -28,8 +27,6 @@ Loss = Callable[..., jax.Array | tuple[Any, Any]]
 
 Either may be paired with a dict of terms to log. See `jfed.local`.
 """
-
-_TO_LOG = "To log a term, return (loss, {'name': term})"
 
 
 class Batch(NamedTuple):
@@ -139,19 +136,14 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
         raise ValueError(
             f"loss returned {found} for a batch of {real.shape[0]}: "
             f"it must return one value an example, shape {real.shape}; {cure}."
-            + (f" {_TO_LOG}." if isinstance(returned, tuple) else "")
+            + (f" {_terms.TO_LOG}." if isinstance(returned, tuple) else "")
         )
     if two and count.dtype == bool:
         raise ValueError(
             "loss returned a pair whose second part is bool: a pair is (total, count), and a loss returns nothing "
             "else; leave it out, or make a count of it with .astype(int)."
         )
-    if two and not isinstance(getattr(count, "tangent", None), ad.Zero | None):
-        raise ValueError(
-            "loss returned a pair whose second part has a gradient, but a pair is (total, count), and the count "
-            f"divides the gradient. {_TO_LOG}; for weights, give jax.lax.stop_gradient(count)."
-        )
-    return values, jnp.where(real, count, 0) if two else real
+    return values, jnp.where(real, _terms.as_count(count), 0) if two else real
 
 
 def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> None:

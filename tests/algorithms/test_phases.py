@@ -187,12 +187,12 @@ def test_terms_are_curves_of_a_comparison(tmp_path):
     assert [row["train_two"] for row in rows] == [2, 2]
 
 
-def test_a_second_result_with_a_gradient_is_refused_and_one_without_is_a_count():
+def test_a_second_result_with_a_gradient_warns_and_one_without_is_a_count():
     def with_second(second):
         work = local.sgd(lambda w, batch, key: second(LOSS(w, batch, key)), optax.sgd(RATE), batch_size=4)
         return jax.eval_shape(lambda: one_round(algorithms.fedavg(work), work))
 
-    with pytest.raises(ValueError, match=r"a pair is \(total, count\).*To log a term"):
+    with pytest.warns(messages.DoubtfulTraining, match=r"a pair is \(total, count\).*To log a term"):
         with_second(lambda losses: (losses, losses**2))
     with_second(lambda losses: (losses, (losses > 1).astype(float)))
     with_second(models.with_cpu_kernels(lambda losses: (losses, (losses > 1).astype(float))))

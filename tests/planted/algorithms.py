@@ -899,4 +899,11 @@ FAULTS = [
         "is_due & False",
         "tests/privacy/test_secure.py -k fedbuff",
     ),
+    Fault(
+        "weighted loss: an objective of build differentiates the count",
+        "jfed/algorithms/_builder/_forward.py",
+        "_terms.as_count(values[1])",
+        "values[1]",
+        "tests/local/test_counts.py -k build",
+    ),
 ]

@@ -66,4 +66,11 @@ FAULTS = [
         "order.rate",
         "tests/privacy/test_budgets.py -k independently",
     ),
+    Fault(
+        "weighted loss: a Hessian differentiates the count",
+        "jfed/local/_terms.py",
+        "return jax.lax.stop_gradient(count)",
+        "return count",
+        "tests/local/test_counts.py -k perfedavg",
+    ),
 ]

@@ -286,7 +286,7 @@ def _loss_of_work(batch: Forward, context: Tree) -> jax.Array:
 
 
 def _warn_of_pair(where: str, values: tuple) -> None:
-    """Integers can only be counts, and one with a gradient is refused where the pair is read."""
+    """Integers can only be counts, and floats may be a term that was meant to be logged."""
     if len(values) == 2 and jnp.issubdtype(getattr(values[1], "dtype", int), jnp.floating):
         messages.warn(
             messages.DoubtfulTraining,

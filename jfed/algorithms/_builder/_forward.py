@@ -16,6 +16,7 @@ from jfed import _marks, _validate, messages, models, tree
 from jfed._programs._head import declares_head
 from jfed.algorithms._builder._returned import cause_of
 from jfed.core import Tree
+from jfed.local import _terms
 from jfed.models import inner_layers
 from jfed.models.inputs import scales_bytes
 from jfed.models.interface import NoFeatures
@@ -180,7 +181,7 @@ class Forward:
         """The loss of each example, also from a pair of totals and counts."""
         if not (isinstance(values, tuple) and len(values) == 2):
             return values
-        total, count = values
+        total, count = values[0], _terms.as_count(values[1])
         self._setting.counts.append(count)
         return tree.ratio(total, count)
 
