@@ -122,6 +122,7 @@ class Declaration:
       is_asynchronous: whether clients start and return one by one, by the durations of a `_clock.Timed` cohort.
       clock: the rules of the `systems.clocked` around it, by name.
       guarantee: the differential privacy for which its noise was calibrated.
+      untraced: of a round in Python, the arguments that it was made with, which no traced program shows.
     """
 
     name: str = "algorithm"
@@ -137,6 +138,7 @@ class Declaration:
     is_asynchronous: bool = False
     clock: Mapping[str, Any] | None = None
     guarantee: Guarantee | None = None
+    untraced: tuple = ()
 
     def gradients_in_step(self, key: jax.Array) -> int | jax.Array:
         """The gradients of one local step in the round of this key."""

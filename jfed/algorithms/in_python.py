@@ -159,7 +159,9 @@ def in_python(
     algorithm = Algorithm(init_fn, round_fn, lambda now: now.params, None if personal is None else personal_fn)
     sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=False)
     parts = _declaration.Parts(work, options.get("aggregator"))
-    return _declaration.marked(algorithm, _declaration.Declaration(name, sent, parts=parts, in_python=True))
+    untraced = round, state, memory, personal, work, model, state_dicts, options.get("uplink"), parts.aggregator
+    declaration = _declaration.Declaration(name, sent, parts=parts, in_python=True, untraced=untraced)
+    return _declaration.marked(algorithm, declaration)
 
 
 def _round(

@@ -6,8 +6,8 @@ FAULTS = [
     Fault(
         "compare: the clients of later seeds are not compared",
         "jfed/experiment/training/_tasks.py",
-        "traced.state, {0, *seeds})",
-        "traced.state, {0})",
+        "traced.state, {0, *seeds},",
+        "traced.state, {0},",
         "tests/experiment/test_changes.py -k later_seed",
     ),
     Fault(

@@ -7,8 +7,9 @@ from jfed import messages
 from jfed.experiment import _by_name, _described
 from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment.cell import FUNCTIONS, Cell
-from jfed.experiment.folder import _identity, _revisions
-from jfed.experiment.folder._identity import CALLS_HOST, NOT_TRACED, Description, Fingerprint
+from jfed.experiment.folder import _identity, _revisions, _untraced
+from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON, NOT_TRACED, Description, Fingerprint
+from jfed.experiment.folder._user_code import SOURCE_OF
 from jfed.experiment.options import names
 from jfed.report._folder import _flat
 
@@ -45,7 +46,7 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
             f"compare: {cell.label} has changed ({', '.join(changes)}). {' '.join(filter(None, sentences))}"
         )
     doubts = _revisions.since(old.revisions, new.revisions)
-    doubts += [] if changes else _in_common(old.read, new.read)
+    doubts += [] if changes else _of_untraced(old, new)
     if doubts and not accept:
         messages.warn(
             messages.RunChanged,
@@ -86,7 +87,18 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
     """The changes of the user's code. In one installation, the program also shows those that its text does not."""
     is_comparable = bool(old.program) and old.traced_with == new.traced_with and not _identity.is_all_by_name(cell)
     of_program = "its rounds or its evaluation compute something else, by a function or a variable that they read"
-    return _in_common(old.source or {}, new.source or {}) or [of_program] * is_comparable
+    source = new.source or {}
+    if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so only warn
+        source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
+    return _in_common(old.source or {}, source) or [of_program] * is_comparable
+
+
+def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:
+    """The changes of what functions on the host read. A folder of version 0.6 has some of that only in `source`."""
+    phrases = _in_common(old.read, new.read)
+    if new.program.endswith(CALLS_HOST):
+        phrases += _in_common(old.source or {}, new.source or {})
+    return list(dict.fromkeys(phrase.replace(_untraced.ON_HOST, "") for phrase in phrases))
 
 
 def _without_harmless(cell: Cell, stored: Mapping[str, Any], current: Mapping[str, Any], is_same_program: bool) -> dict:

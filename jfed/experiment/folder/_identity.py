@@ -11,6 +11,7 @@ it only counts where `traced_with` is the same, and only for code that jfed cann
 
 import functools
 import os
+import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Set
 from importlib import metadata
@@ -27,7 +28,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import STRUCTURE, Cell
-from jfed.experiment.folder import _revisions, _user_code
+from jfed.experiment.folder import _revisions, _untraced, _user_code
 from jfed.experiment.options import names
 from jfed.models.pytorch import origin_of
 from jfed.report._folder import _plain
@@ -38,6 +39,9 @@ NOT_TRACED = STRUCTURE - {"method", "model"}
 CALLS_HOST = "+callback"
 """Ends the checksum of a program that calls Python functions, whose changes it cannot show."""
 
+IN_PYTHON = f"+python{CALLS_HOST}"
+"""Ends that of a method whose round is Python, which has `_untraced.checksum` in place of the round's program."""
+
 _OF_DATA = ("train", "test", "validation", "partition", *names("scenario"))  # whose examples have checksums
 
 
@@ -47,7 +51,7 @@ class Fingerprint(NamedTuple):
     program: str  # "" if it is not known
     traced_with: str  # all that `program` depends on besides the cell: versions, machine, switches for speed
     clients: dict[str, str]  # a checksum of the examples of each seed, if a function of the user's makes them
-    read: dict[str, Any]  # as `source`, for `summarise` and callbacks, which may read what changes no result
+    read: dict[str, Any]  # as `source`, for functions that are not traced, which may read what changes no result
     state: str = ""  # a checksum of the shapes and dtypes in its checkpoints
     source: dict[str, Any] | None = None  # as in `_user_code.Reached`; None if it is not known
     revisions: dict[str, list[int]] = {}  # as in `_revisions.of`
@@ -86,12 +90,18 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
 def code_of(cell: Cell) -> _user_code.Reached:
     """The code that the rounds and the evaluation of a cell reach; call it before tracing, which may run a counter."""
     values = {name: x for name, x in values_of(cell).items() if name in cell.reads - {*_OF_DATA, "summarise", "pick"}}
-    of_host = [metric.function for metric in cell.workload.scored.metrics.values()]
-    return _user_code.reached([values, *_in_files(values), *of_host, cell.workload.model, cell.workload.loss])
+    of_workload = *_metrics_of_host(cell), cell.workload.model, cell.workload.loss
+    return _user_code.reached([values, *_in_files(values), *of_workload])
 
 
 def fingerprint(
-    cell: Cell, code: _user_code.Reached, called: Set[str], program: str, state: str, seeds: Iterable[int]
+    cell: Cell,
+    code: _user_code.Reached,
+    called: Set[str],
+    program: str,
+    state: str,
+    seeds: Iterable[int],
+    made: tuple = (),
 ) -> Fingerprint:
     """Collects the fingerprint of a cell.
 
@@ -102,6 +112,7 @@ def fingerprint(
       program: the checksum of its program.
       state: that of the shapes of its state.
       seeds: those whose clients to describe.
+      made: what its factory has made, if some of that runs on the host.
 
     Returns:
       The fingerprint.
@@ -109,12 +120,14 @@ def fingerprint(
     workload = cell.workload
     # Tracing has run the imports inside functions, and what it has changed is a counter or a log, and no constant.
     source = {name: x for name, x in code_of(cell).source.items() if code.source.get(name, x) == x}
+    source = {name: x for name, x in source.items() if name not in code.logs}
     seeds = seeds if workload.clients.are_by_function else ()
     clients = {str(seed): _described.checksum(described(workload.clients.of_seed(seed))) for seed in seeds}
     untraced = (
         [x for x in values_of(cell).values() if callable(x)] if program.endswith(CALLS_HOST) else [cell.summarise]
     )
     read = _user_code.reached(untraced, with_lists=False).source
+    read |= _untraced.variables([*untraced, *_metrics_of_host(cell), *made])
     switches = [described(cell.values.get(name)) for name in names(for_speed=True)]
     traced_with = f"{_installation()}, {_machine_and_switches()}, {switches}"
     if converted := origin_of(workload.model):
@@ -141,6 +154,10 @@ def is_all_by_name(cell: Cell) -> bool:
     return all(_described.is_by_name(values[name]) for name in (cell.given & values.keys()) - NOT_TRACED - {*_OF_DATA})
 
 
+def _metrics_of_host(cell: Cell) -> list[Callable]:
+    return [metric.function for metric in cell.workload.scored.metrics.values()]
+
+
 def _in_files(value: Any) -> Iterator[Callable]:
     """The functions that texts such as "mine.py:attack" name among some values."""
     if isinstance(value, str):
@@ -156,7 +173,7 @@ def _installation() -> str:
     for path in sorted(Path(__file__).parents[2].rglob("*.py")):
         source = zlib.crc32(path.read_bytes(), source)
     versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("jax", "optax", "flax"))
-    return f"jfed {source:08x}, {versions}"
+    return f"jfed {source:08x}, {versions}, {sys.implementation.cache_tag}"
 
 
 def _machine_and_switches() -> str:

@@ -1,16 +1,24 @@
 """Describes the user's code that some values reach, with its constants and the names of jfed that it uses."""
 
+import ast
+import collections
 import contextlib
 import enum
 import inspect
 import os
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from jfed import _origins
 from jfed._programs import _variables
+from jfed._programs._purity import _source
 from jfed.experiment import _described, _source_text
+
+SOURCE_OF = "the source of "
+"""Begins the entry of a function."""
+
+_GROWS = {"append", "appendleft", "extend", "insert", "add"}
 
 
 class Reached(NamedTuple):
@@ -18,20 +26,67 @@ class Reached(NamedTuple):
 
     source: dict[str, Any]  # by name: the numbers that are read, and a checksum of other constants and of functions
     public: set[str]  # the functions of jfed, by their public names
+    logs: frozenset[str] = frozenset()  # the names in `source` of the lists and sets to which the code adds entries
 
 
 def reached(values: Iterable[Any], *, with_lists: bool = True) -> Reached:
     """Searches some values. Without `with_lists` it leaves out lists and sets, in which functions collect results."""
+    return of_variables(list(_variables.reached(values)), with_lists=with_lists)
+
+
+def of_variables(
+    variables: list[tuple[Any, _variables.Read]], *, with_lists: bool = True, contents: Callable = lambda x: x
+) -> Reached:
+    """Describes the result of `_variables.reached`; `contents` replaces each object by what is to be compared of it."""
     entries: dict[str, list[Any]] = {}
     public: set[str] = set()
-    for value, read in _variables.reached(values):
+    for value, read in variables:
         if origin := _origins.of(value):
             public |= origin.factories
         elif _variables.is_public(value):
             public.add(_origins.public_name(value))
-        for name, entry in _entries(value, read, with_lists):
+        for name, entry in _entries(value, read, with_lists, contents):
             entries.setdefault(name, []).append(entry)
-    return Reached({name: _merged(entries[name]) for name in sorted(entries)}, public)
+    return Reached({name: _merged(entries[name]) for name in sorted(entries)}, public, _logs(variables))
+
+
+def is_users_function(value: Any) -> bool:
+    """Whether a value is a function whose source counts."""
+    return inspect.isfunction(value) and _variables.is_users(value)
+
+
+def _logs(variables: list[tuple[Any, _variables.Read]]) -> frozenset[str]:
+    filled = {name for value, _ in variables if is_users_function(value) for name in _filled_by(value)}
+    lists = [name for _, read in variables for name, x in read if isinstance(x, list | set | collections.deque)]
+    return frozenset(name for name in lists if name[max(name.rfind("."), 0) :] in filled)
+
+
+def _filled_by(function: types.FunctionType) -> Iterator[str]:
+    """The variables to which a function adds entries, as "name", and such attributes and entries, as ".name"."""
+    nodes: list[ast.AST] = []
+    with contextlib.suppress(SyntaxError):  # its file may have changed since it was imported
+        nodes += ast.walk(_source.definition(function) or ast.Pass())
+    own = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    own |= {node.arg for node in nodes if isinstance(node, ast.arg)}
+    own -= {name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
+    targets = [node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr in _GROWS]
+    targets += [node.target for node in nodes if isinstance(node, ast.AugAssign)]
+    for target in targets:
+        yield from _names_of(target, own)
+
+
+def _names_of(target: ast.expr, own: set[str]) -> list[str]:
+    """The names under which `_variables` may list a target, unless it lies in one of the function's `own` variables."""
+    match target:
+        case ast.Name(id=name) if name not in own:
+            return [name]
+        case ast.Attribute(attr=name):
+            return [f".{name}"]
+        case ast.Subscript(slice=ast.Constant(value=str() as key)) if _names_of(target.value, own):
+            return [f".{key}"]
+        case ast.Subscript():
+            return _names_of(target.value, own)
+    return []
 
 
 def _merged(entries: list[Any]) -> Any:
@@ -40,29 +95,30 @@ def _merged(entries: list[Any]) -> Any:
     return entries[0] if len(distinct) == 1 else [distinct[text] for text in sorted(distinct)]
 
 
-def _entries(value: Any, read: _variables.Read, with_lists: bool) -> Iterator[tuple[str, Any]]:
-    if inspect.isfunction(value) and _variables.is_users(value) and (text := _source_text.of(value.__code__)):
-        yield f"the source of {value.__qualname__.rpartition('<locals>.')[2]}", _described.checksum(text)
+def _entries(value: Any, read: _variables.Read, with_lists: bool, contents: Callable) -> Iterator[tuple[str, Any]]:
+    if is_users_function(value) and (text := _source_text.of(value.__code__)):
+        yield f"{SOURCE_OF}{value.__qualname__.rpartition('<locals>.')[2]}", _described.checksum(text)
     for name, x in read:
         if with_lists or not isinstance(x, list | set):
             with contextlib.suppress(Exception):  # such as an array that was donated, or lies in other processes
-                constant = _described.described(_comparable(x))
+                constant = _described.described(_comparable(x, contents))
                 yield name, constant if isinstance(constant, int | float | None) else _described.checksum(constant)
 
 
-def _comparable(value: Any, within: frozenset[int] = frozenset()) -> Any:
+def _comparable(value: Any, contents: Callable, within: frozenset[int] = frozenset()) -> Any:
     """A constant in the form that `described` shows whole; a library's function is its name, whatever its version."""
     if id(value) in within:
         return "itself"
     if value is os.environ:
         return "the environment"
+    within, value = within | {id(value)}, contents(value)
     if isinstance(value, Mapping):
-        return {repr(key): _comparable(x, within | {id(value)}) for key, x in value.items()}
+        return {repr(key): _comparable(x, contents, within) for key, x in value.items()}
     if type(value) in (list, tuple):
-        return [_comparable(x, within | {id(value)}) for x in value]
+        return [_comparable(x, contents, within) for x in value]
     if isinstance(value, set):
         return frozenset(value)
     if isinstance(value, enum.Enum):
-        return [value.name, _comparable(value.value)]
+        return [value.name, _comparable(value.value, contents)]
     has_name = callable(value) and "<locals>" not in getattr(value, "__qualname__", "<locals>")
     return value.__name__ if has_name or isinstance(value, types.ModuleType) else value

@@ -24,7 +24,8 @@ from jfed.experiment._protections import facts
 from jfed.experiment._workloads.clients import checksums, examples_of, length
 from jfed.experiment._workloads.evaluation import Tested
 from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
-from jfed.experiment.folder._identity import CALLS_HOST
+from jfed.experiment.folder import _untraced
+from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
 from jfed.experiment.training import _floats, _padding, _sharing
 from jfed.report._orders import base_of
 from jfed.run import client_state
@@ -46,6 +47,7 @@ class Traced:
     has_float_arguments: bool = False  # whether the method's own floats can be arguments too
     parts: Made | None = dataclasses.field(default=None, compare=False)  # those that were traced, if they can train
     protections: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their facts for the caption
+    untraced: tuple = dataclasses.field(default=(), compare=False)  # what it has made that may run on the host
 
 
 class _Run(NamedTuple):
@@ -69,12 +71,14 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     for name, tried in cell.fractions({**cell.tune, **cell.grid}).items():
         for value in tried[1:]:  # which share the program of the first, but may be out of bounds
             first.with_values({name: value}).made()
-    digests, suffix, has_float_arguments = [], "", True
+    digests, suffix, has_float_arguments = list[object](), "", True
+    untraced: tuple = ()
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_augment(one, population)
         protections.check_program(one, population)
         parts = one.made()
+        declaration = _declaration.of(parts.algorithm)
         cohort = one.by_name().get("cohort") if "cohort" in one.reads else None
         _needs.check_sampler(parts.algorithm, parts.sampler, population, rounds=one.rounds, cohort=cohort)
         _check_declared(one)
@@ -93,7 +97,11 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         _check_validated(one, parts, metric, means)
         with unread.reading("A resumed comparison notices changes of values and of source only"):
             digests.append([digest(program), sorted(means)])
-        suffix = CALLS_HOST if calls_host else suffix
+        if declaration.in_python:
+            digests.append(_untraced.checksum(declaration.untraced))
+            suffix, untraced = IN_PYTHON, untraced + declaration.untraced
+        elif calls_host:
+            suffix, untraced = CALLS_HOST, (*untraced, parts.algorithm)
     test = cell.clients.main_test(test)
     parameters = sum(x.size for x in jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0))))
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
@@ -109,6 +117,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         state=shapes,
         has_float_arguments=has_float_arguments,
         protections=facts.facts(one, parts, state),
+        untraced=untraced,
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
 

@@ -126,11 +126,14 @@ def _task(
             traced = _checks.traced(cell, goal.metric, goal.last)
     now = Description(
         config=config,
-        fingerprint=_identity.fingerprint(cell, code, called, traced.program, traced.state, {0, *seeds}),
+        fingerprint=_identity.fingerprint(
+            cell, code, called, traced.program, traced.state, {0, *seeds}, traced.untraced
+        ),
         begun_in=_formats.COMPARISON if stored is None else stored.begun_in,
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,
         key=(cell.label, cell.setting),
     )
+    traced = dataclasses.replace(traced, untraced=())  # which would keep its programs alive
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
     return Task(cell, seeds, now, _caption.facts(cell, traced), traced, fixed, doubts, former=None)

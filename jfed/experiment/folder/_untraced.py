@@ -1,0 +1,99 @@
+"""Describes code that no traced program shows: a round in Python, `summarise`, callbacks and metrics of the host.
+
+The description is taken from the functions that the method's factory has made, so it has what that factory has computed
+or read from a file. Their code and jfed's objects decide results, and enter the checksum of the program. A variable may
+also be a time stamp or the path of a log, so its change only puts the runs in doubt.
+"""
+
+import argparse
+import collections
+import dataclasses
+import functools
+import numbers
+import pathlib
+import sys
+import types
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+
+from jfed import _origins, _torch
+from jfed._programs import _variables
+from jfed.core import ClientWork
+from jfed.experiment import _described, _source_text
+from jfed.experiment.folder import _user_code
+from jfed.models.interface import Model
+
+ON_HOST = " (on the host)"
+"""Ends the names of `variables`, so that these meet no entry that an earlier version has described otherwise."""
+
+_READ_ALL_FIELDS = {"vars", "asdict", "astuple", "__dict__"}
+
+
+def checksum(arguments: tuple) -> str:
+    """Of the user's code and of jfed's objects in the arguments of `in_python`; it holds within one installation."""
+    reached = list(_variables.reached(arguments))
+    code = sorted({_text_of(code) for code in _codes(reached)})
+    objects = [x for _, read in reached for _, x in read if _is_of_jfed(x)]
+    parts = [_described.described(x) for x in arguments if not callable(x)]
+    return _described.checksum([code, parts, sorted(repr(_described.described(x)) for x in objects)])
+
+
+def variables(functions: Iterable[Any]) -> dict[str, Any]:
+    """What some functions read, by name, except for the logs that they fill."""
+    reached = [(value, [*read, *_bound_to(value)]) for value, read in _variables.reached(functions)]
+    codes = _codes(reached)
+    with_fields = any(_READ_ALL_FIELDS.intersection(_variables.words_in(code)) for code in codes)
+    code = _user_code.of_variables(reached, contents=functools.partial(_contents, with_fields=with_fields))
+    entries = {name: x for name, x in code.source.items() if name not in code.logs}
+    if bytecode := sorted(_text_of(one) for one in codes if not _source_text.of(one)):
+        entries[f"the code without a source file, under {sys.implementation.cache_tag}"] = _described.checksum(bytecode)
+    return {name + ON_HOST: x for name, x in entries.items()}
+
+
+def _codes(reached: list[tuple[Any, _variables.Read]]) -> list[types.CodeType]:
+    """The code of the user's functions, without the methods that Python generates and renames for a record."""
+    functions = [value for value, _ in reached if _user_code.is_users_function(value)]
+    return [x.__code__ for x in functions if x.__qualname__ == x.__code__.co_qualname or _source_text.of(x.__code__)]
+
+
+def _is_of_jfed(value: Any) -> bool:
+    return isinstance(value, ClientWork | Model) or _origins.of(value) is not None
+
+
+def _text_of(code: types.CodeType) -> str:
+    """The source of a function, or else its bytecode, as for one that was typed at a prompt."""
+    return _source_text.of(code) or repr([code.co_code, code.co_names, *map(_constant, code.co_consts)])
+
+
+def _constant(value: Any) -> Any:
+    if isinstance(value, types.CodeType):
+        return _text_of(value)
+    return sorted(map(repr, value)) if isinstance(value, frozenset) else value
+
+
+def _bound_to(value: Any) -> _variables.Read:
+    if isinstance(value, functools.partial) and _user_code.is_users_function(value.func):
+        return [(f"the arguments of {value.func.__name__}", (value.args, value.keywords))]
+    return []
+
+
+def _contents(value: Any, *, with_fields: bool) -> Any:
+    """What is compared of an object of which `described` has only the type."""
+    if _is_of_jfed(value):  # which the checksum has; `remat` and `client_map` change them, and no result
+        return "jfed"
+    if isinstance(value, bytes | slice | np.dtype | pathlib.PurePath):
+        return str(value)
+    if isinstance(value, numbers.Number) and not isinstance(value, int | float | np.generic):
+        return str(value)
+    if isinstance(value, collections.deque):
+        return list(value)
+    if _torch.is_a(value, "Tensor"):
+        return _torch.array(value)
+    if hasattr(type(value), "to_csv"):  # a table of pandas
+        return value.to_csv()
+    if hasattr(type(value), "get_params"):  # an estimator of scikit-learn
+        return [type(value).__name__, value.get_params()]
+    is_record = dataclasses.is_dataclass(type(value)) or isinstance(value, types.SimpleNamespace | argparse.Namespace)
+    return _variables.members(value) if with_fields and is_record else value

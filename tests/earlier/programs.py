@@ -1,0 +1,35 @@
+"""The comparisons whose folders lie beside this file, as released commits wrote them.
+
+`python tests/earlier/programs.py NAME FOLDER`, with the commit on the path, wrote what `released/archive.py` packed.
+The folders hold checksums of the data and of the source of `ours`, so neither may change.
+"""
+
+import sys
+from pathlib import Path
+
+import jax
+import numpy as np
+
+from jfed import algorithms, run
+
+X = np.sin(np.arange(480.0) ** 2).round(2).astype(np.float32).reshape(120, 4)
+ROWS = {"x": X, "y": (X[:, 0] > 0).astype(np.int32)}
+SERVER_RATES, LOG = [1.0, 0.5, 0.25], []
+
+
+def ours(work, **options):
+    def round(params, state, server):
+        mean, rate = server.mean(server.train_clients(params)), SERVER_RATES[server.round]
+        LOG.append(server.round)
+        return jax.tree.map(lambda old, new: old + rate * (new - old), params, mean), state
+
+    return algorithms.in_python(round, work, **options)
+
+
+def in_python(folder, rounds=2):
+    values = {"num_clients": 3, "rounds": rounds, "every": 1, "seeds": 1, "keep_models": True}
+    return run.compare([ours], "logistic_regression", ROWS, ROWS, out=folder, resume=True, **values)
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](Path(sys.argv[2]))

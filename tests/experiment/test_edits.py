@@ -1,0 +1,253 @@
+"""No edit that changes results resumes in silence, however the method is written, and no unedited one is refused."""
+
+import itertools
+import shutil
+import sys
+import types
+import warnings
+from pathlib import Path
+
+import numpy as np
+import pytest
+from compared import compared
+from earlier import programs
+
+from jfed import clients, messages
+from jfed.experiment.folder import _identity
+from jfed.experiment.training import _running
+
+HEADER = """
+import collections, dataclasses, fractions, functools, os, pathlib, time, types
+import jax, numpy as np, optax
+from jfed import algorithms, compress, local
+
+FILE = pathlib.Path(__file__).with_name("rate.txt")
+
+def scaled(tree, rate):
+    return jax.tree.map(lambda x: np.float32(rate) * x, tree)
+
+def on_host(function):
+    return jax.pure_callback(lambda: np.float32(function()), jax.ShapeDtypeStruct((), "float32"))
+"""
+
+# The lines of the module, the line of the factory, and the expression of a rate. An edit replaces the 7 by an 8.
+IN_MODULE = {
+    "number": ("RATE = 0.7", "RATE"),
+    "list": ("RATES = [0.7, 1]", "RATES[0]"),
+    "list in a dict": ("CONFIG = {'rates': [0.7]}", "CONFIG['rates'][0]"),
+    "dict": ("RATES = {1: 0.7}", "sum(RATES.values())"),
+    "set": ("RATES = {0.7}", "max(RATES)"),
+    "deque": ("RATES = collections.deque([0.7])", "RATES[0]"),
+    "array": ("RATES = np.array([0.7, 1])", "RATES[0]"),
+    "fraction": ("RATE = fractions.Fraction(7, 10)", "float(RATE)"),
+    "path": ("RATE = pathlib.Path('0.7')", "float(RATE.name)"),
+    "helper": ("def rate():\n    return 0.7", "rate()"),
+    "cached helper": ("@functools.cache\ndef rate():\n    return 0.7", "rate()"),
+    "helper without source": ("exec('def rate(): return 0.7')", "rate()"),
+    "closure": ("def constant(x):\n    return lambda: x[0]\nrate = constant([0.7])", "rate()"),
+    "default": ("RATES = [0.7]\ndef rate(rates=RATES):\n    return rates[0]", "rate()"),
+    "partial": ("rate = functools.partial(lambda rates: rates[0], [0.7])", "rate()"),
+    "attribute": ("ARGS = types.SimpleNamespace(rates=[0.7])", "ARGS.rates[0]"),
+    "all attributes": ("ARGS = types.SimpleNamespace(unnamed=0.7)", "sum(vars(ARGS).values())"),
+    "class attribute": ("class Config:\n    rates = [0.7]", "Config.rates[0]"),
+    "method": ("class Rule:\n    def rate(self):\n        return 0.7\nRULE = Rule()", "RULE.rate()"),
+    "class method": ("class Rule:\n    @classmethod\n    def rate(cls):\n        return 0.7", "Rule.rate()"),
+}
+EDITS = {name: (lines, "pass", rate) for name, (lines, rate) in IN_MODULE.items()} | {
+    "file": ("", "rate = float(FILE.read_text())", "rate"),
+    "environment": ("", "rate = float(os.environ['RATE'])", "rate"),
+    "object from a file": (
+        "@dataclasses.dataclass\nclass Config:\n    rates: list",
+        "config = Config([float(FILE.read_text())])",
+        "config.rates[0]",
+    ),
+    "helper chosen by a file": (
+        "def low():\n    return 0.1\ndef high():\n    return 0.9",
+        "rate = low if float(FILE.read_text()) < 3 / 4 else high",
+        "rate()",
+    ),
+}
+
+# The body of the factory, which ends in the method.
+ROUND = "round = lambda params, state, server: (server.mean(server.train_clients(params)), state)\n"
+OWN_LOSS = "work = local.sgd(lambda w, b, key: {} * model.apply(w, b['x'])[:, 0], optax.sgd(0.1), batch_size=4)\n"
+IN_PYTHON = "return algorithms.in_python(round, work, **options)"
+WAYS = {
+    "in_python": "def round(params, state, server):\n    return scaled(params, {}), state\n" + IN_PYTHON,
+    "partial round": "round = functools.partial(lambda rate, w, state, server: (scaled(w, rate), state), {})\n"
+    + IN_PYTHON,
+    "callable round": "class Round:\n    def __call__(self, w, state, server):\n        return scaled(w, {}), state\n"
+    + "round = Round()\n"
+    + IN_PYTHON,
+    "first state": ROUND + "return algorithms.in_python(round, work, state=lambda params: {}, **options)",
+    "memory": ROUND + "return algorithms.in_python(round, work, memory=lambda w: scaled(w, {}), **options)",
+    "loss in python": ROUND + OWN_LOSS + IN_PYTHON,
+    "optimizer in python": ROUND
+    + "work = local.sgd(lambda w, b, key: model.apply(w, b['x'])[:, 0], optax.sgd(float({})), batch_size=4)\n"
+    + IN_PYTHON,
+    "uplink in python": ROUND + "return algorithms.in_python(round, work, uplink=compress.top_k(float({})))",
+    "callback": "update = lambda mean, w, state, server: (optax.tree.scale(on_host(lambda: {}), w), state)\n"
+    + "return algorithms.build(work, update=update, **options)",
+    "build": "return algorithms.build(work, update=lambda mean, w, state, _: (scaled(w, {}), state), **options)",
+    "federated": "return algorithms.federated(work, server=optax.sgd(float({})), **options)",
+    "own loss": OWN_LOSS + "return algorithms.fedavg(work, **options)",
+}
+# Functions that `compare` calls on the host; they have no factory.
+OF_HOST = {
+    "summarise": "lambda state: dict(rate={})",
+    "evaluate": "lambda state: dict(accuracy=float(state.round) * {})",
+    "metrics": "dict(rate=lambda y_true, y_pred: {})",
+}
+
+
+def text_of(way, edit):
+    lines, in_factory, rate = edit
+    body = WAYS.get(way, "return algorithms.fedavg(work, **options)").format(rate)
+    values = f"dict({way}={OF_HOST[way].format(rate)})" if way in OF_HOST else "{}"
+    factory = "\n    ".join(["def ours(work, model, **options):", in_factory, *body.splitlines()])
+    return "\n".join([HEADER, lines, factory, f"VALUES = {values}\n"])
+
+
+def changes_raised():
+    return warnings.catch_warnings(action="error", category=messages.RunChanged)
+
+
+class Registered(Exception):
+    """Ends a comparison before it trains."""
+
+
+@pytest.fixture
+def loaded(tmp_path, monkeypatch):
+    """Runs the text of a program as a new module, with the 7 of its text, file and environment replaced by a digit."""
+    numbers = itertools.count()
+
+    def load(text, digit="7"):
+        module = types.ModuleType("mine")
+        module.__file__ = str(tmp_path / f"mine_{next(numbers)}.py")
+        Path(module.__file__).write_text(text.replace("7", digit))
+        (tmp_path / "rate.txt").write_text(f"0.{digit}")
+        monkeypatch.setenv("RATE", f"0.{digit}")
+        monkeypatch.setitem(sys.modules, "mine", module)
+        exec(compile(Path(module.__file__).read_text(), module.__file__, "exec"), vars(module))
+        return module
+
+    return load
+
+
+@pytest.fixture
+def outcome(tmp_path, monkeypatch):
+    """Says how the comparison of a module's method begins or resumes, and trains nothing."""
+
+    def stop(*arguments):
+        raise Registered
+
+    def outcome_of(module, **values):
+        with monkeypatch.context() as patch, changes_raised():
+            patch.setattr(_running, "run", stop)
+            try:
+                compared([module.ours], tmp_path / "out", resume=True, **module.VALUES | values)
+            except Registered:
+                return "silent"
+            except messages.RunChanged:
+                return "warned"
+            except ValueError as error:
+                if "has changed" not in str(error):
+                    raise
+                return "refused"
+
+    return outcome_of
+
+
+def table():
+    """All pairs; by default each edit of a round in Python, and one edit of each other way."""
+    for way, edit in itertools.product([*WAYS, *OF_HOST], EDITS):
+        if way in WAYS or edit in IN_MODULE:
+            is_quick = way == "in_python" or edit == ("file" if way in WAYS else "list")
+            yield pytest.param(way, edit, marks=() if is_quick else pytest.mark.slow)
+
+
+@pytest.mark.parametrize(("way", "edit"), list(table()))
+def test_an_edit_is_refused_or_warned_of(way, edit, loaded, outcome):
+    text = text_of(way, EDITS[edit])
+    assert [outcome(loaded(text)), outcome(loaded(text))] == ["silent", "silent"]
+    assert outcome(loaded(text, "8")) != "silent"
+
+
+@pytest.mark.parametrize(("edit", "expected"), [("helper", "refused"), ("list", "warned"), ("file", "warned")])
+def test_an_edit_of_a_round_in_python_shows_after_an_upgrade(edit, expected, loaded, outcome, monkeypatch):
+    text = text_of("in_python", EDITS[edit])
+    outcome(loaded(text))
+    monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
+    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", expected]
+
+
+@pytest.mark.parametrize("values", [{"remat": True}, {"client_map": clients.lanes(2)}, {"rounds": 6}, {"seeds": 2}])
+def test_a_round_in_python_takes_switches_for_speed_and_more_rounds_and_seeds(values, loaded, outcome):
+    text = text_of("in_python", ("", "pass", "len([work, model, options])"))
+    assert [outcome(loaded(text), model="mlp:3"), outcome(loaded(text), model="mlp:3", **values)] == ["silent"] * 2
+
+
+@pytest.mark.parametrize("record", ["@dataclasses.dataclass\nclass Config:", "class Config(typing.NamedTuple):"])
+def test_a_field_that_a_round_does_not_read_may_change(record, loaded, outcome):
+    lines = f"import typing\n{record}\n    rate: float = 1.0\n    field_7: int = 0\nCONFIG = Config()"
+    text = text_of("in_python", (lines, "pass", "CONFIG.rate"))
+    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "silent"]
+
+
+def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):
+    text = text_of("in_python", ("START = time.time()", "began = time.time()", "START < began"))
+    assert [outcome(loaded(text)), outcome(loaded(text))] == ["silent", "warned"]
+
+
+@pytest.mark.parametrize(
+    ("lines", "log"),
+    [
+        ("LOG = []", "LOG"),
+        ("LOG = {'rounds': []}", "LOG['rounds']"),
+        ("LOG = [[], []]", "LOG[0]"),
+        ("LOG = types.SimpleNamespace(rounds=collections.deque())", "LOG.rounds"),
+    ],
+)
+def test_a_log_that_a_round_has_filled_is_no_edit(lines, log, loaded, outcome):
+    module = loaded(text_of("in_python", (lines, "pass", f"{log}.append(1) or 1")))
+    outcome(module)
+    eval(log, vars(module)).append(1)
+    assert outcome(module) == "silent"
+
+
+def test_a_constant_is_no_log_because_the_state_has_a_list_of_its_name(loaded, outcome):
+    text = text_of("in_python", ("CONFIG = {'rates': [0.7]}", "pass", "state['rates'].append(1) or CONFIG['rates'][0]"))
+    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "warned"]
+
+
+def test_the_runs_of_an_edited_round_stay_in_doubt_until_that_is_accepted(loaded, tmp_path):
+    def resumed(digit, **values):
+        module = loaded(text_of("in_python", EDITS["file"]), digit)
+        return compared([module.ours], tmp_path / "out", resume=True, **values)
+
+    resumed("7")
+    for _ in range(2):
+        with pytest.warns(messages.RunChanged, match=r"precede a change \(rate was 0.7, is 0.8\)"):
+            resumed("8")
+    resumed("8", accept_changes=True)
+    assert "precede a change: rate was 0.7, is 0.8" in resumed("8").caption
+
+
+@pytest.fixture
+def of_release(tmp_path):
+    shutil.unpack_archive(Path(programs.__file__).with_name("in_python_369394c9.zip"), tmp_path / "out")
+    return tmp_path / "out"
+
+
+def test_an_unedited_round_of_an_earlier_release_resumes_and_continues(of_release, tmp_path):
+    with changes_raised():
+        for _ in range(2):  # the second call finds the log filled
+            resumed = programs.in_python(of_release, rounds=3)
+    whole = programs.in_python(tmp_path / "whole", rounds=3)
+    np.testing.assert_allclose(resumed["ours"]["loss"], whole["ours"]["loss"], rtol=1e-4)
+
+
+def test_an_edited_round_of_an_earlier_release_warns(of_release, monkeypatch):
+    monkeypatch.setattr(programs, "SERVER_RATES", [8.0, 4.0, 2.0])
+    with pytest.warns(messages.RunChanged, match="the value of SERVER_RATES"):
+        programs.in_python(of_release)
