@@ -1,6 +1,9 @@
 """DP-FedAvg for a given epsilon, as a method that a comparison can name."""
 
+from collections.abc import Callable
 from typing import Any
+
+import jax.numpy as jnp
 
 from jfed import algorithms, declare, messages, privacy, sampling
 from jfed._training._declaration import Guarantee, with_guarantee
@@ -35,6 +38,35 @@ def _check(sampler: Any) -> None:
 def delta_of(num_clients: int) -> float:
     """The delta of a population, as in McMahan et al. 2018."""
     return num_clients**-1.1
+
+
+def _calibrated(
+    epsilon: float, rounds: int, delta: float | None, sampler: Sampler, num_clients: int
+) -> tuple[float, float]:
+    """The noise multiplier of a run, and its delta."""
+    delta = delta_of(num_clients) if delta is None else delta
+    return privacy.noise_for(epsilon, rounds=rounds, delta=delta, rate=sampler, clients=num_clients), delta
+
+
+def accountant(
+    *, epsilon: float, rounds: int, cohort: int | None, num_clients: int, delta: float | None = None
+) -> Callable[[int], float]:
+    """Accounts for a run of `dp_fedavg` without running it.
+
+    Args:
+      epsilon: of the whole run.
+      rounds: of the run.
+      cohort: the expected number of clients in a round; None takes all.
+      num_clients: the size of the population.
+      delta: by default num_clients^-1.1.
+
+    Returns:
+      `rounds completed -> epsilon`.
+    """
+    sampler = _sampler(cohort, num_clients, lambda size: size)
+    noise, delta = _calibrated(epsilon, rounds, delta, sampler, num_clients)
+    noise = float(jnp.asarray(noise, float))  # as a round reports it
+    return lambda done: privacy.epsilon(noise=noise, rounds=done, delta=delta, rate=sampler, clients=num_clients)
 
 
 @declare.method(
@@ -78,8 +110,7 @@ def dp_fedavg(
             "Give delta=1e-5, or use more clients",
         )
     sampler = _sampler(cohort, num_clients, work.steps)
-    delta = delta_of(num_clients) if delta is None else delta
-    noise = privacy.noise_for(epsilon, rounds=rounds, delta=delta, rate=sampler, clients=num_clients)
+    noise, delta = _calibrated(epsilon, rounds, delta, sampler, num_clients)
     summed_as = privacy.gaussian(clip=clip_norm, noise=noise, clients=cohort or num_clients)
     method = algorithms.federated(work, summed_as=summed_as, num_clients=num_clients, **options)
     return with_guarantee(method, Guarantee(float(epsilon), delta, spent=None))

@@ -262,4 +262,18 @@ FAULTS = [
         "",
         "tests/experiment/test_wrappers.py -k plain_one",
     ),
+    Fault(
+        "one delta: stored rows keep their epsilon",
+        "jfed/experiment/training/_running.py",
+        "_released.restate_epsilons(run.folder, cell)",
+        "pass",
+        "tests/experiment/test_stored_epsilons.py -k killed",
+    ),
+    Fault(
+        "one delta: stored rows get the default delta",
+        "jfed/experiment/_dp_fedavg.py",
+        "rounds=done, delta=delta",
+        "rounds=done, delta=delta_of(num_clients)",
+        "tests/experiment/test_stored_epsilons.py -k killed",
+    ),
 ]

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from jfed import algorithms, declare, messages
 from jfed.experiment import _by_name, _described
 from jfed.experiment._released import _checksums, _format1
+from jfed.experiment._released._epsilons import restate_epsilons
 from jfed.experiment._released._readings import other_readings, with_former_reading
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import Cell
@@ -21,7 +22,7 @@ from jfed.experiment.folder._changes import ANEW
 from jfed.experiment.folder._identity import Description
 from jfed.report._folder import _plain
 
-__all__ = ["other_readings", "with_former_reading"]
+__all__ = ["other_readings", "restate_epsilons", "with_former_reading"]
 
 LAST_FORMAT = 3
 _LAST_WITH_CLOSURES = 2

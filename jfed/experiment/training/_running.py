@@ -8,6 +8,7 @@ from typing import Any
 
 from jfed import _machine, _stopwatch, report
 from jfed._distributed import _processes
+from jfed.experiment import _released
 from jfed.experiment.folder import _caption, _folder
 from jfed.experiment.training import _grids, _training
 from jfed.experiment.training._beginning import in_folder
@@ -66,6 +67,8 @@ def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *,
         plan = plan._replace(facts=plan.facts | _caption.tuned_with(cell, rounds))
         cell = cell.with_values(best)
     if not cell.grid:
+        if task.description.begun_in <= _released.LAST_FORMAT:
+            _released.restate_epsilons(run.folder, cell)
         if not _training.train(run, cell, task.traced, task.seeds, call.goal, title, all_seeds=call.seeds, wait=wait):
             return None
     else:
