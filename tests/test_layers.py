@@ -14,7 +14,7 @@ import pytest
 HOUSE = Path(__file__).parents[1] / "jfed"
 STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
 GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "metrics", "shuffle", "statistics"}
-GROUND |= {"_cpu", "_distributed", "_hub", "_jax", "_programs", "_training"}
+GROUND |= {"_cpu", "_distributed", "_hub", "_jax", "_programs", "_training", "_user_code"}
 GROUND |= {
     "_axis",
     "_machine",

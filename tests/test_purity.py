@@ -15,7 +15,7 @@ import pytest
 from flax import linen, nnx
 
 from jfed import algorithms, core, local, messages, models, run, sampling
-from jfed._programs import _purity
+from jfed._user_code import _purity
 
 CALLS = 0
 POPULATION = core.Population(jnp.array([4.0, 2.0]), jnp.arange(2), jnp.ones(2, int))

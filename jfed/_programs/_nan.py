@@ -15,7 +15,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed._jax import bodies, operations, programs
-from jfed._programs import _variables
+from jfed._user_code import _variables
 from jfed.core import Tree
 
 Origin = JaxprEqn | str

@@ -19,10 +19,11 @@ import numpy as np
 
 from jfed import _marks, _torch, _validate, messages
 from jfed._distributed import _processes
-from jfed._programs import _fixed, _purity
+from jfed._programs import _fixed
 from jfed._storage import _snapshots
 from jfed._storage._snapshots import Snapshot
 from jfed._training import _declaration, _exchanges, _keys
+from jfed._user_code import _purity
 from jfed.algorithms._builder import _first_keys
 from jfed.algorithms._builder._returned import like_before
 from jfed.algorithms._python import _arrays

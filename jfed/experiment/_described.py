@@ -24,8 +24,8 @@ import numpy as np
 
 from jfed import _origins, models
 from jfed._jax.equality import arrays
-from jfed._programs._variables import LIBRARIES, closure_of, is_public, package_of
 from jfed._training._linked import InGraph
+from jfed._user_code._variables import LIBRARIES, closure_of, is_public, package_of
 from jfed.core import Population, Tree
 from jfed.experiment import _source_text
 

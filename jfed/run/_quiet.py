@@ -18,7 +18,7 @@ import numpy as np
 
 from jfed import messages
 from jfed._jax import compatibility
-from jfed._programs import _variables
+from jfed._user_code import _variables
 
 _READERS = "__bool__", "__float__", "__int__", "__format__", "__array__", "item", "tolist"
 

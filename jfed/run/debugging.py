@@ -16,8 +16,9 @@ import numpy as np
 
 from jfed import _terminal, _validate, messages, tree
 from jfed._cpu import _cores
-from jfed._programs import _nan, _variables
+from jfed._programs import _nan
 from jfed._training import _declaration, _keys, _stepping
+from jfed._user_code import _variables
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Population, Sampler, Shared, Tree
 from jfed.run import _in_python
 from jfed.run.rounds import iterate

@@ -24,10 +24,11 @@ import jax.numpy as jnp
 from jfed import _cpu, _machine, _validate, messages, tree
 from jfed._distributed import _explicit
 from jfed._jax.equality.content import Traced
-from jfed._programs import _executables, _fixed, _purity
+from jfed._programs import _executables, _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._programs._tables import check_clients  # noqa: F401  (released under this module's name)
 from jfed._training import _linked
+from jfed._user_code import _purity
 from jfed.clients import lanes
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
 from jfed.local import client_rows

@@ -20,10 +20,10 @@ from jax.experimental import io_callback
 from jfed import _cpu, _offload, _validate, mesh
 from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit
-from jfed._programs import _purity
 from jfed._storage import _snapshots
 from jfed._training import _declaration, _needs
 from jfed._training._keys import of_round as keys_of_round
+from jfed._user_code import _purity
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run import _in_python
 from jfed.run.evaluation import Metrics, as_now, evaluate

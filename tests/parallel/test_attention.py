@@ -11,7 +11,8 @@ from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 
 from jfed import mesh
-from jfed.analysis import _jaxpr, count
+from jfed._jax import bodies
+from jfed.analysis import count
 from jfed.parallel import attention
 
 B, T, HEADS, D = 2, 32, 8, 4
@@ -140,7 +141,7 @@ def test_all_to_all_sends_four_arrays_each_way(s):
 def multiplications(jaxpr):
     """The number of multiplications in all matrix products of a program."""
     total = 0
-    for eqn in _jaxpr.equations(jaxpr):
+    for eqn in bodies.equations(jaxpr):
         if eqn.primitive.name == "dot_general":
             (contracted, _), _ = eqn.params["dimension_numbers"]
             total += eqn.outvars[0].aval.size * int(np.prod([eqn.invars[0].aval.shape[i] for i in contracted]))
@@ -161,7 +162,7 @@ def test_all_devices_of_a_zigzag_work_equally(way, shares):
         check_vma=False,
     )
     jaxpr = jax.make_jaxpr(local)(*[part] * 4).jaxpr
-    conds = [eqn for eqn in _jaxpr.equations(jaxpr) if eqn.primitive.name == "cond"]
+    conds = [eqn for eqn in bodies.equations(jaxpr) if eqn.primitive.name == "cond"]
     own = {2: 2 * B * HEADS * 8 * 8 * D, 5: 5 * B * HEADS * 8 * 8 * D}  # products forward and backward
     found = {multiplications(branch.jaxpr) for eqn in conds for branch in eqn.params["branches"]}
     assert len(conds) == 4  # a hop and the last, forward and backward

@@ -10,7 +10,8 @@ from flax import linen as nn
 from jax.sharding import PartitionSpec
 
 from jfed import mesh, models
-from jfed.analysis import _jaxpr, count
+from jfed._jax import bodies
+from jfed.analysis import count
 from jfed.parallel import conjugate, networks, tensor
 
 B, T, H, HIDDEN, V = 2, 8, 4, 12, 8
@@ -278,7 +279,7 @@ def test_in_half_precision_only_half_precision_is_multiplied_and_sums_are_single
     args = jax.tree.map(lambda x: x[None], (params, normal(9, B, T, H).astype(jnp.bfloat16)))
     gradient = simulated(jax.grad(loss, (0, 1)), 1)
     jaxpr = jax.make_jaxpr(gradient)(*args).jaxpr
-    equations = [e for e in _jaxpr.equations(jaxpr) if e.primitive.name == "dot_general"]
+    equations = [e for e in bodies.equations(jaxpr) if e.primitive.name == "dot_general"]
     kinds = [tuple(x.aval.dtype.name for x in (*e.invars, *e.outvars)) for e in equations]
     assert len(kinds) == 6 and set(kinds) == {("bfloat16", "bfloat16", "float32")}
     of_params, of_x = jax.eval_shape(gradient, *args)

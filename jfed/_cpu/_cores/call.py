@@ -15,7 +15,8 @@ from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit
 from jfed._jax import compatibility, unread
-from jfed._programs import _executables, _purity
+from jfed._programs import _executables
+from jfed._user_code import _purity
 
 _KEPT = 64
 """Number of cut programs that a function keeps; the one that was not used for longest goes first."""

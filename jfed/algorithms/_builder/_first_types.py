@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import tree
-from jfed._programs import _purity
+from jfed._user_code import _purity
 from jfed.algorithms._builder import _at_client
 from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._builder._at_server import AtServer, Server, Stack

@@ -11,9 +11,9 @@ import numpy as np
 
 from jfed import _machine, _validate, messages, tree
 from jfed._distributed import _processes
-from jfed._programs import _python_state
 from jfed._training import _exchanges, _keys
 from jfed._training._influence import OwnNoise
+from jfed._user_code import _python_state
 from jfed.algorithms._builder import _shares
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._exchange import Program, Results, Sent, Task

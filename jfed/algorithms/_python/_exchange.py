@@ -16,9 +16,9 @@ import optax
 
 from jfed import tree
 from jfed._cpu import _cores
-from jfed._programs import _purity
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise, nodes
+from jfed._user_code import _purity
 from jfed.algorithms import _kept_optimizer, _stages
 from jfed.algorithms._builder import _at_client, _at_server, _down, _shares
 from jfed.algorithms._builder._at_client import AtClient, Result

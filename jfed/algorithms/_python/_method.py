@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _torch, _validate
-from jfed._programs import _variables
 from jfed._storage import _snapshots
+from jfed._user_code import _variables
 from jfed.algorithms._builder import _first_keys, _phases
 from jfed.algorithms._python._aggregation import Aggregator
 from jfed.algorithms._python._arrays import Arrays, copied

@@ -6,8 +6,8 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
 from jfed import messages
-from jfed._programs import _python_state, _variables
-from jfed._programs._python_state import Values
+from jfed._user_code import _python_state, _variables
+from jfed._user_code._python_state import Values
 
 _KEPT = 32  # calls with different functions or variables; the one that was not made for longest goes first
 _OFTEN = 5  # rounds in which one call has compiled, before that is worth a warning

@@ -11,8 +11,8 @@ import optax
 
 from jfed import _torch, _validate
 from jfed._cpu import _cores
-from jfed._programs import _python_state
 from jfed._training import _keys
+from jfed._user_code import _python_state
 from jfed.algorithms._builder import _server_training, _shares
 from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._builder._at_server import AtServer, Server

@@ -12,7 +12,7 @@ import numpy as np
 
 from jfed import _marks, local, models
 from jfed._jax.equality import arrays
-from jfed._programs._variables import closure_of
+from jfed._user_code._variables import closure_of
 from jfed.experiment._described import _sample, checksum, is_outside_jax
 from jfed.models.precision import MixedPretrained
 from jfed.models.published.forward import Architecture

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _origins, _torch
-from jfed._programs import _variables
+from jfed._user_code import _variables
 from jfed.core import ClientWork
 from jfed.experiment import _described, _source_text
 from jfed.experiment.folder import _user_code

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from jfed import _origins
-from jfed._programs import _variables
-from jfed._programs._purity import _source
+from jfed._user_code import _variables
+from jfed._user_code._purity import _source
 from jfed.experiment import _described, _source_text
 
 SOURCE_OF = "the source of "

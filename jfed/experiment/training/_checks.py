@@ -13,8 +13,9 @@ from jfed import _validate, clients, messages, metrics
 from jfed._distributed import _processes
 from jfed._jax import bodies, unread
 from jfed._jax.equality.digest import digest
-from jfed._programs import _inventory, _purity
+from jfed._programs import _inventory
 from jfed._training import _declaration, _linked, _needs
+from jfed._user_code import _purity
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, registry
 from jfed.experiment._attacks import checks

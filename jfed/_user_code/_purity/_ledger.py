@@ -7,7 +7,7 @@ test of such a variable is a cache, and one that is overwritten before it is rea
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 
-from jfed._programs._purity._snapshot import MISSING, WHOLE, Place, holds_tracer
+from jfed._user_code._purity._snapshot import MISSING, WHOLE, Place, holds_tracer
 
 
 class Read(NamedTuple):

@@ -13,10 +13,10 @@ from collections.abc import Hashable, Iterable
 from typing import Any, NamedTuple
 
 from jfed import _torch
-from jfed._programs import _variables
-from jfed._programs._purity import _lookup, _snapshot, _source
-from jfed._programs._purity._ledger import Ledger, Read, Value
-from jfed._programs._purity._snapshot import CONTAINERS, MISSING, WHOLE
+from jfed._user_code import _variables
+from jfed._user_code._purity import _lookup, _snapshot, _source
+from jfed._user_code._purity._ledger import Ledger, Read, Value
+from jfed._user_code._purity._snapshot import CONTAINERS, MISSING, WHOLE
 
 _CALLBACKS = {"pure_callback", "io_callback", "callback"}
 _LOOKUPS = {"param", "variable", "get_parameter", "get_state", "get"}  # by name, with an initial value

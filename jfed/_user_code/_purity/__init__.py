@@ -18,9 +18,9 @@ import jax
 import numpy as np
 
 from jfed import _marks, messages
-from jfed._programs import _variables
-from jfed._programs._purity import _snapshot
-from jfed._programs._purity._snapshot import Snapshot
+from jfed._user_code import _variables
+from jfed._user_code._purity import _snapshot
+from jfed._user_code._purity._snapshot import Snapshot
 
 _NEEDS_VALUE = (
     jax.errors.ConcretizationTypeError,
@@ -108,7 +108,7 @@ def round_in_python(where: str, round: Callable, state: Any) -> Iterator[None]:
 def _first_read(entries: list[tuple[Any, str]], changes: dict, unseeded: Calls, *, is_traced: bool) -> Any:
     if not changes and not unseeded:
         return None
-    from jfed._programs._purity import _flow, _ledger  # imported here, since few programs get so far
+    from jfed._user_code._purity import _flow, _ledger  # imported here, since few programs get so far
 
     with contextlib.suppress(Exception):  # code that cannot be followed is allowed
         flow, again = (_flow.Flow(_ledger.Ledger(changes, is_traced=is_traced), unseeded) for _ in range(2))

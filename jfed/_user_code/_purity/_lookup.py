@@ -5,9 +5,9 @@ import types
 from collections.abc import Hashable
 from typing import Any
 
-from jfed._programs import _variables
-from jfed._programs._purity import _snapshot
-from jfed._programs._purity._snapshot import CONTAINERS, MISSING, WHOLE
+from jfed._user_code import _variables
+from jfed._user_code._purity import _snapshot
+from jfed._user_code._purity._snapshot import CONTAINERS, MISSING, WHOLE
 
 
 def key(holder: Any, index: Any) -> Hashable:

@@ -20,7 +20,7 @@ import jax
 import numpy as np
 
 from jfed import _marks, _torch
-from jfed._programs import _python_state, _variables
+from jfed._user_code import _python_state, _variables
 
 WHOLE = ...
 """The key that stands for all entries of a container, and for the state of an array, an iterator or a generator."""

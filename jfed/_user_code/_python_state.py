@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, _torch, _validate
-from jfed._programs import _variables
+from jfed._user_code import _variables
 
 Values = tuple[tuple[str, Hashable], ...]
 """The name and the value of each variable; several functions may read variables of one name."""

@@ -1,0 +1,62 @@
+"""Faults in `jfed._user_code`."""
+
+from planted import Fault
+
+FAULTS = [
+    Fault(
+        "identity: the methods of a class are not read",
+        "jfed/_user_code/_variables.py",
+        "        return _methods(value)",
+        "        return ()",
+        "tests/experiment/test_user_code.py",
+    ),
+    Fault(
+        "purity: the global generators are not watched",
+        "jfed/_user_code/_purity/__init__.py",
+        "in entries), *_snapshot.global_generators().values()])",
+        "in entries)])",
+        "tests/test_purity.py -k draw_of_the_host",
+    ),
+    Fault(
+        "purity: a branch on a counter changes no variable",
+        "jfed/_user_code/_purity/_flow.py",
+        "before | test.reads, self._branches + 1",
+        "before, self._branches + 1",
+        "tests/test_purity.py -k state_in_python",
+    ),
+    Fault(
+        "purity: a generator that is seeded in the function is refused",
+        "jfed/_user_code/_purity/_flow.py",
+        "self.ledger.is_seeded |= name in _SEEDS",
+        "pass",
+        "tests/test_purity.py -k is_allowed",
+    ),
+    Fault(
+        "purity: a flag of lazy initialisation is refused",
+        "jfed/_user_code/_purity/_ledger.py",
+        "place in self._flags - self._harmless",
+        "place in self._flags",
+        "tests/test_purity.py -k is_allowed",
+    ),
+    Fault(
+        "purity: the initialiser of a Linen parameter is refused",
+        "jfed/_user_code/_purity/_flow.py",
+        "if is_method and name in _LOOKUPS:",
+        "if False:",
+        "tests/test_purity.py -k initialiser_may_draw",
+    ),
+    Fault(
+        "purity: the initialiser that a layer holds is refused",
+        "jfed/_user_code/_purity/_snapshot.py",
+        " and not is_initialiser(name):",
+        ":",
+        "tests/test_purity.py -k initialiser_may_draw",
+    ),
+    Fault(
+        "purity: an initialiser may draw in each round",
+        "jfed/_user_code/_purity/_flow.py",
+        "self.flow.initialises = True",
+        "self.flow.initialises = False",
+        "tests/test_purity.py -k runs_in_each_round",
+    ),
+]
