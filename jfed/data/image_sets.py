@@ -212,7 +212,7 @@ def _tiny_archive(path: Path) -> Listing:
 
 
 def _svhn_part(path: Path) -> Split:
-    from scipy.io import loadmat  # JAX itself needs scipy
+    from scipy.io import loadmat
 
     with open(path, "rb") as file:
         try:

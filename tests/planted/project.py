@@ -4,6 +4,20 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "dependencies: scipy is not required",
+        "pyproject.toml",
+        '  "scipy>=1.14",\n',
+        "",
+        "tests/test_dependencies.py -k every_import",
+    ),
+    Fault(
+        "dependencies: an error names an extra without the missing package",
+        "jfed/data/image_sets.py",
+        '_machine.optional("h5py", "h5")',
+        '_machine.optional("h5py", "tables")',
+        "tests/test_dependencies.py -k every_import",
+    ),
+    Fault(
         "a script names an argument that does not exist",
         "experiments/choco.py",
         "gossip.choco_step_size(ring, quality=QUALITY)",

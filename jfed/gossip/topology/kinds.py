@@ -349,7 +349,7 @@ def _pairs(n: int, joined: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
 
 def _near(positions: np.ndarray, radius: float) -> np.ndarray:
     """The pairs of peers up to a radius apart, [2, E]."""
-    from scipy import spatial  # JAX needs it too
+    from scipy import spatial
 
     one, other = spatial.KDTree(positions).query_pairs(1.001 * radius, output_type="ndarray").T
     near = np.linalg.norm(positions[one] - positions[other], axis=1) <= radius

@@ -183,7 +183,7 @@ def _matrix(topology: Topology, t: int) -> Any:
     own, source, weight = (rounds[t] for rounds in topology[1:])
     if len(own) <= LARGE:
         return matrices(Topology(topology.name, own[None], source[None], weight[None]))[0]
-    from scipy import sparse  # JAX needs it too
+    from scipy import sparse
 
     here = np.arange(len(own))
     rows, columns = np.tile(here, 1 + len(source)), np.concatenate([here, source.ravel()])
