@@ -1,10 +1,12 @@
-"""A program written against any of the five releases finds what it used, and its runs go on."""
+"""A program written against any of the six releases finds what it used, and its runs go on."""
 
 import dataclasses
 import functools
 import importlib
 import json
+import re
 import shutil
+import zipfile
 from pathlib import Path
 
 import jax
@@ -24,12 +26,16 @@ from jfed.experiment._released import _checksums
 from jfed.experiment.folder._identity import Description
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b"]
+RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c"]
 RUNS = [(name, release) for name in runs.RECORDED for release in RELEASES]
-FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:]]
-FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_A63D3AA for release in RELEASES[3:]]
-FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for release in RELEASES[4:]]
+FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:5]]
+FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_A63D3AA for release in RELEASES[3:5]]
+FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for release in RELEASES[4:5]]
+FOLDERS += [(name, "369394c") for name in comparisons.REPEATED_BY_369394C]
+FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_369394C for release in RELEASES[5:]]
 QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
+QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c")]
+OF_THE_MACHINE = {"step_seconds", "step_seconds_ethernet", "step_seconds_nvlink", "device_bytes"}
 NAMES = json.loads((RELEASED / "names.json").read_text())
 
 
@@ -156,6 +162,25 @@ def test_a_checkpoint_in_shards_of_the_released_kit_is_restored_on_other_devices
         np.testing.assert_array_equal(state[name], x, strict=True)
 
 
+@pytest.mark.parametrize("files", RELEASES[5:], indirect=True)
+def test_a_round_in_python_gets_the_state_that_the_released_kit_has_stored(files):
+    states = []
+    method = stored.in_python(states)
+    step, state = checkpoint.restore(files / "python", method.init(problem.PARAMS))
+    stored.after_a_round(method, state)
+    assert (step, repr(states[-1])) == (1, repr(stored.history()))
+
+
+@pytest.mark.parametrize("release", RELEASES[5:])
+def test_the_samples_of_a_release_have_every_format_of_checkpoints(release):
+    formats = set()
+    for path in RELEASED.glob(f"*_{release}.zip"):
+        with zipfile.ZipFile(path) as archive:
+            manifests = [archive.read(name).decode() for name in archive.namelist() if name.endswith("/jfed.json")]
+        formats |= {int(re.search(r'"format": (\d+)', text)[1]) for text in manifests}
+    assert formats == {1, 2, 3}
+
+
 def test_memory_mapped_examples_of_the_released_kit_are_read(files):
     source = data.memory_mapped(files / "examples")
     np.testing.assert_equal([source.load(client) for client in range(len(source.size))], stored.CLIENTS)
@@ -190,7 +215,8 @@ def same_results(comparison, end):
     assert list(found) == list(end)
     for label, cell in end.items():
         assert found[label]["tuned"] == cell["tuned"]
-        for name, curve in cell["curves"].items():
+        for name in cell["curves"].keys() - OF_THE_MACHINE:
+            curve = cell["curves"][name]
             np.testing.assert_allclose(found[label]["curves"][name], curve, rtol=1e-4, atol=1e-5, err_msg=label + name)
 
 
@@ -213,7 +239,10 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
 
 
 def resumed(folder, release, **changes):
-    """Resumes a folder under strict; the two that hold a wrong result say so, and go on as they began."""
+    """Resumes a folder under strict; those that hold a wrong or doubtful result say so, and go on as they began."""
+    if folder.name == "dp_fedavg":
+        with pytest.warns(messages.NoPrivacyGuarantee, match="4 clients make delta 0.22"):
+            return comparisons.compare(folder, **changes)
     if (folder.name, release) == ("personal", "3ddd1f5"):
         with pytest.warns(messages.DoubtfulComparison, match="the runs of fedrep have no epoch"):
             return comparisons.compare(folder, **changes)

@@ -4,6 +4,13 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "released: a stored Counter of a round in Python is no longer known",
+        "jfed/_storage/_snapshots.py",
+        "(dict, collections.OrderedDict, collections.Counter)",
+        "(dict, collections.OrderedDict)",
+        "tests/test_released.py -k gets_the_state",
+    ),
+    Fault(
         "buckets: a run that is not listed counts as new",
         "jfed/_storage/_buckets.py",
         "        if exists:\n",

@@ -1,8 +1,8 @@
 """Folders of `run.compare` as the released kit left them, finished or killed, and the results that it ended with.
 
 `python tests/released/comparisons.py FOLDER [NAME ...]`, with a released commit on the path and eight CPU devices,
-wrote what `archive.py` packed. The folders hold checksums of the data and of the source of `halved`, `damped` and what
-these read, so none of them may change.
+wrote what `archive.py` packed. The folders hold checksums of the data and of the source of `halved`, `damped`,
+`in_turns`, `FlaxNet` and what these read, so none of them may change.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ from unittest import mock
 
 import numpy as np
 import optax
+from flax import linen
 
 from jfed import algorithms, compress, local, models, report, run
 
@@ -46,6 +47,36 @@ def damped_rate(share):
 
 def damped(work, share=0.8, **options):
     return algorithms.federated(work, **{"server": optax.sgd(damped_rate(share))} | options)
+
+
+def in_turns(work, **options):
+    """A round in Python, whose result depends on a state that grows."""
+
+    def round(params, state, server):
+        replies = server.train_clients(params)
+        worst = max(replies, key=lambda reply: reply.loss)
+        state.setdefault("worst", []).append(worst.id)
+        weights = [1 + state["worst"].count(reply.id) for reply in replies]
+        return server.mean(replies, weights), state, {"remembered": len(state["worst"])}
+
+    return algorithms.in_python(round, work, **options)
+
+
+class Classifier(linen.Module):
+    @linen.compact
+    def __call__(self, x):
+        return linen.Dense(3, name="out")(linen.relu(linen.Dense(4, name="hidden")(x)))
+
+
+class FlaxNet(linen.Module):
+    """It declares no head. With `remat`, 0.6 takes both layers of the classifier for the head."""
+
+    remat: bool
+
+    @linen.compact
+    def __call__(self, x):
+        classifier = linen.remat(Classifier) if self.remat else Classifier
+        return classifier(name="classifier")(linen.relu(linen.Dense(4, name="body")(x)))
 
 
 COMPARISONS = {
@@ -93,11 +124,26 @@ SINCE_60C406B = {
     "table": {"methods": ["fedavg"], "seeds": 1, "train": "table.csv", "test": 0.25, "label": "outcome"}
     | {"client": "site"},
 }
-EVERY = COMPARISONS | SINCE_A63D3AA | SINCE_60C406B
+SINCE_369394C = {
+    "python": {"methods": [in_turns], "seeds": 1},
+    "private_fleet": {"methods": ["fedavg"], "seeds": 1, "privacy": "central:8", "fleet": "phones", "secure_sum": 2}
+    | {"num_clients": 8, "cohort": 4},
+    "dp_sgd": {"methods": ["fedavg"], "seeds": 1, "privacy": "example:8"},
+    "dp_fedavg": {"methods": ["dp_fedavg:epsilon=8"], "seeds": 1},
+    "strategy": {"methods": ["ring", "fsdp"], "seeds": 1, "model": "mlp:4", "devices": 2, "num_clients": None}
+    | {"local_steps": 2, "batch_size": 8},
+    "flax_head": {"methods": ["fedper"], "seeds": 1, "model": FlaxNet(remat=False), "test": 0.25},
+    "flax_remat": {"methods": ["fedper"], "seeds": 1, "model": FlaxNet(remat=True), "test": 0.25},
+}
+EVERY = COMPARISONS | SINCE_A63D3AA | SINCE_60C406B | SINCE_369394C
 KILLED_SINCE_A63D3AA = {"rows": 2, "cnn": 2}
 KILLED_SINCE_60C406B = {"convex": 5, "graph": 2, "tasks": 7, "links": 2, "subroutine": 2}
+KILLED_SINCE_369394C = {"python": 3, "private_fleet": 2, "strategy": 2, "flax_head": 2}
 FOLDERS_SINCE_A63D3AA = [*SINCE_A63D3AA, *(f"{name}_killed" for name in KILLED_SINCE_A63D3AA)]
 FOLDERS_SINCE_60C406B = [*SINCE_60C406B, *(f"{name}_killed" for name in KILLED_SINCE_60C406B)]
+FOLDERS_SINCE_369394C = [*SINCE_369394C, *(f"{name}_killed" for name in KILLED_SINCE_369394C)]
+# The earlier comparisons that 369394c has written again, in its format.
+REPEATED_BY_369394C = "two_seeds two_seeds_killed tuned tuned_killed objects rows rows_killed table".split()
 
 
 def compare(folder, more_seeds=0, **changes):
@@ -141,6 +187,6 @@ if __name__ == "__main__":
         finished = results(compare(out / name))
         copy = shutil.copytree(out / name, out.parent / "more_seeds" / name)
         ends[name] = [finished, results(compare(copy, more_seeds=1))]
-        if row := (KILLED | KILLED_SINCE_A63D3AA | KILLED_SINCE_60C406B).get(name):
+        if row := (KILLED | KILLED_SINCE_A63D3AA | KILLED_SINCE_60C406B | KILLED_SINCE_369394C).get(name):
             kill(out / f"{name}_killed", row)
         (out / "ends.json").write_text(json.dumps(ends))
