@@ -51,6 +51,7 @@ def main(config: Config) -> None:
 
     def values_of(way: str, common: int) -> dict[str, Any]:
         knows = {"person": (place < common) | (place % 2 == 0), "work": (place < common) | (place % 2 == 1)}
+        rows: dict[str, Any]
         rows = train | {"present": knows} if way == WAYS[1] else {name: x[:common] for name, x in train.items()}
         parties = {"work": work} if way == WAYS[2] else {"person": person, "work": work}
         net: Any = vertical.split(parties, models.mlp(16 * len(parties), 32, 2))

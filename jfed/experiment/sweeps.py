@@ -292,7 +292,7 @@ def _largest_chunk(bytes_of: Callable[[int], float], count: int, budget: float) 
     return size
 
 
-def best_setting(result: Sweep, metric: str, *, order: Callable | None = None) -> dict[str, float]:
+def best_setting(result: Sweep | report.Grid, metric: str, *, order: Callable | None = None) -> dict[str, float]:
     """Returns the setting with the best final metric, averaged over seeds; settings that diverge are never best.
 
     Args:
@@ -318,7 +318,7 @@ class Quickest(NamedTuple):
 
 
 def quickest_setting(
-    result: Sweep, metric: str, target: float, *, at: str | None = None, order: Callable | None = None
+    result: Sweep | report.Grid, metric: str, target: float, *, at: str | None = None, order: Callable | None = None
 ) -> Quickest:
     """Returns the setting with which most seeds reach a target, and of several the quickest on average.
 
@@ -359,7 +359,7 @@ def quickest_setting(
     return Quickest(result.settings[best], best, reached[best])
 
 
-def at_grid_edge(result: Sweep, setting: dict[str, float]) -> list[str]:
+def at_grid_edge(result: Sweep | report.Grid, setting: dict[str, float]) -> list[str]:
     """Lists the hyperparameters of a setting that are at the edge of the grid, where a better value may lie beyond.
 
     >>> at_grid_edge(Sweep([{"mu": m, "rate": 0.1} for m in (0.0, 0.1, 0.2)], (), {}, (), 1), {"mu": 0.2, "rate": 0.1})
@@ -371,7 +371,9 @@ def at_grid_edge(result: Sweep, setting: dict[str, float]) -> list[str]:
 at_an_end = at_grid_edge
 
 
-def sweep_table(result: Sweep, metric: str, *, order: Callable | None = None, title: str = "Sweep") -> str:
+def sweep_table(
+    result: Sweep | report.Grid, metric: str, *, order: Callable | None = None, title: str = "Sweep"
+) -> str:
     """Formats a sweep as a table: one row per setting, with the mean over seeds of every final metric.
 
     With several seeds, `<name>_std` is the sample standard deviation.
@@ -404,11 +406,11 @@ def sweep_table(result: Sweep, metric: str, *, order: Callable | None = None, ti
     return report.table(title, rows)
 
 
-def _best(where: str, result: Sweep, metric: str, order: Callable | None) -> int | None:
+def _best(where: str, result: Sweep | report.Grid, metric: str, order: Callable | None) -> int | None:
     _check_metric(where, result, metric)
     return best_index(result.curves, metric, order_of(where, metric, order))
 
 
-def _check_metric(where: str, result: Sweep, metric: str) -> None:
+def _check_metric(where: str, result: Sweep | report.Grid, metric: str) -> None:
     if metric not in result.curves:
         raise ValueError(f"{where}(metric={metric!r}): the sweep evaluated {sorted(result.curves)}; name one of them.")

@@ -14,6 +14,7 @@ from jax import lax
 
 from jfed import _origins, _validate
 from jfed._training import _labels
+from jfed.core import Tree
 
 
 def by_norm(gradients: jax.Array) -> jax.Array:
@@ -27,7 +28,7 @@ def by_cosine(gradients: jax.Array, known: jax.Array) -> jax.Array:
     return jnp.matmul(gradients, known, precision="highest") / jnp.maximum(lengths, 1e-30)
 
 
-def auc(scores: jax.Array, y: jax.Array) -> jax.Array:
+def auc(scores: jax.Array, y: Tree) -> jax.Array:
     """The probability that an example of class 1 scores higher than one of class 0; ties count half.
 
     Examples without a label, -100, do not count. It is NaN if any other has no score.

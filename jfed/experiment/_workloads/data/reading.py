@@ -229,7 +229,7 @@ def _data_set(text: str, *, download: bool, words_of: Any) -> tuple[Any, Any]:
 
 def _images(path: Path, test: Any, options: Values) -> tuple["Images", Any]:
     """Reads images; a `test` that is no share and no examples names their test part."""
-    own = {name: str(x) if OPTIONS[name].kind == "text" else x for name, x in options.items() if x is not None}
+    own: Values = {name: str(x) if OPTIONS[name].kind == "text" else x for name, x in options.items() if x is not None}
     own |= {"train": own.pop("train_part")} if "train_part" in own else {}
     if isinstance(test, str | int):
         return data.read_images(path, test=str(test), **own), None
