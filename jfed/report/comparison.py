@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
@@ -34,6 +34,9 @@ from jfed.report._columns import having, keys_of, label_of
 from jfed.report._folder import Run
 from jfed.report._label_words import Words, read_words
 from jfed.report._numbers import ending, logarithm, order_of, reached, spread
+
+if TYPE_CHECKING:
+    from jfed.report._keywords import Look
 
 _ORDERS = {"min": min, "max": max}
 
@@ -243,7 +246,7 @@ class Comparison:
         x: str = "round",
         settings: Sequence[str] | None = None,
         methods: Sequence[str] | None = None,
-        **look: Any,
+        **look: "Unpack[Look]",
     ) -> Path:
         """Plots mean and band of a `metric` over `x`, such as `"bytes_up"`, with a panel for each of the `settings`.
 

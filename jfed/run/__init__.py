@@ -1,6 +1,6 @@
 """Runs algorithms for many rounds and evaluates models; also offers the sweeps and comparisons of `jfed.experiment`."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from jfed import _moved
 from jfed.run.client_state import init
@@ -10,6 +10,10 @@ from jfed.run.probe import linear_probe
 from jfed.run.rounds import Moment, iterate, scan_rounds, step
 from jfed.run.scoring import score, score_clients
 from jfed.run.stream import stream, stream_clients
+
+if TYPE_CHECKING:  # editors look here for the docstrings and the source of the functions that the stub spells out
+    from jfed.experiment.comparing import compare
+    from jfed.experiment.profiling import profile
 
 __all__ = [
     "Moment",

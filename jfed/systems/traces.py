@@ -13,7 +13,7 @@ import os
 import pickle
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 import jax.numpy as jnp
 import numpy as np
@@ -21,6 +21,9 @@ import numpy as np
 from jfed import messages
 from jfed._storage import _files
 from jfed.systems.fleet import _DAY, SLOT, Available, Fleet, _slot, devices
+
+if TYPE_CHECKING:
+    from jfed.systems._keywords import DeviceOptions
 
 _YEAR = 366 * _DAY
 _ON = {"battery_charged_on": "charging", "wifi": "wifi", "screen_lock": "locked"}
@@ -63,7 +66,7 @@ def read_fedscale(path: str | os.PathLike) -> np.ndarray:
     return _table("read_fedscale", path, spans)
 
 
-def read_fedscale_devices(path: str | os.PathLike, **others: Any) -> Fleet:
+def read_fedscale_devices(path: str | os.PathLike, **others: "Unpack[DeviceOptions]") -> Fleet:
     """Reads `client_device_capacity`: the speed and rate of each phone.
 
     Further numbers of `devices`, such as `watts=4.5`, may follow. Errors are those of `read_fedscale`.

@@ -4,6 +4,27 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "stubs: an option of compare is renamed, and its stub is not written again",
+        "jfed/experiment/options.py",
+        'Option("train_part", ',
+        'Option("training_part", ',
+        "tests/test_stubs.py -k up_to_date",
+    ),
+    Fault(
+        "stubs: a lazy name is missing",
+        "jfed/data/__init__.pyi",
+        "from jfed.data.sets import cifar10 as cifar10\n",
+        "",
+        "tests/test_stubs.py -k lazy_names",
+    ),
+    Fault(
+        "stubs: a method lacks an option that it takes",
+        "jfed/algorithms/__init__.pyi",
+        "def fedavg(\n    work: ClientWork, *, uplink: Any = ..., ",
+        "def fedavg(\n    work: ClientWork, *, ",
+        "tests/test_stubs.py -k leaves_out",
+    ),
+    Fault(
         "dependencies: scipy is not required",
         "pyproject.toml",
         '  "scipy>=1.14",\n',

@@ -1,0 +1,53 @@
+# Written by `python tests/stubs.py`; do not edit.
+from jfed import report
+from jfed.clients.sharded import over_devices as over_devices
+from jfed.experiment.kept import load_model as load_model
+from jfed.experiment.recording import fairness as fairness
+from jfed.experiment.recording import record as record
+from jfed.experiment.script import Options as Options
+from jfed.experiment.script import as_script as as_script
+from jfed.experiment.script import cli as cli
+from jfed.experiment.script import client_map as client_map
+from jfed.experiment.script import conclude as conclude
+from jfed.experiment.script import over_cells as over_cells
+from jfed.experiment.script import over_seeds as over_seeds
+from jfed.experiment.throughput import Throughput as Throughput
+from jfed.experiment.throughput import throughput_of as throughput_of
+from typing import Any
+
+__all__ = [
+    "Options", "Throughput", "as_script", "cli", "client_map", "compare", "conclude", "fairness", "load_model",
+    "over_cells", "over_devices", "over_seeds", "record", "throughput_of",
+]
+
+def compare(
+    name: str, options: Options, *arguments: Any, metric: str | Any = ..., last: float | Any = ..., model: Any = ...,
+    train: Any = ..., test: Any = ..., rounds: int | Any = ..., settings: Any = ..., tune: Any = ..., grid: Any = ...,
+    resume: bool | Any = ..., track: str | Any = ..., job: Any = ..., order: Any = ..., keep_models: bool | Any = ...,
+    data_name: str | Any = ..., protocol: Any = ..., result: Any = ..., client_state: Any = ..., methods: Any = ...,
+    download: bool | Any = ..., seed: int | Any = ..., strict: bool | Any = ..., debug: bool | Any = ...,
+    accept_changes: bool | Any = ..., metrics: Any = ..., split: str | Any = ..., time: str | Any = ...,
+    window: int | Any = ..., horizon: int | Any = ..., validation: Any = ..., partition: Any = ...,
+    num_clients: int | Any = ..., cohort: int | Any = ..., every: int | Any = ..., target: float | Any = ...,
+    stop: bool | Any = ..., clock: Any = ..., fleet: Any = ..., train_when: Any = ..., send_when: Any = ...,
+    deadline: float | Any = ..., first: int | Any = ..., unfinished: str | Any = ..., secure_sum: int | Any = ...,
+    privacy: Any = ..., public_data: Any = ..., audit: int | Any = ..., invert: bool | Any = ...,
+    devices: int | Any = ..., shift: Any = ..., shifted: Any = ..., tests: Any = ..., hold_out: Any = ...,
+    clients_per_domain: int | Any = ..., tasks: Any = ..., replay: int | Any = ..., forget: Any = ...,
+    stage_rounds: Any = ..., epochs: int | Any = ..., batch_size: int | Any = ..., learning_rate: float | Any = ...,
+    momentum: float | Any = ..., local_steps: int | Any = ..., client_optimizer: Any = ...,
+    keep_optimizer: bool | Any = ..., weight_decay: float | Any = ..., clip: float | Any = ...,
+    decay: float | Any = ..., augment: Any = ..., standardise: bool | Any = ..., precision: Any = ...,
+    remat: bool | Any = ..., server_rate: float | Any = ..., server_momentum: float | Any = ..., problem: Any = ...,
+    uplink: Any = ..., downlink: Any = ..., topology: Any = ..., epsilon: Any = ..., attack: Any = ...,
+    attackers: Any = ..., attack_start: int | Any = ..., attack_end: int | Any = ..., aggregator: Any = ...,
+    byzantine: int | Any = ..., label: str | Any = ..., client: str | Any = ..., text: str | Any = ...,
+    vocabulary: int | Any = ..., length: int | Any = ..., task: Any = ..., leave_out: Any = ..., words: Any = ...,
+    missing: Any = ..., column_names: Any = ..., encoding: Any = ..., separator: str | Any = ..., decimal: Any = ...,
+    quoted: Any = ..., sheet: Any = ..., edges: str | Any = ..., node: str | Any = ..., ends: Any = ...,
+    side: int | Any = ..., channels: int | Any = ..., layout: str | Any = ..., image: str | Any = ...,
+    labels: Any = ..., part: str | Any = ..., masks: Any = ..., ignore: Any = ..., mask_values: Any = ...,
+    drawn_on: str | Any = ..., bits: int | Any = ..., train_part: str | Any = ..., summed_as: Any = ...,
+    server: Any = ..., client_map: Any = ..., loss: Any = ..., work: Any = ..., sampler: Any = ..., evaluate: Any = ...,
+    summarise: Any = ..., pick: Any = ..., **values: Any,
+) -> report.Comparison: ...

@@ -1,0 +1,98 @@
+# Written by `python tests/stubs.py`; do not edit.
+from collections.abc import Callable
+from collections.abc import Mapping
+from collections.abc import Sequence
+from jfed import report
+from jfed.core import Tree
+from jfed.experiment import protocols
+from jfed.experiment.profiling import Profile as Profile
+from jfed.experiment.sweeps import Quickest as Quickest
+from jfed.experiment.sweeps import Sweep as Sweep
+from jfed.experiment.sweeps import at_an_end as at_an_end
+from jfed.experiment.sweeps import at_grid_edge as at_grid_edge
+from jfed.experiment.sweeps import best_setting as best_setting
+from jfed.experiment.sweeps import quickest_setting as quickest_setting
+from jfed.experiment.sweeps import sweep as sweep
+from jfed.experiment.sweeps import sweep_table as sweep_table
+from jfed.run.client_state import init as init
+from jfed.run.debugging import debug as debug
+from jfed.run.evaluation import Scores as Scores
+from jfed.run.evaluation import evaluate as evaluate
+from jfed.run.evaluation import evaluate_adapted as evaluate_adapted
+from jfed.run.evaluation import evaluate_clients as evaluate_clients
+from jfed.run.evaluation import evaluate_peers as evaluate_peers
+from jfed.run.probe import linear_probe as linear_probe
+from jfed.run.rounds import Moment as Moment
+from jfed.run.rounds import iterate as iterate
+from jfed.run.rounds import scan_rounds as scan_rounds
+from jfed.run.rounds import step as step
+from jfed.run.scoring import score as score
+from jfed.run.scoring import score_clients as score_clients
+from jfed.run.stream import stream as stream
+from jfed.run.stream import stream_clients as stream_clients
+from typing import Any
+import os
+
+choose: Any
+comparing: Any
+__all__ = [
+    "Moment", "Profile", "Quickest", "Scores", "Sweep", "at_an_end", "at_grid_edge", "best_setting", "compare", "debug",
+    "evaluate", "evaluate_adapted", "evaluate_clients", "evaluate_peers", "init", "iterate", "linear_probe", "profile",
+    "quickest_setting", "scan_rounds", "score", "score_clients", "step", "stream", "stream_clients", "sweep",
+    "sweep_table",
+]
+
+def compare(
+    methods: Sequence[Any] | Mapping[str, Any], model: Any = None, train: Tree = None, test: Tree = None, *,
+    rounds: int | None | Any = None, seeds: int | None | Any = None, settings: Mapping[str, Any] | None | Any = None,
+    tune: Mapping[str, Sequence[Any]] | None | Any = None, grid: Mapping[str, Sequence[Any]] | None | Any = None,
+    metric: str | Callable | None | Any = None, last: float | Any = 1,
+    out: str | os.PathLike | report.Run | None | Any = None, resume: bool | Any = False, track: str | None | Any = None,
+    job: int | Mapping[str, int | str] | None | Any = None,
+    order: Callable | Mapping[str, Callable] | None | Any = None, keep_models: bool | None | Any = None,
+    data_name: str | None | Any = None, protocol: str | protocols.Protocol | None | Any = None,
+    result: protocols.Result | None | Any = None, client_state: str | None | Any = None, download: bool | Any = ...,
+    seed: int | Any = ..., strict: bool | Any = ..., debug: bool | Any = ..., accept_changes: bool | Any = ...,
+    metrics: Any = ..., split: str | Any = ..., time: str | Any = ..., window: int | Any = ...,
+    horizon: int | Any = ..., validation: Any = ..., partition: Any = ..., num_clients: int | Any = ...,
+    cohort: int | Any = ..., every: int | Any = ..., target: float | Any = ..., stop: bool | Any = ...,
+    clock: Any = ..., fleet: Any = ..., train_when: Any = ..., send_when: Any = ..., deadline: float | Any = ...,
+    first: int | Any = ..., unfinished: str | Any = ..., secure_sum: int | Any = ..., privacy: Any = ...,
+    public_data: Any = ..., audit: int | Any = ..., invert: bool | Any = ..., devices: int | Any = ...,
+    shift: Any = ..., shifted: Any = ..., tests: Any = ..., hold_out: Any = ..., clients_per_domain: int | Any = ...,
+    tasks: Any = ..., replay: int | Any = ..., forget: Any = ..., stage_rounds: Any = ..., epochs: int | Any = ...,
+    batch_size: int | Any = ..., learning_rate: float | Any = ..., momentum: float | Any = ...,
+    local_steps: int | Any = ..., client_optimizer: Any = ..., keep_optimizer: bool | Any = ...,
+    weight_decay: float | Any = ..., clip: float | Any = ..., decay: float | Any = ..., augment: Any = ...,
+    standardise: bool | Any = ..., precision: Any = ..., remat: bool | Any = ..., server_rate: float | Any = ...,
+    server_momentum: float | Any = ..., problem: Any = ..., uplink: Any = ..., downlink: Any = ..., topology: Any = ...,
+    epsilon: Any = ..., attack: Any = ..., attackers: Any = ..., attack_start: int | Any = ...,
+    attack_end: int | Any = ..., aggregator: Any = ..., byzantine: int | Any = ..., label: str | Any = ...,
+    client: str | Any = ..., text: str | Any = ..., vocabulary: int | Any = ..., length: int | Any = ...,
+    task: Any = ..., leave_out: Any = ..., words: Any = ..., missing: Any = ..., column_names: Any = ...,
+    encoding: Any = ..., separator: str | Any = ..., decimal: Any = ..., quoted: Any = ..., sheet: Any = ...,
+    edges: str | Any = ..., node: str | Any = ..., ends: Any = ..., side: int | Any = ..., channels: int | Any = ...,
+    layout: str | Any = ..., image: str | Any = ..., labels: Any = ..., part: str | Any = ..., masks: Any = ...,
+    ignore: Any = ..., mask_values: Any = ..., drawn_on: str | Any = ..., bits: int | Any = ...,
+    train_part: str | Any = ..., summed_as: Any = ..., server: Any = ..., client_map: Any = ..., loss: Any = ...,
+    work: Any = ..., sampler: Any = ..., evaluate: Any = ..., summarise: Any = ..., pick: Any = ..., **values: Any,
+) -> report.Comparison: ...
+
+def profile(
+    model: Any, train: Tree, *, method: Any = 'fedavg', download: bool | Any = ..., protocol: Any = ...,
+    test: Any = ..., partition: Any = ..., num_clients: int | Any = ..., cohort: int | Any = ...,
+    epochs: int | Any = ..., batch_size: int | Any = ..., learning_rate: float | Any = ..., momentum: float | Any = ...,
+    local_steps: int | Any = ..., client_optimizer: Any = ..., keep_optimizer: bool | Any = ...,
+    weight_decay: float | Any = ..., clip: float | Any = ..., decay: float | Any = ..., augment: Any = ...,
+    standardise: bool | Any = ..., precision: Any = ..., remat: bool | Any = ..., server_rate: float | Any = ...,
+    server_momentum: float | Any = ..., uplink: Any = ..., topology: Any = ..., epsilon: Any = ..., attack: Any = ...,
+    attackers: Any = ..., attack_start: int | Any = ..., attack_end: int | Any = ..., aggregator: Any = ...,
+    byzantine: int | Any = ..., label: str | Any = ..., client: str | Any = ..., text: str | Any = ...,
+    vocabulary: int | Any = ..., length: int | Any = ..., task: Any = ..., leave_out: Any = ..., words: Any = ...,
+    missing: Any = ..., column_names: Any = ..., encoding: Any = ..., separator: str | Any = ..., decimal: Any = ...,
+    quoted: Any = ..., sheet: Any = ..., edges: str | Any = ..., node: str | Any = ..., ends: Any = ...,
+    side: int | Any = ..., channels: int | Any = ..., layout: str | Any = ..., image: str | Any = ...,
+    labels: Any = ..., part: str | Any = ..., masks: Any = ..., ignore: Any = ..., mask_values: Any = ...,
+    drawn_on: str | Any = ..., bits: int | Any = ..., train_part: str | Any = ..., summed_as: Any = ...,
+    server: Any = ..., client_map: Any = ..., loss: Any = ..., work: Any = ..., sampler: Any = ..., **values: Any,
+) -> Profile: ...
