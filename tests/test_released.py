@@ -34,7 +34,7 @@ FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for re
 FOLDERS += [(name, "369394c") for name in comparisons.REPEATED_BY_369394C]
 FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_369394C for release in RELEASES[5:]]
 QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
-QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c")]
+QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c"), ("flax_remat", "369394c")]
 OF_THE_MACHINE = {"step_seconds", "step_seconds_ethernet", "step_seconds_nvlink", "device_bytes"}
 NAMES = json.loads((RELEASED / "names.json").read_text())
 
@@ -242,6 +242,9 @@ def resumed(folder, release, **changes):
     """Resumes a folder under strict; those that hold a wrong or doubtful result say so, and go on as they began."""
     if folder.name == "dp_fedavg":
         with pytest.warns(messages.NoPrivacyGuarantee, match="4 clients make delta 0.22"):
+            return comparisons.compare(folder, **changes)
+    if folder.name.startswith("flax_remat"):
+        with pytest.warns(messages.DoubtfulComparison, match="hidden/kernel.* for the head"):
             return comparisons.compare(folder, **changes)
     if (folder.name, release) == ("personal", "3ddd1f5"):
         with pytest.warns(messages.DoubtfulComparison, match="the runs of fedrep have no epoch"):

@@ -130,10 +130,17 @@ FAULTS = [
         "tests/experiment/test_config.py",
     ),
     Fault(
-        "reader: a corrected head resumes in silence",
+        "reader: released runs lose their head",
         "jfed/experiment/folder/_revisions.py",
-        "any(now(path) != before(path) for path in paths)",
-        "False",
+        "return None if before == list(filter(cell.workload.head(), paths)) else before",
+        "return None",
+        "tests/test_released.py -k flax_remat",
+    ),
+    Fault(
+        "reader: new runs resume with the former head",
+        "jfed/experiment/folder/_revisions.py",
+        "{*used, HEAD} &",
+        "{*used} &",
         "tests/programs/test_checkpoints.py -k head",
     ),
     Fault(

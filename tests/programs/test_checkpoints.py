@@ -10,11 +10,8 @@ import optax
 import pytest
 from spellings import DESIGNS, SPELLINGS, Spelling, Y, chained, model_of
 
-from jfed import data, mesh, messages, models, parallel, run
-from jfed._jax import bodies
+from jfed import data, experiment, mesh, models, parallel, run
 from jfed._programs import _inventory, _memory
-from jfed.experiment._workloads import workload
-from jfed.experiment.folder import _revisions
 from jfed.privacy import _clipping
 
 KEY, MLP = jax.random.key(0), DESIGNS["mlp"]
@@ -95,16 +92,12 @@ def test_dp_sgd_says_when_a_loop_hides_the_factors_of_many_parameters(caplog):
     assert "90,601 parameters that the model uses within lax.scan" in caplog.text
 
 
-def test_runs_whose_head_was_a_whole_checkpoint_are_not_continued_in_silence(tmp_path, monkeypatch):
+def test_new_runs_keep_only_the_last_layer_of_a_checkpoint_as_their_head_when_they_resume(tmp_path):
     model = model_of(MLP, Spelling(lambda blocks: chained([*blocks[:2], jax.checkpoint(chained(blocks[2:]))])))
-    compare = functools.partial(
-        run.compare, ["fedbabu"], model, data.from_clients([BATCH] * 2), BATCH, rounds=1, seeds=1, out=tmp_path
-    )
-    with monkeypatch.context() as released:
-        head_of = workload.head_of
-        released.setattr(workload, "head_of", lambda model, x, keep: head_of(model, x, keep=(bodies.Checkpoint,)))
-        released.setattr(_revisions, "REVISIONS", ())
-        released.setattr("jfed.experiment.folder._identity._installation", lambda: "an earlier release")
-        compare()
-    with pytest.raises(messages.RunChanged, match="fedbabu now takes only the last layer"):
-        compare(resume=True)
+    clients = data.from_clients([BATCH, BATCH | {"y": Y[::-1]}])
+    for _ in range(2):
+        run.compare(
+            ["fedper"], model, clients, test=0.25, rounds=1, seeds=1, out=tmp_path, keep_models=True, resume=True
+        )
+    first, second = (experiment.load_model(tmp_path, "fedper", client=i, model=model)[1] for i in (0, 1))
+    assert [name for name in first if not np.array_equal(first[name], second[name])] == ["out_bias", "out_kernel"]

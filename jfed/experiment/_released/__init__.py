@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from jfed import algorithms, declare, messages
 from jfed.experiment import _by_name, _described
-from jfed.experiment._released import _checksums, _format1
+from jfed.experiment._released import _checksums, _format1, _heads
 from jfed.experiment._released._epsilons import restate_epsilons
 from jfed.experiment._released._readings import other_readings, with_former_reading
 from jfed.experiment._workloads.blueprints import Blueprint
@@ -37,13 +37,13 @@ class Former(NamedTuple):
 
 
 def as_begun(cell: Cell, stored: Description) -> Cell:
-    """Gives a cell the defaults and the standardisation with which an earlier release began its runs."""
+    """Gives a cell the defaults, the head and the standardisation with which an earlier release began its runs."""
     is_heterofl = getattr(cell.method, "func", cell.method) is algorithms.heterofl
     if stored.begun_in <= _LAST_WITH_CLOSURES and is_heterofl and "rescale" in _by_name.takes(cell.method) - cell.given:
         cell = cell.with_values({"rescale": False})
     if stored.begun_in == 3 and stored.blueprint is not None:
         cell = _with_stored_statistics(cell, stored.blueprint)
-    return _format1.as_begun(cell) if stored.begun_in == 1 else cell
+    return _format1.as_begun(cell) if stored.begun_in == 1 else _heads.as_begun(cell, stored)
 
 
 def _with_stored_statistics(cell: Cell, stored: Blueprint) -> Cell:

@@ -63,19 +63,23 @@ def _flips_from_one(cell: Cell, used: Set[str]) -> bool:
     return any(isinstance(one, str) and not is_none(one) and flips_from_one(one, cell.threat) for one in attacks)
 
 
-def _had_another_head(cell: Cell, used: Set[str]) -> bool:
-    """Until 0.6, a checkpoint, a loop or a branch counted as one layer."""
-    derived = [value for value in cell.values.values() if isinstance(value, declare.Derived)]
-    if not any("is_head" in _by_name.takes(value.function) for value in derived):
-        return False
+def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
+    """The values of a cell that are computed from its model's head."""
+    derived = {name: value for name, value in cell.values.items() if isinstance(value, declare.Derived)}
+    return {name: value for name, value in derived.items() if "is_head" in _by_name.takes(value.function)}
+
+
+def former_head(cell: Cell) -> list[str] | None:
+    """The paths that 0.6 took for the head; None if they are today's, or if the cell needs no head."""
+    if not of_the_head(cell):
+        return None
     whole = (bodies.Checkpoint, bodies.CustomRule, bodies.Scan, bodies.While, bodies.Cond, bodies.ShardMap)
     paths = tree.by_path(jax.eval_shape(cell.model.init, jax.random.key(0)))
-    now = cell.workload.head()
     try:
-        before = cell.workload.head(whole)
-    except ValueError:  # so no run is stored
-        return False
-    return any(now(path) != before(path) for path in paths)
+        before = list(filter(cell.workload.head(whole), paths))
+    except ValueError:  # so it has stored no run
+        return None
+    return None if before == list(filter(cell.workload.head(), paths)) else before
 
 
 def _of_algorithms(names: str) -> str:
@@ -86,7 +90,9 @@ _RANKING = "compress.top_k compress.threshold compress.ternary compress.nonzeros
 _SEVERAL_GRADIENTS = (
     "ditto apfl fedmatch perfedavg perfedavg_fo perfedavg_hf mime mimelite pfedme fedewc fedpac fedala fedmd"
 )
-_OF_THE_HEAD = "takes only the last layer of a checkpoint or a loop for the head"
+
+HEAD = "declare.THE_HEAD"
+"""Stands for the search for a head, which any method may use; `_released/_heads` continues earlier runs."""
 
 REVISIONS = (
     Revision(f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin", 2, "ranks float64 in float64", _in_float64),
@@ -104,13 +110,7 @@ REVISIONS = (
     ),
     Revision("algorithms.build", 2, "lets no penalty on the parameters move running statistics", _has_statistics),
     Revision("poisoning.label_flip", 2, "keeps labels that count from 1 among these", _flips_from_one),
-    Revision(
-        f"{_of_algorithms('fedper lg_fedavg fedrep partially_local fine_tune fedbabu')} gossip.personalised",
-        2,
-        _OF_THE_HEAD,
-        _had_another_head,
-    ),
-    Revision("algorithms.fedala", 3, _OF_THE_HEAD, _had_another_head),
+    Revision(HEAD, 2, "is only the last layer of a checkpoint or a loop", lambda cell, _: bool(former_head(cell))),
 )
 
 
@@ -118,7 +118,7 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     """For the functions that a cell uses, by their public names, the revisions that have changed its results."""
     numbers: dict[str, list[int]] = {}
     for row in REVISIONS:
-        names = sorted(used & {*row.functions.split()})
+        names = sorted({*used, HEAD} & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():
             numbers.setdefault(name, []).append(row.number)
     return numbers
