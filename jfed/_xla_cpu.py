@@ -130,15 +130,20 @@ def after(x: jax.Array, tree: Tree) -> jax.Array:
     def waiting(x: jax.Array, leaves: list[jax.Array]) -> jax.Array:
         bits = x.view(f"uint{8 * x.dtype.itemsize}")
         for leaf in leaves:  # adds 0, which no compiler can tell before it has computed the leaf
-            width = 8 * leaf.dtype.itemsize
-            sign = leaf[(0,) * leaf.ndim].view(f"uint{width}") >> (width - 1)
-            bits += (sign >> 1).astype(bits.dtype)
+            bits = _plus_zero(bits, leaf)
         return computed_once(jax.lax.bitcast_convert_type(bits, x.dtype))  # else each reader repeats all of this
 
     x = jax.lax.stop_gradient(x)
     leaves = [leaf for leaf in jax.tree.leaves(tree) if jnp.issubdtype(leaf.dtype, jnp.floating) and leaf.size]
     leaves = [leaf for leaf in leaves if placed_alike(x, leaf)]
     return on_cpu(x, leaves, cpu=waiting, default=lambda x, leaves: x)
+
+
+@functools.partial(jax.jit, inline=compatibility.INLINE)  # so that each shape is traced once
+def _plus_zero(bits: jax.Array, leaf: jax.Array) -> jax.Array:
+    width = 8 * leaf.dtype.itemsize
+    sign = leaf[(0,) * leaf.ndim].view(f"uint{width}") >> (width - 1)
+    return bits + (sign >> 1).astype(bits.dtype)
 
 
 def placed_alike(*arrays: jax.Array) -> bool:

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _xla_cpu
+from jfed._jax import compatibility
 from jfed._programs import _inventory
 from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp
@@ -80,7 +81,15 @@ def put(tree: Tree, index: jax.Array, rows: Tree) -> Tree:
     >>> print(put(jnp.zeros(3), jnp.array([1, 3]), jnp.array([5.0, 7.0])))
     [0. 5. 0.]
     """
-    return jax.tree.map(lambda x, r: x.at[index].set(r, mode="drop"), tree, rows)
+    written = _written_once if isinstance(index, jax.core.Tracer) else _written
+    return jax.tree.map(lambda x, r: written(x, index, r), tree, rows)
+
+
+def _written(x: jax.Array, index: jax.Array, rows: jax.Array) -> jax.Array:
+    return x.at[index].set(rows, mode="drop")
+
+
+_written_once = jax.jit(_written, inline=compatibility.INLINE)  # so that each shape is traced once
 
 
 def first_slot(ids: jax.Array, wanted: jax.Array) -> jax.Array:

@@ -10,7 +10,8 @@ No other module knows the names and parameters that JAX gives them. A reader mat
 """
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import jax
@@ -18,6 +19,10 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
 
 from jfed._jax import compatibility, operations
+
+_PROGRAMS, _SEQUENCES = (ClosedJaxpr, Jaxpr), (tuple, list)
+
+_equations: "weakref.WeakKeyDictionary[Jaxpr, tuple[JaxprEqn, ...]]" = weakref.WeakKeyDictionary()
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -40,7 +45,7 @@ class Holder:
         return {**self.params, **changed}
 
     def _names(self) -> list[str]:
-        return [name for name, value in self.params.items() if isinstance(value, ClosedJaxpr | Jaxpr)]
+        return [name for name, value in self.params.items() if isinstance(value, _PROGRAMS)]
 
 
 class Once(Holder):
@@ -299,8 +304,13 @@ def steps(eqn: JaxprEqn) -> int:
 
 def held(eqn: JaxprEqn) -> list[ClosedJaxpr | Jaxpr]:
     """The programs among the parameters of any operation, also of an unknown one, with their constants if any."""
-    values = (one for x in eqn.params.values() for one in (x if isinstance(x, tuple | list) else (x,)))
-    return [one for one in values if isinstance(one, ClosedJaxpr | Jaxpr)]
+    found = []
+    for value in eqn.params.values():
+        if isinstance(value, _PROGRAMS):
+            found.append(value)
+        elif isinstance(value, _SEQUENCES):
+            found += [one for one in value if isinstance(one, _PROGRAMS)]
+    return found
 
 
 def inner(eqn: JaxprEqn) -> list[Jaxpr]:
@@ -308,12 +318,16 @@ def inner(eqn: JaxprEqn) -> list[Jaxpr]:
     return [getattr(one, "jaxpr", one) for one in held(eqn)]
 
 
-def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
-    """Yields all operations of a jaxpr, at any depth."""
-    for eqn in jaxpr.eqns:
-        yield eqn
-        for body in inner(eqn):
-            yield from equations(body)
+def equations(jaxpr: Jaxpr) -> Sequence[JaxprEqn]:
+    """All operations of a jaxpr at any depth, each before those of its bodies."""
+    if jaxpr not in _equations:  # several checks go through each round, and rounds share bodies
+        found: list[JaxprEqn] = []
+        for eqn in jaxpr.eqns:
+            found.append(eqn)
+            for body in inner(eqn):
+                found += equations(body)
+        _equations[jaxpr] = tuple(found)
+    return _equations[jaxpr]
 
 
 def primitives(jaxpr: Jaxpr) -> set[str]:

@@ -86,6 +86,7 @@ def _bilinear(name: str, letters: str, shape: Callable, plain: Callable, on_cpu:
 
 _product = _bilinear("linear", "bi io bo", lambda x, k: (x[-2], k[-1]), jnp.matmul, jnp.matmul)
 _outer = _bilinear("outer", "bi bo io", lambda x, dy: (x[-1], dy[-1]), _outer_product, _outer_sum)
+PRIMITIVES = (_product, _outer)
 ad.defbilinear(
     _product,
     lambda dy, x, kernel: _product.bind(dy, jnp.swapaxes(kernel, -1, -2)),

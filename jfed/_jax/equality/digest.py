@@ -15,6 +15,8 @@ from jfed._jax.bodies import Checkpoint, CustomRule, PlainForm
 from jfed._jax.equality.arrays import checksum, is_array
 from jfed._jax.programs import evaluate
 
+_PLAIN = (bool, int, float, complex, str, enum.Enum, np.dtype)
+
 
 def digest(closed: ClosedJaxpr, *, up_to_rounding: bool = False) -> str:
     """A checksum of what a program computes, with all its constants, which is the same in every process.
@@ -26,7 +28,8 @@ def digest(closed: ClosedJaxpr, *, up_to_rounding: bool = False) -> str:
     >>> half == digest(jax.make_jaxpr(jax.jit(lambda y: y / 2))(1.0)) != third
     True
     """
-    known: dict[Any, Any] = {}  # of jaxprs and arrays, by their ids; each is alive as long as `closed` is
+    known: dict[Any, Any] = {}  # of jaxprs, parameters and arrays, by their ids; each is alive as long as `closed` is
+    ignored = ("name", "precision") if up_to_rounding else ("name",)
     keep = (CustomRule, PlainForm) if up_to_rounding else (CustomRule, PlainForm, Checkpoint)
 
     def hashed(*parts: Any) -> str:
@@ -45,20 +48,22 @@ def digest(closed: ClosedJaxpr, *, up_to_rounding: bool = False) -> str:
     def of_operation(eqn: JaxprEqn, operands: list[str]) -> list[str]:
         if (body := bodies.opened(eqn, keep)) is not None:
             return of_results(body, operands)
-        ignored = ("name", "precision") if up_to_rounding else ("name",)
-        parameters = sorted((name, described(x)) for name, x in eqn.params.items() if name not in ignored)
-        whole = hashed(eqn.primitive.name, parameters, operands)
+        if id(eqn.params) not in known:  # which the copies of an inlined operation share
+            known[id(eqn.params)] = sorted(
+                (name, described(x)) for name, x in eqn.params.items() if name not in ignored
+            )
+        whole = hashed(eqn.primitive.name, known[id(eqn.params)], operands)
         return [f"{whole}{place}" for place in range(len(eqn.outvars))]
 
     def described(value: Any) -> str:
+        if value is None or isinstance(value, _PLAIN):
+            return str(value)
         if isinstance(value, ClosedJaxpr | Jaxpr):
             jaxpr = getattr(value, "jaxpr", value)
             inputs = [*jaxpr.constvars[len(getattr(value, "consts", ())) :], *jaxpr.invars]
             return hashed(of_results(value, [hashed(i, _kind(v.aval)) for i, v in enumerate(inputs)]))
         if isinstance(value, tuple | list):
             return of_texts(*map(described, value))
-        if value is None or isinstance(value, bool | int | float | complex | str | enum.Enum | np.dtype):
-            return str(value)
         if is_array(value):
             if id(value) not in known:
                 known[id(value)] = checksum(value), value

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _origins, _stopwatch, messages, report
+from jfed import _machine, _origins, _stopwatch, messages, report
 from jfed._programs._fixed import Fixed
 from jfed._storage import _formats
 from jfed.experiment import _released
@@ -122,7 +122,7 @@ def _task(
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
     with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
-        with fixed.declared():
+        with fixed.declared(), _machine.garbage_kept():
             traced = _checks.traced(cell, goal.metric, goal.last)
     now = Description(
         config=config,
