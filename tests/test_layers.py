@@ -116,8 +116,8 @@ def test_no_comparison_asks_for_the_kind_of_its_workload():
     assert not {path.name: asked(path) for path in OUTSIDE if room_of(path) == "experiment" and asked(path)}
 
 
-def test_the_lower_floors_need_only_jax_optax_and_numpy():
-    known = {"jfed", "jax", "optax", "numpy", "scipy", *sys.stdlib_module_names}  # JAX itself needs scipy
+def test_the_lower_floors_need_only_jax_optax_numpy_and_scipy():
+    known = {"jfed", "jax", "optax", "numpy", "scipy", *sys.stdlib_module_names}
     lower = GROUND - STORAGE | FIRST | {"algorithms", "analysis", "collectives", "gossip", "parallel"}
     outside = {
         path: {name.split(".")[0] for name in imported(path)} - known for path in FILES if room_of(path) in lower
