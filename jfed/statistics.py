@@ -16,9 +16,8 @@ import jax.numpy as jnp
 import optax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
-from jax.interpreters.partial_eval import dce_jaxpr
 
-from jfed._jax import bodies, compatibility
+from jfed._jax import bodies, compatibility, dataflow
 from jfed._programs import _pruning
 from jfed.core import Tree
 
@@ -164,9 +163,8 @@ def _counts(counting: ClosedJaxpr) -> list[jax.Array]:
 
 def _needed(function: Callable, *args: Tree) -> tuple[ClosedJaxpr, bool]:
     """The program of a function without unused operations and arguments, and whether it reads any argument."""
-    program = jax.make_jaxpr(function)(*args)
-    jaxpr, used = dce_jaxpr(program.jaxpr, [True] * len(program.jaxpr.outvars))
-    return ClosedJaxpr(jaxpr, program.consts), any(used)
+    program = dataflow.without_unused(jax.make_jaxpr(function)(*args), keeps_inputs=False)
+    return program, bool(program.in_avals)
 
 
 def scale(gradient: Tree, factor: jax.Array | float) -> Tree:

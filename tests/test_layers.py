@@ -155,7 +155,7 @@ def test_only_one_package_knows_what_jax_calls_its_calls_checkpoints_and_loops()
         if any(name.startswith(("jax.extend.core", "jfed._jax.bodies")) for name in imported(path))
         or ".primitive" in path.read_text()
     ]
-    known = {path.name: OF_BODIES & strings_near(path, {"params", "primitive"}) for path in readers}
+    known = {path: OF_BODIES & strings_near(path, {"params", "primitive"}) for path in readers}
     assert len(readers) > 40 and not {name: words for name, words in known.items() if words}
 
 

@@ -10,7 +10,6 @@ No other module knows the names and parameters that JAX gives them. A reader mat
 """
 
 import dataclasses
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -21,8 +20,6 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
 from jfed._jax import compatibility, operations
 
 _PROGRAMS, _SEQUENCES = (ClosedJaxpr, Jaxpr), (tuple, list)
-
-_equations: "weakref.WeakKeyDictionary[Jaxpr, tuple[JaxprEqn, ...]]" = weakref.WeakKeyDictionary()
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -315,19 +312,19 @@ def held(eqn: JaxprEqn) -> list[ClosedJaxpr | Jaxpr]:
 
 def inner(eqn: JaxprEqn) -> list[Jaxpr]:
     """The jaxprs of `held`."""
+    if not eqn.params:  # as most have none, and several checks go through each round
+        return []
     return [getattr(one, "jaxpr", one) for one in held(eqn)]
 
 
-def equations(jaxpr: Jaxpr) -> Sequence[JaxprEqn]:
+def equations(jaxpr: Jaxpr) -> list[JaxprEqn]:
     """All operations of a jaxpr at any depth, each before those of its bodies."""
-    if jaxpr not in _equations:  # several checks go through each round, and rounds share bodies
-        found: list[JaxprEqn] = []
-        for eqn in jaxpr.eqns:
-            found.append(eqn)
-            for body in inner(eqn):
-                found += equations(body)
-        _equations[jaxpr] = tuple(found)
-    return _equations[jaxpr]
+    found = []
+    for eqn in jaxpr.eqns:
+        found.append(eqn)
+        for body in inner(eqn):
+            found += equations(body)
+    return found
 
 
 def primitives(jaxpr: Jaxpr) -> set[str]:

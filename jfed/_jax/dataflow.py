@@ -128,9 +128,9 @@ def used(eqns: Sequence[JaxprEqn], results: Sequence[Any]) -> list[JaxprEqn]:
     return kept[::-1]
 
 
-def without_unused(program: ClosedJaxpr) -> ClosedJaxpr:
+def without_unused(program: ClosedJaxpr, *, keeps_inputs: bool = True) -> ClosedJaxpr:
     """The same program without unused operations, also within bodies, as far as JAX's own rules find them."""
-    jaxpr, _ = dce_jaxpr(program.jaxpr, [True] * len(program.jaxpr.outvars), instantiate=True)
+    jaxpr, _ = dce_jaxpr(program.jaxpr, [True] * len(program.jaxpr.outvars), instantiate=keeps_inputs)
     return ClosedJaxpr(jaxpr, program.consts)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
-from jfed._jax import bodies, passes
+from jfed._jax import bodies, passes, programs
 
 
 def label(eqn: JaxprEqn) -> str | None:
@@ -34,12 +34,14 @@ def dependent(jaxpr: Jaxpr, inputs: Sequence[bool], labelled: Mapping[str, bool]
     >>> dependent(program.jaxpr, [True, False], {})
     [True, False]
     """
-    return passes.propagate(ClosedJaxpr(jaxpr, [0] * len(jaxpr.constvars)), inputs, _Dependence(labelled))
+    analysis = _Dependence(labelled, has_sources=any(inputs) or any(labelled.values()))
+    return passes.propagate(ClosedJaxpr(jaxpr, [0] * len(jaxpr.constvars)), inputs, analysis)
 
 
 @dataclasses.dataclass
 class _Dependence(passes.Analysis[bool]):
     labelled: Mapping[str, bool]
+    has_sources: bool  # whether anything can be dependent
 
     # A rule for `vmap` may read operands that the body does not, and devices may exchange what they have.
     keep = (bodies.CustomRule, bodies.ShardMap, bodies.PlainForm)
@@ -53,6 +55,8 @@ class _Dependence(passes.Analysis[bool]):
     def operation(self, eqn: JaxprEqn, operands: list[bool]) -> list[bool]:
         if (name := label(eqn)) is not None and name in self.labelled:
             return [self.labelled[name]]
+        if not programs.are_arrays(eqn.invars):  # anything may have been written to a Ref
+            return [self.has_sources] * len(eqn.outvars)
         within = (any(dependent(body, [False] * len(body.invars), self.labelled)) for body in bodies.inner(eqn))
         return [any(operands) or any(within)] * len(eqn.outvars)
 

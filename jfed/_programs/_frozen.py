@@ -99,7 +99,9 @@ def _found(program: ClosedJaxpr, is_example: Sequence[bool], paths: dict[int, st
 
 
 class _Origins(passes.Analysis[frozenset]):
-    """Tells whether an array depends on the examples, or else on which constants. An unknown operation is no layer.
+    """Tells whether an array depends on the examples, or else on which constants.
+
+    An unknown operation is a layer if its body has a product.
 
     Attributes:
       weights: the ids of the constants that first meet the examples in a product or a lookup.
@@ -121,6 +123,8 @@ class _Origins(passes.Analysis[frozenset]):
 
     def operation(self, eqn: JaxprEqn, operands: list[frozenset]) -> list[frozenset]:
         kind, has_examples = operations.kind(eqn), _EXAMPLES in operands
+        if any(operations.kind(one) & Kind.PRODUCT for body in bodies.inner(eqn) for one in bodies.equations(body)):
+            kind = Kind.PRODUCT
         if kind & (Kind.PRODUCT | Kind.LOOKUP) and has_examples and all(getattr(v.aval, "ndim", 0) for v in eqn.invars):
             self.weights.update(*(operands[:1] if kind & Kind.LOOKUP else operands))
         if eqn.primitive.name in ("mul", "select_n") and _INPUT in operands and not has_examples:

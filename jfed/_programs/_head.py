@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import JaxprEqn
 
-from jfed import _marks, tree
+from jfed import _marks, messages, tree
 from jfed._jax import bodies, operations, passes
 from jfed.core import Tree
 
@@ -26,6 +26,11 @@ class _Sources(NamedTuple):
     features: frozenset[str] | None = None  # the parameters before the last kernel that has acted on it
     hidden_by: str | None = None  # an unknown operation that has got that kernel together with others
 
+    @property
+    def head(self) -> frozenset[str]:
+        """The parameters from its last kernel on."""
+        return frozenset() if self.features is None else self.params - self.features
+
 
 def declares_head(model: Any) -> bool:
     """Whether a `Model`, `Part` or `Pretrained` offers `features_and_logits` and `is_head`."""
@@ -41,7 +46,7 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = ()) -> Callable[[str], 
     Args:
       model: a `Model` or a `Part`.
       x: a batch of inputs, or their shapes.
-      keep: the kinds of `bodies` that count as one layer.
+      keep: the kinds of `bodies` that count as one layer; unknown operations then do too.
 
     Raises:
       ValueError: if the model has no such layer, as with tied embeddings.
@@ -53,14 +58,19 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = ()) -> Callable[[str], 
     given = [_Sources(frozenset([path]), is_kernel=_is_matrix(x)) for path, x in tree.by_path(params).items()]
     given += [_Sources(has_input=True)] * len(jax.tree.leaves(x))
     output = _joined(passes.propagate(program, given, _Layers(keep)))
-    head = frozenset() if output.features is None else output.params - output.features
-    if output.hidden_by is not None:
+    if output.hidden_by is not None and not keep:
         raise ValueError(f"The last layer of this model lies in {output.hidden_by}, which jfed cannot read; {_FIX}.")
-    if not head:
-        loops = " It may run in a lax.scan, which holds the parameters of all its steps in one array."
-        has_loop = bodies.find(program.jaxpr, bodies.Scan)
-        raise ValueError(f"This model has no last layer with parameters of its own; {_FIX}.{loops if has_loop else ''}")
-    return head.__contains__
+    if head := output.head:
+        return head.__contains__
+    # A loop that reads the same array in each step, as a stack of layers does, has no last parameters of its own.
+    if head := _joined(passes.propagate(program, given, _Layers((bodies.Scan, bodies.While)))).head:
+        messages.warn(
+            messages.DoubtfulModel,
+            f"This model ends in a loop, such as lax.scan, so all parameters of that count as its head: {sorted(head)}",
+            f"If you mean others, {_FIX}",
+        )
+        return head.__contains__
+    raise ValueError(f"This model has no last layer with parameters of its own; {_FIX}.")
 
 
 class _Layers(passes.Analysis[_Sources]):
@@ -80,7 +90,7 @@ class _Layers(passes.Analysis[_Sources]):
         activations = [one for one in operands if one.has_input]
         if activations and any(one.is_kernel for one in operands):
             is_unknown = bodies.of(eqn) is None and eqn.primitive.name not in operations.ROWS
-            has_several = sum(one.is_kernel for one in operands) > 1
+            has_several = len({one.params for one in operands if one.is_kernel}) > 1
             hidden_by = f"the operation {eqn.primitive.name}" if is_unknown and has_several else None
             result = result._replace(features=_joined(activations).params, hidden_by=hidden_by)
         return [result] * len(eqn.outvars)

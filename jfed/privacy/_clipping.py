@@ -154,8 +154,8 @@ def _fitting(program: ClosedJaxpr, weights: list[_Weight], clients: int) -> int:
     if _machine.on_accelerator():
         room = _SHARE * (_machine.device_memory() - _memory.constant_bytes(program))
         formed = [x._replace(way="formed") if x.way == "in passing" else x for x in weights]
-        programs = (_up_to_factors(program, these).jaxpr for these in (weights, formed))
-        return max(int(room / clients / max(_memory.live_bytes(one, vectorised=True) for one in programs)), 1)
+        jaxprs = (_up_to_factors(program, these).jaxpr for these in (weights, formed))
+        return max(int(room / clients / max(_memory.live_bytes(one, vectorised=True) for one in jaxprs)), 1)
     makers = {variable: eqn for eqn in program.jaxpr.eqns for variable in eqn.outvars}
     without_factors = [x.variable.aval for x in weights if _factors.terms_of(x.variable, makers) is None]
     return max(_FORMED // max(tree.nbytes(without_factors), 1), 1)

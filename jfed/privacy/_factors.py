@@ -24,6 +24,7 @@ from jfed._jax.operations import Kind
 
 # The contractions whose factors are known. A product of jfed is read in its plain form, which is made of these.
 _PRODUCT, _CONVOLUTION, _SCATTER = "dot_general", "conv_general_dilated", "scatter-add"
+_BITS_OF_DTYPES = {(x.nexp, x.nmant) for x in map(jnp.finfo, ("bfloat16", "float16", "float32", "float64"))}
 
 
 class Term(NamedTuple):
@@ -170,8 +171,10 @@ def _is_contraction(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> bool:
 
 
 def _only_moves(eqn: JaxprEqn) -> bool:
-    """Whether an operation is a view, or rounds as a cast does."""
-    return bool(operations.kind(eqn) & Kind.VIEW) or eqn.primitive.name == "reduce_precision"
+    """Whether an operation is a view, or rounds as a cast does. A coarser rounding belongs to the model."""
+    if eqn.primitive.name == "reduce_precision":
+        return (eqn.params["exponent_bits"], eqn.params["mantissa_bits"]) in _BITS_OF_DTYPES
+    return bool(operations.kind(eqn) & Kind.VIEW)
 
 
 def _scalings(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> list[tuple[Any, Any, str]]:

@@ -131,16 +131,16 @@ FAULTS = [
     ),
     Fault(
         "reader: released runs lose their head",
-        "jfed/experiment/folder/_revisions.py",
-        "return None if before == list(filter(cell.workload.head(), paths)) else before",
+        "jfed/experiment/_released/_heads.py",
+        "return None if before == head(()) else before",
         "return None",
         "tests/test_released.py -k flax_remat",
     ),
     Fault(
         "reader: new runs resume with the former head",
         "jfed/experiment/folder/_revisions.py",
-        "{*used, HEAD} &",
-        "{*used} &",
+        "{HEAD: [2]} if of_the_head(cell) else {}",
+        "{}",
         "tests/programs/test_checkpoints.py -k head",
     ),
     Fault(

@@ -6,8 +6,8 @@ FAULTS = [
     Fault(
         "compare: the head has the layer before it too",
         "jfed/_programs/_head.py",
-        "output.params - output.features",
-        "output.params - set(sorted(output.features)[:1])",
+        "self.params - self.features",
+        "self.params - set(sorted(self.features)[:1])",
         "tests/experiment/test_tested_models.py",
     ),
     Fault(

@@ -3,6 +3,7 @@
 import functools
 import logging
 
+import analyses
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -51,6 +52,25 @@ def test_a_pipeline_on_a_mesh_cuts_through_nested_checkpoints_and_takes_the_plai
         np.testing.assert_allclose(method.params(state)[name], params[name] - gradient, atol=1e-5)
 
 
+def test_a_mesh_takes_a_ref_only_within_a_checkpoint_and_no_weights_that_the_loss_does_not_read():
+    unused, used = jnp.ones((32, 20)), jnp.ones((32, 32))
+
+    def through_a_ref(x):
+        ref = jax.new_ref(jnp.zeros_like(x))
+        ref[...] += x
+        return ref[...]
+
+    def names(around):
+        def first(layers, params, x):
+            return [x @ unused, around(through_a_ref)(x) @ used][1]
+
+        return analyses.places_on("pipe", analyses.with_block(MLP, 0, first), SPELLINGS["plain"])[1]
+
+    assert [place.shape for name, place in names(jax.checkpoint).items() if name not in MLP.shapes] == [used.shape]
+    with pytest.raises(ValueError, match="changes a jax.Ref"):
+        names(jax.jit)
+
+
 def gradient_of_one(loss, params):
     return lambda example, place: (jax.grad(loss)(params, example), ())
 
@@ -65,6 +85,15 @@ def test_dp_sgd_clips_by_the_norms_of_the_plain_gradients(spelling):
     expected = jax.jit(jax.vmap(lambda x: optax.tree.norm(jax.grad(loss_of("plain"))(params, x))))(BATCH)
     found = jax.jit(lambda batch: _clipping.norms_of(gradient_of_one(loss_of(spelling), params), batch)[0])(BATCH)
     np.testing.assert_allclose(found, expected, rtol=1e-5)
+
+
+def test_dp_sgd_keeps_a_rounding_of_gradients_that_is_coarser_than_a_cast():
+    def loss(kernel, x):
+        return jnp.sum(jnp.tanh(x[None] @ jax.lax.reduce_precision(kernel, 4, 1)))
+
+    one = gradient_of_one(loss, jnp.eye(32))
+    found, _ = jax.jit(lambda x: _clipping.clipped_sum(one, x, jnp.ones(4, bool), 1e6, batch_size=4))(MLP.x)
+    np.testing.assert_allclose(found, jax.vmap(one)(MLP.x, Y)[0].sum(0), atol=1e-6)
 
 
 def test_dp_sgd_leaves_to_a_checkpoint_the_activations_that_are_larger_than_their_gradients():

@@ -14,10 +14,10 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 from spellings import DESIGNS, SPELLINGS
 
-from jfed import models
+from jfed import messages, models
 from jfed._jax import axes, bodies, operations, passes, programs
 from jfed._jax.operations import Kind
-from jfed._programs import _dependence, _head, _inventory
+from jfed._programs import _dependence, _frozen, _head, _inventory
 from jfed.models import dense
 
 ROWS, PAIRS = np.array([2, 0]), np.array([[1, 0], [2, 2]])
@@ -212,3 +212,31 @@ def test_the_multiplications_of_a_product_under_vmap_are_those_of_all_its_elemen
     for function in (jnp.matmul, dense.linear, half):
         program = jax.make_jaxpr(jax.vmap(function))(*drawn([(5, 2, 3), (5, 3, 4)]))
         assert sum(map(_inventory.multiplications_within, program.eqns)) == math.prod([5, 2, 3, 4])
+
+
+def test_a_loop_whose_steps_share_an_array_is_the_head_as_a_whole_and_a_solver_is_one_layer():
+    params = {"body": np.ones((3, 3)), "last": np.ones((3, 3, 3))}
+
+    def head_of(apply):
+        return list(filter(_head.head_of(models.from_pair(lambda key: params, apply), np.ones((2, 3))), params))
+
+    with pytest.warns(messages.DoubtfulModel, match="lax.scan"):
+        assert head_of(lambda p, x: lax.scan(lambda h, w: (h @ w, None), x @ p["body"], p["last"])[0]) == ["last"]
+    assert head_of(lambda p, x: jnp.linalg.solve(p["last"][0], (x @ p["body"]).T).T) == ["last"]
+
+
+def test_frozen_weights_are_found_in_an_unknown_operation_whose_body_has_a_product():
+    matrix = jnp.eye(40)
+    program = jax.make_jaxpr(lambda x: lax.custom_linear_solve(lambda y: matrix @ y, x, lambda _, y: y))(np.ones(40))
+    assert [x is matrix for _, x in _frozen.of(program, [True], {}).arrays] == [True]
+
+
+@pytest.mark.parametrize("around", [lambda function: function, jax.checkpoint])
+def test_what_is_read_from_a_ref_may_depend_on_anything(around):
+    def through_a_ref(x, y):
+        ref = jax.new_ref(y)
+        ref[...] = x
+        return ref[...], 2 * y
+
+    program = jax.make_jaxpr(around(through_a_ref))(1.0, 1.0)
+    assert _dependence.dependent(program.jaxpr, [True, False], {}) == [True, False]

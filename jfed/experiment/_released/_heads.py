@@ -3,25 +3,44 @@
 Runs that began so keep that head, since their checkpoints hold its parameters for each client.
 """
 
-from jfed import declare, messages
+import jax
+
+from jfed import messages, tree
+from jfed._jax import bodies
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _revisions
 from jfed.experiment.folder._changes import ANEW
 from jfed.experiment.folder._identity import Description
 
+_WHOLE = (bodies.Checkpoint, bodies.CustomRule, bodies.Scan, bodies.While, bodies.Cond, bodies.ShardMap)
+
 
 def as_begun(cell: Cell, stored: Description) -> Cell:
     """Gives a cell the head of its stored runs, with a warning if that is more than the last layer."""
-    if _revisions.HEAD in stored.fingerprint.revisions or (paths := _revisions.former_head(cell)) is None:
+    if _revisions.HEAD in stored.fingerprint.revisions or (paths := _former_head(cell)) is None:
         return cell
     messages.warn(
         messages.DoubtfulComparison,
         f"compare: the runs of {cell.label} take {paths} for the head, which is more than the last layer",
         f"They go on as they began; to train it anew, {ANEW}",
     )
+    derived = _revisions.of_the_head(cell)
+    others = cell.with_values(dict.fromkeys(derived)).by_name() | {"is_head": paths.__contains__}
+    return cell.with_values({name: _by_name.call(value.function, others) for name, value in derived.items()})
 
-    def computed(value: declare.Derived) -> object:
-        return _by_name.call(value.function, cell.by_name() | {"is_head": paths.__contains__})
 
-    return cell.with_values({name: computed(value) for name, value in _revisions.of_the_head(cell).items()})
+def _former_head(cell: Cell) -> list[str] | None:
+    """The paths that 0.6 took for the head; None if they are today's, or if the cell needs no head."""
+    if not _revisions.of_the_head(cell):
+        return None
+    paths = tree.by_path(jax.eval_shape(cell.model.init, jax.random.key(0)))
+
+    def head(keep: bodies.Kinds) -> list[str] | None:
+        try:
+            return list(filter(cell.workload.head(keep), paths))
+        except ValueError:
+            return None
+
+    before = head(_WHOLE)
+    return None if before == head(()) else before

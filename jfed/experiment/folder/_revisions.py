@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import jax
 
-from jfed import declare, tree
-from jfed._jax import bodies
+from jfed import declare
 from jfed.experiment import _by_name
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
@@ -69,19 +68,6 @@ def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
     return {name: value for name, value in derived.items() if "is_head" in _by_name.takes(value.function)}
 
 
-def former_head(cell: Cell) -> list[str] | None:
-    """The paths that 0.6 took for the head; None if they are today's, or if the cell needs no head."""
-    if not of_the_head(cell):
-        return None
-    whole = (bodies.Checkpoint, bodies.CustomRule, bodies.Scan, bodies.While, bodies.Cond, bodies.ShardMap)
-    paths = tree.by_path(jax.eval_shape(cell.model.init, jax.random.key(0)))
-    try:
-        before = list(filter(cell.workload.head(whole), paths))
-    except ValueError:  # so it has stored no run
-        return None
-    return None if before == list(filter(cell.workload.head(), paths)) else before
-
-
 def _of_algorithms(names: str) -> str:
     return " ".join(f"algorithms.{name}" for name in names.split())
 
@@ -92,7 +78,7 @@ _SEVERAL_GRADIENTS = (
 )
 
 HEAD = "declare.THE_HEAD"
-"""Stands for the search for a head, which any method may use; `_released/_heads` continues earlier runs."""
+"""Marks the runs whose head is a last layer. It has no row, since `_released/_heads` continues the others."""
 
 REVISIONS = (
     Revision(f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin", 2, "ranks float64 in float64", _in_float64),
@@ -110,15 +96,14 @@ REVISIONS = (
     ),
     Revision("algorithms.build", 2, "lets no penalty on the parameters move running statistics", _has_statistics),
     Revision("poisoning.label_flip", 2, "keeps labels that count from 1 among these", _flips_from_one),
-    Revision(HEAD, 2, "is only the last layer of a checkpoint or a loop", lambda cell, _: bool(former_head(cell))),
 )
 
 
 def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     """For the functions that a cell uses, by their public names, the revisions that have changed its results."""
-    numbers: dict[str, list[int]] = {}
+    numbers: dict[str, list[int]] = {HEAD: [2]} if of_the_head(cell) else {}
     for row in REVISIONS:
-        names = sorted({*used, HEAD} & {*row.functions.split()})
+        names = sorted(used & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():
             numbers.setdefault(name, []).append(row.number)
     return numbers

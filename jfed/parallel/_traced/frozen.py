@@ -15,7 +15,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Var
 
 from jfed import _marks, _validate, tree
-from jfed._jax import programs
+from jfed._jax import dataflow, programs
 from jfed._training import _keys
 from jfed.core import Tree
 from jfed.models.parts import AnyModel, Part
@@ -33,9 +33,11 @@ def declared(model: AnyModel) -> dict[str, Any]:
 
 
 def found_in(program: ClosedJaxpr, known: Mapping[str, Any]) -> dict[str, Any]:
-    """The matrices among the constants of a program, by their paths in `known` or else by numbers."""
+    """The matrices among the constants that a program reads, by their paths in `known` or else by numbers."""
     paths = {_address(x): path for path, x in known.items()}
-    matrices = {_address(x): x for x in program.consts if _is_matrix(x)}
+    read = dataflow.last_uses(program.jaxpr.eqns, program.jaxpr.outvars)
+    constants = zip(program.jaxpr.constvars, program.consts, strict=True)
+    matrices = {_address(x): x for v, x in constants if v in read and _is_matrix(x)}
     return {paths.get(address, f"constant_{number}"): x for number, (address, x) in enumerate(matrices.items())}
 
 

@@ -97,11 +97,11 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     total = _workers.total_of("on_mesh", request.loss)
     program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
     opened = passes.inline(program, (*tracing.ELEMENTARY, bodies.CustomDerivative))
-    forward = dataflow.without_unused(opened.program)
-    if not all(are_arrays(eqn.invars) for eqn in forward.eqns):
+    if not all(are_arrays(eqn.invars) for eqn in opened.program.eqns):
         raise ValueError(
             "on_mesh(model): it changes a jax.Ref, which cannot be split or cut. Compute new arrays instead."
         )
+    forward = dataflow.without_unused(opened.program)
     if any(eqn.effects and not eqn.outvars for eqn in forward.eqns):
         messages.note("on_mesh leaves out the prints and callbacks of a model that return nothing")
     return opened._replace(program=forward)
