@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from compared import compared
-from earlier import programs
+from released import methods
 
 from jfed import clients, messages
 from jfed.experiment.folder import _identity
@@ -235,19 +235,19 @@ def test_the_runs_of_an_edited_round_stay_in_doubt_until_that_is_accepted(loaded
 
 @pytest.fixture
 def of_release(tmp_path):
-    shutil.unpack_archive(Path(programs.__file__).with_name("in_python_369394c9.zip"), tmp_path / "out")
+    shutil.unpack_archive(Path(methods.__file__).with_name("in_python_369394c.zip"), tmp_path / "out")
     return tmp_path / "out"
 
 
 def test_an_unedited_round_of_an_earlier_release_resumes_and_continues(of_release, tmp_path):
     with changes_raised():
         for _ in range(2):  # the second call finds the log filled
-            resumed = programs.in_python(of_release, rounds=3)
-    whole = programs.in_python(tmp_path / "whole", rounds=3)
+            resumed = methods.in_python(of_release, rounds=3)
+    whole = methods.in_python(tmp_path / "whole", rounds=3)
     np.testing.assert_allclose(resumed["ours"]["loss"], whole["ours"]["loss"], rtol=1e-4)
 
 
 def test_an_edited_round_of_an_earlier_release_warns(of_release, monkeypatch):
-    monkeypatch.setattr(programs, "SERVER_RATES", [8.0, 4.0, 2.0])
+    monkeypatch.setattr(methods, "SERVER_RATES", [8.0, 4.0, 2.0])
     with pytest.warns(messages.RunChanged, match="the value of SERVER_RATES"):
-        programs.in_python(of_release)
+        methods.in_python(of_release)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from earlier import programs
+from released import methods
 
 from jfed import report
 
@@ -23,7 +23,7 @@ def expected():
 @pytest.fixture
 def folder(tmp_path):
     """Seed 0 has finished, and seed 1 was killed after two rounds."""
-    shutil.unpack_archive(Path(programs.__file__).with_name("dp_fedavg_60c406b.zip"), tmp_path)
+    shutil.unpack_archive(Path(methods.__file__).with_name("dp_fedavg_60c406b.zip"), tmp_path)
     return tmp_path
 
 
@@ -33,7 +33,7 @@ def seeds_in(folder):
 
 def test_finished_killed_and_new_seeds_have_the_epsilons_of_the_captions_delta(folder):
     stored = report.rows(seeds_in(folder)[0])
-    result = programs.dp_fedavg(folder, seeds=3)
+    result = methods.dp_fedavg(folder, seeds=3)
     assert result.caption.count("δ") == 1 and "δ = 1e-05" in result.caption
     np.testing.assert_allclose(result.cells[0].curves["epsilon"], [expected()] * 3, rtol=5e-3)
     summaries = [json.loads((seed / "summary.json").read_text()) for seed in seeds_in(folder)]
@@ -46,4 +46,4 @@ def test_a_curve_that_already_has_two_deltas_gets_one(folder):
     rows = report.rows(seeds_in(folder)[0])
     rows[-1]["epsilon"] = expected()[-1]  # as version 0.6 continues it
     (seeds_in(folder)[0] / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    np.testing.assert_allclose(programs.dp_fedavg(folder, seeds=1).cells[0].curves["epsilon"][0], expected(), rtol=5e-3)
+    np.testing.assert_allclose(methods.dp_fedavg(folder, seeds=1).cells[0].curves["epsilon"][0], expected(), rtol=5e-3)

@@ -1,6 +1,6 @@
-"""The comparisons whose folders lie beside this file, as released commits wrote them.
+"""Comparisons of one method each: a round in Python, and `dp_fedavg` with its own delta.
 
-`python tests/earlier/programs.py NAME FOLDER`, with the commit on the path, wrote what `released/archive.py` packed.
+`python tests/released/methods.py NAME FOLDER`, with a released commit on the path, wrote what `archive.py` packed.
 The folders hold checksums of the data and of the source of `ours`, so neither may change.
 """
 
