@@ -276,4 +276,11 @@ FAULTS = [
         "rounds=done, delta=delta_of(num_clients)",
         "tests/experiment/test_stored_epsilons.py -k killed",
     ),
+    Fault(
+        "one delta: rows without a guarantee get an epsilon",
+        "jfed/experiment/_released/_epsilons.py",
+        "if cell.workload.exposes or cell.workload.exposes_clients:",
+        "if False:",
+        "tests/experiment/test_stored_epsilons.py -k without_a_guarantee",
+    ),
 ]
