@@ -5,7 +5,7 @@ import functools
 import itertools
 import random
 import types
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -340,23 +340,14 @@ def with_initialisers():
         "keyword": lambda module, x: linen.Dense(1, kernel_init=from_numpy)(x),
         "constant": lambda module, x: linen.Dense(1, bias_init=linen.initializers.constant(rng.normal()))(x),
         "partial": lambda module, x: dense(1)(x),
+        "local partial": lambda module, x: functools.partial(linen.Dense, kernel_init=from_numpy)(1)(x),
         "own layer": lambda module, x: Layer(initializer=from_numpy)(x),
     }
     modules = {name: compact(forward) for name, forward in forwards.items()}
     modules |= {"field": linen.Dense(1, kernel_init=from_numpy), "own field": Layer(), "setup": WithSetup()}
-    applies = {
-        "own init": lambda w, x: x * w["w"],
-        "default": lambda w, x: x * w.get("w", from_numpy(None, (1,))),
-        "shape": lambda w, x: x * w["w"].reshape(init(None)["w"].shape),
-        "abstract": lambda w, x: (
-            x * jax.tree.map(lambda w, like: w.astype(like.dtype), w, jax.eval_shape(init, KEY))["w"]
-        ),
-        "beside an optimizer": lambda w, x: x * optax.trace(0.9).init(w).trace["w"] + x * w.get("w", init(None)["w"]),
-        "zeros": lambda w, x: x * w["w"] + jnp.zeros_like(init(None)["w"]),
-    }
     return {
         **{name: functools.partial(models.from_linen, module, jnp.ones((1, 1))) for name, module in modules.items()},
-        **{name: functools.partial(models.from_pair, init, apply) for name, apply in applies.items()},
+        "own init": lambda: models.from_pair(init, lambda w, x: x * w["w"]),
         "apply of linen": lambda: models.from_pair(lambda key: Layer().init(key, jnp.ones((1, 1))), Layer().apply),
         "nnx": lambda: models.from_nnx(lambda rngs: nnx.Linear(1, 1, kernel_init=from_numpy, rngs=rngs)),
     }
@@ -389,6 +380,34 @@ def test_an_initialiser_may_draw_on_the_host(name):
 def test_a_draw_beside_an_initialiser_is_refused(forward):
     with pytest.raises(ValueError, match="draws from a generator"), jax.numpy_rank_promotion("allow"):
         trace_training(models.from_linen(compact(forward), jnp.ones((1, 1))))
+
+
+class Noise(NamedTuple):
+    z_init: Any
+
+
+class Shifted(linen.Module):
+    z_init: Any
+
+    def __call__(self, x):
+        return x + self.z_init
+
+
+LIKE_INITIALISERS = {
+    "default": lambda x: x + {"x": x}.get("noise", np.random.normal()),
+    "field": lambda x: x + Noise(z_init=np.random.normal()).z_init,
+    "function in a field": lambda x: x + Noise(z_init=lambda: np.random.normal()).z_init(),
+    "field of a layer": lambda x: Shifted(z_init=np.random.normal()).apply({}, x),
+    "shape": lambda x: x / jnp.ones(3)[: np.random.randint(1, 3)].shape[0],
+    "size": lambda x: x * np.flatnonzero(np.random.rand(20) < 0.5).size,
+    "ones": lambda x: x * jnp.ones_like(np.flatnonzero(np.random.rand(20) < 0.5)).sum(),
+}
+
+
+@pytest.mark.parametrize("name", LIKE_INITIALISERS)
+def test_a_draw_that_reaches_a_result_by_a_default_a_field_or_a_shape_is_refused(name):
+    with pytest.raises(ValueError, match="draws from a generator"):
+        trace(LIKE_INITIALISERS[name])
 
 
 def test_an_initialiser_that_runs_in_each_round_is_refused():

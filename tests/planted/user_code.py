@@ -59,4 +59,11 @@ FAULTS = [
         "self.flow.initialises = False",
         "tests/test_purity.py -k runs_in_each_round",
     ),
+    Fault(
+        "purity: any argument with the name of an initialiser may draw",
+        "jfed/_user_code/_purity/_flow.py",
+        " if _may_initialise(callee.known, named[x])]",
+        "]",
+        "tests/test_purity.py -k a_field_or_a_shape",
+    ),
 ]

@@ -6,6 +6,7 @@ is known: the reads on which it depends, and the object itself if that exists ou
 
 import ast
 import builtins
+import functools
 import inspect
 import sys
 import types
@@ -19,8 +20,7 @@ from jfed._user_code._purity._ledger import Ledger, Read, Value
 from jfed._user_code._purity._snapshot import CONTAINERS, MISSING, WHOLE
 
 _CALLBACKS = {"pure_callback", "io_callback", "callback"}
-_LOOKUPS = {"param", "variable", "get_parameter", "get_state", "get"}  # by name, with an initial value
-_OF_SHAPES = {"eval_shape", "zeros_like", "ones_like", "structure"}
+_LOOKUPS = {"param", "variable", "get_parameter", "get_state"}  # by name, with an initial value
 _SEEDS = {"seed", "manual_seed", "set_state", "setstate", "set_rng_state"}
 _RESETS = {"clear", "fill", "zero_", "fill_", "copy_", "load_state_dict"}
 _GROWS = {"append", "appendleft", "extend", "insert", "add", "pop", "popleft", "remove", "rotate"}
@@ -94,9 +94,12 @@ def _is_of(callee: Any, *packages: str) -> bool:
     return str(getattr(callee, "__module__", "")).partition(".")[0] in packages
 
 
-def _shape_of(value: Value) -> Value:
-    """What the shape of a value depends on: that of a history grows, and that of a draw does not."""
-    return Value(frozenset(read for read in value.reads if not read.is_draw))
+def _may_initialise(callee: Any, argument: Value) -> bool:
+    """Whether an argument is a function for a layer, and no array or field of a record."""
+    is_function = isinstance(argument.known, _Nested) or callable(argument.known)
+    if not isinstance(callee, type) or callee is functools.partial:
+        return is_function
+    return _is_of(callee, "flax") or (is_function and any(_is_of(base, "flax", "haiku") for base in callee.__mro__))
 
 
 class _Frame:
@@ -333,7 +336,7 @@ class _Frame:
 
     def _attribute(self, node: ast.expr, base: Value, name: str) -> Value:
         if name in ("shape", "dtype", "ndim", "size"):
-            return _shape_of(base)
+            return _joined(base)
         if base.known is MISSING:
             return Value(base.reads, is_argument=base.is_argument)
         holder = _lookup.owner(base.known, name)
@@ -363,7 +366,8 @@ class _Frame:
             return result._replace(reads=result.reads | callee.reads)
         keywords = node.keywords
         if not self.flow.initialises and not _is_of(callee.known, "jax"):  # Linen only checks an initialiser's shape
-            keywords = [x for x in keywords if not _snapshot.is_initialiser(x.arg)]
+            unused = [x for x in filter(_snapshot.is_initialiser, named) if _may_initialise(callee.known, named[x])]
+            keywords = [x for x in keywords if x.arg not in unused]
             if is_method and name in _LOOKUPS:
                 nodes, keywords = nodes[: 2 if name == "variable" else 1], []
         given = [*map(self._used, nodes, args), *(self._used(x.value, named[x.arg or ""]) for x in keywords)]
@@ -372,7 +376,7 @@ class _Frame:
             self._set_local(node.func, result)
         if name == "shuffle" and nodes:
             self._set_local(nodes[0], result)
-        return _shape_of(result) if name in _OF_SHAPES else result
+        return result
 
     def _of_python(self, node: ast.Call, name: str, base: Value, args: list[Value]) -> Value | None:
         """Notes what a built-in function or a method of a container does; returns its result if that is special."""
