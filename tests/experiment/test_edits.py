@@ -39,6 +39,12 @@ IN_MODULE = {
     "set": ("RATES = {0.7}", "max(RATES)"),
     "deque": ("RATES = collections.deque([0.7])", "RATES[0]"),
     "array": ("RATES = np.array([0.7, 1])", "RATES[0]"),
+    "table": ("import pandas\nRATES = pandas.DataFrame({'a': [0.7], 'b': [[1, 2]]})", "RATES.iloc[0, 0]"),
+    "column": ("import pandas\nRATES = pandas.Series([0.7])", "RATES.iloc[0]"),
+    "estimator": (
+        "from sklearn import linear_model, pipeline\nRULE = pipeline.make_pipeline(linear_model.Ridge(0.7))",
+        "RULE[0].alpha",
+    ),
     "fraction": ("RATE = fractions.Fraction(7, 10)", "float(RATE)"),
     "path": ("RATE = pathlib.Path('0.7')", "float(RATE.name)"),
     "helper": ("def rate():\n    return 0.7", "rate()"),
@@ -192,6 +198,14 @@ def test_a_field_that_a_round_does_not_read_may_change(record, loaded, outcome):
     lines = f"import typing\n{record}\n    rate: float = 1.0\n    field_7: int = 0\nCONFIG = Config()"
     text = text_of("in_python", (lines, "pass", "CONFIG.rate"))
     assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "silent"]
+
+
+@pytest.mark.parametrize("base", ["object", "pandas.DataFrame", "sklearn.base.BaseEstimator"])
+@pytest.mark.parametrize("method", ["to_csv", "get_params"])
+def test_no_method_of_an_object_that_a_round_reads_is_called(base, method, loaded, outcome, tmp_path):
+    lines = f"import pandas, sklearn.base\nclass History({base}):\n    def {method}(self):\n        FILE.unlink()\n"
+    assert outcome(loaded(text_of("in_python", (lines + "HISTORY = History()", "pass", "id(HISTORY)")))) == "silent"
+    assert (tmp_path / "rate.txt").exists()
 
 
 def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):

@@ -178,4 +178,11 @@ FAULTS = [
         "if False:",
         "tests/experiment/test_edits.py -k release_warns",
     ),
+    Fault(
+        "edits: the cells of a table are not compared",
+        "jfed/experiment/folder/_untraced.py",
+        ", hashes.to_numpy().tobytes().hex()]",
+        "]",
+        "tests/experiment/test_edits.py -k table",
+    ),
 ]

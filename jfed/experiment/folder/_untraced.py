@@ -9,6 +9,7 @@ import argparse
 import collections
 import dataclasses
 import functools
+import inspect
 import numbers
 import pathlib
 import sys
@@ -80,7 +81,7 @@ def _bound_to(value: Any) -> _variables.Read:
 
 
 def _contents(value: Any, *, with_fields: bool) -> Any:
-    """What is compared of an object of which `described` has only the type."""
+    """What is compared of an object of which `described` has only the type; no method of the user's is called."""
     if _is_of_jfed(value):  # which the checksum has; `remat` and `client_map` change them, and no result
         return "jfed"
     if isinstance(value, bytes | slice | np.dtype | pathlib.PurePath):
@@ -89,11 +90,17 @@ def _contents(value: Any, *, with_fields: bool) -> Any:
         return str(value)
     if isinstance(value, collections.deque):
         return list(value)
-    if _torch.is_a(value, "Tensor"):
+    if _torch.is_a(value, "Tensor") and not _variables.is_users(type(value)):
         return _torch.array(value)
-    if hasattr(type(value), "to_csv"):  # a table of pandas
-        return value.to_csv()
-    if hasattr(type(value), "get_params"):  # an estimator of scikit-learn
-        return [type(value).__name__, value.get_params()]
+    pandas, sklearn = sys.modules.get("pandas"), sys.modules.get("sklearn.base")
+    if pandas is not None and isinstance(value, pandas.DataFrame | pandas.Series | pandas.Index):
+        table = pandas.DataFrame(value)  # without the methods of a subclass
+        hashes = pandas.util.hash_pandas_object(
+            table.astype(str)
+        )  # as texts, since it cannot hash cells that are lists
+        return [list(map(str, table.columns)), hashes.to_numpy().tobytes().hex()]
+    if sklearn is not None and isinstance(value, sklearn.BaseEstimator):
+        hyperparameters = inspect.signature(type(value).__init__).parameters
+        return [type(value).__name__, {name: x for name, x in vars(value).items() if name in hyperparameters}]
     is_record = dataclasses.is_dataclass(type(value)) or isinstance(value, types.SimpleNamespace | argparse.Namespace)
     return _variables.members(value) if with_fields and is_record else value
