@@ -25,7 +25,7 @@ import numpy as np
 from jfed import _origins, models
 from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph
-from jfed._user_code._variables import LIBRARIES, closure_of, is_public, package_of
+from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
 from jfed.core import Population, Tree
 from jfed.experiment import _source_text
 
@@ -35,6 +35,9 @@ SOURCE: contextvars.ContextVar[Callable[[types.CodeType], str]] = contextvars.Co
     "source", default=_source_text.of
 )
 """Reads the source of a user's function; folders of earlier formats need another reader."""
+
+WITH_VARIABLES = contextvars.ContextVar("with_variables", default=True)
+"""Whether the description of a user's function has the values that it holds, besides its source."""
 
 
 def is_plain(value: Any) -> bool:
@@ -172,6 +175,9 @@ def _parts(value: Any) -> Sequence[Any]:
         return [repr(value)] if isinstance(value, range) else sorted(repr(x) for x in value if is_plain(x))
     if method := _method_of(value):
         return [method.__func__]
+    function = value.func if isinstance(value, functools.partial) else value
+    if not WITH_VARIABLES.get() and inspect.isfunction(function) and is_users(function):
+        return [SOURCE.get()(function.__code__)]
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
     if not inspect.isfunction(value):

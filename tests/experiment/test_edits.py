@@ -208,6 +208,26 @@ def test_no_method_of_an_object_that_a_round_reads_is_called(base, method, loade
     assert (tmp_path / "rate.txt").exists()
 
 
+@pytest.mark.parametrize(
+    "loss",
+    [
+        "lambda w, b, key: len(path)",
+        "lambda w, b, key, path=path: 0",
+        "functools.partial(lambda p, w, b, key: 0, path)",
+    ],
+    ids=["closure", "default", "partial"],
+)
+def test_a_variable_in_the_loss_of_a_round_in_python_only_warns(loss, loaded, outcome):
+    factory = f"path = FILE.read_text()\n    work = local.sgd({loss}, optax.sgd(0.1), batch_size=4)"
+    text = text_of("in_python", ("", factory, "1"))
+    assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "warned"]
+
+
+def test_an_object_of_jfed_in_a_list_of_a_round_in_python_is_compared(loaded, outcome):
+    text = text_of("in_python", ("", "parts = [compress.top_k(float(FILE.read_text()))]", "len(parts)"))
+    assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
+
+
 def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):
     text = text_of("in_python", ("START = time.time()", "began = time.time()", "START < began"))
     assert [outcome(loaded(text)), outcome(loaded(text))] == ["silent", "warned"]

@@ -153,8 +153,8 @@ FAULTS = [
     Fault(
         "edits: the work of a round in Python is not described",
         "jfed/experiment/folder/_untraced.py",
-        "[code, parts, ",
-        "[code, ",
+        "[code, parts, sorted(objects)]",
+        "[code]",
         "tests/experiment/test_edits.py -k optimizer",
     ),
     Fault(
@@ -184,5 +184,12 @@ FAULTS = [
         ", hashes.to_numpy().tobytes().hex()]",
         "]",
         "tests/experiment/test_edits.py -k table",
+    ),
+    Fault(
+        "edits: a variable of a loss refuses a round in Python",
+        "jfed/experiment/folder/_untraced.py",
+        "WITH_VARIABLES.set(False)",
+        "WITH_VARIABLES.set(True)",
+        "tests/experiment/test_edits.py -k only_warns",
     ),
 ]

@@ -36,9 +36,13 @@ def checksum(arguments: tuple) -> str:
     """Of the user's code and of jfed's objects in the arguments of `in_python`; it holds within one installation."""
     reached = list(_variables.reached(arguments))
     code = sorted({_text_of(code) for code in _codes(reached)})
-    objects = [x for _, read in reached for _, x in read if _is_of_jfed(x)]
-    parts = [_described.described(x) for x in arguments if not callable(x)]
-    return _described.checksum([code, parts, sorted(repr(_described.described(x)) for x in objects)])
+    before = _described.WITH_VARIABLES.set(False)  # `variables` has these
+    try:
+        objects = {repr(_described.described(x)) for x, _ in reached if _is_of_jfed(x)}
+        parts = [_described.described(x) for x in arguments if not callable(x)]
+    finally:
+        _described.WITH_VARIABLES.reset(before)
+    return _described.checksum([code, parts, sorted(objects)])
 
 
 def variables(functions: Iterable[Any]) -> dict[str, Any]:
