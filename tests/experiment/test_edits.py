@@ -5,6 +5,7 @@ import shutil
 import sys
 import types
 import warnings
+import weakref
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,7 @@ from compared import compared
 from released import methods
 
 from jfed import clients, messages
-from jfed.experiment.folder import _identity
+from jfed.experiment.folder import _identity, _logs
 from jfed.experiment.training import _running
 
 HEADER = """
@@ -247,6 +248,46 @@ def test_a_log_that_a_round_has_filled_is_no_edit(lines, log, loaded, outcome):
     outcome(module)
     eval(log, vars(module)).append(1)
     assert outcome(module) == "silent"
+
+
+@pytest.mark.parametrize("way", ["in_python", "callback"])
+def test_a_log_stays_one_in_a_new_folder_however_it_is_filled(way, loaded, outcome, tmp_path):
+    lines = "SEEN, LOG = set(), []\ndef note(log):\n    log.append(1)"
+    factory = "bound, log = functools.partial(note, LOG), LOG\n    inner = lambda: note(log)"
+    text = text_of(way, (lines, factory, "SEEN.update([1]) or bound() or inner() or 1"))
+    module = loaded(text)
+    outcome(module)
+    shutil.rmtree(tmp_path / "out")
+    for entry in range(2):
+        module.SEEN.add(entry)
+        module.LOG.append(entry)
+        assert outcome(module) == "silent"
+    assert outcome(loaded(text)) == "silent"
+
+
+def test_a_list_that_was_stored_empty_may_begin_with_entries(loaded, outcome):
+    texts = [text_of("in_python", (f"LOG = {entries}", "pass", "LOG.append(1) or 1")) for entries in ([], [1], [1, 2])]
+    assert [outcome(loaded(text)) for text in texts] == ["silent"] * 3
+
+
+def test_a_log_that_the_user_has_dropped_is_freed():
+    log = _logs.noted([])
+    log.append(np.ones(1))
+    entry = weakref.ref(log[0])
+    _logs.release_unused()
+    assert _logs.is_log(log)
+    del log
+    _logs.release_unused()
+    assert entry() is None
+
+
+@pytest.mark.parametrize(("way", "expected"), [("in_python", "warned"), ("build", "refused")])
+def test_a_constant_is_no_log_because_a_log_has_its_last_name(way, expected, loaded, outcome, monkeypatch):
+    lines = "CONFIG, HISTORY = types.SimpleNamespace(rates=[0.7]), types.SimpleNamespace(rates=[])"
+    text = text_of(way, (lines, "pass", "HISTORY.rates.append(1) or CONFIG.rates[0]"))
+    outcome(loaded(text))
+    monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
+    assert outcome(loaded(text, "8")) == expected
 
 
 def test_a_constant_is_no_log_because_the_state_has_a_list_of_its_name(loaded, outcome):

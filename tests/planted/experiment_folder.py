@@ -160,8 +160,8 @@ FAULTS = [
     Fault(
         "edits: a log counts as a constant",
         "jfed/experiment/folder/_untraced.py",
-        " if name not in code.logs}",
-        "}",
+        "if _logs.is_log(value):",
+        "if False:",
         "tests/experiment/test_edits.py -k has_filled",
     ),
     Fault(
@@ -191,5 +191,19 @@ FAULTS = [
         "WITH_VARIABLES.set(False)",
         "WITH_VARIABLES.set(True)",
         "tests/experiment/test_edits.py -k only_warns",
+    ),
+    Fault(
+        "edits: a log is forgotten when it has entries",
+        "jfed/experiment/folder/_logs.py",
+        "return id(noted(value)) in _logs",
+        "return id(noted(value)) in _logs and not value",
+        "tests/experiment/test_edits.py -k new_folder",
+    ),
+    Fault(
+        "edits: a list that was stored empty is compared",
+        "jfed/experiment/folder/_changes.py",
+        "new.read.items() if name not in logs}",
+        "new.read.items()}",
+        "tests/experiment/test_edits.py -k stored_empty",
     ),
 ]

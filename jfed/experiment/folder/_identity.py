@@ -28,7 +28,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import STRUCTURE, Cell
-from jfed.experiment.folder import _revisions, _untraced, _user_code
+from jfed.experiment.folder import _logs, _revisions, _untraced, _user_code
 from jfed.experiment.options import names
 from jfed.models.pytorch import origin_of
 from jfed.report._folder import _plain
@@ -87,11 +87,11 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     return _plain(entries | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
 
 
-def code_of(cell: Cell) -> _user_code.Reached:
+def code_of(cell: Cell, contents: Callable = _logs.noted) -> _user_code.Reached:
     """The code that the rounds and the evaluation of a cell reach; call it before tracing, which may run a counter."""
     values = {name: x for name, x in values_of(cell).items() if name in cell.reads - {*_OF_DATA, "summarise", "pick"}}
     of_workload = *_metrics_of_host(cell), cell.workload.model, cell.workload.loss
-    return _user_code.reached([values, *_in_files(values), *of_workload])
+    return _user_code.reached([values, *_in_files(values), *of_workload], contents=contents)
 
 
 def fingerprint(
@@ -118,9 +118,9 @@ def fingerprint(
       The fingerprint.
     """
     workload = cell.workload
+    _logs.release_unused()
     # Tracing has run the imports inside functions, and what it has changed is a counter or a log, and no constant.
-    source = {name: x for name, x in code_of(cell).source.items() if code.source.get(name, x) == x}
-    source = {name: x for name, x in source.items() if name not in code.logs}
+    source = {name: x for name, x in code_of(cell, _logs.masked).source.items() if code.source.get(name, x) == x}
     seeds = seeds if workload.clients.are_by_function else ()
     clients = {str(seed): _described.checksum(described(workload.clients.of_seed(seed))) for seed in seeds}
     untraced = (

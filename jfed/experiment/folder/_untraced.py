@@ -14,7 +14,7 @@ import numbers
 import pathlib
 import sys
 import types
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -23,7 +23,7 @@ from jfed import _origins, _torch
 from jfed._user_code import _variables
 from jfed.core import ClientWork
 from jfed.experiment import _described, _source_text
-from jfed.experiment.folder import _user_code
+from jfed.experiment.folder import _logs, _user_code
 from jfed.models.interface import Model
 
 ON_HOST = " (on the host)"
@@ -46,15 +46,20 @@ def checksum(arguments: tuple) -> str:
 
 
 def variables(functions: Iterable[Any]) -> dict[str, Any]:
-    """What some functions read, by name, except for the logs that they fill."""
+    """What some functions read, by name, without the entries of logs."""
     reached = [(value, [*read, *_bound_to(value)]) for value, read in _variables.reached(functions)]
     codes = _codes(reached)
     with_fields = any(_READ_ALL_FIELDS.intersection(_variables.words_in(code)) for code in codes)
     code = _user_code.of_variables(reached, contents=functools.partial(_contents, with_fields=with_fields))
-    entries = {name: x for name, x in code.source.items() if name not in code.logs}
+    entries = dict(code.source)
     if bytecode := sorted(_text_of(one) for one in codes if not _source_text.of(one)):
         entries[f"the code without a source file, under {sys.implementation.cache_tag}"] = _described.checksum(bytecode)
     return {name + ON_HOST: x for name, x in entries.items()}
+
+
+def logs_in(read: Mapping[str, Any]) -> set[str]:
+    """The names of the logs in a result of `variables`, without `ON_HOST`."""
+    return {name.removesuffix(ON_HOST) for name, x in read.items() if x == _described.checksum(_logs.LOG)}
 
 
 def _codes(reached: list[tuple[Any, _variables.Read]]) -> list[types.CodeType]:
@@ -88,6 +93,12 @@ def _contents(value: Any, *, with_fields: bool) -> Any:
     """What is compared of an object of which `described` has only the type; no method of the user's is called."""
     if _is_of_jfed(value):  # which the checksum has; `remat` and `client_map` change them, and no result
         return "jfed"
+    if _logs.is_log(value):
+        return _logs.LOG
+    if type(value) is functools.partial:  # which may hold a log, as a closure may
+        return [value.func, value.args, value.keywords]
+    if _user_code.is_users_function(value) and "<locals>" in value.__qualname__:
+        return [_text_of(value.__code__), value.__defaults__, value.__kwdefaults__, _variables.closure_of(value)]
     if isinstance(value, bytes | slice | np.dtype | pathlib.PurePath):
         return str(value)
     if isinstance(value, numbers.Number) and not isinstance(value, int | float | np.generic):

@@ -1,7 +1,5 @@
 """Describes the user's code that some values reach, with its constants and the names of jfed that it uses."""
 
-import ast
-import collections
 import contextlib
 import enum
 import inspect
@@ -12,13 +10,10 @@ from typing import Any, NamedTuple
 
 from jfed import _origins
 from jfed._user_code import _variables
-from jfed._user_code._purity import _source
 from jfed.experiment import _described, _source_text
 
 SOURCE_OF = "the source of "
 """Begins the entry of a function."""
-
-_GROWS = {"append", "appendleft", "extend", "insert", "add"}
 
 
 class Reached(NamedTuple):
@@ -26,12 +21,11 @@ class Reached(NamedTuple):
 
     source: dict[str, Any]  # by name: the numbers that are read, and a checksum of other constants and of functions
     public: set[str]  # the functions of jfed, by their public names
-    logs: frozenset[str] = frozenset()  # the names in `source` of the lists and sets to which the code adds entries
 
 
-def reached(values: Iterable[Any], *, with_lists: bool = True) -> Reached:
+def reached(values: Iterable[Any], *, with_lists: bool = True, contents: Callable = lambda x: x) -> Reached:
     """Searches some values. Without `with_lists` it leaves out lists and sets, in which functions collect results."""
-    return of_variables(list(_variables.reached(values)), with_lists=with_lists)
+    return of_variables(list(_variables.reached(values)), with_lists=with_lists, contents=contents)
 
 
 def of_variables(
@@ -47,46 +41,12 @@ def of_variables(
             public.add(_origins.public_name(value))
         for name, entry in _entries(value, read, with_lists, contents):
             entries.setdefault(name, []).append(entry)
-    return Reached({name: _merged(entries[name]) for name in sorted(entries)}, public, _logs(variables))
+    return Reached({name: _merged(entries[name]) for name in sorted(entries)}, public)
 
 
 def is_users_function(value: Any) -> bool:
     """Whether a value is a function whose source counts."""
     return inspect.isfunction(value) and _variables.is_users(value)
-
-
-def _logs(variables: list[tuple[Any, _variables.Read]]) -> frozenset[str]:
-    filled = {name for value, _ in variables if is_users_function(value) for name in _filled_by(value)}
-    lists = [name for _, read in variables for name, x in read if isinstance(x, list | set | collections.deque)]
-    return frozenset(name for name in lists if name[max(name.rfind("."), 0) :] in filled)
-
-
-def _filled_by(function: types.FunctionType) -> Iterator[str]:
-    """The variables to which a function adds entries, as "name", and such attributes and entries, as ".name"."""
-    nodes: list[ast.AST] = []
-    with contextlib.suppress(SyntaxError):  # its file may have changed since it was imported
-        nodes += ast.walk(_source.definition(function) or ast.Pass())
-    own = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    own |= {node.arg for node in nodes if isinstance(node, ast.arg)}
-    own -= {name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
-    targets = [node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr in _GROWS]
-    targets += [node.target for node in nodes if isinstance(node, ast.AugAssign)]
-    for target in targets:
-        yield from _names_of(target, own)
-
-
-def _names_of(target: ast.expr, own: set[str]) -> list[str]:
-    """The names under which `_variables` may list a target, unless it lies in one of the function's `own` variables."""
-    match target:
-        case ast.Name(id=name) if name not in own:
-            return [name]
-        case ast.Attribute(attr=name):
-            return [f".{name}"]
-        case ast.Subscript(slice=ast.Constant(value=str() as key)) if _names_of(target.value, own):
-            return [f".{key}"]
-        case ast.Subscript():
-            return _names_of(target.value, own)
-    return []
 
 
 def _merged(entries: list[Any]) -> Any:
