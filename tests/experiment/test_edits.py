@@ -265,9 +265,9 @@ def test_a_log_stays_one_in_a_new_folder_however_it_is_filled(way, loaded, outco
     assert outcome(loaded(text)) == "silent"
 
 
-def test_a_list_that_was_stored_empty_may_begin_with_entries(loaded, outcome):
-    texts = [text_of("in_python", (f"LOG = {entries}", "pass", "LOG.append(1) or 1")) for entries in ([], [1], [1, 2])]
-    assert [outcome(loaded(text)) for text in texts] == ["silent"] * 3
+def test_an_empty_list_of_settings_that_gets_entries_is_an_edit(loaded, outcome):
+    texts = [text_of("in_python", (f"SKIPPED = {entries}", "pass", "1 + len(SKIPPED)")) for entries in ([], [1])]
+    assert [outcome(loaded(text)) for text in texts] == ["silent", "warned"]
 
 
 def test_a_log_that_the_user_has_dropped_is_freed():

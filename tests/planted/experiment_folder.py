@@ -199,11 +199,4 @@ FAULTS = [
         "return id(noted(value)) in _logs and not value",
         "tests/experiment/test_edits.py -k new_folder",
     ),
-    Fault(
-        "edits: a list that was stored empty is compared",
-        "jfed/experiment/folder/_changes.py",
-        "new.read.items() if name not in logs}",
-        "new.read.items()}",
-        "tests/experiment/test_edits.py -k stored_empty",
-    ),
 ]

@@ -87,7 +87,7 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
     """The changes of the user's code. In one installation, the program also shows those that its text does not."""
     is_comparable = bool(old.program) and old.traced_with == new.traced_with and not _identity.is_all_by_name(cell)
     of_program = "its rounds or its evaluation compute something else, by a function or a variable that they read"
-    source = _source_without_logs(old, new)
+    source = _source_without_logs(new)
     if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so only warn
         source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
     return _in_common(old.source or {}, source) or [of_program] * is_comparable
@@ -95,16 +95,15 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
 
 def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:
     """The changes of what functions on the host read. A folder of version 0.6 has some of that only in `source`."""
-    logs = {name + _untraced.ON_HOST for name in _untraced.logs_in(old.read)}
-    phrases = _in_common(old.read, {name: x for name, x in new.read.items() if name not in logs})
+    phrases = _in_common(old.read, new.read)
     if new.program.endswith(CALLS_HOST):
-        phrases += _in_common(old.source or {}, _source_without_logs(old, new))
+        phrases += _in_common(old.source or {}, _source_without_logs(new))
     return list(dict.fromkeys(phrase.replace(_untraced.ON_HOST, "") for phrase in phrases))
 
 
-def _source_without_logs(old: Fingerprint, new: Fingerprint) -> dict[str, Any]:
+def _source_without_logs(new: Fingerprint) -> dict[str, Any]:
     """The new `source` without the logs of functions on the host, which a folder of version 0.6 may hold filled."""
-    logs = _untraced.logs_in(old.read) | _untraced.logs_in(new.read)
+    logs = _untraced.logs_in(new.read)
     return {name: x for name, x in (new.source or {}).items() if name not in logs}
 
 

@@ -110,9 +110,7 @@ def _contents(value: Any, *, with_fields: bool) -> Any:
     pandas, sklearn = sys.modules.get("pandas"), sys.modules.get("sklearn.base")
     if pandas is not None and isinstance(value, pandas.DataFrame | pandas.Series | pandas.Index):
         table = pandas.DataFrame(value)  # without the methods of a subclass
-        hashes = pandas.util.hash_pandas_object(
-            table.astype(str)
-        )  # as texts, since it cannot hash cells that are lists
+        hashes = pandas.util.hash_pandas_object(table.astype(str))  # it cannot hash cells that are lists
         return [list(map(str, table.columns)), hashes.to_numpy().tobytes().hex()]
     if sklearn is not None and isinstance(value, sklearn.BaseEstimator):
         hyperparameters = inspect.signature(type(value).__init__).parameters
