@@ -8,7 +8,7 @@ from jfed._jax import bodies, operations, passes, unread
 from jfed._jax.operations import Kind
 
 # With views, the operations of indexing, after which an id is still an id. Others make groups, as `id % 3` does.
-_STILL_ID = {"add", "concatenate", "select_n"}
+_STILL_ID = {"add", "concatenate", "select_n", "slice"}
 
 
 def check_clients(where: str, personal: ClosedJaxpr, clients: int) -> None:
