@@ -128,7 +128,7 @@ ANALYSES = {  # each with its answers for plain models, worked out by hand
     dependence: dict.fromkeys(DESIGNS, ["unused"]),
     frozen_weights: MATRICES,
     tables: {},
-    multiplications: {"mlp": B * (32 * 64 + 64 * 32 + 32 * 48 + 48 * 6)},
+    multiplications: {"mlp": B * (32 * 96 + 96 * 24 + 24 * 32 + 32 * 6)},
     products_in_16_bits: {"mlp": ["float16"] * 4, "cnn": ["float16"] * 4},
     dp_sgd: {"mlp": {name: "formed" if "bias" in name else "by factors" for name in DESIGNS["mlp"].shapes}},
     stages: {"mlp": {name: int(name[0] != "a") for name in DESIGNS["mlp"].shapes}},
@@ -141,7 +141,7 @@ MAY_STOP = {dp_sgd: {"lax.cond", "lax.scan"}, stages: {"lax.cond", "lax.scan", "
 @functools.cache
 def plain_answer(analysis, name):
     answer = analysis(DESIGNS[name], SPELLINGS["plain"])
-    assert answer == ANALYSES[analysis].get(name, answer)
+    assert answer == ANALYSES[analysis].get(name, answer), (analysis.__name__, answer)
     return answer
 
 

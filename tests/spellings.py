@@ -74,7 +74,7 @@ def _dense(name, inputs, outputs):
 DESIGNS = {
     "mlp": Design(
         [*(functools.partial(hidden, name) for name in "abc"), logits],
-        _dense("a", 32, 64) | _dense("b", 64, 32) | _dense("c", 32, 48) | _dense("out", 48, 6),
+        _dense("a", 32, 96) | _dense("b", 96, 24) | _dense("c", 24, 32) | _dense("out", 32, 6),
         _normal(B, 32),
     ),
     "cnn": Design(

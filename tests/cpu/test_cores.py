@@ -180,7 +180,7 @@ def test_several_threads_may_call_it():
         problem.close(each, cut(X + i, W))
 
 
-@pytest.mark.parametrize(("name", "new"), [("PLAIN_CALLS", ("renamed",)), ("scanned", None), ("bound", None)])
+@pytest.mark.parametrize(("name", "new"), [("Call", str), ("Scan", None), ("bound", None)])
 def test_a_program_of_an_unknown_form_runs_whole_with_a_warning(name, new, monkeypatch):
     _cores.operations.check_version.cache_clear()
     monkeypatch.setattr(_cores.operations, name, new)
