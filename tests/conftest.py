@@ -5,6 +5,7 @@ import os
 import tempfile
 import time
 from importlib import metadata
+from pathlib import Path
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # Half of the time goes into compiling. Unoptimised programs compile in two thirds of it, and compute as fast on small
@@ -25,6 +26,7 @@ os.environ.setdefault("MPLCONFIGDIR", f"{tempfile.gettempdir()}/jfed-tests-matpl
 # README's command installs without bytecode, since little is imported. Each process must not compile that again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+import essentials
 import jax
 import pytest
 import shares
@@ -33,28 +35,10 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_traceback_in_locations_limit", 0)  # only profilers read them
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
+HERE = Path(__file__).parent
 BEGAN = time.monotonic()
 TIME_IS_OVER = "--seconds are over"
 collect_ignore = ["accelerators.py"]  # a script that sets its own environment
-
-# Whole commands and runs, several processes, earlier releases and the loops of single papers. They run with --long, or
-# if they are named.
-LONG = """
-    cluster/* deploy/* vertical/* test_availability test_experiment test_experiments test_first_day
-    test_processes test_report aggregate/test_defences algorithms/test_*_baselines algorithms/test_papers
-    algorithms/test_ranks algorithms/test_sub_models experiment/test_beginning experiment/test_changes
-    experiment/test_command experiment/test_compare_* experiment/test_described experiment/test_jobs
-    experiment/test_methods_by_name experiment/test_options experiment/test_profiling experiment/test_protocols
-    experiment/test_recipe experiment/test_tested_models gossip/test_masks models/test_flax_images
-    models/test_model_files models/test_parts models/test_published parallel/test_asynchronous
-    parallel/test_parameter_server parallel/test_seldom privacy/test_combinations privacy/test_noise privacy/test_remade
-    graphs/test_compare_graphs graphs/test_graph_methods graphs/test_networks
-    test_launch test_released algorithms/test_first_order cpu/test_kernel_library cpu/test_marked_calls
-    experiment/test_compare experiment/test_over_cells_folders experiment/test_several_tests privacy/test_frozen
-    run/test_client_state experiment/test_compiling algorithms/test_in_python algorithms/test_phases run/test_debugging
-    experiment/test_seeds_side_by_side experiment/test_strategies test_on_pretended_gpus
-    experiment/test_protections privacy/test_budgets privacy/test_secure privacy/test_sensitivity
-""".split()
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
@@ -79,12 +63,13 @@ def unit_of(item):
     return f"{file} case {item.callspec.id}" if hasattr(item, "callspec") else item.nodeid
 
 
-def is_long(path):
-    return any(path.match(f"tests/{pattern}.py") for pattern in LONG)
+def is_long(item):
+    """Returns whether README's command leaves a test out; it runs all examples in docstrings."""
+    return item.path.is_relative_to(HERE) and not essentials.holds(item.path.relative_to(HERE).as_posix(), item.name)
 
 
 def shares_of(config):
-    """Returns the shares that the command asks for: of all tests, and of those in the LONG files."""
+    """Returns the shares that the command asks for: of all tests, and of those that only --long runs."""
     try:
         return shares.parse(config.option.share), shares.parse(config.option.long_share)
     except ValueError as error:
@@ -98,11 +83,11 @@ def pytest_configure(config):
 
 
 def pytest_addoption(parser):
-    parser.addoption("--long", action="store_true", help="run the files that take long too, as CI does")
+    parser.addoption("--long", action="store_true", help="also run the tests that are not in essentials.py")
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
     parser.addoption("--seconds", type=float, help="skip the tests that have not begun after this time")
     parser.addoption("--share", default="1/1", metavar="K/N", help="run share K of N of the selected tests")
-    parser.addoption("--long-share", default="1/1", metavar="K/N", help="the same for the files of --long alone")
+    parser.addoption("--long-share", default="1/1", metavar="K/N", help="the same for the tests of --long alone")
     parser.addoption("--shuffle", metavar="SEED", help="shuffle the files, so that --seconds skips other ones")
 
 
@@ -124,21 +109,26 @@ def runs_slow_cases(config):
     return bool(asked_for) or any("::" in arg for arg in config.args)
 
 
+def runs_long_tests(config):
+    """Returns whether the command asks for more than the essentials, by `--long`, by a path or by slow cases."""
+    return bool(config.option.long or config.option.file_or_dir) or runs_slow_cases(config)
+
+
 def pytest_ignore_collect(collection_path, config):
-    """Leaves the LONG files out of a run that neither asks for them nor names any path."""
-    if config.option.long or runs_slow_cases(config) or config.option.file_or_dir:
+    """Saves importing the files of which no test would run."""
+    if runs_long_tests(config) or not (collection_path.is_relative_to(HERE) and collection_path.suffix == ".py"):
         return None
-    return is_long(collection_path) or None
+    return collection_path.relative_to(HERE).as_posix() not in essentials.WORDS or None
 
 
 def pytest_collection_modifyitems(config, items):
-    """Leaves out other shares and unwanted slow cases, and puts tests that share programs side by side."""
+    """Leaves out other shares and unwanted tests, and puts tests that share programs side by side."""
     (share, long_share), with_slow_cases = shares_of(config), runs_slow_cases(config)
-    long_paths = set(filter(is_long, {item.path for item in items}))
 
     def is_wanted(item):
-        is_in_turn = share.holds(unit_of(item)) and (item.path not in long_paths or long_share.holds(unit_of(item)))
-        return is_in_turn and (with_slow_cases or "slow" not in item.keywords)
+        if is_long(item) and not (runs_long_tests(config) and long_share.holds(unit_of(item))):
+            return False
+        return share.holds(unit_of(item)) and (with_slow_cases or "slow" not in item.keywords)
 
     config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
     items[:] = filter(is_wanted, items)

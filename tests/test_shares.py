@@ -11,7 +11,7 @@ import pytest
 import shares
 
 HERE = Path(__file__).parent
-FILES = "a", "b", "c", "launch"  # the last is LONG
+FILES = "layers", "local", "resume", "launch"  # README's command runs all but the last
 TESTS = """
 import pytest
 
@@ -56,7 +56,7 @@ def runs(tmp_path_factory):
     """What pytest lists or prints in a folder of four files of tests, under this folder's conftest.py."""
     folder = tmp_path_factory.mktemp("shares") / "tests"
     folder.mkdir()
-    for name in ("conftest.py", "shares.py"):
+    for name in ("conftest.py", "essentials.py", "shares.py"):
         shutil.copy(HERE / name, folder)
     for name in FILES:
         (folder / f"test_{name}.py").write_text(TESTS)

@@ -1,0 +1,109 @@
+"""The tests that README's command runs: every law of the architecture, and what a user relies on in every package.
+
+An entry is a file below tests/ without "test_", then any words. With words, it takes the tests whose names have one.
+"""
+
+from pathlib import PurePath
+
+LAWS = {  # by the tests that docs/architecture.md names for each
+    "methods.py": ["algorithms/common"],
+    "test_resume.py": ["resume"],
+    "cluster/": ["cluster/stopping", "cluster/buckets", "cluster/joining"],
+    "experiment/test_compiling.py": ["experiment/compiling the_same_comparison a_further_method may_set_a_variable"],
+    "cpu/test_costs.py": ["cpu/costs"],
+    "run/test_stream.py": ["run/stream is_the_run_on"],
+    "run/test_client_state.py": ["run/client_state computes_the_same do_not_depend_on_the_place"],
+    "test_highest_precision.py": ["highest_precision"],
+    "poisoning/test_wrapper.py": ["poisoning/wrapper an_honest_client a_flip_of_all"],
+    "privacy/test_sensitivity.py": ["privacy/sensitivity _moves_"],
+    "test_local.py": ["local"],
+    "compress/test_common.py": ["compress/common"],
+    "reduces.py": ["collectives/common"],
+    "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
+    "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],
+    "meshes.py": ["parallel/sharded", "parallel/pipeline", "parallel/any_model three_steps_of_adam plan_of_megatron"],
+    "seldom.py": ["parallel/seldom eight_devices_train"],
+    "peer_methods.py": ["gossip/common"],
+    "analyses.py": ["programs/spellings", "programs/operations a_new_product"],
+    "released/": ["released released_names opens_and_resumes resumes_without_training"],
+}
+
+PACKAGES = {  # besides the laws and the examples in docstrings
+    "aggregate": ["aggregate/common", "aggregate/rules"],
+    "algorithms": [
+        "algorithms/papers",
+        "algorithms/federated",
+        "algorithms/builder a_share_is_averaged a_stack_has_each what_cannot_work",
+        "algorithms/in_python trains_from_its_own_model new_lambdas_compile_nothing a_slip_is_named",
+    ],
+    "analysis": ["analysis/count", "analysis/lint"],
+    "availability": ["sampling"],
+    "clients": ["clients/maps"],
+    "collectives": ["collectives/cost"],
+    "compress": ["compress/feedback"],
+    "data": [
+        "data/partition",
+        "data/population",
+        "data/read_images",
+        "data/read_texts",
+        "data/readers",
+        "data/sets",
+        "data/table",
+    ],
+    "deploy": ["deploy/methods nodes_train_the_model personal_parts_stay", "transport"],
+    "experiment": [
+        "experiment/compare a_seed_is_the_single_run a_killed_comparison a_mistake_is_named tuning_follows",
+        "experiment/compare_in_python give_the_curves_of_the_built_in",
+        "experiment/command learns_a_table",
+        "experiment/changes a_constant_or_a_helper",
+        "experiment/protections one_comparison_has_phones",
+        "experiment/strategies equals_a_plain_loop",
+    ],
+    "gossip": ["gossip/methods"],
+    "graphs": ["graphs/compare_graphs tested_with_the_cut_edges", "graphs/cutting", "graphs/readers_files"],
+    "incentives": ["incentives/shapley"],
+    "local": ["local/short_batches"],
+    "metrics": ["metrics"],
+    "models": ["models/model", "models/losses", "models/precision", "models/zoo"],
+    "parallel": ["parallel/schedules", "parallel/parameter_server"],
+    "plot": ["report/page"],
+    "poisoning": ["poisoning/backdoors"],
+    "privacy": [
+        "privacy/budgets private_scaffold with_a_norm_it_is_dp_fedavg",
+        "privacy/secure masked_and_packed",
+        "privacy/secagg",
+    ],
+    "problems": ["problems"],
+    "report": ["report/comparison"],
+    "run": ["run/rounds", "run/evaluation", "run/debugging a_nan_in_a_gradient", "checkpoint"],
+    "systems": ["systems/fleet", "systems/traces"],
+    "vertical": ["vertical/split the_programs_of_the_parties", "vertical/trees"],
+    "_cpu": ["cpu/kernels random_programs_equal_lax", "cpu/cores"],
+}
+
+PROJECT = [  # what any change may outdate
+    "dependencies",
+    "docstrings",
+    "essentials",
+    "faults",
+    "layers",
+    "manual_links",
+    "stubs up_to_date",
+    "validate",
+]
+
+ENTRIES = [entry.split() for entry in sum((*LAWS.values(), *PACKAGES.values()), PROJECT)]
+
+
+def file_of(name: str) -> str:
+    """The path of an entry's file below tests/."""
+    path = PurePath(name)
+    return path.with_name(f"test_{path.name}.py").as_posix()
+
+
+WORDS = {file_of(name): words for name, *words in ENTRIES}
+
+
+def holds(file: str, test: str) -> bool:
+    """Whether README's command runs a test of a file below tests/."""
+    return file in WORDS and (not WORDS[file] or any(word in test for word in WORDS[file]))
