@@ -63,9 +63,13 @@ def unit_of(item):
     return f"{file} case {item.callspec.id}" if hasattr(item, "callspec") else item.nodeid
 
 
+def below_tests(path):
+    return Path(os.path.relpath(path, HERE)).as_posix()
+
+
 def is_long(item):
-    """Returns whether README's command leaves a test out; it runs all examples in docstrings."""
-    return item.path.is_relative_to(HERE) and not essentials.holds(item.path.relative_to(HERE).as_posix(), item.name)
+    """Returns whether README's command leaves a test out."""
+    return not essentials.holds(below_tests(item.path), item.name)
 
 
 def shares_of(config):
@@ -116,9 +120,9 @@ def runs_long_tests(config):
 
 def pytest_ignore_collect(collection_path, config):
     """Saves importing the files of which no test would run."""
-    if runs_long_tests(config) or not (collection_path.is_relative_to(HERE) and collection_path.suffix == ".py"):
+    if runs_long_tests(config) or collection_path.suffix != ".py":
         return None
-    return collection_path.relative_to(HERE).as_posix() not in essentials.WORDS or None
+    return below_tests(collection_path) not in essentials.WORDS or None
 
 
 def pytest_collection_modifyitems(config, items):

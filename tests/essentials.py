@@ -6,18 +6,18 @@ An entry is a file below tests/ without "test_", then any words. With words, it 
 from pathlib import PurePath
 
 LAWS = {  # by the tests that docs/architecture.md names for each
-    "methods.py": ["algorithms/common"],
+    "methods.py": ["algorithms/common change_nothing every_client_map empty_slots saved_and_restored"],
     "test_resume.py": ["resume"],
     "cluster/": ["cluster/stopping", "cluster/buckets", "cluster/joining"],
-    "experiment/test_compiling.py": ["experiment/compiling the_same_comparison a_further_method may_set_a_variable"],
+    "experiment/test_compiling.py": ["experiment/compiling the_same_comparison a_further_method"],
     "cpu/test_costs.py": ["cpu/costs"],
     "run/test_stream.py": ["run/stream is_the_run_on"],
     "run/test_client_state.py": ["run/client_state computes_the_same do_not_depend_on_the_place"],
     "test_highest_precision.py": ["highest_precision"],
     "poisoning/test_wrapper.py": ["poisoning/wrapper an_honest_client a_flip_of_all"],
-    "privacy/test_sensitivity.py": ["privacy/sensitivity _moves_"],
+    "privacy/test_sensitivity.py": ["privacy/sensitivity a_client_moves_the_release an_example_moves"],
     "test_local.py": ["local"],
-    "compress/test_common.py": ["compress/common"],
+    "compress/test_common.py": ["compress/common within_its_bounds a_sharded_array on_a_manual_axis"],
     "reduces.py": ["collectives/common"],
     "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
     "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],
@@ -25,19 +25,18 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "seldom.py": ["parallel/seldom eight_devices_train"],
     "peer_methods.py": ["gossip/common"],
     "analyses.py": ["programs/spellings", "programs/operations a_new_product"],
-    "released/": ["released released_names opens_and_resumes resumes_without_training"],
+    "released/": ["released released_names resumes_without_training"],
 }
 
-PACKAGES = {  # besides the laws and the examples in docstrings
+PACKAGES = {  # besides the laws
     "aggregate": ["aggregate/common", "aggregate/rules"],
     "algorithms": [
         "algorithms/papers",
-        "algorithms/federated",
         "algorithms/builder a_share_is_averaged a_stack_has_each what_cannot_work",
         "algorithms/in_python trains_from_its_own_model new_lambdas_compile_nothing a_slip_is_named",
     ],
-    "analysis": ["analysis/count", "analysis/lint"],
-    "availability": ["sampling"],
+    "analysis": ["analysis/count"],
+    "availability": ["sampling", "availability dropout partial_work"],
     "clients": ["clients/maps"],
     "collectives": ["collectives/cost"],
     "compress": ["compress/feedback"],
@@ -52,7 +51,7 @@ PACKAGES = {  # besides the laws and the examples in docstrings
     ],
     "deploy": ["deploy/methods nodes_train_the_model personal_parts_stay", "transport"],
     "experiment": [
-        "experiment/compare a_seed_is_the_single_run a_killed_comparison a_mistake_is_named tuning_follows",
+        "experiment/compare a_seed_is_the_single_run a_killed_comparison a_mistake_is_named",
         "experiment/compare_in_python give_the_curves_of_the_built_in",
         "experiment/command learns_a_table",
         "experiment/changes a_constant_or_a_helper",
@@ -62,10 +61,10 @@ PACKAGES = {  # besides the laws and the examples in docstrings
     "gossip": ["gossip/methods"],
     "graphs": ["graphs/compare_graphs tested_with_the_cut_edges", "graphs/cutting", "graphs/readers_files"],
     "incentives": ["incentives/shapley"],
-    "local": ["local/short_batches"],
+    "local": ["local/passes"],
     "metrics": ["metrics"],
     "models": ["models/model", "models/losses", "models/precision", "models/zoo"],
-    "parallel": ["parallel/schedules", "parallel/parameter_server"],
+    "parallel": ["parallel/schedules"],
     "plot": ["report/page"],
     "poisoning": ["poisoning/backdoors"],
     "privacy": [
@@ -78,7 +77,7 @@ PACKAGES = {  # besides the laws and the examples in docstrings
     "run": ["run/rounds", "run/evaluation", "run/debugging a_nan_in_a_gradient", "checkpoint"],
     "systems": ["systems/fleet", "systems/traces"],
     "vertical": ["vertical/split the_programs_of_the_parties", "vertical/trees"],
-    "_cpu": ["cpu/kernels random_programs_equal_lax", "cpu/cores"],
+    "_cpu": ["cpu/kernels random_programs_equal_lax"],
 }
 
 PROJECT = [  # what any change may outdate
