@@ -54,6 +54,8 @@ def frozen_weights(design, spelling):
 
 def tables(design, spelling):
     blocks = [lambda params, id: id[None], lambda params, id: params["table"][id[0]]]
+    if "lax.cond" in spelling.constructs:  # what may be an id or a constant is no id, as with `where`
+        blocks = [spellings.chained(blocks)]
     program = jax.make_jaxpr(spelling.wrap(blocks))({"table": jnp.zeros((7, 2))}, jnp.int32(0))
     with pytest.raises(ValueError, match="personal models of") as refusal:
         _tables.check_clients("evaluate", program, 8)

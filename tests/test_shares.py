@@ -11,7 +11,7 @@ import pytest
 import shares
 
 HERE = Path(__file__).parent
-FILES = "layers", "local", "resume", "launch"  # README's command runs all but the last
+FILES = "faults", "local", "resume", "launch"  # README's command runs all but the last
 TESTS = """
 import pytest
 

@@ -18,22 +18,23 @@ _WHOLE = (bodies.Checkpoint, bodies.CustomRule, bodies.Scan, bodies.While, bodie
 
 def as_begun(cell: Cell, stored: Description) -> Cell:
     """Gives a cell the head of its stored runs, with a warning if that is more than the last layer."""
-    if _revisions.HEAD in stored.fingerprint.revisions or (paths := _former_head(cell)) is None:
+    derived = _revisions.of_the_head(cell)
+    if not derived or _revisions.HEAD in stored.fingerprint.revisions:
+        return cell
+    paths = _former_head(cell)
+    if paths is None:
         return cell
     messages.warn(
         messages.DoubtfulComparison,
         f"compare: the runs of {cell.label} take {paths} for the head, which is more than the last layer",
         f"They go on as they began; to train it anew, {ANEW}",
     )
-    derived = _revisions.of_the_head(cell)
     others = cell.with_values(dict.fromkeys(derived)).by_name() | {"is_head": paths.__contains__}
     return cell.with_values({name: _by_name.call(value.function, others) for name, value in derived.items()})
 
 
 def _former_head(cell: Cell) -> list[str] | None:
-    """The paths that 0.6 took for the head; None if they are today's, or if the cell needs no head."""
-    if not _revisions.of_the_head(cell):
-        return None
+    """The paths that 0.6 took for the head; None if they are today's."""
     paths = tree.by_path(jax.eval_shape(cell.model.init, jax.random.key(0)))
 
     def head(keep: bodies.Kinds) -> list[str] | None:
