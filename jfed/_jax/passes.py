@@ -78,9 +78,8 @@ class Inliner:
         checkpoint = bodies.of(eqn)
         if not isinstance(checkpoint, Checkpoint):
             return self.open(body, operands, eqn)
-        if not all(
-            programs.are_arrays(one.invars) for one in bodies.equations(body.jaxpr)
-        ):  # its Refs must stay inside
+        has_refs = not all(programs.are_arrays(one.invars) for one in bodies.equations(body.jaxpr))
+        if has_refs:  # which must stay inside
             return self.append(eqn, operands)
         if self._barriers and checkpoint.needs_barrier:
             operands = self.open(jax.make_jaxpr(jax.lax.optimization_barrier)(body.in_avals), operands, eqn)

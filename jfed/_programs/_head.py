@@ -15,6 +15,7 @@ _FIX = (
     "give is_local, a function that tells for the path of a parameter whether it stays at the client, or name the head "
     "with models.classifier"
 )
+_LOOPS = (bodies.Scan, bodies.While)
 
 
 class _Sources(NamedTuple):
@@ -60,17 +61,20 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = ()) -> Callable[[str], 
     output = _joined(passes.propagate(program, given, _Layers(keep)))
     if output.hidden_by is not None and not keep:
         raise ValueError(f"The last layer of this model lies in {output.hidden_by}, which jfed cannot read; {_FIX}.")
-    if head := output.head:
-        return head.__contains__
+    head = output.head
+    has_kernel = any(_is_matrix(x) for path, x in tree.by_path(params).items() if path in head)
     # A loop that reads the same array in each step, as a stack of layers does, has no last parameters of its own.
-    if head := _joined(passes.propagate(program, given, _Layers((bodies.Scan, bodies.While)))).head:
+    with_loop = head if has_kernel else _joined(passes.propagate(program, given, _Layers(_LOOPS))).head
+    if with_loop > head:
+        head = with_loop
         messages.warn(
             messages.DoubtfulModel,
             f"This model ends in a loop, such as lax.scan, so all parameters of that count as its head: {sorted(head)}",
             f"If you mean others, {_FIX}",
         )
-        return head.__contains__
-    raise ValueError(f"This model has no last layer with parameters of its own; {_FIX}.")
+    if not head:
+        raise ValueError(f"This model has no last layer with parameters of its own; {_FIX}.")
+    return head.__contains__
 
 
 class _Layers(passes.Analysis[_Sources]):

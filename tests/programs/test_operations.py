@@ -17,7 +17,7 @@ from spellings import DESIGNS, SPELLINGS
 from jfed import messages, models
 from jfed._jax import axes, bodies, operations, passes, programs
 from jfed._jax.operations import Kind
-from jfed._programs import _dependence, _frozen, _head, _inventory
+from jfed._programs import _dependence, _frozen, _head, _inventory, _tables
 from jfed.models import dense
 
 ROWS, PAIRS = np.array([2, 0]), np.array([[1, 0], [2, 2]])
@@ -215,14 +215,30 @@ def test_the_multiplications_of_a_product_under_vmap_are_those_of_all_its_elemen
 
 
 def test_a_loop_whose_steps_share_an_array_is_the_head_as_a_whole_and_a_solver_is_one_layer():
-    params = {"body": np.ones((3, 3)), "last": np.ones((3, 3, 3))}
+    params = {"body": np.ones((3, 3)), "last": np.ones((3, 3, 3)), "scale": np.ones((1, 3))}
 
     def head_of(apply):
         return list(filter(_head.head_of(models.from_pair(lambda key: params, apply), np.ones((2, 3))), params))
 
+    def stack(p, x):
+        return lax.scan(lambda h, w: (h @ w, None), x @ p["body"], p["last"])[0]
+
     with pytest.warns(messages.DoubtfulModel, match="lax.scan"):
-        assert head_of(lambda p, x: lax.scan(lambda h, w: (h @ w, None), x @ p["body"], p["last"])[0]) == ["last"]
+        assert head_of(stack) == ["last"]
+    with pytest.warns(messages.DoubtfulModel, match="lax.scan"):
+        assert head_of(lambda p, x: stack(p, x) * p["scale"]) == ["last", "scale"]
     assert head_of(lambda p, x: jnp.linalg.solve(p["last"][0], (x @ p["body"]).T).T) == ["last"]
+
+
+def test_the_table_of_a_group_is_not_taken_for_one_of_clients():
+    def personal(params, client):
+        rows = jnp.array([client, client % 3])
+        return params["own"][client] + params["own"][rows[0]] + params["group"][rows[1]]
+
+    program = jax.make_jaxpr(personal)({"own": np.ones((6, 2)), "group": np.ones((3, 2))}, 0)
+    _tables.check_clients("evaluate", program, 6)
+    with pytest.raises(ValueError, match="personal models of 6"):
+        _tables.check_clients("evaluate", program, 3)
 
 
 def test_frozen_weights_are_found_in_an_unknown_operation_whose_body_has_a_product():
