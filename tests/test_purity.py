@@ -341,6 +341,9 @@ def with_initialisers():
         "constant": lambda module, x: linen.Dense(1, bias_init=linen.initializers.constant(rng.normal()))(x),
         "partial": lambda module, x: dense(1)(x),
         "local partial": lambda module, x: functools.partial(linen.Dense, kernel_init=from_numpy)(1)(x),
+        "partial of a partial": lambda module, x: functools.partial(
+            linen.Dense, kernel_init=functools.partial(from_numpy)
+        )(1)(x),
         "own layer": lambda module, x: Layer(initializer=from_numpy)(x),
     }
     modules = {name: compact(forward) for name, forward in forwards.items()}
@@ -410,10 +413,29 @@ def test_a_draw_that_reaches_a_result_by_a_default_a_field_or_a_shape_is_refused
         trace(LIKE_INITIALISERS[name])
 
 
-def test_an_initialiser_that_runs_in_each_round_is_refused():
-    layer = Layer()
-    with pytest.raises(ValueError, match="draws from a generator"):
-        trace(lambda x: x * layer.init(KEY, jnp.ones((1, 1)))["params"]["w"])
+def made_and_initialised(x):
+    layer, ones = linen.Dense(1, kernel_init=from_numpy, use_bias=False), jnp.ones((1, 1))
+    return x * layer.apply(layer.init(KEY, ones), ones)
+
+
+def perturbed(x, noise_init):
+    return x + noise_init(None, ())
+
+
+LAYER, ONES = Layer(), np.ones((1, 1), "float32")
+INITIALISED = {
+    "init": lambda x: x * LAYER.init(KEY, ONES)["params"]["w"],
+    "init_with_output": lambda x: x * LAYER.init_with_output(KEY, ONES)[0],
+    "named layer": made_and_initialised,
+    "nnx": lambda x: x * nnx.Linear(1, 1, kernel_init=from_numpy, rngs=nnx.Rngs(0))(ONES),
+    "partial": lambda x: functools.partial(perturbed, noise_init=from_numpy)(x),
+}
+
+
+@pytest.mark.parametrize("name", INITIALISED)
+def test_an_initialiser_that_runs_in_each_round_is_refused(name):
+    with pytest.raises(ValueError, match="draws from a generator"), jax.numpy_rank_promotion("allow"):
+        trace(INITIALISED[name])
 
 
 def test_a_function_may_read_what_its_caller_has_stored():

@@ -41,7 +41,7 @@ FAULTS = [
     Fault(
         "purity: the initialiser of a Linen parameter is refused",
         "jfed/_user_code/_purity/_flow.py",
-        "if is_method and name in _LOOKUPS:",
+        "if is_method and name in _initialisers.LOOKUPS:",
         "if False:",
         "tests/test_purity.py -k initialiser_may_draw",
     ),
@@ -61,9 +61,23 @@ FAULTS = [
     ),
     Fault(
         "purity: any argument with the name of an initialiser may draw",
-        "jfed/_user_code/_purity/_flow.py",
-        " if _may_initialise(callee.known, named[x])]",
-        "]",
+        "jfed/_user_code/_purity/_initialisers.py",
+        'return is_layer and (is_function or _snapshot.is_of(callee, "flax"))',
+        "return True",
         "tests/test_purity.py -k a_field_or_a_shape",
+    ),
+    Fault(
+        "purity: a layer of NNX may draw in each round",
+        "jfed/_user_code/_purity/_initialisers.py",
+        '("flax.linen", "haiku")',
+        '("flax", "haiku")',
+        "tests/test_purity.py -k runs_in_each_round",
+    ),
+    Fault(
+        "purity: a layer may draw if it has a name before its init",
+        "jfed/_user_code/_purity/_flow.py",
+        " and not self._calls_init:",
+        ":",
+        "tests/test_purity.py -k runs_in_each_round",
     ),
 ]

@@ -15,12 +15,11 @@ from typing import Any, NamedTuple
 
 from jfed import _torch
 from jfed._user_code import _variables
-from jfed._user_code._purity import _lookup, _snapshot, _source
+from jfed._user_code._purity import _initialisers, _lookup, _snapshot, _source
 from jfed._user_code._purity._ledger import Ledger, Read, Value
 from jfed._user_code._purity._snapshot import CONTAINERS, MISSING, WHOLE
 
 _CALLBACKS = {"pure_callback", "io_callback", "callback"}
-_LOOKUPS = {"param", "variable", "get_parameter", "get_state"}  # by name, with an initial value
 _SEEDS = {"seed", "manual_seed", "set_state", "setstate", "set_rng_state"}
 _RESETS = {"clear", "fill", "zero_", "fill_", "copy_", "load_state_dict"}
 _GROWS = {"append", "appendleft", "extend", "insert", "add", "pop", "popleft", "remove", "rotate"}
@@ -90,16 +89,8 @@ def _joined(*values: Value) -> Value:
     return Value(frozenset().union(*(value.reads for value in values)))
 
 
-def _is_of(callee: Any, *packages: str) -> bool:
-    return str(getattr(callee, "__module__", "")).partition(".")[0] in packages
-
-
-def _may_initialise(callee: Any, argument: Value) -> bool:
-    """Whether an argument is a function for a layer, and no array or field of a record."""
-    is_function = isinstance(argument.known, _Nested) or callable(argument.known)
-    if not isinstance(callee, type) or callee is functools.partial:
-        return is_function
-    return _is_of(callee, "flax") or (is_function and any(_is_of(base, "flax", "haiku") for base in callee.__mro__))
+def _is_function(value: Value) -> bool:
+    return isinstance(value.known, _Nested) or callable(value.known)
 
 
 class _Frame:
@@ -111,6 +102,7 @@ class _Frame:
         self._outer: set[str] = set()  # declared as nonlocal or global
         self._results: list[Value] = []
         self._branches = 0
+        self._calls_init = False  # perhaps of a layer that it has made before
 
     def result_of(self, node: _source.Function, args: list[Value], named: dict[str, Value], other: Value) -> Value:
         """Reads the body; `other` is the value of the arguments that are not given."""
@@ -120,6 +112,7 @@ class _Frame:
         names = [x.arg for x in (*node.args.posonlyargs, *node.args.args)]
         self.variables |= {x.arg: named.get(x.arg, other) for x in ast.walk(node.args) if isinstance(x, ast.arg)}
         self.variables |= dict(zip(names, args, strict=False))
+        self._calls_init = any(map(_initialisers.is_init, ast.walk(node)))
         self.flow.open.append(node)
         self._block([ast.Return(node.body)] if isinstance(node, ast.Lambda) else node.body)
         self.flow.open.pop()
@@ -305,7 +298,7 @@ class _Frame:
                 return self._attribute(node, self._value(node.value), node.attr)
             case ast.Subscript():
                 return self._item(node, self._value(node.value), self._used(node.slice))
-            case ast.Call(func=ast.Attribute(attr="init")) if not self.flow.initialises:
+            case ast.Call() if _initialisers.is_init(node) and not self.flow.initialises:
                 self.flow.initialises = True
                 value, self.flow.initialises = self._call(node), False
                 return value
@@ -365,10 +358,11 @@ class _Frame:
             result = self.flow.call(callee.known, args, named)
             return result._replace(reads=result.reads | callee.reads)
         keywords = node.keywords
-        if not self.flow.initialises and not _is_of(callee.known, "jax"):  # Linen only checks an initialiser's shape
-            unused = [x for x in filter(_snapshot.is_initialiser, named) if _may_initialise(callee.known, named[x])]
+        if not self.flow.initialises and not self._calls_init:
+            layer = args[0].known if callee.known is functools.partial and args else callee.known
+            unused = [x for x in named if _initialisers.is_unused(layer, x, is_function=_is_function(named[x]))]
             keywords = [x for x in keywords if x.arg not in unused]
-            if is_method and name in _LOOKUPS:
+            if is_method and name in _initialisers.LOOKUPS:
                 nodes, keywords = nodes[: 2 if name == "variable" else 1], []
         given = [*map(self._used, nodes, args), *(self._used(x.value, named[x.arg or ""]) for x in keywords)]
         result = _joined(self._used(node.func, callee), *given, self._hidden_draw(node, name, callee.known))
@@ -409,5 +403,5 @@ class _Frame:
             is_cached = self._tests_of_state()
             return Value(frozenset(() if is_cached else [self._read(node.func, (0, WHOLE), is_draw=True)]))
         package = "numpy" if name == "rvs" else "torch" if name in _DRAWS_OF_TORCH else None
-        is_of_jax = _is_of(callee, *_variables.LIBRARIES)
+        is_of_jax = _snapshot.is_of(callee, *_variables.LIBRARIES)
         return Value() if is_of_jax else self._draw(node.func, _snapshot.global_generators().get(package or ""))

@@ -75,6 +75,11 @@ def called(value: Any) -> tuple[types.FunctionType, tuple, dict] | None:
     return (function, (owner,), {}) if is_users(function) else None
 
 
+def is_of(value: Any, *packages: str) -> bool:
+    """Whether a function or a class is defined in one of these packages."""
+    return str(getattr(value, "__module__", "")).partition(".")[0] in packages
+
+
 def is_initialiser(argument: Any) -> bool:
     """Whether the argument of a layer makes initial parameters, as `kernel_init` of Flax and `w_init` of Haiku do."""
     return isinstance(argument, str) and _INITIALISER.fullmatch(argument) is not None
