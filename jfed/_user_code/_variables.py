@@ -16,7 +16,7 @@ import os
 import sys
 import sysconfig
 import types
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from pathlib import Path
 from typing import Any
 
@@ -35,13 +35,13 @@ Read = list[tuple[str, Any]]
 """The variables that a function reads, or the attributes that are read of an object, with their names."""
 
 
-def reached(values: Iterable[Any]) -> Iterator[tuple[Any, Read]]:
-    """Yields each value that some values reach once, with what it reads by name."""
+def reached(values: Iterable[Any], *, skip: Callable[[Any], bool] = lambda value: False) -> Iterator[tuple[Any, Read]]:
+    """Yields each value that some values reach once, with what it reads by name; it enters none that is to `skip`."""
     values = list(values)
-    found = list(_search(values, set()))
+    found = list(_search(values, set(), skip))
     functions = [value for value, _ in found if inspect.isfunction(value) and is_users(value)]
     words = {word for function in functions for word in words_in(function.__code__)}
-    return _search(values, words) if words else iter(found)
+    return _search(values, words, skip) if words else iter(found)
 
 
 def is_public(value: Any) -> bool:
@@ -66,13 +66,13 @@ def closure_of(function: types.FunctionType) -> dict[str, Any]:
     return variables
 
 
-def _search(values: list[Any], attributes: Set[str]) -> Iterator[tuple[Any, Read]]:
+def _search(values: list[Any], attributes: Set[str], skip: Callable[[Any], bool]) -> Iterator[tuple[Any, Read]]:
     """Of the user's objects, it reads the named `attributes`."""
     seen: dict[int, Any] = {}  # they stay alive, so that their ids stay theirs
     waiting = list(values)
     while waiting:
         value = waiting.pop()
-        if issubclass(type(value), _LEAVES) or id(value) in seen:
+        if issubclass(type(value), _LEAVES) or id(value) in seen or skip(value):
             continue
         seen[id(value)] = value
         with contextlib.suppress(Exception):  # an object may run code of its own when it is looked at; it stays closed

@@ -13,7 +13,7 @@ import pytest
 from compared import compared
 from released import methods
 
-from jfed import clients, messages
+from jfed import clients, compress, messages
 from jfed.experiment.folder import _identity, _logs
 from jfed.experiment.training import _running
 
@@ -46,6 +46,13 @@ IN_MODULE = {
         "from sklearn import linear_model, pipeline\nRULE = pipeline.make_pipeline(linear_model.Ridge(0.7))",
         "RULE[0].alpha",
     ),
+    "subclass of an estimator": (
+        "from sklearn import linear_model\nclass Rule(linear_model.Ridge):\n    def __init__(self, **options):\n"
+        "        super().__init__(**options)\nRULE = Rule(alpha=0.7)",
+        "[RULE][0].alpha",
+    ),
+    "kernel": ("from sklearn.gaussian_process import kernels\nRULE = kernels.RBF(0.7)", "[RULE][0].length_scale"),
+    "bunch": ("from sklearn import utils\nRATES = utils.Bunch(a=0.7)", "sum(RATES.values())"),
     "fraction": ("RATE = fractions.Fraction(7, 10)", "float(RATE)"),
     "path": ("RATE = pathlib.Path('0.7')", "float(RATE.name)"),
     "helper": ("def rate():\n    return 0.7", "rate()"),
@@ -194,6 +201,14 @@ def test_a_round_in_python_takes_switches_for_speed_and_more_rounds_and_seeds(va
     assert [outcome(loaded(text), model="mlp:3"), outcome(loaded(text), model="mlp:3", **values)] == ["silent"] * 2
 
 
+@pytest.mark.parametrize(("factor", "expected"), [(1 + 1e-15, "silent"), (1 + 1e-9, "refused")])
+def test_the_last_bits_of_a_computed_rate_are_no_edit(factor, expected, loaded, outcome, monkeypatch):
+    module = loaded(text_of("in_python", ("", "pass", "1")))
+    outcome(module, learning_rate=0.1)
+    monkeypatch.setattr(_identity, "_installation", lambda: "another machine")
+    assert outcome(module, learning_rate=0.1 * factor) == expected
+
+
 @pytest.mark.parametrize("record", ["@dataclasses.dataclass\nclass Config:", "class Config(typing.NamedTuple):"])
 def test_a_field_that_a_round_does_not_read_may_change(record, loaded, outcome):
     lines = f"import typing\n{record}\n    rate: float = 1.0\n    field_7: int = 0\nCONFIG = Config()"
@@ -224,8 +239,10 @@ def test_a_variable_in_the_loss_of_a_round_in_python_only_warns(loss, loaded, ou
     assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "warned"]
 
 
-def test_an_object_of_jfed_in_a_list_of_a_round_in_python_is_compared(loaded, outcome):
-    text = text_of("in_python", ("", "parts = [compress.top_k(float(FILE.read_text()))]", "len(parts)"))
+@pytest.mark.parametrize("shares", ["[rate]", "[0.1, 0.2, order[0]]", "order"])
+def test_the_objects_of_jfed_in_a_list_of_a_round_in_python_are_compared_in_order(shares, loaded, outcome):
+    factory = "rate = float(FILE.read_text())\n    order = sorted([0.1, 0.2], reverse=rate < 3 / 4)\n    "
+    text = text_of("in_python", ("", f"{factory}parts = list(map(compress.top_k, {shares}))", "len(parts)"))
     assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
 
 
@@ -239,6 +256,8 @@ def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):
     [
         ("LOG = []", "LOG"),
         ("LOG = {'rounds': []}", "LOG['rounds']"),
+        ("LOG = {'rounds': []}", "LOG[min(LOG)]"),
+        ("LOG = []\ndef log(entries=LOG):\n    return entries", "log()"),
         ("LOG = [[], []]", "LOG[0]"),
         ("LOG = types.SimpleNamespace(rounds=collections.deque())", "LOG.rounds"),
     ],
@@ -246,7 +265,7 @@ def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):
 def test_a_log_that_a_round_has_filled_is_no_edit(lines, log, loaded, outcome):
     module = loaded(text_of("in_python", (lines, "pass", f"{log}.append(1) or 1")))
     outcome(module)
-    eval(log, vars(module)).append(1)
+    eval(log, vars(module)).append(compress.top_k(0.5))
     assert outcome(module) == "silent"
 
 
@@ -322,7 +341,8 @@ def test_an_unedited_round_of_an_earlier_release_resumes_and_continues(of_releas
     np.testing.assert_allclose(resumed["ours"]["loss"], whole["ours"]["loss"], rtol=1e-4)
 
 
-def test_an_edited_round_of_an_earlier_release_warns(of_release, monkeypatch):
-    monkeypatch.setattr(methods, "SERVER_RATES", [8.0, 4.0, 2.0])
+@pytest.mark.parametrize("rates", [[8.0, 4.0, 2.0], []])
+def test_an_edited_round_of_an_earlier_release_warns(rates, of_release, monkeypatch):
+    monkeypatch.setattr(methods, "SERVER_RATES", rates)
     with pytest.warns(messages.RunChanged, match="the value of SERVER_RATES"):
         methods.in_python(of_release)

@@ -153,9 +153,23 @@ FAULTS = [
     Fault(
         "edits: the work of a round in Python is not described",
         "jfed/experiment/folder/_untraced.py",
-        "[code, parts, sorted(objects)]",
+        "[code, parts, objects]",
         "[code]",
         "tests/experiment/test_edits.py -k optimizer",
+    ),
+    Fault(
+        "edits: the order of compressors does not count",
+        "jfed/experiment/folder/_untraced.py",
+        "[code, parts, objects]",
+        "[code, parts, sorted(map(repr, objects))]",
+        "tests/experiment/test_edits.py -k in_order",
+    ),
+    Fault(
+        "edits: the objects in a log are compared",
+        "jfed/experiment/folder/_untraced.py",
+        "reached(arguments, skip=_logs.is_log)",
+        "reached(arguments)",
+        "tests/experiment/test_edits.py -k has_filled",
     ),
     Fault(
         "edits: a log counts as a constant",

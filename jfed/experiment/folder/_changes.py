@@ -1,5 +1,6 @@
 """Holds a cell against the description in its folder, and says in what they differ; `_identity` makes descriptions."""
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -87,7 +88,7 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
     """The changes of the user's code. In one installation, the program also shows those that its text does not."""
     is_comparable = bool(old.program) and old.traced_with == new.traced_with and not _identity.is_all_by_name(cell)
     of_program = "its rounds or its evaluation compute something else, by a function or a variable that they read"
-    source = _source_without_logs(new)
+    source = new.source or {}
     if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so only warn
         source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
     return _in_common(old.source or {}, source) or [of_program] * is_comparable
@@ -97,14 +98,8 @@ def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:
     """The changes of what functions on the host read. A folder of version 0.6 has some of that only in `source`."""
     phrases = _in_common(old.read, new.read)
     if new.program.endswith(CALLS_HOST):
-        phrases += _in_common(old.source or {}, _source_without_logs(new))
+        phrases += _in_common(old.source or {}, new.source or {})
     return list(dict.fromkeys(phrase.replace(_untraced.ON_HOST, "") for phrase in phrases))
-
-
-def _source_without_logs(new: Fingerprint) -> dict[str, Any]:
-    """The new `source` without the logs of functions on the host, which a folder of version 0.6 may hold filled."""
-    logs = _untraced.logs_in(new.read)
-    return {name: x for name, x in (new.source or {}).items() if name not in logs}
 
 
 def _without_harmless(cell: Cell, stored: Mapping[str, Any], current: Mapping[str, Any], is_same_program: bool) -> dict:
@@ -140,4 +135,11 @@ def _in_common(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
 def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     was, now = _flat(dict(was)), _flat(dict(now))
-    return [f"{n} was {was.get(n)!r}, is {now.get(n)!r}" for n in {**was, **now} if was.get(n) != now.get(n)]
+    return [f"{n} was {was.get(n)!r}, is {now.get(n)!r}" for n in {**was, **now} if _differ(was.get(n), now.get(n))]
+
+
+def _differ(was: Any, now: Any) -> bool:
+    """Processors round the last bits of a computed value differently, such as a step size from an eigenvalue."""
+    if isinstance(was, float) and isinstance(now, float):
+        return not math.isclose(was, now, rel_tol=1e-12)
+    return was != now

@@ -88,7 +88,10 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
 
 
 def code_of(cell: Cell, contents: Callable = _logs.noted) -> _user_code.Reached:
-    """The code that the rounds and the evaluation of a cell reach; call it before tracing, which may run a counter."""
+    """The code that the rounds and the evaluation of a cell reach; call it before tracing, which may run a counter.
+
+    `contents` replaces each object by what is to be compared of it.
+    """
     values = {name: x for name, x in values_of(cell).items() if name in cell.reads - {*_OF_DATA, "summarise", "pick"}}
     of_workload = *_metrics_of_host(cell), cell.workload.model, cell.workload.loss
     return _user_code.reached([values, *_in_files(values), *of_workload], contents=contents)
@@ -120,13 +123,14 @@ def fingerprint(
     workload = cell.workload
     _logs.release_unused()
     # Tracing has run the imports inside functions, and what it has changed is a counter or a log, and no constant.
-    source = {name: x for name, x in code_of(cell, _logs.masked).source.items() if code.source.get(name, x) == x}
+    after_tracing = code_of(cell, _logs.without_entries).source
+    source = {name: x for name, x in after_tracing.items() if code.source.get(name, x) == x}
     seeds = seeds if workload.clients.are_by_function else ()
     clients = {str(seed): _described.checksum(described(workload.clients.of_seed(seed))) for seed in seeds}
     untraced = (
         [x for x in values_of(cell).values() if callable(x)] if program.endswith(CALLS_HOST) else [cell.summarise]
     )
-    read = _user_code.reached(untraced, with_lists=False).source
+    read = _user_code.reached(untraced, with_lists=False, contents=_logs.without_entries).source
     read |= _untraced.variables([*untraced, *_metrics_of_host(cell), *made])
     switches = [described(cell.values.get(name)) for name in names(for_speed=True)]
     traced_with = f"{_installation()}, {_machine_and_switches()}, {switches}"

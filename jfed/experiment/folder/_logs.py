@@ -21,13 +21,13 @@ def noted(value: Any) -> Any:
 
 
 def is_log(value: Any) -> bool:
-    """Whether a value is empty, or was so when it was noted."""
+    """Whether a value is empty, which notes it, or was so when it was noted."""
     return id(noted(value)) in _logs
 
 
-def masked(value: Any) -> Any:
-    """`LOG` for a log that has entries, and any other value as it is."""
-    return LOG if is_log(value) and value else value
+def without_entries(value: Any) -> Any:
+    """An empty container in place of a log, and any other value as it is."""
+    return type(value)() if is_log(value) else value
 
 
 def release_unused() -> None:

@@ -14,7 +14,7 @@ import numbers
 import pathlib
 import sys
 import types
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -30,24 +30,25 @@ ON_HOST = " (on the host)"
 """Ends the names of `variables`, so that these meet no entry that an earlier version has described otherwise."""
 
 _READ_ALL_FIELDS = {"vars", "asdict", "astuple", "__dict__"}
+_WITH_HYPERPARAMETERS = ("sklearn.base", "sklearn.gaussian_process.kernels")  # the modules of estimators and kernels
 
 
 def checksum(arguments: tuple) -> str:
     """Of the user's code and of jfed's objects in the arguments of `in_python`; it holds within one installation."""
-    reached = list(_variables.reached(arguments))
+    reached = list(_variables.reached(arguments, skip=_logs.is_log))
     code = sorted({_text_of(code) for code in _codes(reached)})
     before = _described.WITH_VARIABLES.set(False)  # `variables` has these
     try:
-        objects = {repr(_described.described(x)) for x, _ in reached if _is_of_jfed(x)}
+        objects = [_described.described(x) for x, _ in reached if _is_of_jfed(x)]
         parts = [_described.described(x) for x in arguments if not callable(x)]
     finally:
         _described.WITH_VARIABLES.reset(before)
-    return _described.checksum([code, parts, sorted(objects)])
+    return _described.checksum([code, parts, objects])
 
 
 def variables(functions: Iterable[Any]) -> dict[str, Any]:
     """What some functions read, by name, without the entries of logs."""
-    reached = [(value, [*read, *_bound_to(value)]) for value, read in _variables.reached(functions)]
+    reached = [(value, [*read, *_bound_to(value)]) for value, read in _variables.reached(functions, skip=_logs.is_log)]
     codes = _codes(reached)
     with_fields = any(_READ_ALL_FIELDS.intersection(_variables.words_in(code)) for code in codes)
     code = _user_code.of_variables(reached, contents=functools.partial(_contents, with_fields=with_fields))
@@ -55,11 +56,6 @@ def variables(functions: Iterable[Any]) -> dict[str, Any]:
     if bytecode := sorted(_text_of(one) for one in codes if not _source_text.of(one)):
         entries[f"the code without a source file, under {sys.implementation.cache_tag}"] = _described.checksum(bytecode)
     return {name + ON_HOST: x for name, x in entries.items()}
-
-
-def logs_in(read: Mapping[str, Any]) -> set[str]:
-    """The names of the logs in a result of `variables`, without `ON_HOST`."""
-    return {name.removesuffix(ON_HOST) for name, x in read.items() if x == _described.checksum(_logs.LOG)}
 
 
 def _codes(reached: list[tuple[Any, _variables.Read]]) -> list[types.CodeType]:
@@ -107,13 +103,14 @@ def _contents(value: Any, *, with_fields: bool) -> Any:
         return list(value)
     if _torch.is_a(value, "Tensor") and not _variables.is_users(type(value)):
         return _torch.array(value)
-    pandas, sklearn = sys.modules.get("pandas"), sys.modules.get("sklearn.base")
+    pandas = sys.modules.get("pandas")
     if pandas is not None and isinstance(value, pandas.DataFrame | pandas.Series | pandas.Index):
         table = pandas.DataFrame(value)  # without the methods of a subclass
         hashes = pandas.util.hash_pandas_object(table.astype(str))  # it cannot hash cells that are lists
         return [list(map(str, table.columns)), hashes.to_numpy().tobytes().hex()]
-    if sklearn is not None and isinstance(value, sklearn.BaseEstimator):
-        hyperparameters = inspect.signature(type(value).__init__).parameters
+    bases: tuple[Any, ...] = type(value).__mro__
+    if any(base.__module__ in _WITH_HYPERPARAMETERS for base in bases):
+        hyperparameters = {name for base in bases for name in inspect.signature(base.__init__).parameters}
         return [type(value).__name__, {name: x for name, x in vars(value).items() if name in hyperparameters}]
     is_record = dataclasses.is_dataclass(type(value)) or isinstance(value, types.SimpleNamespace | argparse.Namespace)
     return _variables.members(value) if with_fields and is_record else value

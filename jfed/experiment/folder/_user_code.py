@@ -24,7 +24,16 @@ class Reached(NamedTuple):
 
 
 def reached(values: Iterable[Any], *, with_lists: bool = True, contents: Callable = lambda x: x) -> Reached:
-    """Searches some values. Without `with_lists` it leaves out lists and sets, in which functions collect results."""
+    """Searches some values.
+
+    Args:
+      values: functions, and anything that holds some.
+      with_lists: whether to describe lists and sets, in which functions collect results.
+      contents: replaces each object by what is to be compared of it.
+
+    Returns:
+      What they reach.
+    """
     return of_variables(list(_variables.reached(values)), with_lists=with_lists, contents=contents)
 
 
