@@ -208,8 +208,10 @@ def assert_equals_lax(function, operands, tolerance=2e-5, *, kernels=True):
     lowered = jax.jit(models.with_cpu_kernels(function)).lower(*operands)
     text = lowered.as_text()
     assert ("@jfed_jobs" in text) == kernels
+    # Tests compile without optimisation, with which a large convolution in float64 can take minutes.
+    options = {"xla_backend_optimization_level": 3} if sum(map(np.size, operands)) > 50_000 else None
     with enable_x64():
-        expected = jax.jit(lambda *operands: function(*map(_in_double, operands)))(*operands)
+        expected = jax.jit(lambda *operands: function(*map(_in_double, operands)), compiler_options=options)(*operands)
     types = jax.eval_shape(function, *operands)
     assert jax.tree.map(lambda x: (x.shape, x.dtype), lowered.out_info) == jax.tree.map(
         lambda x: (x.shape, x.dtype), types
