@@ -292,6 +292,28 @@ class Layer(linen.Module):
         return x @ self.param("w", self.initializer, (1, 1))
 
 
+class Wrapping(linen.Module):
+    kernel_init: Any = from_numpy
+
+    @linen.compact
+    def __call__(self, x):
+        def halved(key):
+            return self.kernel_init(key, (1, 1)) / 2
+
+        first = self.kernel_init(None, ())
+        x = x * self.param("scale", lambda key: first)
+        return (
+            x @ self.param("w", halved) * self.variable("batch_stats", "s", jnp.asarray, self.kernel_init(0, ())).value
+        )
+
+
+class NoisyLayer(linen.Module):
+    noise_init: Any
+
+    def __call__(self, x):
+        return x + self.noise_init(None, ())
+
+
 class WithSetup(linen.Module):
     def setup(self):
         self.w = self.param("w", from_numpy, (1, 1))
@@ -344,6 +366,7 @@ def with_initialisers():
         "partial of a partial": lambda module, x: functools.partial(
             linen.Dense, kernel_init=functools.partial(from_numpy)
         )(1)(x),
+        "wrapped field": lambda module, x: Wrapping(kernel_init=from_numpy)(x),
         "own layer": lambda module, x: Layer(initializer=from_numpy)(x),
     }
     modules = {name: compact(forward) for name, forward in forwards.items()}
@@ -377,8 +400,9 @@ def test_an_initialiser_may_draw_on_the_host(name):
         lambda module, x: linen.Sequential([Layer(), lambda x: x + np.random.normal()])(x),
         lambda module, x: linen.RNN(linen.GRUCell(1, carry_init=from_numpy))(x[:, None])[:, 0],
         lambda module, x: jax.lax.scan(lambda c, _: (c, c), init=np.random.normal(), length=1)[0] * Layer()(x),
+        lambda module, x: NoisyLayer(noise_init=from_numpy)(Layer()(x)),
     ],
-    ids=["output", "input", "layer", "carry", "scan"],
+    ids=["output", "input", "layer", "carry", "scan", "called field"],
 )
 def test_a_draw_beside_an_initialiser_is_refused(forward):
     with pytest.raises(ValueError, match="draws from a generator"), jax.numpy_rank_promotion("allow"):

@@ -96,7 +96,7 @@ def _parts(value: Any) -> Iterable[Any]:
     if inspect.ismethod(value):
         return value.__func__, value.__self__
     if isinstance(value, type):
-        return _methods(value)
+        return methods_of(value)
     attributes = members(value)
     if inspect.isfunction(value):
         return *closure_of(value).values(), attributes.get("__wrapped__")
@@ -113,7 +113,7 @@ def members(value: Any) -> Mapping[Any, Any]:
     return {name: getattr(value, name) for name in slots if hasattr(value, name)} | dict(getattr(value, "__dict__", {}))
 
 
-def _methods(kind: type) -> list[Any]:
+def methods_of(kind: type) -> list[Any]:
     """The functions of a class and of its bases, as far as these are the user's, without their decorators."""
     found = [x for base in kind.__mro__ if is_users(base) for x in vars(base).values()]
     found = [x.fget if isinstance(x, property) else x for x in found]

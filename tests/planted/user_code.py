@@ -6,7 +6,7 @@ FAULTS = [
     Fault(
         "identity: the methods of a class are not read",
         "jfed/_user_code/_variables.py",
-        "        return _methods(value)",
+        "        return methods_of(value)",
         "        return ()",
         "tests/experiment/test_user_code.py",
     ),
@@ -46,6 +46,20 @@ FAULTS = [
         "tests/test_purity.py -k initialiser_may_draw",
     ),
     Fault(
+        "purity: a field that a layer calls counts as an initialiser",
+        "jfed/_user_code/_purity/_initialisers.py",
+        "_source.last_name(call.func) == name",
+        "False",
+        "tests/test_purity.py -k beside_an_initialiser",
+    ),
+    Fault(
+        "purity: an initialiser that a layer wraps is refused",
+        "jfed/_user_code/_purity/_initialisers.py",
+        " and not isinstance(child, _source.Function)",
+        "",
+        "tests/test_purity.py -k initialiser_may_draw",
+    ),
+    Fault(
         "purity: the initialiser that a layer holds is refused",
         "jfed/_user_code/_purity/_snapshot.py",
         " and not is_initialiser(name):",
@@ -62,8 +76,8 @@ FAULTS = [
     Fault(
         "purity: any argument with the name of an initialiser may draw",
         "jfed/_user_code/_purity/_initialisers.py",
-        'return is_layer and (is_function or _snapshot.is_of(callee, "flax"))',
-        "return True",
+        'if not is_layer or not (is_function or _snapshot.is_of(callee, "flax")):',
+        "if False:",
         "tests/test_purity.py -k a_field_or_a_shape",
     ),
     Fault(
