@@ -123,9 +123,9 @@ class _Origins(passes.Analysis[frozenset]):
 
     def operation(self, eqn: JaxprEqn, operands: list[frozenset]) -> list[frozenset]:
         kind, has_examples = operations.kind(eqn), _EXAMPLES in operands
-        if any(operations.kind(one) & Kind.PRODUCT for body in bodies.inner(eqn) for one in bodies.equations(body)):
-            kind = Kind.PRODUCT
-        if kind & (Kind.PRODUCT | Kind.LOOKUP) and has_examples and all(getattr(v.aval, "ndim", 0) for v in eqn.invars):
+        is_layer = kind & (Kind.PRODUCT | Kind.LOOKUP) and all(getattr(v.aval, "ndim", 0) for v in eqn.invars)
+        within = (one for body in bodies.inner(eqn) for one in bodies.equations(body))
+        if has_examples and (is_layer or any(operations.kind(one) & Kind.PRODUCT for one in within)):
             self.weights.update(*(operands[:1] if kind & Kind.LOOKUP else operands))
         if eqn.primitive.name in ("mul", "select_n") and _INPUT in operands and not has_examples:
             return [_INPUT]  # a mask on parameters

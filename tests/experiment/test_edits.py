@@ -52,7 +52,6 @@ IN_MODULE = {
         "[RULE][0].alpha",
     ),
     "kernel": ("from sklearn.gaussian_process import kernels\nRULE = kernels.RBF(0.7)", "[RULE][0].length_scale"),
-    "bunch": ("from sklearn import utils\nRATES = utils.Bunch(a=0.7)", "sum(RATES.values())"),
     "fraction": ("RATE = fractions.Fraction(7, 10)", "float(RATE)"),
     "path": ("RATE = pathlib.Path('0.7')", "float(RATE.name)"),
     "helper": ("def rate():\n    return 0.7", "rate()"),
@@ -69,6 +68,7 @@ IN_MODULE = {
 }
 EDITS = {name: (lines, "pass", rate) for name, (lines, rate) in IN_MODULE.items()} | {
     "file": ("", "rate = float(FILE.read_text())", "rate"),
+    "bunch": ("from sklearn import utils", "rates = utils.Bunch(a=float(FILE.read_text()))", "sum(rates.values())"),
     "environment": ("", "rate = float(os.environ['RATE'])", "rate"),
     "object from a file": (
         "@dataclasses.dataclass\nclass Config:\n    rates: list",
@@ -244,6 +244,13 @@ def test_the_objects_of_jfed_in_a_list_of_a_round_in_python_are_compared_in_orde
     factory = "rate = float(FILE.read_text())\n    order = sorted([0.1, 0.2], reverse=rate < 3 / 4)\n    "
     text = text_of("in_python", ("", f"{factory}parts = list(map(compress.top_k, {shares}))", "len(parts)"))
     assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
+
+
+@pytest.mark.parametrize("parts", ["set(map(compress.top_k, order))", "{x: compress.top_k(x) for x in order}"])
+def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, outcome):
+    factory = "order = sorted([0.1, 0.2, 0.3, 0.4, 0.5], reverse=float(FILE.read_text()) < 3 / 4)\n    "
+    text = text_of("in_python", ("", f"{factory}parts = {parts}", "len(parts)"))
+    assert "refused" not in [outcome(loaded(text, digit)) for digit in "78"]
 
 
 def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):

@@ -243,8 +243,12 @@ def test_the_table_of_a_group_is_not_taken_for_one_of_clients():
 
 def test_frozen_weights_are_found_in_an_unknown_operation_whose_body_has_a_product():
     matrix = jnp.eye(40)
-    program = jax.make_jaxpr(lambda x: lax.custom_linear_solve(lambda y: matrix @ y, x, lambda _, y: y))(np.ones(40))
-    assert [x is matrix for _, x in _frozen.of(program, [True], {}).arrays] == [True]
+
+    def solved(x, scale):
+        return lax.custom_linear_solve(lambda y: scale * (matrix @ y), x, lambda _, y: y)
+
+    program = jax.make_jaxpr(solved)(np.ones(40), 2.0)
+    assert [x is matrix for _, x in _frozen.of(program, [True, False], {}).arrays] == [True]
 
 
 @pytest.mark.parametrize("around", [lambda function: function, jax.checkpoint])

@@ -39,11 +39,13 @@ def checksum(arguments: tuple) -> str:
     code = sorted({_text_of(code) for code in _codes(reached)})
     before = _described.WITH_VARIABLES.set(False)  # `variables` has these
     try:
-        objects = [_described.described(x) for x, _ in reached if _is_of_jfed(x)]
+        objects = [(None, x) for x, _ in reached] + [entry for x, read in reached for entry in (*read, *_entries(x))]
+        # Each with its name or index, and not in the order of the search, which a set changes from process to process.
+        placed = sorted({repr([place, _described.described(x)]) for place, x in objects if _is_of_jfed(x)})
         parts = [_described.described(x) for x in arguments if not callable(x)]
     finally:
         _described.WITH_VARIABLES.reset(before)
-    return _described.checksum([code, parts, objects])
+    return _described.checksum([code, parts, placed])
 
 
 def variables(functions: Iterable[Any]) -> dict[str, Any]:
@@ -62,6 +64,13 @@ def _codes(reached: list[tuple[Any, _variables.Read]]) -> list[types.CodeType]:
     """The code of the user's functions, without the methods that Python generates and renames for a record."""
     functions = [value for value, _ in reached if _user_code.is_users_function(value)]
     return [x.__code__ for x in functions if x.__qualname__ == x.__code__.co_qualname or _source_text.of(x.__code__)]
+
+
+def _entries(value: Any) -> Iterable[tuple[Any, Any]]:
+    """The entries of a list or a dict, with their indices or keys."""
+    if isinstance(value, dict):
+        return [(_described.described(key), x) for key, x in value.items()]
+    return enumerate(value) if type(value) in (list, tuple) else ()
 
 
 def _is_of_jfed(value: Any) -> bool:
