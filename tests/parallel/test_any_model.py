@@ -1,5 +1,6 @@
 """`on_mesh` trains an unedited model on any mesh as one device does, and each device holds only its part."""
 
+import contextlib
 import functools
 
 import jax
@@ -412,9 +413,21 @@ def test_weights_that_a_function_closes_over_lie_in_their_stages_and_in_no_check
     assert_close(second.params(state), on_one_device(model, ROWS)[0])
 
 
-@slow
-def test_a_mesh_with_explicit_axes_gives_the_same():
-    devices = jax.make_mesh((2, 2), ("data", "pipe"), axis_types=(jax.sharding.AxisType.Explicit,) * 2)
-    method = parallel.on_mesh(MLP, own_models.ADAM, mesh=devices, batch=ROWS, microbatches=2)
-    assert_close(method.params(trained(method, method.init(MLP.init(KEY)), ROWS)[0]), on_one_device(MLP, ROWS)[0])
+@pytest.mark.parametrize(("kind", "in_context"), [("Explicit", False), ("Explicit", True), ("Auto", True)])
+def test_a_mesh_of_the_user_gives_the_same(kind, in_context):
+    devices = jax.make_mesh((2, 2), ("data", "pipe"), axis_types=(getattr(jax.sharding.AxisType, kind),) * 2)
+    params = MLP.init(KEY)
+    with jax.set_mesh(devices) if in_context else contextlib.nullcontext():
+        method = parallel.on_mesh(MLP, own_models.ADAM, mesh=devices, batch=ROWS, microbatches=2)
+        found = method.params(trained(method, method.init(params), ROWS)[0])
+    assert_close(found, on_one_device(MLP, ROWS)[0])
     assert parallel.explain(method).mesh == dict(mesh.make((2, 2), ("data", "pipe")).shape)
+
+
+def test_a_model_that_needs_the_mesh_of_the_context_trains():
+    constrained = models.from_pair(MLP.init, lambda w, x: jax.lax.with_sharding_constraint(MLP.apply(w, x), jax.P()))
+    devices, params = mesh.make((2,), ("data",)), MLP.init(KEY)
+    with jax.set_mesh(devices):
+        method = parallel.on_mesh(constrained, own_models.ADAM, mesh=devices, batch=ROWS, microbatches=2)
+        found = method.params(trained(method, method.init(params), ROWS)[0])
+    assert_close(found, on_one_device(MLP, ROWS)[0])

@@ -4,6 +4,20 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "on_mesh: a model is traced with the mesh of the context",
+        "jfed/parallel/_traced/tracing.py",
+        "if not context.empty and not context.manual_axes:",
+        "if False:",
+        "tests/parallel/test_any_model.py -k mesh_of_the_user",
+    ),
+    Fault(
+        "on_mesh: a sharding constraint finds no mesh",
+        "jfed/parallel/_traced/tracing.py",
+        "contextlib.suppress(RuntimeError, ValueError), ",
+        "",
+        "tests/parallel/test_any_model.py -k mesh_of_the_context",
+    ),
+    Fault(
         "diverges: eager workers take the outer optimizer of DiLoCo",
         "jfed/parallel/replicated/overlapped.py",
         "optax.sgd(0.4, momentum=0.5, nesterov=True)\n",

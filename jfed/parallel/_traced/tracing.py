@@ -1,5 +1,6 @@
 """Traces programs that communicate over the axes of a mesh, and simplifies them for the partitioner."""
 
+import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -13,11 +14,20 @@ from jfed._jax import bodies, dataflow, passes, programs
 ELEMENTARY = (bodies.CustomRule, bodies.PlainForm)
 """What stays closed on a mesh: jfed's products have axes of their own, and a faster lowering than their plain forms."""
 
+_NO_MESH = jax.sharding.AbstractMesh((), ())
+
 
 def traced(function: Callable, shapes: Sequence[Any], sizes: Mapping[str, int] | None = None) -> ClosedJaxpr:
     """Traces a function of arrays, without unused operations; `sizes` has the axes over which it may communicate."""
     shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=getattr(x, "weak_type", False)) for x in shapes]
-    return dataflow.without_unused(jax.make_jaxpr(function, axis_env=list((sizes or {}).items()))(*shapes))
+    trace = jax.make_jaxpr(function, axis_env=list((sizes or {}).items()))
+    context = jax.sharding.get_abstract_mesh()
+    if not context.empty and not context.manual_axes:
+        # The program will run on manual axes, so its operations should not name the mesh of the caller's context.
+        # Only a model that needs that mesh, as for a sharding constraint, is traced with it.
+        with contextlib.suppress(RuntimeError, ValueError), jax.sharding.use_abstract_mesh(_NO_MESH):
+            return dataflow.without_unused(trace(*shapes))
+    return dataflow.without_unused(trace(*shapes))
 
 
 def without_calls(program: ClosedJaxpr) -> ClosedJaxpr:
