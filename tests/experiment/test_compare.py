@@ -178,7 +178,7 @@ def test_a_regression_model_takes_a_symbolic_batch_size_as_for_export():
 def test_models_by_name_fit_the_data(name):
     if name.startswith("from_"):
         pytest.importorskip(name.partition(":")[0].removeprefix("from_"))
-    text = name.startswith(("char", "transformer"))
+    text = name.startswith(("char", "word", "transformer"))
     x = np.arange(14).reshape(2, 7) if text else np.zeros((2, 28, 28, 1), np.float32)
     if name in graphs.__all__:
         x = graphs.examples(graphs.from_arrays(None, [0, 13], [[0, 1]]))["x"]
