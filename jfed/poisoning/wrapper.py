@@ -112,7 +112,8 @@ def malicious(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
     """The same work, in which malicious clients follow an attack. Any method, federated or decentralised, takes it.
 
     Guarantees:
-      * Honest clients compute the same bits as in `work`, and so does a server that trains with it.
+      * Honest clients compute the same bits as in `work`, and so does a server that trains with it, unless XLA
+        fuses the two programs differently.
       * Batches are poisoned as they are stored, before augmentation and before the model standardises them.
       * It may lie inside or outside `local.sam` and `privacy.private_examples`, and around another `malicious`.
 

@@ -183,7 +183,7 @@ FAULTS = [
         "jfed/experiment/folder/_untraced.py",
         "base.__module__ in _WITH_HYPERPARAMETERS",
         'base.__module__.startswith("sklearn")',
-        "tests/experiment/test_edits.py -k in_python-bunch",
+        "tests/experiment/test_edits.py -k bunch",
     ),
     Fault(
         "edits: the objects in a log are compared",
