@@ -246,6 +246,13 @@ def test_the_objects_of_jfed_in_a_list_of_a_round_in_python_are_compared_in_orde
     assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
 
 
+@pytest.mark.parametrize("parts", ["[(a, 1), (b, 2)]", "{'weak': {'uplink': a}, 'strong': {'uplink': b}}"])
+def test_objects_of_jfed_that_swap_places_between_containers_are_an_edit(parts, loaded, outcome):
+    factory = "a, b = map(compress.top_k, sorted([0.1, 0.2], reverse=float(FILE.read_text()) < 3 / 4))\n    "
+    text = text_of("in_python", ("", f"{factory}parts = {parts}", "len(parts)"))
+    assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
+
+
 @pytest.mark.parametrize("parts", ["set(map(compress.top_k, order))", "{x: compress.top_k(x) for x in order}"])
 def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, outcome):
     factory = "order = sorted([0.1, 0.2, 0.3, 0.4, 0.5], reverse=float(FILE.read_text()) < 3 / 4)\n    "

@@ -165,10 +165,17 @@ FAULTS = [
         "tests/experiment/test_edits.py -k in_order",
     ),
     Fault(
+        "edits: only the last index of a compressor counts",
+        "jfed/experiment/folder/_untraced.py",
+        "_DEPTH = 3",
+        "_DEPTH = 1",
+        "tests/experiment/test_edits.py -k swap_places",
+    ),
+    Fault(
         "edits: the order of a set counts",
         "jfed/experiment/folder/_untraced.py",
-        "sorted({repr([place, _described.described(x)]) for place, x in objects if _is_of_jfed(x)})",
-        "[repr([place, _described.described(x)]) for place, x in objects if _is_of_jfed(x)]",
+        "sorted({repr([place, _described.described(x)]) for place, x in objects})",
+        "[repr([place, _described.described(x)]) for place, x in objects]",
         "tests/experiment/test_edits.py -k no_order",
     ),
     Fault(

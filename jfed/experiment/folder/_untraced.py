@@ -29,6 +29,7 @@ from jfed.models.interface import Model
 ON_HOST = " (on the host)"
 """Ends the names of `variables`, so that these meet no entry that an earlier version has described otherwise."""
 
+_DEPTH = 3  # values may hold each other, and then have paths of any length
 _READ_ALL_FIELDS = {"vars", "asdict", "astuple", "__dict__"}
 _WITH_HYPERPARAMETERS = ("sklearn.base", "sklearn.gaussian_process.kernels")  # the modules of estimators and kernels
 
@@ -39,9 +40,9 @@ def checksum(arguments: tuple) -> str:
     code = sorted({_text_of(code) for code in _codes(reached)})
     before = _described.WITH_VARIABLES.set(False)  # `variables` has these
     try:
-        objects = [(None, x) for x, _ in reached] + [entry for x, read in reached for entry in (*read, *_entries(x))]
-        # Each with its name or index, and not in the order of the search, which a set changes from process to process.
-        placed = sorted({repr([place, _described.described(x)]) for place, x in objects if _is_of_jfed(x)})
+        objects = _with_paths(reached)
+        # Each with its path, and not in the order of the search, which a set changes from process to process.
+        placed = sorted({repr([place, _described.described(x)]) for place, x in objects})
         parts = [_described.described(x) for x in arguments if not callable(x)]
     finally:
         _described.WITH_VARIABLES.reset(before)
@@ -64,6 +65,21 @@ def _codes(reached: list[tuple[Any, _variables.Read]]) -> list[types.CodeType]:
     """The code of the user's functions, without the methods that Python generates and renames for a record."""
     functions = [value for value, _ in reached if _user_code.is_users_function(value)]
     return [x.__code__ for x in functions if x.__qualname__ == x.__code__.co_qualname or _source_text.of(x.__code__)]
+
+
+def _with_paths(reached: list[tuple[Any, _variables.Read]]) -> list[tuple[tuple, Any]]:
+    """The objects of jfed, each with every path of at most `_DEPTH` names, keys and indices that ends at it."""
+    holders = collections.defaultdict[int, list](list)
+    for holder, read in reached:
+        for place, value in (*read, *_entries(holder)):
+            holders[id(value)].append((place, holder))
+
+    def paths_to(value: Any, depth: int) -> Iterable[tuple]:
+        yield ()
+        for place, holder in holders[id(value)] if depth else ():
+            yield from ((*path, place) for path in paths_to(holder, depth - 1))
+
+    return [(path, x) for x, _ in reached if _is_of_jfed(x) for path in paths_to(x, _DEPTH)]
 
 
 def _entries(value: Any) -> Iterable[tuple[Any, Any]]:
