@@ -199,6 +199,13 @@ def on_accelerator() -> bool:
     return (getattr(device, "platform", device) or jax.default_backend()) != "cpu"
 
 
+def host_runs_loops() -> bool:
+    """Whether the host waits for the device in every turn of a loop of unknown length, as it does for a GPU."""
+    import jax
+
+    return on_accelerator() and jax.default_backend() != "tpu"
+
+
 def can_call_host() -> bool:
     """Whether a program can call Python, for which JAX needs a CPU backend; `JAX_PLATFORMS=cuda` leaves it none."""
     import jax

@@ -44,6 +44,12 @@ collect_ignore = ["accelerators.py"]  # a script that sets its own environment
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
 
 
+@pytest.fixture
+def pretended_gpu(monkeypatch):
+    """Lets jfed write the programs of a GPU, which then run on the CPU."""
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+
+
 def group_of(item):
     """Returns the name of the programs that a test shares with others, if it does."""
     return next((mark.args[0] for mark in item.iter_markers("xdist_group")), "")

@@ -37,7 +37,7 @@ PACKAGES = {  # besides the laws
     ],
     "analysis": ["analysis/count"],
     "availability": ["sampling", "availability dropout partial_work"],
-    "clients": ["clients/maps"],
+    "clients": ["clients/maps", "clients/shared_weights a_plain_loop"],
     "collectives": ["collectives/cost"],
     "compress": ["compress/feedback"],
     "data": [

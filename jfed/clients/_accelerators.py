@@ -4,9 +4,11 @@ import dataclasses
 import math
 import sys
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from jfed import _machine, _validate, tree
@@ -20,7 +22,9 @@ _SHARE_BESIDE_STATES = 1 / 8  # the states of all clients may take half, and a r
 _BUSY = 1 / 8  # of the memory: a wave of this size is taken to keep the device busy
 _ON_CHIP = 64e6  # bytes of training state that the compiler for TPU v5e keeps in fast memory
 _BLOCKS = range(5, 17)  # local steps for which the host waits once; longer blocks leave more single steps over
-_LONG_STEP = 5000  # operations of a step that is not worth compiling twice to save one wait
+LARGE_WAVE = 100e6  # bytes of training state beside whose step an A100's launches and waits hardly count
+_WORTH_UNMASKING = 4e6  # bytes of training state whose mask takes longer than a few launches
+_LONG_STEP = 5000  # operations of a step that is not worth compiling again to save a wait or a mask
 
 
 def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int:
@@ -76,27 +80,69 @@ def at_once(clients: Cohort, count: int) -> Cohort:
     return clients._replace(drawn=dataclasses.replace(clients.drawn, at_once=count))
 
 
-def host_runs_loops() -> bool:
-    """Whether the host waits for the device in every turn of a loop of unknown length, as it does for a GPU."""
-    return _machine.on_accelerator() and jax.default_backend() != "tpu"
-
-
-def repeat(steps: jax.Array | int, step: Callable, carry: Tree, clients: Cohort) -> Tree:
-    """`lax.fori_loop(0, steps, step, carry)`; a GPU runs blocks of known length, and then the steps left over."""
-    if not host_runs_loops() or _validate.is_concrete(steps):
-        return lax.fori_loop(0, steps, step, carry)
+def repeat(steps: jax.Array | int, step: Callable, carry: Tree, clients: Cohort, first: jax.Array | int = 0) -> Tree:
+    """`lax.fori_loop(first, steps, step, carry)`; a GPU runs blocks of known length, and then the steps left over."""
+    if not _machine.host_runs_loops() or _validate.is_concrete(steps):
+        return lax.fori_loop(first, steps, step, carry)
     step = jax.jit(step)  # traced once for all its uses
-    length, done = _block_length(clients.drawn.usual_steps), jnp.zeros_like(steps)
-
-    def block(number: jax.Array, carry: Tree) -> Tree:
-        return lax.fori_loop(0, length, lambda i, carry: step(number * length + i, carry), carry)
-
-    if length > 1 and len(list(bodies.equations(jax.make_jaxpr(step)(done, carry).jaxpr))) < _LONG_STEP:
-        with jax.named_scope(f"blocks_of_{length}"):
-            carry = lax.fori_loop(0, steps // length, block, carry)
-        done = jnp.maximum(steps, 0) // length * length
+    length, done = _block_length(clients.drawn.usual_steps), jnp.zeros_like(steps) + first
+    if length > 1 and tree.nbytes(carry) < LARGE_WAVE and _is_short(step, done, carry):
+        done, carry = _in_blocks(done, steps, step, carry, length)
     with jax.named_scope("single_steps"):
         return lax.fori_loop(done, steps, step, carry)
+
+
+def steps_of_wave(step: Callable, carry: Tree, clients: Cohort) -> Tree:
+    """Calls `step(t, carry)` until the longest client is done, and keeps the carries of those that are done.
+
+    On an accelerator, the steps that all present clients take need no mask. One would keep the update out of the
+    product that makes the gradient, and so double the bytes that a step moves.
+    """
+    step = jax.jit(step) if _machine.on_accelerator() else step  # traced once for all its uses
+
+    def masked(t: jax.Array, carry: Tree) -> Tree:
+        return tree.select(t < clients.steps, step(t, carry), carry)
+
+    def unmasked(t: jax.Array, carry: Tree) -> Tree:
+        # A constant mask costs nothing, and promotes dtypes as the other does.
+        return tree.select(jnp.asarray(True), step(t, carry), carry)
+
+    if not _machine.on_accelerator():
+        return lax.fori_loop(0, jnp.max(clients.steps, initial=0), masked, carry)
+    if _validate.is_concrete(clients.steps):
+        steps = np.asarray(clients.steps)
+        return lax.fori_loop(0, int(steps.max(initial=0)), masked if len(set(steps)) > 1 else unmasked, carry)
+    longest = jnp.max(clients.steps, initial=0)
+    common, done = jnp.min(jnp.where(_is_present(clients), clients.steps, longest)), jnp.zeros_like(longest)
+    if tree.nbytes(carry) >= _WORTH_UNMASKING and _is_short(unmasked, done, carry):
+        length = _block_length(clients.drawn.usual_steps) if _machine.host_runs_loops() else 1
+        with jax.named_scope("unmasked"):
+            done, carry = _in_blocks(done, common, unmasked, carry, length)
+    return repeat(longest, masked, carry, clients, done)
+
+
+def of_present(clients: Cohort, results: Tree) -> Tree:
+    """The results [C, ...] of some clients, with zeros for those that have neither steps nor weight."""
+    return tree.select(_is_present(clients), results, jax.tree.map(jnp.zeros_like, results))
+
+
+def _is_present(clients: Cohort) -> jax.Array:
+    return (clients.steps > 0) | (clients.weight != 0)
+
+
+def _is_short(step: Callable, t: jax.Array, carry: Tree) -> bool:
+    return len(bodies.equations(jax.make_jaxpr(step)(t, carry).jaxpr)) < _LONG_STEP
+
+
+def _in_blocks(first: jax.Array, steps: Any, step: Callable, carry: Tree, length: int) -> tuple[jax.Array, Tree]:
+    """Runs the whole blocks between two steps; returns the step after them, and the carry."""
+    blocks = jnp.maximum(steps - first, 0) // length
+
+    def block(number: jax.Array, carry: Tree) -> Tree:
+        return lax.fori_loop(0, length, lambda i, carry: step(first + number * length + i, carry), carry)
+
+    with jax.named_scope(f"blocks_of_{length}"):
+        return first + blocks * length, lax.fori_loop(0, blocks, block, carry)
 
 
 def _block_length(usual: int) -> int:

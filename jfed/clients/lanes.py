@@ -6,6 +6,8 @@ work there is and memory the number of lanes. Waves need no schedule, which cost
 Notation: C clients in the cohort, L lanes.
 """
 
+import functools
+import math
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -14,7 +16,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _machine, _origins, _validate, tree
-from jfed.clients import _accelerators
+from jfed.clients import _accelerators, _shared_weights
 from jfed.clients._accelerators import TURNS, repeat
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 
@@ -70,7 +72,7 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
             def done(t):
                 return (row < count) & (t >= client.steps)
 
-            if _accelerators.host_runs_loops():
+            if _machine.host_runs_loops():
                 left = jnp.where(row < count, client.steps - t, 0)
                 fewest = jnp.min(jnp.where(row < count, left, jnp.max(left)))
                 carry = repeat(fewest, lambda i, carry: step(shared, client, carry, t + i), carry, clients)
@@ -116,32 +118,70 @@ def waves(width: int) -> ClientMap:
     Clients of a wave start and finish together, which is cheaper than taking turns in `lanes`. In a round they wait for
     each other for at most the steps of the longest client. So waves suit clients of one size, and cohorts of many
     waves. Memory and differentiation are as in `lanes`.
+
+    On an accelerator, clients with few steps keep no copy of their dense layers, but the inputs and output gradients of
+    these, if the optimizer is linear and this moves fewer bytes.
     """
     _validate.at_least_one("waves", "width", width, "a good start is 64")
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
-        at_once = -(-count // -(-count // width))  # so that the last wave is nearly full too
+        at_once = _evened(count, width)
+        plan = _shared_weights.planned(work, shared, _accelerators.at_once(clients, at_once), at_once)
+        if plan is not None:
+            return _on_shared_weights(plan, work, shared, clients, at_once)
         if at_once == count > 1 and _machine.on_accelerator():  # a single wave needs no queue and no loop
             return vectorised()(work, shared, clients)
-        row_at, waiting = _queue(clients)
-
-        def wave(number: jax.Array, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
-            row = row_at(number if at_once == 1 else number * at_once + jnp.arange(at_once))
-            client = tree.take(clients, row)
-            if at_once == 1:  # without a client axis or a mask, for which XLA would copy the carry in every step
-                carry = work.start(shared, client)
-                carry = repeat(client.steps, lambda t, c: work.step(shared, client, c, t), carry, clients)
-                kept, added = work.finish(shared, client, carry)
-            else:
-                steps, weight = (jnp.where(row < count, x, 0) for x in (client.steps, client.weight))
-                kept, added = vectorised()(work, shared, client._replace(steps=steps, weight=weight))
-            return tree.put(sums[0], row, kept), jax.tree.map(jnp.add, sums[1], added)
-
+        train = functools.partial(_alone if at_once == 1 else vectorised(), work, shared)
         kept, added = jax.eval_shape(lambda s, c: work.finish(s, c, work.start(s, c)), shared, tree.take(clients, 0))
-        return lax.fori_loop(0, -(-waiting // at_once), wave, (tree.zeros(kept, (count,)), tree.zeros(added)))
+        return _in_waves(train, clients, at_once, (tree.zeros(kept, (count,)), tree.zeros(added)))
 
     return map_fn
+
+
+def _evened(count: int, width: int) -> int:
+    """The least width that needs no further wave, so that the last wave is nearly full too."""
+    return -(-count // -(-count // width))
+
+
+def _in_waves(train: Callable, clients: Cohort, width: int, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
+    """Puts the results of the present clients into `sums`; `train` gets `width` of them, or one without an axis."""
+    row_at, waiting = _queue(clients)
+
+    def wave(number: jax.Array, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
+        row = row_at(number if width == 1 else number * width + jnp.arange(width))
+        some = tree.take(clients, row)
+        kept, added = train(some if width == 1 else _only(row < clients.ids.shape[0], some))
+        return tree.put(sums[0], row, kept), jax.tree.map(jnp.add, sums[1], added)
+
+    return lax.fori_loop(0, -(-waiting // width), wave, sums)
+
+
+def _alone(work: ClientWork, shared: Tree, client: Cohort) -> tuple[Tree, Tree]:
+    """Trains one client without a client axis or a mask, for which XLA would copy the carry in every step."""
+    carry = repeat(client.steps, lambda t, c: work.step(shared, client, c, t), work.start(shared, client), client)
+    return work.finish(shared, client, carry)
+
+
+def _only(mask: jax.Array, clients: Cohort) -> Cohort:
+    """Makes the other clients absent."""
+    return clients._replace(steps=jnp.where(mask, clients.steps, 0), weight=jnp.where(mask, clients.weight, 0))
+
+
+def _on_shared_weights(
+    plan: _shared_weights.Plan, work: ClientWork, shared: Tree, clients: Cohort, width: int
+) -> tuple[Tree, Tree]:
+    """Trains the clients whose factors have room by a plan, and then the longer ones with a model each."""
+    count, is_short = clients.ids.shape[0], clients.steps <= plan.steps
+    train, short = functools.partial(_shared_weights.wave, plan), _only(is_short, clients)
+    if width == count:
+        sums = train(short)
+    else:
+        sums = _in_waves(train, short, width, (tree.zeros(plan.results[0], (count,)), tree.zeros(plan.results[1])))
+    # They are few and unequal, so a wide wave would mostly compute masked steps.
+    narrow = min(width, max(2, math.ceil(_accelerators.LARGE_WAVE / tree.nbytes(plan.start.out_avals))))
+    with jax.named_scope("long_clients"):
+        return _in_waves(functools.partial(vectorised(), work, shared), _only(~is_short, clients), narrow, sums)
 
 
 def _queue(clients: Cohort) -> tuple[Callable[[jax.Array], jax.Array], jax.Array]:
@@ -185,23 +225,14 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
             return tree.select(t < clients.steps, step(shared, clients, carry, t), carry)
 
         if max_steps is None:
-            carry = repeat(_longest(clients), advance, carry, clients)
+            carry = _accelerators.steps_of_wave(lambda t, carry: step(shared, clients, carry, t), carry, clients)
         else:
             carry, _ = lax.scan(lambda c, t: (advance(t, c), None), carry, jnp.arange(max_steps))
         results = jax.vmap(work.finish, (None, 0, 0))(shared, clients, carry)
-        present = (clients.steps > 0) | (clients.weight != 0)
-        kept, added = tree.select(present, results, jax.tree.map(jnp.zeros_like, results))
+        kept, added = _accelerators.of_present(clients, results)
         return kept, tree.total(added)
 
     return map_fn
-
-
-def _longest(clients: Cohort) -> jax.Array:
-    """The most local steps of a client; for a GPU it is not traced unless the steps are."""
-    if _accelerators.host_runs_loops() and _validate.is_concrete(clients.steps):
-        with jax.ensure_compile_time_eval():
-            return jnp.max(clients.steps, initial=0)
-    return jnp.max(clients.steps, initial=0)
 
 
 def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:

@@ -24,10 +24,9 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed import _machine, messages, tree
 from jfed._jax import bodies, dataflow, passes, programs
-from jfed._programs import _memory
+from jfed._programs import _factors, _memory
+from jfed._programs._factors import Term
 from jfed.core import Tree
-from jfed.privacy import _factors
-from jfed.privacy._factors import Term
 
 _SHARE = 1 / 4  # of an accelerator's memory, for all clients that train at once
 _FORMED = 2**23  # bytes of formed gradients beyond their factors, on a CPU: more would leave its caches

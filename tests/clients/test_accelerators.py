@@ -16,7 +16,7 @@ import jfed
 from jfed import _machine, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
 from jfed._jax import bodies
 from jfed._programs import _memory
-from jfed.clients import cores, lanes, sharded, vectorised, waves
+from jfed.clients import _accelerators, cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import node
 from jfed.experiment._released._checksums import described
@@ -34,9 +34,8 @@ slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 
 
 @pytest.fixture(autouse=True)
-def memory(monkeypatch):
+def memory(pretended_gpu, monkeypatch):
     """Pretends that the CPU is a GPU; returns a function that sets its memory."""
-    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.delattr(_machine, "free_memory")  # no choice may depend on it
     return lambda size: monkeypatch.setattr(_machine, "device_memory", lambda: size)
 
@@ -62,6 +61,25 @@ def test_blocks_of_steps_give_the_result_of_a_plain_loop(client_map):
     expected = [functools.reduce(lambda c, t: (31 * c + t) % 10007, range(n), i) for i, n in enumerate(STEPS)]
     kept, added = jax.jit(functools.partial(client_map, HASHING, ()))(cohort_of(STEPS))
     assert kept.tolist() == expected and added == sum(expected)
+
+
+@pytest.mark.parametrize("backend", ["gpu", "tpu"])
+def test_steps_that_all_present_clients_take_have_no_mask(monkeypatch, backend):
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    monkeypatch.setattr(_accelerators, "_WORTH_UNMASKING", 0)
+    cohort = cohort_of([19, 0, 37, 21])._replace(weight=np.array([1.0, 0.0, 1.0, 1.0]))
+
+    def step(t, carry):
+        return HASHING.step((), None, carry, t)
+
+    carries = jax.jit(functools.partial(_accelerators.steps_of_wave, step))(cohort.ids, cohort)
+    steps = [19, 16 if backend == "gpu" else 19, 37, 21]  # the absent client has taken those without a mask
+    assert carries.tolist() == [functools.reduce(lambda c, t: step(t, c), range(n), i) for i, n in enumerate(steps)]
+
+
+def test_a_step_may_return_a_narrower_dtype_than_its_carry_has():
+    work = HASHING._replace(start=lambda shared, client: jnp.float32(0), step=lambda shared, client, carry, t: t)
+    assert vectorised()(work, (), cohort_of([3, 3]))[0].tolist() == [2, 2]
 
 
 def test_a_cohort_that_is_not_traced_has_a_loop_of_known_length():

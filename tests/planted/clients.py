@@ -20,8 +20,8 @@ FAULTS = [
     Fault(
         "the last wave is left out unless it is full",
         "jfed/clients/lanes.py",
-        "-(-waiting // at_once)",
-        "waiting // at_once",
+        "-(-waiting // width)",
+        "waiting // width",
         "tests/clients/test_maps.py",
     ),
     Fault(
@@ -58,5 +58,47 @@ FAULTS = [
         "clients.drawn.usual_clients or ",
         "",
         "tests/clients/test_accelerators.py -k spare_slots",
+    ),
+    Fault(
+        "on GPUs: a client that is done goes on with shared weights",
+        "jfed/clients/_shared_weights/training.py",
+        "tree.select(t < clients.steps, after, carry)",
+        "after",
+        "tests/clients/test_shared_weights.py -k plain_loop",
+    ),
+    Fault(
+        "on GPUs: a step's coefficient replaces the earlier ones",
+        "jfed/clients/_shared_weights/training.py",
+        "jnp.arange(plan.steps) == t",
+        "jnp.arange(plan.steps) <= t",
+        "tests/clients/test_shared_weights.py -k plain_loop",
+    ),
+    Fault(
+        "on GPUs: a client has more steps than factors",
+        "jfed/clients/lanes.py",
+        "clients.steps <= plan.steps",
+        "clients.steps <= plan.steps + 1",
+        "tests/clients/test_shared_weights.py -k plain_loop",
+    ),
+    Fault(
+        "on GPUs: a layer that is formed in each step qualifies",
+        "jfed/clients/_shared_weights/planning.py",
+        "group & trial.formed or ",
+        "",
+        "tests/clients/test_shared_weights.py -k qualifies",
+    ),
+    Fault(
+        "on GPUs: factors may be larger than their matrix",
+        "jfed/clients/_shared_weights/planning.py",
+        "numbers <= matrix.size and ",
+        "",
+        "tests/clients/test_shared_weights.py -k do_not_pay",
+    ),
+    Fault(
+        "on GPUs: the longest client decides the steps without a mask",
+        "jfed/clients/_accelerators.py",
+        "_in_blocks(done, common,",
+        "_in_blocks(done, longest,",
+        "tests/clients/test_accelerators.py -k no_mask",
     ),
 ]

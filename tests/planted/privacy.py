@@ -96,7 +96,7 @@ FAULTS = [
     ),
     Fault(
         "protections: patches ignore a dilation",
-        "jfed/privacy/_factors.py",
+        "jfed/_programs/_factors.py",
         "(*ends, apart - 1)",
         "(*ends, 0)",
         "tests/privacy/test_norms.py -k transposed",

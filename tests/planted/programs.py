@@ -157,4 +157,25 @@ FAULTS = [
         "[any(operands) and len(operands) < 3 or any(within)]",
         "tests/programs/test_operations.py -k unknown",
     ),
+    Fault(
+        "on GPUs: factors that are not finite go unnoticed",
+        "jfed/_programs/_low_rank.py",
+        "jnp.ones(1, left.dtype), jnp.nan)",
+        "jnp.ones(1, left.dtype), 0)",
+        "tests/clients/test_shared_weights.py -k not_finite",
+    ),
+    Fault(
+        "on GPUs: a NaN stays in the factors",
+        "jfed/_programs/_low_rank.py",
+        "jnp.where(is_finite, x, 0)[None]",
+        "x[None]",
+        "tests/clients/test_shared_weights.py -k not_finite",
+    ),
+    Fault(
+        "on GPUs: zeros on a mesh hide a sum",
+        "jfed/_programs/_low_rank.py",
+        '("reshard", "mesh_cast")',
+        "()",
+        "tests/clients/test_shared_weights.py -k a_thousand",
+    ),
 ]

@@ -69,13 +69,13 @@ class Term(NamedTuple):
 
 def terms_of(value: Any, makers: Mapping[Any, JaxprEqn]) -> list[Term] | None:
     """The terms whose sum a variable is, if it is such a sum; `makers` has the operation of each variable."""
-    if _is_zero(value, makers):
+    if is_zero(value, makers):
         return []
     eqn = None if isinstance(value, Literal) else makers.get(value)
     if eqn is None or not jnp.issubdtype(value.aval.dtype, jnp.floating) or not value.aval.size:
         return None
     name, operands = eqn.primitive.name, eqn.invars
-    if _is_contraction(eqn, makers):
+    if is_contraction(eqn, makers):
         return [Term(eqn)]
     if _only_moves(eqn) and operands[0].aval.size == value.aval.size:  # type: ignore[attr-defined]
         terms = terms_of(operands[0], makers)
@@ -84,7 +84,7 @@ def terms_of(value: Any, makers: Mapping[Any, JaxprEqn]) -> list[Term] | None:
         first, second = (terms_of(x, makers) for x in operands)
         return None if first is None or second is None else first + second
     for whole, scalar, how in _scalings(eqn, makers):
-        if (scalar := _scalar(scalar, makers)) is not None and whole.aval.shape == value.aval.shape:
+        if (scalar := scalar_of(scalar, makers)) is not None and whole.aval.shape == value.aval.shape:
             terms = terms_of(whole, makers)
             return terms and [term._replace(scalars=(*term.scalars, (scalar, how))) for term in terms]
     return None
@@ -151,7 +151,8 @@ def contracted(term: Term, left: jax.Array, right: jax.Array) -> jax.Array:
     return total
 
 
-def _is_contraction(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> bool:
+def is_contraction(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> bool:
+    """Whether an operation may be that of a `Term`."""
     name, params = eqn.primitive.name, eqn.params
     if name not in (_PRODUCT, _CONVOLUTION, _SCATTER) or not all(x.aval.size for x in eqn.invars):  # type: ignore[attr-defined]
         return False
@@ -162,7 +163,7 @@ def _is_contraction(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> bool:
         )
     (table, rows, values), numbers = (x.aval.shape for x in eqn.invars), params["dimension_numbers"]  # type: ignore[attr-defined]
     return (
-        _is_zero(eqn.invars[0], makers)
+        is_zero(eqn.invars[0], makers)
         and numbers[:3] == (tuple(range(len(rows) - 1, len(values))), (0,), (0,))
         and not numbers.operand_batching_dims
         and values == (*rows[:-1], *table[1:])
@@ -186,23 +187,24 @@ def _scalings(eqn: JaxprEqn, makers: Mapping[Any, JaxprEqn]) -> list[tuple[Any, 
         return [(operands[0], operands[1], name)]
     if name == "select_n" and len(operands) == 3:
         ways = (operands[2], operands[1], "if"), (operands[1], operands[2], "unless")
-        return [(whole, operands[0], how) for whole, other, how in ways if _is_zero(other, makers)]
+        return [(whole, operands[0], how) for whole, other, how in ways if is_zero(other, makers)]
     return []
 
 
-def _scalar(value: Any, makers: Mapping[Any, JaxprEqn]) -> Any:
+def scalar_of(value: Any, makers: Mapping[Any, JaxprEqn]) -> Any:
     """The single number that a variable repeats, or None."""
     eqn = None if isinstance(value, Literal) else makers.get(value)
     if eqn is not None and eqn.primitive.name == "broadcast_in_dim":
-        return _scalar(eqn.invars[0], makers)
+        return scalar_of(eqn.invars[0], makers)
     return value if value.aval.size == 1 else None
 
 
-def _is_zero(value: Any, makers: Mapping[Any, JaxprEqn]) -> bool:
+def is_zero(value: Any, makers: Mapping[Any, JaxprEqn]) -> bool:
+    """Whether a variable repeats the literal 0."""
     if isinstance(value, Literal):
         return not np.any(value.val)
     eqn = makers.get(value)
-    return eqn is not None and _only_moves(eqn) and _is_zero(eqn.invars[0], makers)
+    return eqn is not None and _only_moves(eqn) and is_zero(eqn.invars[0], makers)
 
 
 def _merged(x: jax.Array, axis: int) -> jax.Array:

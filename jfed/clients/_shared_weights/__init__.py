@@ -1,0 +1,11 @@
+"""Trains clients without a copy of their dense layers, whose reading and writing would bound a round on an accelerator.
+
+After S steps of SGD, a client's kernel is the global one plus a weighted sum of S products of the layer's inputs and
+output gradients. So is its momentum. A client keeps these factors; one product applies the global kernel for all
+clients, and one sums all their updates. `planning` finds such layers in the programs of a work, and `training` runs it.
+"""
+
+from jfed.clients._shared_weights.planning import Plan, planned
+from jfed.clients._shared_weights.training import wave
+
+__all__ = ["Plan", "planned", "wave"]
