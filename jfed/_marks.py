@@ -56,6 +56,7 @@ class Marks(Interface):
     gradients: int = 1  # of a work's `steps`: how many gradients each of them takes
     batch_size: int | None = None  # of a work's `steps`: how many examples each of them reads
     shuffles: bool = False  # of a work's `steps`: each has a batch of `local.sgd`, which could be drawn otherwise
+    stacks: bool = False  # a compressor's `encode` draws nothing and takes many kernels, so arrays may share them
     compresses: tuple | None = None  # of a compressed all-reduce: its compressor, and the exact one that sends alike
     pace: Any = None  # of the `round` of a strategy in a comparison: how it differs from one step
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`

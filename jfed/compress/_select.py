@@ -5,6 +5,9 @@ the numbers above a threshold determine it, or 63 in float64. In large arrays, a
 and only numbers between them are counted repeatedly (Floyd and Rivest 1975). If the sample misleads, or many numbers
 are equal, all numbers are counted. This moves few numbers in memory, where a sort moves all.
 
+These searches end when they have found it, so a GPU would wait for its host in every turn. There a search always takes
+8 turns of 4 bits, or 16 in float64, and small arrays are sorted.
+
 Notation: d numbers, k kept; word w of a bitmap holds numbers 32 w to 32 w + 31, lowest bit first.
 """
 
@@ -12,12 +15,15 @@ import math
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
-from jfed import _noise
+from jfed import _machine, _noise
 
 _FEW = 2**13  # least size of the sample that gives the bounds
 _MANY = 2**16  # size of an array from which on a sample is faster
+_SORTED = 2**11  # size of an array up to which a GPU sorts it in one kernel
+_DIGIT = 4  # bits that a GPU finds in one pass; with more, comparing would take much longer than reading
 
 
 def largest(x: jax.Array, k: int) -> jax.Array:
@@ -27,7 +33,7 @@ def largest(x: jax.Array, k: int) -> jax.Array:
     [6]
     """
     b = _magnitude(x)
-    return _of_threshold(b, k, _kth(b, k) if b.size < _MANY else _bracketed(b, k))
+    return _of_threshold(b, k, _kth(b, k) if b.size < _MANY or _machine.host_runs_loops() else _bracketed(b, k))
 
 
 def few_largest(x: jax.Array, k: int) -> jax.Array:
@@ -131,6 +137,8 @@ def _kth(b: jax.Array, k: int | jax.Array, *, known: tuple[jax.Array, jax.Array]
     `b` holds the bits of magnitudes, and `k` may be traced. `known` says whether the threshold is known already, and
     its value.
     """
+    if _machine.host_runs_loops():
+        return lax.sort(b, is_stable=False)[b.size - k] if b.size <= _SORTED else _kth_by_digits(b, k)
 
     def narrow(carry):
         i, least, reach = carry
@@ -143,6 +151,20 @@ def _kth(b: jax.Array, k: int | jax.Array, *, known: tuple[jax.Array, jax.Array]
     if known is not None:
         begin = tuple(jnp.where(known[0], there, start) for there, start in zip((-1, known[1], 0), begin, strict=True))
     return lax.while_loop(lambda c: (c[0] >= 0) & (c[2] != k), narrow, begin)[1]
+
+
+def _kth_by_digits(b: jax.Array, k: int | jax.Array) -> jax.Array:
+    """Finds the k-th largest of `b` [d] in a loop of known length; a turn tries all values of the next digit."""
+    width = jnp.iinfo(b.dtype).bits
+    units = np.array([2**bit for bit in reversed(range(0, width, _DIGIT))], f"uint{width}")
+
+    def narrow(least: jax.Array, unit: jax.Array) -> tuple[jax.Array, None]:
+        reach = [(b.astype(unit.dtype) >= least + digit * unit).astype(jnp.int32) for digit in range(1, 2**_DIGIT)]
+        # One reduction of all, since XLA would launch a kernel for each of several sums.
+        counts = lax.reduce(reach, [np.int32(0)] * len(reach), lambda x, y: list(map(lax.add, x, y)), (0,))
+        return least + unit * sum((count >= k).astype(unit.dtype) for count in counts), None
+
+    return lax.scan(narrow, b[0].astype(units.dtype) * 0, units)[0].astype(b.dtype)
 
 
 def _bit(word: jax.Array, r: jax.Array) -> jax.Array:

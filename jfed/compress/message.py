@@ -9,22 +9,26 @@ variance that is far too small or too large ruins a model.
 Notation: d numbers of an array.
 """
 
+import collections
 import dataclasses
 import functools
 import math
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise, _origins
+from jfed import _machine, _marks, _noise, _origins
 from jfed import tree as _tree
 from jfed.compress import _sharded, seeds
 from jfed.compress._encoded import Bound, Decoder, Encoded, is_encoded, nodes
 from jfed.core import Tree
 from jfed.statistics import is_running
+
+_STACKED = 2**22  # size of an array up to which a copy takes a GPU much less time than the launches of a search
 
 
 class Source(NamedTuple):
@@ -144,6 +148,8 @@ def operator(
         if round is not None:
             common = _noise.scramble(jnp.asarray(round, jnp.uint32) * jnp.uint32(2) + jnp.arange(2, dtype=jnp.uint32))
         count = 0
+        is_stacked = _marks.of(encode).stacks and not source.keeps_axes and _machine.host_runs_loops()
+        stacked = _in_stacks(lambda x: encode(x, source(_noise.uniform, None, None)), updates) if is_stacked else {}
 
         def one(x):
             nonlocal count
@@ -159,6 +165,8 @@ def operator(
                     "over_tree."
                 )
             count += 1
+            if id(x) in stacked:
+                return stacked[id(x)]
             own, shared = (w if w is None else _noise.scramble(w + jnp.uint32(count)) for w in (words, common))
             return encode(x, source(functools.partial(_noise.uniform, words, stream=count), own, shared))
 
@@ -180,6 +188,20 @@ def operator(
         return jax.tree.map(lambda x, sent: sent if is_encoded(sent) else x, updates, message, is_leaf=_as_one), state
 
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
+
+
+def _in_stacks(encode: Callable[[jax.Array], Encoded], updates: Tree) -> dict[int, Encoded]:
+    """Encodes arrays of one type together, which saves a GPU most launches; returns each node by its array's `id`."""
+    groups = collections.defaultdict(list)
+    for x in jax.tree.leaves(updates, is_leaf=_as_one):
+        if not _as_one(x) and jnp.issubdtype(x.dtype, jnp.floating) and 0 < x.size <= _STACKED:
+            groups[jax.typeof(x)].append(x)
+    encoded = {}
+    for arrays in groups.values():
+        if len(arrays) > 1:
+            stack = jax.vmap(encode)(jnp.stack(arrays))
+            encoded |= {id(x): jax.tree.map(itemgetter(row), stack) for row, x in enumerate(arrays)}
+    return encoded
 
 
 def _not_linear(message: Tree) -> Tree:

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _noise, _origins, _validate, shuffle
+from jfed import _marks, _noise, _origins, _validate, shuffle
 from jfed.compress import _few, _groups, _select, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress.message import Decoder, Encoded, Source, operator
@@ -93,7 +93,7 @@ def top_k(
             values, positions = _by_row(of_block, rows[0] if len(rows) == 1 else rows)
         return _message("top_k", x, values, positions, b, contraction=method == "exact" or b < 2 * _SAMPLE)
 
-    compressor = operator("top_k", encode)
+    compressor = operator("top_k", _marks.add(encode, stacks=True))
     return _sharded.by_shards(compressor, after_others=len(sides) == 1) if sides else compressor
 
 
@@ -120,7 +120,7 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
         values, positions = _sparse(row, _select.largest(row, k) & over, k)
         return _message("threshold", x, values, positions, d, contraction=False)
 
-    return operator("threshold", encode)
+    return operator("threshold", _marks.add(encode, stacks=True))
 
 
 @_origins.recorded

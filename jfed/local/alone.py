@@ -6,7 +6,7 @@ Notation: E examples.
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed import _machine, _validate
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 
@@ -61,6 +61,9 @@ def pseudo_gradient(work: ClientWork, shared: Shared, size: jax.Array | int | No
     rows = jax.tree.leaves(shared.examples)[0].shape[0]
     held = jnp.int32(rows) if size is None else jnp.minimum(jnp.asarray(size, jnp.int32), rows)
     steps = jnp.where(held > 0, work.steps(held), 0).astype(jnp.int32)
+    if size is None and rows and _machine.host_runs_loops():  # a loop of known length, for which the host does not wait
+        with jax.ensure_compile_time_eval():
+            steps = jnp.asarray(work.steps(jnp.int32(rows)), jnp.int32)
     itself = Cohort(jnp.int32(0), jnp.int32(0), held, steps, jnp.ones(()))
     carry = jax.lax.fori_loop(
         0, steps, lambda t, carry: work.step(shared, itself, carry, t), work.start(shared, itself)

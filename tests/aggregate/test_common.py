@@ -11,6 +11,7 @@ from cases import cases
 from problem import close
 
 from jfed import aggregate, local
+from jfed._jax import bodies
 
 
 def distance_to_examples(params, batch, key):
@@ -244,3 +245,25 @@ WEIGH_ALIKE += [name for name in DEFENCES if name != "rlr"]
 @over(WEIGH_ALIKE)
 def test_the_sizes_of_weights_do_not_count(name):
     close(combined(name, make_stack(), (WEIGHTS > 0).astype(np.float32)), reference(name))
+
+
+def aggregate_of(name, stack, weights):
+    rule, one = AGGREGATORS[name](), jax.tree.map(lambda x: x[0], stack)
+    return rule.update(stack, rule.init(one), one, weights=weights, ids=IDS, key=KEY, round=jnp.int32(0))[0]
+
+
+# Each of these loops ends at a tolerance: for the rounding of distances, or for the scale of Fang's attack.
+BY_DISTANCES = ["krum", "multi-krum", "bucketed krum", "bulyan", "nnm", "dnc", "counted dnc", "flame"]
+OPEN_LOOPS = dict.fromkeys([*BY_DISTANCES, "attacked by min-max", "attacked by min-sum"], 1) | {"attacked krum": 3}
+
+
+@pytest.mark.parametrize("name", AGGREGATORS)
+def test_on_a_gpu_only_an_iteration_to_a_tolerance_ends_on_a_computed_value(pretended_gpu, name):
+    program = jax.make_jaxpr(functools.partial(aggregate_of, name))(make_stack(), WEIGHTS)
+    assert len(bodies.find(program.jaxpr, bodies.While)) == OPEN_LOOPS.get(name, 0)
+
+
+def test_on_a_gpu_bulyan_chooses_the_same_clients(pretended_gpu):
+    with jax.default_device("cpu"):
+        on_cpu = jax.jit(functools.partial(aggregate_of, "bulyan"))(make_stack(), WEIGHTS)
+    close(jax.jit(functools.partial(aggregate_of, "bulyan"))(make_stack(), WEIGHTS), on_cpu)

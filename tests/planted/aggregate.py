@@ -4,6 +4,13 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "on GPUs: Bulyan takes a winner for each slot",
+        "jfed/aggregate/filters.py",
+        "turn < winners",
+        "True",
+        "tests/aggregate/test_common.py -k on_a_gpu_bulyan",
+    ),
+    Fault(
         "krum: one neighbour too many",
         "jfed/aggregate/_pairs.py",
         "- byzantine - 2, 1)",

@@ -73,4 +73,18 @@ FAULTS = [
         "unnamed[0] > 1",
         "tests/compress/test_named.py -k would_write",
     ),
+    Fault(
+        "on GPUs: the search misses the last digit",
+        "jfed/compress/_select.py",
+        "range(0, width, _DIGIT)",
+        "range(_DIGIT, width, _DIGIT)",
+        "tests/compress/test_on_gpus.py -k stable_sort",
+    ),
+    Fault(
+        "on GPUs: stacked arrays get the first one's message",
+        "jfed/compress/message.py",
+        "itemgetter(row)",
+        "itemgetter(0)",
+        "tests/compress/test_on_gpus.py -k share_a_search",
+    ),
 ]
