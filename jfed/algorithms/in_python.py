@@ -183,7 +183,7 @@ def _round(
     watched = _purity.round_in_python(where, round, state) if is_watched else contextlib.nullcontext()
     try:
         with watched, _fixed.none(), _torch.generators_seeded(seed_of(server.key)):
-            returned = round(method.arrays.shown(_arrays.copied(before.params)), state, server)
+            returned = round(method.arrays.shown(method.global_model.to_host(before.params)), state, server)
     except NoReplies:
         returned = before.params, state
     if type(returned) is not tuple or len(returned) not in (2, 3):
@@ -201,6 +201,7 @@ def _round(
         at_server=method.stored(returned[1], seed),
         at_clients=Snapshot(dict(clients.stored)),
     )
+    method.global_model.keep(after.params, params)
     return after, clients.metrics() | ({"server": of_server} if of_server else {})
 
 

@@ -906,4 +906,18 @@ FAULTS = [
         "values[1]",
         "tests/local/test_counts.py -k build",
     ),
+    Fault(
+        "on GPUs: the mean forgets all calls but the last",
+        "jfed/algorithms/_python/_on_device.py",
+        "_added(total, first, stack.m",
+        "_added(first, first, stack.m",
+        "tests/algorithms/test_in_python_on_device.py -k reads_no_reply",
+    ),
+    Fault(
+        "on GPUs: a changed model is not sent",
+        "jfed/algorithms/_python/_on_device.py",
+        " and _have_equal_bits(x, on_host)",
+        "",
+        "tests/algorithms/test_in_python_on_device.py -k sent_again",
+    ),
 ]

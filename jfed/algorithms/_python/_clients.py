@@ -15,7 +15,7 @@ from jfed._training import _exchanges, _keys
 from jfed._training._influence import OwnNoise
 from jfed._user_code import _python_state
 from jfed.algorithms._builder import _shares
-from jfed.algorithms._python import _arrays
+from jfed.algorithms._python import _arrays, _on_device
 from jfed.algorithms._python._exchange import Program, Results, Sent, Task
 from jfed.algorithms._python._method import Method
 from jfed.core import Cohort, Shared, Traffic, Tree
@@ -23,6 +23,7 @@ from jfed.local import _terms
 
 _AT_ONCE = 2**28  # bytes of what the clients of one call get, remember and send
 _ROOM = 0.5  # of the host's memory may hold the messages of an exchange
+_ROOM_ON_DEVICE = 1 / 8  # of an accelerator's memory may hold the unread messages of a round
 
 
 class Slot(NamedTuple):
@@ -65,6 +66,20 @@ class Reply:
             messages.warn(messages.NoPrivacyGuarantee, what, "Let the round read only the messages")
         return self._loss
 
+    def __getattribute__(self, name: str) -> Any:
+        # A message comes to the host when it is read, also with all attributes, as for a copy or a stored state.
+        attributes = super().__getattribute__("__dict__")
+        if name in ("message", "__dict__", "__reduce_ex__") and isinstance(
+            attributes.get("message"), _on_device.Unread
+        ):
+            attributes["message"] = attributes["message"].message
+        return super().__getattribute__(name)
+
+
+def without_reading(reply: Reply) -> Any:
+    """The message of a reply, or the `Unread` that stands for it."""
+    return object.__getattribute__(reply, "message")
+
 
 class _Asked(NamedTuple):
     """A client, and what its program gets for it."""
@@ -98,7 +113,7 @@ class Clients:
         self.reported: set[int] = set()
         self._compressed: set[int] = set()  # those that have sent one through the uplink
         self._turns = collections.Counter[tuple[bool, int]]()
-        self._exchanges = self._dropped = self._steps = 0
+        self._exchanges = self._dropped = self._steps = self._bytes_on_device = 0
         self._up, self._down = collections.Counter[int](), collections.Counter[int]()
         self._sums: list[dict] = []
 
@@ -131,7 +146,7 @@ class Clients:
           sent: the two parts of `Sent`, each a tree for all clients or a function of a client's id.
 
         Returns:
-          The replies in the order of the clients, with arrays of numpy.
+          The replies in the order of the clients, with arrays of numpy or an `Unread`.
         """
         with self._method.programs.of(call, lambda: _python_state.values(task), int(self._round)) as program_for:
             asked = self._all_asked(call, task, program_for, [slot for slot in slots if slot.size], sent)
@@ -239,7 +254,7 @@ class Clients:
         count = 1 if len(asked) == 1 else self._slots(asked[0].held)
         number = 2 * self._turn(task, asked[0]) + (task.question is not None)
         shared = self._shared(number)
-        common = jax.device_put(_only(sent, [not yes for yes in is_own]))
+        common = self._method.global_model.to_device(_only(sent, [not yes for yes in is_own]))
         uplinks = self.stored[f"{number} {tree.described(program.first_uplink)}"]
         for first in range(0, len(asked), count):
             some = asked[first : first + count]
@@ -252,20 +267,37 @@ class Clients:
                 for one in some
             ]
             cohort = self._cohort_of([one.slot for one in some], count)._replace(state=_arrays.stacked(states, count))
-            results = jax.tree.map(_arrays.on_host, program.run(shared, common, jax.device_put(cohort)))
-            is_mostly_empty = 2 * results.sums["reports"].sum() < count
+            results = program.run(shared, common, jax.device_put(cohort))
+            messages = _on_device.Stack(results.message)
+            results = jax.tree.map(_arrays.on_host, results._replace(message=None))
+            # Copies leave the memory of the other slots free.
+            taken = _arrays.copied if 2 * results.sums["reports"].sum() < count else lambda message: message
+            stays = self._stays_on_device(task, messages.messages)
+            places = program.trained or [None] * len(jax.tree.leaves(messages.messages))
             stacks, structure = jax.tree.flatten(results)
-            for one, row in zip(some, zip(*stacks, strict=True), strict=False):
-                yield self._reply(task, one, jax.tree.unflatten(structure, row), uplinks, copies=is_mostly_empty)
+            for slot, (one, row) in enumerate(zip(some, zip(*stacks, strict=True), strict=False)):
+                reply = self._reply(task, one, jax.tree.unflatten(structure, row), uplinks, places)
+                if reply is not None:
+                    shown = functools.partial(_shown, self._method.arrays, taken, reply._are_trained)
+                    reply.message = _on_device.Unread(messages, slot, shown) if stays else taken(messages.row(slot))
+                yield reply
+
+    def _stays_on_device(self, task: Task, messages: Tree) -> bool:
+        """Whether `server.mean` can average some messages where they are, and the device has room for them."""
+        is_attacked = self._method.aggregator.has_attack and task.compressed
+        if not _machine.on_accelerator() or is_attacked or _shares.has_shares(messages) or not tree.nbytes(messages):
+            return False
+        self._bytes_on_device += tree.nbytes(messages)
+        return self._bytes_on_device <= _ROOM_ON_DEVICE * _machine.device_memory()
 
     def _slots(self, nbytes: int) -> int:
         """As many as the sampler has, unless they take too much memory; all cores or devices get equally many."""
-        workers = max(_machine.usable_cores(), _processes.device_count())
+        workers = max(1 if _machine.on_accelerator() else _machine.usable_cores(), _processes.device_count())
         fitting = max(_AT_ONCE // max(nbytes, 1) // workers, 1) * workers
         return min(max(self.slots, workers), fitting)
 
-    def _reply(self, task: Task, asked: _Asked, result: Results, uplinks: dict, *, copies: bool) -> Reply | None:
-        """Books the result of one client. A message that `copies` leaves the memory of the other slots free."""
+    def _reply(self, task: Task, asked: _Asked, result: Results, uplinks: dict, places: list) -> Reply | None:
+        """Books the result of one client; its reply has no message yet. `places` are as in `Program.trained`."""
         slot, trained = asked.slot, result.sums["trained"]
         steps = slot.steps if task.question is None else 0
         self._steps += steps
@@ -285,11 +317,14 @@ class Clients:
             self.stored["memory"][slot.id] = _arrays.copied(jax.tree.leaves(result.remembered["memory"]))
         loss = float(trained["loss"] / trained["examples"]) if trained.get("examples") else float("nan")
         self._sums += [trained] if trained else []
-        message, sent = _arrays.copied(result.message) if copies else result.message, jax.tree.leaves(asked.sent.params)
-        places = asked.program.trained or [None] * len(jax.tree.leaves(message))
+        sent = jax.tree.leaves(asked.sent.params)
         starts = [None if i is None else sent[i] for i in places]
         are_trained, has_noise = [i is not None for i in places], asked.program.has_noise
-        return Reply(slot.id, message, slot.size, slot.weight, steps, loss, has_noise, are_trained, starts)
+        return Reply(slot.id, None, slot.size, slot.weight, steps, loss, has_noise, are_trained, starts)
+
+
+def _shown(arrays: _arrays.Arrays, taken: Callable, are_trained: list[bool], message: Tree) -> Any:
+    return arrays.shown(taken(message), are_trained)
 
 
 def _only(sent: Sent, stays: list[bool]) -> Sent:

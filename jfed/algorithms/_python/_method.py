@@ -14,6 +14,7 @@ from jfed._user_code import _variables
 from jfed.algorithms._builder import _first_keys, _phases
 from jfed.algorithms._python._aggregation import Aggregator
 from jfed.algorithms._python._arrays import Arrays, copied
+from jfed.algorithms._python._on_device import GlobalModel
 from jfed.algorithms._python._programs import Programs
 from jfed.core import ClientWork, Tree
 
@@ -29,6 +30,7 @@ class Method:
       aggregator: the attack and the defence within that option.
       has_aggregated: whether a round has applied the defence.
       rounds: how many it has begun, in all its runs.
+      global_model: moves the model between host and device.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class Method:
         self._functions, self.memory = functions, functions["memory"]
         self.arrays, self.programs = Arrays(where, model, state_dicts), Programs(where)
         self.aggregator, self.has_aggregated = Aggregator(where, options.get("aggregator")), False
-        self.rounds = 0
+        self.rounds, self.global_model = 0, GlobalModel()
         self.steps_of = functools.cache(functools.partial(_steps_of, where, work))
         self._known: dict[int, _snapshots.Known] = {}  # by the seed of the present run
         self._read: tuple[_snapshots.Snapshot, Any] | None = None

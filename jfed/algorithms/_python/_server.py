@@ -19,8 +19,8 @@ from jfed.algorithms._builder._at_server import AtServer, Server
 from jfed.algorithms._builder._client import Client
 from jfed.algorithms._builder._forward import Forward
 from jfed.algorithms._builder._phases import Phase, Trains
-from jfed.algorithms._python import _aggregation, _arrays
-from jfed.algorithms._python._clients import Clients, Reply, Slot
+from jfed.algorithms._python import _aggregation, _arrays, _on_device
+from jfed.algorithms._python._clients import Clients, Reply, Slot, without_reading
 from jfed.algorithms._python._exchange import Task
 from jfed.algorithms._python._method import Method, seed_of
 from jfed.algorithms._python._programs import call_of
@@ -196,6 +196,10 @@ class PythonServer(Server):
                 f"{method.where}: server.mean gets the weights {_validate.shown(weights)} for {len(replies)} replies. "
                 "Give a finite one of at least 0 for each, and not all 0."
             )
+        if method.aggregator.defence is None:
+            mean = _on_device.mean(list(map(without_reading, replies)), weights)
+            if mean is not None:
+                return self._shown(mean, replies[0])
         messages = [method.arrays.taken(reply.message, "a message") for reply in replies]
         if len({_arrays.shapes(message, with_dtypes=False) for message in messages}) > 1:
             raise ValueError(f"{method.where}: server.mean gets messages of different shapes. Average each kind apart.")
@@ -221,7 +225,8 @@ class PythonServer(Server):
             for reply, message in zip(replies, messages, strict=True):
                 reply.message = message
         for reply in replies:
-            reply.message = self._shown(reply.message, reply)
+            if not isinstance(without_reading(reply), _on_device.Unread):
+                reply.message = self._shown(reply.message, reply)
             reply._starts = reply._starts if aggregator.defence else []
         return replies
 
