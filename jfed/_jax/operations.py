@@ -5,7 +5,7 @@ An operation without a row has no kind and no known axes. Each analysis states w
 
 import enum
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -36,6 +36,7 @@ class Row(NamedTuple):
     axes: Callable[[Operation], Labels | None] = lambda operation: None
     plain: Callable | None = None  # `(*operands, **parameters)`, which computes it by JAX's operations
     stands_for: Callable[[Operation], Operation] | None = None  # the operation whose kind and axes it has
+    rounds_to: Callable[[Mapping], Any] = lambda parameters: None  # the dtype to which it first casts its operands
 
 
 def _rows(names: str, *row: Any) -> dict[str, Row]:
@@ -115,6 +116,11 @@ def is_elementwise(eqn: Any) -> bool:
 def labels(operation: Operation) -> Labels | None:
     """The labels of all dimensions of an operation; None if they are not known."""
     return None if operation.is_mapped else ROWS.get(operation.name, _UNKNOWN).axes(operation)
+
+
+def rounds_to(eqn: JaxprEqn) -> Any:
+    """A dtype in which an operation's operands can travel without a change of its result; None if it needs all bits."""
+    return ROWS.get(eqn.primitive.name, _UNKNOWN).rounds_to(eqn.params)
 
 
 def plain(eqn: JaxprEqn) -> Callable | None:

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import own_models
 import pytest
+from flax import linen as nn
 from own_models import (
     MESHES,
     ROWS,
@@ -22,7 +23,7 @@ from own_models import (
 )
 
 from jfed import analysis, checkpoint, collectives, data, mesh, models, parallel, run, tree
-from jfed._jax import compatibility
+from jfed._jax import bodies, compatibility
 from jfed.parallel import schedules
 
 KEY = jax.random.key(0)
@@ -56,6 +57,35 @@ def test_resnet_20_equals_one_device_in_double_precision(where):
         model = net._replace(init=lambda key: jax.tree.map(jnp.float64, net.init(key)))
         batch = own_models.IMAGES | {"x": own_models.IMAGES["x"].astype(float)}
         assert_trains_as_one_device(model, batch, sizes, **options)
+
+
+def test_the_host_of_a_gpu_waits_twice_in_a_tick(pretended_gpu):
+    method, state = assert_trains_as_one_device(MLP, ROWS, {"pipe": 3}, fill=np.nan)
+    (ticks,) = bodies.find(jax.make_jaxpr(method.round)(state, ROWS, KEY).jaxpr, bodies.Scan)
+    switches = [one for one in bodies.find(ticks.body.jaxpr, bodies.Cond) if not one.by_platform]
+    assert len(switches) == 2 and not bodies.find(ticks.body.jaxpr, bodies.While)
+
+
+def dense_layers(dtype=None):
+    layers = [x for _ in range(6) for x in (nn.Dense(64, use_bias=False, dtype=dtype), jnp.tanh)]
+    return models.from_linen(nn.Sequential([*layers, jnp.float32]), ROWS["x"])
+
+
+@pytest.mark.parametrize(
+    ("make", "share"),
+    [(lambda: dense_layers(jnp.bfloat16), 1 / 2), (lambda: models.mixed_precision(dense_layers(), "bfloat16"), 2 / 3)],
+)
+def test_fsdp_sends_16_bits_where_the_model_rounds_to_them(make, share):
+    def method_and_state(model, fully_sharded=True):
+        method = method_of(model, ROWS, {"data": 4}, optax.sgd(1.0), fully_sharded=fully_sharded, microbatches=1)
+        return method, method.init(model.init(KEY))
+
+    def sent(method, state):
+        return analysis.count.traced(method.round, state, ROWS, KEY).sent.max()
+
+    sharded, whole = method_and_state(make()), method_and_state(make(), fully_sharded=False)
+    assert sent(*sharded) / sent(*method_and_state(dense_layers())) == pytest.approx(share, abs=0.02)
+    assert_close(*(method.params(trained(method, state, ROWS, [0])[0]) for method, state in (sharded, whole)))
 
 
 SCHEDULES = {

@@ -255,4 +255,18 @@ FAULTS = [
         "tracing.without_calls(forward)",
         "tests/programs/test_spellings.py -k mlp",
     ),
+    Fault(
+        "on GPUs: FSDP adds up whole gradients before a cast",
+        "jfed/parallel/_traced/partition.py",
+        "if all(are_partial) and operands else",
+        "if False else",
+        "tests/parallel/test_any_model.py -k fsdp_sends",
+    ),
+    Fault(
+        "on GPUs: a tick runs another operation",
+        "jfed/parallel/pipeline/executor.py",
+        "enumerate(conditions, 1)",
+        "enumerate(conditions)",
+        "tests/parallel/test_any_model.py -k waits_twice",
+    ),
 ]

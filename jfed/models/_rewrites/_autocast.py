@@ -18,7 +18,7 @@ A CPU rounds as an accelerator does, and multiplies in float32.
 """
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -224,11 +224,16 @@ def _stands_for(operation: Operation) -> Operation:
     return Operation(product.name, dict(product.settings), operation.shapes, is_mapped=bool(product.in_axes))
 
 
+def _rounds_to(parameters: Mapping) -> str | None:
+    """Float16 has none, since its scale depends on the whole operand."""
+    return "bfloat16" if parameters["product"].dtype == "bfloat16" else None
+
+
 _half = Primitive("half_product")
 _half.def_impl(_mapped(_in_16_bits, emulated=True))  # outside a compiled program
 _half.def_abstract_eval(_abstract)
 batching.primitive_batchers[_half] = _batch
 ad.defbilinear(_half, functools.partial(_transpose, 0), functools.partial(_transpose, 1))
 mlir.register_lowering(_half, mlir.lower_fun(_mapped(_in_16_bits, emulated=False), multiple_results=False))
-operations.declare(_half, operations.Row(plain=_half.impl, stands_for=_stands_for))
+operations.declare(_half, operations.Row(plain=_half.impl, stands_for=_stands_for, rounds_to=_rounds_to))
 mlir.register_lowering(_half, mlir.lower_fun(_half.impl, multiple_results=False), platform="cpu")

@@ -15,12 +15,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _cpu
+from jfed import _cpu, _machine
 from jfed._axis import permute
 from jfed.core import Tree
 from jfed.parallel._traced.packing import Buffers, Packing
 from jfed.parallel._traced.stages import Stage
-from jfed.parallel.pipeline.executor import _once
+from jfed.parallel.pipeline.executor import _one_of
 from jfed.parallel.pipeline.weights import assigned, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
 from jfed.tree import nbytes
@@ -87,26 +87,22 @@ class Pipeline:
             carry, gradients = self._backward(kind, s, given(s, microbatch), slot, carry)
             return carry if gradients is None else carry._replace(total=learn(s, carry.total, gradients))
 
-        (send_onward, onward_turns), (send_back, back_turns) = (
-            _sender(self._sends_onward, 1),
-            _sender(self._sends_back, -1),
-        )
+        send, turns = _sender((self._sends_onward, 1), (self._sends_back, -1))
+        work = sorted(set(zip(schedule.op[schedule.op > 0], self._stage[schedule.op > 0], strict=True)))
 
         def tick_fn(carry: _Carry, row: tuple) -> tuple[_Carry, None]:
-            of_devices, onward_turn, back_turn = row
+            of_devices, turn = row
             op, stage, microbatch, slot = jax.tree.map(lambda x: x[rank], of_devices)
-            for kind, s in sorted(set(zip(schedule.op[schedule.op > 0], self._stage[schedule.op > 0], strict=True))):
-                carry = _once(
-                    (op == kind) & (stage == s), functools.partial(operation, kind, s, microbatch, slot), carry
-                )
-            inputs = written(carry.inputs, slot.got_input, send_onward(onward_turn, carry.onward))
-            gradients = written(carry.gradients, slot.got_gradient, send_back(back_turn, carry.back))
-            return carry._replace(inputs=inputs, gradients=gradients), None
+            conditions = [(op == kind) & (stage == s) for kind, s in work]
+            carry = _one_of(conditions, [functools.partial(operation, *one, microbatch, slot) for one in work], carry)
+            onward, back = send(turn, [carry.onward, carry.back])
+            inputs = written(carry.inputs, slot.got_input, onward)
+            return carry._replace(inputs=inputs, gradients=written(carry.gradients, slot.got_gradient, back)), None
 
         buffers = [packing.filled(self._fill, count) for packing, count in self._slotted()]
         loss = [jnp.zeros((), x.dtype) for x in self._stages[-1].onward]
         tables = schedule.op, self._stage.astype(np.int32), schedule.microbatch, self._slots._replace(counts=())
-        end, _ = lax.scan(tick_fn, _Carry._make([*buffers, *silence, loss, total]), (tables, onward_turns, back_turns))
+        end, _ = lax.scan(tick_fn, _Carry._make([*buffers, *silence, loss, total]), (tables, turns))
         return end.loss, end.total
 
     def _slotted(self) -> list[tuple[Packing, int]]:
@@ -137,13 +133,25 @@ class Pipeline:
         return carry._replace(back=self._back.packed(s, dh, self._fill)), gradients
 
 
-def _sender(sends: np.ndarray, by: int) -> tuple[Callable[[jax.Array, Buffers], Buffers], np.ndarray]:
-    """Returns `(turn, message) -> received`, and the turn of each tick. Only the devices of `sends` [ticks, p] send."""
-    patterns, turns = np.unique(sends, axis=0, return_inverse=True)
+def _sender(*directions: tuple[np.ndarray, int]) -> tuple[Callable[[Any, list[Buffers]], list[Buffers]], Any]:
+    """Returns `(turn, messages) -> received`, and the turn of each tick.
 
-    def sent(pattern: np.ndarray, message: Buffers) -> Buffers:
-        pairs = [(int(device), int(device + by) % len(pattern)) for device in np.flatnonzero(pattern)]
+    A direction has the devices that send in each tick, [ticks, p], and the distance to their receivers. A GPU's host
+    waits for each switch, so there one serves all directions. Elsewhere each has its own, with fewer branches.
+    """
+    if len(directions) > 1 and not _machine.host_runs_loops():
+        senders, of_each = zip(*map(_sender, directions), strict=True)
+
+        def in_turn(turns: Sequence[jax.Array], messages: list[Buffers]) -> list[Buffers]:
+            return [send(turn, [message])[0] for send, turn, message in zip(senders, turns, messages, strict=True)]
+
+        return in_turn, of_each
+    sends, distances = zip(*directions, strict=True)
+    patterns, turns = np.unique(np.stack(sends, 1), axis=0, return_inverse=True)
+
+    def sent(senders: np.ndarray, by: int, message: Buffers) -> Buffers:
+        pairs = [(int(device), int(device + by) % len(senders)) for device in np.flatnonzero(senders)]
         return {name: permute(x, "pipe", pairs) for name, x in message.items()}
 
-    branches = [functools.partial(sent, pattern) for pattern in patterns]
-    return lambda turn, message: lax.switch(turn, branches, message), turns.reshape(-1).astype(np.int32)
+    branches = [lambda messages, pattern=pattern: list(map(sent, pattern, distances, messages)) for pattern in patterns]
+    return lambda turn, messages: lax.switch(turn, branches, messages), turns.reshape(-1).astype(np.int32)

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed._jax import bodies, passes, programs
+from jfed._jax import bodies, operations, passes, programs
 from jfed._jax.dataflow import variables
 from jfed._programs._inventory import multiplications
 from jfed.parallel._traced import rules, splits, tracing
@@ -170,7 +170,8 @@ class Partition:
         if any(are_partial) and not seeds and (way := rules.way_of_partial_sums(eqn, are_partial)):
             return way
         demand = self._wanted.get(eqn.outvars[0], Array()) if eqn.outvars else Array()
-        wanted = _in_use(demand).placement
+        # A gradient that must be added up here, as before a cast, goes straight to the devices that store its parts.
+        wanted = demand.placement if all(are_partial) and operands else _in_use(demand).placement
         if isinstance(wanted, Split):
             seeds.append((len(operands), wanted))
 
@@ -223,6 +224,7 @@ class _Device:
     def __init__(self, partition: Partition, axis: Axis, known: dict[Any, Any]):
         self._array, self._axis, self._known = partition._array, axis, known
         self._changed: dict[tuple, Any] = {}
+        self._travels_as = _dtypes_to_gather_in(partition._program)
 
     def operands(self, eqn: JaxprEqn, way: Way, *, is_backward: bool) -> list:
         """The operands of an operation in the placements of its way."""
@@ -241,13 +243,25 @@ class _Device:
         whole, wanted = ((v, placement, is_stored and is_backward) for placement in (None, new))
         if whole not in self._changed and (new is None or isinstance(old, Split)):
             x = self._known[v]
+            is_rounded = isinstance(old, Split) and v in self._travels_as
             if is_stored and after is not None:
                 x, _ = lax.optimization_barrier((x, after))
-            self._changed[whole] = splits.changed(x, old, None, self._axis)
+            x = splits.changed(x.astype(self._travels_as[v]) if is_rounded else x, old, None, self._axis)
+            self._changed[whole] = x.astype(v.aval.dtype) if is_rounded else x
         if wanted not in self._changed:
             x, old = (self._changed[whole], None) if whole in self._changed else (self._known[v], old)
             self._changed[wanted] = splits.changed(x, old, new, self._axis)
         return self._changed[wanted]
+
+
+def _dtypes_to_gather_in(program: ClosedJaxpr) -> dict[Any, Any]:
+    """For each variable that all its readers round alike, as products in mixed precision do, that dtype."""
+    dtypes = collections.defaultdict[Any, set](set, {v: {None} for v in variables(program.jaxpr.outvars)})
+    for eqn in program.jaxpr.eqns:
+        if eqn.primitive.name != _BARRIER:  # which gathers nothing
+            for v in variables(eqn.invars):
+                dtypes[v].add(operations.rounds_to(eqn))
+    return {v: dtype for v, (dtype, *others) in dtypes.items() if dtype is not None and not others}
 
 
 def _placements(arrays: Sequence[Array]) -> tuple[Placement, ...]:

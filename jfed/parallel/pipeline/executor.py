@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import statistics
+from jfed import _machine, statistics
 from jfed._axis import shifted
 from jfed._jax import bodies
 from jfed.core import Tree
@@ -243,6 +243,16 @@ def _once(condition: jax.Array, f: Callable, carry: Any) -> Any:
     A loop of no turns or one, since XLA changes a loop's arrays in place and copies those of a `cond`.
     """
     return lax.while_loop(lambda c: c[0], lambda c: (jnp.zeros_like(c[0]), f(c[1])), (condition, carry))[1]
+
+
+def _one_of(conditions: list[jax.Array], functions: list[Callable], carry: Any) -> Any:
+    """Applies the function whose condition holds, if any does. A GPU's host then waits once, and not for each."""
+    if _machine.host_runs_loops():
+        number = sum(number * condition for number, condition in enumerate(conditions, 1))
+        return lax.switch(number, [lambda carry: carry, *functions], carry)
+    for condition, function in zip(conditions, functions, strict=True):
+        carry = _once(condition, function, carry)
+    return carry
 
 
 def _filled(shapes: Tree, fill: float, *slots: int) -> Tree:
