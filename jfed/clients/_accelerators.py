@@ -14,7 +14,7 @@ from jax import lax
 from jfed import _machine, _validate, tree
 from jfed._jax import bodies, unread
 from jfed._programs import _memory
-from jfed.core import ClientWork, Cohort, Tree
+from jfed.core import ClientWork, Cohort, Shared, Tree
 
 TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
 _SHARE = 1 / 3  # of the memory beside examples and models, for the clients that train
@@ -119,6 +119,14 @@ def steps_of_wave(step: Callable, carry: Tree, clients: Cohort) -> Tree:
         with jax.named_scope("unmasked"):
             done, carry = _in_blocks(done, common, unmasked, carry, length)
     return repeat(longest, masked, carry, clients, done)
+
+
+def read_anew(shared: Tree) -> Tree:
+    """The same inputs for `finish`. A GPU would otherwise keep each client's first copy of the model to subtract it."""
+    if not _machine.host_runs_loops() or not isinstance(shared, Shared):
+        return shared
+    params = jax.tree.map(lambda x: lax.optimization_barrier(x) if isinstance(x, jax.core.Tracer) else x, shared.params)
+    return shared._replace(params=params)
 
 
 def of_present(clients: Cohort, results: Tree) -> Tree:

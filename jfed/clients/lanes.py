@@ -226,6 +226,7 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
 
         if max_steps is None:
             carry = _accelerators.steps_of_wave(lambda t, carry: step(shared, clients, carry, t), carry, clients)
+            shared = _accelerators.read_anew(shared)
         else:
             carry, _ = lax.scan(lambda c, t: (advance(t, c), None), carry, jnp.arange(max_steps))
         results = jax.vmap(work.finish, (None, 0, 0))(shared, clients, carry)
