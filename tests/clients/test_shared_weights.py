@@ -38,6 +38,7 @@ def plans(pretended_gpu, monkeypatch):
 def at_any_cost(monkeypatch):
     monkeypatch.setattr(planning, "_pays", lambda *sizes: True)
     monkeypatch.setattr(planning, "_LEAST_SHARE", 0)
+    monkeypatch.setattr(planning, "_LEAST_WAVE", 0)
 
 
 def round_of(client_map, model=MLP, optimizer=SGD, population=POPULATION, **options):
@@ -195,7 +196,7 @@ def test_a_thousand_clients_of_the_2nn_have_no_kernel_each(is_on_a_mesh):
     assert max(v.aval.size for eqn in bodies.equations(program.jaxpr) for v in eqn.outvars) < 1000 * 784 * 200 / 3
 
 
-@pytest.mark.parametrize(("cohort", "steps", "layers"), [(1000, 5, 2), (1000, 12, 1), (1000, 20, 0), (10, 5, 0)])
+@pytest.mark.parametrize(("cohort", "steps", "layers"), [(1000, 5, 2), (1000, 12, 1), (1000, 20, 0), (100, 5, 0)])
 def test_many_steps_and_few_clients_do_not_pay(plans, cohort, steps, layers):
     traced_2nn(cohort, steps)
     assert len(getattr(plans[-1], "layers", ())) == layers

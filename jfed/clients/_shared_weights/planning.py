@@ -19,11 +19,13 @@ from jfed import tree
 from jfed._jax import dataflow
 from jfed._programs import _factors, _low_rank
 from jfed._programs._low_rank import Evaluation, Factors, Part, Parts, Sum
+from jfed.clients._accelerators import LARGE_WAVE
 from jfed.core import ClientWork, Cohort, Tree
 
 _LAUNCHES = 40e6  # bytes that an A100 moves while it launches the further kernels of one layer's step
 _OPERATIONS_A_BYTE = 25  # that a T4 computes while it moves one; later accelerators compute more
 _LEAST_SHARE = 2 / 3  # of the carry that must be saved, since the rest is masked in every step
+_LEAST_WAVE = 3 * LARGE_WAVE  # bytes of carries; in a smaller wave, a few long clients would take as long as all did
 _HEADROOM = 1.25  # steps for which there are factors, over those of a usual client
 
 
@@ -75,7 +77,7 @@ def planned(work: ClientWork, shared: Tree, clients: Cohort, width: int) -> Plan
         return tree.nbytes([leaves[place] for place in places]) > _LEAST_SHARE * tree.nbytes(carry)
 
     places = [place for place, x in enumerate(leaves) if _is_matrix(x) and _pays(x, 1, usual, width)]
-    if not is_enough(places):
+    if width * tree.nbytes(carry) < _LEAST_WAVE or not is_enough(places):
         return None
     start, _ = _traced(work.start, shared, client)
     step, after = _traced(work.step, shared, client, carry, jax.ShapeDtypeStruct((), jnp.int32))
