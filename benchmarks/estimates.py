@@ -71,7 +71,7 @@ def of_quickstart(target: str, smoke: bool) -> Iterator[dict]:
         fedavg = algorithms.fedavg(work, client_map=experiment.client_map(config.lanes))
 
     sampler = sampling.uniform(config.cohort, steps=work.steps)
-    only_samples = fedavg._replace(round=lambda state, cohort, key: (state, {"longest": cohort.steps.max()}))
+    only_samples = fedavg._replace(round=lambda state, cohort, key: (state, {"steps": cohort.steps}))
     _, drawn = run.scan_rounds(only_samples, sampler, population, (), jax.random.split(key)[1], rounds=config.rounds)
     federated = _rounds(target, model, fedavg, sampler, population, every)
     alone, everyone = algorithms.fedavg(epoch, client_map=clients.lanes(1)), sampling.full(steps=epoch.steps)
@@ -80,12 +80,12 @@ def of_quickstart(target: str, smoke: bool) -> Iterator[dict]:
     on_clients = gpus.compiled(functools.partial(run.evaluate_clients, metrics), params, population, target=target)
     calls = config.rounds // every
     parts = {
-        "FedAvg": calls * np.array(counted(federated, drawn["longest"])),
+        "FedAvg": calls * np.array(counted(federated, drawn["steps"].max(1), common=drawn["steps"].min(1))),
         "centralised baseline": np.array(counted(centralised, epoch.steps(everything.size))),
         "evaluation on the test set": (calls + 2) * np.array(counted(on_test)),  # also round 0, and the baseline
         "evaluation of clients": np.array(counted(on_clients, -(-population.size.max() // 32))),
     }
-    for part, (kernels, waits) in (parts | {"all": np.sum(list(parts.values()), 0)}).items():
+    for part, (kernels, waits, *_) in (parts | {"all": np.sum(list(parts.values()), 0)}).items():
         yield {"part": part, "kernels": f"{kernels:,.0f}", "waits of the host": f"{waits:,.0f}"}
 
 
@@ -96,7 +96,7 @@ def of_steps(target: str, smoke: bool) -> Iterator[dict]:
         model, work, population = _task(name, 100)
         method = algorithms.fedavg(work, client_map=clients.waves(width))
         program = _rounds(target, model, method, sampling.uniform(width, steps=work.steps), population, 1)
-        kernels, waits = np.subtract(counted(program, steps), counted(program, 0)) / steps
+        kernels, waits, *_ = np.subtract(counted(program, steps), counted(program, 0)) / steps
         *_, batch_size = MODELS[name]
         rows = np.zeros((steps, width, batch_size), np.int32)
         given = jax.eval_shape(model.init, jax.random.key(0)), population.examples, rows, steps

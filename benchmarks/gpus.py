@@ -68,7 +68,9 @@ def tracing_for(target: str) -> Iterator[None]:
         yield
 
 
-def compiled(function: Callable, *arguments: Any, target: str = "t4", donate: Sequence[int] = ()) -> Any:
+def compiled(
+    function: Callable, *arguments: Any, target: str = "t4", donate: Sequence[int] = (), quickly: bool = False
+) -> Any:
     """Compiles a function for GPUs, with the choices that jfed makes there.
 
     Args:
@@ -77,6 +79,7 @@ def compiled(function: Callable, *arguments: Any, target: str = "t4", donate: Se
         of `devices`, the program is for that mesh, and other leaves are replicated on it. Else it is for one GPU.
       target: "t4" or "a100".
       donate: positions of the arguments whose memory the results may reuse.
+      quickly: leaves the machine code within kernels unoptimised.
 
     Returns:
       The compiled program, with `as_text()` and `memory_analysis()`.
@@ -93,7 +96,8 @@ def compiled(function: Callable, *arguments: Any, target: str = "t4", donate: Se
         lowered = jax.jit(lambda *given: function(*given), donate_argnums=donate).lower(
             *jax.tree.map(placed, arguments)
         )
-    return lowered.compile()
+    unoptimised = {"xla_gpu_disable_gpuasm_optimizations": True, "xla_backend_optimization_level": 0}
+    return lowered.compile(unoptimised if quickly else None)
 
 
 def _sharding(x: Any) -> Any:

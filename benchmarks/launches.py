@@ -1,59 +1,152 @@
-"""Counts the kernel launches and the waits of the host in programs that `gpus.compiled` returns.
+"""Counts the kernels, the host's waits and the bytes of programs that `gpus.compiled` returns, and models their time.
 
-These are estimates: a call of cuBLAS or cuDNN counts as one kernel; nothing is autotuned or joined into CUDA graphs.
-The host waits for the predicate of each conditional, and for that of each turn of a loop of unknown length.
+These are estimates: a sort or a call of cuBLAS or cuDNN counts as one kernel; nothing is autotuned, joined into CUDA
+graphs or kept in a cache. The host waits for the predicate of each conditional, and for that of each turn of a loop of
+unknown length. In the modelled time of an A100, a kernel takes its launch or the time to move its bytes, whichever is
+longer. Arithmetic and links are free, so that time suits only programs that memory or launches bound.
 """
 
+import math
 import re
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
 
-_KERNEL = r" (fusion|custom-call|copy|copy-start|sort|scatter|convolution|dot|all-reduce|all-reduce-start)\("
+LAUNCH, WAIT = 2.5e-6, 15e-6  # assumed seconds
+BANDWIDTH = 2039e9  # bytes a second of an A100's memory
+
+_KERNELS = set("fusion custom-call copy copy-start sort scatter convolution dot all-reduce all-reduce-start".split())
+_NAME = re.compile(r"%[\w.-]+")
+_READS_A_PART = {"slice", "dynamic-slice", "gather"}
+_UPDATE = {"dynamic-update-slice": 1, "scatter": 2}  # the operand that is written into the first
 
 
 class Counts(NamedTuple):
     """Of one call of a program."""
 
-    kernels: float
-    waits: float
+    kernels: float = 0.0
+    waits: float = 0.0
+    bytes: float = 0.0  # read and written in the device's memory
+    modelled_seconds: float = 0.0
 
 
-def counted(program: Any, steps: Any = 0, waves: int = 1) -> Counts:
-    """Counts what one call launches; of a conditional, the branch with the most.
+class _Instruction(NamedTuple):
+    """A line of the optimised HLO."""
+
+    shape: str
+    kind: str
+    operands: list[str]
+    rest: str  # its attributes
+
+
+_Body = dict[str, _Instruction]
+"""A computation's instructions by their names; the last is its result."""
+
+
+def counted(program: Any, steps: Any = 0, waves: int = 1, common: Any = None) -> Counts:
+    """Counts what one call does; of a conditional, the branch with the most.
 
     Args:
-      program: compiled for a GPU.
+      program: compiled for a GPU. If its clients train on shared weights, none may be too long for that.
       steps: the local steps of the longest client of each wave that the call runs, or one number for all.
       waves: turns of any other loop of unknown length, which in a round is that over waves.
+      common: the local steps of the shortest client of each wave; by default all clients take `steps`.
 
     Returns:
-      Kernels and waits.
+      The counts.
     """
-    text, steps = program.as_text(), np.asarray(steps)
-    bodies = dict(re.findall(r"^(ENTRY|%\S+) [^\n]*\{\n(.*?)^\}", text, re.MULTILINE | re.DOTALL))
-    block = re.search(r"blocks_of_(\d+)", text)  # client maps name their loops
-    blocks, singles = np.divmod(steps, int(block[1])) if block else (0, steps)
-    kernel, wait = np.eye(2)
+    bodies = _parsed(program.as_text())
+    loops = [op for body in bodies.values() for op in body.values() if op.kind == "while"]
+    turns = _turns(list(map(_scope, loops)), np.asarray(steps), np.asarray(steps if common is None else common))
+    return Counts(*map(float, _of_body(bodies, "ENTRY", lambda loop: turns.get(_scope(loop), waves))))
 
-    def turns_of(line: str) -> float:
-        if re.search(r'blocks_of_\d+/while"', line):
-            return float(np.mean(blocks))
-        return float(np.mean(singles)) if 'single_steps/while"' in line else waves
 
-    def of_line(line: str) -> np.ndarray:
-        if loop := re.search(r" while\(.*condition=(%[^,\s]+), body=(%[^,\s]+)", line):
-            if known := re.search(r'known_trip_count":\{"n":"(\d+)"', line):
-                return int(known[1]) * of_body(loop[2])
-            turns = turns_of(line)
-            return turns * of_body(loop[2]) + (turns + 1) * (of_body(loop[1]) + wait)
-        if branches := re.search(r" conditional\(.*?(?:branch_computations|true_computation)=(.*)", line):
-            return wait + np.max([of_body(name) for name in re.findall(r"%[\w.-]+", branches[1]) if name in bodies], 0)
-        if called := re.search(r" (?:call|async-start)\(.*(?:to_apply|calls)=(%[^,\s]+)", line):
-            return of_body(called[1])
-        return kernel * bool(re.search(_KERNEL, line))
+def _parsed(text: str) -> dict[str, _Body]:
+    bodies = {}
+    for name, body in re.findall(r"^(ENTRY|%\S+) [^\n]*\{\n(.*?)^\}", text, re.MULTILINE | re.DOTALL):
+        lines = re.findall(r"(%\S+) = (.*?) ([a-z][\w-]*)\((.*?)\)(.*)", body)
+        bodies[name] = {own: _Instruction(shape, kind, _NAME.findall(x), rest) for own, shape, kind, x, rest in lines}
+    return bodies
 
-    def of_body(name: str) -> np.ndarray:
-        return np.sum([of_line(line) for line in bodies[name].splitlines()], 0)
 
-    return Counts(*map(float, of_body("ENTRY")))
+def _names(attributes: str, name: str) -> list[str]:
+    """The computations that one attribute names."""
+    return _NAME.findall("".join(re.findall(rf"\b{name}=(\{{.*?\}}|\S+)", attributes)))
+
+
+def _size(shape: str) -> int:
+    """The bytes of an array or a tuple."""
+    arrays = re.findall(r"\b[a-z]+(\d*)\w*\[([\d,]*)\]", shape)
+    return sum(int(bits or 8) * math.prod(map(int, re.findall(r"\d+", sizes))) // 8 for bits, sizes in arrays)
+
+
+def _scope(loop: _Instruction) -> str:
+    """The name that a client map has given to a loop, or ""."""
+    named = re.search(r'((?:unmasked/)?\w+)/while"', loop.rest)
+    return named[1] if named else ""
+
+
+def _turns(scopes: list[str], steps: np.ndarray, common: np.ndarray) -> dict[str, float]:
+    """The mean turns of the loops of client maps, by their names."""
+    turns, left = {"on_shared_weights": steps, "long_clients": np.zeros(())}, steps
+    for prefix in ("unmasked/blocks_of_", "blocks_of_"):
+        for scope in {scope for scope in scopes if scope.startswith(prefix)}:
+            length = int(scope.removeprefix(prefix))
+            turns[scope] = (common if "unmasked" in scope else left) // length
+            left = left - turns[scope] * length
+    return {scope: float(np.mean(count)) for scope, count in (turns | {"single_steps": left}).items()}
+
+
+def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], float]) -> np.ndarray:
+    """The `Counts` of a computation, as an array."""
+
+    def called(op: _Instruction, *attributes: str) -> list[np.ndarray]:
+        return [_of_body(bodies, x, turns_of) for attribute in attributes for x in _names(op.rest, attribute)]
+
+    total, wait = np.array(Counts()), np.array(Counts(waits=1, modelled_seconds=WAIT))
+    for op in bodies[name].values():
+        if op.kind == "while":
+            test, body = called(op, "condition", "body")
+            known = re.search(r'known_trip_count":\{"n":"(\d+)"', op.rest)
+            total += int(known[1]) * body if known else turns_of(op) * body + (turns_of(op) + 1) * (test + wait)
+        elif op.kind == "conditional":
+            total += wait + np.max(called(op, "branch_computations", "true_computation", "false_computation"), 0)
+        elif op.kind in ("call", "async-start"):
+            total += sum(called(op, "to_apply", "calls"))
+        elif op.kind in _KERNELS:
+            moved = _moved(bodies, bodies[name], op)
+            total += Counts(kernels=1, bytes=moved, modelled_seconds=max(LAUNCH, moved / BANDWIDTH))
+    return total
+
+
+def _moved(bodies: dict[str, _Body], body: _Body, kernel: _Instruction) -> int:
+    """The bytes that a kernel reads and writes."""
+    if kernel.kind == "fusion":
+        fused = bodies[_names(kernel.rest, "calls")[0]]
+        inputs = [name for name, op in fused.items() if op.kind == "parameter"]
+        return sum(_read(fused, name) for name in inputs) + _written(fused, list(fused.values())[-1])
+    has_workspace = re.search(r'custom_call_target="__cu', kernel.rest)  # which follows a library's result
+    results = kernel.shape.partition("]")[0] + "]" if has_workspace else kernel.shape
+    return _size(results) + sum(_size(body[x].shape) for x in kernel.operands if x in body)
+
+
+def _read(fused: _Body, name: str) -> int:
+    """The bytes that a fusion reads of an array: only its slices, and nothing for an update in place."""
+    whole, parts = _size(fused[name].shape), []
+    for result, reader in fused.items():
+        if name not in reader.operands:
+            continue
+        if reader.kind == "bitcast":
+            parts.append(_read(fused, result))
+        elif name in reader.operands[1:] or reader.kind not in (*_READS_A_PART, *_UPDATE):
+            return whole
+        else:
+            parts.append(_size(reader.shape) if reader.kind in _READS_A_PART else 0)
+    return min(whole, sum(parts)) if parts else whole
+
+
+def _written(fused: _Body, op: _Instruction) -> int:
+    if op.kind in ("tuple", "bitcast"):
+        return sum(_written(fused, fused[name]) for name in op.operands)
+    return _size(fused[op.operands[_UPDATE[op.kind]]].shape if op.kind in _UPDATE else op.shape)

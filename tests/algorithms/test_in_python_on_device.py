@@ -39,7 +39,7 @@ def test_the_mean_reads_no_reply_and_heeds_one_that_was_changed(monkeypatch):
 
     def round(params, state, server):
         replies = server.train_clients(params)
-        some, weights = [replies[i] for i in (9, 2, 2, 5)], [1, 2, 3, 4]
+        some, weights = [replies[i] for i in (5, 2, 2, 9)], [1, 2, 3, 4]
         mean = server.mean(some, weights)
         assert all(map(is_on_device, replies))
         close(mean, plain_mean(some, weights))

@@ -175,8 +175,9 @@ def test_every_method_gives_the_same_state_and_metrics(at_any_cost, plans, name)
 
     method, cohort = methods.make(name, clients.waves(9)), problem.cohort_of(methods.IDS, methods.METHODS[name][0])
     jax.eval_shape(method.round, method.init(problem.PARAMS), cohort, KEY)
-    if any(plans):  # else both are the same program
-        problem.close(after(clients.waves(9)), after(clients.vectorised()))
+    if not any(plans):
+        pytest.skip("its clients keep a model each")
+    problem.close(after(clients.waves(9)), after(clients.vectorised()))
 
 
 def traced_2nn(cohort, steps, sharding=None):

@@ -1,0 +1,126 @@
+"""Holds programs that are compiled for an A100 against their budgets, and fails if one is exceeded. Nothing runs.
+
+    python benchmarks/budgets.py            # all; gpus.py says how to install the compiler
+    python benchmarks/budgets.py sgd top_k
+
+`launches.py` says what is counted, and what a modelled time assumes.
+"""
+
+import argparse
+import functools
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import gpus
+import jax
+import numpy as np
+import optax
+from flax import linen as nn
+from launches import Counts, counted
+from roofline import pfl_cnn
+
+from jfed import algorithms, compress, core, local, models, report, sampling, tree
+
+STEPS, BATCH, POPULATION = 5, 10, 1000
+KEY, Shape = jax.random.key(0), jax.ShapeDtypeStruct
+
+
+class Figure(NamedTuple):
+    """A count or a ratio, and the most that it may be."""
+
+    name: str
+    value: float
+    budget: float = float("inf")
+
+
+def counts_of(function: Callable, *arguments: Any) -> Counts:
+    """Those of one call, in which each client takes `STEPS`."""
+    return counted(gpus.compiled(function, *arguments, target="a100", quickly=True), STEPS)
+
+
+def examples_of(shape: tuple[int, ...]) -> core.Tree:
+    """The shapes of all clients' examples."""
+    rows = POPULATION * STEPS * BATCH
+    return {"x": Shape((rows, *shape), np.float32), "y": Shape((rows,), np.int32)}
+
+
+def of_fedavg(model: models.Model, optimizer: Any, examples: core.Tree, cohort: int) -> Counts:
+    """A round with the default client map, whose cohort fits one wave."""
+    work = local.sgd(models.cross_entropy(model), optimizer, batch_size=BATCH)
+    method, sampler = algorithms.fedavg(work), sampling.uniform(cohort, steps=work.steps)
+    sizes: Any = Shape((POPULATION,), np.int32)
+    with gpus.tracing_for("a100"):
+        drawn = jax.eval_shape(sampler, core.Population(examples, sizes, sizes), KEY, 0)
+    return counts_of(method.round, jax.eval_shape(lambda: method.init(model.init(KEY))), drawn, KEY)
+
+
+def bare_vmap(model: models.Model, optimizer: Any, params: core.Tree, examples: core.Tree, rows: jax.Array) -> Any:
+    """FedAvg for equal clients, on `rows` [clients, steps, batch] that were shuffled beforehand."""
+
+    def step(carry: tuple, rows: jax.Array) -> tuple[tuple, None]:
+        own, state = carry
+        gradient = jax.grad(lambda w: models.cross_entropy(model)(w, tree.take(examples, rows), KEY).mean())(own)
+        updates, state = optimizer.update(gradient, state)
+        return (optax.apply_updates(own, updates), state), None
+
+    (trained, _), _ = jax.vmap(lambda rows: jax.lax.scan(step, (params, optimizer.init(params)), rows))(rows)
+    return jax.tree.map(lambda x: x.mean(0), trained)
+
+
+def two_nn(optimizer: Any, budget: float) -> Iterator[Figure]:
+    """A round of 1000 clients of the 2NN in flax."""
+    module = nn.Sequential([nn.Dense(200), nn.relu, nn.Dense(200), nn.relu, nn.Dense(10)])
+    model, examples = models.from_linen(module, np.ones((2, 784), np.float32)), examples_of((784,))
+    given = jax.eval_shape(model.init, KEY), examples, Shape((POPULATION, STEPS, BATCH), np.int32)
+    own = of_fedavg(model, optimizer, examples, POPULATION)
+    bare = counts_of(functools.partial(bare_vmap, model, optimizer), *given)
+    yield Figure("GB moved", own.bytes / 1e9)
+    yield Figure("bytes over a bare vmap's", own.bytes / bare.bytes, budget)
+    yield Figure("waits", own.waits, STEPS + 2)
+
+
+def cnn() -> Iterator[Figure]:
+    """A round of 50 clients of pfl-research's CNN."""
+    yield Figure("GB moved", of_fedavg(pfl_cnn(), optax.sgd(0.05), examples_of((32, 32, 3)), 50).bytes / 1e9, 21)
+
+
+def top_k() -> Iterator[Figure]:
+    """Encoding and decoding one update of ResNet-18."""
+
+    def there_and_back(compressor: Any, update: core.Tree, key: jax.Array) -> core.Tree:
+        message, _ = compressor.update(update, compressor.init(update), key=key)
+        return compress.decode(jax.lax.optimization_barrier(message))
+
+    update = jax.eval_shape(models.resnet(18).init, KEY)
+    sparse = counts_of(functools.partial(there_and_back, compress.top_k(0.01)), update, KEY)
+    rounded = counts_of(functools.partial(there_and_back, compress.quantize(8)), update, KEY)
+    yield Figure("waits", sparse.waits, 2)
+    yield Figure("modelled time over quantize(8)'s", sparse.modelled_seconds / rounded.modelled_seconds, 5)
+
+
+PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
+    "sgd": functools.partial(two_nn, optax.sgd(0.05), 0.4),
+    "adam": functools.partial(two_nn, optax.adam(1e-3), 1.15),
+    "cnn": cnn,
+    "top_k": top_k,
+}
+
+
+def main() -> None:
+    """Prints a row for each figure."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("programs", nargs="*", help=f"some of {', '.join(PROGRAMS)}")
+    names, rows = parser.parse_args().programs or list(PROGRAMS), list[Any]()
+    if unknown := set(names) - set(PROGRAMS):
+        parser.error(f"there is no program {min(unknown)}. Give some of {', '.join(PROGRAMS)}.")
+    for name in names:
+        print(f"compiling {name}", file=sys.stderr)
+        rows += [{"program": name, **figure._asdict()} for figure in PROGRAMS[name]()]
+    print(report.table("Compiled for an A100, and not run", rows))
+    if exceeded := [f"{row['program']}: {row['name']}" for row in rows if row["value"] > row["budget"]]:
+        sys.exit(f"Over budget: {'; '.join(exceeded)}")
+
+
+if __name__ == "__main__":
+    main()
