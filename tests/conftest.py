@@ -50,6 +50,15 @@ def pretended_gpu(monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
 
 
+@pytest.fixture
+def pretended_cudnn(monkeypatch):
+    """Lets JAX trace and lower cuDNN's attention, which cannot run."""
+    from jax._src.cudnn import fused_attention_stablehlo
+
+    monkeypatch.setattr(fused_attention_stablehlo, "check_cudnn_version", lambda: 91000)
+    monkeypatch.setattr(fused_attention_stablehlo, "check_compute_capability", lambda least: least == "8.0")
+
+
 def group_of(item):
     """Returns the name of the programs that a test shares with others, if it does."""
     return next((mark.args[0] for mark in item.iter_markers("xdist_group")), "")

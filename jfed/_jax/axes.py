@@ -1,8 +1,8 @@
 """Describes operations as `einsum` does: each dimension of each operand and result has a label.
 
 An operation works on the entries along a labelled dimension one by one, or reduces them if no result has the label. The
-label None marks a dimension whose entries it mixes in another way. `Shifted` and `INDEXED` mark dimensions that can be
-split over devices, although entries change their places along them.
+label None marks a dimension whose entries it mixes in another way. `Shifted`, `Grouped` and `INDEXED` mark dimensions
+that can be split over devices, although entries change their places along them.
 """
 
 import dataclasses
@@ -23,6 +23,13 @@ class Shifted:
     dim: int
 
 
+@dataclasses.dataclass(frozen=True)
+class Grouped:
+    """The label of dimensions whose lengths may differ, and whose equal shares belong together, as grouped heads do."""
+
+    name: str
+
+
 class Operation(NamedTuple):
     """What the rules read of an equation."""
 
@@ -34,7 +41,7 @@ class Operation(NamedTuple):
 
 def keeps_places(label: Hashable) -> bool:
     """Whether entry i of a result depends only on entry i of the operands, along the dimensions with this label."""
-    return label is not None and label != INDEXED and not isinstance(label, Shifted)
+    return label is not None and label != INDEXED and not isinstance(label, Shifted | Grouped)
 
 
 def others(count: int, dims: Sequence[int]) -> list[int]:

@@ -5,6 +5,9 @@ Private modules are imported where they are used, so a version that moves one br
 
 import contextlib
 import copyreg
+import dataclasses
+import functools
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -52,6 +55,13 @@ def current_trace() -> Any:
 def result_types(compiled: Any) -> list:
     """The types of the results of a compiled function, with their layouts."""
     return list(compiled._executable.out_avals)
+
+
+def lower_with_devices(primitive: Any) -> None:
+    """Declares that the lowering of a primitive needs the program's devices, as `custom_partitioning` does."""
+    from jax._src import dispatch
+
+    dispatch.prim_requires_devices_during_lowering.add(primitive)
 
 
 # Names and parameters that have changed.
@@ -103,6 +113,12 @@ def manual_type(aval: Any) -> Any:
 def varying_axes(aval: Any) -> frozenset[str]:
     """Those of these axes along which it differs between devices."""
     return aval.manual_axis_type.varying if hasattr(aval, "manual_axis_type") else aval.vma
+
+
+def pallas_block_of(block: Any, shape: tuple[int, ...]) -> Any:
+    """The same block of a Pallas kernel, within an array of another shape."""
+    name = "array_aval" if hasattr(block, "array_aval") else "array_shape_dtype"  # the latter in 0.7
+    return dataclasses.replace(block, **{name: getattr(block, name).update(shape=shape)})
 
 
 # What differs between versions.
@@ -172,6 +188,13 @@ def batch_convolutions_on_meshes() -> None:
         return rule(*operands_and_axes, **of)
 
     rules[primitive] = batch
+
+
+def wrap_attention(wrapper: Callable) -> None:
+    """Lets `jax.nn.dot_product_attention` call `wrapper(original, ...)` in place of its XLA implementation."""
+    names, name = vars(sys.modules[jax.nn.dot_product_attention.__module__]), "_dot_product_attention_xla"
+    if name in names:
+        names[name] = functools.partial(wrapper, names[name])
 
 
 def unpickle_one_layout() -> None:

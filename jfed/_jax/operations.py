@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 
-from jfed._jax import axes
+from jfed._jax import axes, kernels
 from jfed._jax.axes import Labels, Operation
 
 
@@ -83,6 +83,8 @@ ROWS: dict[str, Row] = {
     **_rows("pmax pmin psum", Kind.COLLECTIVE, axes.elementwise),
     "all_gather": Row(Kind.COLLECTIVE, axes.shifting_along("all_gather_dimension")),
     "reduce_scatter": Row(Kind.COLLECTIVE, axes.shifting_along("scatter_dimension")),
+    kernels.PALLAS: Row(axes=kernels.pallas),
+    **dict.fromkeys((kernels.CUDNN_FORWARD, kernels.CUDNN_BACKWARD), Row(axes=kernels.cudnn_attention)),
 }
 """By the name of the primitive. jfed's own are added by `declare`, where they are defined."""
 

@@ -27,11 +27,11 @@ def floats(jaxpr: Jaxpr) -> set[np.dtype]:
 
 
 def multiplications(eqn: JaxprEqn) -> int:
-    """How many multiplications a matrix product or a convolution takes; 0 for other operations."""
-    if not operations.kind(eqn) & Kind.PRODUCT:
-        return 0
+    """How many multiplications a matrix product, a convolution or an attention takes; 0 for other operations."""
     if (plain := operations.plain_form(eqn)) is not None:
         return sum(map(multiplications_within, plain.eqns))
+    if not operations.kind(eqn) & Kind.PRODUCT:
+        return 0
     operation = operations.of(eqn)
     (left, right, result), numbers = operation.shapes, operation.params["dimension_numbers"]
     if operations.kind(eqn) & Kind.CONVOLUTION:

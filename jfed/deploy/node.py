@@ -41,11 +41,8 @@ PER_ROUND = 64
 _SHAPES, _VERSIONS, _SETTINGS = 6, 4, 6
 """Characters of a work's name that tell shapes, versions and settings apart."""
 
-_LAYERS = 2
+_LAYERS = 3
 """The version of the operations by which jfed's layers compute; a release that changes them must raise it."""
-
-_ON_GPUS = 1
-"""The same for the operations that only GPUs take, such as the search of `top_k`."""
 
 _SLOTS = 64, 10, 1024
 """Sizes of a cohort that a node tries: it does not know the server's, and methods may need few clients or many."""
@@ -341,9 +338,7 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     reply = jax.eval_shape(lambda s, c: finished(work, s, c, work.start(s, c)), shared, client)
     sent = jax.eval_shape(lambda s, c: (travelling(s), own(work, c)), shared, client)
     kinds = [described(x) for x in (*sent, reply)]
-    versions: tuple = jax.__version__, jax.default_backend(), _LAYERS  # others may compute the same by other operations
-    if _machine.host_runs_loops():
-        versions += (_ON_GPUS,)
+    versions = jax.__version__, jax.default_backend(), _LAYERS  # others may compute the same by other operations
     program, is_example = _first_step(work, shared, client)
     frozen = _frozen.of(program, is_example, frozen_paths())
     parts = zip((kinds, versions, summary(program)), (_SHAPES, _VERSIONS, _SETTINGS), strict=True)

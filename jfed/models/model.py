@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from jfed import _cpu, _marks, _origins
 from jfed.core import Tree
+from jfed.models._attention import of_jax
 from jfed.models._from_flax import _flax, _flax_head, _flax_layers
 from jfed.models._from_flax._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
 from jfed.models._from_flax._initial import without_compiling
@@ -219,7 +220,7 @@ class _Pass(NamedTuple):
 
 def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) -> tuple[Model, Callable]:
     """Makes the model of a flax module whose parameters have these shapes; also returns `run` as the model calls it."""
-    init = without_compiling(init)
+    init, run = without_compiling(init), functools.partial(of_jax.recognising, run)
     if any(len(x.shape) > 2 for x in jax.tree.leaves(shapes)):  # it may have convolutions
         run = _cpu.without_slow_ways(run)
 

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 from jfed import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers as nn
+from jfed.models._attention import of_jax
 from jfed.models.interface import Model, from_pair, with_head
 from jfed.models.recurrent import gru_cell, lstm_cell, recur
 
@@ -126,7 +127,7 @@ def attention(qkv: jax.Array, heads: int) -> jax.Array:
     """Applies causal attention to queries, keys and values side by side: [B, T, 3 H] -> [B, T, H]."""
     b, t, _ = qkv.shape
     parts = jnp.split(qkv.reshape(b, t, 3 * heads, -1), 3, axis=2)
-    return jax.nn.dot_product_attention(*parts, is_causal=True).reshape(b, t, -1)
+    return of_jax.dot_product_attention(*parts, is_causal=True).reshape(b, t, -1)
 
 
 def _dropout_keys(key: jax.Array | None, layers: int) -> list[tuple]:

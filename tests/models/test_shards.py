@@ -78,7 +78,7 @@ def test_attention_in_chunks_has_the_value_and_gradient_of_attention_at_once(nam
         return jax.jit(total)(qkv)
 
     at_once = result()
-    monkeypatch.setattr(_attention, "_QUERIES", 3)
+    monkeypatch.setattr("jfed.models._attention.blocks._QUERIES", 3)
     axes.assert_close(result(), at_once)
 
 

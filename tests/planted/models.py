@@ -369,16 +369,16 @@ FAULTS = [
     ),
     Fault(
         "cluster: the gradient keeps all scores",
-        "jfed/models/published/_attention.py",
-        "jax.checkpoint(lambda chunk: attended(*chunk))",
-        "lambda chunk: attended(*chunk)",
+        "jfed/models/_attention/blocks.py",
+        "@jax.checkpoint",
+        "@jax.jit",
         "tests/models/test_shards.py -k largest_array",
     ),
     Fault(
         "cluster: chunks of queries lose their order",
-        "jfed/models/published/_attention.py",
-        "found.swapaxes(0, 1).reshape",
-        "found.reshape",
+        "jfed/models/_attention/blocks.py",
+        "jnp.moveaxis(outputs, 0, dim)",
+        "jnp.moveaxis(outputs, 0, dim + 1)",
         "tests/models/test_shards.py -k in_chunks",
     ),
     Fault(

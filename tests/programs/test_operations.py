@@ -15,10 +15,11 @@ from jax.interpreters import ad, batching, mlir
 from spellings import DESIGNS, SPELLINGS
 
 from jfed import messages, models
-from jfed._jax import axes, bodies, operations, passes, programs
+from jfed._jax import axes, bodies, kernels, operations, passes, programs
 from jfed._jax.operations import Kind
 from jfed._programs import _dependence, _frozen, _head, _inventory, _tables
 from jfed.models import dense
+from jfed.models._attention import cudnn
 
 ROWS, PAIRS = np.array([2, 0]), np.array([[1, 0], [2, 2]])
 
@@ -33,6 +34,10 @@ def pool(start, combine):
 
 def convolution(**options):
     return lambda x, kernel: lax.conv_general_dilated(x, kernel, (1,), "SAME", **options)
+
+
+def attention(*qkv):
+    return cudnn._ATTENTION.bind(*qkv, standard=cudnn.Standard(1.0, causal=True))[0]
 
 
 FUNCTIONS = {  # each with the shapes of its operands
@@ -63,6 +68,8 @@ FUNCTIONS = {  # each with the shapes of its operands
     "jfed's dense layer": (gradient_of(dense.linear, (0, 1)), (2, 3), (3, 4)),
     "jfed's dense layers of clients": (jax.vmap(gradient_of(dense.linear, (0, 1))), (2, 2, 3), (2, 3, 2)),
     "jfed's convolution": (gradient_of(models.conv2d, (0, 1)), (2, 2, 2, 2), (2, 2, 2, 3)),
+    "attention": (gradient_of(attention, (0, 1, 2)), *[(2, 3, 2, 2)] * 3),
+    "tangent of attention": (lambda *qkv: jax.jvp(attention, qkv, qkv), *[(2, 3, 2, 2)] * 3),
     "16 bits": (models.mixed_precision(models.from_pair(None, jnp.matmul), "bfloat16").apply, (2, 3), (3, 4)),
 }
 
@@ -115,6 +122,7 @@ def test_each_row_with_axes_of_its_own_is_held_against_a_jacobian():
     used = set().union(*(bodies.primitives(program.jaxpr) for program in traces))
     rules = {operations.ROWS[name].axes for name in used if name in operations.ROWS}
     others = {name for name, row in operations.ROWS.items() if row.axes not in rules and not row.kind & Kind.COLLECTIVE}
+    others -= kernels.NAMES  # which have no Jacobians here; see parallel/test_kernels.py
     assert others <= {"stack", "unstack", "tile"} - used  # which older versions of JAX write as other operations
 
 

@@ -34,6 +34,7 @@ from jfed._jax.operations import Kind
 from jfed._programs import _probe
 from jfed.core import Tree
 from jfed.models import conv
+from jfed.models._attention import cudnn
 
 # Those that `half_product` can stand for. Any other product of jfed is replaced by its plain form.
 _PRODUCTS = {p.name: p for p in (jax.lax.dot_general_p, jax.lax.conv_general_dilated_p, *conv.PRIMITIVES)}
@@ -56,7 +57,8 @@ def autocast(function: Callable[..., Tree], dtype: str) -> Callable[..., Tree]:
         return jaxpr_as_fun(passes.rewrite(program, functools.partial(_operation, dtype)))()
 
     def autocast_fn(*args: Any, **kwargs: Any) -> Tree:
-        with jax.default_matmul_precision(None):  # else a global default would look like a layer's own choice
+        # A global default of the precision would look like a layer's own choice.
+        with jax.default_matmul_precision(None), cudnn.products_in(dtype):
             return programs.computed_by(run, functools.partial(function, *args, **kwargs), always=True)
 
     return autocast_fn

@@ -3,17 +3,14 @@
 Notation: B examples of T tokens, D the size of a head, S keys, K heads of keys with G heads of queries each.
 """
 
-from collections.abc import Callable
-
 import jax
 import jax.export
 import jax.numpy as jnp
 
 from jfed.core import Tree
+from jfed.models import _attention
 from jfed.models.published._architecture import Architecture, Tokens
 from jfed.tree import wide_dtype
-
-_QUERIES = 512  # whose scores exist at once
 
 
 def attend(
@@ -37,9 +34,9 @@ def attend(
         rows = jnp.arange(len(q))[:, None]
         k, v = cache = tuple(old.at[rows, given.positions].set(new) for old, new in zip(cache, (k, v), strict=True))
 
-    def attended(q: jax.Array, positions: jax.Array) -> jax.Array:
+    def formula(q: jax.Array, k: jax.Array, v: jax.Array, _: jax.Array | None, positions: jax.Array) -> jax.Array:
         if architecture.causal:  # padding comes last, where no token sees it
-            back = positions[:, :, None] - jnp.arange(k.shape[1])[None, None]
+            back = positions - jnp.arange(k.shape[1])[None, None]
             mask = back >= 0
             if architecture.window:
                 mask &= (back < architecture.window) | is_full
@@ -47,7 +44,19 @@ def attend(
             mask = given.present[:, None]
         return _weighted_values(architecture, q, k, v, mask)
 
-    return _in_chunks(attended, q, given.positions), cache
+    standard, positions = _standard(architecture, q) if cache is None else None, [given.positions[:, :, None]]
+    output = _attention.attend(formula, q, k, v, positions, axis=-3, standard=standard, saves_memory=True)
+    return output.reshape(*q.shape[:2], -1), cache
+
+
+def _standard(architecture: Architecture, q: jax.Array) -> _attention.Standard | None:
+    """The formula is standard in a decoder that sees all earlier tokens, and for images, which have no padding."""
+    if architecture.score_cap or architecture.counts_from_pad or jax.export.is_symbolic_dim(q.shape[1]):
+        return None
+    has_window = architecture.window and architecture.window < q.shape[1]
+    if has_window or not (architecture.causal or architecture.side):
+        return None
+    return _attention.Standard(architecture.score_scale or q.shape[-1] ** -0.5, bool(architecture.causal))
 
 
 def capped(x: jax.Array, cap: float | None) -> jax.Array:
@@ -55,31 +64,12 @@ def capped(x: jax.Array, cap: float | None) -> jax.Array:
     return float(cap) * jnp.tanh(x / float(cap)) if cap else x
 
 
-def _in_chunks(attended: Callable, q: jax.Array, positions: jax.Array) -> jax.Array:
-    """Attends with a chunk of queries at a time, whose scores the gradient computes again, so memory is linear in T.
-
-    Source: Rabe and Staats 2021 (arXiv:2112.05682), without their chunks of keys.
-    """
-    b, t = positions.shape
-    if jax.export.is_symbolic_dim(t) or t <= _QUERIES:
-        return attended(q, positions)
-    chunks = -(-t // _QUERIES)
-
-    def cut(x: jax.Array) -> jax.Array:
-        filled = jnp.pad(x, [(0, 0), (0, -t % chunks)] + [(0, 0)] * (x.ndim - 2))
-        return filled.reshape(b, chunks, -1, *x.shape[2:]).swapaxes(0, 1)
-
-    found = jax.lax.map(jax.checkpoint(lambda chunk: attended(*chunk)), (cut(q), cut(positions)))
-    return found.swapaxes(0, 1).reshape(b, -1, found.shape[-1])[:, :t]
-
-
 def _weighted_values(
     architecture: Architecture, q: jax.Array, k: jax.Array, v: jax.Array, mask: jax.Array
 ) -> jax.Array:
     """Averages the values under the softmax of the scores that a mask [B, T or 1, S] allows.
 
-    `jax.nn.dot_product_attention` has no soft cap, does not compile for a T4 in bfloat16, and holds all scores too
-    unless cuDNN computes it.
+    `jax.nn.dot_product_attention` has no soft cap, and does not compile for a T4 in bfloat16.
     """
     (b, t, _, d), (_, s, key_heads, _) = q.shape, k.shape
     q, k, v = (x.swapaxes(1, 2).reshape(b, key_heads, -1, d) for x in (q, k, v))  # the queries are [B, K, G T, D]
@@ -89,7 +79,7 @@ def _weighted_values(
     scores = jnp.where(mask[:, None, None], scores.reshape(b, key_heads, -1, t, s), least)
     weights = jax.nn.softmax(scores.reshape(b, key_heads, -1, s)).astype(v.dtype)
     values = jnp.einsum("bkqs,bksd->bkqd", weights, v)
-    return values.reshape(b, -1, t, d).swapaxes(1, 2).reshape(b, t, -1)
+    return values.reshape(b, -1, t, d).swapaxes(1, 2)
 
 
 def _rotated(x: jax.Array, positions: jax.Array, angles: jax.Array, scale: float) -> jax.Array:

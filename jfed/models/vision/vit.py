@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from jfed import _cpu, _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
+from jfed.models._attention import of_jax
 from jfed.models.interface import Model
 from jfed.models.vision import _units
 from jfed.models.vision._units import ImageShape, Initial
@@ -121,7 +122,7 @@ def _attention(block: Tree, x: jax.Array, heads: int) -> jax.Array:
     images, tokens, width = x.shape
     qkv = layers.dense(block["qkv"], layers.layer_norm(block["norm_attention"], x))
     queries, keys, values = jnp.split(qkv.reshape(images, tokens, 3 * heads, width // heads), 3, axis=2)
-    attended = jax.nn.dot_product_attention(queries, keys, values)
+    attended = of_jax.dot_product_attention(queries, keys, values)
     return layers.dense(block["attention_out"], attended.reshape(x.shape))
 
 

@@ -13,8 +13,8 @@ import numpy as np
 from jax import lax
 from jax.extend.core import JaxprEqn
 
-from jfed._jax import operations, programs
-from jfed._jax.axes import INDEXED, Operation, others
+from jfed._jax import kernels, operations, programs
+from jfed._jax.axes import INDEXED, Grouped, Labels, Operation, others
 from jfed._jax.operations import Kind
 from jfed.parallel._traced.splits import PARTIAL, Axis, Placement, Split, local_shape
 
@@ -53,6 +53,8 @@ def way_with(eqn: Any, position: int, split: Split, size: int) -> Way | None:
     label = None if labels is None else labels[position][split.dim]
     if labels is None or label is None:
         return None
+    if isinstance(label, Grouped):
+        return _way_of_groups(op, labels, count, position, split, size)
     placements: list[Placement] = [Split(dims.index(label), split.period) if label in dims else None for dims in labels]
     lengths = [shape[dims.index(label)] for shape, dims in zip(op.shapes, labels, strict=True) if label in dims]
     if any(length % split.period or not length for length in (*lengths, *_offsets(op, split.dim))):
@@ -65,7 +67,22 @@ def way_with(eqn: Any, position: int, split: Split, size: int) -> Way | None:
         placements[count:] = [PARTIAL] * len(eqn.outvars)
         if op.name == "scatter-add":  # adds to its first operand
             placements[0] = PARTIAL
-    return Way(tuple(placements[:count]), tuple(placements[count:]))
+    return _way_of(placements, count)
+
+
+def _way_of(placements: Sequence[Placement], operands: int) -> Way:
+    """Beside a split result, one without the label is a partial sum, as the gradient of a shared bias is."""
+    results = placements[operands:]
+    return Way(tuple(placements[:operands]), tuple(x or PARTIAL for x in results) if any(results) else tuple(results))
+
+
+def _way_of_groups(op: Operation, labels: Labels, operands: int, position: int, split: Split, size: int) -> Way | None:
+    """Each device takes the same share of all dimensions with a `Grouped` label."""
+    label = labels[position][split.dim]
+    dims = [own.index(label) if label in own else None for own in labels]
+    shares = [None if dim is None else Split(dim, shape[dim]) for dim, shape in zip(dims, op.shapes, strict=True)]
+    is_even = all(share.period % size == 0 for share in shares if share)
+    return _way_of(shares, operands) if is_even and shares[position] == split else None
 
 
 def way_of_partial_sums(eqn: Any, are_partial: Sequence[bool]) -> Way | None:
@@ -102,6 +119,10 @@ def _local_params(eqn: Any, way: Way, size: int) -> dict[str, Any]:
     if name in ("broadcast_in_dim", "reshape"):
         shape = local_shape(eqn.outvars[0].aval.shape, way.results[0], size)
         return {"shape" if name == "broadcast_in_dim" else "new_sizes": shape}
+    if name == kernels.PALLAS:
+        op, placements = operations.of(eqn), (*way.operands, *way.results)
+        shapes = [local_shape(shape, x, size) for shape, x in zip(op.shapes, placements, strict=True)]
+        return kernels.pallas_parameters(op, shapes)
     if not isinstance(first, Split):
         return {}
     if name == "slice":

@@ -9,8 +9,9 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _cpu, tree
+from jfed import _cpu, messages, tree
 from jfed._axis import permute
+from jfed._jax import kernels
 from jfed._jax.programs import run
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import stages as staging
@@ -121,6 +122,13 @@ class BatchGradient:
         for i in are_partial:
             self.summed_over[i] += (axis.name,)
         self.computed_whole[axis.name] = partition.computed_whole()
+        if names := self.computed_whole[axis.name] & kernels.NAMES:
+            messages.warn(
+                messages.SlowOrLarge,
+                f"on_mesh cannot split the kernel {min(names)} along the axis {axis.name!r}, so every device computes "
+                "it whole",
+                "Use parallel.data_parallel, or write that layer with JAX's operations",
+            )
         gradients = [PARTIAL if i in are_partial else split for i, split in zip(places, splits, strict=True)]
         backward = {v for v, now in staging.passes_of(program).items() if now >= whole.stages}
         return whole._replace(program=partition.local([None, None, *gradients], self._layout.mesh.shape, backward))

@@ -32,6 +32,7 @@ from jax import lax
 
 from jfed._axis import permute, shifted
 from jfed.core import Tree
+from jfed.models._attention import Standard, attend, cudnn
 from jfed.parallel.layers.conjugate import exchanged, index, size
 from jfed.parallel.layers.layered import divides
 from jfed.tree import select
@@ -201,7 +202,20 @@ def _check_shapes(where: str, q: jax.Array, k: jax.Array, v: jax.Array) -> None:
 
 
 def _by_heads(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> jax.Array:
-    """`_attention` of arrays [b, t, N, D]."""
+    """`_attention` of arrays [b, t, N, D]. One device computes long sequences as all models do."""
+    if size(axis_name) > 1:
+        return _in_a_ring(q, k, v, axis_name, layout)
+    standard = Standard(q.shape[-1] ** -0.5, causal=True)
+
+    def formula(q: jax.Array, k: jax.Array, v: jax.Array, positions: jax.Array | None) -> jax.Array:
+        if positions is None:  # the gradient of a ring keeps no scores
+            return _in_a_ring(q, k, v, axis_name, layout)
+        return cudnn.formula(standard, q, k, v, positions)
+
+    return attend(formula, q, k, v, axis=-3, standard=standard)
+
+
+def _in_a_ring(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> jax.Array:
     out = _attention(*(jnp.swapaxes(x, 1, 2) for x in (q, k, v)), axis_name, layout)
     return jnp.swapaxes(out, 1, 2)
 

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from jfed.models import layers
+from jfed.models._attention import Standard, attend, blocks
 from jfed.models._from_torch.operations.table import Call, operation, operations
 
 _FEW_ROWS = 16  # of a batch
@@ -108,13 +109,28 @@ def _attention(
     if enable_gqa:
         key, value = (jnp.repeat(x, query.shape[-3] // x.shape[-3], -3) for x in (key, value))
     scale = query.shape[-1] ** -0.5 if scale is None else scale
-    scores = jnp.einsum("...qd,...kd->...qk", query * scale, key)
-    if is_causal:
-        scores = jnp.where(jnp.tri(query.shape[-2], key.shape[-2], dtype=bool), scores, -math.inf)
-    if mask is None:
-        weights = jax.nn.softmax(scores)
-    else:
-        scores = jnp.where(mask, scores, -math.inf) if mask.dtype == bool else scores + mask
-        sees_none = jnp.all(scores == -math.inf, -1, keepdims=True)  # such a query gets zeros
-        weights = jnp.where(sees_none, 0, jax.nn.softmax(jnp.where(sees_none, 0, scores)))
-    return (layers.dropout(call.key(), dropout, weights) if dropout else weights) @ value
+    length, random_key = query.shape[-2], call.key() if dropout else None
+
+    def formula(query: Array, key: Array, value: Array, positions: Array | None, mask: Array | None) -> Array:
+        scores = jnp.einsum("...qd,...kd->...qk", query * scale, key)
+        if is_causal:
+            scores = jnp.where(_causal_mask(positions, *scores.shape[-2:]), scores, -math.inf)
+        weights = jax.nn.softmax(scores) if mask is None else _masked_softmax(scores, mask)
+        if random_key is None or positions is None:
+            return layers.dropout(random_key, dropout, weights) @ value
+        return blocks.dropout(random_key, dropout, weights, positions, length) @ value
+
+    if random_key is not None and not blocks.can_drop(random_key):
+        return formula(query, key, value, None, mask)
+    standard = Standard(scale, is_causal) if mask is None and random_key is None else None
+    return attend(formula, query, key, value, [mask], axis=-2, standard=standard)
+
+
+def _causal_mask(positions: Array | None, queries: int, keys: int) -> Array:
+    return jnp.tri(queries, keys, dtype=bool) if positions is None else positions[:, None] >= jnp.arange(keys)[None]
+
+
+def _masked_softmax(scores: Array, mask: Array) -> Array:
+    scores = jnp.where(mask, scores, -math.inf) if mask.dtype == bool else scores + mask
+    sees_none = jnp.all(scores == -math.inf, -1, keepdims=True)  # such a query gets zeros
+    return jnp.where(sees_none, 0, jax.nn.softmax(jnp.where(sees_none, 0, scores)))

@@ -1,0 +1,75 @@
+"""Hands the calls of `jax.nn.dot_product_attention` within a model to `attend`.
+
+JAX checks the arguments and computes each block, so the call means what it does outside jfed. Calls that ask for cuDNN
+or for the residual stay JAX's.
+
+Notation: B examples, T queries, t of them in a block, S keys.
+"""
+
+import functools
+import numbers
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jfed._jax import compatibility
+from jfed.models._attention.cudnn import Standard
+from jfed.models._attention.operation import attend
+
+_is_in_model = jax.make_user_context(default_value=False)  # so that `jax.jit` keeps the two traces apart
+_BY_POSITION = {"is_causal": False, "local_window_size": None, "q_seqlen": None}  # with the values that turn them off
+_KNOWN = {*_BY_POSITION, "kv_seqlen", "scale", "return_residual"}
+
+
+def recognising(function: Callable, /, *args: Any, **kwargs: Any) -> Any:
+    """Calls a function, and hands over the calls within it."""
+    with _is_in_model(True):
+        return function(*args, **kwargs)
+
+
+dot_product_attention = functools.partial(recognising, jax.nn.dot_product_attention)
+"""For jfed's own models."""
+
+
+def _attention(original: Callable, *arrays: Any, **options: Any) -> Any:
+    is_known = len(arrays) == 5 and _KNOWN - {"return_residual"} <= options.keys() <= _KNOWN
+    if not _is_in_model.value or not is_known or options.get("return_residual"):
+        return original(*arrays, **options)
+    q, k, v, bias, mask = arrays
+    extras = bias, mask, options["local_window_size"], options["q_seqlen"], options["kv_seqlen"]
+    is_standard = all(x is None for x in extras) and isinstance(options["scale"], numbers.Real)
+    standard = Standard(float(options["scale"]), bool(options["is_causal"])) if is_standard else None
+    return attend(functools.partial(_formula, original, options), q, k, v, (bias, mask), axis=-3, standard=standard)
+
+
+def _formula(
+    original: Callable,
+    options: Mapping[str, Any],
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    positions: jax.Array | None,
+    bias: jax.Array | None,
+    mask: jax.Array | None,
+) -> jax.Array:
+    """JAX would count a block's queries from 0, so the options that read positions become masks."""
+    if positions is None:
+        return original(q, k, v, bias, mask, **options)
+    back = (positions[:, None] - jnp.arange(k.shape[1])[None])[None, None]  # [1, 1, t, S]
+    masks = [] if mask is None else [mask]
+    if options["is_causal"]:
+        masks.append(back >= 0)
+    if options["local_window_size"] is not None:
+        left, right = options["local_window_size"]
+        masks.append((back <= left) & (back >= -right))
+    mask = functools.reduce(jnp.logical_and, masks) if masks else None
+    output = original(q, k, v, bias, mask, **{**options, **_BY_POSITION})
+    if options["q_seqlen"] is None:
+        return output
+    is_real = positions[None] < options["q_seqlen"][:, None]  # [B, t]
+    return jnp.where(is_real[:, :, None, None], output, 0)
+
+
+compatibility.wrap_attention(_attention)
