@@ -10,28 +10,21 @@ import argparse
 import functools
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import gpus
 import jax
+import mesh_budgets
 import numpy as np
 import optax
 from flax import linen as nn
-from launches import Counts, counted
+from launches import Counts, Figure, counted
 from roofline import pfl_cnn
 
 from jfed import algorithms, compress, core, local, models, report, sampling, tree
 
 STEPS, BATCH, POPULATION = 5, 10, 1000
 KEY, Shape = jax.random.key(0), jax.ShapeDtypeStruct
-
-
-class Figure(NamedTuple):
-    """A count or a ratio, and the most that it may be."""
-
-    name: str
-    value: float
-    budget: float = float("inf")
 
 
 def counts_of(function: Callable, *arguments: Any) -> Counts:
@@ -104,6 +97,11 @@ PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
     "adam": functools.partial(two_nn, optax.adam(1e-3), 1.15),
     "cnn": cnn,
     "top_k": top_k,
+    "ring": functools.partial(mesh_budgets.ring, None, 1.15),
+    "ring8": functools.partial(mesh_budgets.ring, 8, 1),
+    "fsdp": mesh_budgets.fsdp,
+    "tensor": mesh_budgets.tensor,
+    "pipeline": mesh_budgets.pipeline,
 }
 
 

@@ -69,7 +69,12 @@ def tracing_for(target: str) -> Iterator[None]:
 
 
 def compiled(
-    function: Callable, *arguments: Any, target: str = "t4", donate: Sequence[int] = (), quickly: bool = False
+    function: Callable,
+    *arguments: Any,
+    target: str = "t4",
+    donate: Sequence[int] = (),
+    quickly: bool = False,
+    overlap: bool = False,
 ) -> Any:
     """Compiles a function for GPUs, with the choices that jfed makes there.
 
@@ -80,6 +85,7 @@ def compiled(
       target: "t4" or "a100".
       donate: positions of the arguments whose memory the results may reuse.
       quickly: leaves the machine code within kernels unoptimised.
+      overlap: takes the latency-hiding scheduler, as `jfed.run` does, and cuBLAS for products, which compiles sooner.
 
     Returns:
       The compiled program, with `as_text()` and `memory_analysis()`.
@@ -97,7 +103,8 @@ def compiled(
             *jax.tree.map(placed, arguments)
         )
     unoptimised = {"xla_gpu_disable_gpuasm_optimizations": True, "xla_backend_optimization_level": 0}
-    return lowered.compile(unoptimised if quickly else None)
+    overlapping = {"xla_gpu_enable_latency_hiding_scheduler": True, "xla_gpu_enable_triton_gemm": False}
+    return lowered.compile((unoptimised if quickly else {}) | (overlapping if overlap else {}))
 
 
 def _sharding(x: Any) -> Any:

@@ -2,8 +2,11 @@
 
 These are estimates: a sort or a call of cuBLAS or cuDNN counts as one kernel; nothing is autotuned, joined into CUDA
 graphs or kept in a cache. The host waits for the predicate of each conditional, and for that of each turn of a loop of
-unknown length. In the modelled time of an A100, a kernel takes its launch or the time to move its bytes, whichever is
-longer. Arithmetic and links are free, so that time suits only programs that memory or launches bound.
+unknown length.
+
+In the modelled time of an A100, a kernel takes its launch, the time to move its bytes, or that of its matrix products
+at the peak rate, whichever is longest. Other arithmetic is free. Collectives take turns on one link, beside the kernels
+that XLA has scheduled between their start and their end.
 """
 
 import math
@@ -13,12 +16,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-LAUNCH, WAIT = 2.5e-6, 15e-6  # assumed seconds
+LAUNCH, WAIT, LATENCY = 2.5e-6, 15e-6, 15e-6  # assumed seconds; the last of a collective
+LINK = 240e9  # assumed bytes a second between devices
+PEAK = {16: 312e12, 32: 156e12}  # FLOP/s of an A100's products, by the bits of their operands
 BANDWIDTH = 2039e9  # bytes a second of an A100's memory
 
-_KERNELS = set("fusion custom-call copy copy-start sort scatter convolution dot all-reduce all-reduce-start".split())
+_KERNELS = set("fusion custom-call copy copy-start sort scatter convolution dot".split())
+_COLLECTIVES = set("all-gather all-reduce all-to-all collective-permute reduce-scatter".split())
 _NAME = re.compile(r"%[\w.-]+")
-_READS_A_PART = {"slice", "dynamic-slice", "gather"}
+_READS_A_PART = {"dynamic-slice", "gather"}
 _UPDATE = {"dynamic-update-slice": 1, "scatter": 2}  # the operand that is written into the first
 
 
@@ -29,6 +35,15 @@ class Counts(NamedTuple):
     waits: float = 0.0
     bytes: float = 0.0  # read and written in the device's memory
     modelled_seconds: float = 0.0
+    sent: float = 0.0  # bytes that a device sends
+
+
+class Figure(NamedTuple):
+    """A count or a ratio, and the most that it may be."""
+
+    name: str
+    value: float
+    budget: float = float("inf")
 
 
 class _Instruction(NamedTuple):
@@ -44,7 +59,7 @@ _Body = dict[str, _Instruction]
 """A computation's instructions by their names; the last is its result."""
 
 
-def counted(program: Any, steps: Any = 0, waves: int = 1, common: Any = None) -> Counts:
+def counted(program: Any, steps: Any = 0, waves: int = 1, common: Any = None, group: int = 1) -> Counts:
     """Counts what one call does; of a conditional, the branch with the most.
 
     Args:
@@ -52,6 +67,7 @@ def counted(program: Any, steps: Any = 0, waves: int = 1, common: Any = None) ->
       steps: the local steps of the longest client of each wave that the call runs, or one number for all.
       waves: turns of any other loop of unknown length, which in a round is that over waves.
       common: the local steps of the shortest client of each wave; by default all clients take `steps`.
+      group: the number of devices in a collective.
 
     Returns:
       The counts.
@@ -59,7 +75,7 @@ def counted(program: Any, steps: Any = 0, waves: int = 1, common: Any = None) ->
     bodies = _parsed(program.as_text())
     loops = [op for body in bodies.values() for op in body.values() if op.kind == "while"]
     turns = _turns(list(map(_scope, loops)), np.asarray(steps), np.asarray(steps if common is None else common))
-    return Counts(*map(float, _of_body(bodies, "ENTRY", lambda loop: turns.get(_scope(loop), waves))))
+    return Counts(*map(float, _of_body(bodies, "ENTRY", lambda loop: turns.get(_scope(loop), waves), group)))
 
 
 def _parsed(text: str) -> dict[str, _Body]:
@@ -75,10 +91,15 @@ def _names(attributes: str, name: str) -> list[str]:
     return _NAME.findall("".join(re.findall(rf"\b{name}=(\{{.*?\}}|\S+)", attributes)))
 
 
+def _arrays(shape: str) -> list[tuple[int, list[int]]]:
+    """The bits of an entry and the lengths, of an array or of each in a tuple."""
+    arrays = re.findall(r"\b[a-z]+(\d*)\w*\[([\d,]*)\]", shape)
+    return [(int(bits or 8), list(map(int, re.findall(r"\d+", lengths)))) for bits, lengths in arrays]
+
+
 def _size(shape: str) -> int:
     """The bytes of an array or a tuple."""
-    arrays = re.findall(r"\b[a-z]+(\d*)\w*\[([\d,]*)\]", shape)
-    return sum(int(bits or 8) * math.prod(map(int, re.findall(r"\d+", sizes))) // 8 for bits, sizes in arrays)
+    return sum(bits * math.prod(lengths) // 8 for bits, lengths in _arrays(shape))
 
 
 def _scope(loop: _Instruction) -> str:
@@ -98,15 +119,23 @@ def _turns(scopes: list[str], steps: np.ndarray, common: np.ndarray) -> dict[str
     return {scope: float(np.mean(count)) for scope, count in (turns | {"single_steps": left}).items()}
 
 
-def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], float]) -> np.ndarray:
+def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], float], group: int) -> np.ndarray:
     """The `Counts` of a computation, as an array."""
 
     def called(op: _Instruction, *attributes: str) -> list[np.ndarray]:
-        return [_of_body(bodies, x, turns_of) for attribute in attributes for x in _names(op.rest, attribute)]
+        return [_of_body(bodies, x, turns_of, group) for attribute in attributes for x in _names(op.rest, attribute)]
 
     total, wait = np.array(Counts()), np.array(Counts(waits=1, modelled_seconds=WAIT))
-    for op in bodies[name].values():
-        if op.kind == "while":
+    arrivals: dict[str, float] = {}  # the modelled times at which collectives end
+    for result, op in bodies[name].items():
+        now = Counts(*total).modelled_seconds
+        if (sent := _sent(bodies, bodies[name], op, group)) is not None:
+            arrivals[result] = max([now, *arrivals.values()]) + LATENCY + sent / LINK
+            blocks = not op.kind.endswith("-start") or '"is_sync":true' in op.rest
+            total += Counts(kernels=1, sent=sent, modelled_seconds=arrivals[result] - now if blocks else 0)
+        elif op.kind.endswith("-done"):
+            total += Counts(modelled_seconds=max(arrivals.get(op.operands[0], 0) - now, 0))
+        elif op.kind == "while":
             test, body = called(op, "condition", "body")
             known = re.search(r'known_trip_count":\{"n":"(\d+)"', op.rest)
             total += int(known[1]) * body if known else turns_of(op) * body + (turns_of(op) + 1) * (test + wait)
@@ -116,8 +145,33 @@ def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], floa
             total += sum(called(op, "to_apply", "calls"))
         elif op.kind in _KERNELS:
             moved = _moved(bodies, bodies[name], op)
-            total += Counts(kernels=1, bytes=moved, modelled_seconds=max(LAUNCH, moved / BANDWIDTH))
+            seconds = max(LAUNCH, moved / BANDWIDTH, _seconds_of_products(bodies, bodies[name], op))
+            total += Counts(kernels=1, bytes=moved, modelled_seconds=seconds)
     return total
+
+
+def _sent(bodies: dict[str, _Body], body: _Body, op: _Instruction, group: int) -> float | None:
+    """The bytes that a device sends in a collective, by the algorithm with the fewest; None for other instructions."""
+    if op.kind in ("async-start", "fusion"):
+        inner = bodies[_names(op.rest, "calls")[0]]
+        return sum(_sent(bodies, inner, x, group) or 0 for x in inner.values()) or None
+    kind, of_others = op.kind.removesuffix("-start"), (group - 1) / group
+    if kind not in _COLLECTIVES:
+        return None
+    copies = {"collective-permute": 1, "all-gather": group - 1, "all-reduce": 2 * of_others}.get(kind, of_others)
+    return copies * sum(_size(body[x].shape) for x in op.operands)
+
+
+def _seconds_of_products(bodies: dict[str, _Body], body: _Body, op: _Instruction) -> float:
+    if op.kind == "fusion":
+        inner = bodies[_names(op.rest, "calls")[0]]
+        return sum(_seconds_of_products(bodies, inner, x) for x in inner.values())
+    summed = re.search(r"lhs_contracting_dim\w*\W+([\d\",]*)", op.rest)
+    if summed is None:
+        return 0.0
+    (bits, left), (_, result) = _arrays(body[op.operands[0]].shape)[0], _arrays(op.shape)[0]
+    terms = math.prod(left[int(dim)] for dim in re.findall(r"\d+", summed[1]))
+    return 2 * terms * math.prod(result) / PEAK.get(bits, PEAK[32])
 
 
 def _moved(bodies: dict[str, _Body], body: _Body, kernel: _Instruction) -> int:
@@ -137,8 +191,10 @@ def _read(fused: _Body, name: str) -> int:
     for result, reader in fused.items():
         if name not in reader.operands:
             continue
-        if reader.kind == "bitcast":
+        if reader.kind in ("bitcast", "slice"):
             parts.append(_read(fused, result))
+        elif reader.kind == "convert":  # a fusion converts only the entries that it needs
+            parts.append(_read(fused, result) * whole // max(_size(reader.shape), 1))
         elif name in reader.operands[1:] or reader.kind not in (*_READS_A_PART, *_UPDATE):
             return whole
         else:

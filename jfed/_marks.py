@@ -58,6 +58,8 @@ class Marks(Interface):
     shuffles: bool = False  # of a work's `steps`: each has a batch of `local.sgd`, which could be drawn otherwise
     stacks: bool = False  # a compressor's `encode` draws nothing and takes many kernels, so arrays may share them
     compresses: tuple | None = None  # of a compressed all-reduce: its compressor, and the exact one that sends alike
+    in_buckets: Callable | None = None  # of a compressed ring: its way for `collectives._buckets`
+    rounds: bool = False  # a compressor's `update` only rounds each number, so it may get a tree in parts
     pace: Any = None  # of the `round` of a strategy in a comparison: how it differs from one step
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
     origin: Any = None  # the public call that has made it; see `_origins`

@@ -1,7 +1,7 @@
 """Passes the shards of a frozen model to compiled programs as arguments, although losses close over them.
 
 JAX before 0.12 would copy each such array whole into the program, and later versions do so with small ones. That fails
-if other processes hold parts of it.
+if other processes hold parts of it. Programs for several GPUs take the same way, to get the options of `_scheduler`.
 """
 
 import weakref
@@ -12,12 +12,13 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jfed import messages, tree
+from jfed._distributed import _scheduler
 from jfed._jax import compatibility
 from jfed.core import Tree
 
 _LARGE = 10**8  # bytes of a frozen model
 _SPLIT: "weakref.WeakValueDictionary[int, jax.Array]" = weakref.WeakValueDictionary()
-_PROGRAMS: "weakref.WeakKeyDictionary[ClosedJaxpr, dict[range, Callable]]" = weakref.WeakKeyDictionary()
+_PROGRAMS: "weakref.WeakKeyDictionary[ClosedJaxpr, dict[tuple, Callable]]" = weakref.WeakKeyDictionary()
 
 
 def is_split(x: Any) -> bool:
@@ -53,23 +54,25 @@ def lie_on(mesh: Any) -> bool:
 
 def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tree:
     """Calls a function of `jax.jit` whose first arguments are `static`; `donated` counts the leaves of the others."""
-    if not _SPLIT or jax.config.jax_disable_jit:
+    options = _scheduler.options(args[static:])
+    if not (_SPLIT or options) or jax.config.jax_disable_jit:
         return jitted(*args)
     traced = jitted.trace(*args)
     program, leaves = traced.jaxpr, jax.tree.leaves(args[static:])
-    if len(program.in_avals) != len(leaves) or not any(id(x) in _SPLIT for x in program.consts):
+    has_shards = any(id(x) in _SPLIT for x in program.consts)
+    if len(program.in_avals) != len(leaves) or not (options or has_shards):
         return jitted(*args)
-    results = _with_arguments(program, donated)(program.consts, *leaves)
+    results = _with_arguments(program, donated, options)(program.consts if has_shards else None, *leaves)
     return jax.tree.unflatten(jax.tree.structure(traced.out_info), results)
 
 
-def _with_arguments(program: ClosedJaxpr, donated: range) -> Callable:
+def _with_arguments(program: ClosedJaxpr, donated: range, options: dict[str, Any]) -> Callable:
     known = weakref.proxy(program)  # whose constants must be freed with the model
 
-    def evaluated(constants: list, *leaves: Any) -> list:
-        return jax.core.eval_jaxpr(known.jaxpr, constants, *leaves)
+    def evaluated(constants: list | None, *leaves: Any) -> list:
+        return jax.core.eval_jaxpr(known.jaxpr, constants or known.consts, *leaves)
 
-    made = _PROGRAMS.setdefault(program, {})
-    if donated not in made:
-        made[donated] = jax.jit(evaluated, donate_argnums=[1 + place for place in donated])
-    return made[donated]
+    made, key = _PROGRAMS.setdefault(program, {}), (donated, *options)
+    if key not in made:
+        made[key] = jax.jit(evaluated, donate_argnums=[1 + place for place in donated], compiler_options=options)
+    return made[key]

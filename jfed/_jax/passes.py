@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
 
-from jfed._jax import bodies, programs
+from jfed._jax import bodies, kernels, programs
 from jfed._jax.bodies import Call, Checkpoint, Cond, Kinds, Scan, ShardMap, While
 
 _Value = TypeVar("_Value")
@@ -78,8 +78,7 @@ class Inliner:
         checkpoint = bodies.of(eqn)
         if not isinstance(checkpoint, Checkpoint):
             return self.open(body, operands, eqn)
-        has_refs = not all(programs.are_arrays(one.invars) for one in bodies.equations(body.jaxpr))
-        if has_refs:  # which must stay inside
+        if _has_refs(body.jaxpr):  # which must stay inside
             return self.append(eqn, operands)
         if self._barriers and checkpoint.needs_barrier:
             operands = self.open(jax.make_jaxpr(jax.lax.optimization_barrier)(body.in_avals), operands, eqn)
@@ -96,6 +95,15 @@ class Inliner:
         if self._around:
             self.checkpoints |= dict.fromkeys(results, self._around)
         return results
+
+
+def _has_refs(jaxpr: Jaxpr) -> bool:
+    """Whether a program reads a `Ref` at any depth, other than those of a kernel, which only that sees."""
+    for eqn in jaxpr.eqns:
+        within = [] if eqn.primitive.name in kernels.NAMES else bodies.inner(eqn)
+        if not programs.are_arrays(eqn.invars) or any(map(_has_refs, within)):
+            return True
+    return False
 
 
 def _named_within(caller: JaxprEqn, eqn: JaxprEqn) -> JaxprEqn:

@@ -24,7 +24,7 @@ Notation: n devices, d numbers, b(d) bytes of a message of d numbers.
 
 import dataclasses
 from collections.abc import Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +32,9 @@ import optax
 from jax import lax
 
 from jfed import _marks
+from jfed import tree as trees
 from jfed._axis import cut, joined, permute, uncut
+from jfed.collectives import _buckets
 from jfed.collectives._call import countable, on_any_axes
 from jfed.collectives.butterfly import doubling_all_gather, halving_doubling_all_reduce
 from jfed.collectives.direct import direct_all_gather, two_shot_all_reduce
@@ -162,8 +164,25 @@ def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
         times that of `two_shot`.
 
     On the wire: 2 (n - 1) b(d / n) bytes a device, all to the next neighbour.
+
+    On accelerators, `data_parallel` sends a large gradient in buckets if the compressor is `quantize`, `natural`,
+    `low_precision` or `e3m0`; each bucket has chunks, and so scales, of its own.
     """
-    return in_halves(compressor, ring_reduce_scatter, ring_all_gather)
+    all_reduce, encode = in_halves(compressor, ring_reduce_scatter, ring_all_gather), _encoder("ring", compressor)
+    if not _marks.of((named(compressor) if isinstance(compressor, str) else compressor).update).rounds:
+        return all_reduce
+
+    def in_buckets(
+        leaves: list, axis_name: str, buckets: _buckets.Buckets, *, key: Any = None, round: Any = None
+    ) -> list:
+        own = own_key(key, axis_name)
+
+        def message_of(total: Tree, number: int) -> Tree:
+            return encode(total, hop_key(own, number), hop_round(round, number))
+
+        return optax.tree.cast_like(_buckets.summed(trees.wide(leaves), axis_name, buckets, encode=message_of), leaves)
+
+    return _marks.add(all_reduce, in_buckets=in_buckets)
 
 
 def summed(compressor: optax.GradientTransformation | str) -> AllReduce:

@@ -22,7 +22,7 @@ from jax import lax
 
 from jfed import _marks
 from jfed._axis import permute, small
-from jfed.collectives import butterfly, direct, ring
+from jfed.collectives import _buckets, butterfly, direct, ring
 from jfed.collectives._call import Axis, countable
 from jfed.compress import _sharded
 from jfed.compress._wire import added, moved
@@ -67,17 +67,20 @@ def all_reduced(
     link = optax.with_extra_args_support(uplink)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, present: Any = None, **extra_args: Any) -> tuple:
+        buckets = extra_args.pop("_buckets", None)
         count = lax.axis_size(axis_name) if present is None else jnp.maximum(jnp.sum(present), 1)
         is_here = None if present is None else present[lax.axis_index(axis_name)]
 
         def divided(tree: Tree, *, is_small: bool) -> Tree:
             return jax.tree.map(lambda x: (x / count).astype(x.dtype) if small(x) == is_small else x, tree)
 
-        def mean(tree: Tree) -> Tree:
+        def mean(tree: Tree, buckets: _buckets.Buckets | None = None) -> Tree:
             """Floats of 16 bits are divided first, since their sum may overflow."""
             own = tree if is_here is None else jax.tree.map(lambda x: jnp.where(is_here, x, jnp.zeros_like(x)), tree)
             own = divided(countable(own), is_small=True)
-            return divided(all_reduce(own, axis_name), is_small=False) if jax.tree.leaves(tree) else tree
+            if not jax.tree.leaves(tree):
+                return tree
+            return divided(_buckets.all_reduced(all_reduce, own, axis_name, buckets), is_small=False)
 
         extra_args = sender_for(state, lax.axis_index(axis_name)) | extra_args
         encode = functools.partial(link.update, updates, state, params, **extra_args)
@@ -88,8 +91,15 @@ def all_reduced(
         means = {i: decode(x) for i, x in enumerate(parts) if is_encoded(x) and is_of_the_mean(x)}
         linear = {i: x for i, x in enumerate(parts) if i not in means and all(y.decoder.linear for y in nodes(x))}
         others = {i: x for i, x in enumerate(parts) if i not in means and i not in linear}
-        means |= decode(_with_payloads(linear, mean(_payloads(linear))))
-        means |= jax.tree.map(lambda x: x / count, _sum(others, axis_name, all_reduce, present))
+        if structure != jax.tree.structure(updates):  # as under `over_tree`, which needs the whole gradient
+            buckets = None
+        payloads = _payloads(linear)
+        means |= decode(_with_payloads(linear, mean(payloads, _of_leaves(buckets, payloads))))
+        if buckets is None or not others:
+            sums = _sum(others, axis_name, all_reduce, present)
+        else:
+            sums = _sum_in_buckets(others, axis_name, buckets, present)
+        means |= jax.tree.map(lambda x: x / count, sums)
         like = jax.eval_shape(lambda: countable(decode(message)))
         return optax.tree.cast_like(jax.tree.unflatten(structure, [means[i] for i in range(len(parts))]), like), state
 
@@ -106,6 +116,22 @@ def _with_payloads(message: Tree, payloads: Tree) -> Tree:
         return dataclasses.replace(x, payload=_with_payloads(x.payload, new)) if is_encoded(x) else new
 
     return jax.tree.map(one, message, payloads, is_leaf=is_encoded)
+
+
+def _of_leaves(buckets: _buckets.Buckets | None, parts: dict[int, Tree]) -> _buckets.Buckets | None:
+    """The buckets for the leaves of some parts of a message."""
+    owners = [i for i, part in sorted(parts.items()) for _ in jax.tree.leaves(part)]
+    places = [[place for place, i in enumerate(owners) if i in bucket] for bucket in map(set, buckets or ())]
+    return list(filter(None, places)) or None
+
+
+def _sum_in_buckets(parts: dict[int, Tree], axis_name: Any, buckets: _buckets.Buckets, present: Any) -> Tree:
+    """`_sum` on a ring, for some parts of a message."""
+    messages = [{i: parts[i] for i in bucket if i in parts} for bucket in buckets]
+    sums: dict[int, Tree] = {}
+    for of_devices in _buckets.gathered(list(filter(None, messages)), axis_name):
+        sums |= added(of_devices, axis_name, present)
+    return sums
 
 
 def _sum(message: Tree, axis_name: Any, all_reduce: Callable, present: jax.Array | None) -> Tree:

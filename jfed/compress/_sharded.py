@@ -53,6 +53,13 @@ def on_any_axes(transform: _Transform) -> _Transform:
     )
 
 
+def rounding(compressor: _Transform) -> _Transform:
+    """Like `by_shards`, for a compressor that only rounds each number, and no worse within a part of an array."""
+    sharded = by_shards(compressor)
+    _marks.add(sharded.update, rounds=True)
+    return sharded
+
+
 def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transform:
     """Declares that an `operator` heeds `Source.keeps_axes`, so that a compiled program gathers nothing for it.
 

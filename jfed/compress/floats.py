@@ -60,7 +60,7 @@ def low_precision(
         bound = Bound((float(jnp.finfo(dtype).eps) / 2) ** 2 + _groups.size(x, per) * underflow**2)
         return Encoded({}, rest, Decoder("low_precision", _float, settings, contraction=True, linear=False), bound)
 
-    return _sharded.by_shards(operator("low_precision", encode))
+    return _sharded.rounding(operator("low_precision", encode))
 
 
 @_origins.recorded
@@ -102,7 +102,7 @@ def e3m0(*, per: Per = None) -> optax.GradientTransformationExtraArgs:
         bound = Bound(min(1 / 9 + d / 128**2, 1 - 1 / d))
         return Encoded({}, coded, Decoder("e3m0", _four_bits, settings, True, False, _groups.packed(x, per, 4)), bound)
 
-    return _sharded.by_shards(operator("e3m0", encode))
+    return _sharded.rounding(operator("e3m0", encode))
 
 
 @_origins.recorded
@@ -137,7 +137,7 @@ def natural() -> optax.GradientTransformationExtraArgs:
         packed = (("signs", _groups.packed(flat, None, 1)[0][1]),)
         return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed), Bound(1 / 8, unbiased=True))
 
-    return _sharded.by_shards(operator("natural", encode, draws=True))
+    return _sharded.rounding(operator("natural", encode, draws=True))
 
 
 def _scale(flat: jax.Array, x: jax.Array, per: Per, top: float) -> jax.Array:

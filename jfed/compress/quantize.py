@@ -92,7 +92,7 @@ def quantize(
         decoder = Decoder("quantize", _affine, settings, contraction, False, _groups.packed(x, per, bits))
         return Encoded({}, coded, decoder, _uniform_bound(_groups.size(x, per), top, rounding))
 
-    return _sharded.by_shards(operator("quantize", encode, draws=rounding == "stochastic"))
+    return _sharded.rounding(operator("quantize", encode, draws=rounding == "stochastic"))
 
 
 def bits_of_grid(node: Encoded) -> int | None:

@@ -88,6 +88,44 @@ def test_fsdp_sends_16_bits_where_the_model_rounds_to_them(make, share):
     assert_close(*(method.params(trained(method, state, ROWS, [0])[0]) for method, state in (sharded, whole)))
 
 
+def test_tensor_parallelism_sends_16_bits_under_mixed_precision(request):
+    model = models.mixed_precision(models.transformer(31, width=16, layers=1, heads=2, context=6), "bfloat16")
+    batch = jax.tree.map(lambda x: x % 31, TOKENS)
+
+    def sent_and_params():
+        method = method_of(model, batch, {"tensor": 2}, optax.sgd(0.1), microbatches=1)
+        state = method.init(model.init(KEY))
+        sent = analysis.count.traced(method.round, state, batch, KEY).sent.max()
+        return sent, method.params(trained(method, state, batch, [0])[0])
+
+    in_32_bits, expected = sent_and_params()
+    request.getfixturevalue("pretended_gpu")
+    sent, found = sent_and_params()
+    assert sent <= 0.75 * in_32_bits  # what no product makes or reads keeps 32 bits
+    assert_close(found, expected, 2e-3)
+
+
+@pytest.mark.parametrize("schedule", [schedules.one_f_one_b, pytest.param(schedules.zb_h1, marks=slow)])
+def test_the_host_of_a_gpu_waits_twice_in_a_tick_of_a_layered_model(schedule, request):
+    model = parallel.layers.transformer.transformer(32, width=8, layers=4, heads=2, context=6)
+
+    def params_and_program():
+        options = {"mesh": mesh.make((4,), ("pipe",)), "schedule": schedule, "microbatches": 4, "fill": np.nan}
+        method = parallel.on_mesh(model, optax.sgd(0.1), **options)
+        state = method.init(model.init(KEY))
+        return method.params(trained(method, state, TOKENS)[0]), jax.make_jaxpr(method.round)(state, TOKENS, KEY).jaxpr
+
+    def waits(jaxpr):
+        within = sum(max(map(waits, bodies.inner(eqn)), default=0) for eqn in jaxpr.eqns)
+        return within + sum(isinstance(x, bodies.Cond) and not x.by_platform for x in map(bodies.of, jaxpr.eqns))
+
+    expected, _ = params_and_program()
+    request.getfixturevalue("pretended_gpu")
+    found, program = params_and_program()
+    assert_close(found, expected)
+    assert waits(program) == 2 and not bodies.find(program, bodies.While)
+
+
 SCHEDULES = {
     "naive": schedules.naive,
     "gpipe": schedules.gpipe,

@@ -25,7 +25,7 @@ from jfed.parallel._traced.packing import Buffers, as_numbers, from_numbers
 from jfed.parallel._traced.partition import Array, Partition
 from jfed.parallel._traced.splits import Axis, Split
 from jfed.parallel._traced.state import Held, Layout, Place, Storage, by_device
-from jfed.parallel.pipeline.executor import _once
+from jfed.parallel.pipeline.executor import _one_of
 from jfed.tree import nbytes
 
 _PIECE = 2**27  # bytes of parameters and state that a stage computes anew before it writes them
@@ -109,9 +109,9 @@ class Step:
 
         common = computed([{i: result_of[k, i] for i in kept[k].shapes().common} for k in (0, 1)])
         buffers = [params.buffers, state.buffers]
-        for device in range(devices if params.buffers else 0):
-            step = _cpu.with_kernels(functools.partial(stepped, device), always=True)
-            buffers = _once(lax.axis_index("pipe") == device, step, buffers)
+        if params.buffers:
+            steps = [_cpu.with_kernels(functools.partial(stepped, device), always=True) for device in range(devices)]
+            buffers = _one_of([lax.axis_index("pipe") == device for device in range(devices)], steps, buffers)
         return Held(common[0], buffers[0]), Held(common[1], buffers[1])
 
     def _with_devices(self, places: list[Place]) -> list[Place]:

@@ -17,7 +17,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed._jax import bodies, operations, passes, programs
+from jfed import _machine
+from jfed._jax import bodies, kernels, operations, passes, programs
 from jfed._jax.dataflow import variables
 from jfed._programs._inventory import multiplications
 from jfed.parallel._traced import rules, splits, tracing
@@ -74,6 +75,8 @@ class Partition:
         readers = [jaxpr.outvars, *(eqn.invars for eqn in jaxpr.eqns)]
         self._reads = collections.Counter(v for atoms in readers for v in variables(atoms))
         self._wanted = self._demands(wanted)
+        has_links_of_16_bits = axis.name == "tensor" and _machine.on_accelerator()  # a CPU sends 32 anyway
+        self._sums_in_16_bits = has_links_of_16_bits and any(map(operations.rounds_to, jaxpr.eqns))
         self._steps = [self._step(eqn) for eqn in jaxpr.eqns]
         self.results = [self._array(v) for v in jaxpr.outvars]
 
@@ -115,6 +118,7 @@ class Partition:
             is_split = any(isinstance(x.placement, Split) and x.role != Role.STORED for x in arrays)
             if is_split and not any(step.way.operands):
                 names.add(eqn.primitive.name)
+                names.update(*(kernels.NAMES & bodies.primitives(body) for body in bodies.inner(eqn)))
         return names
 
     def _array(self, atom: Any) -> Array:
@@ -167,6 +171,9 @@ class Partition:
         seeds = [(i, x) for i, x in enumerate(placements) if isinstance(x, Split)]
         # A partial sum with several readers is added up once, before all of them.
         are_partial = [x is PARTIAL and self._reads[v] == 1 for v, x in zip(eqn.invars, placements, strict=True)]
+        # One that travels in 16 bits takes in no whole array, such as a residual stream, which it would round.
+        if self._sums_in_16_bits and not all(are_partial):
+            are_partial = [False] * len(operands)
         if any(are_partial) and not seeds and (way := rules.way_of_partial_sums(eqn, are_partial)):
             return way
         demand = self._wanted.get(eqn.outvars[0], Array()) if eqn.outvars else Array()
@@ -225,6 +232,7 @@ class _Device:
         self._array, self._axis, self._known = partition._array, axis, known
         self._changed: dict[tuple, Any] = {}
         self._travels_as = _dtypes_to_gather_in(partition._program)
+        self._summed_as = _dtypes_to_sum_in(partition) if partition._sums_in_16_bits else {}
 
     def operands(self, eqn: JaxprEqn, way: Way, *, is_backward: bool) -> list:
         """The operands of an operation in the placements of its way."""
@@ -243,15 +251,33 @@ class _Device:
         whole, wanted = ((v, placement, is_stored and is_backward) for placement in (None, new))
         if whole not in self._changed and (new is None or isinstance(old, Split)):
             x = self._known[v]
-            is_rounded = isinstance(old, Split) and v in self._travels_as
             if is_stored and after is not None:
                 x, _ = lax.optimization_barrier((x, after))
-            x = splits.changed(x.astype(self._travels_as[v]) if is_rounded else x, old, None, self._axis)
-            self._changed[whole] = x.astype(v.aval.dtype) if is_rounded else x
+            self._changed[whole] = self._sent(v, x, old, None)
         if wanted not in self._changed:
             x, old = (self._changed[whole], None) if whole in self._changed else (self._known[v], old)
-            self._changed[wanted] = splits.changed(x, old, new, self._axis)
+            self._changed[wanted] = self._sent(v, x, old, new)
         return self._changed[wanted]
+
+    def _sent(self, v: Any, x: Any, old: Placement, new: Placement) -> Any:
+        """Changes the placement of a variable's array, in 16 bits where the model computes in them."""
+        dtype = (self._summed_as if old is PARTIAL else self._travels_as).get(v)
+        if old is None or dtype is None:
+            return splits.changed(x, old, new, self._axis)
+        return splits.changed(x.astype(dtype), old, new, self._axis).astype(v.aval.dtype)
+
+
+def _dtypes_to_sum_in(partition: Partition) -> dict[Any, Any]:
+    """For each partial sum that only products in mixed precision have made, the dtype of their operands."""
+    dtypes: dict[Any, Any] = {}
+    for eqn, step in zip(partition._program.eqns, partition._steps, strict=True):
+        terms = [v for v, placement in zip(eqn.invars, step.way.operands, strict=True) if placement is PARTIAL]
+        dtype = operations.rounds_to(eqn)
+        if terms and not step.bodies and all(not isinstance(v, Literal) and v in dtypes for v in terms):
+            dtype = dtypes[terms[0]]
+        if dtype is not None:
+            dtypes |= {v: dtype for v in eqn.outvars if partition._array(v).placement is PARTIAL}
+    return dtypes
 
 
 def _dtypes_to_gather_in(program: ClosedJaxpr) -> dict[Any, Any]:

@@ -13,6 +13,7 @@ from jfed import _cpu, messages, tree
 from jfed._axis import permute
 from jfed._jax import kernels
 from jfed._jax.programs import run
+from jfed.collectives import _buckets
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import stages as staging
 from jfed.parallel._traced.executor import Pipeline
@@ -104,7 +105,8 @@ class BatchGradient:
         else:
             (loss, count), total = self._pipelined(self.pipeline, read, batch, key)
         count = jnp.where(count == 0, 1, count)
-        return loss / count, jax.tree.map(lambda x: x / count.astype(x.dtype), self._reduced(total))
+        total = self._reduced(total, is_one_pass=self.pipeline is None and len(batch[0]) == 1)
+        return loss / count, jax.tree.map(lambda x: x / count.astype(x.dtype), total)
 
     def _partitioned(self, whole: staging.Gradient, axis: Axis, splits_batch: bool) -> staging.Gradient:
         program, of_weights, trained = whole.program, self.plan.places, len(whole.weights)
@@ -179,16 +181,23 @@ class BatchGradient:
             total = self.storage.added(total, owners[i], {i: gradient})
         return lax.psum(sums, "pipe"), total
 
-    def _reduced(self, total: Held) -> Held:
+    def _program_of(self, places: Sequence[int]) -> ClosedJaxpr:
+        """The program of the gradients of some parameters."""
+        program = self._whole.program
+        gradients = dict(zip((i for i, _ in self._whole.weights), program.jaxpr.outvars[2:], strict=True))
+        return ClosedJaxpr(program.jaxpr.replace(outvars=[gradients[i] for i in places]), program.consts)
+
+    def _reduced(self, total: Held, *, is_one_pass: bool) -> Held:
         """Adds up the gradients of devices with other examples, in one call for each set of axes."""
 
         def over(arrays: Mapping[Any, jax.Array], axes_of: Callable[[Any], tuple[str, ...]]) -> dict:
             sums = dict(arrays)
             for axes in sorted(set(map(axes_of, arrays)) - {()}):
                 names = tuple(name for name in self._layout.mesh.axis_names if name in axes)
-                sums |= self._all_reduce(
-                    {k: x for k, x in arrays.items() if axes_of(k) == axes}, names if names[1:] else names[0]
-                )
+                own, axis = {k: x for k, x in arrays.items() if axes_of(k) == axes}, names if names[1:] else names[0]
+                program = functools.partial(self._program_of, sorted(own))
+                buckets = _buckets.planned(self._all_reduce, own, axis, program) if is_one_pass else None
+                sums |= _buckets.all_reduced(self._all_reduce, own, axis, buckets)
             return sums
 
         return Held(over(total.common, self.summed_over.__getitem__), over(total.buffers, lambda name: name[0]))

@@ -75,9 +75,9 @@ def run(
             tick = _Tick(chunk, microbatch, slot, (rank == 0) & (chunk == 0), (rank == p - 1) & (chunk == v - 1))
             # Every operation sets both messages, so that none is sent before the tick's work is done. Otherwise a
             # device would wait for another's message before it begins its own work.
-            for kind, operation in operations.items():
-                if (schedule.op == kind).any():
-                    carry = _once(op == kind, functools.partial(operation, device, tick), carry)
+            cases = [(kind, case) for kind in operations if (schedule.op == kind).any() for case in _cases(kind, tick)]
+            conditions = [(op == kind) & (tick.last == case.last) for kind, case in cases]
+            carry = _one_of(conditions, [functools.partial(operations[kind], device, x) for kind, x in cases], carry)
             inputs = written(carry.inputs, tick.slot.got_input, shifted(carry.onward, axis_name))
             gradients = written(carry.gradients, tick.slot.got_gradient, shifted(carry.back, axis_name, -1))
             return carry._replace(inputs=inputs, gradients=gradients), None
@@ -109,7 +109,7 @@ class _Tick(NamedTuple):
     microbatch: jax.Array
     slot: Any  # `weights.Slots`
     first: jax.Array  # whether this is the model's first stage
-    last: jax.Array
+    last: jax.Array | bool
 
 
 class _Carry(NamedTuple):
@@ -123,6 +123,13 @@ class _Carry(NamedTuple):
     loss: jax.Array  # [], float32 or better
     onward: Tree  # the message to the next stage, sent after the tick
     back: Tree  # the message to the stage before
+
+
+def _cases(kind: int, tick: _Tick) -> list[_Tick]:
+    """On a GPU the last stage has code of its own, so that the host waits for no further test in an operation."""
+    if kind == WEIGHT_GRADIENT or not _machine.host_runs_loops():
+        return [tick]
+    return [tick._replace(last=False), tick._replace(last=True)]
 
 
 def _forward(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
@@ -192,7 +199,7 @@ def _sent_back(device: _Device, tick: _Tick, carry: _Carry, then: Parts, dh: Tre
         _, pull = statistics.vjp(lambda enter: device.functions.enter(enter, batch), then.enter)
         return device.weights.learn(state, Gradient(enter=pull(dh)[0]))
 
-    state = _once(tick.first, entered, carry.weights)
+    state = _one_of([tick.first], [entered], carry.weights)
     return carry._replace(weights=state, onward=device.silence, back=dh)
 
 
@@ -237,11 +244,13 @@ def _refuse_permutes(f: Callable, *given: Any) -> None:
         )
 
 
-def _once(condition: jax.Array, f: Callable, carry: Any) -> Any:
+def _once(condition: jax.Array | bool, f: Callable, carry: Any) -> Any:
     """`f(carry)` where the condition holds, else `carry`.
 
     A loop of no turns or one, since XLA changes a loop's arrays in place and copies those of a `cond`.
     """
+    if isinstance(condition, bool):
+        return f(carry) if condition else carry
     return lax.while_loop(lambda c: c[0], lambda c: (jnp.zeros_like(c[0]), f(c[1])), (condition, carry))[1]
 
 

@@ -21,7 +21,7 @@ from jfed._distributed import _explicit
 from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _optimizer
-from jfed.collectives import all_reduced, compressed, dedicated_servers_all_reduce
+from jfed.collectives import _buckets, all_reduced, compressed, dedicated_servers_all_reduce
 from jfed.compress.words import named
 from jfed.core import Tree
 from jfed.tree import ratio, sum_and_gradient, wide, zeros
@@ -136,7 +136,8 @@ def in_microbatches(
 class Mean(NamedTuple):
     """Functions that average a tree over workers, and with it their loss.
 
-    With `present`, [n] bool, the tree is the mean over those workers; the others must give zeros.
+    With `present`, [n] bool, the tree is the mean over those workers; the others must give zeros. `update` also takes
+    the `buckets` that were planned for the all-reduce.
     """
 
     init: Callable  # tree -> state of one worker
@@ -184,10 +185,13 @@ def _by_all_reduce(workers: Workers, all_reduce: Callable) -> Mean:
             mean, number, state = update_fn(tree, number, state, params, **given)
             factor = ratio(workers.count, jnp.sum(present))
             return jax.tree.map(lambda x: (factor * x).astype(x.dtype), mean), number, state
-        if options := {name: given[name] for name in accepted}:
-            # A compressed all-reduce: the scale of a joint code would depend on the loss.
-            mean = over_workers(workers, lambda x: all_reduce(x, workers.axis_name, **options), tree)
-            return mean, lax.pmean(number, workers.axis_name), state
+        options, buckets = {name: given[name] for name in accepted}, given.get("buckets")
+        if options or buckets:  # in a compressed all-reduce, the scale of a joint code would depend on the loss
+
+            def total(tree: Tree) -> Tree:
+                return _buckets.all_reduced(all_reduce, tree, workers.axis_name, buckets, **options)
+
+            return over_workers(workers, total, tree), lax.pmean(number, workers.axis_name), state
         return *over_workers(workers, lambda x: all_reduce(x, workers.axis_name), (tree, number)), state
 
     return Mean(lambda tree: (), update_fn)
@@ -204,10 +208,19 @@ def _by_uplink(where: str, workers: Workers, all_reduce: Callable | None, uplink
         link = all_reduced(uplink, workers.axis_name, all_reduce_of(where, all_reduce))
 
     def update_by_link(
-        tree: Tree, number: jax.Array, state: Tree, params: Tree, *, key: Any, round: Any, present: Any = None
+        tree: Tree,
+        number: jax.Array,
+        state: Tree,
+        params: Tree,
+        *,
+        key: Any,
+        round: Any,
+        present: Any = None,
+        buckets: Any = None,
     ) -> tuple:
         own = jax.random.fold_in(key, lax.axis_index(workers.axis_name))
-        mean, state = link.update(tree, _keys.with_own_keys(state, own), params, key=own, round=round, present=present)
+        given = {"key": own, "round": round, "present": present} | ({"_buckets": buckets} if buckets else {})
+        mean, state = link.update(tree, _keys.with_own_keys(state, own), params, **given)
         return mean, lax.pmean(number, workers.axis_name), state
 
     return Mean(link.init, update_by_link)

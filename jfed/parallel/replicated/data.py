@@ -17,12 +17,15 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax import lax
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
 from jfed import _marks, _validate, shuffle, statistics, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
+from jfed._jax import passes
 from jfed._training import _optimizer
+from jfed.collectives import _buckets
 from jfed.core import Algorithm, Population, Tree
 from jfed.parallel.replicated import _workers
 
@@ -104,7 +107,13 @@ def data_parallel(
         total, gradient = accumulated(one, params)(params, parts, own_key)
         total = total._replace(count=lax.pmean(total.count, team.axis_name))
         value, gradient = _workers.over_count(total, gradient, params)
-        gradient, value, link = mean.update(gradient, value, link, params, key=wire_key, round=count)
+
+        def program() -> ClosedJaxpr:
+            return passes.flat(lambda: accumulated(one, params)(params, parts, own_key)[1])
+
+        # A loop over microbatches returns all gradients at once.
+        buckets = _buckets.planned(all_reduce, gradient, team.axis_name, program) if accumulate == 1 else None
+        gradient, value, link = mean.update(gradient, value, link, params, key=wire_key, round=count, buckets=buckets)
         updates, inner = optimizer.update(gradient, inner, params, value=value)
         return DataParallelState(_optimizer.stepped(params, updates), inner, link, count + 1), {"loss": value}
 

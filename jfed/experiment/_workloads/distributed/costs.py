@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cpu, _machine, _marks, parallel, tree
+from jfed._distributed import _scheduler
 from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
 from jfed.experiment import _strategies
@@ -51,9 +52,8 @@ class Meter:
         key, steps = jax.random.key(0), self._pace.steps
         if self._traffic is None:
             self._traffic = self._counted(state, batch, key)
-            self._compiled = (
-                jax.jit(_cpu.with_kernels(self._step.round), donate_argnums=0).lower(state, batch, key).compile()
-            )
+            lowered = jax.jit(_cpu.with_kernels(self._step.round), donate_argnums=0).lower(state, batch, key)
+            self._compiled = lowered.compile(_scheduler.options(state))
         seconds, traffic = self._seconds(state, batch, key) / steps, self._traffic
         computing = seconds / self._sharing(state) / (1 if _machine.on_accelerator() else 1 - traffic.bubble)
         memory = self._compiled.memory_analysis()
