@@ -156,3 +156,14 @@ def test_a_kernel_as_wide_as_its_input_multiplies_no_padding(monkeypatch):
 def test_layers_of_all_proportions_equal_lax(kind, seed):
     function, shapes, *_ = drawn(kind, seed, 100, 10**5)
     assert_equals_lax(with_gradients(function), draw(np.random.default_rng(seed), *shapes))
+
+
+def test_the_gradient_of_raw_audio_is_a_thin_job_whatever_layer_follows(monkeypatch):
+    def layer(x, kernel):
+        return lax.tanh(lax.conv(x, kernel, (1,), "VALID"))  # whose gradient has its channels last
+
+    seen, as_operation = [], jobs.as_operation
+    monkeypatch.setattr(jobs, "as_operation", lambda some, *rest: seen.extend(some) or as_operation(some, *rest))
+    operands = [0.1 * x for x in draw(np.random.default_rng(0), (2, 1, 400), (80, 1, 51))]
+    assert_equals_lax(jax.grad(lambda *given: layer(*given).sum()), operands)
+    assert [job[0] for job in seen if job[0] != "map"] == ["contract", "thin"]

@@ -71,14 +71,16 @@ class _Operand:
         rest = [(size if axis == self.grouped else view.shape[axis], view.strides[axis]) for axis in self.axes]
         return view.with_axes([(groups, size * stride), *rest])
 
-    def padded(self, schedule: Schedule, padding: Sequence[Shape], groups: int, width: int | None) -> View:
-        """The array by group, with zeros along its spatial axes; with a `width`, so many groups are contiguous."""
+    def padded(
+        self, schedule: Schedule, padding: Sequence[Shape], groups: int, width: int | None, last: int | None = None
+    ) -> View:
+        """The array by group, with zeros along its spatial axes; `width` groups or the axis `last` are contiguous."""
         edges: list[Shape] = [(0, 0, 0)] * len(self.axes)
         for axis, edge in zip(self.axes[2:], padding, strict=False):
             edges[axis] = (*edge, 0)
         zero = schedule.filled(0, ())
         if width is None:
-            return self.by_group(elementwise.padded(schedule, self.array, zero, edges), groups)
+            return self.by_group(elementwise.padded(schedule, self.array, zero, edges, last=last), groups)
         shape, at = self.array.shape, self.grouped
         if shape[at] == groups:  # as it is, so that the convolutions of one layer share the copy
             edges[at] = (0, width - groups, 0)
@@ -96,7 +98,8 @@ def _by_contractions(
     width = -(-sizes.groups // _VECTOR) * _VECTOR if by_channel else None
     is_copy_dear = by_channel or x.array.size > _FEW_JOBS * kernel.array.size  # each job packs the kernel
     sizes = _in_jobs(sizes, copies=is_copy_dear and x.array.view is not None)
-    inputs = x.padded(schedule, sizes.padding, sizes.groups, width)
+    last = x.axes[-1] if not by_channel and _needs_rows(sizes) else None
+    inputs = x.padded(schedule, sizes.padding, sizes.groups, width, last)
     weights = kernel.padded(schedule, (), sizes.groups, width)
     if sizes.channels[1] < _FEWEST_GROUPS and min(weights.strides) < 0 and not by_channel:
         weights = kernel.by_group(schedule.dense(kernel.array), sizes.groups)  # thin jobs read their vectors forwards
@@ -112,6 +115,17 @@ def _by_contractions(
         return found
 
     return of_view(schedule.by_jobs(held, order, jobs_for).taken([range(size) for size in shape]))
+
+
+def _needs_rows(sizes: Geometry) -> bool:
+    """Whether vectors must lie along the last spatial axis, and enough taps read the input to repay a transposition.
+
+    That is so with few output channels, as for the input's gradient in the first layer of a network for raw audio.
+    """
+    if sizes.channels[1] > _FEWEST_GROUPS or sizes.is_gradient or not sizes.phases:
+        return False
+    longest = max(sizes.phases[-1], key=lambda phase: phase.pairs)
+    return longest.stride == 1 and min(len(longest.outputs), len(longest.taps)) >= _VECTOR
 
 
 def _in_jobs(sizes: Geometry, *, copies: bool) -> Geometry:
