@@ -8,6 +8,7 @@
 
 import argparse
 import functools
+import importlib.util
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -61,10 +62,23 @@ def bare_vmap(model: models.Model, optimizer: Any, params: core.Tree, examples: 
     return jax.tree.map(lambda x: x.mean(0), trained)
 
 
-def two_nn(optimizer: Any, budget: float) -> Iterator[Figure]:
-    """A round of 1000 clients of the 2NN in flax."""
+def in_flax() -> models.Model:
+    """The 2NN."""
     module = nn.Sequential([nn.Dense(200), nn.relu, nn.Dense(200), nn.relu, nn.Dense(10)])
-    model, examples = models.from_linen(module, np.ones((2, 784), np.float32)), examples_of((784,))
+    return models.from_linen(module, np.ones((2, 784), np.float32))
+
+
+def in_pytorch() -> models.Model:
+    """The same."""
+    from torch.nn import Linear, ReLU, Sequential
+
+    module = Sequential(Linear(784, 200), ReLU(), Linear(200, 200), ReLU(), Linear(200, 10))
+    return models.from_torch(module, np.ones((2, 784), np.float32), pretrained=True)
+
+
+def two_nn(optimizer: Any, budget: float, make: Callable[[], models.Model] = in_flax) -> Iterator[Figure]:
+    """A round of 1000 clients of the 2NN."""
+    model, examples = make(), examples_of((784,))
     given = jax.eval_shape(model.init, KEY), examples, Shape((POPULATION, STEPS, BATCH), np.int32)
     own = of_fedavg(model, optimizer, examples, POPULATION)
     bare = counts_of(functools.partial(bare_vmap, model, optimizer), *given)
@@ -75,7 +89,7 @@ def two_nn(optimizer: Any, budget: float) -> Iterator[Figure]:
 
 def cnn() -> Iterator[Figure]:
     """A round of 50 clients of pfl-research's CNN."""
-    yield Figure("GB moved", of_fedavg(pfl_cnn(), optax.sgd(0.05), examples_of((32, 32, 3)), 50).bytes / 1e9, 21)
+    yield Figure("GB moved", of_fedavg(pfl_cnn(), optax.sgd(0.05), examples_of((32, 32, 3)), 50).bytes / 1e9, 18)
 
 
 def top_k() -> Iterator[Figure]:
@@ -103,6 +117,8 @@ PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
     "tensor": mesh_budgets.tensor,
     "pipeline": mesh_budgets.pipeline,
 }
+if importlib.util.find_spec("torch"):
+    PROGRAMS["pytorch"] = functools.partial(two_nn, optax.sgd(0.05), 0.4, in_pytorch)
 
 
 def main() -> None:

@@ -16,6 +16,7 @@ import jfed
 from jfed import _machine, _stopwatch, experiments
 
 _COMMANDS = {
+    "check": "check",
     "compare": "compare",
     "list": "list_names",
     "profile": "profile",
@@ -33,6 +34,7 @@ commands:
   list         shows the methods, models, data sets and all else that has a name
   report       writes a page of one or more run folders, side by side
   profile      shows where a round spends its time, by layer
+  check        tests your GPU or TPU, and tunes a model's round for it
   --version    prints the version
 
 `jfed COMMAND --help` shows a command's options. `python -m jfed` is the same as

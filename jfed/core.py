@@ -49,7 +49,7 @@ class Drawn:
       by_sampler: whether the note is that of a sampler which `privacy.epsilon` refuses anyway. It then counts as no
         difference in structure, so that `lax.cond` and `jax.tree.map` join the cohorts of all samplers.
       usual_steps: local steps of a client of the mean size. This and the next two only shape the programs of
-        accelerators, and results are right with any value; 0 is unknown.
+        accelerators, so another value changes at most the rounding; 0 is unknown.
       usual_clients: slots that are expected to hold a client.
       at_once: clients that the client map trains side by side.
       at_most: clients that can have a weight, if these are fewer than the slots; a secure sum then needs fewer bits.

@@ -43,7 +43,21 @@ import small_graphs
 import tiny
 from jax.experimental import topologies
 
-from jfed import algorithms, clients, compress, data, graphs, local, mesh, models, parallel, run, sampling, vertical
+from jfed import (
+    algorithms,
+    clients,
+    collectives,
+    compress,
+    data,
+    graphs,
+    local,
+    mesh,
+    models,
+    parallel,
+    run,
+    sampling,
+    vertical,
+)
 from jfed._jax import bodies
 
 KEY = jax.random.key(0)
@@ -165,6 +179,19 @@ def in_float16(name, dtype, on):
     return fedavg_of(model, {"x": np.ones((8, 28, 28, 1), dtype), "y": np.arange(8)})
 
 
+def long_attention(name, dtype, on):
+    model = models.transformer(32, width=64, layers=1, heads=2, context=1030)
+    model = model if dtype == "float32" else models.mixed_precision(model, dtype)
+    return fedavg_of(model, dict.fromkeys("xy", np.full((8, 1030), 5)))
+
+
+def in_buckets(name, dtype, on):
+    ring = collectives.ring_all_reduce if name == "exact" else collectives.compressed.ring(name)
+    model, batch = models.mlp(4096, 4096, 4096, 2), {"x": np.ones((4, 4096), dtype), "y": np.zeros(4, np.int32)}
+    method = parallel.data_parallel(models.cross_entropy(model), optax.sgd(0.1), workers=on(data=4), all_reduce=ring)
+    return method.round, jax.eval_shape(lambda: method.init(cast(model.init(KEY), dtype))), batch, KEY
+
+
 def pretrained(name, dtype, on):
     family, _, bits = name.partition(" ")
     model = models.lora(*tiny.load(family, dtype=dtype, bits=int(bits) if bits else None), rank=2)
@@ -185,6 +212,8 @@ KINDS = {
     "own model": (own_model, ["U-Net", "transformer", "LSTM"], ["small"]),
     "DiLoCo": (diloco, seldom.METHODS, ["streaming"]),
     "all-reduces": (all_reduces, [], ["all"]),
+    "ring in buckets": (in_buckets, ["exact"], ["quantize:8"]),
+    "long attention": (long_attention, [], ["transformer"]),
     "compressor": (
         compressor,
         COMPRESSORS,

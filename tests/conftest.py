@@ -38,7 +38,7 @@ gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for ga
 HERE = Path(__file__).parent
 BEGAN = time.monotonic()
 TIME_IS_OVER = "--seconds are over"
-collect_ignore = ["accelerators.py"]  # a script that sets its own environment
+collect_ignore = ["accelerators.py", "drawn_rounds.py"]  # scripts that set their own environment
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000

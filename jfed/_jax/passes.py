@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import jax
+from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
 
 from jfed._jax import bodies, kernels, programs
@@ -143,6 +144,13 @@ def rewrite(program: ClosedJaxpr, rule: Callable[[JaxprEqn], JaxprEqn]) -> Close
         return eqn if all(map(operator.is_, new, old)) else bodies.with_bodies(eqn, new)
 
     return within(program)
+
+
+def as_call(eqn: JaxprEqn, compiled: Callable) -> JaxprEqn:
+    """Replaces an operation by the call of a function of `jax.jit` with the same operands and results."""
+    with source_info_util.user_context(eqn.source_info.traceback):  # so that it keeps the model's line
+        (call,) = jax.make_jaxpr(compiled)(*(v.aval for v in eqn.invars)).eqns
+    return eqn.replace(primitive=call.primitive, params=call.params)
 
 
 class Analysis(Generic[_Value]):

@@ -13,6 +13,7 @@ from jfed._storage import _files
 RUN = 1  # config.json
 COMPARISON = 4  # cells.json, and "cell" in the config.json of each cell
 WARNINGS = 1  # jfed_warnings.json
+CHOICES = 1  # jfed_choices.json
 RULES = 1  # of a table; a later format adds the key "format"
 EXAMPLES = 1  # the manifest of `data.save_memory_mapped`
 SNAPSHOT = 1  # the header of a Python state within a checkpoint

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _machine, _origins, _validate, tree
+from jfed._training import _choices
 from jfed.clients import _accelerators, _shared_weights
 from jfed.clients._accelerators import TURNS, repeat
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
@@ -125,6 +126,10 @@ def waves(width: int) -> ClientMap:
     _validate.at_least_one("waves", "width", width, "a good start is 64")
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
+        with _choices.convolutions(_choices.of_job(work, shared).convolutions):
+            return trained(work, shared, clients)
+
+    def trained(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
         at_once = _evened(count, width)
         plan = _shared_weights.planned(work, shared, _accelerators.at_once(clients, at_once), at_once)
@@ -255,7 +260,8 @@ def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:
 def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tuple[int, int]:
     """The number of CPU cores, at most `cores`, and of lanes on each that suit a cohort; only shapes matter.
 
-    Tiny models take 1 and 16. Accelerators take no core, and as many lanes as fit their memory.
+    Tiny models take 1 and 16. Accelerators take no core, and as many lanes as fit their memory, unless `jfed check` has
+    timed fewer to be faster.
     """
     count = clients.ids.shape[0]
     one = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
@@ -264,7 +270,10 @@ def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tup
     carry = jax.eval_shape(work.start, shared, one)
     held = max(tree.nbytes(x) for x in (carry, model, one.state))
     if _machine.on_accelerator():
-        return 0, _accelerators.width_for(work, shared, clients, held)
+        choice = _choices.of_job(work, shared)
+        with _choices.convolutions(choice.convolutions):
+            fitting = _accelerators.width_for(work, shared, clients, held)
+        return 0, min(fitting, choice.width or fitting)
     if held * count < _SMALL:
         return 1, 16
     return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * TURNS <= count))

@@ -1,4 +1,4 @@
-"""The commands `jfed compare`, `jfed list`, `jfed profile` and `jfed report`."""
+"""The commands `jfed check`, `jfed compare`, `jfed list`, `jfed profile` and `jfed report`."""
 
 import dataclasses
 import os
@@ -63,6 +63,24 @@ class Profile:
 
 
 @dataclasses.dataclass(frozen=True)
+class Check:
+    """Checks jfed on this machine's GPUs or TPUs, and finds the fastest way to train the clients of your model.
+
+      jfed check
+      jfed check --programs none --model resnet20 --batch-size 32 --cohort 10
+
+    It holds a program of each kind against the CPU's result, and times it beside plain JAX. With the options of
+    `jfed compare` that decide a round, it also times that round with fewer clients at once, and with patches and
+    grouped convolutions. Later runs of that model and batch size take the winner.
+    """
+
+    programs: Annotated[tuple[str, ...], _option("NAME ...")] = ()
+    """Those to check, as the table names them, or none; by default all."""
+    out: Annotated[str, _option("FILE")] = "jfed_check.json"
+    """The results to send in; by default jfed_check.json."""
+
+
+@dataclasses.dataclass(frozen=True)
 class Report:
     """Writes an HTML page of one or more runs, side by side, as in `jfed report ours=runs/a fedavg=runs/b`."""
 
@@ -114,10 +132,25 @@ def profile(arguments: Sequence[str]) -> None:
     """Prints the time that the round of a command line spends in each layer."""
     flags = _parser.flags(arguments)
     _parser.parsed(Profile, _parser.words(flag for flag in flags if flag.name == "help"), "jfed profile")
-    given: Values = {}
-    for flag in flags:
-        given[flag.name] = given.get(flag.name, []) + (flag.values or ["True"])
-    script.as_script(lambda: _profile(given))
+    script.as_script(lambda: print(run_profile(**_of_one_round("profile", flags))))
+
+
+def check(arguments: Sequence[str]) -> None:
+    """Prints how this machine's devices run jfed's programs; exits with 1 if one fails or differs from the CPU."""
+    from jfed.experiment._device import checking  # which loads packages that other commands do not need
+
+    flags, own = _parser.flags(arguments), ("help", "programs", "out")
+    command = _parser.parsed(Check, _parser.words(flag for flag in flags if flag.name in own), "jfed check")
+    of_round = [flag for flag in flags if flag.name not in own]
+
+    def main() -> None:
+        values = _of_one_round("check", of_round) if of_round else {}
+        checked = checking.check(programs=command.programs or None, out=command.out, **values)
+        print(checked)
+        if not checked.passed:
+            sys.exit(1)
+
+    script.as_script(main)
 
 
 def write_report(arguments: Sequence[str]) -> int:
@@ -167,16 +200,20 @@ def _compare(given: Values) -> None:
         _results.write(result, columns)
 
 
-def _profile(given: Values) -> None:
+def _of_one_round(where: str, flags: Sequence[Any]) -> Values:
+    """The arguments of `profile` or `check`, from those of a command line."""
+    given: Values = {}
+    for flag in flags:
+        given[flag.name] = given.get(flag.name, []) + (flag.values or ["True"])
     if "method" in given:
-        raise ValueError("profile(--method): the option is --methods, as in `jfed compare`; give it one name.")
+        raise ValueError(f"{where}(--method): the option is --methods, as in `jfed compare`; give it one name.")
     values = _repeat.arguments({"methods": ["fedavg"]} | given)
     methods, settings = values.pop("methods"), values.pop("settings")
     if several := [*settings, *["methods"] * (len(methods) > 1)]:
-        raise ValueError(f"profile(--{several[0].replace('_', '-')}): it measures one round; give one value.")
+        raise ValueError(f"{where}(--{several[0].replace('_', '-')}): it measures one round; give one value.")
     if "rounds" not in given:
         del values["rounds"]
-    print(run_profile(method=methods[0], **values))
+    return values | {"method": methods[0]}
 
 
 def _documents(given: Values) -> list[Values]:

@@ -19,6 +19,7 @@ from jfed import _machine, _stopwatch, _validate, declare, messages, report
 from jfed._distributed import _processes
 from jfed._programs import _executables
 from jfed._storage import _files
+from jfed._training import _choices
 from jfed.core import Tree
 from jfed.experiment import _by_name, _released, _words, protocols
 from jfed.experiment._by_name import Values
@@ -185,7 +186,8 @@ def compare(
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         workloads = _planning.workloads_of(design, options, validates=validates)
         with workloads.precision(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
-            return _compared(design, options, workloads, target, doubts)
+            with _choices.using(target.choices()):
+                return _compared(design, options, workloads, target, doubts)
 
 
 compare.__doc__ = f"{inspect.cleandoc(compare.__doc__ or '')}\n\n{table()}"
@@ -197,6 +199,12 @@ class _Target(NamedTuple):
     folder: Path | None  # None takes a new one
     resumes: bool
     job: Any  # None trains all runs
+
+    def choices(self) -> _choices.Choices:
+        """Those with which the folder has begun, or else this machine's."""
+        if self.resumes and self.folder is not None and (self.folder / "cells.json").exists():
+            return _choices.of_folder(self.folder)
+        return _choices.current()
 
 
 def _target(options: Values) -> _Target:
@@ -249,6 +257,8 @@ def _compared(
         plain |= {} if workloads.protocol is None else {"protocol": workloads.protocol.name}
         whole = _registering.opened(folder, plain, resume=resumes, track=options["track"])
     whole, is_first = _registering.shared(whole), _processes.index() == 0
+    if is_first:
+        _choices.record(whole.folder, _choices.current())
     with _processes.apart():
         plans, runs, relabelled = _registering.registered(whole, call)
     if is_first and not isinstance(out, report.Run):

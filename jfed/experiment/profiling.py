@@ -127,19 +127,19 @@ def profile(model: Any, train: Tree, *, method: Any = "fedavg", **values: Any) -
     return found
 
 
-def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
+def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "profile") -> Cell:
     """The cell that `compare` would train; values that do not change its round are refused."""
     values = dict(values)
     shared = {"model": model, "test": None, "rounds": OPTIONS["rounds"].default, "tune": {}, "grid": {}}
     protocol = values.pop("protocol", None)
     design, options = _planning.designed([method], None, shared | values, train, {})
     if _routing.shared_options(design)[""].get("problem") is not None:
-        raise ValueError("profile(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
+        raise ValueError(f"{where}(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
     options |= {} if protocol is None else {"protocol": protocol}
     cell, *added = _cells.cells(design, _planning.workloads_of(design, options, tests=False))
     if added:
         raise ValueError(
-            f"profile(epsilon=...): {cell.label} has no differential privacy; leave it out, or profile the method "
+            f"{where}(epsilon=...): {cell.label} has no differential privacy; leave it out, or {where} the method "
             f"{added[0].label}."
         )
     of_round = (
@@ -149,7 +149,7 @@ def _cell(model: Any, train: Tree, method: Any, values: Values) -> Cell:
     )
     of_round |= _by_name.takes(cell.method) | (set() if cell.threat is None else cell.threat.names)
     if unused := sorted(values.keys() - of_round):
-        raise ValueError(f"profile({unused[0]}=...): it does not change a round of {cell.label}; leave it out.")
+        raise ValueError(f"{where}({unused[0]}=...): it does not change a round of {cell.label}; leave it out.")
     return cell
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from jfed import _validate, checkpoint, ledger, mesh, messages, plot, privacy, report
 from jfed._distributed import _processes
 from jfed._storage import _files
-from jfed._training import _declaration
+from jfed._training import _choices, _declaration
 from jfed.core import Algorithm, Population, Sampler, Traffic, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
@@ -192,7 +192,10 @@ def record(
 
     options = {"rounds": rounds, "start": start, "every": every, "donate": donate} | (streaming or {})
     runs: Callable[..., Iterator[Moment]] = stream if isinstance(population, Source) else iterate
-    moments = runs(algorithm, sampler, population, state, key, **options)
+    choices = _choices.of_folder(run.folder) if start else _choices.current()
+    if run.writer and not start:
+        _choices.record(run.folder, choices)
+    moments = _choices.throughout(choices, runs(algorithm, sampler, population, state, key, **options))
     moments, model = (Ahead(moments), shown_of(state)) if ahead else (moments, None)
     divergence = Divergence(algorithm, sampler, population, key)
     divergence.keep(start, state, params, donated=donate)
@@ -226,7 +229,8 @@ def record(
                     traffic = traffic._replace(up=np.where(moment.metrics["answered"], traffic.up, 0))
                 sent = ledger.add(sent, traffic)
             model = shown_of(moment.state)
-            results = {name: float(value) for name, value in evaluate(model).items()}
+            with _choices.using(choices):
+                results = {name: float(value) for name, value in evaluate(model).items()}
             added_up = _accounts(moment, before, sent, began)
             for name in sorted(results.keys() & added_up.keys()):  # resuming reads these columns
                 messages.warn(

@@ -5,7 +5,7 @@ channels; strides s.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -21,7 +21,8 @@ class Window(NamedTuple):
     strides: tuple[int, int]
     padding: tuple[tuple[int, int], tuple[int, int]]
     precision: Any = None  # a value of `jax_default_matmul_precision`
-    patches_on_gpu: bool = True  # for one kernel per client, instead of XLA's grouped convolution
+    # For one kernel per client, instead of XLA's grouped convolution; "always" also where that moves fewer bytes.
+    patches_on_gpu: bool | Literal["always"] = True
     kernels: bool = False  # whether a CPU runs jfed's kernels outside a round too
 
     def each(self, f: Callable) -> tuple:

@@ -11,7 +11,10 @@ So three primitives give derivatives of every order and mode. Each is lowered by
   * CPU: XLA's convolutions, as `jfed._cpu` rewrites them. One kernel per client is a loop over clients.
   * TPU, by the compiler's estimates (benchmarks/accelerator.py): XLA's convolutions, grouped ones under `vmap`.
   * GPU, not measured: XLA's convolutions. With one kernel per client, `conv2d` takes patches and one batched matrix
-    product, because cuDNN is reported to run grouped convolutions slowly. It holds h w copies of its input.
+    product, because cuDNN is reported to run grouped convolutions slowly. It holds h w copies of its input. Without
+    strides, the input's gradient stays XLA's: it is a convolution with the same small window, and moves fewer bytes.
+
+`jfed check` times patches and grouped convolutions on a user's device, and the winner replaces these defaults.
 
 Outside a compiled program they are XLA's convolutions.
 
@@ -31,6 +34,7 @@ from jax.interpreters import ad, batching, mlir
 from jfed import _axis, _cpu, _validate, _xla_cpu
 from jfed._jax import operations
 from jfed._jax.axes import by_letters
+from jfed._training import _choices
 from jfed.models import _conv_ways as ways
 from jfed.models._conv_ways import Window
 
@@ -93,7 +97,8 @@ def _window(x: jax.Array, kernel: jax.Array, strides: int | tuple[int, int], pad
         _validate.at_least_one("conv2d", "strides", step, "write 2, or (2, 1) for down and across")
     image, size, steps = x.shape[1:3], kernel.shape[:2], tuple(int(step) for step in steps)
     precision = jax.config.jax_default_matmul_precision
-    return Window(image, size, steps, _pairs(padding, image, size, steps), precision)
+    patches: Any = {None: True, "patches": "always", "grouped": False}[_choices.convolutions.value]
+    return Window(image, size, steps, _pairs(padding, image, size, steps), precision, patches)
 
 
 def convolve(x: jax.Array, kernel: jax.Array, window: Window) -> jax.Array:
@@ -151,9 +156,11 @@ def _bilinear(
             return y.reshape(*a.shape[:2], *y.shape[1:]), 0
         return primitive.bind(a, b, window=window, mapped=(level, *mapped)), 0
 
-    def on_gpu(a: jax.Array, b: jax.Array, *, window: Window, mapped: _Mapped) -> jax.Array:
+    def on_device(a: jax.Array, b: jax.Array, *, window: Window, mapped: _Mapped, is_tpu: bool = False) -> jax.Array:
         by_client = a.shape[:-4] + b.shape[:-4]
-        way = matmul if window.patches_on_gpu and max(by_client, default=1) > 1 else xla
+        suits_xla = is_tpu or (name == "input" and window.strides == (1, 1) and window.kernel != (1, 1))
+        takes_patches = window.patches_on_gpu == "always" or (window.patches_on_gpu and not suits_xla)
+        way = matmul if takes_patches and max(by_client, default=1) > 1 else xla
         return _over(jax.vmap, way)(a, b, window=window, mapped=mapped)
 
     def on_cpu(a: jax.Array, b: jax.Array, *, window: Window, mapped: _Mapped) -> jax.Array:
@@ -163,8 +170,9 @@ def _bilinear(
     primitive.def_impl(_over(jax.vmap, xla))
     primitive.def_abstract_eval(abstract)
     batching.primitive_batchers[primitive] = batch
-    mlir.register_lowering(primitive, mlir.lower_fun(on_gpu, multiple_results=False))
-    mlir.register_lowering(primitive, mlir.lower_fun(_over(jax.vmap, xla), multiple_results=False), platform="tpu")
+    mlir.register_lowering(primitive, mlir.lower_fun(on_device, multiple_results=False))
+    on_tpu = functools.partial(on_device, is_tpu=True)
+    mlir.register_lowering(primitive, mlir.lower_fun(on_tpu, multiple_results=False), platform="tpu")
     operations.declare(primitive, operations.Row(operations.Kind.CONVOLUTION, by_letters(letters), plain))
     if _xla_cpu.APPLIED:
         mlir.register_lowering(primitive, mlir.lower_fun(on_cpu, multiple_results=False), platform="cpu")

@@ -20,7 +20,7 @@ from jfed._training import _labels
 from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _vocabulary
-from jfed.models._attention import of_jax
+from jfed.models._rewrites import _users
 from jfed.models.parts import AnyModel
 from jfed.models.published.loading import Pretrained
 from jfed.tree import wide
@@ -145,7 +145,7 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
             raise ValueError("loss(model): it is cut between parties; take its own `loss`, see split(criterion=...).")
         x = batch["x"]
         try:
-            predictions = of_jax.recognising(model.apply, params, x, key)
+            predictions = _users.call(model.apply, params, x, key)
         except TypeError as error:
             if not hasattr(model, "init_with_output") or "positional argument" not in str(error):
                 raise
@@ -156,7 +156,7 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
     def loss_of_real_fn(
         params: Tree, batch: Tree, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> jax.Array:
-        return per_example(of_jax.recognising(model.apply, params, batch["x"], key, real=real), batch["y"])
+        return per_example(_users.call(model.apply, params, batch["x"], key, real=real), batch["y"])
 
     _marks.carry(model.apply, loss_fn, "independent")
     loss = loss_of_real_fn if takes(model.apply, "real") else loss_fn

@@ -2,7 +2,10 @@
 
 import copy
 import dataclasses
+import functools
+import math
 import pickle
+import re
 
 import jax
 import numpy as np
@@ -11,7 +14,7 @@ import pytest
 from plain_net import PARAMS, WORK
 from problem import NET, close, cohort_of
 
-from jfed import _machine, algorithms, clients
+from jfed import _machine, algorithms, clients, data, local, models, sampling
 from jfed.algorithms._python import _clients, _on_device
 
 pytestmark = pytest.mark.usefixtures("pretended_gpu")
@@ -99,3 +102,25 @@ def test_the_slots_do_not_depend_on_the_cores_of_the_host(monkeypatch):
 
     rounds(lambda params, state, server: (server.mean(server.train_clients(params)), state), client_map=noting)
     assert slots == {10}
+
+
+def test_a_round_of_fedavg_moves_two_models_between_host_and_device(monkeypatch, capfd):
+    """JAX logs what goes to a device. From a CPU device it transfers nothing, so there numpy's reads are counted."""
+    model, key = models.mlp(20, 5000, 2), jax.random.key(0)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
+    examples = {"x": np.random.default_rng(0).normal(size=(20, 20)).astype("float32"), "y": np.arange(20) % 2}
+    cohort = sampling.full(steps=work.steps)(data.population(examples, [2] * 10), key, 0)
+    method = algorithms.in_python(lambda w, state, server: (server.mean(server.train_clients(w)), state), work, model)
+    state, read = method.round(method.init(model.init(key)), cohort, key)[0], []
+
+    def counting(function, x, *args, **kwargs):
+        read.extend(leaf.size for leaf in jax.tree.leaves(x) if isinstance(leaf, jax.Array))
+        return function(x, *args, **kwargs)
+
+    for home, name in [(np, "array"), (np, "asarray"), (np, "from_dlpack"), (jax, "device_get")]:
+        monkeypatch.setattr(home, name, functools.partial(counting, getattr(home, name)))
+    with jax.transfer_guard_host_to_device("log_explicit"):
+        method.round(state, cohort, key)
+    shapes = re.findall(r"host-to-device transfer.*?(?:float32\[|shape=\()([\d, ]*)", capfd.readouterr().err)
+    sent = sum(math.prod(map(int, re.findall(r"\d+", shape))) for shape in shapes)
+    assert np.divide([sum(read), sent], optax.tree.size(state.params)) == pytest.approx([1, 1], abs=0.01)

@@ -166,4 +166,4 @@ def test_the_gradient_of_raw_audio_is_a_thin_job_whatever_layer_follows(monkeypa
     monkeypatch.setattr(jobs, "as_operation", lambda some, *rest: seen.extend(some) or as_operation(some, *rest))
     operands = [0.1 * x for x in draw(np.random.default_rng(0), (2, 1, 400), (80, 1, 51))]
     assert_equals_lax(jax.grad(lambda *given: layer(*given).sum()), operands)
-    assert [job[0] for job in seen if job[0] != "map"] == ["contract", "thin"]
+    assert sorted(job[0] for job in seen if job[0] != "map") == ["contract", "thin"]

@@ -34,6 +34,7 @@ from jfed.models._from_torch import (
 )
 from jfed.models._from_torch.operations import TABLE, Operation
 from jfed.models._inner import labels, methods
+from jfed.models._rewrites import _users
 from jfed.models.interface import Model, with_head
 from jfed.statistics import Running, is_running, measure
 
@@ -102,7 +103,10 @@ class Converted:
 
     def model(self) -> Model:
         """The model, with its marks."""
-        run, answer = _cpu.without_slow_ways(self._run), _cpu.without_slow_ways(self._answer)
+        run, answer = (
+            _cpu.without_slow_ways(functools.partial(_users.call, self._run)),
+            _cpu.without_slow_ways(self._answer),
+        )
 
         def both_fn(params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> tuple[Tree, Tree]:
             with labels.within(params):

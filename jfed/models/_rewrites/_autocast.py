@@ -24,7 +24,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
-from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
@@ -69,22 +68,15 @@ def _operation(dtype: str, eqn: JaxprEqn) -> JaxprEqn:
     if _is_eligible(eqn):
         if name not in _PRODUCTS and eqn.primitive is not _half:
             plain: Any = operations.plain(eqn)
-            return _as_call(eqn, jax.jit(autocast(functools.partial(plain, **eqn.params), dtype)))
+            return passes.as_call(eqn, jax.jit(autocast(functools.partial(plain, **eqn.params), dtype)))
         if _sums_nothing(eqn):
             return eqn.replace(params=eqn.params | {"precision": (jax.lax.Precision.HIGHEST,) * 2})
         product = eqn.params.get("product") or Product(name, tuple(eqn.params.items()), dtype)
         return eqn.replace(primitive=_half, params={"product": product._replace(dtype=dtype)})
     call = bodies.of(eqn)
     if isinstance(call, bodies.CustomDerivative) and any(map(_is_eligible, bodies.equations(call.body.jaxpr))):
-        return _as_call(eqn, jax.jit(_with_own_derivative(eqn, call, dtype)))
+        return passes.as_call(eqn, jax.jit(_with_own_derivative(eqn, call, dtype)))
     return eqn
-
-
-def _as_call(eqn: JaxprEqn, compiled: Callable) -> JaxprEqn:
-    """Replaces an operation by the call of a function of `jax.jit` with the same operands and results."""
-    with source_info_util.user_context(eqn.source_info.traceback):  # so that it keeps the model's line
-        (call,) = jax.make_jaxpr(compiled)(*(v.aval for v in eqn.invars)).eqns
-    return eqn.replace(primitive=call.primitive, params=call.params)
 
 
 def _is_eligible(eqn: JaxprEqn) -> bool:

@@ -1,0 +1,134 @@
+"""How the clients of a model train fastest on a kind of accelerator, as `jfed check` has timed it.
+
+A machine keeps the winners in its cache. They change the last bits of a result, so a run copies them to its folder when
+it begins, and resumes with that copy.
+"""
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import jax
+import jax.numpy as jnp
+
+from jfed import _machine, _marks, messages
+from jfed._storage import _files, _formats
+from jfed.core import ClientWork, Shared, Tree
+
+FILE = "jfed_choices.json"
+CONVOLUTIONS = "patches", "grouped"
+
+_Item = TypeVar("_Item")
+
+
+class Choice(NamedTuple):
+    """The winner for a job on a kind of device; None leaves the default."""
+
+    device: str
+    job: str  # a checksum of the shapes of parameters and examples, and of the batch size
+    width: int | None = None  # the most clients that train at once
+    convolutions: str | None = None  # one of `CONVOLUTIONS`
+
+
+Choices = tuple[Choice, ...]
+
+# Both are contexts of JAX, so that it keeps the traces of different choices apart.
+_of_run = jax.make_user_context(default_value=None)
+convolutions = jax.make_user_context(default_value=None)
+"""The way that is chosen for the clients that are being traced."""
+
+
+def default(work: ClientWork, shared: Tree) -> Choice:
+    """The choice for a job on this device that changes nothing."""
+    if not isinstance(shared, Shared):
+        return Choice(_device(), "")
+    params = [(jnp.shape(x), str(getattr(x, "dtype", ""))) for x in jax.tree.leaves(shared.params)]
+    examples = [jnp.shape(x)[1:] for x in jax.tree.leaves(shared.examples)]
+    job = params, examples, _marks.of(work.steps).batch_size
+    return Choice(_device(), hashlib.sha256(repr(job).encode()).hexdigest()[:12])
+
+
+def of_job(work: ClientWork, shared: Tree) -> Choice:
+    """The choice that holds for a job now."""
+    if not (choices := current()):
+        return Choice("", "")
+    usual = default(work, shared)
+    return next((choice for choice in choices if _compete(choice, usual)), usual)
+
+
+def current() -> Choices:
+    """Those of the run that is training, or else the machine's. Processes might have different ones, and take none."""
+    if not _machine.on_accelerator():
+        return ()
+    if _of_run.value is not None:
+        return _of_run.value
+    return tuple(choice for choice in _of_machine() if choice.device == _device()) if jax.process_count() == 1 else ()
+
+
+def using(choices: Choices) -> contextlib.AbstractContextManager:
+    """Within this block, this thread takes these choices."""
+    return _of_run(choices) if _machine.on_accelerator() else contextlib.nullcontext()
+
+
+def throughout(choices: Choices, items: Iterator[_Item]) -> Iterator[_Item]:
+    """The same items, each computed `using` some choices."""
+    while True:
+        with using(choices):
+            try:
+                pending = [next(items)]
+            except StopIteration:
+                return
+        yield pending.pop()  # so that this frame does not keep a state alive
+
+
+def of_folder(folder: Path) -> Choices:
+    """Those with which a run has begun."""
+    return _read(folder / FILE) if _machine.on_accelerator() and (folder / FILE).exists() else ()
+
+
+def record(folder: Path, choices: Choices) -> None:
+    """Writes choices to a folder in place of any earlier ones."""
+    if choices or (_machine.on_accelerator() and (folder / FILE).exists()):
+        content = {"format": _formats.CHOICES, "choices": [choice._asdict() for choice in choices]}
+        _files.write(folder / FILE, json.dumps(content, indent=1) + "\n")
+
+
+def remember(winner: Choice) -> Path:
+    """Keeps a winner for later runs on this machine; returns the file."""
+    others = [choice for choice in _of_machine() if not _compete(choice, winner)]
+    record(_machine.cache_folder(), (*others, winner))
+    return _machine.cache_folder() / FILE
+
+
+def _device() -> str:
+    return jax.local_devices()[0].device_kind
+
+
+def _compete(first: Choice, second: Choice) -> bool:
+    return (first.device, first.job) == (second.device, second.job)
+
+
+def _of_machine() -> Choices:
+    try:
+        return of_folder(_machine.cache_folder())
+    except (OSError, ValueError) as error:
+        messages.warn(messages.Notice, str(error), "Clients train in the default way until `jfed check` replaces it")
+        return ()
+
+
+def _read(path: Path) -> Choices:
+    _formats.check_file(path, _formats.CHOICES)
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        choices = tuple(Choice(**fields) for fields in _files.read_json(path)["choices"])
+        if all(map(_is_valid, choices)):
+            return choices
+    raise ValueError(f"{path} is damaged. Delete it; the last bits of results may then change.")
+
+
+def _is_valid(choice: Any) -> bool:
+    has_width = choice.width is None or (type(choice.width) is int and choice.width > 0)
+    has_names = isinstance(choice.device, str) and isinstance(choice.job, str)
+    return has_names and has_width and choice.convolutions in (None, *CONVOLUTIONS)

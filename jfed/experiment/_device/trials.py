@@ -1,0 +1,106 @@
+"""Times a round of a user's job with fewer clients at once, and with each way to compute its convolutions."""
+
+import functools
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jfed import clients, messages
+from jfed._jax import bodies, operations
+from jfed._training import _choices, _declaration
+from jfed._training._choices import Choice
+from jfed.core import ClientWork, Cohort, Tree
+from jfed.experiment import _by_name
+from jfed.experiment.cell import Cell, initial
+from jfed.run.rounds import sampled_round
+
+_CLEARLY = 0.95  # of the default's time, below which another way wins
+_FEWER = 4  # times as many clients at once in each trial as in the next
+_HOPELESS = 1.5  # times the best time so far, from which only one client at a time is still tried
+
+
+class Trial(NamedTuple):
+    """A way to train, and what it took."""
+
+    choice: Choice
+    width: int
+    seconds: float | None  # None if it failed
+    error: str = ""
+
+
+def seconds_of(call: Callable[[], Tree]) -> float:
+    """The least time of three to twenty calls, after one that compiles."""
+    jax.block_until_ready(call())
+    times: list[float] = []
+    while len(times) < 3 or (len(times) < 20 and sum(times) < 0.2):
+        began = time.perf_counter()
+        jax.block_until_ready(call())
+        times.append(time.perf_counter() - began)
+    return min(times)
+
+
+def in_one_line(error: Exception) -> str:
+    """An error as the cell of a table."""
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+
+
+class Job:
+    """The first round of a cell on one device."""
+
+    def __init__(self, cell: Cell):
+        """Traces it, and refuses a method whose clients no choice would reach."""
+        is_free = "client_map" in _by_name.takes(cell.method) - cell.values.keys()
+        if not is_free or _declaration.of(cell.made().algorithm).in_python:
+            raise ValueError(
+                f"check: {cell.label} has no compiled round with the default client map. Leave out the method and "
+                "client_map; a choice holds for all methods with this model and batch size."
+            )
+        self._made = cell.with_values({"client_map": self._client_map}).made()
+        self._seen: list[Trial] = []
+        params, key = initial(cell, 0)
+        self._arguments = self._made.algorithm.init(params), cell.clients.of_seed(0)[0], key, np.int32(0)
+        with _choices.using(()):
+            eqns = bodies.equations(self._round().trace(*self._arguments).jaxpr.jaxpr)
+        self._has_convolutions = any(operations.kind(eqn) & operations.Kind.CONVOLUTION for eqn in eqns)
+
+    def trials(self) -> list[Trial]:
+        """The default first, then other convolutions, and then narrower waves with the best of these."""
+        default, width, *_ = self._seen[0]
+        ways = _choices.CONVOLUTIONS if self._has_convolutions and width > 1 else ()
+        trials = [self._tried(default._replace(convolutions=way)) for way in (None, *ways)]
+        latest = best = winner(trials) or trials[0]
+        while latest.width > 1:
+            fastest = min((trial.seconds for trial in trials if trial.seconds), default=np.inf)
+            is_hopeless = latest.seconds is not None and latest.seconds > _HOPELESS * fastest
+            latest = self._tried(best.choice._replace(width=1 if is_hopeless else max(latest.width // _FEWER, 1)))
+            trials.append(latest)
+        return trials
+
+    def _client_map(self, work: ClientWork, shared: Tree, cohort: Cohort) -> tuple[Tree, Tree]:
+        width = clients.width.choose(work, shared, cohort)
+        self._seen.append(Trial(_choices.default(work, shared), width, None))
+        return clients.waves(width)(work, shared, cohort)
+
+    def _round(self) -> Any:
+        return jax.jit(functools.partial(sampled_round, self._made.algorithm, self._made.sampler))
+
+    def _tried(self, choice: Choice) -> Trial:
+        messages.note(
+            f"timing {choice.width or 'the usual number of'} clients at once, {choice.convolutions or 'as usual'}"
+        )
+        seconds, error, before = None, "", len(self._seen)
+        try:
+            with _choices.using((choice,)):
+                seconds = seconds_of(functools.partial(self._round(), *self._arguments))
+        except jax.errors.JaxRuntimeError as failure:  # as when the device is out of memory
+            error = in_one_line(failure)
+        return Trial(choice, choice.width or self._seen[min(before, len(self._seen) - 1)].width, seconds, error)
+
+
+def winner(trials: list[Trial]) -> Trial | None:
+    """The fastest trial, or the first unless another is clearly faster; None if all have failed."""
+    best = min(trials, key=lambda trial: (trial.seconds or np.inf) * (_CLEARLY if trial is trials[0] else 1))
+    return None if best.seconds is None else best

@@ -1,0 +1,168 @@
+"""`jfed check` tells right programs from wrong ones, and runs take and keep the way that it has timed fastest."""
+
+import json
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from axes import assert_close
+from cases import cases
+from compared import MODEL, TRAIN, compared
+from flax import linen as nn
+
+from jfed import __main__, _machine, algorithms, clients, data, experiment, local, messages, models, report, sampling
+from jfed._training import _choices
+from jfed.core import Shared
+from jfed.experiment._device import checking, programs, trials
+
+KEY, WORK = jax.random.key(0), local.sgd(models.cross_entropy(MODEL), optax.sgd(0.1), batch_size=10)
+POPULATION = data.population(TRAIN, [30] * 8)
+ROUND = {"batch_size": 10, "num_clients": 8, "cohort": 8}
+
+
+@pytest.fixture(autouse=True)
+def own_folders(tmp_path, monkeypatch):
+    (tmp_path / "cache").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(_machine, "cache_folder", lambda: tmp_path / "cache")
+
+
+@pytest.fixture
+def widths(monkeypatch):
+    """Those of the waves that are traced."""
+    seen, planned = [], clients._shared_weights.planned
+    monkeypatch.setattr(clients._shared_weights, "planned", lambda *given: seen.append(given[-1]) or planned(*given))
+    return seen
+
+
+def choice_of(model=MODEL, work=WORK, examples=TRAIN, **fields):
+    return _choices.default(work, Shared(model.init(KEY), examples, KEY, 0))._replace(**fields)
+
+
+@pytest.mark.parametrize("backend", cases("gpu", further=["tpu", "cpu"]))
+@pytest.mark.parametrize("name", cases("ring", further=[name for name in programs.by_name() if name != "ring"]))
+def test_each_program_agrees_with_the_cpu(name, backend, monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    assert __main__.main(["check", "--programs", name]) == 0
+    (row,) = json.loads((tmp_path / "jfed_check.json").read_text())["programs"]
+    assert (row["result"], row["same bits twice"]) == ("agrees", "yes") and min(row["ms"], row["plain JAX, ms"]) > 0
+    assert "send in" in capsys.readouterr().out
+
+
+def test_a_wrong_or_failing_program_is_named_and_the_others_still_run(pretended_gpu, monkeypatch, capsys):
+    def program(on_device):
+        return programs.Program(*[lambda: programs.Ready(on_device if _machine.on_accelerator() else lambda: 1.0)] * 3)
+
+    results = {"error": lambda: 1 / 0, "wrong": lambda: 1.02, "nan": lambda: np.nan, "right": lambda: 1.001}
+    monkeypatch.setattr(programs, "by_name", lambda: {name: program(x) for name, x in results.items()})
+    with pytest.raises(SystemExit, match="1"):
+        __main__.main(["check"])
+    assert re.findall("FAILED|DIFFERS|agrees", capsys.readouterr().out) == ["FAILED", "DIFFERS", "DIFFERS", "agrees"]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"programs": ["rings"]}, "'ring'"),
+        ({"out": "absent/check.json"}, "no file can be written"),
+        ({"model": MODEL, "train": TRAIN, "client_map": clients.lanes(1)}, "default client map"),
+        ({"model": MODEL, "train": TRAIN, "every": 3}, r"check\(every"),
+    ],
+)
+def test_mistakes_are_refused_before_anything_runs(options, words, tmp_path):
+    with pytest.raises(ValueError, match=words):
+        checking.check(**options)
+    assert not (tmp_path / "jfed_check.json").exists()
+
+
+@pytest.mark.parametrize(("seconds", "taken"), [([1, 0.5, 0.6], 2), ([1, 0.97, 2], 8), ([None, None, 1], 1)])
+def test_later_runs_take_a_clear_winner(seconds, taken, pretended_gpu, widths, monkeypatch):
+    def timed(call, remaining=iter(seconds)):  # noqa: B008
+        jax.eval_shape(call)
+        if (time := next(remaining)) is None:
+            raise jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED")
+        return time
+
+    monkeypatch.setattr(trials, "seconds_of", timed)
+    found = checking.check(MODEL, TRAIN, programs=["none"], **ROUND)
+    assert [row["clients at once"] for row in found.trials] == widths[1:] == [8, 2, 1]
+
+    def width_of(method):
+        jax.eval_shape(
+            method.round, method.init(MODEL.init(KEY)), sampling.full(steps=WORK.steps)(POPULATION, KEY, 0), KEY
+        )
+        return widths[-1]
+
+    assert width_of(algorithms.fedprox(WORK, mu=0.1)) == width_of(algorithms.scaffold(WORK, num_clients=8)) == taken
+    assert width_of(algorithms.fedavg(WORK, client_map=clients.waves(4))) == 4
+    assert width_of(algorithms.fedavg(local.sgd(models.cross_entropy(MODEL), optax.sgd(0.1), batch_size=5))) == 8
+    monkeypatch.setattr(_choices, "_device", lambda: "another GPU")
+    assert width_of(algorithms.fedavg(WORK)) == 8
+
+
+def recorded(folder, rounds):
+    given = algorithms.fedavg(WORK), sampling.full(steps=WORK.steps), POPULATION, MODEL.init(KEY), KEY
+    list(experiment.record(report.open_run(folder, {}, resume=True), *given, rounds=rounds))
+
+
+def in_a_comparison(folder, rounds):
+    compared(["fedavg"], folder, rounds=rounds, resume=True, client_map=clients.lanes("auto"), **ROUND)
+
+
+@pytest.mark.parametrize("train", [recorded, in_a_comparison])
+@pytest.mark.parametrize("first", [None, 2])
+def test_a_run_resumes_with_the_choice_that_it_began_with(train, first, pretended_gpu, widths, tmp_path):
+    if first:
+        _choices.remember(choice_of(width=first))
+    train(tmp_path / "run", 2)
+    _choices.remember(choice_of(width=4))
+    train(tmp_path / "run", 4)
+    assert set(widths) == {first or 8}
+    train(tmp_path / "later", 2)
+    assert widths[-1] == 4
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"choices": [{"device": "cpu", "job": "", "width": 0}]}', '{"format": 2}'])
+def test_a_damaged_file_of_the_machine_warns_and_one_of_a_run_is_refused(text, pretended_gpu, tmp_path):
+    (tmp_path / "cache" / _choices.FILE).write_text(text)
+    with pytest.warns(messages.Notice, match="jfed check"):
+        assert _choices.current() == ()
+    with pytest.raises(ValueError, match=r"Delete it|Upgrade"):
+        _choices.of_folder(tmp_path / "cache")
+
+
+IMAGES = {"x": np.random.default_rng(0).normal(size=(8, 6, 5, 2)).astype("float32"), "y": np.arange(8) % 2}
+
+
+def of_two_layers(convolve, *shapes):
+    def init(key):
+        return [0.3 * jax.random.normal(key, shape) for shape in shapes]
+
+    return models.from_pair(init, lambda w, x: convolve(jnp.tanh(convolve(x, w[0])), w[1]).reshape(len(x), -1))
+
+
+CONVOLUTIONAL = {
+    "jfed": lambda: of_two_layers(models.conv2d, (3, 3, 2, 3), (2, 3, 3, 2)),
+    "channels first": lambda: of_two_layers(
+        lambda x, k: jax.lax.conv(x, k, (2, 1), "SAME"), (3, 6, 3, 2), (2, 3, 2, 1)
+    ),
+    "linen": lambda: models.from_linen(nn.Sequential([nn.Conv(3, (3, 2)), lambda x: x.mean((1, 2))]), IMAGES["x"]),
+}
+
+
+@pytest.mark.parametrize("name", CONVOLUTIONAL)
+def test_the_chosen_convolutions_reach_any_model_and_change_no_result(name, pretended_gpu):
+    model, results = CONVOLUTIONAL[name](), []
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
+    method, cohort = algorithms.fedavg(work), sampling.full(steps=work.steps)(data.population(IMAGES, [4, 4]), KEY, 0)
+    given = method.init(model.init(KEY)), cohort, KEY
+    for way in _choices.CONVOLUTIONS:
+        with _choices.using((choice_of(model, work, IMAGES, convolutions=way),)):
+            for platform in ("cuda", "tpu"):
+                text = method.round.trace(*given).lower(lowering_platforms=(platform,)).as_text()
+                assert ("stablehlo.convolution" in text) == (way == "grouped")
+            results.append(method.round(*given)[0].params)
+    assert_close(*results)
