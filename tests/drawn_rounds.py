@@ -3,8 +3,8 @@
     python tests/drawn_rounds.py --seed 0
     python tests/drawn_rounds.py --seed 0 --only 3 7 --hlo programs/
 
-50 of 200 clients take five steps of ten images. Counts are over those of FedAvg as a bare `vmap` of the same model, which
-never waits. A loop of unknown length, other than that over local steps, counts one turn. A draw that `compare` refuses
+50 of 200 clients take five steps of ten images. Counts are over those of FedAvg as a bare `vmap` of the same model,
+which never waits. A loop of unknown length, other than that over local steps, counts one turn. A draw that is refused
 loses its aggregator, privacy and uplink, one after another. benchmarks/gpus.py says how to install the compiler.
 """
 

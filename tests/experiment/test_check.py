@@ -13,7 +13,20 @@ from cases import cases
 from compared import MODEL, TRAIN, compared
 from flax import linen as nn
 
-from jfed import __main__, _machine, algorithms, clients, data, experiment, local, messages, models, report, sampling
+from jfed import (
+    __main__,
+    _machine,
+    _marks,
+    algorithms,
+    clients,
+    data,
+    experiment,
+    local,
+    messages,
+    models,
+    report,
+    sampling,
+)
 from jfed._training import _choices
 from jfed.core import Shared
 from jfed.experiment._device import checking, programs, trials
@@ -34,7 +47,13 @@ def own_folders(tmp_path, monkeypatch):
 def widths(monkeypatch):
     """Those of the waves that are traced."""
     seen, planned = [], clients._shared_weights.planned
-    monkeypatch.setattr(clients._shared_weights, "planned", lambda *given: seen.append(given[-1]) or planned(*given))
+
+    def noting(work, shared, cohort, width):
+        if _marks.of(work.steps).shuffles:  # and not an evaluation
+            seen.append(width)
+        return planned(work, shared, cohort, width)
+
+    monkeypatch.setattr(clients._shared_weights, "planned", noting)
     return seen
 
 

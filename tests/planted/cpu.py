@@ -542,4 +542,11 @@ FAULTS = [
         "x",
         "tests/cpu/test_special_values.py -k custom_gradient",
     ),
+    Fault(
+        "devices: raw audio has one lane",
+        "jfed/_cpu/_rewriting/convolutions.py",
+        "if not by_channel and _needs_rows(sizes) else",
+        "if False else",
+        "tests/cpu/test_costs.py -k raw_audio",
+    ),
 ]

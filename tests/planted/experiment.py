@@ -283,4 +283,25 @@ FAULTS = [
         "if False:",
         "tests/experiment/test_stored_epsilons.py -k without_a_guarantee",
     ),
+    Fault(
+        "devices: a resumed run takes the newest winner",
+        "jfed/experiment/recording.py",
+        "_choices.of_folder(run.folder) if start else ",
+        "",
+        "tests/experiment/test_check.py -k began_with",
+    ),
+    Fault(
+        "devices: a winner holds for any batch size",
+        "jfed/_training/_choices.py",
+        ", _marks.of(work.steps).batch_size",
+        "",
+        "tests/experiment/test_check.py -k clear_winner",
+    ),
+    Fault(
+        "devices: a NaN agrees with the CPU",
+        "jfed/experiment/_device/checking.py",
+        "if difference < program.tolerance",
+        "if not difference > program.tolerance",
+        "tests/experiment/test_check.py -k failing_program",
+    ),
 ]
