@@ -6,7 +6,7 @@ unknown length.
 
 In the modelled time of an A100, a kernel takes its launch, the time to move its bytes, or that of its matrix products
 at the peak rate, whichever is longest. Other arithmetic is free. Collectives take turns on one link, beside the kernels
-that XLA has scheduled between their start and their end.
+that XLA has scheduled between their start and their end, and take no bandwidth of the memory.
 """
 
 import math

@@ -126,5 +126,6 @@ def pipeline() -> Iterator[Figure]:
     """Four stages and 16 microbatches."""
     stages, microbatches = 4, 16
     ticks = 3 * microbatches + 2 * (stages - 1)
-    waits = on_mesh(transformer(), mesh_of(pipe=stages), tokens(16, 512), microbatches=microbatches).waits
-    yield Figure("waits", waits, 2 * ticks + 1)  # the optimizer has one
+    step = on_mesh(transformer(), mesh_of(pipe=stages), tokens(16, 512), microbatches=microbatches)
+    yield Figure("waits", step.waits, 2 * ticks + 1)  # the optimizer has one
+    yield Figure("GB moved in the costliest tick", step.bytes / ticks / 1e9)

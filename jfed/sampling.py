@@ -10,6 +10,7 @@ Notation: N clients in the population, C clients in a cohort, T rounds of a sche
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable
 
 import jax
@@ -113,7 +114,8 @@ def poisson(rate: float, *, capacity: int, steps: Steps) -> Sampler:
         n = _clients_for("poisson", capacity, population, name="capacity")
         # The lowest draws are a uniform choice among those below the rate.
         lowest, ids = jax.lax.top_k(-jax.random.uniform(key, (n,)), capacity)
-        return _noted(make_cohort(population, jnp.where(-lowest < rate, ids, n), steps=steps), Drawn(apart=1))
+        drawn = Drawn(apart=1, usual_clients=_seldom_exceeded(rate, n))
+        return _noted(make_cohort(population, jnp.where(-lowest < rate, ids, n), steps=steps), drawn)
 
     return _independent(sample, rate, capacity)
 
@@ -188,6 +190,14 @@ def equally_weighted(sampler: Sampler) -> Sampler:
         return cohort._replace(weight=jnp.where(cohort.weight > 0, 1.0, cohort.weight))
 
     return sample
+
+
+def _seldom_exceeded(rate: float, clients: int) -> int:
+    """The size of a Poisson cohort, 1.5 standard deviations above its mean; 0 for a traced rate."""
+    if not _validate.is_concrete(rate):
+        return 0
+    mean = float(rate) * clients
+    return math.ceil(mean + 1.5 * math.sqrt(mean * (1 - float(rate))))
 
 
 def _noted(cohort: Cohort, drawn: Drawn) -> Cohort:

@@ -74,6 +74,11 @@ trace_state: Callable[[], Any] = getattr(jax.extend.core, "get_opaque_trace_stat
 )
 """Returns a value that is equal only within one trace, or outside all."""
 
+jaxprs_in_params: Callable[[Any], Any] = getattr(jax.extend.core, "jaxprs_in_params", None) or (
+    jax.core.jaxprs_in_params  # type: ignore[attr-defined]  # in 0.7
+)
+"""Yields the programs among the parameters of an operation."""
+
 
 def x64(is_on: bool) -> contextlib.AbstractContextManager:
     """Sets `jax_enable_x64` for one thread."""

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
-from jax.extend.core import Jaxpr, jaxprs_in_params
+from jax.extend.core import Jaxpr
 
 from jfed._jax import compatibility
 from jfed._jax.axes import Grouped, Labels, Operation
@@ -87,9 +87,8 @@ def _reads_number(body: Jaxpr, axis: int) -> bool:
     for eqn in body.eqns:
         if eqn.primitive.name in ("program_id", "num_programs") and eqn.params["axis"] == axis:
             return True
-        if eqn.primitive.name == "prng_random_bits" or any(
-            _reads_number(x, axis) for x in jaxprs_in_params(eqn.params)
-        ):
+        within = compatibility.jaxprs_in_params(eqn.params)
+        if eqn.primitive.name == "prng_random_bits" or any(_reads_number(x, axis) for x in within):
             return True
     return False
 

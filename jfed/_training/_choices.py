@@ -31,6 +31,13 @@ class Choice(NamedTuple):
     job: str  # a checksum of the shapes of parameters and examples, and of the batch size
     width: int | None = None  # the most clients that train at once
     convolutions: str | None = None  # one of `CONVOLUTIONS`
+    in_place_of: int = 1  # the default width when it was timed
+
+    def narrowed(self, usual: int) -> int:
+        """The width in place of a default one. A much wider wave was not timed, and may well be faster."""
+        if self.width is None or not self.width < usual <= 2 * self.in_place_of:
+            return usual
+        return self.width
 
 
 Choices = tuple[Choice, ...]
@@ -131,4 +138,4 @@ def _read(path: Path) -> Choices:
 def _is_valid(choice: Any) -> bool:
     has_width = choice.width is None or (type(choice.width) is int and choice.width > 0)
     has_names = isinstance(choice.device, str) and isinstance(choice.job, str)
-    return has_names and has_width and choice.convolutions in (None, *CONVOLUTIONS)
+    return has_names and has_width and type(choice.in_place_of) is int and choice.convolutions in (None, *CONVOLUTIONS)

@@ -24,6 +24,7 @@ class Traits(NamedTuple):
     of_updates: bool = False  # it depends on where the origin is, so it must get changes of models and not models
     by_client: bool = False  # its state goes by the ids of clients
     is_mean: bool = False  # it ends in the plain weighted mean
+    skips_empty_rounds: bool = False  # without messages its state stays, so no caller needs a copy of the old one
 
 
 def with_traits(

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import _machine, _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, combine, norms, products_and_norms, shares
 from jfed.aggregate._rule import Decision, Round, check_like_model, clipping_factors, robust
@@ -142,11 +142,18 @@ def foolsgold(
         rates = _learning_rates(_pairs.cosines(_pairs.gram(sums)), present, seen.ids)
         return Decision(combine(seen.stack, tree.ratio(rates * factors, jnp.sum(present))), rates > 0, state)
 
-    return robust(decide, Traits(filters=True, of_updates=True, by_client=history), init if history else None)
+    traits = Traits(filters=True, of_updates=True, by_client=history, skips_empty_rounds=True)
+    return robust(decide, traits, init if history else None)
 
 
 def _added(history: Tree, ids: jax.Array, factors: jax.Array, stack: Tree) -> Tree:
     """Adds each row of the stack, times its factor, to the history of its client."""
+
+    def add_all(sums: jax.Array, rows: jax.Array) -> jax.Array:
+        return sums.at[ids].add(jnp.expand_dims(factors, range(1, rows.ndim)) * tree.wide(rows), mode="drop")
+
+    if _machine.on_accelerator():  # where a loop would launch kernels for each slot
+        return jax.tree.map(add_all, history, stack)
 
     def add_slot(slot: jax.Array, history: Tree) -> Tree:
         rows = tree.take(history, ids[slot]), tree.wide(tree.take(stack, slot))

@@ -131,7 +131,8 @@ def federated(
             f"federated(normalise_by={normalise_by}, summed_as=...): the summation divides by {fixed:g} already; leave "
             "out normalise_by."
         )
-    holds_messages = _marks.of(getattr(aggregator, "update", None)).holds_messages
+    marks = _marks.of(getattr(aggregator, "update", None))
+    holds_messages, skips_empty_rounds = marks.holds_messages, marks.traits and marks.traits.skips_empty_rounds
     options = _stages.Options(
         work=work,
         server=_optimizer.widened(statistics.beside(server)) if message is None else server,
@@ -181,7 +182,9 @@ def federated(
             of_server["server"] = {name: jnp.where(has_stepped, x, jnp.nan) for name, x in numbers.items()}
         after = optax.apply_updates(state.params, updates), server, aggregator
         if fixed is None and not holds_messages:  # else a model without noise would show that no client reported
-            after = tree.select(added["reports"] > 0, after, (state.params, state.server, state.aggregator))
+            if not skips_empty_rounds:
+                aggregator = tree.select(added["reports"] > 0, aggregator, state.aggregator)
+            after = *tree.select(added["reports"] > 0, after[:2], (state.params, state.server)), aggregator
         elif options.protection.scale is not None:  # whose noise goes on in any case
             is_used = of_sum.pop("is_used") & (of_sum.get("too_few", 0) == 0)
             after = *tree.select(is_used, after[:2], (state.params, state.server)), aggregator

@@ -27,12 +27,18 @@ _WORTH_UNMASKING = 4e6  # bytes of training state whose mask takes longer than a
 _LONG_STEP = 5000  # operations of a step that is not worth compiling again to save a wait or a mask
 
 
+def usual_count(clients: Cohort) -> int:
+    """The slots for which an accelerator plans its waves; a rare larger cohort takes one more wave."""
+    slots = clients.ids.shape[0]
+    return min(clients.drawn.usual_clients or slots, slots) if _machine.on_accelerator() else slots
+
+
 def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int:
     """The number of clients to train at once, each with `held` bytes of training state: all, or a power of two.
 
     It depends on shapes and on the device's total memory, never on the free one, so a resumed run has the same bits.
     """
-    count = clients.drawn.usual_clients or clients.ids.shape[0]
+    count = usual_count(clients)
     if count == 1:
         return 1
     try:

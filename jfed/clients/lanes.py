@@ -131,7 +131,7 @@ def waves(width: int) -> ClientMap:
 
     def trained(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
-        at_once = _evened(count, width)
+        at_once = _evened(_accelerators.usual_count(clients), width)
         plan = _shared_weights.planned(work, shared, _accelerators.at_once(clients, at_once), at_once)
         if plan is not None:
             return _on_shared_weights(plan, work, shared, clients, at_once)
@@ -273,7 +273,7 @@ def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tup
         choice = _choices.of_job(work, shared)
         with _choices.convolutions(choice.convolutions):
             fitting = _accelerators.width_for(work, shared, clients, held)
-        return 0, min(fitting, choice.width or fitting)
+        return 0, choice.narrowed(fitting)
     if held * count < _SMALL:
         return 1, 16
     return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * TURNS <= count))

@@ -18,6 +18,7 @@ from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import reading
+from jfed.experiment._wrappers import chain
 from jfed.experiment.cell import Cell, initial
 from jfed.experiment.options import OPTIONS
 from jfed.experiment.plan import _cells, _planning, _routing
@@ -147,7 +148,7 @@ def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "pr
         | cell.recipe
         | {*reading.reader_options(train), "partition", "num_clients", "test", "work", "sampler"}
     )
-    of_round |= _by_name.takes(cell.method) | (set() if cell.threat is None else cell.threat.names)
+    of_round |= _by_name.takes(cell.method) | chain.reads(cell)
     if unused := sorted(values.keys() - of_round):
         raise ValueError(f"{where}({unused[0]}=...): it does not change a round of {cell.label}; leave it out.")
     return cell

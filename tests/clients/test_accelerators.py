@@ -13,7 +13,7 @@ import problem
 import pytest
 
 import jfed
-from jfed import _machine, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
+from jfed import _machine, aggregate, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
 from jfed._jax import bodies
 from jfed._programs import _memory
 from jfed.clients import _accelerators, cores, lanes, sharded, vectorised, waves
@@ -249,3 +249,25 @@ def test_a_node_on_a_gpu_and_a_server_on_a_cpu_see_the_same_private_work(memory)
     with jax.default_device("cpu"):
         on_cpu = seen()
     assert seen() == on_cpu
+
+
+def test_the_waves_of_a_poisson_cohort_follow_its_usual_size_and_still_train_all():
+    population = data.population(np.zeros(400), [2] * 200)
+    drawn = sampling.poisson(0.25, capacity=93, steps=HASHING.steps)(population, KEY, 0).drawn
+    full, train = cohort_of([2] * 93)._replace(drawn=drawn), functools.partial(lanes("auto"), HASHING, ())
+    assert (60,) in {eqn.outvars[0].aval.shape for eqn in operations(train, full) if eqn.primitive.name == "rem"}
+    problem.close(jax.jit(train)(full), vectorised()(HASHING, (), full))
+
+
+def test_foolsgold_touches_only_the_history_of_its_cohort():
+    work = local.gradient(lambda w, x, key: jnp.square(w[None] - x).sum(1))
+    method = algorithms.fedavg(work, aggregator=aggregate.foolsgold(num_clients=7))
+    population = data.population(np.random.default_rng(0).normal(size=(7, 3)).astype("float32"), [1] * 7)
+    state, cohort = method.init(jnp.zeros(3)), core.make_cohort(population, jnp.array([2, 5, 2, 7]), steps=work.steps)
+    eqns = [eqn for eqn in operations(method.round, state, cohort, KEY) if eqn.outvars and not bodies.of(eqn)]
+    assert [eqn.primitive.name for eqn in eqns if eqn.outvars[0].aval.shape == (7, 3)] == ["scatter-add"]
+    after, _ = method.round(state, cohort, KEY)
+    with jax.default_device("cpu"):
+        problem.close(after, method.round(state, cohort, KEY)[0])
+    for empty in (cohort._replace(weight=0 * cohort.weight), cohort._replace(examples=np.nan * cohort.examples)):
+        problem.close(method.round(after, empty, KEY)[0].aggregator, after.aggregator)

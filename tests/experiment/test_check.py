@@ -58,7 +58,7 @@ def widths(monkeypatch):
 
 
 def choice_of(model=MODEL, work=WORK, examples=TRAIN, **fields):
-    return _choices.default(work, Shared(model.init(KEY), examples, KEY, 0))._replace(**fields)
+    return _choices.default(work, Shared(model.init(KEY), examples, KEY, 0))._replace(in_place_of=8, **fields)
 
 
 @pytest.mark.parametrize("backend", cases("gpu", further=["tpu", "cpu"]))
@@ -120,6 +120,18 @@ def test_later_runs_take_a_clear_winner(seconds, taken, pretended_gpu, widths, m
     assert width_of(algorithms.fedavg(local.sgd(models.cross_entropy(MODEL), optax.sgd(0.1), batch_size=5))) == 8
     monkeypatch.setattr(_choices, "_device", lambda: "another GPU")
     assert width_of(algorithms.fedavg(WORK)) == 8
+
+
+def test_a_winner_does_not_narrow_a_wave_that_is_much_wider_than_the_timed_one():
+    assert list(map(choice_of(width=2).narrowed, [1, 8, 16, 17])) == [1, 2, 2, 17]
+
+
+def test_the_program_that_is_compared_is_made_at_the_highest_precision(pretended_gpu):
+    def make():
+        is_exact = jax.config.jax_default_matmul_precision == "highest" or not _machine.on_accelerator()
+        return programs.Ready(lambda: 1.0 if is_exact else 1.1)
+
+    assert checking._checked(programs.Program(make, make, make), lambda make: 1.0)["result"] == "agrees"
 
 
 def recorded(folder, rounds):

@@ -15,7 +15,7 @@ from cases import cases
 from flax import linen as nn
 from flax import nnx
 
-from jfed import analysis, models
+from jfed import analysis, mesh, models
 from jfed._jax import bodies
 from jfed.models import layers
 from jfed.models._attention import blocks, cudnn, of_jax
@@ -144,6 +144,8 @@ def test_the_kernel_takes_only_standard_attention_in_16_bits(with_kernel):
     assert is_fused(causal, *HALVES) and not is_fused(causal, Q, K, V)
     assert not any(is_fused(functools.partial(causal, **options), *HALVES) for options in OPTIONS.values())
     assert not is_fused(causal, HALVES[0][:, :5], *HALVES[1:])
+    varying = jax.shard_map(causal, mesh=mesh.make((2,), ("x",)), in_specs=jax.P("x"), out_specs=jax.P("x"))
+    assert not is_fused(varying, *HALVES)
     rounded = (models.mixed_precision(MODELS["pair"](), dtype) for dtype in ("bfloat16", "float16"))
     assert [is_fused(model.apply, jnp.eye(8), Q[0]) for model in rounded] == [True, False]
 

@@ -499,3 +499,15 @@ def test_a_model_that_needs_the_mesh_of_the_context_trains():
         method = parallel.on_mesh(constrained, own_models.ADAM, mesh=devices, batch=ROWS, microbatches=2)
         found = method.params(trained(method, method.init(params), ROWS)[0])
     assert_close(found, on_one_device(MLP, ROWS)[0])
+
+
+def test_the_gradient_of_a_weight_that_heads_share_is_summed_in_32_bits(pretended_gpu):
+    def apply(w, x):
+        heads = jnp.tanh(jnp.einsum("bw,wnd->bnd", x, w[0]))
+        return jnp.einsum("bnd,ndc->bc", jnp.tanh(heads @ w[1]), w[2])
+
+    model = models.mixed_precision(models.from_pair(lambda _: [*map(jnp.ones, [(12, 4, 6), (6, 6), (4, 6, 3)])], apply))
+    method = method_of(model, ROWS, {"tensor": 2})
+    eqns = bodies.equations(jax.make_jaxpr(method.round)(method.init(model.init(KEY)), ROWS, KEY).jaxpr)
+    sums = [eqn.invars[0].aval for eqn in eqns if eqn.primitive.name in ("psum", "reduce_scatter")]
+    assert {(x.size == 36, x.dtype.name) for x in sums if x.ndim} == {(True, "float32"), (False, "bfloat16")}

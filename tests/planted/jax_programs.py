@@ -153,7 +153,7 @@ FAULTS = [
     Fault(
         "reader: a shifted axis keeps examples apart",
         "jfed/_jax/axes.py",
-        " and not isinstance(label, Shifted)",
+        " and not isinstance(label, Shifted | Grouped)",
         "",
         "tests/programs/test_operations.py -k nonzeros",
     ),

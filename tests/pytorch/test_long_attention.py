@@ -53,3 +53,16 @@ def test_4096_tokens_keep_at_most_twice_what_pytorch_keeps_without_dropout(dropo
     model = models.from_torch(lambda: Net(dropout, is_causal=True), X)
     kept = jax.eval_shape(lambda params: jax.vjp(lambda p: model.apply(p, x, KEY), params)[1], model.init(KEY))
     assert tree.nbytes(kept) <= 2 * sum(saved)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_scores_of_16_bits_have_their_softmax_in_32(dtype):
+    class Sharp(torch.nn.Linear):
+        def forward(self, x):
+            heads = (x + 100).to(dtype)[:, None]  # whose scores are beyond float16, and close to each other
+            attended = torch.nn.functional.scaled_dot_product_attention(heads, heads, x.to(dtype)[:, None], scale=1.0)
+            return super().forward(attended.float())
+
+    module = Sharp(8, 2)
+    model = models.from_torch(module, X, pretrained=True)
+    assert_close(jax.jit(model.apply)(model.init(KEY), X), module(torch.from_numpy(X)).detach().numpy(), 0.02)

@@ -18,6 +18,7 @@ from jfed.experiment import profiling
 from jfed.experiment._device import programs as kinds
 from jfed.experiment._device import trials
 from jfed.experiment._device.programs import Program, Ready
+from jfed.experiment.folder import _folder
 from jfed.experiment.options import OPTIONS
 
 _AGREES = "agrees"
@@ -135,8 +136,7 @@ def _checked(program: Program, plain_seconds: Callable[[Callable], float]) -> di
             ready = program.own()
             row["ms"] = 1e3 * trials.seconds_of(ready.call)
             row["same bits twice"] = "yes" if np.array_equal(_change(ready), _change(ready)) else "no"
-            with jax.default_matmul_precision("highest" if _machine.on_accelerator() else None):
-                found = _change(ready)
+            found = _at_highest_precision(program.own) if _machine.on_accelerator() else _change(ready)
         is_own_reference = program.on_cpu is program.own and not _machine.on_accelerator()
         with jax.default_device(_machine.cpu()):
             right = found if is_own_reference else _change(program.on_cpu())
@@ -146,6 +146,12 @@ def _checked(program: Program, plain_seconds: Callable[[Callable], float]) -> di
     except Exception as error:
         row["result"] = f"FAILED: {trials.in_one_line(error)}"
     return row
+
+
+def _at_highest_precision(make: Callable[[], Ready]) -> np.ndarray:
+    """The program is made anew, since `on_mesh` keeps the trace that it makes when it plans."""
+    with jax.default_matmul_precision("highest"):
+        return _change(make())
 
 
 def _change(ready: Ready) -> np.ndarray:
@@ -172,6 +178,9 @@ def _tuned(job: trials.Job | None) -> tuple[list[dict[str, Any]], str]:
     if best is None:
         return rows, "The model has trained in no way. Try a smaller batch size."
     try:
-        return rows, f"Later runs of this model and batch size take the winner from {_choices.remember(best.choice)}."
+        with _folder.locked(_machine.cache_folder()):  # against the checks of other jobs
+            path = _choices.remember(best.choice)
+        jax.clear_caches()  # whose traces have the earlier choice
+        return rows, f"Later runs of this model and batch size take the winner from {path}."
     except OSError as error:
         return rows, f"The winner could not be kept ({error}). Set JFED_CACHE to a folder of yours, and check again."

@@ -75,7 +75,8 @@ class Job:
         while latest.width > 1:
             fastest = min((trial.seconds for trial in trials if trial.seconds), default=np.inf)
             is_hopeless = latest.seconds is not None and latest.seconds > _HOPELESS * fastest
-            latest = self._tried(best.choice._replace(width=1 if is_hopeless else max(latest.width // _FEWER, 1)))
+            fewer = 1 if is_hopeless else max(latest.width // _FEWER, 1)
+            latest = self._tried(best.choice._replace(width=fewer, in_place_of=best.width))
             trials.append(latest)
         return trials
 

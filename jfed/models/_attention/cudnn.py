@@ -24,8 +24,8 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _machine, messages
-from jfed._jax import compatibility, operations
+from jfed import _machine, messages
+from jfed._jax import compatibility, operations, programs
 from jfed._jax.axes import by_letters
 from jfed._programs import _probe
 from jfed.models._attention import blocks
@@ -49,11 +49,11 @@ def attended(q: jax.Array, k: jax.Array, v: jax.Array, axis: int, standard: Stan
     dtype = _dtype_of_kernel(q)
     if dtype is None or not _machine.host_runs_loops() or _probe.probing.value or not _fit(q, k, v, axis, standard):
         return None
-    if not _agrees(standard, dtype, q.shape[axis], k.shape[axis], q.shape[-1]):
+    if not programs.is_compiling() or not _agrees(standard, dtype, q.shape[axis], k.shape[axis], q.shape[-1]):
         return None
     queries, keys, values = (jnp.moveaxis(x, axis, 1).astype(dtype) for x in (q, k, v))
     keys, values = (jnp.repeat(x, queries.shape[2] // x.shape[2], 2) for x in (keys, values))
-    (output,) = _ATTENTION.bind(*_axis.vary_alike(queries, keys, values), standard=standard)
+    (output,) = _ATTENTION.bind(queries, keys, values, standard=standard)
     return jnp.moveaxis(output, 1, axis).astype(q.dtype)
 
 
@@ -68,6 +68,8 @@ def _dtype_of_kernel(q: jax.Array) -> str | None:
 def _fit(q: jax.Array, k: jax.Array, v: jax.Array, axis: int, standard: Standard) -> bool:
     """Whether the operands have the kernel's types, and no compiler will split them."""
     if q.ndim != 4 or k.ndim != 4 or any(map(jax.export.is_symbolic_dim, (*q.shape, *k.shape))) or not q.size:
+        return False
+    if any(compatibility.varying_axes(jax.typeof(x)) for x in (q, k, v)):  # which it loses before JAX 0.12
         return False
     mesh, heads = jax.typeof(q).sharding.mesh, 2 if axis == -3 else 1
     return (

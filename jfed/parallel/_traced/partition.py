@@ -277,7 +277,7 @@ def _dtypes_to_sum_in(partition: Partition) -> dict[Any, Any]:
             dtype = dtypes[terms[0]]
         if dtype is not None:
             dtypes |= {v: dtype for v in eqn.outvars if partition._array(v).placement is PARTIAL}
-    return dtypes
+    return {v: dtype for v, dtype in dtypes.items() if v not in partition._wanted}  # those are gradients of weights
 
 
 def _dtypes_to_gather_in(program: ClosedJaxpr) -> dict[Any, Any]:

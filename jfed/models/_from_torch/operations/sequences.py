@@ -112,10 +112,13 @@ def _attention(
     length, random_key = query.shape[-2], call.key() if dropout else None
 
     def formula(query: Array, key: Array, value: Array, positions: Array | None, mask: Array | None) -> Array:
-        scores = jnp.einsum("...qd,...kd->...qk", query * scale, key)
+        if query.dtype.itemsize < 4:  # as in PyTorch, scores and their softmax have 32 bits
+            scores = scale * jnp.einsum("...qd,...kd->...qk", query, key, preferred_element_type=jnp.float32)
+        else:
+            scores = jnp.einsum("...qd,...kd->...qk", query * scale, key)
         if is_causal:
             scores = jnp.where(_causal_mask(positions, *scores.shape[-2:]), scores, -math.inf)
-        weights = jax.nn.softmax(scores) if mask is None else _masked_softmax(scores, mask)
+        weights = (jax.nn.softmax(scores) if mask is None else _masked_softmax(scores, mask)).astype(value.dtype)
         if random_key is None or positions is None:
             return layers.dropout(random_key, dropout, weights) @ value
         return blocks.dropout(random_key, dropout, weights, positions, length) @ value
