@@ -36,6 +36,7 @@ class Counts(NamedTuple):
     bytes: float = 0.0  # read and written in the device's memory
     modelled_seconds: float = 0.0
     sent: float = 0.0  # bytes that a device sends
+    copied: float = 0.0  # those of `bytes` that only copy an array
 
 
 class Figure(NamedTuple):
@@ -146,7 +147,7 @@ def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], floa
         elif op.kind in _KERNELS:
             moved = _moved(bodies, bodies[name], op)
             seconds = max(LAUNCH, moved / BANDWIDTH, _seconds_of_products(bodies, bodies[name], op))
-            total += Counts(kernels=1, bytes=moved, modelled_seconds=seconds)
+            total += Counts(kernels=1, bytes=moved, modelled_seconds=seconds, copied=moved * (op.kind == "copy"))
     return total
 
 

@@ -128,4 +128,4 @@ def pipeline() -> Iterator[Figure]:
     ticks = 3 * microbatches + 2 * (stages - 1)
     step = on_mesh(transformer(), mesh_of(pipe=stages), tokens(16, 512), microbatches=microbatches)
     yield Figure("waits", step.waits, 2 * ticks + 1)  # the optimizer has one
-    yield Figure("GB moved in the costliest tick", step.bytes / ticks / 1e9)
+    yield Figure("share of copies among the bytes moved", step.copied / step.bytes, 0.05)

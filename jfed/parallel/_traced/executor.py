@@ -108,6 +108,8 @@ class Pipeline:
     def _slotted(self) -> list[tuple[Packing, int]]:
         """The four kinds of buffers with their slots; messages that no device reads go to a spare one."""
         inputs, kept, gradients, waiting = self._slots.counts
+        if _machine.host_runs_loops():  # if one branch of a switch replaces a whole buffer, all others copy it
+            kept, waiting = max(kept, 2), max(waiting, 2)
         return [(self._onward, inputs + 1), (self._kept, kept), (self._back, gradients + 1), (self._waiting, waiting)]
 
     def _forward(self, s: int, given: Tree, slot: Any, carry: _Carry) -> _Carry:

@@ -8,6 +8,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from jfed import _machine
+
 _LONGEST = 2**31 - 1  # entries of a buffer, whose offsets are int32
 
 Buffers = dict[tuple, jax.Array]
@@ -57,7 +59,11 @@ class Packing:
         """The buffers after values are added to some arrays of a group, which are given by their numbers."""
         buffers = dict(buffers)
         for name, start, run in self._runs(group, values):
-            before = lax.slice(buffers[name], [start], [start + len(run)])
+            if _machine.host_runs_loops():  # a GPU adds in place only at an index that it does not know to be constant
+                start = lax.optimization_barrier(start)
+                before = lax.dynamic_slice(buffers[name], [start], [len(run)])
+            else:
+                before = lax.slice(buffers[name], [start], [start + len(run)])
             buffers[name] = lax.dynamic_update_slice(buffers[name], before + run, [start])
         return buffers
 
