@@ -82,7 +82,7 @@ def data_parallel(all_reduce: Callable) -> Counts:
 
 def ring(bits: int | None, budget: float) -> Iterator[Figure]:
     """The exact ring, or one that quantizes each hop."""
-    all_reduce = collectives.ring_all_reduce if bits is None else collectives.compressed.ring(compress.quantize(bits))
+    all_reduce: Any = collectives.compressed.ring(compress.quantize(bits)) if bits else collectives.ring_all_reduce
     own, plain = data_parallel(all_reduce), data_parallel(jax.lax.psum)
     yield Figure("modelled time over an overlapped psum's", own.modelled_seconds / plain.modelled_seconds, budget)
 

@@ -91,7 +91,8 @@ def all_reduced(all_reduce: Callable, tree: Tree, axis_name: Axis, buckets: Buck
         return all_reduce(tree, axis_name, **options)
     leaves, structure = jax.tree.flatten(tree)
     way = _in_both_directions if all_reduce is ring.bidirectional_ring_all_reduce else summed
-    return structure.unflatten((_marks.of(all_reduce).in_buckets or way)(leaves, axis_name, buckets, **options))
+    sums = (_marks.of(all_reduce).in_buckets or way)(leaves, axis_name, buckets, **options)
+    return jax.tree.unflatten(structure, sums)
 
 
 def summed(

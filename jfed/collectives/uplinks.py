@@ -91,7 +91,7 @@ def all_reduced(
         means = {i: decode(x) for i, x in enumerate(parts) if is_encoded(x) and is_of_the_mean(x)}
         linear = {i: x for i, x in enumerate(parts) if i not in means and all(y.decoder.linear for y in nodes(x))}
         others = {i: x for i, x in enumerate(parts) if i not in means and i not in linear}
-        if structure != jax.tree.structure(updates):  # as under `over_tree`, which needs the whole gradient
+        if len(parts) != len(jax.tree.leaves(updates)):  # as under `over_tree`, which needs the whole gradient
             buckets = None
         payloads = _payloads(linear)
         means |= decode(_with_payloads(linear, mean(payloads, _of_leaves(buckets, payloads))))

@@ -109,7 +109,8 @@ def _in_python(params: Tree, state: Tree, server: Any) -> tuple[Tree, Tree]:
 def _round(job: _Job, make: Callable[[ClientWork], Algorithm], client_state: str) -> Ready:
     key, work = jax.random.key(0), local.sgd(models.cross_entropy(job.model), job.optimizer, batch_size=_BATCH)
     method, params = make(work), jax.jit(job.model.init)(key)
-    cohort = sampling.full(steps=work.steps)(data.population(job.examples(), [_STEPS * _BATCH] * job.clients), key, 0)
+    population = data.population(job.examples(), [_STEPS * _BATCH] * job.clients)
+    cohort = sampling.full(steps=work.steps)(population, key, jnp.int32(0))
     state = run.init(method, params, client_state=client_state)
     return Ready(lambda: run.step(method, state, cohort, key)[0], lambda new: _difference(method.params(new), params))
 
