@@ -105,7 +105,7 @@ def test_a_gradient_with_one_kernel_per_client_lowers_to_matrix_products_on_gpus
     x, kernel = draw((4, 2, 6, 7, 6), (4, 3, 3, 6, 4))
     grads = jax.grad(functools.partial(total, conv2d), (0, 1))
     text = jax.jit(jax.vmap(grads)).trace(x, kernel).lower(lowering_platforms=("cuda",)).as_text()
-    assert "stablehlo.dot_general" in text and "stablehlo.convolution" not in text
+    assert text.count("stablehlo.dot_general") == 2 and text.count("stablehlo.convolution") == 1  # for the input
     text = jax.jit(jax.vmap(grads)).trace(x, kernel).lower(lowering_platforms=("tpu",)).as_text()
     assert text.count("stablehlo.convolution") == 3 and "stablehlo.dot_general" not in text
     alone = jax.jit(grads).trace(x[0], kernel[0]).lower(lowering_platforms=("cuda",)).as_text()
