@@ -163,12 +163,12 @@ def _gathering(own: Tree, axis_name: Axis, direction: int) -> Journey:
 def _staggered(journeys: Sequence[Journey], hops: int, axis_name: Axis, direction: int) -> list[Tree]:
     """The results of journeys of so many hops, of which the last starts about when the first ends."""
     send = functools.partial(shifted, axis_name=axis_name, by=direction)
-    gap = -(-hops // len(journeys))
+    spacing = -(-hops // len(journeys))
     received: dict[int, Tree] = {}
     results = []
-    for tick in range(gap * (len(journeys) - 1) + hops + 1):
-        if tick % gap == 0 and tick // gap < len(journeys):
-            received[tick // gap] = None
+    for tick in range(spacing * (len(journeys) - 1) + hops + 1):
+        if tick % spacing == 0 and tick // spacing < len(journeys):
+            received[tick // spacing] = None
         messages = {}
         for number, message in received.items():
             try:
