@@ -29,7 +29,7 @@ def of_kind(*names):
 
 def test_no_command_is_left_out():
     assert {line.split()[0] for _, line in COMMANDS} == {
-        *("compare", "profile", "report"),
+        *("check", "compare", "profile", "report"),
         *("fine_tune_lm", "fine_tune_classifier", "diloco"),
     }
     assert len(COMMANDS) > 50 and OF_RESULTS
@@ -45,6 +45,13 @@ def test_the_command_runs_and_prints_a_table(page, line, tmp_path, monkeypatch):
         assert "optimizer" in printed
     else:
         assert list(tmp_path.glob("runs/*/table.tex")) or "The job that ends last" in printed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("page", "line"), of_kind("check"))
+def test_the_check_of_a_device_writes_its_results(page, line, tmp_path, monkeypatch):
+    manual.run(page, f"{line.replace('resnet20', 'lenet5')} --programs none", tmp_path, monkeypatch)
+    assert (tmp_path / "jfed_check.json").exists()
 
 
 @pytest.mark.slow

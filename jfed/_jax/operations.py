@@ -26,6 +26,7 @@ class Kind(enum.Flag):
     CONVOLUTION = enum.auto()
     LOOKUP = enum.auto()  # reads rows of its first operand, as an embedding does
     COLLECTIVE = enum.auto()  # also reads the operands of other devices
+    PLACEMENT = enum.auto()  # returns its operand, and only says on which devices it should lie
     PRODUCT = MATRIX_PRODUCT | CONVOLUTION
 
 
@@ -54,6 +55,7 @@ ROWS: dict[str, Row] = {
         axes.elementwise,
     ),
     **_rows("convert_element_type copy name stop_gradient", Kind.ELEMENTWISE | Kind.VIEW, axes.elementwise),
+    **_rows("mesh_cast reshard sharding_constraint", Kind.PLACEMENT, axes.elementwise),
     "broadcast_in_dim": Row(Kind.VIEW, axes.broadcast),
     "reshape": Row(Kind.VIEW),  # which divides and joins axes, so that no label describes it
     "squeeze": Row(Kind.VIEW, axes.squeeze),

@@ -220,7 +220,7 @@ class _Pass(NamedTuple):
 
 def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) -> tuple[Model, Callable]:
     """Makes the model of a flax module whose parameters have these shapes; also returns `run` as the model calls it."""
-    init, run = without_compiling(init), functools.partial(_users.call, run)
+    init, run = without_compiling(init), _marks.in_place_of(run, functools.partial(_users.call, run))
     if any(len(x.shape) > 2 for x in jax.tree.leaves(shapes)):  # it may have convolutions
         run = _cpu.without_slow_ways(run)
 
