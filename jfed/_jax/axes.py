@@ -1,8 +1,8 @@
 """Describes operations as `einsum` does: each dimension of each operand and result has a label.
 
 An operation works on the entries along a labelled dimension one by one, or reduces them if no result has the label. The
-label None marks a dimension whose entries it mixes in another way. `Shifted`, `Grouped` and `INDEXED` mark dimensions
-that can be split over devices, although entries change their places along them.
+label None marks a dimension whose entries it mixes in another way. `Shifted`, `Grouped`, `INDEXED` and `RAGGED` mark
+dimensions that can be split over devices, although the places of their entries change or matter.
 """
 
 import dataclasses
@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 
 INDEXED = "indexed"
 """The label of the dimension in which a gather or a scatter looks up single rows."""
+
+RAGGED = "ragged"
+"""The label of the dimension that a product divides into groups of consecutive entries, each for another matrix."""
 
 Labels = list[list[Hashable]]
 """For each operand and then each result, the label of each dimension."""
@@ -41,7 +44,7 @@ class Operation(NamedTuple):
 
 def keeps_places(label: Hashable) -> bool:
     """Whether entry i of a result depends only on entry i of the operands, along the dimensions with this label."""
-    return label is not None and label != INDEXED and not isinstance(label, Shifted | Grouped)
+    return label not in (None, INDEXED, RAGGED) and not isinstance(label, Shifted | Grouped)
 
 
 def others(count: int, dims: Sequence[int]) -> list[int]:
@@ -205,6 +208,18 @@ def matrix_product(op: Operation) -> Labels:
         labels.append([shared.get(dim, (side, dim)) for dim in range(len(shape))])
         result += [(side, dim) for dim in range(len(shape)) if dim not in shared]
     return [*labels, result]
+
+
+def ragged_product(op: Operation) -> Labels | None:
+    """The groups are a dimension of the second operand, or of the result if the ragged dimension is summed."""
+    numbers = op.params["ragged_dot_dimension_numbers"]
+    if len(op.shapes[2]) > 1 or any(numbers.dot_dimension_numbers[1]) or op.params["group_offset"] is not None:
+        return None
+    left, right, result = matrix_product(op._replace(params={"dimension_numbers": numbers.dot_dimension_numbers}))
+    groups = [right[dim] for dim in numbers.rhs_group_dimensions]
+    result = [label for label in result if label not in groups] if groups else [None, *result]
+    renamed = {left[numbers.lhs_ragged_dimensions[0]]: RAGGED} | dict.fromkeys(groups)
+    return [[renamed.get(label, label) for label in dims] for dims in (left, right, [None], result)]
 
 
 def convolution(op: Operation) -> Labels:

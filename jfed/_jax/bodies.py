@@ -156,6 +156,10 @@ class Scan(Holder):
         """The keyword arguments for a `lax.scan` like this one."""
         return {name: self.params[name] for name in ("length", "reverse", "unroll")}
 
+    def parameters_for(self, length: int) -> dict[str, Any]:
+        """Its parameters for another number of steps."""
+        return {**self.params, "length": length}
+
     @property
     def carry(self) -> range:
         """The places of the carry, among its operands and among the inputs of its body."""

@@ -76,7 +76,13 @@ class Dataflow:
         return between_fn
 
 
-def computed(eqns: Sequence[JaxprEqn], known: Mapping, wanted: Tree, checkpoints: Checkpoints | None = None) -> Tree:
+def computed(
+    eqns: Sequence[JaxprEqn],
+    known: Mapping,
+    wanted: Tree,
+    checkpoints: Checkpoints | None = None,
+    rule: Callable = bound,
+) -> Tree:
     """Evaluates some operations.
 
     Args:
@@ -84,6 +90,7 @@ def computed(eqns: Sequence[JaxprEqn], known: Mapping, wanted: Tree, checkpoints
       known: the values of the variables that they read; they replace none of these.
       wanted: a tree of variables and literals.
       checkpoints: neighbours that stood in one checkpoint get the same around them again.
+      rule: `(eqn, operands) -> results`.
 
     Returns:
       The values of `wanted`.
@@ -102,12 +109,12 @@ def computed(eqns: Sequence[JaxprEqn], known: Mapping, wanted: Tree, checkpoints
         own = [eqns[place] for place in places]
         if checkpoint is None:
             for eqn in own:
-                for v, value in zip(eqn.outvars, bound(eqn, list(map(read, eqn.invars))), strict=True):
+                for v, value in zip(eqn.outvars, rule(eqn, list(map(read, eqn.invars))), strict=True):
                     values.setdefault(v, value)
         else:
             results = [v for eqn in own for v in eqn.outvars if last_use.get(v, 0) > places[-1] and v not in values]
             inner = {v: around[v][1:] for eqn in own for v in eqn.outvars}
-            segment = checkpoint.around(functools.partial(computed, own, values, results, inner))
+            segment = checkpoint.around(functools.partial(computed, own, values, results, inner, rule))
             values |= zip(results, segment(), strict=True)
     return jax.tree.map(read, wanted)
 

@@ -44,6 +44,8 @@ def _rows(names: str, *row: Any) -> dict[str, Row]:
     return dict.fromkeys(names.split(), Row(*row))
 
 
+RAGGED_PRODUCT = "ragged_dot_general"
+
 ROWS: dict[str, Row] = {
     **_rows(
         "abs acos acosh add add_any and asin asinh atan atan2 atanh bitcast_convert_type cbrt ceil clamp cos cosh "
@@ -71,6 +73,7 @@ ROWS: dict[str, Row] = {
     "tile": Row(Kind.MOVE, axes.tile),
     "unstack": Row(Kind.MOVE, axes.unstack),
     "dot_general": Row(Kind.MATRIX_PRODUCT, axes.matrix_product),
+    RAGGED_PRODUCT: Row(Kind.MATRIX_PRODUCT, axes.ragged_product),
     "conv_general_dilated": Row(Kind.CONVOLUTION, axes.convolution),
     "gather": Row(Kind.LOOKUP, axes.gather),
     "scatter-add": Row(axes=functools.partial(axes.scatter, is_sum=True)),

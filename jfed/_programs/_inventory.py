@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from jfed._jax import bodies, operations
+from jfed._jax import axes, bodies, operations
 from jfed._jax.operations import Kind
 
 
@@ -33,6 +33,11 @@ def multiplications(eqn: JaxprEqn) -> int:
     if not operations.kind(eqn) & Kind.PRODUCT:
         return 0
     operation = operations.of(eqn)
+    if operation.name == operations.RAGGED_PRODUCT:
+        (left, right, *_), numbers = operation.shapes, operation.params["ragged_dot_dimension_numbers"]
+        (_, summed), (_, batch) = numbers.dot_dimension_numbers
+        columns = axes.others(len(right), [*summed, *batch, *numbers.rhs_group_dimensions])
+        return math.prod(left) * math.prod(right[dim] for dim in columns)
     (left, right, result), numbers = operation.shapes, operation.params["dimension_numbers"]
     if operations.kind(eqn) & Kind.CONVOLUTION:
         outputs = right[numbers.rhs_spec[0]]

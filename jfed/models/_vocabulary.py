@@ -21,6 +21,9 @@ from jfed.tree import wide, wide_dtype
 
 _CHUNK = 2048  # tokens
 
+is_split = jax.make_user_context(default_value=False)
+"""Whether devices will split the vocabulary of the loss that is traced now. Each then computes its logits at once."""
+
 
 @jax.tree_util.register_static
 class Precision(str):
@@ -39,6 +42,12 @@ def scores(h: jax.Array, out: Tree, y: jax.Array) -> tuple[jax.Array, jax.Array]
         logit = autocast(jnp.einsum, str(dtype))("...h,...h->...", wide(h), at_label["embedding"])
     logit += at_label.get("bias", 0.0)
     return total.reshape(y.shape) - capped(logit, out.get("cap")), best.reshape(y.shape).astype(jnp.int32)
+
+
+def all_logits(h: jax.Array, out: Tree) -> jax.Array:
+    """Computes all of `token_logits(h, out)`, in the precision of the layer."""
+    dtype = out.get("precision")
+    return token_logits(h, out) if dtype is None else autocast(token_logits, str(dtype))(h, out)
 
 
 class _Sums(NamedTuple):

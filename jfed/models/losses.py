@@ -208,6 +208,8 @@ def _score(where: str, logits: jax.Array | _Logits, y: jax.Array) -> tuple[jax.A
             f"label a prediction; {cure}."
         )
     y, left_out, wrong = _labels.read(where, y, logits.shape[-1])
+    if isinstance(logits, _Logits) and _vocabulary.is_split.value:
+        logits = _vocabulary.all_logits(*logits)
     nll, best = _vocabulary.scores(*logits, y) if isinstance(logits, _Logits) else _scores(wide(logits), y)
     hit = (best == y).astype(jnp.float32)
     # A factor, so that NaN reaches the gradient too; with where() a wrong label would have gradient 0. A hit uses

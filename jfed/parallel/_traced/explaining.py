@@ -6,18 +6,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from jax.extend.core import ClosedJaxpr
 
 from jfed import _marks, _terminal
-from jfed._jax import bodies
 from jfed._programs import _memory
-from jfed.analysis import _rounds
-from jfed.analysis._jaxpr import axes as axes_of
-from jfed.analysis._jaxpr import is_collective
 from jfed.core import Algorithm, Tree
 from jfed.parallel import schedules
+from jfed.parallel._traced import traffic
 from jfed.parallel._traced.cuts import EVEN, Chain
-from jfed.parallel._traced.plan import Plan, Request
+from jfed.parallel._traced.plan import Plan
 from jfed.parallel._traced.step import BatchGradient
 from jfed.parallel._traced.training import Training
 from jfed.tree import nbytes
@@ -31,7 +27,8 @@ class MeshPlan(NamedTuple):
     Attributes:
       mesh: the number of devices along each axis.
       parameters: a row for each, also for frozen ones: its "name" and "shape", the dimension that "tensor" and "data"
-        split or None, and the "device" along the axis "pipe" that owns it or None.
+        split or None, and the "device" along the axis "pipe" that owns it or None. The stacked weights of a loop have a
+        row for each stage.
       stages: a row for each stage of a pipeline: its "device", the parameters that it reads "first" and "last", the
         "flops" of its forward pass over a microbatch, the "bytes" of its parameters on a device, and what it "sends".
       sent: by axis, the bytes that a device sends in a step; of a pipeline the device that sends most.
@@ -118,7 +115,7 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
     if batch is None and request.batch is None:
         raise ValueError("explain(batch=None): bytes and activations depend on the batch. Give one, or its shapes.")
     gradient = training.gradient_for(request.batch if batch is None else batch)
-    plan, programs = gradient.plan, gradient.programs_of_stages()
+    plan, programs = training.plan, gradient.programs_of_stages
     parameters = [
         {
             "name": name,
@@ -127,26 +124,26 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
             "data": x.data and x.data.dim,
             "device": x.device,
         }
-        for name, x in zip(plan.names, plan.places, strict=True)
+        for name, x in zip(_names(plan), plan.places, strict=True)
     ]
     stages = list(_stages(training, gradient)) if request.schedule is not None else []
     in_flight = max(_memory.live_bytes(program.jaxpr) for own in programs for program in own)
     memory = {
         "parameters": plan.layout.storage.nbytes() + gradient.bytes_borrowed(),
         "optimizer": training.optimizer.layout.storage.nbytes(),
-        "gradients": gradient.storage.nbytes(),
+        "gradients": gradient.bytes_of_gradients(),
         "activations": in_flight + (gradient.pipeline.bytes_kept() if stages else 0),
     }
     if frozen := plan.frozen.layout.storage.nbytes() + gradient.bytes_of_constants():
         memory["constants"] = frozen
-    sent = {axis: _sent(axis, training, gradient, programs) for axis, size in request.mesh.shape.items() if size > 1}
+    sent = traffic.sent(request, training.optimizer, gradient)
     notes = [*_notes_on_splits(training, gradient), *(_notes_on_stages(training, gradient) if stages else ())]
     return MeshPlan(
         dict(request.mesh.shape),
         parameters,
         stages,
-        sent,
-        _messages(request, gradient, programs),
+        {axis: int(each.max()) for axis, each in sent.by_axis.items()},
+        sent.waits,
         memory,
         _bubble(request.schedule, stages),
         notes,
@@ -156,7 +153,7 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
 
 def _stages(training: Training, gradient: BatchGradient) -> Iterator[dict[str, Any]]:
     plan = gradient.plan
-    chain, names, local = _chain(plan), plan.names, plan.local
+    chain, names, local = _chain(plan), _names(plan), plan.local
     bounds = [0, *plan.cuts, len(chain.eqns)]
     for s, stage in enumerate(gradient.stages):
         span = slice(bounds[s], bounds[s + 1])
@@ -171,6 +168,14 @@ def _stages(training: Training, gradient: BatchGradient) -> Iterator[dict[str, A
         }
 
 
+def _names(plan: Plan) -> list[str]:
+    """Of all weights; a piece of a stack has its rows, as in "blocks/kernel[4:8]"."""
+    return [
+        f"{name}[{place.start}:{place.start + place.shape[place.rows.dim]}]" if place.rows else name
+        for name, place in zip(plan.names, plan.places, strict=True)
+    ]
+
+
 def _chain(plan: Plan) -> Chain:
     assert plan.traced is not None  # that of a gradient has a batch
     return plan.traced.chain
@@ -181,45 +186,6 @@ def _bubble(schedule: schedules.Schedule | None, stages: Sequence[dict[str, Any]
         return 0.0
     flops = np.bincount([row["device"] for row in stages], [row["flops"] for row in stages])
     return schedules.predict(schedule, slowness=(flops / flops.mean()).tolist()).lockstep_bubble
-
-
-def _sent(axis: str, training: Training, gradient: BatchGradient, programs: Sequence[Sequence[ClosedJaxpr]]) -> int:
-    """The bytes that the busiest device along the axis "pipe" sends over an axis."""
-    request, places, local = training.request, gradient.plan.places, gradient.plan.local
-    devices, size = request.size("pipe"), request.size(axis)
-    if axis == "pipe":
-        assert gradient.pipeline is not None
-        sent = gradient.pipeline.bytes_sent()
-        for i, _ in gradient.borrowed:
-            sent[places[i].device] += nbytes(local[i])
-        for i, device in gradient.returned:
-            sent[device] += nbytes(local[i])
-        return int(sent.max())
-    of_stages = [sum(_sent_by(program.jaxpr, axis, request.mesh) for program in own) for own in programs]
-    in_passes = request.microbatches * np.bincount(np.arange(len(programs)) % devices, of_stages).max()
-    at_the_end = 2 * gradient.bytes_summed_over(axis) * (size - 1) / size
-    return int(in_passes + at_the_end + _sent_by(training.optimizer.program.jaxpr, axis, request.mesh) / devices)
-
-
-def _messages(request: Request, gradient: BatchGradient, programs: Sequence[Sequence[ClosedJaxpr]]) -> int:
-    def collectives(jaxpr: Any) -> int:
-        within = (bodies.steps(eqn) * collectives(body) for eqn in jaxpr.eqns for body in bodies.inner(eqn))
-        return sum(within) + sum(map(is_collective, jaxpr.eqns))
-
-    in_stages = sum(collectives(program.jaxpr) for own in programs for program in own)
-    ticks = 0 if request.schedule is None else len(request.schedule.op)
-    return request.microbatches * in_stages // request.size("pipe") + ticks + any(gradient.summed_over)
-
-
-def _sent_by(jaxpr: Any, axis: str, mesh: Any) -> int:
-    """The bytes that a device sends over an axis in a program; of several branches, in the one that sends most."""
-    total = 0
-    for eqn in jaxpr.eqns:
-        if inner := bodies.inner(eqn):
-            total += bodies.steps(eqn) * max(_sent_by(body, axis, mesh) for body in inner)
-        elif axis in axes_of(eqn):
-            total += int(_rounds.sent_by(eqn, (mesh, mesh.axis_names), mesh.size)[0])
-    return total
 
 
 def _notes_on_splits(training: Training, gradient: BatchGradient) -> Iterator[str]:
@@ -258,5 +224,5 @@ def _notes_on_stages(training: Training, gradient: BatchGradient) -> Iterator[st
 
 
 def _listed(plan: Plan, places: Sequence[int]) -> str:
-    names, more = plan.names, len(places) - _LONGEST_LIST
+    names, more = _names(plan), len(places) - _LONGEST_LIST
     return ", ".join(names[i] for i in places[:_LONGEST_LIST]) + (f" and {more} more" if more > 0 else "")

@@ -14,16 +14,18 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax import lax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed import _cpu
+from jfed._jax import programs
 from jfed._jax.dataflow import Dataflow, variables
 from jfed._training import _optimizer
 from jfed.core import Tree
-from jfed.parallel._traced import tracing
+from jfed.parallel._traced import stacks, tracing
 from jfed.parallel._traced.packing import Buffers, as_numbers, from_numbers
 from jfed.parallel._traced.partition import Array, Partition
-from jfed.parallel._traced.splits import Axis, Split
+from jfed.parallel._traced.splits import Axis, Split, is_padded
+from jfed.parallel._traced.stacks import Rows
 from jfed.parallel._traced.state import Held, Layout, Place, Storage, by_device
 from jfed.parallel.pipeline.executor import _one_of
 from jfed.tree import nbytes
@@ -45,7 +47,7 @@ class Step:
     def __init__(self, optimizer: optax.GradientTransformationExtraArgs, params: Layout, loss: jax.ShapeDtypeStruct):
         """Takes the optimizer, the layout of the parameters, and the type of the loss."""
         self._params, sizes = params, dict(params.mesh.shape)
-        shapes = params.structure.unflatten([jax.ShapeDtypeStruct(x.shape, x.dtype) for x in params.places])
+        shapes = params.structure.unflatten([place.whole() for place in params.firsts])
         state = jax.eval_shape(lambda params: _optimizer.strongly_typed(optimizer.init(params)), shapes)
         given, structure = jax.tree.flatten((shapes, loss, shapes, state))
 
@@ -57,6 +59,8 @@ class Step:
         # A `cond`, as in `optax.apply_if_finite`, would be one operation that needs all parameters.
         program = tracing.without_branches(tracing.without_calls(tracing.traced(step, given)))
         places = [Place(x.shape, x.dtype) for x in jax.tree.leaves(state)]
+        if any(place.rows for place in params.places):
+            program, places = _in_pieces(program, [place.rows for place in params.firsts], places)
         for name in ("tensor", "data"):
             if sizes.get(name, 1) > 1:
                 program, places = _partitioned(program, Axis(name, sizes[name]), sizes, params.places, places)
@@ -114,6 +118,19 @@ class Step:
             buffers = _one_of([lax.axis_index("pipe") == device for device in range(devices)], steps, buffers)
         return Held(common[0], buffers[0]), Held(common[1], buffers[1])
 
+    def operations_of(self, device: int) -> list[JaxprEqn]:
+        """The operations that a device along the axis "pipe" computes; some again after each round of messages."""
+        eqns, known = [], list[Any]()
+        for wanted in self._rounds:
+            eqns += self._flow.operations(known, [v for v in wanted if self._device[v] == device])
+            known += wanted
+        holders = zip(self._jaxpr.outvars, (*self._params.places, *self.layout.places), strict=True)
+        return eqns + self._flow.operations(known, [v for v, place in holders if place.device in (device, None)])
+
+    def bytes_announced(self) -> int:
+        """The bytes that are added up over the axis "pipe", so that all stages have them."""
+        return nbytes([jax.eval_shape(_summable, v.aval) for v in self._sent])
+
     def _with_devices(self, places: list[Place]) -> list[Place]:
         """Puts each array of the state on the device that computes it; all devices have the scalars."""
         of_params = [x.device for x in self._params.places]
@@ -165,6 +182,23 @@ def _pieces(sizes: Mapping[_Slot, int], slots_read_for: Callable[[_Slot], set[_S
     return pieces
 
 
+def _in_pieces(program: ClosedJaxpr, params: list[Rows | None], state: list[Place]) -> tuple[ClosedJaxpr, list[Place]]:
+    """A step for parameters that are cut at some rows. An array of the state is cut as the step returns it."""
+    of_state: list[Rows | None] = [None] * len(state)
+
+    def step(*inputs: Any) -> list:
+        results = programs.run(program, *inputs, rule=stacks.computed)
+        for i, x in enumerate(results[len(params) :]):
+            of_state[i] = of_state[i] or stacks.rows_of(x)
+        return list(map(stacks.cut, results, [*params, *of_state]))
+
+    while True:
+        before = list(of_state)
+        in_pieces = tracing.traced(step, list(map(stacks.cut, program.in_avals, [*params, None, *params, *before])))
+        if of_state == before:
+            return in_pieces, [piece for x, rows in zip(state, of_state, strict=True) for piece in x.in_pieces(rows)]
+
+
 def _partitioned(
     program: ClosedJaxpr, axis: Axis, sizes: Mapping[str, int], params: Sequence[Place], state: list[Place]
 ) -> tuple[ClosedJaxpr, list[Place]]:
@@ -187,6 +221,8 @@ def _partitioned(
 def _storable(placement: Any, axis: Axis, place: Place, shape: tuple[int, ...]) -> Split | None:
     """The placement if a `Layout` can hold it: only the axis "tensor" splits a dimension with several runs."""
     if not isinstance(placement, Split):
+        return None
+    if is_padded(placement, axis.size) and shape[placement.dim] != place.shape[placement.dim]:
         return None
     in_runs = place.tensor and place.tensor.dim == placement.dim and place.tensor.period < place.shape[placement.dim]
     return placement if axis.name == "tensor" or (placement.period == shape[placement.dim] and not in_runs) else None

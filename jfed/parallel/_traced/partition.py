@@ -104,7 +104,8 @@ class Partition:
                 else:
                     values = rules.computed(eqn, step.way, operands, self._axis)
                 known |= zip(eqn.outvars, values, strict=True)
-            return [device.read(v, placement) for v, placement in zip(jaxpr.outvars, results, strict=True)]
+            pairs = zip(jaxpr.outvars, results, strict=True)
+            return [splits.masked(device.read(v, placement), placement, self._axis) for v, placement in pairs]
 
         shapes = [splits.local(v.aval, self._array(v).placement, self._axis.size) for v in jaxpr.invars]
         return tracing.traced(on_device, shapes, sizes)
@@ -181,6 +182,9 @@ class Partition:
         wanted = demand.placement if all(are_partial) and operands else _in_use(demand).placement
         if isinstance(wanted, Split):
             seeds.append((len(operands), wanted))
+        # Tokens that are sorted by their experts have left the devices of their examples, and are shared out again.
+        if self._axis.name == "data" and (rows := rules.ragged_split(eqn)):
+            seeds.append((0, rows))
 
         def cost(way: Way) -> int:
             sent = splits.bytes_to_change(eqn.outvars[0].aval, way.results[0], wanted) if wanted else 0

@@ -1,61 +1,29 @@
 """Decides where the parameters of a model lie on a mesh, from the traced program of its loss."""
 
 import dataclasses
-import fnmatch
 import functools
-import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax.extend.core import ClosedJaxpr
-from jax.sharding import Mesh
 
-from jfed import _machine, _marks, _validate, messages, statistics, tree
+from jfed import _marks, messages, statistics
 from jfed._jax import bodies, dataflow, passes
 from jfed._jax.programs import are_arrays
 from jfed.core import Tree
+from jfed.models import _vocabulary
+from jfed.parallel._traced import assignment, frozen, stacks, tensor, tracing
 from jfed.parallel._traced import cuts as cutting
-from jfed.parallel._traced import frozen, tensor, tracing
 from jfed.parallel._traced.frozen import Frozen
-from jfed.parallel._traced.splits import Split, local, local_shape
+from jfed.parallel._traced.request import Request, another_mesh, check_batch, check_mesh, divisors, matching
+from jfed.parallel._traced.splits import Split, can_split, local, local_shape
+from jfed.parallel._traced.stacks import Rows
 from jfed.parallel._traced.state import Layout, Place, even_split
 from jfed.parallel.replicated import _workers
-from jfed.parallel.schedules import Schedule
 
-AXES = ("data", "pipe", "tensor")
-
-_FOR_STATE = 0.75  # of an accelerator's memory; the rest is left to activations
-
-
-class Request(NamedTuple):
-    """The arguments of `on_mesh`, checked."""
-
-    params: Tree  # their shapes
-    frozen: Mapping[str, Any]  # the arrays that the model declares as such, by path
-    loss: Callable
-    optimizer: optax.GradientTransformationExtraArgs
-    mesh: Mesh
-    microbatches: int
-    schedule: Schedule | None  # None without a pipeline
-    fully_sharded: bool
-    recompute: bool
-    all_reduce: Callable
-    fill: float
-    batch: Tree | None  # its shapes
-    cuts: Sequence[str] | None
-    splits: Mapping[str, int | None]
-    memory: float | None
-
-    def size(self, axis: str) -> int:
-        """The number of devices along an axis."""
-        return self.mesh.shape.get(axis, 1)
-
-    def names(self) -> list[str]:
-        """The path of each parameter, such as "block_0/query/kernel"."""
-        return [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(self.params)]
+_CLOSED = (*tracing.ELEMENTARY, bodies.CustomDerivative)  # in a loss, which is yet to be differentiated
 
 
 class Traced(NamedTuple):
@@ -71,10 +39,11 @@ class Plan:
 
     layout: Layout  # of the parameters
     frozen: Frozen
-    names: list[str]  # of all weights
+    names: list[str]  # of all weights; the pieces of a stack have the same
     batch_axes: tuple[str, ...]  # that split the examples of a microbatch, the slowest first
     cuts: list[int]
     traced: Traced | None  # for the request's batch
+    undivided: tuple[str, int] | None = None  # the name of a weight, and the length of its `tensor.Undivided`
 
     @functools.cached_property
     def places(self) -> list[Place]:
@@ -86,6 +55,11 @@ class Plan:
         """The type of each weight on a device that has it."""
         return [*self.layout.local, *self.frozen.layout.local]
 
+    def are_running(self) -> list[bool]:
+        """For each place of the parameters, whether it holds a running statistic."""
+        shapes = self.layout.structure.unflatten([place.whole() for place in self.layout.firsts])
+        return _for_each_piece(_are_running(shapes), [place.rows for place in self.layout.firsts])
+
 
 def _forward(request: Request, batch: Tree) -> passes.Inlined:
     """Traces the loss of one of the microbatches of a batch, without its calls and checkpoints."""
@@ -95,8 +69,9 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     if request.microbatches > 1 and _marks.of(request.loss).made_of is None:
         _workers.refuse_sum("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
     total = _workers.total_of("on_mesh", request.loss)
-    program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
-    opened = passes.inline(program, (*tracing.ELEMENTARY, bodies.CustomDerivative))
+    with _vocabulary.is_split(request.size("tensor") > 1):
+        program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
+    opened = passes.inline(program, _CLOSED)
     if not all(are_arrays(eqn.invars) for eqn in opened.program.eqns):
         raise ValueError(
             "on_mesh(model): it changes a jax.Ref, which cannot be split or cut. Compute new arrays instead."
@@ -115,13 +90,14 @@ def _traced(request: Request, opened: passes.Inlined, constants: Sequence[Any]) 
 
 def of(request: Request) -> Plan:
     """Plans the training, or raises a `ValueError` that names a mesh which the model can use."""
-    _check_mesh(request)
+    check_mesh(request)
     leaves, structure = jax.tree.flatten(request.params)
     for name, x in zip(request.names(), leaves, strict=True):
         if not jnp.issubdtype(x.dtype, jnp.inexact):
             raise ValueError(f"on_mesh(model): its parameter {name} of {x.dtype} has no gradient. Make it a constant.")
     batch_axes, cuts, example = ("data",) if request.size("data") > 1 else (), [], None
     constants: dict[str, Any] = {}
+    undivided = None
     if request.batch is not None:
         if request.size("tensor") == 1:
             check_batch(request, request.batch, batch_axes)
@@ -133,24 +109,73 @@ def of(request: Request) -> Plan:
     if example and request.size("tensor") > 1:
         choice = _tensor_choice(request, example, names)
         places = [place._replace(tensor=split) for place, split in zip(places, choice.weights, strict=True)]
+        if choice.undivided is not None:
+            undivided = names[choice.undivided.weight], choice.undivided.length
         if choice.has_convolutions:
             batch_axes = ("tensor", *batch_axes)
         check_batch(request, request.batch, batch_axes)
-    if request.fully_sharded:
-        places = [place._replace(data=_data_split(request, place)) for place in places]
+    rows: list[Rows | None] = [None] * len(places)
     if example and request.schedule is not None:
-        cuts = _cuts(request, example.chain, names, _layout(request, places))
-        stages = [cutting.stage_of(example.chain.main_reader.get(i, 0), cuts) for i in range(len(places))]
+        rows = _rows_of_stacks(request, example, names, places)
+        example = _in_pieces(example, rows)
+    count = len(_pieces(request, places[: len(leaves)], rows[: len(leaves)]))
+    names, places = _for_each_piece(names, rows), _pieces(request, places, rows)
+    if example and request.schedule is not None:
+        cuts, stages = _stages(request, example.chain, names, places)
         places = [place._replace(device=s % request.size("pipe")) for place, s in zip(places, stages, strict=True)]
-    layout = Layout(request.mesh, structure, tuple(places[: len(leaves)]))
-    untrained = Frozen(list(constants.values()), _layout(request, places[len(leaves) :]))
-    return Plan(layout, untrained, names, batch_axes, cuts, example)
+    layout = Layout(request.mesh, structure, tuple(places[:count]))
+    untrained = Frozen(list(constants.values()), _layout(request, places[count:]))
+    return Plan(layout, untrained, names, batch_axes, cuts, example, undivided)
+
+
+def _rows_of_stacks(request: Request, example: Traced, names: list[str], places: list[Place]) -> list[Rows | None]:
+    """Plans the stages as if each layer of a loop had weights of its own, and returns where that cuts the stacks."""
+    running = {i for i, is_running in enumerate(_are_running(request.params)) if is_running}
+    dims = {i: dim for i, dim in stacks.found_in(example.forward, len(places)).items() if i not in running}
+    rows = [assignment.single_rows(place, dims.get(i)) for i, place in enumerate(places)]
+    if not any(rows):
+        return rows
+    pieces = _pieces(request, places, rows)
+    _, stages = _stages(request, _in_pieces(example, rows).chain, _for_each_piece(names, rows), pieces)
+    return assignment.rows_of_stages(pieces, stages)
+
+
+def _in_pieces(example: Traced, rows: Sequence[Rows | None]) -> Traced:
+    """The same loss of the pieces of its weights."""
+    if not any(rows):
+        return example
+    flow, jaxpr, types = example.chain.flow, example.forward.jaxpr, example.forward.in_avals
+    weights = list(map(stacks.cut, types, rows))
+
+    def loss(*inputs: Any) -> list:
+        known = flow.constants | dict(zip(jaxpr.invars, inputs, strict=True))
+        return dataflow.computed(flow.eqns, known, jaxpr.outvars, example.chain.checkpoints, stacks.computed)
+
+    opened = passes.inline(tracing.traced(loss, [*weights, *types[len(rows) :]]), _CLOSED)
+    return Traced(opened.program, cutting.Chain(opened.program, len(jax.tree.leaves(weights)), opened.checkpoints))
+
+
+def _pieces(request: Request, places: Sequence[Place], rows: Sequence[Rows | None]) -> list[Place]:
+    """The places of all pieces of some weights, with their splits over the axis "data"."""
+    pieces = [piece for place, own in zip(places, rows, strict=True) for piece in place.in_pieces(own)]
+    return [piece._replace(data=_data_split(request, piece)) for piece in pieces] if request.fully_sharded else pieces
+
+
+def _for_each_piece(values: Sequence[Any], rows: Sequence[Rows | None]) -> list:
+    return [x for x, own in zip(values, rows, strict=True) for _ in range(len(own.bounds) - 1 if own else 1)]
+
+
+def _stages(request: Request, chain: cutting.Chain, names: list[str], places: list[Place]) -> tuple[list, list]:
+    """The cuts, and the stage that owns each weight."""
+    cuts = assignment.cuts(request, chain, names, _layout(request, places))
+    return cuts, [cutting.stage_of(chain.main_reader.get(i, 0), cuts) for i in range(len(places))]
 
 
 def for_batch(request: Request, plan: Plan, batch: Tree) -> Plan:
     """The plan for a batch of other shapes, such as a last one or longer texts. The weights keep their places."""
     check_batch(request, batch, plan.batch_axes)
     new = _traced(request, _forward(request, batch), plan.frozen.arrays)
+    new = _in_pieces(new, [place.rows for place in plan.places if not place.start])
     if plan.traced is None or not plan.cuts:
         return dataclasses.replace(plan, traced=new)
     cuts = cutting.like(plan.cuts, plan.traced.chain, new.chain)
@@ -162,83 +187,23 @@ def for_batch(request: Request, plan: Plan, batch: Tree) -> Plan:
     return dataclasses.replace(plan, traced=new, cuts=cuts)
 
 
-def check_batch(request: Request, batch: Tree, axes: Sequence[str]) -> None:
-    """Raises a `ValueError` unless microbatches and axes divide a batch."""
-    holders = math.prod(map(request.size, axes))
-    why = f"{request.microbatches} microbatches must divide it"
-    if axes:
-        why = f"the mesh's axes {tuple(axes)} give examples to {holders} devices, which times {why}"
-    _workers.check_length("on_mesh", batch, holders * request.microbatches, why)
-
-
-def are_running(params: Tree) -> list[bool]:
+def _are_running(params: Tree) -> list[bool]:
     """For each parameter, whether it is a running statistic."""
     nodes = jax.tree.leaves(params, is_leaf=statistics.is_running)
     return [statistics.is_running(node) for node in nodes for _ in jax.tree.leaves(node)]
 
 
 def _layout(request: Request, places: Sequence[Place]) -> Layout:
-    return Layout(request.mesh, jax.tree.structure([0] * len(places)), tuple(places))
-
-
-def _check_mesh(request: Request) -> None:
-    if not isinstance(request.mesh, Mesh):
-        raise ValueError(f"on_mesh(mesh={request.mesh!r}): give a jfed.mesh.make(...) with axes among {AXES}.")
-    if others := [name for name in request.mesh.axis_names if name not in AXES]:
-        raise ValueError(
-            f"on_mesh(mesh with an axis {others[0]!r}): a Model can use the axes {', '.join(AXES)}. Name the axes so, "
-            f"as in mesh.make(({request.mesh.size},), ('data',)); 'sequence' and 'expert' need a parallel.Layered."
-        )
-    if request.batch is None and (request.size("tensor") > 1 or request.schedule is not None):
-        raise ValueError(
-            "on_mesh(batch=None): the axes 'pipe' and 'tensor' find their plan in the program of a step. Give a batch "
-            "as the rounds will get it, or its shapes."
-        )
-    uses = {
-        "cuts": (request.cuts, "pipe"),
-        "memory": (request.memory, "pipe"),
-        "splits": (request.splits or None, "tensor"),
-    }
-    for name, (value, axis) in uses.items():
-        if value is not None and axis not in request.mesh.axis_names:
-            raise ValueError(f"on_mesh({name}=...): the mesh has no axis {axis!r}. Leave it out, or add the axis.")
-    if request.memory is not None:
-        _validate.positive("on_mesh", "memory", request.memory, "give bytes, such as 8e9")
-
-
-def _another_mesh(request: Request, axis: str, size: int) -> str:
-    """The call for a mesh in which an axis has fewer devices, and the axis "data" gets the others."""
-    sizes = {"data": 1} | dict(request.mesh.shape) | {axis: size}
-    sizes["data"] *= request.size(axis) // size
-    used = {name: length for name, length in sizes.items() if length > 1}
-    return f"mesh.make({tuple(used.values())}, {tuple(used)})"
-
-
-def _divisors(n: int) -> list[int]:
-    """Those below n, the largest first."""
-    return [size for size in range(n - 1, 0, -1) if n % size == 0]
-
-
-def _matching(where: str, pattern: str, names: Sequence[str]) -> set[int]:
-    """The parameters of the layers that a pattern names, from the top or else further in; "." and "/" are the same."""
-    dotted = [f".{name}.".replace("/", ".") for name in names]
-    for start in ("", "*"):
-        wanted = f"{start}.{pattern}.*".replace("/", ".")
-        if places := {i for i, name in enumerate(dotted) if fnmatch.fnmatchcase(name, wanted)}:
-            return places
-    raise ValueError(
-        f"on_mesh({where}=...): no parameter has the name {pattern!r}. Give a part of a path such as "
-        f"{names[len(names) // 2]!r}, in which * stands for any text."
-    )
+    return Layout(request.mesh, jax.tree.structure([0 for place in places if not place.start]), tuple(places))
 
 
 def _tensor_choice(request: Request, example: Traced, names: Sequence[str]) -> tensor.Choice:
     leaves, size = example.forward.in_avals[: len(names)], request.size("tensor")
     fixed: dict[int, Split | None] = {}
     for pattern, dim in request.splits.items():
-        for i in _matching("splits", pattern, names):
+        for i in matching("splits", pattern, names):
             shape = leaves[i].shape
-            dims = [dim for dim in range(-len(shape), len(shape)) if shape[dim] % size == 0]
+            dims = [dim for dim in range(-len(shape), len(shape)) if can_split(shape[dim], size)]
             if dim is not None and (not isinstance(dim, int) or dim not in dims):
                 raise ValueError(
                     f"on_mesh(splits={{{pattern!r}: {dim!r}}}): {names[i]} has the shape {shape}, and {size} devices "
@@ -247,68 +212,14 @@ def _tensor_choice(request: Request, example: Traced, names: Sequence[str]) -> t
             fixed[i] = None if dim is None else Split(dim % len(shape), shape[dim])
     choice = tensor.choose(example.forward, len(leaves), size, fixed)
     if not (any(choice.weights) or choice.has_convolutions or fixed):
-        usable = (n for n in _divisors(size)[:-1] if any(tensor.choose(example.forward, len(leaves), n, {}).weights))
+        usable = (n for n in divisors(size)[:-1] if any(tensor.choose(example.forward, len(leaves), n, {}).weights))
         raise ValueError(
             f"on_mesh(mesh with an axis 'tensor' of {size}): the model has no matrix with a side that {size} divides. "
-            f"Take {_another_mesh(request, 'tensor', next(usable, 1))}."
+            f"Take {another_mesh(request, 'tensor', next(usable, 1))}."
         )
     return choice
 
 
 def _data_split(request: Request, place: Place) -> Split | None:
     shape = local_shape(place.shape, place.tensor, request.size("tensor"))
-    return even_split(shape, request.size("data"), place.tensor, place.shape)
-
-
-def _cuts(request: Request, chain: cutting.Chain, names: Sequence[str], layout: Layout) -> list[int]:
-    assert request.schedule is not None
-    devices, chunks = request.size("pipe"), request.schedule.chunks
-    if request.cuts is not None:
-        return _named_cuts(request.cuts, names, chain, devices * chunks)
-    state = jax.eval_shape(request.optimizer.init, request.params)
-    copies = 2 + tree.nbytes(state) / tree.nbytes(request.params)  # with the gradient
-    count = len(jax.tree.leaves(request.params))
-    balance = cutting.Balance(
-        chain, [(copies if i < count else 1) * tree.nbytes(x) for i, x in enumerate(layout.local)]
-    )
-    if balance.most_stages < devices * chunks:
-        size = next((n for n in _divisors(devices) if n <= balance.most_stages), 1)
-        fix = f"Take {_another_mesh(request, 'pipe', size)}, without a schedule."
-        if devices <= balance.most_stages:
-            fix = f"Take a schedule with at most {balance.most_stages // devices} chunks on a device."
-        uncut = f"; a {' or '.join(chain.uncut())} is never cut" if chain.uncut() else ", since it has too few layers"
-        raise ValueError(
-            f"on_mesh(mesh with an axis 'pipe' of {devices}): the model can be cut into {balance.most_stages} stages, "
-            f"not {devices * chunks}{uncut}. {fix}"
-        )
-    least = chunks * balance.least_memory(devices * chunks)
-    memory = request.memory
-    if memory is None:
-        memory = max(_FOR_STATE * _machine.device_memory(), least) if _machine.on_accelerator() else math.inf
-    if memory < least:
-        raise ValueError(
-            f"on_mesh(memory={memory:g}): parameters, gradients and the optimizer's state take {math.ceil(least)} "
-            "bytes on a device, however the model is cut. Allow as many, or take more devices."
-        )
-    return balance.cuts(devices * chunks, max(memory / chunks, balance.least_memory(devices * chunks)))
-
-
-def _named_cuts(layers: Any, names: Sequence[str], chain: cutting.Chain, stages: int) -> list[int]:
-    layers = _validate.listed(layers)
-    if len(layers) != stages - 1:
-        raise ValueError(
-            f"on_mesh(cuts={layers!r}): the pipeline has {stages} stages. Name the {stages - 1} layers that begin a "
-            "stage after the first."
-        )
-    cuts = [0]
-    for layer in layers:
-        cut = chain.start_of(_matching("cuts", layer, names))
-        if cut is None:
-            raise ValueError(f"on_mesh(cuts={layers!r}): the loss does not read {layer!r}. Name another layer.")
-        if cut <= cuts[-1]:
-            raise ValueError(
-                f"on_mesh(cuts={layers!r}): the stage before {layer!r} would be empty. Name the layers in the order "
-                "in which the model runs them, not the first, and not two that run in one loop."
-            )
-        cuts.append(cut)
-    return cuts[1:]
+    return even_split(shape, request.size("data"), place, pads=True)

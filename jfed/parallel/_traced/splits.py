@@ -12,11 +12,14 @@ from jax import lax
 
 from jfed.tree import nbytes
 
+_MOST_PADDED = 1.125  # times the length of a dimension
+
 
 class Split(NamedTuple):
     """Dimension `dim` consists of runs of `period` entries, and each run is divided evenly among the devices.
 
     Usually there is one run. A fused matrix for queries, keys and values has three, and so a device gets whole heads.
+    A single run that the devices do not divide is padded at its end, with entries that may hold anything.
     """
 
     dim: int
@@ -44,7 +47,39 @@ def local_shape(shape: tuple[int, ...], placement: Placement, size: int) -> tupl
     """The shape of a device's part of an array, on an axis of `size` devices."""
     if not isinstance(placement, Split):
         return tuple(shape)
-    return _replaced(shape, placement.dim, shape[placement.dim] // size)
+    return replaced(shape, placement.dim, share(shape[placement.dim], size))
+
+
+def share(length: int, size: int) -> int:
+    """The entries that each of `size` devices gets of so many, with padding."""
+    return -(-length // size)
+
+
+def is_padded(placement: Placement, size: int) -> bool:
+    """Whether a placement is a split that `size` devices do not divide."""
+    return isinstance(placement, Split) and placement.period % size > 0
+
+
+def can_split(length: int, size: int) -> bool:
+    """Whether `size` devices can share a dimension with little padding or none."""
+    return 0 < share(length, size) * size <= _MOST_PADDED * length
+
+
+def padded(x: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    """An array with zeros at the ends of its dimensions, up to a shape; or without what goes beyond that."""
+    if x.shape == shape:
+        return x
+    return lax.pad(x, lax.full((), 0, x.dtype), [(0, new - old, 0) for old, new in zip(x.shape, shape, strict=True)])
+
+
+def masked(x: jax.Array, placement: Placement, axis: Axis, fill: Any = 0) -> jax.Array:
+    """A device's part of an array with `fill` in its padding."""
+    if not is_padded(placement, axis.size):
+        return x
+    assert isinstance(placement, Split)
+    rows = x.shape[placement.dim]
+    is_real = lax.axis_index(axis.name) * rows + lax.iota("int32", rows) < placement.period
+    return lax.select(lax.broadcast_in_dim(is_real, x.shape, [placement.dim]), x, lax.full_like(x, fill))
 
 
 def local(x: Any, placement: Placement, size: int) -> jax.ShapeDtypeStruct:
@@ -73,7 +108,10 @@ def changed(x: jax.Array, old: Placement, new: Placement, axis: Axis) -> jax.Arr
     if new is PARTIAL:
         return lax.select(lax.axis_index(axis.name) == 0, x, lax.full_like(x, 0))
     assert isinstance(new, Split)
-    runs = lax.reshape(x, _replaced(x.shape, new.dim, -1, axis.size, new.period // axis.size))
+    if is_padded(new, axis.size):
+        new = new._replace(period=share(new.period, axis.size) * axis.size)
+        x = padded(x, replaced(x.shape, new.dim, new.period))
+    runs = lax.reshape(x, replaced(x.shape, new.dim, -1, axis.size, new.period // axis.size))
     if old is PARTIAL:
         own = lax.psum_scatter(runs, axis.name, scatter_dimension=new.dim + 1, tiled=True)
     else:
@@ -82,12 +120,15 @@ def changed(x: jax.Array, old: Placement, new: Placement, axis: Axis) -> jax.Arr
 
 
 def _gathered(x: jax.Array, split: Split, axis: Axis) -> jax.Array:
-    runs = lax.reshape(x, _replaced(x.shape, split.dim, -1, 1, split.period // axis.size))
+    if is_padded(split, axis.size):
+        whole = lax.all_gather(x, axis.name, axis=split.dim, tiled=True)
+        return lax.slice_in_dim(whole, 0, split.period, axis=split.dim)
+    runs = lax.reshape(x, replaced(x.shape, split.dim, -1, 1, split.period // axis.size))
     whole = lax.all_gather(runs, axis.name, axis=split.dim + 1, tiled=True)
-    return lax.reshape(whole, _replaced(x.shape, split.dim, x.shape[split.dim] * axis.size))
+    return lax.reshape(whole, replaced(x.shape, split.dim, x.shape[split.dim] * axis.size))
 
 
-def _replaced(shape: tuple[int, ...], dim: int, *lengths: int) -> tuple[int, ...]:
+def replaced(shape: tuple[int, ...], dim: int, *lengths: int) -> tuple[int, ...]:
     """The shape with several lengths in place of one; the first may be -1, for what the others leave."""
     first, *others = lengths
     if first == -1:

@@ -7,6 +7,7 @@ over the axis "pipe", so that a device holds only its own.
 
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -21,24 +22,42 @@ from jfed import mesh as meshes
 from jfed import tree as trees
 from jfed._jax import programs
 from jfed.core import Tree
+from jfed.parallel._traced import splits, stacks
 from jfed.parallel._traced.packing import Buffers, Packing
 from jfed.parallel._traced.splits import Split, local_shape
+from jfed.parallel._traced.stacks import Rows
 from jfed.parallel.mesh._placement import shardings_of, shortest
 
 
 class Place(NamedTuple):
-    """Where one array lies."""
+    """Where one array lies, or one piece of a stack."""
 
     shape: tuple[int, ...]
     dtype: Any
     tensor: Split | None = None
     data: Split | None = None  # of what the axis "tensor" leaves on a device; it has one run
     device: int | None = None  # along the axis "pipe"; None if all have the array
+    rows: Rows | None = None  # where its stack is cut
+    start: int = 0  # its first row in that stack
+
+    def in_pieces(self, rows: Rows | None) -> list["Place"]:
+        """The places of its pieces, if it is cut at some rows."""
+        if rows is None:
+            return [self]
+        return [
+            self._replace(shape=splits.replaced(self.shape, rows.dim, end - start), rows=rows, start=start)
+            for start, end in itertools.pairwise(rows.bounds)
+        ]
+
+    def whole(self) -> jax.ShapeDtypeStruct:
+        """The type of the array of which it may be a piece."""
+        shape = splits.replaced(self.shape, self.rows.dim, self.rows.bounds[-1]) if self.rows else self.shape
+        return jax.ShapeDtypeStruct(shape, self.dtype)
 
 
 @dataclasses.dataclass(frozen=True)
 class Layout:
-    """The places of all leaves of a tree."""
+    """The places of all leaves of a tree. The pieces of a stack follow each other, and count as leaves."""
 
     mesh: Mesh
     structure: Any
@@ -56,11 +75,17 @@ class Layout:
         """How a device keeps its parts."""
         return Storage(self.local, [x.device for x in self.places], self._size("pipe"))
 
+    @functools.cached_property
+    def firsts(self) -> list[Place]:
+        """For each array of the tree that users see, its place or that of its first piece."""
+        return [place for place in self.places if not place.start]
+
     def spread(self) -> Tree:
         """The types and shardings of the tree that users see."""
         leaves = [
-            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(self.mesh, shortest(self._axes(i))))
-            for i, x in enumerate(self.places)
+            place.whole().update(sharding=NamedSharding(self.mesh, shortest(self._axes_without_padding(i))))
+            for i, place in enumerate(self.places)
+            if not place.start
         ]
         return self.structure.unflatten(leaves)
 
@@ -97,7 +122,9 @@ class Layout:
         on_mesh = meshes.shard_map(mesh=self.mesh, in_specs=(specs,), out_specs=self.specs())(self._collected)
 
         def packed_fn(tree: Tree) -> Shards:
-            return on_mesh([self._in_runs(i, x) for i, x in enumerate(jax.tree.leaves(tree))])
+            pairs = zip(jax.tree.leaves(tree), self.firsts, strict=True)
+            leaves = jax.tree.leaves([stacks.cut(x, place.rows) for x, place in pairs])
+            return on_mesh([self._in_runs(i, splits.padded(x, self._padded_shape(i))) for i, x in enumerate(leaves)])
 
         return jax.jit(packed_fn, out_shardings=shardings_of(self.specs(), self.mesh))
 
@@ -108,8 +135,10 @@ class Layout:
         on_mesh = meshes.shard_map(mesh=self.mesh, in_specs=(self.specs(),), out_specs=specs)(self._dealt)
 
         def unpacked_fn(shards: Shards) -> Tree:
-            leaves = [x.reshape(place.shape) for x, place in zip(on_mesh(shards), self.places, strict=True)]
-            return self.structure.unflatten(leaves)
+            padded = [x.reshape(self._padded_shape(i)) for i, x in enumerate(on_mesh(shards))]
+            leaves = [splits.padded(x, place.shape) for x, place in zip(padded, self.places, strict=True)]
+            grouped = jax.tree.structure([stacks.cut(place.whole(), place.rows) for place in self.firsts])
+            return self.structure.unflatten([stacks.cut(x, None) for x in jax.tree.unflatten(grouped, leaves)])
 
         return jax.jit(unpacked_fn, out_shardings=jax.tree.map(lambda x: x.sharding, self.spread()))
 
@@ -119,17 +148,32 @@ class Layout:
     def _spreading(self, i: int) -> Split | None:
         """How the axis "pipe" splits a device's part of a leaf that is spread."""
         place = self.places[i]
-        return (
-            None
-            if place.device is None
-            else even_split(self.local[i].shape, self._size("pipe"), place.tensor, place.shape)
-        )
+        return None if place.device is None else even_split(self.local[i].shape, self._size("pipe"), place)
 
     def _axes(self, i: int) -> list[tuple[str, ...]]:
         """The axes that split each dimension of a spread leaf."""
         place = self.places[i]
-        splits = {"tensor": place.tensor, "data": place.data, "pipe": self._spreading(i)}
-        return [tuple(name for name, x in splits.items() if x and x.dim == dim) for dim in range(len(place.shape))]
+        by_axis = {"tensor": place.tensor, "data": place.data, "pipe": self._spreading(i)}
+        return [tuple(name for name, x in by_axis.items() if x and x.dim == dim) for dim in range(len(place.shape))]
+
+    def _axes_without_padding(self, i: int) -> list[tuple[str, ...]]:
+        """The same for users, whose shardings must be even: an axis moves to a dimension that it divides, if any."""
+        left = list(self.places[i].whole().shape)
+        axes: list[tuple[str, ...]] = [()] * len(left)
+        wishes = [(dim, name) for dim, names in enumerate(self._axes(i)) for name in names]
+        for wished, name in sorted(wishes, key=lambda wish: left[wish[0]] != self._padded_shape(i)[wish[0]]):
+            dim = next((dim for dim in (wished, *range(len(left))) if left[dim] % self._size(name) == 0), None)
+            if dim is not None:
+                left[dim] //= self._size(name)
+                axes[dim] += (name,)
+        return axes
+
+    def _padded_shape(self, i: int) -> tuple[int, ...]:
+        shape, place = list(self.local[i].shape), self.places[i]
+        for name, split in (("tensor", place.tensor), ("data", place.data)):
+            if split:
+                shape[split.dim] *= self._size(name)
+        return tuple(shape)
 
     def _runs(self, i: int) -> tuple[int, int] | None:
         """The dimension of a leaf that has several runs, and their number."""
@@ -277,20 +321,23 @@ def by_device(count: int, function: Callable[[int], Tree]) -> Tree:
     return lax.switch(lax.axis_index("pipe"), [functools.partial(function, device) for device in range(count)])
 
 
-def even_split(shape: Sequence[int], size: int, tensor: Split | None, whole: Sequence[int]) -> Split | None:
+def even_split(shape: Sequence[int], size: int, place: Place, *, pads: bool = False) -> Split | None:
     """Splits the longest dimension that `size` divides.
 
     Args:
       shape: of what a device has of an array so far.
       size: the number of devices.
-      tensor: the array's split over the axis "tensor"; a dimension with several runs is not split again.
-      whole: the shape of the whole array.
+      place: of the array; a dimension with several runs, or that of a stack's pieces, is not split again.
+      pads: whether a dimension that is still whole may be padded, if `size` divides none.
 
     Returns:
       None if there is no such dimension, or one device.
     """
-    in_runs = tensor.dim if tensor and tensor.period < whole[tensor.dim] else None
-    dims = [dim for dim, length in enumerate(shape) if length and length % size == 0 and dim != in_runs]
+    in_runs = place.tensor.dim if place.tensor and place.tensor.period < place.shape[place.tensor.dim] else None
+    free = [dim for dim, length in enumerate(shape) if length and dim not in (in_runs, place.rows and place.rows.dim)]
+    dims = [dim for dim in free if shape[dim] % size == 0]
+    if pads and not dims:
+        dims = [dim for dim in free if shape[dim] == place.shape[dim] and splits.can_split(shape[dim], size)]
     longest = max(dims, key=lambda dim: shape[dim], default=None)
     return None if longest is None or size == 1 else Split(longest, shape[longest])
 

@@ -16,6 +16,7 @@ from jfed._jax.programs import run
 from jfed.collectives import _buckets
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import stages as staging
+from jfed.parallel._traced import tracing
 from jfed.parallel._traced.executor import Pipeline
 from jfed.parallel._traced.partition import Array, Partition, Role
 from jfed.parallel._traced.splits import PARTIAL, Axis, Split
@@ -44,9 +45,10 @@ class BatchGradient:
         assert plan.traced is not None  # it is made for a batch
         self.plan = plan
         self._layout, self._devices, self._all_reduce = plan.layout, request.size("pipe"), request.all_reduce
-        is_pipeline, running = request.schedule is not None, planning.are_running(request.params)
+        is_pipeline, running = request.schedule is not None, plan.are_running()
         whole = staging.gradient(*plan.traced, plan.cuts, running, segments=request.recompute and not is_pipeline)
         self.summed_over: list[tuple[str, ...]] = [()] * len(running)
+        self._is_one_pass = not is_pipeline and request.microbatches == 1
         self.computed_whole: dict[str, set[str]] = {}
         for name in ("tensor", "data"):
             if request.size(name) > 1:
@@ -60,22 +62,25 @@ class BatchGradient:
         self._loans = Storage([plan.local[i] for i, _ in self.borrowed], [d for _, d in self.borrowed], self._devices)
         sums = [x.update(dtype=tree.wide_dtype(x)) for x in (*types, *(types[i] for i, _ in self.returned))]
         labels = [*self.summed_over, *[()] * len(self.returned)]
-        self.storage = Storage(sums, [*owners, *(d for _, d in self.returned)], self._devices, labels)
+        self.storage = self._sums = Storage(sums, [*owners, *(d for _, d in self.returned)], self._devices, labels)
 
     def bytes_borrowed(self) -> int:
         """The bytes of a device's buffers for borrowed weights."""
         return self._loans.nbytes()
 
+    def bytes_of_gradients(self) -> int:
+        """The bytes of a device's sums of gradients."""
+        return self._sums.nbytes()
+
     def bytes_of_constants(self) -> int:
         """The bytes of what the model closes over and the plan has not placed, which every device holds whole."""
         return tree.nbytes(self._whole.program.consts)
 
-    def bytes_summed_over(self, axis: str) -> int:
-        """The bytes of a device's gradients that are added up over an axis at the end of a step."""
-        common, buffers = self.storage.shapes()
-        arrays = [x for i, x in common.items() if axis in self.summed_over[i]]
-        return tree.nbytes([*arrays, *(x for (axes, *_), x in buffers.items() if axis in axes)])
+    def programs_of_devices(self) -> list[list[ClosedJaxpr]]:
+        """For each device along the axis "pipe", the programs that communicate over other axes once a step."""
+        return [[tracing.traced(self._reduced, [self._sums.shapes()], self._layout.mesh.shape)]] * self._devices
 
+    @functools.cached_property
     def programs_of_stages(self) -> list[list[ClosedJaxpr]]:
         """For each stage, the programs that a microbatch passes through."""
         if self.pipeline is None:
@@ -105,7 +110,7 @@ class BatchGradient:
         else:
             (loss, count), total = self._pipelined(self.pipeline, read, batch, key)
         count = jnp.where(count == 0, 1, count)
-        total = self._reduced(total, is_one_pass=self.pipeline is None and len(batch[0]) == 1)
+        total = self._reduced(total)
         return loss / count, jax.tree.map(lambda x: x / count.astype(x.dtype), total)
 
     def _partitioned(self, whole: staging.Gradient, axis: Axis, splits_batch: bool) -> staging.Gradient:
@@ -122,7 +127,7 @@ class BatchGradient:
         results = zip(places, splits, partition.results[2:], strict=True)
         are_partial = {i for i, split, result in results if split is None and result.placement is PARTIAL}
         for i in are_partial:
-            self.summed_over[i] += (axis.name,)
+            self._note_partial_sum(i, axis.name)
         self.computed_whole[axis.name] = partition.computed_whole()
         if names := self.computed_whole[axis.name] & kernels.NAMES:
             messages.warn(
@@ -134,6 +139,9 @@ class BatchGradient:
         gradients = [PARTIAL if i in are_partial else split for i, split in zip(places, splits, strict=True)]
         backward = {v for v, now in staging.passes_of(program).items() if now >= whole.stages}
         return whole._replace(program=partition.local([None, None, *gradients], self._layout.mesh.shape, backward))
+
+    def _note_partial_sum(self, i: int, axis: str) -> None:
+        self.summed_over[i] += (axis,)
 
     def _visitors(self, places_of: Callable[[staging.Stage], list[int]]) -> list[tuple[int, int]]:
         owners = [place.device for place in self.plan.places]
@@ -173,12 +181,12 @@ class BatchGradient:
         def learn(s: int, total: Held, gradients: list) -> Held:
             device = s % self._devices
             numbers = [sum_of.get((i, device), i) for i in self.stages[s].trains]
-            return self.storage.added(total, device, dict(zip(numbers, gradients, strict=True)))
+            return self._sums.added(total, device, dict(zip(numbers, gradients, strict=True)))
 
-        sums, total = pipeline.run(given, learn, self.storage.zeros())
+        sums, total = pipeline.run(given, learn, self._sums.zeros())
         for (i, device), number in sum_of.items():
-            gradient = permute(self.storage.read(total, number), "pipe", [(device, owners[i])])
-            total = self.storage.added(total, owners[i], {i: gradient})
+            gradient = permute(self._sums.read(total, number), "pipe", [(device, owners[i])])
+            total = self._sums.added(total, owners[i], {i: gradient})
         return lax.psum(sums, "pipe"), total
 
     def _program_of(self, places: Sequence[int]) -> ClosedJaxpr:
@@ -187,7 +195,7 @@ class BatchGradient:
         gradients = dict(zip((i for i, _ in self._whole.weights), program.jaxpr.outvars[2:], strict=True))
         return ClosedJaxpr(program.jaxpr.replace(outvars=[gradients[i] for i in places]), program.consts)
 
-    def _reduced(self, total: Held, *, is_one_pass: bool) -> Held:
+    def _reduced(self, total: Held) -> Held:
         """Adds up the gradients of devices with other examples, in one call for each set of axes."""
 
         def over(arrays: Mapping[Any, jax.Array], axes_of: Callable[[Any], tuple[str, ...]]) -> dict:
@@ -196,7 +204,7 @@ class BatchGradient:
                 names = tuple(name for name in self._layout.mesh.axis_names if name in axes)
                 own, axis = {k: x for k, x in arrays.items() if axes_of(k) == axes}, names if names[1:] else names[0]
                 program = functools.partial(self._program_of, sorted(own))
-                buckets = _buckets.planned(self._all_reduce, own, axis, program) if is_one_pass else None
+                buckets = _buckets.planned(self._all_reduce, own, axis, program) if self._is_one_pass else None
                 sums |= _buckets.all_reduced(self._all_reduce, own, axis, buckets)
             return sums
 

@@ -9,6 +9,7 @@ arXiv:1404.5997).
 """
 
 import collections
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -18,10 +19,11 @@ from jfed._jax import operations
 from jfed._jax.dataflow import Dataflow
 from jfed._jax.operations import Kind
 from jfed.parallel._traced import rules, tracing
-from jfed.parallel._traced.splits import PARTIAL, Split
+from jfed.parallel._traced.splits import PARTIAL, Split, can_split, is_padded
 from jfed.tree import nbytes
 
 _MOST_FUSED = 4  # matrices in one, as for the gates of an LSTM
+_FEW = 0.05  # of the bytes of all weights, whose splits matter little
 
 
 class Choice(NamedTuple):
@@ -29,6 +31,14 @@ class Choice(NamedTuple):
 
     weights: list[Split | None]
     has_convolutions: bool  # so that the batch is split too
+    undivided: "Undivided | None" = None
+
+
+class Undivided(NamedTuple):
+    """A size, such as a number of heads, for which the devices cannot take the best plan."""
+
+    weight: int  # the place of one that is split otherwise, or not at all
+    length: int
 
 
 class _Region(NamedTuple):
@@ -37,7 +47,9 @@ class _Region(NamedTuple):
     is_closed: bool  # no array of it must be gathered
 
 
-def choose(forward: ClosedJaxpr, count: int, size: int, fixed: Mapping[int, Split | None]) -> Choice:
+def choose(
+    forward: ClosedJaxpr, count: int, size: int, fixed: Mapping[int, Split | None], *, pads: bool = True
+) -> Choice:
     """Chooses a split for each weight.
 
     Args:
@@ -45,27 +57,41 @@ def choose(forward: ClosedJaxpr, count: int, size: int, fixed: Mapping[int, Spli
       count: their number.
       size: the number of devices.
       fixed: the user's choices, by the weight's place.
+      pads: whether a dimension that the devices do not divide may be padded.
 
     Returns:
       The splits, and whether the model has convolutions.
     """
-    graph = _Graph(tracing.without_loops(tracing.without_branches(tracing.without_calls(forward))), count, size)
-    taken: dict[Any, Split | None] = {graph.weights[i]: split for i, split in fixed.items()}
-    asked_for = [graph.region(v, split) for v, split in taken.items() if split is not None]
-    for region in [*asked_for, *sorted(graph.regions(), key=graph.cost)]:
-        if region.is_closed and all(taken.get(v, split) == split for v, split in region.splits.items()):
-            taken |= region.splits
+    program = tracing.without_loops(tracing.without_branches(tracing.without_calls(forward)))
+    graph = _Graph(program, count, size, pads=pads)
+    taken, _ = graph.taken(fixed)
     # A matrix between arrays that stay whole is split by itself, by rows if that is possible.
     alone = {v: splits[0] for v, splits in graph.matrices.items() if splits}
-    return Choice([(alone | taken).get(v) for v in graph.weights], graph.has_convolutions)
+    splits = [(alone | taken).get(v) for v in graph.weights]
+    undivided = None if fixed else _undivided(_Graph(program, count, 1, pads=False), taken, size)
+    return Choice(splits, graph.has_convolutions, undivided)
+
+
+def _undivided(ideal: "_Graph", taken: Mapping[Any, Split | None], size: int) -> Undivided | None:
+    """Holds a choice against that of a graph in which all sizes can be divided."""
+    _, regions = ideal.taken({})
+    missed = []
+    for region in regions:
+        length = math.gcd(*(split.period for split in region.splits.values()))
+        own = [(i, v) for i, v in enumerate(ideal.weights) if v in region.splits]
+        missed += [(nbytes(v.aval), -i, length) for i, v in own if length % size and taken.get(v) != region.splits[v]]
+    if sum(size for size, *_ in missed) <= _FEW * nbytes([v.aval for v in ideal.weights]):
+        return None
+    _, place, length = max(missed)
+    return Undivided(-place, length)
 
 
 class _Graph:
     """The arrays that depend on weights, with the operations around each."""
 
-    def __init__(self, program: ClosedJaxpr, count: int, size: int):
+    def __init__(self, program: ClosedJaxpr, count: int, size: int, *, pads: bool):
         flow, inputs = Dataflow.of(program), program.jaxpr.invars
-        self.weights, self._size = inputs[:count], size
+        self.weights, self._size, self._pads = inputs[:count], size, pads
         self._trained, self._of_batch = flow.depending_on(self.weights), flow.depending_on(inputs[count:])
         self._around: dict[Any, list[tuple[JaxprEqn, int]]] = collections.defaultdict(list)
         for eqn in flow.eqns:
@@ -75,6 +101,16 @@ class _Graph:
         self.has_convolutions = any(operations.kind(eqn) & Kind.CONVOLUTION for eqn in flow.eqns)
         self.matrices = {v: self._splits_of_matrix(v) for v in self.weights}
 
+    def taken(self, fixed: Mapping[int, Split | None]) -> tuple[dict[Any, Split | None], list[_Region]]:
+        """The splits of the user's and of the cheapest regions that agree with each other, and these regions."""
+        splits: dict[Any, Split | None] = {self.weights[i]: split for i, split in fixed.items()}
+        asked_for, regions = [self.region(v, split) for v, split in splits.items() if split is not None], []
+        for region in [*asked_for, *sorted(self.regions(), key=self.cost)]:
+            if region.is_closed and all(splits.get(v, split) == split for v, split in region.splits.items()):
+                splits |= region.splits
+                regions.append(region)
+        return splits, regions
+
     def regions(self) -> Iterator[_Region]:
         """The region of each dimension of each matrix, also as several fused ones."""
         seen: set[tuple] = set()
@@ -82,7 +118,7 @@ class _Graph:
             for dim, length in splits:
                 for fused in range(1, _MOST_FUSED + 1):
                     split = Split(dim, length // fused)
-                    if length % (fused * self._size) == 0 and (v, split) not in seen:
+                    if (fused == 1 or length % (fused * self._size) == 0) and (v, split) not in seen:
                         region = self.region(v, split)
                         seen.update(region.splits.items())
                         yield region
@@ -119,7 +155,8 @@ class _Graph:
     def _splits_of_matrix(self, weight: Any) -> list[Split]:
         """The dimensions of a weight along which a product or an embedding can use its parts; summed ones first."""
         lengths = enumerate(weight.aval.shape if weight.aval.ndim > 1 else ())
-        splits = [Split(dim, length) for dim, length in lengths if length and length % self._size == 0]
+        splits = [Split(dim, length) for dim, length in lengths if length > 1 and can_split(length, self._size)]
+        splits = [split for split in splits if self._pads or not is_padded(split, self._size)]
         ways = {split: self._ways_of_uses(weight, split) for split in splits}
         usable = [split for split in splits if ways[split] and all(ways[split])]
         return sorted(usable, key=lambda split: all(way and PARTIAL not in way.results for way in ways[split]))

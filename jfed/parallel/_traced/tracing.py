@@ -9,7 +9,7 @@ import jax
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed._jax import bodies, dataflow, passes, programs
+from jfed._jax import bodies, dataflow, operations, passes, programs
 
 ELEMENTARY = (bodies.CustomRule, bodies.PlainForm)
 """What stays closed on a mesh: jfed's products have axes of their own, and a faster lowering than their plain forms."""
@@ -19,7 +19,9 @@ _NO_MESH = jax.sharding.AbstractMesh((), ())
 
 def traced(function: Callable, shapes: Sequence[Any], sizes: Mapping[str, int] | None = None) -> ClosedJaxpr:
     """Traces a function of arrays, without unused operations; `sizes` has the axes over which it may communicate."""
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=getattr(x, "weak_type", False)) for x in shapes]
+    shapes = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=getattr(x, "weak_type", False)), shapes
+    )
     trace = jax.make_jaxpr(function, axis_env=list((sizes or {}).items()))
     context = jax.sharding.get_abstract_mesh()
     if not context.empty and not context.manual_axes:
@@ -31,9 +33,16 @@ def traced(function: Callable, shapes: Sequence[Any], sizes: Mapping[str, int] |
 
 
 def without_calls(program: ClosedJaxpr) -> ClosedJaxpr:
-    """The same program without any call, also in its scans and branches. It loses custom derivatives."""
+    """The same program without any call, also in its scans and branches.
+
+    It loses custom derivatives, and the model's own shardings, in whose place comes the plan.
+    """
 
     def rule(eqn: JaxprEqn, operands: list) -> list:
+        if operations.kind(eqn) & operations.Kind.PLACEMENT:
+            return operands
+        if shardings := [name for name, x in eqn.params.items() if isinstance(x, jax.NamedSharding)]:
+            eqn = eqn.replace(params=eqn.params | dict.fromkeys(shardings))
         if isinstance(holder := bodies.of(eqn), bodies.Scan | bodies.Cond):
             eqn = bodies.with_bodies(eqn, list(map(without_calls, holder.bodies)))
         return programs.bound(eqn, operands)

@@ -13,7 +13,9 @@ from jfed import mesh as meshes
 from jfed._training import _keys, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import plan as planning
+from jfed.parallel._traced import traffic, waste
 from jfed.parallel._traced.frozen import FrozenShards
+from jfed.parallel._traced.gathered import GatheredOnce
 from jfed.parallel._traced.optimizer import Step
 from jfed.parallel._traced.state import Layout, Shards
 from jfed.parallel._traced.step import BatchGradient
@@ -47,6 +49,7 @@ def algorithm(request: planning.Request) -> Algorithm:
     layouts, gradient_for = (plan.layout, step.layout, plan.frozen.layout), _gradients(request, plan)
     if request.memory is not None and request.schedule is not None:
         _check_memory(request.memory, layouts, gradient_for(request.batch))
+    waste.warn(request, plan, lambda: traffic.sent(request, step, gradient_for(request.batch)))
     of_params, of_optimizer, of_frozen = (layout.specs() for layout in layouts)
     specs = State(of_params, of_optimizer, PartitionSpec(), FrozenShards(of_frozen, plan.frozen))
 
@@ -102,13 +105,14 @@ def shapes_of(arrays: Tree) -> Tree:
 
 def _gradients(request: planning.Request, plan: planning.Plan) -> Callable[[Tree], BatchGradient]:
     """Makes the program for each type of batch once."""
+    kind = GatheredOnce if request.gather_once and request.size("data") > 1 else BatchGradient
 
     @functools.cache
     def of_types(leaves: tuple, structure: Any) -> BatchGradient:
         batch = structure.unflatten(leaves)
         if plan.traced is not None and batch == request.batch:
-            return BatchGradient(request, plan)
-        return BatchGradient(request, planning.for_batch(request, plan, batch))
+            return kind(request, plan)
+        return kind(request, planning.for_batch(request, plan, batch))
 
     def gradient_for(batch: Tree) -> BatchGradient:
         leaves, structure = jax.tree.flatten(shapes_of(batch))
@@ -119,7 +123,9 @@ def _gradients(request: planning.Request, plan: planning.Plan) -> Callable[[Tree
 
 def _check_memory(memory: float, layouts: Sequence[Layout], gradient: BatchGradient) -> None:
     """The cuts heed a device's own arrays; this adds what it borrows."""
-    needed = sum(layout.storage.nbytes() for layout in layouts) + gradient.storage.nbytes() + gradient.bytes_borrowed()
+    needed = (
+        sum(layout.storage.nbytes() for layout in layouts) + gradient.bytes_of_gradients() + gradient.bytes_borrowed()
+    )
     if needed > memory * _ROUNDING:
         raise ValueError(
             f"on_mesh(memory={memory:g}): with the weights that several stages read, as a tied embedding or a penalty "

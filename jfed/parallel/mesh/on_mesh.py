@@ -67,6 +67,7 @@ def on_mesh(
     cuts: Sequence[str] | None = None,
     splits: Mapping[str, int | None] | None = None,
     memory: float | None = None,
+    gather_once: bool = False,
 ) -> Algorithm:
     """Trains a model over a mesh: data-, pipeline- and tensor-parallel, alone or together, and fully sharded.
 
@@ -95,8 +96,8 @@ def on_mesh(
       schedule: of the axis "pipe", which needs one: a function (p, m) such as `gpipe` or
         `functools.partial(interleaved, chunks=2)`, or a table; by default `one_f_one_b`.
       fully_sharded: shard every array over "data" as well, along its longest axis that n divides; arrays without such
-        an axis stay whole. A weight is gathered where it is used; the embedding and the head of a `Layered` model stay
-        gathered for the whole step.
+        an axis are padded, or stay whole if they are small or a `Layered` model's. A weight is gathered where it is
+        used; the embedding and the head of a `Layered` model stay gathered for the whole step.
       recompute: keep only the inputs of a few segments or blocks (of a stage, in a pipeline), and compute the rest
         again for the gradient.
       all_reduce: sums gradients: an exact `(x, axis_name) -> sum`, by default `jax.lax.psum`; axis_name is a tuple for
@@ -109,11 +110,14 @@ def on_mesh(
         `models.cross_entropy(model)`. This and the following arguments are not for a `Layered` model.
       batch: one as the rounds will get it, or its shapes; the axes "pipe" and "tensor" need it for their plan.
       cuts: the layers that begin the stages after the first, by their names in the parameters' paths, such as
-        `["layer2", "layer3.1"]`. By default the stages take about equally many operations.
+        `["layer2", "layer3.1"]`, or "blocks:4" for a layer under `scan`. By default the stages take about equally many
+        operations.
       splits: for patterns of parameters' paths, the dimension that the axis "tensor" splits, or None to keep them
         whole, such as `{"*.fc1.weight": 0, "embedding": None}`. jfed chooses for the others.
       memory: the bytes that parameters, gradients and the optimizer's state of a stage's device may take; by default
         three quarters of an accelerator's memory, and no limit on a CPU.
+      gather_once: with `fully_sharded`, gather a device's weights once a step and not for each microbatch. It then
+        sends what data parallelism does, and holds its stage's whole weights and gradients during a step.
 
     Returns:
       An `Algorithm` whose round is one optimizer step, and whose state has the fields of a `MeshState`.
@@ -132,7 +136,7 @@ def on_mesh(
     _validate.at_least_one(where, "microbatches", microbatches, "one takes the batch at once")
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     all_reduce = _workers.all_reduce_of(where, all_reduce)
-    _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked)
+    _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked, gather_once=gather_once)
     if np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu":
         raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")
     table = _placement.table(where, mesh, schedule, microbatches)
@@ -156,9 +160,11 @@ def on_mesh(
             cuts=cuts,
             splits=splits or {},
             memory=memory,
+            gather_once=gather_once,
         )
         return training.algorithm(request)
-    for name, value in {"loss": loss, "batch": batch, "cuts": cuts, "splits": splits, "memory": memory}.items():
+    of_plan = {"cuts": cuts, "splits": splits, "memory": memory, "gather_once": gather_once or None}
+    for name, value in {"loss": loss, "batch": batch, **of_plan}.items():
         if value is not None:
             raise ValueError(f"{where}({name}=...): a parallel.Layered has its own loss and plan. Leave it out.")
     model = cast(Layered, model)

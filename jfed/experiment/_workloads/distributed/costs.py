@@ -15,6 +15,7 @@ from jfed._distributed import _scheduler
 from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
 from jfed.experiment import _strategies
+from jfed.parallel._traced import traffic as of_plans
 
 _REPEATS = 3  # of which the fastest counts
 
@@ -33,7 +34,9 @@ LINKS = {
 }
 
 
-class _Traffic(NamedTuple):
+class Traffic(NamedTuple):
+    """The messages of one call of a strategy's round."""
+
     sent: float  # bytes, by the device that sends most
     seconds: Callable[[Link], float]
     bubble: float = 0.0
@@ -45,13 +48,13 @@ class Meter:
     def __init__(self, step: Algorithm, devices: int):
         self._step, self._devices, self._pace = step, devices, _strategies.pace_of(step)
         self._compiled: Any = None
-        self._traffic: _Traffic | None = None
+        self._traffic: Traffic | None = None
 
     def __call__(self, state: Tree, batch: Tree) -> dict[str, float]:
         """The columns of the costs, for a state and the batch of one call of the strategy's round."""
         key, steps = jax.random.key(0), self._pace.steps
         if self._traffic is None:
-            self._traffic = self._counted(state, batch, key)
+            self._traffic = traffic_of(self._step, self._devices, state, batch)
             lowered = jax.jit(_cpu.with_kernels(self._step.round), donate_argnums=0).lower(state, batch, key)
             self._compiled = lowered.compile(_scheduler.options(state))
         seconds, traffic = self._seconds(state, batch, key) / steps, self._traffic
@@ -79,24 +82,35 @@ class Meter:
             return self._devices
         return 1 if _machine.on_accelerator() else max(len(x.devices()) for x in jax.tree.leaves(state))
 
-    def _counted(self, state: Tree, batch: Tree, key: jax.Array) -> _Traffic:
-        if self._pace.is_simulated_server:  # it sends n models while it receives n gradients
-            sent = self._devices * tree.nbytes(jax.eval_shape(self._step.params, state))
-            return _Traffic(sent, lambda link: 2 * link.alpha + sent * link.beta)
-        if _marks.of(self._step.round).on_mesh is not None:
-            plan = parallel.explain(self._step, batch)
-            sent = sum(plan.sent.values())
-            return _Traffic(sent, lambda link: plan.messages * link.alpha + sent * link.beta, plan.bubble)
-        counted = count.traced(self._step.round, state, batch, key)
-        devices = counted.sent.size
 
-        def seconds(link: Link) -> float:
-            if not count.total(counted):
-                return 0.0
-            switch = network.switch(devices, alpha=link.alpha, beta=link.beta)
-            return network.seconds(counted._replace(opaque=0), switch) + counted.opaque / devices * link.beta
+def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traffic:
+    """Counts one call of a strategy's round.
 
-        return _Traffic(float(counted.sent.max(initial=0)), seconds)
+    Args:
+      step: the strategy.
+      devices: their number.
+      state: its state, or the shapes of that.
+      batch: likewise.
+
+    Returns:
+      What its program sends.
+    """
+    if _strategies.pace_of(step).is_simulated_server:  # it sends n models while it receives n gradients
+        sent = devices * tree.nbytes(jax.eval_shape(step.params, state))
+        return Traffic(sent, lambda link: 2 * link.alpha + sent * link.beta)
+    if (training := _marks.of(step.round).on_mesh) is not None:
+        planned = of_plans.sent(training.request, training.optimizer, training.gradient_for(batch))
+        sent, bubble = planned.most(), parallel.explain(step, batch).bubble
+        return Traffic(sent, lambda link: planned.waits * link.alpha + sent * link.beta, bubble)
+    counted = count.traced(step.round, state, batch, jax.random.key(0))
+
+    def seconds(link: Link) -> float:
+        if not count.total(counted):
+            return 0.0
+        switch = network.switch(counted.sent.size, alpha=link.alpha, beta=link.beta)
+        return network.seconds(counted._replace(opaque=0), switch) + counted.opaque / counted.sent.size * link.beta
+
+    return Traffic(float(counted.sent.max(initial=0)), seconds)
 
 
 def note() -> str:

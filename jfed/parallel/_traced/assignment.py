@@ -1,0 +1,108 @@
+"""Assigns the weights of a model to the stages of a pipeline: as the user names them, or by time and memory."""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import _machine, _validate, tree
+from jfed.parallel._traced import cuts as cutting
+from jfed.parallel._traced.request import Request, another_mesh, divisors, matching
+from jfed.parallel._traced.stacks import Rows
+from jfed.parallel._traced.state import Layout, Place
+
+_FOR_STATE = 0.75  # of an accelerator's memory; the rest is left to activations
+_MOST_PIECES = 256  # of a stack, among which stages may begin
+
+
+def single_rows(place: Place, dim: int | None) -> Rows | None:
+    """All rows of a stack at which a stage may begin; None if it is none, or if the axis "tensor" splits its rows."""
+    if dim is None or (place.tensor and place.tensor.dim == dim):
+        return None
+    length = place.shape[dim]
+    return Rows(dim, (*range(0, length, math.ceil(length / _MOST_PIECES)), length))
+
+
+def rows_of_stages(places: Sequence[Place], stages: Sequence[int]) -> list[Rows | None]:
+    """For each weight, the rows at which the stage of its pieces changes."""
+    firsts, found = [i for i, place in enumerate(places) if not place.start], list[Rows | None]()
+    for first, end in itertools.pairwise([*firsts, len(places)]):
+        rows, starts = (
+            places[first].rows,
+            [places[i].start for i in range(first + 1, end) if stages[i] != stages[i - 1]],
+        )
+        found.append(Rows(rows.dim, (0, *starts, rows.bounds[-1])) if rows and starts else None)
+    return found
+
+
+def cuts(request: Request, chain: cutting.Chain, names: Sequence[str], layout: Layout) -> list[int]:
+    """The cuts of a chain, whose weights have these names and are the leaves of a layout."""
+    assert request.schedule is not None
+    devices, chunks = request.size("pipe"), request.schedule.chunks
+    if request.cuts is not None:
+        return _named_cuts(request.cuts, names, layout.places, chain, devices * chunks)
+    state = jax.eval_shape(request.optimizer.init, request.params)
+    copies = 2 + tree.nbytes(state) / tree.nbytes(request.params)  # with the gradient
+    arrays = np.cumsum([not place.start for place in layout.places])
+    count = np.sum(arrays <= len(jax.tree.leaves(request.params)))  # of the parameters and their pieces
+    balance = cutting.Balance(
+        chain, [(copies if i < count else 1) * tree.nbytes(x) for i, x in enumerate(layout.local)]
+    )
+    if balance.most_stages < devices * chunks:
+        size = next((n for n in divisors(devices) if n <= balance.most_stages), 1)
+        fix = f"Take {another_mesh(request, 'pipe', size)}, without a schedule."
+        if devices <= balance.most_stages:
+            fix = f"Take a schedule with at most {balance.most_stages // devices} chunks on a device."
+        uncut = (
+            f"; a {' or '.join(chain.uncut())} in it cannot be cut"
+            if chain.uncut()
+            else ", since it has too few layers"
+        )
+        raise ValueError(
+            f"on_mesh(mesh with an axis 'pipe' of {devices}): the model can be cut into {balance.most_stages} stages, "
+            f"not {devices * chunks}{uncut}. {fix}"
+        )
+    least = chunks * balance.least_memory(devices * chunks)
+    memory = request.memory
+    if memory is None:
+        memory = max(_FOR_STATE * _machine.device_memory(), least) if _machine.on_accelerator() else math.inf
+    if memory < least:
+        raise ValueError(
+            f"on_mesh(memory={memory:g}): parameters, gradients and the optimizer's state take {math.ceil(least)} "
+            "bytes on a device, however the model is cut. Allow as many, or take more devices."
+        )
+    return balance.cuts(devices * chunks, max(memory / chunks, balance.least_memory(devices * chunks)))
+
+
+def _named_cuts(
+    layers: Any, names: Sequence[str], places: Sequence[Place], chain: cutting.Chain, stages: int
+) -> list[int]:
+    layers = _validate.listed(layers)
+    if len(layers) != stages - 1:
+        raise ValueError(
+            f"on_mesh(cuts={layers!r}): the pipeline has {stages} stages. Name the {stages - 1} layers that begin a "
+            "stage after the first."
+        )
+    cuts = [0]
+    for layer in layers:
+        cut = chain.start_of(_weights_of(layer, names, places))
+        if cut is None:
+            raise ValueError(f"on_mesh(cuts={layers!r}): the loss does not read {layer!r}. Name another layer.")
+        if cut <= cuts[-1]:
+            raise ValueError(
+                f"on_mesh(cuts={layers!r}): the stage before {layer!r} would be empty. Name the layers in the order "
+                "in which the model runs them, and not the first; layer 4 of a loop is named as in 'blocks:4'."
+            )
+        cuts.append(cut)
+    return cuts[1:]
+
+
+def _weights_of(layer: str, names: Sequence[str], places: Sequence[Place]) -> set[int]:
+    """The weights that a name stands for; with a number after a colon, the pieces of stacks that begin at that row."""
+    stack, _, row = str(layer).rpartition(":")
+    if not (stack and row.isdecimal()) or any(layer in name for name in names):
+        return matching("cuts", layer, names)
+    return {i for i in matching("cuts", stack, names) if places[i].start == int(row)}

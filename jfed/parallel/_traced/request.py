@@ -1,0 +1,109 @@
+"""The arguments of `on_mesh` for a model, their checks, and the fixes that its messages name."""
+
+import fnmatch
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import optax
+from jax.sharding import Mesh
+
+from jfed import _validate, tree
+from jfed.core import Tree
+from jfed.parallel.replicated import _workers
+from jfed.parallel.schedules import Schedule
+
+AXES = ("data", "pipe", "tensor")
+
+
+class Request(NamedTuple):
+    """The arguments of `on_mesh`, checked."""
+
+    params: Tree  # their shapes
+    frozen: Mapping[str, Any]  # the arrays that the model declares as such, by path
+    loss: Callable
+    optimizer: optax.GradientTransformationExtraArgs
+    mesh: Mesh
+    microbatches: int
+    schedule: Schedule | None  # None without a pipeline
+    fully_sharded: bool
+    recompute: bool
+    all_reduce: Callable
+    fill: float
+    batch: Tree | None  # its shapes
+    cuts: Sequence[str] | None
+    splits: Mapping[str, int | None]
+    memory: float | None
+    gather_once: bool = False
+
+    def size(self, axis: str) -> int:
+        """The number of devices along an axis."""
+        return self.mesh.shape.get(axis, 1)
+
+    def names(self) -> list[str]:
+        """The path of each parameter, such as "block_0/query/kernel"."""
+        return [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(self.params)]
+
+
+def check_batch(request: Request, batch: Tree, axes: Sequence[str]) -> None:
+    """Raises a `ValueError` unless microbatches and axes divide a batch."""
+    holders = math.prod(map(request.size, axes))
+    why = f"{request.microbatches} microbatches must divide it"
+    if axes:
+        why = f"the mesh's axes {tuple(axes)} give examples to {holders} devices, which times {why}"
+    _workers.check_length("on_mesh", batch, holders * request.microbatches, why)
+
+
+def check_mesh(request: Request) -> None:
+    """Raises a `ValueError` unless the mesh has known axes, and those that the other arguments need."""
+    if not isinstance(request.mesh, Mesh):
+        raise ValueError(f"on_mesh(mesh={request.mesh!r}): give a jfed.mesh.make(...) with axes among {AXES}.")
+    if others := [name for name in request.mesh.axis_names if name not in AXES]:
+        raise ValueError(
+            f"on_mesh(mesh with an axis {others[0]!r}): a Model can use the axes {', '.join(AXES)}. Name the axes so, "
+            f"as in mesh.make(({request.mesh.size},), ('data',)); 'sequence' and 'expert' need a parallel.Layered."
+        )
+    if request.batch is None and (request.size("tensor") > 1 or request.schedule is not None):
+        raise ValueError(
+            "on_mesh(batch=None): the axes 'pipe' and 'tensor' find their plan in the program of a step. Give a batch "
+            "as the rounds will get it, or its shapes."
+        )
+    uses = {
+        "cuts": (request.cuts, "pipe"),
+        "memory": (request.memory, "pipe"),
+        "splits": (request.splits or None, "tensor"),
+    }
+    for name, (value, axis) in uses.items():
+        if value is not None and axis not in request.mesh.axis_names:
+            raise ValueError(f"on_mesh({name}=...): the mesh has no axis {axis!r}. Leave it out, or add the axis.")
+    if request.gather_once and not request.fully_sharded:
+        raise ValueError("on_mesh(gather_once=True): only FSDP gathers weights. Give fully_sharded=True too.")
+    if request.memory is not None:
+        _validate.positive("on_mesh", "memory", request.memory, "give bytes, such as 8e9")
+
+
+def another_mesh(request: Request, axis: str, size: int) -> str:
+    """The call for a mesh in which an axis has fewer devices, and the axis "data" gets the others."""
+    sizes = {"data": 1} | dict(request.mesh.shape) | {axis: size}
+    sizes["data"] *= request.size(axis) // size
+    used = {name: length for name, length in sizes.items() if length > 1}
+    return f"mesh.make({tuple(used.values())}, {tuple(used)})"
+
+
+def divisors(n: int) -> list[int]:
+    """Those below n, the largest first."""
+    return [size for size in range(n - 1, 0, -1) if n % size == 0]
+
+
+def matching(where: str, pattern: str, names: Sequence[str]) -> set[int]:
+    """The parameters of the layers that a pattern names, from the top or else further in; "." and "/" are the same."""
+    dotted = [f".{name}.".replace("/", ".") for name in names]
+    for start in ("", "*"):
+        wanted = f"{start}.{pattern}.*".replace("/", ".")
+        if places := {i for i, name in enumerate(dotted) if fnmatch.fnmatchcase(name, wanted)}:
+            return places
+    raise ValueError(
+        f"on_mesh({where}=...): no parameter has the name {pattern!r}. Give a part of a path such as "
+        f"{names[len(names) // 2]!r}, in which * stands for any text."
+    )
