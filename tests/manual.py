@@ -34,6 +34,13 @@ def blocks(page, kind="python"):
     return [text for language, text in fenced if language == kind]
 
 
+def function(page, name):
+    """Runs the block of a page that defines a function, and returns that."""
+    defined = {"__name__": page.stem}
+    exec(next(block for block in blocks(page) if f"def {name}(" in block), defined)
+    return defined[name]
+
+
 def commands(pages, *, pytorch=False):
     """The commands in the fenced blocks of some pages, as pairs of a page and the words after `jfed`."""
     found = []

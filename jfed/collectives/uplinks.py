@@ -4,6 +4,7 @@ Each device compresses its own tree once, so the uplink may keep state such as a
 each part of the message:
 
     linear, or not compressed    the all-reduce adds up the payloads, and the sum is decoded once
+    a cast to 16 bits            likewise, in 16 bits, unless gathering sends no more
     of PowerSGD                  the all-reduce averages P and then Q, within the compressor
     any other                    the messages are gathered along the links that the all-reduce uses, and each is decoded
 
@@ -22,7 +23,7 @@ from jax import lax
 
 from jfed import _marks
 from jfed._axis import permute, small
-from jfed.collectives import _buckets, butterfly, direct, ring
+from jfed.collectives import _buckets, _casts, _own, butterfly, direct, ring
 from jfed.collectives._call import Axis, countable
 from jfed.compress import _sharded
 from jfed.compress._wire import added, moved
@@ -65,6 +66,7 @@ def all_reduced(
     if not isinstance(uplink, optax.GradientTransformation):
         raise ValueError(f"all_reduced(uplink={uplink!r}): give a compressor, such as compress.top_k(0.01).")
     link = optax.with_extra_args_support(uplink)
+    all_reduce = _own.for_trees("all_reduced", all_reduce)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, present: Any = None, **extra_args: Any) -> tuple:
         buckets = extra_args.pop("_buckets", None)
@@ -80,6 +82,8 @@ def all_reduced(
             own = divided(countable(own), is_small=True)
             if not jax.tree.leaves(tree):
                 return tree
+            if all_reduce is ring.ring_all_reduce and buckets is None and any(map(small, jax.tree.leaves(own))):
+                return divided(_casts.ring_of_bits(own, axis_name), is_small=False)
             return divided(_buckets.all_reduced(all_reduce, own, axis_name, buckets), is_small=False)
 
         extra_args = sender_for(state, lax.axis_index(axis_name)) | extra_args
@@ -88,6 +92,8 @@ def all_reduced(
         compresses_factors = any(nodes(node.payload) for node in nodes(averaged) if is_of_the_mean(node))
         message, state = encode() if compresses_factors else encode(mean_over_senders=mean)
         parts, structure = jax.tree.flatten(message, is_leaf=is_encoded)
+        if _gathering_sends_more(all_reduce, lax.axis_size(axis_name)):
+            parts = _casts.as_linear(parts, axis_name)
         means = {i: decode(x) for i, x in enumerate(parts) if is_encoded(x) and is_of_the_mean(x)}
         linear = {i: x for i, x in enumerate(parts) if i not in means and all(y.decoder.linear for y in nodes(x))}
         others = {i: x for i, x in enumerate(parts) if i not in means and i not in linear}
@@ -104,6 +110,12 @@ def all_reduced(
         return optax.tree.cast_like(jax.tree.unflatten(structure, [means[i] for i in range(len(parts))]), like), state
 
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(link.init, update_fn))
+
+
+def _gathering_sends_more(all_reduce: Callable, n: int) -> bool:
+    """Whether summing messages on their way saves bytes; gathered ones are rounded only once."""
+    kind = _marks.behind_partial(all_reduce)
+    return kind is not direct.one_shot_all_reduce and n > (1 if kind in _SERVERS else 2)
 
 
 def _payloads(message: Tree) -> Tree:

@@ -14,7 +14,7 @@ from jfed import _origins
 from jfed.compress import _groups, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
-from jfed.compress.message import Decoder, Encoded, Source, operator
+from jfed.compress.message import Decoder, Encoded, Source, decode, nodes, operator
 
 _EIGHT = {"float8_e4m3fn": 448.0, "float8_e5m2": 57344.0}  # their largest finite numbers
 
@@ -138,6 +138,22 @@ def natural() -> optax.GradientTransformationExtraArgs:
         return Encoded({}, rest, Decoder("natural", _power, settings, True, False, packed), Bound(1 / 8, unbiased=True))
 
     return _sharded.rounding(operator("natural", encode, draws=True))
+
+
+def format_of(node: Encoded) -> str | None:
+    """The dtype to which a node casts its array, with at most one scale; None for any other message.
+
+    A user's cast is known by its message: a single array with as many numbers as it decodes to.
+    """
+    if node.decoder.function is _float:
+        *_, per, dtype = node.decoder.settings
+        return dtype if per is None or "scale" not in node.rest else None
+    arrays = jax.tree.leaves(node)
+    if len(arrays) != 1 or nodes(node.payload):
+        return None
+    decoded = jax.eval_shape(decode, node)
+    is_cast = isinstance(decoded, jax.ShapeDtypeStruct) and decoded.size == arrays[0].size
+    return arrays[0].dtype.name if is_cast else None
 
 
 def _scale(flat: jax.Array, x: jax.Array, per: Per, top: float) -> jax.Array:

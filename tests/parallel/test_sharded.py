@@ -81,7 +81,8 @@ def test_an_optimizer_is_given_the_loss_and_gradients_that_passed_the_all_reduce
     params, round_fn = meshes.params("residual"), jax.jit(method.round)
     state = method.init(params)
     assert not any(x.weak_type for x in jax.tree.leaves(state))
-    after, _ = round_fn(state, meshes.BATCH, meshes.KEY)
+    with pytest.warns(UserWarning, match="does not sum"):
+        after, _ = round_fn(state, meshes.BATCH, meshes.KEY)
     end, loss = jax.device_get(meshes.alone("pipe_data_tensor"))
     close(jax.jit(method.params)(after), jax.tree.map(lambda w, e: w + 2 * loss * (e - w), params, end), 5e-5)
     round_fn(after, meshes.BATCH, meshes.KEY)

@@ -31,4 +31,32 @@ FAULTS = [
         "own = tree if True else",
         "tests/collectives/test_uplinks.py -k those_present",
     ),
+    Fault(
+        "own parts: an all-reduce of one array gets a tree",
+        "jfed/collectives/_own.py",
+        "    if takes_tree:",
+        "    if True:",
+        "tests/collectives/test_own.py -k manual",
+    ),
+    Fault(
+        "own parts: a lossy all-reduce is refused",
+        "jfed/collectives/_trial.py",
+        "if is_lossless and (differs or is_mean):",
+        "if differs or is_mean:",
+        "tests/collectives/test_own.py -k lossy",
+    ),
+    Fault(
+        "own parts: each device scales float16 by itself",
+        "jfed/collectives/_casts.py",
+        "lax.pmax(largest, axis_name)",
+        "largest",
+        "tests/collectives/test_casts.py -k range",
+    ),
+    Fault(
+        "own parts: a ring of three gathers casts",
+        "jfed/collectives/uplinks.py",
+        "_SERVERS else 2)",
+        "_SERVERS else 3)",
+        "tests/collectives/test_casts.py -k halves",
+    ),
 ]

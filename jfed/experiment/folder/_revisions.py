@@ -10,9 +10,10 @@ from typing import NamedTuple
 import jax
 
 from jfed import declare
-from jfed.experiment import _by_name
+from jfed.experiment import _by_name, _strategies
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
+from jfed.experiment._described import described
 from jfed.experiment.cell import Cell, traffic_of_test
 from jfed.statistics import is_running
 
@@ -62,6 +63,13 @@ def _flips_from_one(cell: Cell, used: Set[str]) -> bool:
     return any(isinstance(one, str) and not is_none(one) and flips_from_one(one, cell.threat) for one in attacks)
 
 
+def _sums_casts(cell: Cell, used: Set[str]) -> bool:
+    fewest = 2 if cell.method is _strategies.parameter_server else 3
+    is_on_mesh = "mesh" in _by_name.takes(cell.method) and cell.method is not _strategies.all_to_all
+    has_enough = is_on_mesh and getattr(cell.by_name().get("mesh"), "size", 1) >= fewest
+    return has_enough and "float8" not in str(described(cell.values.get("uplink")))
+
+
 def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
     """The values of a cell that are computed from its model's head."""
     derived = {name: value for name, value in cell.values.items() if isinstance(value, declare.Derived)}
@@ -96,6 +104,7 @@ REVISIONS = (
     ),
     Revision("algorithms.build", 2, "lets no penalty on the parameters move running statistics", _has_statistics),
     Revision("poisoning.label_flip", 2, "keeps labels that count from 1 among these", _flips_from_one),
+    Revision("compress.low_precision", 2, "is summed in 16 bits by an all-reduce, with fewer bytes", _sums_casts),
 )
 
 

@@ -5,7 +5,6 @@ Workers are the devices of a mesh, or a number of them simulated on one device.
 Notation: n workers, B examples in a batch, m microbatches.
 """
 
-import inspect
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -21,7 +20,7 @@ from jfed._distributed import _explicit
 from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _optimizer
-from jfed.collectives import _buckets, all_reduced, compressed, dedicated_servers_all_reduce
+from jfed.collectives import _buckets, _own, all_reduced, compressed, dedicated_servers_all_reduce
 from jfed.compress.words import named
 from jfed.core import Tree
 from jfed.tree import ratio, sum_and_gradient, wide, zeros
@@ -178,7 +177,7 @@ def mean(
 
 
 def _by_all_reduce(workers: Workers, all_reduce: Callable) -> Mean:
-    accepted = _keywords(all_reduce)
+    accepted = _own.keywords(all_reduce)
 
     def update_fn(tree: Tree, number: Any, state: Tree, params: Tree, present: Any = None, **given: Any) -> tuple:
         if present is not None:
@@ -239,19 +238,14 @@ def over_workers(workers: Workers, total: Callable, tree: Tree) -> Tree:
 
 
 def all_reduce_of(where: str, all_reduce: Any) -> Callable:
-    """Checks an all-reduce over workers; by default `lax.psum`."""
+    """Checks an all-reduce over workers, and lets it take trees; by default `lax.psum`."""
     all_reduce = lax.psum if all_reduce is None else all_reduce
-    if not callable(all_reduce):
-        raise ValueError(
-            f"{where}(all_reduce={all_reduce!r}): give a function (x, axis_name) such as jax.lax.psum or "
-            "jfed.collectives.ring_all_reduce."
-        )
     if getattr(all_reduce, "func", all_reduce) is dedicated_servers_all_reduce:
         raise ValueError(
             f"{where}(all_reduce=dedicated_servers_all_reduce): its servers hold no data, and here all workers do; "
             "take sharded_servers_all_reduce."
         )
-    return all_reduce
+    return _own.for_trees(where, all_reduce)
 
 
 def loss_and_gradient(where: str, loss: Callable) -> Callable:
@@ -390,13 +384,3 @@ def placed(workers: Workers, tree: Tree) -> Tree:
 
         return jax.tree.map(split, tree, workers.specs_of(tree))
     return mesh.onto(tree, workers.mesh) if _validate.is_concrete(tree) else tree
-
-
-def _keywords(f: Any) -> set[str]:
-    """Those of `key` and `round` that a function takes, by name or as any keyword."""
-    try:
-        parameters = inspect.signature(f).parameters
-    except (TypeError, ValueError):  # some builtins have none
-        return set()
-    any_name = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-    return {name for name in ("key", "round") if any_name or name in parameters}
