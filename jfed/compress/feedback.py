@@ -192,7 +192,10 @@ def _check(where: str, message: Tree, compressor: Tree, refuse: bool) -> None:
     OwnNoise.warn_in(compressor, where, "later messages of clients take back the noise of earlier ones", cure)
     found = [node for node in nodes(message) if node.decoder.name != "over_tree"]
     if not found:
-        raise ValueError(f"{where}(...): its compressor compresses nothing; give it a link of jfed.compress.")
+        raise ValueError(
+            f"{where}(...): its compressor compresses nothing; give it a link of jfed.compress, or declare the "
+            "message of your own by compress.operator."
+        )
     for node in found:
         if refuse and not node.decoder.contraction:
             raise ValueError(

@@ -4,7 +4,7 @@ import ast
 import difflib
 import inspect
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import optax
@@ -91,10 +91,32 @@ def named(text: str, *, num_clients: int | None = None, contraction: bool = Fals
     """
     if text.strip().lower() == "none":
         return optax.with_extra_args_support(optax.identity())
-    words = [_parsed(text, word) for word in re.split(r"\+(?!\d)", text)]  # not at the + of 1e+3
+    return chained(text, [text], num_clients=num_clients, contraction=contraction)
+
+
+def chained(
+    text: str, parts: Sequence[optax.GradientTransformation | str], *, num_clients: int | None, contraction: bool
+) -> optax.GradientTransformation:
+    """Like `named`, for a text of which some links are made already.
+
+    Args:
+      text: the whole, for errors.
+      parts: words and transforms, in their order.
+      num_clients: as in `named`.
+      contraction: as in `named`.
+
+    Returns:
+      An optax transform.
+    """
+    words: list[_Word] = []
+    for part in parts:
+        if isinstance(part, str):
+            words += [_parsed(text, word) for word in re.split(r"\+(?!\d)", part)]  # not at the + of 1e+3
+        else:
+            words.append(_Word("", [], {}, made=part))
     wrappers = [word for name in WRAPPERS for word in words if word.name == name]
     contraction = contraction or any(word.name != "over_tree" for word in wrappers)
-    links = [_link(text, word, num_clients, contraction) for word in words if word.name in LINKS]
+    links = [word.made or _link(text, word, num_clients, contraction) for word in words if word.name not in WRAPPERS]
     if not links:
         raise ValueError(f"compressor {text!r}: it compresses nothing. Write top_k:0.01+{text}")
     whole = links[0] if len(links) == 1 else optax.chain(*links)
@@ -118,17 +140,27 @@ def link_of(where: str, name: str, given: Any, **options: Any) -> optax.Gradient
     return _optimizer.transform_of(where, name, named(given, **options) if isinstance(given, str) else given)
 
 
+def is_name(name: str) -> bool:
+    """Whether a compressor or a wrapper has this name."""
+    return _usual(name) in LINKS.keys() | WRAPPERS.keys()
+
+
+def _usual(name: str) -> str:
+    name = name.strip().lower().replace("-", "_")
+    return _ALIASES.get(name, name)
+
+
 class _Word(NamedTuple):
     name: str
     unnamed: list[Any]
     named: dict[str, Any]
+    made: optax.GradientTransformation | None = None
 
 
 def _parsed(text: str, word: str) -> _Word:
     name, _, arguments = word.partition(":")
-    name = name.strip().lower().replace("-", "_")
-    name = _ALIASES.get(name, name)
-    if name not in LINKS and name not in WRAPPERS:
+    name = _usual(name)
+    if not is_name(name):
         close = difflib.get_close_matches(name, [*LINKS, *WRAPPERS], n=1)
         fix = f"Do you mean {close[0]}?" if close else "`jfed list compressors` shows all."
         raise ValueError(f"compressor {text!r}: there is no {name!r}. {fix}")

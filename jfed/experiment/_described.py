@@ -27,7 +27,7 @@ from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph
 from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
 from jfed.core import Population, Tree
-from jfed.experiment import _source_text
+from jfed.experiment import _source_text, _spelling
 
 _LONGEST = 160  # characters of an argument
 
@@ -52,7 +52,7 @@ def is_plain(value: Any) -> bool:
 def is_by_name(value: Any) -> bool:
     """Whether a value is all numbers, words, arrays and public calls of jfed, and so has no code of the user's."""
     if isinstance(value, str):
-        return ".py:" not in value
+        return not _spelling.has_own(value)
     if type(value) in (list, tuple, dict):
         return all(map(is_by_name, value.values() if isinstance(value, dict) else value))
     if origin := _origins.of(value):

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jfed.compress import words as compressors
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment.plan._design import Design, _in_label
 from jfed.report._label_words import Words, taken
 
@@ -120,7 +120,7 @@ def of(option: str, text: str) -> str:
     """
     if option not in _KINDS:
         return text
-    parts = registry.parts_of(text)
+    parts = _spelling.parts_of(text)
     words = [_of_name(_KINDS[option], part) for part in parts]
     return " + ".join(own or part for own, part in zip(words, parts, strict=True)) if any(words) else text
 
@@ -167,8 +167,7 @@ def _of_method(label: str) -> str:
 
 def _arguments(text: str) -> list[tuple[str, str]]:
     """The name and the value of each, without quotation marks; the name is empty where it is left out."""
-    pairs = [registry._name_and_value(word.strip()) for word in _by_name.at_commas(text) if word.strip()]
-    return [(name.strip().replace("-", "_"), value.strip().strip("'\"")) for name, _, value in pairs]
+    return [(name, value.strip("'\"")) for name, value in _spelling.arguments_of(text)]
 
 
 def _of_name(kind: str, text: str) -> str:
@@ -179,7 +178,7 @@ def _of_name(kind: str, text: str) -> str:
     if kind == "compressor":
         functions, aliases = functions | compressors.WRAPPERS, compressors._ALIASES
     name = (aliases | dict(registry.KINDS[kind].aliases)).get(name, name)
-    if name not in functions:
+    if name not in functions or _spelling.is_own(text):
         return ""
     plain = name.replace("_", " ")
     forms = [*_FORMS[kind].get(name, plain).split("|"), plain]

@@ -1,7 +1,7 @@
 """The methods, models, data sets, partitions, topologies, attacks and aggregators that have names, and what they take.
 
 A name is that of a function of the kit, or `file.py:function`. Arguments follow a colon: `dirichlet:0.1`,
-`fedprox:mu=0.1`, `mlp:64,32`.
+`fedprox:mu=0.1`, `mlp:64,32`. `_spelling` splits such texts.
 """
 
 import functools
@@ -34,7 +34,7 @@ from jfed import (
 )
 from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment import _by_name, _dp_fedavg, _strategies
+from jfed.experiment import _by_name, _dp_fedavg, _spelling, _strategies
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import fleets
 
@@ -156,22 +156,21 @@ def spellings(kind: str) -> dict[str, str]:
 
 def found(kind: str, text: str) -> Found:
     """Looks a text such as `"dirichlet:0.1"` or `"mine.py:ours"` up."""
-    path, _, rest = text.rpartition(".py:")
-    name, _, arguments = rest.partition(":")
-    if path:
-        defined = _defined(_files.located(f"{path}.py").absolute())
+    spelled = _spelling.name_of(text)
+    name, pairs = spelled.function, spelled.arguments
+    if spelled.file:
+        defined = _defined(_files.located(spelled.file).absolute())
         if name not in defined:
             own = [one for one, x in defined.items() if getattr(x, "__module__", None) == _USERS_MODULE]
             raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, own or defined)}")
         function = defined[name]
     else:
         function = _function(kind, _known_name(kind, name, text))
-    pairs = [_name_and_value(word.strip()) for word in _by_name.at_commas(arguments) if word.strip()]
-    unnamed = [_by_name.literal(value) for name, _, value in pairs if not name]
-    named = {name.strip().replace("-", "_"): _by_name.literal(value.strip()) for name, _, value in pairs if name}
+    unnamed = [_by_name.literal(value) for name, value in pairs if not name]
+    named = {name: _by_name.literal(value) for name, value in pairs if name}
     if len(unnamed) + len(named) < len(pairs):
         raise ValueError(f"compare: {text!r} has a name twice; {_ONE_VALUE}")
-    if unnamed and any(name for name, _, _ in pairs[: len(unnamed)]):
+    if unnamed and any(name for name, _ in pairs[: len(unnamed)]):
         messages.warn(
             messages.DoubtfulComparison,
             f"compare: a value without a name in {text!r} goes to the first argument",
@@ -180,21 +179,10 @@ def found(kind: str, text: str) -> Found:
     return Found(function, unnamed, named)
 
 
-def in_file(text: str) -> Callable | None:
-    """The function that a text such as `"mine.py:ours:mu=1"` names in a user's file; None if it names none."""
-    path, _, rest = text.rpartition(".py:")
-    file = _files.located(f"{path}.py").absolute() if path else None
-    return _defined(file).get(rest.partition(":")[0]) if file is not None and file.is_file() else None
-
-
-def _name_and_value(word: str) -> tuple[str, str, str]:
-    """Splits at the first =, since a value such as "top_k:k=1" may have another."""
-    return word.partition("=") if "=" in word else ("", "", word)
-
-
-def parts_of(text: str) -> list[str]:
-    """The names that a text joins by +, as "nnm+median" does."""
-    return re.split(r"\+(?=[A-Za-z./~])", text)  # not at the + of 1e+3
+def in_files(text: str) -> list[Callable]:
+    """The functions of users' files that a text such as `"top_k:0.1+mine.py:ours"` names, as far as they exist."""
+    places = [(_files.located(name.file).absolute(), name.function) for name in _spelling.own_names(text)]
+    return list(filter(None, (_defined(file).get(function) for file, function in places if file.is_file())))
 
 
 def made(kind: str, given: str | Callable, supplied: Values, read: Callable[[Values], Values] = dict) -> Any:
@@ -247,7 +235,7 @@ def maker(
         try:
             return _by_name.call(functools.partial(function, **further) if further else function, supplied | own)
         except TypeError as error:
-            if not isinstance(given, str) or ".py:" in given or not own:
+            if not isinstance(given, str) or _spelling.is_own(given) or not own:
                 raise
             usual = spellings(kind).get(_by_name.name_of(function), given.partition(":")[0])
             raise ValueError(f"compare({kind}={given!r}): a value does not fit ({error}); {usual} works.") from error
@@ -272,7 +260,7 @@ def method(given: Any) -> tuple[str, Values]:
         function, unnamed, named = found("strategy" if is_strategy else "method", given)
         free = [name for name in _by_name.required(function) if name not in ("work", "topology", "num_clients")]
         values = {_by_name.spelled(function, n): x for n, x in _with_names(given, unnamed, free, named).items()}
-        return re.sub(r"^.*\.py:", "", given), values | {"method": function}
+        return _spelling.name_of(given).label, values | {"method": function}
     if not callable(given):
         raise ValueError(
             f"compare(methods): a {type(given).__name__} is no way to make a method; give a name, such as 'fedavg', or "
@@ -289,7 +277,7 @@ def topology(given: Any, num_clients: int) -> Any:
     if not isinstance(given, str):
         return given(num_clients) if inspect.isfunction(given) else given
     function, unnamed, named = found("topology", given)
-    if ".py:" in given:
+    if _spelling.is_own(given):
         first = [jax.random.key(0), num_clients] if "key" in _by_name.takes(function) else [num_clients]
         return _bound("topology", given, function, *first, *unnamed, **named)()
     supplied: Values = {"n": num_clients, "seed": 0}
@@ -329,9 +317,12 @@ def augment(given: Any) -> Callable | None:
         raise ValueError(f"compare(augment={given.__name__}): this makes an augmentation; call it, or give its name.")
     if not isinstance(given, str):
         return given
-    if ".py:" not in given:
-        chained = [made("augment", part, {}) for part in parts_of(given)]
-        return chained[0] if len(chained) == 1 else data.augment.chain(*chained)
+    parts = _spelling.parts_of(given, lambda name: _usual_name("augment", name) in spellings("augment"))
+    chained = [_own_augment(part) if _spelling.is_own(part) else made("augment", part, {}) for part in parts]
+    return chained[0] if len(chained) == 1 else data.augment.chain(*chained)
+
+
+def _own_augment(given: str) -> Callable:
     function, unnamed, named = found("augment", given)
     _bound("augment", given, function, "key", "x", *unnamed, **named)
     return lambda key, x: function(key, x, *unnamed, **named)
@@ -365,10 +356,14 @@ def _sides(given: str, unnamed: list, named: Values, peers: int) -> Values:
     )
 
 
+def _usual_name(kind: str, name: str) -> str:
+    name = name.lower().replace("-", "_")
+    return KINDS[kind].aliases.get(name, name)
+
+
 def _known_name(kind: str, name: str, text: str) -> str:
     texts, aliases = spellings(kind), KINDS[kind].aliases
-    name = name.lower().replace("-", "_")
-    name = aliases.get(name, name)
+    name = _usual_name(kind, name)
     if name in texts:
         return name
     if "," in name:

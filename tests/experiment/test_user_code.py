@@ -123,7 +123,7 @@ def reached(tmp_path, monkeypatch):
         sys.path.insert(0, str(folder))
         importlib.invalidate_caches()
         try:
-            return _user_code.reached([functools.partial(registry.in_file(f"{folder / 'main.py'}:ours"))])
+            return _user_code.reached([functools.partial(*registry.in_files(f"{folder / 'main.py'}:ours"))])
         finally:
             del sys.modules["neighbour"]
 

@@ -304,4 +304,25 @@ FAULTS = [
         "if not difference > program.tolerance",
         "tests/experiment/test_check.py -k failing_program",
     ),
+    Fault(
+        "own parts: a path is split at its +",
+        "jfed/experiment/_spelling.py",
+        "finditer(text, len(name_of(text).file))",
+        "finditer(text)",
+        "tests/experiment/test_own_parts.py -k path",
+    ),
+    Fault(
+        "own parts: a file in a value is not tracked",
+        "jfed/experiment/_spelling.py",
+        "for _, value in name.arguments:",
+        "for _, value in ():",
+        "tests/experiment/test_own_parts.py -k tracked",
+    ),
+    Fault(
+        "own parts: a compressor may change shapes",
+        "jfed/experiment/training/_own_compressors.py",
+        "if x.shape != y.shape:",
+        "if x.size != y.size:",
+        "tests/experiment/test_own_parts.py -k wrong",
+    ),
 ]

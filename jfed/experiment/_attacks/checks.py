@@ -13,7 +13,7 @@ import numpy as np
 
 from jfed import _validate, aggregate, poisoning
 from jfed.core import Tree
-from jfed.experiment import registry
+from jfed.experiment import _spelling, registry
 from jfed.experiment._attacks.factories import arguments_of_rule, attack_of, chosen_for_attack, last_rule
 from jfed.experiment._attacks.threat_model import Threat, numbers_of, rounds_of
 from jfed.experiment._by_name import Values
@@ -43,7 +43,7 @@ def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
     if isinstance(attack, poisoning.Attack) and attack.goal is not None and threat.of_classes is not None:
         wanted, counts = goal_of(attack, threat.of_classes)
         _check_goal(values["attack"], threat.of_classes, wanted, counts)
-        if not isinstance(values["attack"], str) or ".py:" in values["attack"]:
+        if not isinstance(values["attack"], str) or _spelling.is_own(values["attack"]):
             _warn_of_target(int(np.max(wanted["y"])), threat.labels)
     if is_uniform:
         lasts = min(end or values["rounds"], values["rounds"]) - start
@@ -80,7 +80,7 @@ def _check_goal(attack: Any, examples: Tree, wanted: Tree, counts: np.ndarray) -
             f"compare(attack={_validate.shown(attack)}): the data have the classes 0 to {largest}; choose its target "
             "and source among those that have examples."
         )
-    if isinstance(attack, str) and ".py:" not in attack and stamps_images(examples, wanted):
+    if isinstance(attack, str) and not _spelling.is_own(attack) and stamps_images(examples, wanted):
         _warn_of_trigger(attack, examples["x"], wanted["x"])
 
 

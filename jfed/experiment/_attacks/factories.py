@@ -11,7 +11,7 @@ import optax
 
 from jfed import _validate, aggregate, poisoning
 from jfed.data import _classes
-from jfed.experiment import _by_name, options, registry
+from jfed.experiment import _by_name, _spelling, options, registry
 from jfed.experiment._attacks.threat_model import Numbers, Threat, is_none, numbers_of, rounds_of, rules_in
 from jfed.experiment._by_name import Values
 
@@ -179,7 +179,7 @@ def _named_attack(text: str, threat: Threat, numbers: Numbers) -> Any:
         known["num_classes"] += 1
 
     def with_class_numbers(own: Values) -> Values:
-        names = [name for name in ("target", "source") if own.get(name) is not None and ".py:" not in text]
+        names = [name for name in ("target", "source") if own.get(name) is not None and not _spelling.is_own(text)]
         numbers = _classes.named(f"compare(attack={text!r})", [[own[name]] for name in names], threat.labels)
         return own | {name: number for name, [number] in zip(names, numbers, strict=True)}
 
@@ -253,7 +253,7 @@ def last_rule(threat: Threat, values: Values, cohort: int) -> tuple[str, int] | 
 def _made(kind: str, text: str, known: Values, usual: Values, read: Callable[[Values], Values] = dict) -> Any:
     """Calls the function of a name with the `known` values that it takes, and the `usual` ones that it needs."""
     missing = [name for name in _unset(kind, text, known) if name not in usual]
-    if missing and ".py:" in text:
+    if missing and _spelling.is_own(text):
         raise ValueError(
             f"compare({kind}={text!r}): it is called once to make the {kind}, and needs {', '.join(missing)}; let it "
             f"return {_OWN[kind]}, and give its values as in :{missing[0]}=..."

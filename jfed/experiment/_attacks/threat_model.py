@@ -16,7 +16,7 @@ import numpy as np
 from jfed import _validate
 from jfed.core import Tree
 from jfed.data._checks import owned_rows
-from jfed.experiment import _by_name, options, registry
+from jfed.experiment import _by_name, _spelling, options, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.workload import Workload
 
@@ -119,7 +119,7 @@ def numbers_of(threat: Threat, values: Values) -> Numbers:
 
 def rules_in(text: str) -> list[str]:
     """The rules of an aggregator's name, such as "nnm+median"."""
-    return [] if is_none(text) else registry.parts_of(text)
+    return [] if is_none(text) else _spelling.parts_of(text)
 
 
 def is_none(value: Any) -> bool:

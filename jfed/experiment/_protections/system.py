@@ -9,7 +9,7 @@ import numpy as np
 from jfed import _marks, _validate, privacy, systems
 from jfed._training import _declaration
 from jfed.core import Algorithm, Summation
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import fleets
 from jfed.experiment.options import names
@@ -133,4 +133,4 @@ def _condition(name: str, given: Any) -> systems.Available | None:
         return given
     if not isinstance(given, str):
         raise ValueError(f"compare({name}={given!r}): this is no condition. Give a name, such as charging+wifi.")
-    return fleets.all_of([registry.made("condition", part, {}) for part in registry.parts_of(given)])
+    return fleets.all_of([registry.made("condition", part, {}) for part in _spelling.parts_of(given)])

@@ -17,7 +17,7 @@ from jfed import _marks, _stopwatch, _torch, _validate, messages, models
 from jfed._training._linked import store_of
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
-from jfed.experiment import registry
+from jfed.experiment import _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import flax, pytorch
@@ -291,7 +291,7 @@ def _plain(plan: Blueprint, own_model: Any) -> Any:
 
 def _named(name: str, plan: Blueprint) -> models.Model:
     projection = re.fullmatch(r"(.+)[:,] *projection=(\d+)", name)
-    if projection and ".py:" not in name:  # a user's function may have such an argument itself
+    if projection and not _spelling.is_own(name):  # a user's function may have such an argument itself
         return models.projected(_named(projection[1], plan), int(projection[2]))
     function, unnamed, named = registry.found("model", name)
     shape: Any = tuple(plan.shape)

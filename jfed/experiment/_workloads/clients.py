@@ -15,7 +15,7 @@ import numpy as np
 from jfed import algorithms, data
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
-from jfed.experiment import registry
+from jfed.experiment import _spelling, registry
 
 _PARTITION, _TEST, _VALIDATION, SCENARIO = 2, 3, 4, 5  # streams of a seed's key; 0 and 1 draw the model and the rounds
 
@@ -84,7 +84,7 @@ class Clients:
     @property
     def are_by_function(self) -> bool:
         """Whether a function of the user's takes part in making them."""
-        return callable(self.train) or callable(self.partition) or ".py:" in str(self.partition)
+        return callable(self.train) or callable(self.partition) or _spelling.has_own(str(self.partition))
 
     def of_seed(self, seed: int) -> tuple[Population, Tree]:
         """The clients of a seed, and what their evaluation gets to test on."""

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jfed import _validate, declare, metrics
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment._workloads.blueprints import Task
 from jfed.metrics.named import Metric, by_name
 from jfed.report._orders import base_of
@@ -30,7 +30,7 @@ def are_named(value: Any) -> bool:
 
 def name_of(metric: Any) -> str | None:
     """The column of the argument `metric`."""
-    if metric is None or (isinstance(metric, str) and ".py:" not in metric):
+    if metric is None or (isinstance(metric, str) and not _spelling.is_own(metric)):
         return metric
     if type(metric) in (list, tuple, dict):
         raise ValueError("compare(metric=...): it takes the one metric that decides. Give the others as `metrics`.")
@@ -72,7 +72,7 @@ def scored(metric: Any, others: Any, model: Any, task: Task, values: Mapping[str
 def _loaded(metric: Any, regression: bool = False) -> Any:
     """A function as a metric, with the order that it declares; "file.py:function" may have arguments."""
     named: dict[str, Any] = {}
-    if isinstance(metric, str) and ".py:" in metric:
+    if isinstance(metric, str) and _spelling.is_own(metric):
         function, unnamed, named = registry.found("metric", metric)
         if unnamed:
             raise ValueError(f"compare(metric={metric!r}): a value has no name. Write it as in average=macro.")

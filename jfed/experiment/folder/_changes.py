@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jfed import messages
-from jfed.experiment import _by_name, _described
+from jfed.experiment import _by_name, _described, _spelling
 from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment.cell import FUNCTIONS, Cell
 from jfed.experiment.folder import _identity, _revisions, _untraced
@@ -107,10 +107,10 @@ def _without_harmless(cell: Cell, stored: Mapping[str, Any], current: Mapping[st
     was, values = dict(stored), _identity.values_of(cell)
     for name, value in values.items():
         is_traced_object = name not in NOT_TRACED and not _described.is_plain(value)
-        names_file = isinstance(value, str) and ".py:" in value
+        names_file = isinstance(value, str) and _spelling.has_own(value)
         if is_same_program and (is_traced_object or (names_file and name not in NOT_TRACED)):
             was[name] = current.get(name)  # only the text or the name of a function has changed
-        elif names_file and value.rpartition(".py:")[1:] == str(was.get(name)).rpartition(".py:")[1:]:
+        elif names_file and _spelling.without_paths(value) == _spelling.without_paths(str(was.get(name))):
             was[name] = current.get(name)  # its file has moved
     own_arguments = _by_name.named_by_users(values) & {*names("model")}
     was |= {name: current.get(name) for name in names(for_speed=True) if name not in own_arguments}

@@ -165,7 +165,7 @@ def _metrics_of_host(cell: Cell) -> list[Callable]:
 def _in_files(value: Any) -> Iterator[Callable]:
     """The functions that texts such as "mine.py:attack" name among some values."""
     if isinstance(value, str):
-        yield from filter(None, map(registry.in_file, {value, *registry.parts_of(value)}))
+        yield from registry.in_files(value)
     elif isinstance(value, dict | list):
         for one in value.values() if isinstance(value, dict) else value:
             yield from _in_files(one)

@@ -27,7 +27,7 @@ from jfed.experiment._workloads.evaluation import Tested
 from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
 from jfed.experiment.folder import _untraced
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
-from jfed.experiment.training import _floats, _padding, _sharing
+from jfed.experiment.training import _floats, _own_compressors, _padding, _sharing
 from jfed.report._orders import base_of
 from jfed.run import client_state
 from jfed.run.rounds import sampled_round
@@ -77,6 +77,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_augment(one, population)
+        _own_compressors.check(one)
         protections.check_program(one, population)
         parts = one.made()
         declaration = _declaration.of(parts.algorithm)

@@ -18,7 +18,7 @@ from jfed._training._linked import store_of
 from jfed.core import Population, Tree
 from jfed.data import _classes
 from jfed.data._tables import _cells
-from jfed.experiment import _by_name
+from jfed.experiment import _by_name, _spelling
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
 
@@ -157,7 +157,7 @@ def _of_arrays(request: "Request", train: Tree, parts: Mapping[str, Tree]) -> tu
         return _all_like(every, classes, has_labels=True)
     # A user's model may have a single logit, whose loss takes 0 and 1 of any type.
     model = request.options.get("model")
-    needs_integers = model is None or (isinstance(model, str) and ".py:" not in model)
+    needs_integers = model is None or (isinstance(model, str) and not _spelling.is_own(model))
     if y.dtype.kind not in "iu" and (not needs_integers or "-1" in names):
         return {}, []
     of_parts = {name: _names_in(leaf(part)) for name, part in parts.items() if leaf(part).ndim == 1}

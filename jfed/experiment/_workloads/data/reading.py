@@ -10,7 +10,7 @@ import numpy as np
 from jfed import data, graphs, messages
 from jfed._storage import _files
 from jfed.core import Population
-from jfed.experiment import registry
+from jfed.experiment import _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import held_out, libsvm, public, pytorch, tables
@@ -120,7 +120,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
             else:
                 train, test = _images(path, test, options)
         else:
-            name = name or os.fspath(train).rpartition(".py:")[2]
+            name = name or _spelling.after_files(os.fspath(train))
             has_name_of_kit = name == os.fspath(train)
             data_set, usual_task = _name_in(os.fspath(train)), libsvm.task_of(os.fspath(train))
             train, own_test = _data_set(
@@ -181,7 +181,7 @@ def _is_path(source: str | os.PathLike) -> bool:
         return True
     if _name_in(source) in graphs.__all__ and _holds_data(_files.located(source)):  # such as one's own folder "pubmed"
         return True
-    if _name_in(source) in registry.spellings("data") or ".py:" in source or source.endswith(".py"):
+    if _name_in(source) in registry.spellings("data") or _spelling.is_own(source) or source.endswith(".py"):
         return False
     return _files.located(source).exists() or "/" in source or source.lower().endswith(_TABLE_ENDINGS)
 
@@ -207,9 +207,9 @@ def _is_table(path: Path) -> bool:
 def _data_set(text: str, *, download: bool, words_of: Any) -> tuple[Any, Any]:
     """The examples or clients to train on and those to test on; or a `data.Images` or `data.Table`, and None."""
     supplied: Values = {"key": jax.random.key(0), "download": download}
-    supplied |= {} if ".py:" in text else {"vocabulary_of": words_of}
+    supplied |= {} if _spelling.is_own(text) else {"vocabulary_of": words_of}
     function = None
-    if ".py:" not in text:
+    if not _spelling.is_own(text):
         function, unnamed, named = registry.found("data", text)
         if function is data.femnist and not unnamed and "writers" not in named:
             supplied["key"] = None  # it draws a number of writers, and all of them need no key

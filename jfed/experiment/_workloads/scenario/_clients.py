@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed.core import Population, Tree
+from jfed.experiment import _spelling
 from jfed.experiment._described import is_plain
 from jfed.experiment._workloads.clients import SCENARIO, Clients, examples_of, key_of
 from jfed.experiment._workloads.scenario import drawing, reading
@@ -69,7 +70,9 @@ class ScenarioClients(Clients):
     @property
     def are_by_function(self) -> bool:
         """A change may be one too."""
-        return super().are_by_function or not is_plain(self.scenario.given) or ".py:" in str(self.scenario.given)
+        return (
+            super().are_by_function or not is_plain(self.scenario.given) or _spelling.has_own(str(self.scenario.given))
+        )
 
     def of_seed(self, seed: int) -> tuple[Population, Tree]:
         """The clients of a seed, and their `Tests`."""

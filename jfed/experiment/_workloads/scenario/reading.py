@@ -12,7 +12,7 @@ from jfed.core import Population, Tree
 from jfed.data._classes import AS_LABEL
 from jfed.data._classes import named as named_classes
 from jfed.data.changes import Change
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.scenario.records import Changes, Scenario
 
@@ -115,7 +115,7 @@ def _changes(option: str, value: Any, examples: Tree) -> Changes:
     """The changes of a text such as "long_tail:0.1+noisy_labels:0.2", of functions, or of a list of these."""
 
     def change_of(one: Any) -> Change:
-        if isinstance(one, str) and ".py:" in one:
+        if isinstance(one, str) and _spelling.is_own(one):
             function, unnamed, named = registry.found("shift", one)
             return Change(lambda key, examples: function(key, examples, *unnamed, **named))
         if isinstance(one, str):
@@ -128,7 +128,7 @@ def _changes(option: str, value: Any, examples: Tree) -> Changes:
             )
         return one if isinstance(one, Change) else Change(one)
 
-    parts = [part for one in _listed(value) for part in (registry.parts_of(one) if isinstance(one, str) else [one])]
+    parts = [part for one in _listed(value) for part in (_spelling.parts_of(one) if isinstance(one, str) else [one])]
     return Changes(tuple(change_of(part) for part in parts if str(part).lower() != "none"))
 
 
@@ -146,7 +146,7 @@ def _by_label(option: str, value: Any) -> dict[str, Any]:
     listed = _listed(value)
     if not all(isinstance(one, str) for one in listed) or len(set(listed)) < len(listed):
         raise ValueError(f"compare({option}=...): each needs a name of its own for its column. Give a dict by name.")
-    return {"clean" if one.lower() == "none" else one.rpartition(".py:")[2]: one for one in listed}
+    return {"clean" if one.lower() == "none" else _spelling.after_files(one): one for one in listed}
 
 
 def _tests(value: Any, examples: Tree) -> tuple[str, dict[str, Any]]:
