@@ -703,4 +703,18 @@ FAULTS = [
         "[[3, 2, 1, 0]]",
         "tests/experiment/test_check.py -k chosen_convolutions",
     ),
+    Fault(
+        "experts: a histogram leaves out its upper bound",
+        "jfed/models/_from_torch/operations/experts.py",
+        "(x <= high)",
+        "(x < high)",
+        "tests/pytorch/test_operations.py -k experts",
+    ),
+    Fault(
+        "experts: a gradient does not turn the matrices",
+        "jfed/models/_grouped.py",
+        "jnp.swapaxes(matrices, 1, 2)",
+        "matrices",
+        "tests/models/test_grouped.py -k nested",
+    ),
 ]

@@ -58,11 +58,11 @@ def test_the_lines_on_modules_data_sets_and_operations_run():
     names = {"jax": jax, "optax": optax, "torch": torch, "nn": nn, "data": data, "local": local, "models": models}
     names |= {"Net": make, "net": make(), "x": dataset.tensors[0].numpy(), "example": dataset.tensors[0]}
     names |= {"Subset": torch.utils.data.Subset, "dataset": dataset, "partition": [[0, 1], [2, 3, 4, 5]]}
-    modules, *others = code_of("pytorch")
+    modules, data_sets, _, operations = code_of("pytorch")  # test_experts.py runs the third
     exec(modules, names)
     in_pytorch = names["net"](names["example"]).detach()
     np.testing.assert_allclose(names["model"].apply(names["params"], names["x"]), in_pytorch, atol=1e-5)
-    exec("\n".join(others), names)
+    exec(f"{data_sets}\n{operations}", names)
     assert names["clients"].size.tolist() == [2, 4]
 
 

@@ -227,7 +227,27 @@ def draws(r):
     yield torch.rnn_relu(state[:1], state, weights, False, 2, p, True, False, False)[0]
 
 
-EXACT = [functions, arithmetic, shapes, indexing, reductions, convolutions, pools, resizing, norms, sequences, losses]
+def experts(r):
+    bins = r.choice([7, 41, 60])
+    chosen = r.whole(-1, bins + 2, 300).double()
+    yield chosen.histc(bins, 0, bins), chosen.histc(bins, 0, bins - 1), r.whole(2, 3, 4).double().histc(3)
+    yield (r.whole(-99, 99, 5, 6).double() / 8).histc(4) * r(4)
+
+
+EXACT = [
+    experts,
+    functions,
+    arithmetic,
+    shapes,
+    indexing,
+    reductions,
+    convolutions,
+    pools,
+    resizing,
+    norms,
+    sequences,
+    losses,
+]
 
 
 def results(case, draw):
@@ -283,4 +303,5 @@ def test_draws_have_the_distributions_of_pytorch_and_follow_the_key():
 
 def test_the_cases_reach_every_operation():
     reached = {exporting.name_of(node.target) for case in (*EXACT, draws) for node in exported(case, 0)[0]._nodes}
+    reached |= {"_grouped_mm", "transformers.grouped_mm_fallback"}  # in test_experts.py, for lack of float64
     assert not " ".join(sorted(TABLE.keys() - reached))

@@ -3,6 +3,7 @@
 from jfed.models._from_torch.operations import (  # noqa: F401  (each adds its rows)
     draws,
     elementwise,
+    experts,
     indexing,
     norms,
     reductions,
