@@ -9,7 +9,7 @@ from jfed.models.inner_layers import Layer, Layers
 from jfed.models.inputs import standardised
 from jfed.models.interface import Model, chain, classifier, from_pair
 from jfed.models.layers import max_pool
-from jfed.models.losses import cross_entropy, cross_entropy_of, metrics, squared_error
+from jfed.models.losses import cross_entropy, cross_entropy_of, metrics, squared_error, with_auxiliary_loss
 from jfed.models.members import one_of
 from jfed.models.model import from_linen, from_nnx
 from jfed.models.multilabel import binary_cross_entropy, binary_metrics
@@ -107,6 +107,7 @@ __all__ = [
     "vgg11",
     "vgg16",
     "vit",
+    "with_auxiliary_loss",
     "with_cpu_kernels",
     "with_dense_head",
     "with_units",

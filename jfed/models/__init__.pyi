@@ -25,6 +25,7 @@ from jfed.models.losses import cross_entropy as cross_entropy
 from jfed.models.losses import cross_entropy_of as cross_entropy_of
 from jfed.models.losses import metrics as metrics
 from jfed.models.losses import squared_error as squared_error
+from jfed.models.losses import with_auxiliary_loss as with_auxiliary_loss
 from jfed.models.members import one_of as one_of
 from jfed.models.model import from_linen as from_linen
 from jfed.models.model import from_nnx as from_nnx
@@ -93,7 +94,7 @@ __all__ = [
     "pretrained", "projected", "rematerialised", "resnet", "resnet10", "resnet18", "resnet20", "resnet32", "resnet34",
     "resnet50", "resnet56", "save_adapter", "save_pretrained", "soft_prompt", "squared_error", "standardised",
     "tff_cnn", "to_state_dict", "together", "torch_loss", "transformer", "two_nn", "vgg11", "vgg16", "vit",
-    "with_cpu_kernels", "with_dense_head", "with_units", "word_lstm",
+    "with_auxiliary_loss", "with_cpu_kernels", "with_dense_head", "with_units", "word_lstm",
 ]
 
 def complete(

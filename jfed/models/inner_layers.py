@@ -125,13 +125,13 @@ class Layers(Mapping[str, Layer]):
         return Layer(arranged("input"), arranged("output"))
 
 
-def layers_of(forward: Callable[[Tree], tuple[Tree, Tree]], params: Tree) -> Layers:
-    """Computes `forward(params) -> (features or None, predictions)`, and returns its layers."""
+def layers_of(forward: Callable[[Tree], tuple], params: Tree) -> Layers:
+    """Computes `forward(params) -> (features or None, predictions, ...)`, and returns its layers."""
     return Layers(Program(forward, params), {})
 
 
-def pass_of(layers: Layers) -> tuple[Tree, Tree]:
-    """`(features or None, predictions)` of the forward pass that some layers are of."""
+def pass_of(layers: Layers) -> tuple:
+    """`(features or None, predictions, ...)` of the forward pass that some layers are of."""
     return layers._pass
 
 

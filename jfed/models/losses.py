@@ -20,6 +20,7 @@ from jfed._training import _labels
 from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _vocabulary
+from jfed.models._inner import auxiliary
 from jfed.models._rewrites import _users
 from jfed.models.parts import AnyModel
 from jfed.models.published.loading import Pretrained
@@ -56,7 +57,8 @@ def cross_entropy(model: AnyModel) -> Callable:
     of V or more when they compile.
 
     The loss passes `key` on to `model.apply`; None means evaluation. If `model.apply` has an argument `real`, so has
-    the loss, after `key`: [B] bool, False for padding rows of a short batch.
+    the loss, after `key`: [B] bool, False for padding rows of a short batch. With a key, the auxiliary losses that a
+    flax module sows are added to the loss of every example.
 
     >>> from jfed.models.model import from_pair
     >>> loss = jax.jit(cross_entropy(from_pair(lambda key: (), lambda params, x: x)))
@@ -136,6 +138,30 @@ def squared_error(model: AnyModel) -> Callable:
     return _loss(model, per_example)
 
 
+def with_auxiliary_loss(apply: Callable[..., Tree]) -> Callable[..., tuple[Tree, jax.Array]]:
+    """Makes a model's `apply` also return the sum of the auxiliary losses that its flax module sows.
+
+    This is for a loss of your own; those of `jfed.models` add the sum themselves. The sum is a scalar, and 0 in
+    evaluation or if nothing is sown. `apply` may be any function that applies models, such as `features_and_logits`.
+
+    >>> from flax import linen
+    >>> from jfed.models import from_linen
+    >>> class Penalised(linen.Module):
+    ...     def __call__(self, x):
+    ...         self.sow("losses", "size", 0.5 * jnp.mean(x**2))
+    ...         return x
+    >>> model = from_linen(Penalised(), jnp.ones((1, 2)))
+    >>> print(*with_auxiliary_loss(model.apply)({}, jnp.ones((1, 2)), jax.random.key(0)))
+    [[1. 1.]] 0.5
+    """
+
+    def apply_fn(*args: Any, **kwargs: Any) -> tuple[Tree, jax.Array]:
+        result, loss = auxiliary.call(apply, *args, **kwargs)
+        return result, jnp.zeros((), jnp.float32) if loss is None else loss
+
+    return apply_fn
+
+
 def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Array]) -> Callable:
     """Makes a loss of `per_example(predictions, y)`, with the argument `real` exactly if the model has it."""
     parts("loss", model=model)
@@ -145,18 +171,19 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
             raise ValueError("loss(model): it is cut between parties; take its own `loss`, see split(criterion=...).")
         x = batch["x"]
         try:
-            predictions = _users.call(model.apply, params, x, key)
+            predictions, sown = auxiliary.call(_users.call, model.apply, params, x, key)
         except TypeError as error:
             if not hasattr(model, "init_with_output") or "positional argument" not in str(error):
                 raise
             name = type(model).__name__
             raise ValueError(f"loss(model={name}): adapt a Linen module with models.from_linen(module, x).") from error
-        return per_example(predictions, batch["y"])
+        return auxiliary.added(per_example(predictions, batch["y"]), sown)
 
     def loss_of_real_fn(
         params: Tree, batch: Tree, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> jax.Array:
-        return per_example(_users.call(model.apply, params, batch["x"], key, real=real), batch["y"])
+        predictions, sown = auxiliary.call(_users.call, model.apply, params, batch["x"], key, real=real)
+        return auxiliary.added(per_example(predictions, batch["y"]), sown)
 
     _marks.carry(model.apply, loss_fn, "independent")
     loss = loss_of_real_fn if takes(model.apply, "real") else loss_fn
@@ -164,7 +191,10 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
 
 
 def criterion_of(loss: Callable, model: AnyModel) -> Callable | None:
-    """Returns `(predictions, y) -> [B]` if a loss is known to be that function of the model's predictions."""
+    """Returns `(predictions, y) -> [B]` if a loss is known to be that function of the model's predictions.
+
+    The caller must add the model's auxiliary loss.
+    """
     apply, criterion = _marks.of(loss).made_of or (None, None)
     return criterion if apply == model.apply else None
 

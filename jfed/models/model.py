@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from jfed import _cpu, _marks, _origins
 from jfed.core import Tree
-from jfed.models._from_flax import _flax, _flax_head, _flax_layers
+from jfed.models._from_flax import _flax, _flax_head, _flax_layers, _flax_losses
 from jfed.models._from_flax._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
 from jfed.models._from_flax._initial import without_compiling
 from jfed.models._inner import labels, methods
@@ -25,7 +25,11 @@ __all__ = ["Model", "chain", "from_linen", "from_nnx", "from_pair", "plain_param
 
 @_origins.recorded
 def from_nnx(
-    make: Callable[[Any], Any], *, head: str | None = None, output: int | str | Callable | None = None
+    make: Callable[[Any], Any],
+    *,
+    head: str | None = None,
+    output: int | str | Callable | None = None,
+    losses: str | type | Sequence[str | type] | None = None,
 ) -> Model:
     """Makes a model of a flax NNX module.
 
@@ -43,6 +47,9 @@ def from_nnx(
       head: of a classifier, the submodule that takes the features as input, such as "fc" or "top/layers/2".
       output: which of several outputs is the prediction: its place, its name such as "logits", or a function of all.
         By default the model returns all of them.
+      losses: where the module sows auxiliary losses, whose sum the losses of `jfed.models` add in training: a type of
+        variable, a collection, "intermediates/balance" for `sow(nnx.Intermediate, "balance", ...)`, or a list of these.
+        By default the collection "losses", if there is one.
 
     Returns:
       A `Model`. If there are running statistics, `apply(params, x, key=None, real=None)` measures them over the rows
@@ -63,6 +70,7 @@ def from_nnx(
             f"from_nnx(make={type(make).__name__} object): make must be a function of nnx.Rngs that builds the "
             "module; write from_nnx(lambda rngs: MyModule(rngs=rngs))."
         )
+    sources = _flax_losses.sources_of("from_nnx", losses, takes_types=True)
     module = nnx.eval_shape(lambda: make(nnx.Rngs(0)))  # allocates nothing and starts no backend
     use_linear(module)
     tell_nnx_layers(module)
@@ -97,8 +105,11 @@ def from_nnx(
         _flax_layers.label_nnx(module)
         watched = head and _flax_head.watch_nnx(module, head)
         args, named = _flax.inputs(module, x)
+        forward = functools.partial(module, *args, **named, **_flax.mode(module, training=key is not None))
         with labels.within(params):
-            out = labels.labelled("", "output", module(*args, **named, **_flax.mode(module, training=key is not None)))
+            out = labels.labelled(
+                "", "output", _flax_losses.call_nnx(sources, module, forward, training=key is not None)
+            )
         out = methods.prediction("from_nnx", out, output)
         features = _flax_head.kept_in_nnx(watched, head) if head else None
         return _Pass(features, out, plain_params(nnx.state(module, nnx.BatchStat)))
@@ -113,7 +124,12 @@ def from_nnx(
 
 @_origins.recorded
 def from_linen(
-    module: Any, sample: Tree, *, head: str | None = None, output: int | str | Callable | None = None
+    module: Any,
+    sample: Tree,
+    *,
+    head: str | None = None,
+    output: int | str | Callable | None = None,
+    losses: str | Sequence[str] | None = None,
 ) -> Model:
     """Makes a model of a flax Linen module.
 
@@ -131,6 +147,9 @@ def from_linen(
       head: of a classifier, the submodule that takes the features as input, such as "Dense_1".
       output: which of several outputs is the prediction: its place, its name such as "logits", or a function of all.
         By default the model returns all of them.
+      losses: where the module sows auxiliary losses, whose sum the losses of `jfed.models` add in training: a
+        collection, one name in it such as "intermediates/balance", or a list of these. By default the collection
+        "losses", if there is one.
 
     Returns:
       A `Model` whose params are the collection `"params"`. If the module keeps running statistics, as BatchNorm does,
@@ -163,10 +182,14 @@ def from_linen(
     except Exception:
         _flax.check_linen()
         raise
-    if others := sorted(collections.keys() - {"params", "batch_stats"}):
+    if losses is None and "losses" in collections:
+        losses = "losses"
+    sources = _flax_losses.sources_of("from_linen", losses, takes_types=False)
+    if others := sorted(collections.keys() - {"params", "batch_stats", *(source.collection for source in sources)}):
         raise ValueError(
             f"from_linen({type(module).__name__}): the module makes the collections {others}, which are neither "
-            "parameters nor running statistics and would be lost; make them parameters, or compute them in __call__."
+            "parameters nor running statistics and would be lost. If it sows auxiliary losses there, name them as in "
+            f"losses={others[0]!r}; otherwise make them parameters, or compute them in __call__."
         )
     has_statistics = "batch_stats" in collections
 
@@ -178,6 +201,9 @@ def from_linen(
     def run(
         params: Tree, x: Tree, key: jax.Array | None, head: str | None, request: methods.Request | None = None
     ) -> _Pass:
+        has_losses = key is not None and request is None
+        if has_losses:
+            _flax_losses.announce(sources)
         variables = {"params": params}
         if has_statistics:
             old = jax.lax.stop_gradient(params["batch_stats"].value)
@@ -189,7 +215,7 @@ def from_linen(
         else:
             forward = functools.partial(run, params, sample, key, None)
             args, named = (), {"method": _flax_layers.linen_method(request, key is not None, forward)}
-        named = named | {"mutable": [_flax_head.COLLECTION]}
+        named = named | {"mutable": [_flax_head.COLLECTION, *(source.collection for source in sources)]}
         if key is not None:  # flax draws from "params" for all other streams
             named |= {"rngs": {"dropout": key, "params": jax.random.fold_in(key, 0)}}
             named["mutable"].append("batch_stats")
@@ -198,6 +224,8 @@ def from_linen(
             with _flax_head.watched_in_linen(head), _flax_layers.labelled_in_linen(), labels.within(params):
                 out, changed = called.apply(variables, *args, **named)
                 out = labels.labelled("", "output", out)
+        if has_losses:
+            _flax_losses.report_linen(sources, changed)
         out = methods.prediction("from_linen", out, None if request else output)
         features = _flax_head.kept_in_linen(changed, head) if head else None
         return _Pass(features, out, {"batch_stats": Running(changed["batch_stats"])} if measures else None)
@@ -255,7 +283,8 @@ def _refuse_other_state(nnx: Any, path: tuple, leaf: Any) -> None:
     if not isinstance(leaf, nnx.Param | nnx.BatchStat | nnx.RngKey | nnx.RngCount):
         raise ValueError(
             f"from_nnx: {'.'.join(map(str, path))} is a {type(leaf).__name__}, which is not part of params and would "
-            "be lost; make it an nnx.Param, or compute it in __call__."
+            "be lost; make it an nnx.Param, or compute it in __call__. Sow an auxiliary loss there, and name it "
+            "by losses=."
         )
 
 

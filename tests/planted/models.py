@@ -717,4 +717,25 @@ FAULTS = [
         "matrices",
         "tests/models/test_grouped.py -k nested",
     ),
+    Fault(
+        "sown losses: scanned layers are averaged",
+        "jfed/models/_from_flax/_flax_losses.py",
+        "jnp.sum(tree.wide(",
+        "jnp.mean(tree.wide(",
+        "tests/models/test_auxiliary.py -k ones_own",
+    ),
+    Fault(
+        "sown losses: evaluation has them",
+        "jfed/models/model.py",
+        "key is not None and request is None",
+        "request is None",
+        "tests/models/test_auxiliary.py -k evaluation",
+    ),
+    Fault(
+        "sown losses: a built method loses them",
+        "jfed/algorithms/_builder/_forward.py",
+        "return features, logits, loss",
+        "return features, logits, None",
+        "tests/models/test_auxiliary.py -k built_method",
+    ),
 ]

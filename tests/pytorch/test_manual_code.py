@@ -35,7 +35,7 @@ def accuracy_of(names):
 
 
 def test_the_ten_lines_of_the_manual_train(user):
-    exec(code_of("your_model")[1], user)
+    exec(code_of("your_model")[-1], user)
     assert accuracy_of(user) > 0.55
 
 

@@ -18,6 +18,7 @@ from jfed.algorithms._builder._returned import cause_of
 from jfed.core import Tree
 from jfed.local import _terms
 from jfed.models import inner_layers
+from jfed.models._inner import auxiliary
 from jfed.models.inputs import scales_bytes
 from jfed.models.interface import NoFeatures
 from jfed.models.losses import criterion_of
@@ -85,7 +86,7 @@ class Forward:
     @property
     def features(self) -> jax.Array:
         """The input of the model's head, [B, D]."""
-        features, _ = self._pass
+        features, _, _ = self._pass
         if features is None:
             self._setting.model.features_and_logits(
                 self.params, self["x"], self.key, self.real
@@ -192,7 +193,7 @@ class Forward:
         """
         logits = masked(self._setting.loss, logits, self.examples)
         if self._criterion is not None:
-            return self._of_each(self._criterion(logits, self["y"]))
+            return self._of_each(auxiliary.added(self._criterion(logits, self["y"]), self._auxiliary_loss))
         own = masked(self._setting.loss, self.logits, self.examples)
         change = models.cross_entropy_of(logits, self["y"]) - models.cross_entropy_of(own, self["y"])
         return self.loss + change
@@ -219,15 +220,28 @@ class Forward:
         """The batch under other parameters in evaluation mode, as for a teacher: no dropout, no batch statistics."""
         return type(self)(self._setting, params, self.examples, self.real, None)
 
+    @property
+    def _auxiliary_loss(self) -> jax.Array | None:
+        """That of the batch's forward pass. It starts none, since `params` need not be those of a whole model."""
+        if "_pass" not in vars(self) and "layers" not in vars(self):
+            return None
+        _, _, loss = self._pass
+        return loss
+
     @functools.cached_property
-    def _pass(self) -> tuple[Any, jax.Array]:
+    def _pass(self) -> tuple[Any, jax.Array, jax.Array | None]:
+        """Features, logits and auxiliary loss."""
         self._setting.needed_model()
         if self._setting.with_layers or self._changed is not None or "layers" in vars(self):
             return inner_layers.pass_of(self.layers)
         with self._naming_other_parameters():
             return self._forward(self.params)
 
-    def _forward(self, params: Tree) -> tuple[Any, jax.Array]:
+    def _forward(self, params: Tree) -> tuple[Any, jax.Array, jax.Array | None]:
+        (features, logits), loss = auxiliary.call(self._features_and_logits, params)
+        return features, logits, loss
+
+    def _features_and_logits(self, params: Tree) -> tuple[Any, jax.Array]:
         model = self._setting.model
         if declares_head(model):
             with contextlib.suppress(NoFeatures):  # a method may need only the logits

@@ -14,6 +14,7 @@ from jfed import _marks, local, models
 from jfed._jax.equality import arrays
 from jfed._user_code._variables import closure_of
 from jfed.experiment._described import _sample, checksum, is_outside_jax
+from jfed.models._from_flax import _flax_losses
 from jfed.models.precision import MixedPretrained
 from jfed.models.published.forward import Architecture
 
@@ -72,10 +73,10 @@ def _parts(value: Any) -> Sequence[Any]:
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
     if value.__module__ == "jfed.models.model" and value.__name__ == "run":
-        # Likewise without what the adapters of flax hold for `output=None` and for the module's other methods.
+        # Likewise without what the adapters of flax hold for `output=None`, `losses=None` and other methods.
         held = closure_of(value)
         left_out = ("run", "sample") if held["output"] is not None else ("run", "sample", "output")
-        return [x for name, x in held.items() if name not in left_out]
+        return [x for name, x in held.items() if name not in left_out and x is not _flax_losses.DEFAULT]
     parts: list[Any] = [x for x in (value.__defaults__, value.__kwdefaults__) if x]
     for cell in value.__closure__ or ():
         with contextlib.suppress(ValueError):  # not yet assigned

@@ -1,4 +1,4 @@
-"""Labels that a model puts into its program, only while its layers are asked for.
+"""Labels that a model puts into its program, only while its layers or its auxiliary losses are asked for.
 
 A label is an operation that returns its operand. So it passes through wrappers that trace or rewrite the model, as
 `jax.jit`, mixed precision and rematerialisation do. A layer does not know its name: it labels its parameters, and
@@ -58,6 +58,13 @@ class Statistic:
     """A running statistic before or after the batch."""
 
     is_new: bool
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Loss:
+    """An auxiliary loss; see `auxiliary`."""
+
+    is_transformed: bool = False  # by a `vmap` or a derivative around the model
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -164,7 +171,7 @@ def is_immutable(value: Tree) -> bool:
 
 
 def _transformed(x: jax.Array, tag: Any) -> jax.Array:
-    return label(x, dataclasses.replace(tag, is_transformed=True) if isinstance(tag, Value) else tag)
+    return label(x, dataclasses.replace(tag, is_transformed=True) if isinstance(tag, Value | Loss) else tag)
 
 
 LABEL = Primitive("jfed_label")

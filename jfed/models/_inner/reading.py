@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import Jaxpr, JaxprEqn
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
 from jfed import _cpu
 from jfed._jax import bodies, operations, programs
@@ -119,16 +119,39 @@ class Program:
         self.places.setdefault(f"{name}#{call}", {"input": {}, "output": {}})[tag.side][tag.index] = place
 
 
+def with_losses(program: ClosedJaxpr, losses: list[jax.Array]) -> list[jax.Array]:
+    """Evaluates a program, and appends its auxiliary losses to `losses`; the labels of layers stay."""
+    _check_losses(program.jaxpr, is_open=True)
+    return _computed(program, (), {}, losses, labels.Loss)
+
+
+def _check_losses(jaxpr: Jaxpr, *, is_open: bool) -> None:
+    for eqn in jaxpr.eqns:
+        if _is_label(eqn, labels.Loss) and (not is_open or eqn.params["tag"].is_transformed):
+            raise ValueError(
+                "A model that sows an auxiliary loss is applied inside a scan, cond, vmap or derivative, which the "
+                "loss cannot leave. Call models.with_auxiliary_loss(model.apply) there, and return the loss yourself."
+            )
+        for body in bodies.inner(eqn):
+            _check_losses(body, is_open=is_open and _is_call(eqn))
+
+
+def _is_label(eqn: JaxprEqn, kind: type) -> bool:
+    return eqn.primitive is labels.LABEL and isinstance(eqn.params["tag"], kind)
+
+
 def _is_call(eqn: JaxprEqn) -> bool:
     """Whether values can leave the body of an operation; a custom derivative would not know them."""
     return isinstance(bodies.of(eqn), bodies.Call | bodies.Checkpoint)
 
 
-def _computed(body: Any, operands: Sequence, added: Mapping[int, jax.Array], values: list[jax.Array]) -> list:
-    """Evaluates a program without its labels, and appends their arrays to `values`."""
+def _computed(
+    body: Any, operands: Sequence, added: Mapping[int, jax.Array], values: list[jax.Array], kind: type = object
+) -> list:
+    """Evaluates a program without its labels of a kind, and appends their arrays to `values`."""
 
     def rule(eqn: JaxprEqn, operands: list) -> list:
-        if eqn.primitive is labels.LABEL:
+        if _is_label(eqn, kind):
             number, (x,) = len(values), operands
             values.append(x + added[number] if number in added else x)
             return values[-1:]
@@ -137,7 +160,7 @@ def _computed(body: Any, operands: Sequence, added: Mapping[int, jax.Array], val
 
         def opened() -> tuple[list, list]:
             inside = list(values)
-            return _computed(bodies.held(eqn)[0], operands, added, inside), inside[len(values) :]
+            return _computed(bodies.held(eqn)[0], operands, added, inside, kind), inside[len(values) :]
 
         results, new = _like(eqn)(opened)()
         values.extend(new)

@@ -11,6 +11,7 @@ from jfed import _marks, _validate, availability, models
 from jfed._training._declaration import wrapped
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Cohort, Population, Tree
+from jfed.models._inner import auxiliary
 
 
 class Counted(NamedTuple):
@@ -71,10 +72,12 @@ def with_seen_classes(model: Any, stages: Stages) -> tuple[Callable, Callable, C
         return masked(model.apply(params, batch["x"], *key, **real), batch)
 
     def loss_fn(params: Tree, batch: Tree, key: jax.Array | None = None) -> jax.Array:
-        return models.cross_entropy_of(logits_fn(params, batch, key), batch["y"])
+        logits, sown = auxiliary.call(logits_fn, params, batch, key)
+        return auxiliary.added(models.cross_entropy_of(logits, batch["y"]), sown)
 
     def loss_of_real_fn(params: Tree, batch: Tree, key: jax.Array | None = None, real: Any = None) -> jax.Array:
-        return models.cross_entropy_of(logits_fn(params, batch, key, real=real), batch["y"])
+        logits, sown = auxiliary.call(logits_fn, params, batch, key, real=real)
+        return auxiliary.added(models.cross_entropy_of(logits, batch["y"]), sown)
 
     def metrics_fn(params: Tree, batch: Tree) -> dict[str, Any]:
         return of_logits((), {"x": logits_fn(params, batch), "y": batch["y"]})
