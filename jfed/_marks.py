@@ -34,6 +34,7 @@ class Interface:
     reaches_nodes: bool = False  # a client map sends its work to other machines
     declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
     on_mesh: Any = None  # of the `round` of `parallel.on_mesh`: what it has planned
+    steps: int | None = None  # of the `round` of a method of `parallel`: its optimizer steps, if it takes several
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,6 +50,7 @@ class Marks(Interface):
     made_of: tuple[Callable, Callable] | None = None  # a loss is `criterion(apply(x), y)`: (apply, criterion)
     masks: Callable | None = None  # `(logits, batch) -> logits`, which a loss applies before its criterion
     rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
+    most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read
     private: Any = None  # how a gradient of DP-SGD was made
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example
     for_single_examples: bool = False  # a gradient holds such a change
@@ -60,7 +62,7 @@ class Marks(Interface):
     compresses: tuple | None = None  # of a compressed all-reduce: its compressor, and the exact one that sends alike
     in_buckets: Callable | None = None  # of a compressed ring: its way for `collectives._buckets`
     rounds: bool = False  # a compressor's `update` only rounds each number, so it may get a tree in parts
-    pace: Any = None  # of the `round` of a strategy in a comparison: how it differs from one step
+    simulates_server: bool = False  # in a strategy's `round`, one device computes for all workers of a server
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses

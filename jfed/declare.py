@@ -50,6 +50,11 @@ class Method:
     states_server: bool = True  # whether `at_server` was given
     gradients: bool = False
     test_examples: Callable | None = None
+    is_strategy: bool = False  # whether `strategy` has made it
+    steps: int | str | None = None
+
+
+_OF_STRATEGIES = {"batch_size": 64, "local_steps": 10}  # the examples of all devices in a step; the steps in a round
 
 
 def method(
@@ -128,6 +133,42 @@ def method(
         gradients=gradients,
         test_examples=test_examples,
     )
+    return lambda function: _marks.add(function, method=declared)
+
+
+def strategy(
+    name: str, *, steps: int | str | None = None, paper: str = "", usual: Mapping[str, Any] | None = None
+) -> Callable[[_Function], _Function]:
+    """Declares a function that returns an `Algorithm` of `jfed.parallel`, or one like it, as a strategy.
+
+    `run.compare` passes arguments by name. Besides its options these may be `model`, `loss`, `optimizer` with the
+    comparison's schedule and clipping, `mesh` with all devices along the axis "data", their number `workers`, and
+    `batch`, the shapes of the batch of one step. If it takes `clip` or `accumulate`, it applies that option itself.
+
+    Args:
+      name: as papers write it.
+      steps: the optimizer steps in a call of its `round`, or the name of the value that holds them, such as
+        "local_steps". The round then gets as many batches in one. By default it is 1, or that of `parallel.diloco`
+        and its successors.
+      paper: authors, year and identifier.
+      usual: values that `run.compare` takes unless others are given.
+
+    Returns:
+      A decorator, which returns its function.
+
+    >>> from jfed import parallel
+    >>> @strategy("Averaging", steps="local_steps")
+    ... def averaging(loss, optimizer, mesh, local_steps):
+    ...     return parallel.local_sgd(loss, optimizer, workers=mesh, steps=local_steps)
+    >>> of(averaging).usual["local_steps"]
+    10
+    """
+    if not isinstance(name, str):
+        raise ValueError('declare.strategy: it needs the name of the strategy; write @declare.strategy("Mine").')
+    if not (steps is None or isinstance(steps, str) or (isinstance(steps, int) and steps > 0)):
+        raise ValueError(f"declare.strategy(steps={steps!r}): give their number, or a name such as 'local_steps'.")
+    values = {"devices": "all"} | _OF_STRATEGIES | dict(usual or {})
+    declared = Method(name, paper, values, clients="all", is_strategy=True, steps=steps)
     return lambda function: _marks.add(function, method=declared)
 
 

@@ -191,6 +191,16 @@ def apart() -> Iterator[None]:
         _own.is_apart = False
 
 
+@contextlib.contextmanager
+def seen(all_of_them: bool) -> Iterator[None]:
+    """Lets a process that works apart see the devices of all, to trace a program for them; it must exchange nothing."""
+    was_apart, _own.is_apart = _own.is_apart, _own.is_apart and not all_of_them
+    try:
+        yield
+    finally:
+        _own.is_apart = was_apart
+
+
 def any_stopped() -> bool:
     """Whether any of the processes that work apart has failed or got SIGTERM."""
     return _own.is_apart and (_own.is_terminated or bool(_store().key_value_dir_get(f"{_STOP}/{_span()}")))

@@ -97,8 +97,12 @@ def required(function: Any) -> list[str]:
 
 
 def takes_work(function: Callable, values: Mapping[str, Any]) -> bool:
-    """Whether `call` gives the work to a method."""
-    return "work" in takes(function) or any(name not in values for name in required(function)[:1])
+    """Whether `call` gives the work to a method, or the optimizer of that work to a strategy."""
+    return (
+        declaration(function).is_strategy
+        or "work" in takes(function)
+        or any(name not in values for name in required(function)[:1])
+    )
 
 
 def call(function: Callable, values: Mapping[str, Any]) -> Any:

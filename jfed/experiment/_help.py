@@ -52,6 +52,11 @@ TOPICS = {
         "--methods fedavg --data posts.jsonl --text post --client author",
         "cross_device",
     ),
+    "language": Topic(
+        "Language models: tokenizers, files of tokens and LoRA",
+        "--methods ring diloco --devices 2 --data shakespeare --tokenizer characters",
+        "language_models",
+    ),
     "graphs": Topic(
         "Graphs from tables",
         "--methods fedavg --data nodes.csv --edges edges.csv --label topic",

@@ -1,12 +1,12 @@
 """The strategies of training on several devices, as methods that a comparison can name.
 
-Each returns an `Algorithm` of `jfed.parallel` whose round is one step on a batch, unless it declares a `Pace`. The
-workload supplies `workers`, their number, `mesh`, which has them along the axis "data", and `batch`, the shapes of a
-step's batch.
+Each is written as a user's is; see `declare.strategy`. The workload has made the functions that `all_reduce` and
+`schedule` name.
 """
 
+import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -15,135 +15,342 @@ from jax.sharding import Mesh
 
 from jfed import _marks, _validate, availability, collectives, declare, parallel
 from jfed import mesh as meshes
-from jfed.core import Algorithm, ClientWork, Tree
+from jfed.core import Algorithm, Tree
 from jfed.parallel.server.arrivals import simulated
 
-__all__ = ["all_to_all", "asynchronous", "diloco", "fsdp", "parameter_server", "pipeline", "ring", "single", "tensor"]
+__all__ = [
+    "all_to_all",
+    "asynchronous",
+    "data_parallel",
+    "diloco",
+    "eager_diloco",
+    "fsdp",
+    "gossip_diloco",
+    "local_sgd",
+    "mesh",
+    "muloco",
+    "parameter_server",
+    "pipeline",
+    "ring",
+    "single",
+    "sparseloco",
+    "streaming_diloco",
+    "tensor",
+    "zero1",
+    "zero2",
+]
 
-SIZES = {"batch_size": 64, "local_steps": 10}
-"""The usual examples in a step, and steps in a round."""
-
-_SCHEDULES = ("naive", "gpipe", "one_f_one_b", "one_f_one_b_lockstep", "zb_h1")
-
-
-class Pace(NamedTuple):
-    """How the round of a strategy differs from one step on its devices."""
-
-    steps: int = 1  # on as many batches
-    is_simulated_server: bool = False  # one device computes for all workers, which exchange models with a server
-
-
-def pace_of(algorithm: Algorithm) -> Pace:
-    """The pace that a strategy declares."""
-    return _marks.of(algorithm.round).pace or Pace()
-
-
-def _steps_of(work: ClientWork) -> int:
-    """The optimizer steps in a round of a comparison."""
-    with jax.ensure_compile_time_eval():
-        return int(work.steps(jnp.int32(1)))
-
-
-def _strategy(name: str, paper: str = "", **usual: Any) -> Callable:
-    return declare.method(name, paper=paper, usual={"devices": "all"} | SIZES | usual, clients="all")
+_Optimizer = optax.GradientTransformation
+_ZERO = "Rajbhandari et al. 2020, arXiv:1910.02054"
+_RING = collectives.ring_all_reduce
 
 
-def _optimizer_of(work: ClientWork) -> optax.GradientTransformation:
-    optimizers = []
-
-    def read(gradient: Callable, optimizer: optax.GradientTransformation) -> tuple:
-        optimizers.append(optimizer)
-        return gradient, optimizer
-
-    assert work.remake is not None  # the comparison has made it
-    work.remake(read)
-    return optimizers[0]
-
-
-def _data_parallel(work: ClientWork, loss: Callable, mesh: Mesh, all_reduce: Callable, uplink: Any) -> Algorithm:
-    options = {"workers": mesh, "all_reduce": all_reduce, "uplink": uplink, "separate": True}
-    return parallel.data_parallel(loss, _optimizer_of(work), **options)
-
-
-def _on_mesh(work: ClientWork, model: Any, axis: str, workers: int, **options: Any) -> Algorithm:
-    mesh = meshes.make((workers,), (axis,))
-    return parallel.on_mesh(model, _optimizer_of(work), mesh=mesh, recompute=False, **options)
-
-
-@_strategy("One device")
-def single(work: ClientWork, model: Any, loss: Callable, batch: Tree, microbatches: int = 1) -> Algorithm:
+@declare.strategy("One device")
+def single(
+    loss: Callable, optimizer: _Optimizer, model: Any, batch: Tree, microbatches: int = 1, accumulate: int = 1
+) -> Algorithm:
     """One device computes the whole batch, or its microbatches one after another as a pipeline would."""
     if microbatches != 1:
-        return _on_mesh(work, model, "data", 1, loss=loss, batch=batch, microbatches=microbatches)
-    return _data_parallel(work, loss, meshes.make((1,), ("data",)), jax.lax.psum, None)
+        return mesh(loss, optimizer, model, 1, batch, microbatches=microbatches, accumulate=accumulate)
+    return data_parallel(loss, optimizer, meshes.make((1,), ("data",)), accumulate=accumulate)
 
 
-@_strategy("All-to-all")
-def all_to_all(work: ClientWork, loss: Callable, mesh: Mesh, uplink: Any = None) -> Algorithm:
+@declare.strategy("Data parallelism")
+def data_parallel(
+    loss: Callable, optimizer: _Optimizer, mesh: Mesh, uplink: Any = None, all_reduce: Any = None, accumulate: int = 1
+) -> Algorithm:
+    """Data parallelism by any all-reduce; by default the compiler's own."""
+    options: dict[str, Any] = {"all_reduce": all_reduce or jax.lax.psum, "uplink": uplink, "accumulate": accumulate}
+    return parallel.data_parallel(loss, optimizer, workers=mesh, separate=True, **options)
+
+
+@declare.strategy("All-to-all")
+def all_to_all(loss: Callable, optimizer: _Optimizer, mesh: Mesh, uplink: Any = None, accumulate: int = 1) -> Algorithm:
     """Data parallelism in which each device sends its gradient to all others."""
-    return _data_parallel(work, loss, mesh, collectives.one_shot_all_reduce, uplink)
+    return data_parallel(loss, optimizer, mesh, uplink, collectives.one_shot_all_reduce, accumulate)
 
 
-@_strategy("Ring all-reduce", "Patarasuk and Yuan 2009, doi:10.1016/j.jpdc.2008.09.002")
-def ring(work: ClientWork, loss: Callable, mesh: Mesh, uplink: Any = None) -> Algorithm:
+@declare.strategy("Ring all-reduce", paper="Patarasuk and Yuan 2009, doi:10.1016/j.jpdc.2008.09.002")
+def ring(loss: Callable, optimizer: _Optimizer, mesh: Mesh, uplink: Any = None, accumulate: int = 1) -> Algorithm:
     """Data parallelism in which each device sends to its neighbour."""
-    return _data_parallel(work, loss, mesh, collectives.ring_all_reduce, uplink)
+    return data_parallel(loss, optimizer, mesh, uplink, _RING, accumulate)
 
 
-@_strategy("Parameter server", "Li et al. 2014, OSDI")
-def parameter_server(work: ClientWork, loss: Callable, mesh: Mesh, uplink: Any = None) -> Algorithm:
+@declare.strategy("Parameter server", paper="Li et al. 2014, OSDI")
+def parameter_server(
+    loss: Callable, optimizer: _Optimizer, mesh: Mesh, uplink: Any = None, accumulate: int = 1
+) -> Algorithm:
     """Data parallelism in which the first device adds up the gradients of all."""
-    return _data_parallel(work, loss, mesh, collectives.parameter_server_all_reduce, uplink)
+    return data_parallel(loss, optimizer, mesh, uplink, collectives.parameter_server_all_reduce, accumulate)
 
 
-@_strategy("Asynchronous parameter server", "Dean et al. 2012, NeurIPS")
-def asynchronous(work: ClientWork, loss: Callable, workers: int, buffer: int = 1) -> Algorithm:
+@declare.strategy("Asynchronous parameter server", paper="Dean et al. 2012, NeurIPS")
+def asynchronous(loss: Callable, optimizer: _Optimizer, workers: int, buffer: int = 1) -> Algorithm:
     """The server steps by every `buffer` gradients as they arrive from simulated workers of random speeds."""
     arrivals = simulated(availability.exponential(1.0))
     options: dict[str, Any] = {"arrivals": arrivals, "batch": lambda examples, key, worker: examples, "buffer": buffer}
-    method = parallel.asynchronous(loss, _optimizer_of(work), workers=workers, **options)
+    method = parallel.asynchronous(loss, optimizer, workers=workers, **options)
 
     def step_fn(state: Tree, batch: Tree, key: jax.Array) -> tuple[Tree, dict]:
         shares = jax.tree.map(lambda x: x.reshape(workers, -1, *x.shape[1:]), batch)
         state, metrics = jax.lax.scan(lambda state, share: method.round(state, share, key), state, shares)
         return state, {"loss": jnp.mean(metrics["loss"])}
 
-    return method._replace(round=_marks.add(step_fn, pace=Pace(is_simulated_server=True)))
+    return method._replace(round=_marks.add(step_fn, simulates_server=True))
 
 
-@_strategy("FSDP", "Rajbhandari et al. 2020, arXiv:1910.02054")
-def fsdp(work: ClientWork, model: Any, loss: Callable, workers: int, batch: Tree) -> Algorithm:
+@declare.strategy("ZeRO-1", paper=_ZERO)
+def zero1(
+    loss: Callable, optimizer: _Optimizer, mesh: Mesh, clip: float | None = None, accumulate: int = 1
+) -> Algorithm:
+    """Data parallelism in which each device keeps a share of the optimizer's state."""
+    return parallel.zero1(loss, optimizer, workers=mesh, accumulate=accumulate, clip_norm=clip, separate=True)
+
+
+@declare.strategy("ZeRO-2", paper=_ZERO)
+def zero2(
+    loss: Callable, optimizer: _Optimizer, mesh: Mesh, clip: float | None = None, accumulate: int = 1
+) -> Algorithm:
+    """Data parallelism in which each device keeps a share of the optimizer's state and of the gradients."""
+    return parallel.zero2(loss, optimizer, workers=mesh, accumulate=accumulate, clip_norm=clip, separate=True)
+
+
+@declare.strategy("FSDP", paper=_ZERO)
+def fsdp(
+    loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
+) -> Algorithm:
     """Data parallelism in which each device keeps a share of the parameters and of the optimizer's state."""
-    return _on_mesh(work, model, "data", workers, loss=loss, batch=batch, fully_sharded=True)
+    return mesh(loss, optimizer, model, workers, batch, fsdp=True, accumulate=accumulate)
 
 
-@_strategy("Tensor parallelism", "Shoeybi et al. 2019, arXiv:1909.08053")
-def tensor(work: ClientWork, model: Any, loss: Callable, workers: int, batch: Tree) -> Algorithm:
+@declare.strategy("Tensor parallelism", paper="Shoeybi et al. 2019, arXiv:1909.08053")
+def tensor(
+    loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
+) -> Algorithm:
     """Each device computes a share of every dense layer."""
-    return _on_mesh(work, model, "tensor", workers, loss=loss, batch=batch)
+    return mesh(loss, optimizer, model, workers, batch, tensor=workers, accumulate=accumulate)
 
 
-@_strategy("Pipeline", "Narayanan et al. 2019, doi:10.1145/3341301.3359646", microbatches=8)
+@declare.strategy("Pipeline", paper="Narayanan et al. 2019, doi:10.1145/3341301.3359646", usual={"microbatches": 8})
 def pipeline(
-    work: ClientWork,
-    model: Any,
     loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
     workers: int,
     batch: Tree,
     microbatches: int,
-    schedule: str = "one_f_one_b",
+    schedule: Any = None,
+    accumulate: int = 1,
 ) -> Algorithm:
-    """Each device computes some layers, through which the microbatches pass."""
-    if schedule not in _SCHEDULES:
-        raise ValueError(f"pipeline(schedule={_validate.shown(schedule)}): choose among {', '.join(_SCHEDULES)}.")
-    options = {"microbatches": microbatches, "schedule": getattr(parallel.schedules, schedule)}
-    return _on_mesh(work, model, "pipe", workers, loss=loss, batch=batch, **options)
+    """Each device computes some layers, through which the microbatches pass; by default in the order of 1F1B."""
+    options: dict[str, Any] = {"microbatches": microbatches, "schedule": schedule, "accumulate": accumulate}
+    return mesh(loss, optimizer, model, workers, batch, pipe=workers, **options)
 
 
-@_strategy("DiLoCo", "Douillard et al. 2023, arXiv:2311.08105")
-def diloco(work: ClientWork, loss: Callable, mesh: Mesh, uplink: Any = None) -> Algorithm:
-    """Each device trains alone for a round, and an outer optimizer then steps by their mean change."""
-    options: dict[str, Any] = {"steps": _steps_of(work), "all_reduce": collectives.ring_all_reduce, "uplink": uplink}
-    method = parallel.diloco(loss, inner=_optimizer_of(work), workers=mesh, **options)
-    _marks.add(method.round, pace=Pace(steps=options["steps"]))
-    return method
+@declare.strategy("Combined axes", paper="Narayanan et al. 2021, arXiv:2104.04473")
+def mesh(
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    workers: int,
+    batch: Tree,
+    *,
+    data: int | None = None,
+    pipe: int | None = None,
+    tensor: int = 1,
+    fsdp: bool = False,
+    gather_once: bool | None = None,
+    microbatches: int | None = None,
+    schedule: Any = None,
+    all_reduce: Any = None,
+    accumulate: int = 1,
+) -> Algorithm:
+    """Data, pipeline and tensor parallelism at once, as in mesh:data=2,pipe=2; by default data takes the rest."""
+    sizes = _sizes("mesh", workers, data, **({} if pipe is None else {"pipe": pipe}), tensor=tensor)
+    if microbatches is None:
+        microbatches = math.gcd(len(jax.tree.leaves(batch)[0]) // sizes["data"] // accumulate, 4 * pipe if pipe else 1)
+    used = {axis: size for axis, size in sizes.items() if size > 1 or axis == "pipe"} or {"data": 1}
+    return parallel.on_mesh(
+        model,
+        optimizer,
+        mesh=meshes.make(tuple(used.values()), tuple(used)),
+        microbatches=microbatches * accumulate,
+        schedule=schedule,
+        fully_sharded=fsdp,
+        recompute=False,
+        all_reduce=all_reduce,
+        loss=loss,
+        batch=batch,
+        gather_once=fsdp and (pipe or 1) > 1 if gather_once is None else gather_once,
+    )
+
+
+def _sizes(name: str, devices: int, data: int | None, **others: int) -> dict[str, int]:
+    """The sizes of the axis "data" and of some others, which together take all devices."""
+    for axis, size in (others if data is None else others | {"data": data}).items():
+        _validate.at_least_one(name, axis, size, "it counts the devices along that axis")
+    sizes = {"data": data or max(devices // math.prod(others.values()), 1)} | others
+    if (needed := math.prod(sizes.values())) != devices:
+        raise ValueError(
+            f"compare({name}): its axes take {needed} devices, and there are {devices}. Give devices={needed}."
+        )
+    return sizes
+
+
+def _workers_of(mesh: Mesh, tensor: int, model: Any, loss: Callable, batch: Tree) -> Any:
+    """A worker on each device, or on each `tensor` of them."""
+    sizes = _sizes("diloco", mesh.size, None, tensor=tensor)
+    if tensor == 1:
+        return mesh
+    own = jax.tree.map(lambda x: x.update(shape=(len(x) // sizes["data"], *x.shape[1:])), batch)
+    return parallel.islands(meshes.make(tuple(sizes.values()), tuple(sizes)), model=model, batch=own, loss=loss)
+
+
+def _nesterov(rate: float, momentum: float) -> _Optimizer:
+    return optax.sgd(rate, momentum=momentum, nesterov=True)
+
+
+@declare.strategy("Local SGD", paper="Stich 2019, arXiv:1805.09767")
+def local_sgd(
+    loss: Callable, optimizer: _Optimizer, mesh: Mesh, local_steps: int, uplink: Any = None, all_reduce: Any = None
+) -> Algorithm:
+    """Each device trains alone for a round, and all then take the mean of their models."""
+    return parallel.local_sgd(
+        loss, optimizer, workers=mesh, steps=local_steps, all_reduce=all_reduce or _RING, uplink=uplink
+    )
+
+
+@declare.strategy("DiLoCo", paper="Douillard et al. 2023, arXiv:2311.08105")
+def diloco(
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    mesh: Mesh,
+    batch: Tree,
+    local_steps: int,
+    outer_rate: float = 0.7,
+    outer_momentum: float = 0.9,
+    tensor: int = 1,
+    uplink: Any = None,
+    all_reduce: Any = None,
+) -> Algorithm:
+    """Each worker trains alone for a round, and an outer optimizer then steps by their mean change."""
+    return parallel.diloco(
+        loss,
+        inner=optimizer,
+        outer=_nesterov(outer_rate, outer_momentum),
+        workers=_workers_of(mesh, tensor, model, loss, batch),
+        steps=local_steps,
+        all_reduce=all_reduce or _RING,
+        uplink=uplink,
+    )
+
+
+@declare.strategy("MuLoCo", paper="Therien et al. 2025, arXiv:2505.23725", usual={"optimizer": "muon"})
+def muloco(
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    mesh: Mesh,
+    batch: Tree,
+    local_steps: int,
+    outer_rate: float = 0.7,
+    outer_momentum: float = 0.9,
+    tensor: int = 1,
+    uplink: Any = None,
+    all_reduce: Any = None,
+) -> Algorithm:
+    """DiLoCo whose workers step by Muon, whichever optimizer the other strategies have."""
+    return diloco(
+        loss, optimizer, model, mesh, batch, local_steps, outer_rate, outer_momentum, tensor, uplink, all_reduce
+    )
+
+
+@declare.strategy("Streaming DiLoCo", paper="Douillard et al. 2025, arXiv:2501.18512")
+def streaming_diloco(
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    mesh: Mesh,
+    batch: Tree,
+    local_steps: int,
+    fragments: int = 2,
+    delay: int = 0,
+    mixing: float | None = None,
+    outer_rate: float = 0.7,
+    outer_momentum: float = 0.9,
+    tensor: int = 1,
+    uplink: Any = None,
+    all_reduce: Any = None,
+) -> Algorithm:
+    """DiLoCo that synchronises one fragment of the model at a time, which may travel for `delay` steps."""
+    return parallel.streaming_diloco(
+        loss,
+        inner=optimizer,
+        outer=_nesterov(outer_rate, outer_momentum),
+        workers=_workers_of(mesh, tensor, model, loss, batch),
+        steps=local_steps,
+        fragments=fragments,
+        delay=delay,
+        mixing=mixing,
+        all_reduce=all_reduce or _RING,
+        uplink=uplink,
+    )
+
+
+@declare.strategy("Eager DiLoCo", paper="Kale et al. 2025, arXiv:2502.12996")
+def eager_diloco(
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    mesh: Mesh,
+    batch: Tree,
+    local_steps: int,
+    outer_rate: float = 0.7,
+    outer_momentum: float = 0.9,
+    tensor: int = 1,
+    uplink: Any = None,
+    all_reduce: Any = None,
+) -> Algorithm:
+    """DiLoCo whose changes travel during the next round."""
+    return parallel.eager_diloco(
+        loss,
+        inner=optimizer,
+        outer=_nesterov(outer_rate, outer_momentum),
+        workers=_workers_of(mesh, tensor, model, loss, batch),
+        steps=local_steps,
+        all_reduce=all_reduce or _RING,
+        uplink=uplink,
+    )
+
+
+@declare.strategy("DiLoCo by gossip")
+def gossip_diloco(
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    mesh: Mesh,
+    batch: Tree,
+    local_steps: int,
+    outer_rate: float = 0.7,
+    outer_momentum: float = 0.9,
+    tensor: int = 1,
+) -> Algorithm:
+    """DiLoCo in which each worker takes the mean with one random partner."""
+    outer, workers = _nesterov(outer_rate, outer_momentum), _workers_of(mesh, tensor, model, loss, batch)
+    return parallel.gossip_diloco(loss, inner=optimizer, outer=outer, workers=workers, steps=local_steps)
+
+
+@declare.strategy("SparseLoCo", paper="Sarfi et al. 2025, arXiv:2508.15706")
+def sparseloco(
+    loss: Callable,
+    optimizer: _Optimizer,
+    mesh: Mesh,
+    local_steps: int,
+    fraction: float = 1 / 32,
+    error_decay: float = 0.95,
+    outer_rate: float = 1.0,
+) -> Algorithm:
+    """DiLoCo whose workers send the largest changes in 2 bits, and remember the rest."""
+    options = {"fraction": fraction, "decay": error_decay, "outer_rate": outer_rate}
+    return parallel.sparseloco(loss, inner=optimizer, workers=mesh, steps=local_steps, **options)

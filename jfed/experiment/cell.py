@@ -214,7 +214,7 @@ class Cell:
             del values["num_clients"]
         if isinstance(self.work, ClientWork):
             return values | {"work": self.work}
-        return values | {"work": _by_name.call(self.work, _with_arrays(values, as_arrays))}
+        return workload.for_method(values | {"work": _by_name.call(self.work, _with_arrays(values, as_arrays))})
 
     def _algorithm(self, values: Values, as_arrays: Set[str]) -> Algorithm:
         """The method before any wrapper."""

@@ -40,7 +40,7 @@ class Option:
     default: Any = None
     caption: str = ""  # for the owners "sgd" and "recipe": a sentence with {} for the value
     also_called: tuple[str, ...] = ()  # by other tools; an error then suggests this option
-    readers: tuple[str, ...] = ()  # those that take it: "images", "table", "second table" or "name"
+    readers: tuple[str, ...] = ()  # those that take it: "images", "table", "second table", "corpus" or "name"
     yields: bool = False  # to a function that has an argument of this name; see `YIELDING`
     for_all: bool = False  # a method without it would have an unfair advantage
     saved: bool = True  # in the file that repeats a comparison
@@ -54,6 +54,8 @@ class Option:
 
 _WORDS = tuple[str, ...]
 _TABLE, _FILE, _IMAGES = ("table",), ("table", "second table"), ("images",)
+_CORPUS = ("corpus",)
+_OF_A_CORPUS: dict[str, Any] = {"readers": _CORPUS, "yields": True, "topic": "language"}
 _OF_THIS_CALL: dict[str, Any] = {"saved": False, "continues": True}
 _UNLESS_TAKEN: dict[str, Any] = {"readers": _IMAGES, "yields": True}
 _OF_SOME_TABLES: dict[str, Any] = {"readers": _TABLE, "yields": True}
@@ -181,10 +183,18 @@ _ROWS = (
            default=0.05, caption="Learning rate: {}.", also_called=("lr", "local_lr", "client_lr"), last_counts=True),
     Option("momentum", "number", "sgd", "of the clients' SGD", caption="Momentum: {}."),
     Option("local_steps", "whole", "recipe", "in a round, in place of epochs", caption="Local steps: {}."),
-    Option("client_optimizer", "any", "recipe", "adam replaces the clients' SGD", caption="Client optimizer: {}."),
+    Option("optimizer", "any", "recipe", "of clients and strategies: sgd, adam, adamw, muon or mine.py:ours",
+           caption="Optimizer: {}."),
+    Option("client_optimizer", "any", "recipe", "another name of optimizer", caption="Client optimizer: {}."),
+    Option("warmup", "number", "recipe", "the steps, or the share of all, in which the learning rate rises from 0",
+           caption="Warm-up: {}.", also_called=("warmup_steps", "warmup_ratio")),
+    Option("lr_schedule", "any", "recipe", "how the learning rate then falls: cosine, cosine:0.1, linear or wsd",
+           caption="Schedule of the learning rate: {}.", also_called=("scheduler", "lr_scheduler_type")),
+    Option("accumulate", "whole", "recipe", "the microbatches into which each batch is divided, to save memory",
+           caption="Gradients are accumulated over {} microbatches.", also_called=("gradient_accumulation_steps",)),
     Option("keep_optimizer", "flag", "recipe", "each client keeps its optimizer state from round to round",
            caption="Clients keep their optimizer state: {}."),
-    Option("weight_decay", "number", "recipe", "as in PyTorch's SGD; it is added to the gradient after clip",
+    Option("weight_decay", "number", "recipe", "it is added to the gradient after clip; adamw and muon decouple it",
            caption="Weight decay: {}.", also_called=("wd",)),
     Option("clip", "number", "recipe", "the largest global norm of a local gradient, with a method's terms",
            caption="Gradients are clipped to norm {}."),
@@ -198,6 +208,8 @@ _ROWS = (
            default="float32", also_called=("amp", "mixed_precision")),
     Option("remat", "flag", "model", "recomputes activations to save memory, by models.rematerialised",
            also_called=("gradient_checkpointing",), for_speed=True),
+    Option("lora", "whole", "model", "trains only LoRA matrices of this rank, with alpha twice as large",
+           topic="language"),
 
     Option("server_rate", "number", "method", "the learning rate of the server in FedAvgM, FedAdam and the like",
            also_called=("server_lr", "server_learning_rate")),
@@ -221,18 +233,23 @@ _ROWS = (
     Option("byzantine", "whole", "threat", "attackers in a round to tolerate; by default their mean + 2 deviations"),
 
     Option("label", "text", "reader", "the column to predict", readers=_TABLE + _IMAGES),
-    Option("client", "text", "reader", "the column that names each row's client", readers=_TABLE + _IMAGES),
-    Option("text", "text", "reader", "a column of texts, for next-word prediction", topic="texts", **_OF_SOME_TABLES),
+    Option("client", "text", "reader", "the column that names each row's client", readers=_TABLE + _IMAGES + _CORPUS),
+    Option("text", "text", "reader", "a column of texts, for next-word prediction or a tokenizer", topic="texts",
+           readers=_TABLE + _CORPUS, yields=True),
     Option("vocabulary", "whole", "reader", "the most frequent words of these texts; by default 10,000",
            topic="texts", **_OF_SOME_TABLES),
-    Option("length", "whole", "reader", "the words in an example of these texts; by default 20",
-           topic="texts", **_OF_SOME_TABLES),
+    Option("length", "whole", "reader", "of an example of these texts; by default 20 words, or 128 tokens",
+           topic="texts", readers=_TABLE + _CORPUS, yields=True),
+    Option("tokenizer", "any", "reader", "characters, bytes, or a Hugging Face name or folder; by default the model's",
+           **_OF_A_CORPUS),
+    Option("token_dtype", "text", "reader", "of a file of tokens without a header; by default uint16", **_OF_A_CORPUS),
+    Option("test_tokens", "whole", "reader", "the most tokens that an evaluation reads", default=32768, **_OF_A_CORPUS),
     Option("task", "any", "reader", "classification or regression", readers=_TABLE),
     Option("leave_out", "list", "reader", "columns that are no features", readers=_TABLE),
     Option("words", "list", "reader", "columns that hold categories", readers=_TABLE),
     Option("missing", "list", "reader", "the marks of missing values", readers=_TABLE),
     Option("column_names", "list", "reader", "for a table without a header", readers=_FILE),
-    Option("encoding", "any", "reader", "of a table, such as cp1252", readers=_FILE),
+    Option("encoding", "any", "reader", "of a table, such as cp1252", readers=_FILE + _CORPUS),
     Option("separator", "text", "reader", "between the cells of a table", readers=_FILE),
     Option("decimal", "any", "reader", "the decimal sign, a point or a comma", readers=_FILE),
     Option("quoted", "any", "reader", "whether quotation marks enclose cells", readers=_FILE),

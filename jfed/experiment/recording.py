@@ -93,6 +93,7 @@ def record(
     | `joules`, `joules_computing`, ... | simulated energy since the run began, in all and by cause, under `clocked` |
     | `paid` | to clients since the run began, of `incentives.paying` |
     | `gradient_calls` | of a client since the run began, in a comparison on a problem |
+    | `trained_tokens` | since the run began, in a comparison on a corpus, which also has `tokens_per_second` |
 
     `report.costs_to` reads from these what it took to reach a target.
 
@@ -254,7 +255,8 @@ def record(
             saver.show(moment.round, now, must=save_last and moment.round == rounds)
             shown: dict[str, Any] = {name: row[name] for name in ("loss", "accuracy", *NAMED) if name in row}
             shown |= {"dropped": row["dropped"]} if row.get("dropped") else {}
-            shown |= {"tokens/s": rates["tokens_per_second"], "MFU": f"{100 * rates['mfu']:.1f} %"} if rates else {}
+            shown |= {"tokens/s": rates["tokens_per_second"]} if rates else {}
+            shown |= {"MFU": f"{100 * rates['mfu']:.1f} %"} if "mfu" in rates else {}
             advance(done, **shown)
             yield from handed_over(row, model)
 
@@ -327,6 +329,9 @@ def _timed(moments: Iterator[Moment], start: int, throughput: Throughput | None)
         if throughput is not None:
             jax.block_until_ready((moment.state, moment.metrics))
             rates = throughput.rates(moment.round - start, time.perf_counter() - began)
+        elif "trained_tokens" in moment.metrics:
+            tokens = np.sum(np.asarray(jax.block_until_ready(moment).metrics["trained_tokens"]), dtype=float)
+            rates = {"tokens_per_second": float(tokens) / (time.perf_counter() - began)}
         yield moment, rates
         start, began = moment.round, time.perf_counter()
 
@@ -351,7 +356,7 @@ def _simulated(metrics: dict, before: dict[str, Any]) -> dict[str, float]:
             name: float(np.sum(x, dtype=float)) for name, x in metrics["joules"]._asdict().items() if name != "ids"
         }
         new |= {"joules": sum(causes.values())} | {f"joules_{name}": value for name, value in causes.items()}
-    for name in ("paid", "gradient_calls", "cloud_bytes_up", "cloud_bytes_down"):
+    for name in ("paid", "gradient_calls", "trained_tokens", "cloud_bytes_up", "cloud_bytes_down"):
         if name in metrics:
             new[name] = float(np.sum(metrics[name], dtype=float))
     if before["round"] == 0:

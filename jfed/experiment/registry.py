@@ -21,6 +21,7 @@ from jfed import (
     aggregate,
     algorithms,
     availability,
+    collectives,
     compress,
     data,
     declare,
@@ -28,13 +29,14 @@ from jfed import (
     graphs,
     messages,
     models,
+    parallel,
     poisoning,
     privacy,
     problems,
 )
 from jfed._storage import _files
 from jfed.core import Tree
-from jfed.experiment import _by_name, _dp_fedavg, _spelling, _strategies
+from jfed.experiment import _by_name, _dp_fedavg, _optimizers, _spelling, _strategies
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import fleets
 
@@ -54,6 +56,12 @@ def _declared(*modules: Any) -> str:
     return " ".join(name for module in modules for name in module.__all__ if declare.of(getattr(module, name)))
 
 
+_ALL_REDUCES = {
+    name: f"{name}_all_reduce"
+    for name in "ring bidirectional_ring doubling halving_doubling tree one_shot two_shot parameter_server "
+    "sharded_servers".split()
+}
+
 KINDS = {
     "method": Kind(
         (algorithms, _dp_fedavg, gossip),
@@ -61,7 +69,21 @@ KINDS = {
         "work num_clients",
         {"proxskip": "scaffnew", "dcgd": "compressed_gd", "gcfl+": "gcfl_plus", "fed_pub": "fedpub"},
     ),
-    "strategy": Kind((_strategies,), _declared(_strategies), "work model loss workers mesh batch"),
+    "strategy": Kind((_strategies,), _declared(_strategies), "optimizer model loss workers mesh batch"),
+    "all_reduce": Kind(
+        (collectives, jax.lax),
+        " ".join(["psum", *_ALL_REDUCES.values()]),
+        "x axis_name",
+        _ALL_REDUCES,
+    ),
+    "schedule": Kind(
+        (parallel.schedules,),
+        "naive gpipe one_f_one_b one_f_one_b_lockstep interleaved:2 zb_h1",
+        "devices microbatches",
+        {"1f1b": "one_f_one_b"},
+    ),
+    "optimizer": Kind((_optimizers,), "sgd adam adamw muon", "learning_rate momentum weight_decay hidden"),
+    "lr_schedule": Kind((_optimizers,), "constant linear cosine wsd", "progress"),
     "model": Kind(
         (models, graphs),
         "logistic_regression two_nn mlp:64 fedavg_cnn lenet_gn pfllib_cnn tff_cnn lenet5 fedproto_cnn heterofl_cnn "
@@ -269,6 +291,23 @@ def method(given: Any) -> tuple[str, Values]:
     return _by_name.name_of(given), {"method": given}
 
 
+def with_arguments(kind: str, given: Any) -> Any:
+    """The function that a text names, of a kind that is called with values in their order, as an all-reduce is.
+
+    The values of the text follow those of a call. Anything but a text is returned as it is.
+    """
+    if not isinstance(given, str):
+        return given
+    function, unnamed, named = found(kind, given)
+    if not (unnamed or named or _spelling.is_own(given)):
+        function, unnamed, named = found(kind, spellings(kind)[function.__name__])  # with its usual values
+    supplied = KINDS[kind].supplied.split()
+    named = _with_names(given, unnamed, list(_by_name.named(function))[len(supplied) :], named)
+    later = dict.fromkeys({"key", "round"} & {*_by_name.required(function)} if kind == "all_reduce" else ())
+    _bound(kind, given, function, *supplied, **named | later)
+    return functools.partial(function, **named) if named else function
+
+
 def topology(given: Any, num_clients: int) -> Any:
     """A topology of so many peers, if `given` is the name of one or a function of their number.
 
@@ -329,7 +368,13 @@ def _own_augment(given: str) -> Callable:
 
 
 _USERS_MODULE = "<run_path>"  # what `runpy` calls the module of a file
-_SIGNATURES = {"augment": "(key, x) -> x", "topology": "(num_clients) -> Topology"}
+_SIGNATURES = {
+    "augment": "(key, x) -> x",
+    "topology": "(num_clients) -> Topology",
+    "all_reduce": "(x, axis_name) -> sum",
+    "schedule": "(devices, microbatches) -> Schedule",
+    "lr_schedule": "(progress) -> factor",
+}
 
 
 def _bound(kind: str, given: str, function: Callable, /, *unnamed: Any, **named: Any) -> Callable[[], Any]:

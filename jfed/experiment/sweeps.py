@@ -255,6 +255,7 @@ def _costs(log: dict) -> dict[str, jax.Array]:
     each = {"simulated_seconds": log["seconds"]} if "seconds" in log else {}
     each |= {"bytes_up": log["traffic"].up, "bytes_down": log["traffic"].down} if "traffic" in log else {}
     each |= {"gradient_calls": log["gradient_calls"]} if "gradient_calls" in log else {}
+    each |= {"trained_tokens": log["trained_tokens"]} if "trained_tokens" in log else {}
     return {name: jnp.sum(x, dtype=float) for name, x in each.items()}
 
 

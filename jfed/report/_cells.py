@@ -72,8 +72,8 @@ def key_of(cell: Cell | Plan) -> tuple[str, str]:
 
 def is_cost(name: str) -> bool:
     """Whether a column of the metrics adds up over a run."""
-    named = "round seconds simulated_seconds paid epsilon gradient_calls bits_up bits_down bits_both"
-    return name in named.split() or name.startswith(("bytes_", "joules"))
+    named = "round seconds simulated_seconds paid epsilon gradient_calls bits_up bits_down bits_both trained_tokens"
+    return name in named.split() or name.startswith(("bytes_", "joules", "seconds_on_"))
 
 
 def with_bits(cell: Cell, plan: Plan) -> Cell:
@@ -83,6 +83,19 @@ def with_bits(cell: Cell, plan: Plan) -> Cell:
     up, down = (8 * cell.curves[name] / int(plan.facts["clients"]) for name in ("bytes_up", "bytes_down"))
     bits = {"bits_up": up, "bits_down": down, "bits_both": up + down}
     return cell._replace(curves=cell.curves | {name: x for name, x in bits.items() if name not in cell.curves})
+
+
+def with_costs_of_steps(cell: Cell, plan: Plan) -> Cell:
+    """Adds the bytes that a device or the mean client has sent, and a strategy's predicted time on each link."""
+    curves = dict(cell.curves)
+    if "clients" in plan.facts and "bytes_up" in curves:
+        curves["bytes_sent"] = curves["bytes_up"] / int(plan.facts["clients"])
+    if "steps_a_round" in curves:
+        steps = curves["round"] * curves["steps_a_round"]
+        links = [name.removeprefix("step_seconds_") for name in curves if name.startswith("step_seconds_")]
+        curves |= {f"seconds_on_{link}": steps * curves[f"step_seconds_{link}"] for link in links}
+        curves["bytes_sent"] = steps * curves["step_bytes"]
+    return cell._replace(curves=curves)
 
 
 def column_of(cell: Cell, name: str) -> np.ndarray:

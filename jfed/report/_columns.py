@@ -56,6 +56,15 @@ _OF_STEPS = {  # likewise, of training on several devices
     "step_seconds_ethernet": ("on Ethernet, ms", 1e3),
     "step_seconds_nvlink": ("on NVLink, ms", 1e3),
 }
+_OF_TOKENS = {  # likewise, of a language model
+    "loss": ("validation loss", 1.0),
+    "trained_tokens": ("tokens, millions", 1e-6),
+    "tokens_per_second": ("tokens a second", 1.0),
+    "bytes_sent": ("sent by each, MB", 1e-6),
+    "seconds_on_ethernet": ("time on Ethernet, s", 1.0),
+    "seconds_on_nvlink": ("time on NVLink, s", 1.0),
+    "seconds_on_internet": ("time on the internet, s", 1.0),
+}
 OF_PROBLEMS = {"suboptimality": "f(x) − f*", "squared_gradient_norm": "‖∇f(x)‖²", "squared_distance": "‖x − x*‖²"}
 """The labels of the metrics of a problem, whose axes are logarithmic."""
 _TO_TARGET = "_to_target"
@@ -84,6 +93,8 @@ def label_of(result: "Comparison", name: str) -> tuple[str, float]:
 def _label_of_metric(result: "Comparison", name: str) -> tuple[str, float]:
     if name == "loss" and _has_problem(result):
         return "f(x)", 1.0
+    if name in _OF_TOKENS and has_tokens(result):
+        return _OF_TOKENS[name]
     if name in _OF_STEPS and _has_devices(result):
         return _OF_STEPS[name]
     if name in _OF_PROTECTIONS and _sets.facts_of(result) & {"fleet", "budget", "inverted"}:
@@ -109,11 +120,25 @@ def _has_devices(result: "Comparison") -> bool:
     return any("devices" in plan.facts for plan in result.plans)
 
 
+def has_tokens(result: "Comparison") -> bool:
+    """Whether it trains a language model on a corpus."""
+    return any("tokens" in plan.facts for plan in result.plans)
+
+
+def _differ_in_tokens(result: "Comparison") -> bool:
+    cells = [cell for cell in result.cells if "trained_tokens" in cell.curves]
+    return len({float(count) for cell in cells for count in cell.curves["trained_tokens"][:, -1]}) > 1
+
+
 def usual(result: "Comparison") -> list[str]:
     """The names of the columns that a table has by default."""
     names = _sets.usual(result)
     costs: tuple[str, ...] = ("round", "bits_up", "gradient_calls") if _has_problem(result) else ("round", "bytes_up")
-    if _has_devices(result):
+    if has_tokens(result):
+        of_tokens = ["perplexity", "trained_tokens", "tokens_per_second", "bytes_sent", "device_bytes"]
+        names += [name for name in of_tokens if _is_measured(result, name) and name not in names]
+        costs = ("trained_tokens",)
+    elif _has_devices(result):
         names, costs = names + [name for name in _OF_STEPS if _is_measured(result, name)], costs[:1]
     if all(cell.target is not None for cell in result.plans or result.cells):
         names += [cost + _TO_TARGET for cost in costs if _is_measured(result, cost)]
@@ -215,6 +240,8 @@ def of_metric(result: "Comparison", name: str) -> Column:
     if _sets.metric_of(result, name) in OF_ATTACKS and _has_threat(result):
         # A success rate near 0 would give all others four decimals.
         column = column._replace(missing=_NOT_COUNTED[_sets.metric_of(result, name)], decimals=1)
+    if name == result.metric and has_tokens(result) and _differ_in_tokens(result):
+        column = column._replace(note=f"{column.note} The rows have not trained on equally many tokens.".strip())
     is_best = result.result == "best" and name == result.metric
     return column._replace(title=f"best {column.title}") if is_best else column
 
@@ -298,6 +325,8 @@ def _final(result: "Comparison", name: str, last: float | None) -> Column:
         return _over_seeds(result, label, ends, None)._replace(decimals=2)
     values = {key: factor * result.final(*key, metric=name, last=last) for key in map(key_of, having(result, name))}
     is_diagnostic = name.startswith("server_") and name not in result.orders and known_order(name) is None
+    if name in _OF_TOKENS.keys() - {"loss"} and has_tokens(result):
+        return _over_seeds(result, label, values, None)._replace(decimals=0 if name == "tokens_per_second" else 2)
     if name in _OF_STEPS and _has_devices(result):
         return _over_seeds(result, label, values, None)._replace(decimals=1 if name == "pipeline_bubble" else 2)
     return _over_seeds(result, label, values, None if is_diagnostic and name != result.metric else result.order(name))

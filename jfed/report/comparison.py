@@ -29,6 +29,7 @@ from jfed.report._cells import (
     read_plans,
     until_divergence,
     with_bits,
+    with_costs_of_steps,
 )
 from jfed.report._columns import having, keys_of, label_of
 from jfed.report._folder import Run
@@ -414,6 +415,8 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
         cells = [_sets.with_stages(cell, planned[key_of(cell)], metric, result.order()) for cell in cells]
         if any("bits" in plan.facts for plan in plans):
             cells = [with_bits(cell, planned[key_of(cell)]) for cell in cells]
+        if any("tokens" in plan.facts for plan in plans):
+            cells = [with_costs_of_steps(cell, planned[key_of(cell)]) for cell in cells]
         result = dataclasses.replace(result, cells=cells)
     except _files.MISFIT as error:
         raise ValueError(f"read_comparison({folder}): a file is damaged ({error}); restore it.") from error

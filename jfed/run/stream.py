@@ -120,6 +120,9 @@ def stream(
             f"stream(sampler): it fails without the examples, which are on the host ({error}); take a sampler of "
             "jfed.sampling, or parallel.batches."
         ) from error
+    if (most := _marks.of(sampler).most_rows) and mesh is None and capacity is None:
+        moments = _moments(algorithm, _window_maker(draw, source, most, rounds), state, key, start, every, None, donate)
+        return watching_absence(moments, algorithm, source, rounds)
     slots = cohort_size if mesh is None else min(cohort_size, 2 * -(-cohort_size // devices))  # on each device
     enough = max(int(np.sort(source.size)[-slots:].sum(dtype=np.int64)), 1)
     capacity = enough if capacity is None else capacity
@@ -245,6 +248,22 @@ def _batch_maker(rows: Callable, source: Source, rounds: int) -> Callable[[int],
         leaves = read(t)
         leaves = _block("stream", source.row, len(leaves[0]), [(f"batch {t}", leaves)])
         return jax.device_put(jax.tree.unflatten(jax.tree.structure(source.row), leaves))
+
+    return make
+
+
+def _window_maker(draw: Callable, source: Source, most: int, rounds: int) -> Callable[[int], Cohort | None]:
+    """`t -> cohort` with only the rows to which its sampler has narrowed each client, at `most` so many."""
+
+    def make(t: int) -> Cohort | None:
+        if t == rounds:
+            return None
+        cohort = jax.tree.map(np.asarray, draw(np.int32(t)))
+        size = np.where(cohort.ids < len(source.size), cohort.size, 0)
+        spans = zip(cohort.ids.tolist(), cohort.start, cohort.start + size, strict=True)
+        parts = [(f"client {i}", [x[first:end] for x in fetch(source, i)]) for i, first, end in spans if end > first]
+        cohort, capacity = cohort._replace(start=size.cumsum(dtype=np.int32) - size), most * len(size)
+        return _send(cohort, lambda _: _block("stream", source.row, capacity, parts), source.row, capacity, None, "")
 
     return make
 

@@ -4,7 +4,9 @@ Notation: E examples, B examples in a batch.
 """
 
 import enum
+import inspect
 import math
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,7 +22,7 @@ from jfed.data._checks import owned_rows
 from jfed.experiment import _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
-from jfed.experiment._workloads.data import flax, pytorch
+from jfed.experiment._workloads.data import flax, pretrained, pytorch
 from jfed.graphs.networks import parts_of
 from jfed.models.images import conv_net
 from jfed.models.inputs import normalises_itself, scales_bytes
@@ -82,6 +84,8 @@ class Blueprint(NamedTuple):
     dimension: int | None = None  # of the linear model of a problem
     features: Mapping[str, Any] | None = None  # the `graph_features.Preparation` of a graph
     classes: Sequence[int] | None = None  # those of all tasks, if the model has logits for others too
+    of_corpus: bool = False  # whether it is a language model
+    lora: int | None = None  # the rank
 
 
 def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, regression: bool = False) -> Blueprint:
@@ -127,6 +131,13 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
     return plan._replace(outputs=classes, vocabulary=vocabulary)
 
 
+def for_corpus(model: Any, length: int, vocabulary: int) -> Blueprint:
+    """The blueprint of a language model, which by default is jfed's transformer."""
+    model = "transformer" if model is None else model
+    name = os.fspath(model) if isinstance(model, str | os.PathLike) else None
+    return Blueprint(name, (length,), vocabulary, vocabulary, dtype="int32", of_corpus=True)
+
+
 def target_moments(y: Any) -> list[float]:
     """The mean and the deviation of some labels."""
     return [float(np.mean(y, dtype=float)), float(np.std(y, dtype=float)) or 1.0]
@@ -160,13 +171,16 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None)
     key = plan.name or id(own_model), tuple(plan.shape), plan.dtype, plan.outputs, plan.vocabulary
     with _stopwatch.doing("converting"):
         model = converted[key] if key in converted else _plain(plan, own_model)
-    if origin_of(model) is not None or flax.is_module(own_model):
+    if origin_of(model) is not None or flax.is_module(own_model) or plan.of_corpus:
         converted[key] = model
     if not hasattr(model, "init"):
         raise ValueError(
             f"compare(model): a {type(model).__name__} is no model of jfed; give a name such as 'two_nn', or wrap it "
             "with models.from_nnx, from_linen, from_torch or from_pair."
         )
+    if plan.lora is not None:
+        frozen = model.params if isinstance(model, models.Pretrained) else model.init(jax.random.key(0))
+        model = models.lora(model, frozen, rank=plan.lora, alpha=2.0 * plan.lora)
     model = models.mixed_precision(model, plan.precision)
     if plan.remat:
         model = models.rematerialised(model)
@@ -280,7 +294,17 @@ def _inputs(train: Tree) -> np.ndarray:
 
 def _plain(plan: Blueprint, own_model: Any) -> Any:
     if plan.name is not None:
-        return _named(plan.name, plan)
+        return (
+            pretrained.loaded(plan.name)
+            if plan.of_corpus and pretrained.is_name(plan.name)
+            else _named(plan.name, plan)
+        )
+    if (
+        plan.of_corpus
+        and (inspect.isclass(own_model) or inspect.isfunction(own_model))
+        and not pytorch.is_model(own_model)
+    ):
+        own_model = registry.made("model", own_model, _sizes(plan))
     if flax.is_module(own_model):
         return flax.converted(own_model, plan.shape, plan.dtype, plan.outputs)
     if not pytorch.is_model(own_model):
@@ -317,6 +341,7 @@ def _sizes(plan: Blueprint) -> Values:
     shape = tuple(plan.shape)
     sizes: Values = {"num_features": math.prod(shape), "num_classes": plan.outputs, "image_shape": shape}
     sizes |= {"pool": plan.pool} if plan.pool else {}
+    sizes |= {"vocab_size": plan.vocabulary, "block_size": shape[0]} if plan.of_corpus else {}
     return sizes if plan.vocabulary is None else sizes | {"vocabulary_size": plan.vocabulary, "context": shape[0]}
 
 

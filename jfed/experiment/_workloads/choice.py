@@ -11,12 +11,14 @@ from jfed.experiment import _by_name, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import blueprints, convex, examples, graph, graph_features, protocol, words
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.data import contents, labels, reading
+from jfed.experiment._workloads.data import contents, labels, pretrained, reading
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.distributed import batches
 from jfed.experiment._workloads.request import Memo, Request
 from jfed.experiment._workloads.scenario import staging, wrapping
 from jfed.experiment._workloads.scenario.facts import label_of
+from jfed.experiment._workloads.text import reading as corpora
+from jfed.experiment._workloads.text import workload as text
 from jfed.experiment._workloads.workload import Workload
 from jfed.experiment.options import names
 
@@ -33,19 +35,28 @@ class Workloads:
       protocol: the one that the call names, if any.
     """
 
-    def __init__(self, call: Values, settings: Sequence[Values], *, validates: bool = False, tests: bool = True):
+    def __init__(
+        self,
+        call: Values,
+        settings: Sequence[Values],
+        models: Sequence[Any] = (),
+        *,
+        validates: bool = False,
+        tests: bool = True,
+    ):
         """Reads nothing yet.
 
         Args:
           call: the options that are the same for all cells: `train`, `test`, `metric`, `protocol`, those of the reader.
           settings: the options that all methods have in each setting.
+          models: those that any cell is given.
           validates: whether validation data choose the round.
           tests: False if nothing is evaluated, so that the data need no test part.
         """
         self.protocol = protocols.named(call["protocol"]) if "protocol" in call else None
         self._call, self._validates, self._tests = call, validates, tests
         self._is_convex = any(options.get("problem") is not None for options in settings)
-        self._memo = Memo()
+        self._memo, self._models = Memo(), models
         batches.reserve_devices(settings)
 
     def precision(self) -> contextlib.AbstractContextManager:
@@ -59,7 +70,11 @@ class Workloads:
         if self._is_convex:
             convex.check_call(call)
             call = call | {"for_problem": True}
-        data = protocol.read(self.protocol, call["train"], call.get("test"), call)
+        given = {name: x for name, x in call.items() if x is not None or name == "train"}
+        if not self._is_convex and corpora.is_corpus(given, self._models):
+            data = corpora.read(given, self._models)
+        else:
+            data = protocol.read(self.protocol, call["train"], call.get("test"), call)
         if data.kind != "arrays" and self._tests:
             messages.note(contents.text(data))
         if data.test is None and not self._tests and not isinstance(data.train, graphs.Graph):
@@ -94,11 +109,30 @@ class Workloads:
         """Pools the examples of a file's clients if the values ask for other clients."""
         return values if self.data.kind == "arrays" else reading.pooled_for_partition(values)
 
-    def suggested(self, values: Values) -> Values:
+    def suggested(self, values: Values, is_option: Callable[[str], bool]) -> Values:
         """The values that suit the data of a cell better than the defaults, such as the standardisation of a table."""
         usual = self.data.usual if values["train"] is self.data.train else {}
         devices = values.get("devices") or _by_name.declaration(values["method"]).usual.get("devices")
+        usual = usual | (self._for_optimizer(values) if is_option("optimizer") else {})
         return {name: x for name, x in usual.items() if name != "num_clients" or devices is None}
+
+    def options_for(self, method: Callable, options: Values) -> Values:
+        """On a corpus, strategies stand beside federated methods, and each leaves to the others what is theirs."""
+        of_others = ("num_clients", "partition") if batches.is_strategy(method) else ("devices",)
+        return {name: x for name, x in options.items() if self.data.text is None or name not in of_others}
+
+    def _for_optimizer(self, values: Values) -> Values:
+        """AdamW for the strategies on a corpus, and for any adaptive optimizer a rate at which it trains."""
+        declared, usual = _by_name.declaration(values["method"]), dict[str, Any]()
+        named = {*values, *values["tune"], *values["grid"], *declared.usual}
+        takes_optimizer = declared.is_strategy and "optimizer" in _by_name.takes(values["method"])
+        if self.data.text is not None and takes_optimizer and not named & {"optimizer", "client_optimizer"}:
+            usual["optimizer"] = "adamw"
+        name = str((dict(declared.usual) | usual | values).get("optimizer")).partition(":")[0]
+        if name in ("adam", "adamw", "muon") and "learning_rate" not in named:
+            fine_tunes_all = pretrained.is_name(values["model"]) and not values.get("lora")
+            usual["learning_rate"] = 5e-5 if fine_tunes_all else 1e-3
+        return usual
 
     def offer(self, values: Values) -> protocol.Offer | None:
         """What the protocol has for the data of a cell; graphs have one by default."""
@@ -139,9 +173,11 @@ class Workloads:
         return self._memo.once(("pooled", workload), workload.pooled) if pooled else workload
 
     def _new(self, request: Request) -> Workload:
-        request = request if self._is_convex else labels.numbered(request)
+        request = request if self._is_convex or request.data.text else labels.numbered(request)
         if isinstance(request.options["train"], Workload):
             workload = _ready_made(request)
+        elif request.data.text is not None:
+            workload = text.workload(request)
         elif request.values.get("devices") is not None:
             workload = batches.workload(request)
         elif self._is_convex:

@@ -17,7 +17,9 @@ from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import _spelling, registry
 
-_PARTITION, _TEST, _VALIDATION, SCENARIO = 2, 3, 4, 5  # streams of a seed's key; 0 and 1 draw the model and the rounds
+_PARTITION, _TEST, _VALIDATION, SCENARIO, BATCHES = range(
+    2, 7
+)  # streams of a seed's key; 0 and 1 draw model and rounds
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -33,6 +35,7 @@ class Clients:
     same_test: bool = False  # whether all seeds hold out the rows that seed 0 does, so that tuning sees none of them
     test_shots: int | None = None  # if given, each client draws so many of the test examples for each of its classes
     gap: int | None = None  # if given, a share is split off by time, after a gap of so many rows
+    test_batch: int = 256  # the examples that an evaluation takes at once
 
     @property
     def have_tests(self) -> bool:

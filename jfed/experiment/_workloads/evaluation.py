@@ -84,19 +84,20 @@ def of_metrics(
             return results | scores((params, population, key), examples, personal=adapted, pooled=pooled)
         params, personal = (model_of(state, population), None) if tested == "global" else (state, algorithm.personal)
         options: dict[str, Any] = {"personal": personal, "pooled": pooled}
+        options |= {"batch_size": who.test_batch} if who.test_batch < 32 else {}
         return evaluate_clients(metrics, params, examples, **options) | scores(params, examples, **options)
 
     def of_peers(state: Tree, examples: Tree, peers: int) -> Means:
         size = length(examples)
         everyone = Population(examples, jnp.zeros(peers, jnp.int32), jnp.full(peers, size, jnp.int32))
-        options: dict[str, Any] = {"batch_size": min(size, 256), "personal": algorithm.personal}
+        options: dict[str, Any] = {"batch_size": min(size, who.test_batch), "personal": algorithm.personal}
         results = evaluate_clients(metrics, state, everyone, client_map=_ONE_AT_A_TIME, **options)
         known: Any = np.full(peers, size, np.int32)  # also in a compiled program
         return results | scores(state, everyone._replace(size=known), **options)
 
     def of_model(params: Tree, examples: Tree) -> Means:
         rows = examples_of(examples)
-        batch_size = min(256, max(length(rows), 1))
+        batch_size = min(who.test_batch, max(length(rows), 1))
         if who.may_pad_tests and isinstance(examples, Population):
             as_one = Population(rows, jnp.zeros(1, jnp.int32), examples.size.sum(keepdims=True))
             options: dict[str, Any] = {"batch_size": batch_size, "pooled": True}

@@ -26,6 +26,12 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
     options, source = request.options, request.data
     has_criterion = pytorch.is_criterion(options.get("loss"))
     has_own_loss = "loss" in options and not has_criterion
+    builds_own_model = has_own_loss or ("work" in options and not {"loss", "model"} & _by_name.takes(options["work"]))
+    if source.text is not None:
+        if standardises(options):
+            raise ValueError("compare(standardise=True): tokens have no mean. Leave it out.")
+        plan = blueprints.for_corpus(options["model"], source.text.train.length, source.text.vocabulary)
+        return _with_arithmetic(plan, options, builds_own_model), Task.CLASSES
     has_own_metrics = options.get("metrics") is not None or options.get("evaluate") is not None
     regression = not has_own_metrics and blueprints.is_regression(train, has_loss="loss" in options)
     regression = regression or (source.kind == "regression" and not has_own_loss) or labels.are_amounts(request, train)
@@ -36,7 +42,6 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
     if plan.outputs and not regression:
         needed = [label for name, label in _new_classes(request, train).items() if _decides(name, request.values)]
         plan = _with_outputs(plan, 1 + max(needed, default=0))
-    builds_own_model = has_own_loss or ("work" in options and not {"loss", "model"} & _by_name.takes(options["work"]))
     plan = _with_arithmetic(plan, options, builds_own_model)
     if source.public is not None and plan.targets not in (None, blueprints.UNSCALED):
         plan = plan._replace(targets=blueprints.target_moments(np.asarray(examples_of(source.public)["y"])))
@@ -61,7 +66,7 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
 def check_logits(request: Request, model: Any, train: Tree, task: Task) -> None:
     """Refuses test labels for which a classifier has no logit, since its metrics would be NaN as if it had diverged."""
     examples = examples_of(train)
-    largest = _new_classes(request, train) if task is Task.CLASSES else {}
+    largest = _new_classes(request, train) if task is Task.CLASSES and request.data.text is None else {}
     shape = output_shape(model, examples["x"]) if largest and "x" in examples else None
     for name, label in largest.items():
         if shape and label >= shape[-1]:
@@ -150,7 +155,7 @@ def loss_and_metrics(request: Request, model: Any, blueprint: Blueprint, task: T
 
 
 def _with_arithmetic(plan: Blueprint, options: Values, builds_own_model: bool) -> Blueprint:
-    """Adds the precision of a model, and whether it recomputes activations."""
+    """Adds the precision of a model, whether it recomputes activations, and its LoRA matrices."""
     precision, remat = options.get("precision"), options.get("remat") or False
     precision = precision_name("compare", OPTIONS["precision"].default if precision is None else precision)
     _validate.flags("compare", remat=remat)
@@ -161,7 +166,13 @@ def _with_arithmetic(plan: Blueprint, options: Values, builds_own_model: bool) -
             f"compare({value}): it cannot be applied to a custom loss or work. Remove it, and build the loss from "
             f"models.{model}."
         )
-    return plan._replace(precision=precision, remat=bool(remat))
+    if options.get("lora") is not None:
+        _validate.at_least_one("compare", "lora", options["lora"], "it is the rank, usually 8")
+        if builds_own_model:
+            raise ValueError(
+                "compare(lora=...): it cannot be applied to a custom loss or work. Build them from models.lora."
+            )
+    return plan._replace(precision=precision, remat=bool(remat), lora=options.get("lora"))
 
 
 def _with_logit_for_each_label(plan: Blueprint, model: Any, train: Tree) -> Blueprint | None:

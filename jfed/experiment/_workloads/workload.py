@@ -7,6 +7,7 @@ assumes inputs under "x", classes, or a single device.
 import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence, Set
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -16,6 +17,7 @@ from jfed._jax import bodies
 from jfed._programs._head import head_of
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.data.source import Source
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
@@ -36,6 +38,8 @@ class Made(NamedTuple):
     evaluation: Evaluation
     summarise: Callable[[Tree, Tree, Population], dict[str, Any]]  # (state, examples, population) -> results
     global_model: Callable[[Tree, Population], Tree]  # (state, population) -> params
+    check: Callable[[], None] = lambda: None  # refuses, before anything is trained, what no trace shows
+    stream: Callable[[int, bool], tuple[Sampler, Source]] | None = None  # (seed, whether it tunes) -> what it trains on
 
 
 class Outline(NamedTuple):
@@ -140,6 +144,17 @@ class Workload:
         parts |= {"partition": clients.partition, "num_clients": clients.number}
         return parts | ({"validation": clients.validation} if "validation" in self.options else {})
 
+    def for_method(self, values: Values) -> Values:
+        """Completes what the functions of a cell get by name, once its work is made."""
+        return values
+
+    def spans_processes(self, method: Callable) -> bool:
+        """Whether all processes train each run of a method together."""
+        return False
+
+    def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> None:
+        """Writes the model of a finished run for other libraries, unless the user keeps no models."""
+
     def head(self, keep: bodies.Kinds = ()) -> Callable[[str], bool]:
         """Tells whether the path of a parameter belongs to the model's head; `keep` is that of `head_of`."""
         examples = self.clients.first_examples()
@@ -185,6 +200,7 @@ class Workload:
             "partition": self._partition(),
             "precision": "" if plan.precision == "float32" else plan.precision,
             "remat": "rematerialised" if plan.remat else "",
+            "lora": str(plan.lora or ""),
             "test": self._test(outline),
             "definitions": " ".join(definitions),
             "metrics": json.dumps(scored.shown) if scored.shown else "",

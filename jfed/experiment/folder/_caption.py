@@ -27,10 +27,12 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Graph: {graph}.][ Its nodes are split {split}.]",
     "[{note}]",
     "[{words}]",
-    "[Model: {model}.]",
+    "[{tokens}]",
+    "[Model: {model}.][ These are LoRA matrices of rank {lora}.]",
     "[Problem, in float64: {problem}.]",
     "[{rounds} rounds][ with {clients} clients][, {cohort} a round][{everyone}][{poisson}].",
     "[Devices: {devices}.][ Optimizer steps in a round: {steps}, on batches that are drawn with replacement.]",
+    "[Optimizer steps in a round: {steps_in_epochs}, on batches that are drawn without replacement.]",
     "[Clients in a round: {cohorts}.]",
     "[The partition is {partition}.]",
     "[Each domain has {per_domain} clients.]",
@@ -246,12 +248,22 @@ def _cohort(cell: Cell, values: Mapping[str, Any], protections: Mapping[str, str
 
 def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     """The values of local training, if the kit makes it."""
-    if "work" in cell.given or "work" in cell.declared.usual or not _by_name.takes_work(cell.method, dict(values)):
+    if "work" in cell.given or "work" in cell.declared.usual:
+        return {}
+    if not (cell.workload.fills_devices or _by_name.takes_work(cell.method, dict(values))):
         return {}
     taken = ("batch_size",) if cell.declared.gradients else (*names("sgd"), *cell.recipe.intersection(names("recipe")))
-    words = {name: _word(values[name]) for name in sorted(taken) if values.get(name) is not None}
+    if cell.workload.fills_devices:  # a strategy applies the options that it takes, and may make its own optimizer
+        own = _by_name.takes(cell.method)
+        of_work = taken if own & {"work", "optimizer"} else ("batch_size",)
+        taken = (*of_work, *own.intersection(names("sgd", "recipe")))
+    words = {name: _word(values[name]) for name in sorted({*taken} & cell.reads) if values.get(name) is not None}
     if "local_steps" in cell.recipe:
         words.pop("epochs", None)
+    if "warmup" in words and not isinstance(values["warmup"], str):
+        words["warmup"] += (
+            " of the run" if 0 < values["warmup"] < 1 else " steps" if "local_steps" in words else " rounds"
+        )
     if "decay" in words:
         words["decay"] += "(t) in round t" if callable(values["decay"]) else " a round"
     return words

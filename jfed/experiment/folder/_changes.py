@@ -34,7 +34,7 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
       The changes that are accepted.
     """
     changes, old, new = differences(cell, stored, current), stored.fingerprint, current.fingerprint
-    keeps_shapes = old.state == new.state if old.state else all(one.startswith(names("sgd")) for one in changes)
+    keeps_shapes = _has_same_shapes(old, new) if old.state else all(one.startswith(names("sgd")) for one in changes)
     can_continue = keeps_shapes and not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
     # No epsilon would hold for a run of two mechanisms.
     of_noise = ("privacy", *(("epsilon", "delta", "cohort", "num_clients") if cell.method is dp_fedavg else ()))
@@ -81,7 +81,14 @@ def differences(cell: Cell, stored: Description, current: Description) -> list[s
     changes += [f"the clients of seed {seed}" for seed in seeds]
     if changes or is_same_program:
         return changes
-    return _of_code(cell, old, new) or ["the shapes of its state"] * (old.state not in ("", new.state))
+    return _of_code(cell, old, new) or ["the shapes of its state"] * (not _has_same_shapes(old, new))
+
+
+def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:
+    """Of a packed state, earlier folders know only the packing; restoring their checkpoint then checks the shapes."""
+    if old.saved:
+        return old.saved == new.saved
+    return old.state in ("", new.state) or new.saved not in ("", new.state)
 
 
 def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:

@@ -61,9 +61,12 @@ def _locked_file(out: Path, name: str, wait: bool) -> Iterator[bool]:
             path.write_text("jfed locks this file while it works on a part of this comparison.\n", encoding="utf-8")
 
 
-def locked_cell(folder: Path, seed: int | None = None, *, wait: bool = True) -> contextlib.AbstractContextManager[bool]:
-    """Locks the tuning and the grid of the cell in a folder, or one of its seeds."""
-    return locked(folder.parent, folder.name if seed is None else f"{folder.name}+{seed}", wait=wait)
+@contextlib.contextmanager
+def locked_cell(folder: Path, seed: int | None = None, *, wait: bool = True) -> Iterator[bool]:
+    """Locks the tuning and the grid of the cell in a folder, or one of its seeds, for all processes of a run."""
+    lock = locked(folder.parent, folder.name if seed is None else f"{folder.name}+{seed}", wait=wait)
+    with contextlib.ExitStack() as held:
+        yield _processes.by_first("locks", lambda: held.enter_context(lock))
 
 
 def read_index(out: Path) -> tuple[list[Plan], dict[str, Any]]:
@@ -157,7 +160,9 @@ def open_cell(whole: report.Run, folder: Path, stored: Description, *, single: b
 def open_seed(cell: report.Run, seed: int) -> report.Run:
     """Opens the run of a seed; the caller holds its lock."""
     folder, config = seed_folder(cell.folder, seed), cell.config | {"seed": seed}
-    return dataclasses.replace(cell, config=config) if folder == cell.folder else _opened(folder, config, cell.track)
+    if folder == cell.folder or not cell.writer:
+        return dataclasses.replace(cell, folder=folder, config=config)
+    return _opened(folder, config, cell.track)
 
 
 def rounds_run(cell: Path) -> int:

@@ -52,9 +52,10 @@ class Fingerprint(NamedTuple):
     traced_with: str  # all that `program` depends on besides the cell: versions, machine, switches for speed
     clients: dict[str, str]  # a checksum of the examples of each seed, if a function of the user's makes them
     read: dict[str, Any]  # as `source`, for functions that are not traced, which may read what changes no result
-    state: str = ""  # a checksum of the shapes and dtypes in its checkpoints
+    state: str = ""  # a checksum of the shapes and dtypes of its state
     source: dict[str, Any] | None = None  # as in `_user_code.Reached`; None if it is not known
     revisions: dict[str, list[int]] = {}  # as in `_revisions.of`
+    saved: str = ""  # `state` as its checkpoints hold it, which differs if a mesh packs it
 
 
 class Description(NamedTuple):

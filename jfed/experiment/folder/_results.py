@@ -2,12 +2,17 @@
 
 import re
 from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
 
 from jfed import _stopwatch, report
 from jfed._storage import _files
 from jfed.experiment.folder import _folder, _repeat
 from jfed.report import _attacks, _budgets, _columns
 from jfed.report._cells import seed_folder
+
+_OF_TOKENS = ("trained_tokens", "bytes_sent", "seconds_on_internet", "seconds_on_ethernet", "seconds_on_nvlink")
 
 
 def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
@@ -26,13 +31,24 @@ def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
     if any(plan.facts.keys() & {"clock", "fleet"} for plan in shown.plans):
         shown.figure(folder / f"{name}_over_time.png", x="simulated_seconds")
         print(f"over simulated time: {shown.figure(folder / f'{name}_over_time.pdf', x='simulated_seconds')}")
-    for cost in ("bits_up", "bits_both", "gradient_calls") if any("bits" in plan.facts for plan in shown.plans) else ():
+    counts_bits = any("bits" in plan.facts for plan in shown.plans) and not _columns.has_tokens(shown)
+    for cost in ("bits_up", "bits_both", "gradient_calls") if counts_bits else ():
         ends = [cell.curves[cost].max() for cell in shown.cells if cost in cell.curves]
         if len(ends) == len(shown.cells):
             for ending in ("png", "pdf"):
                 path = shown.figure(
                     folder / f"{name}_over_{cost}.{ending}", x=cost, log_x=0 < 30 * min(ends) < max(ends)
                 )
+            print(f"over {_columns.label_of(shown, cost)[0]}: {path}")
+    for cost in _OF_TOKENS if _columns.has_tokens(shown) else ():
+        ends = {cell.method: cell.curves[cost].max() for cell in shown.cells if np.any(cell.curves.get(cost, 0))}
+        look: Any = {
+            "x": cost,
+            "methods": list(ends),
+            "log_x": bool(ends) and 30 * min(ends.values()) < max(ends.values()),
+        }
+        paths = [shown.figure(folder / f"{name}_over_{cost}.{ending}", **look) for ending in ("png", "pdf") if ends]
+        for path in paths[-1:]:
             print(f"over {_columns.label_of(shown, cost)[0]}: {path}")
     if _budgets.has_several(shown):
         _budgets.plot(shown, folder / f"{name}_over_epsilon.png")

@@ -58,12 +58,15 @@ def _cell(label: str, setting: str, routed: Routed, workloads: Workloads) -> Cel
     of_protocol = {} if following is None else following.values
     of_user |= {kind: {name: x for name, x in of_user[kind].items() if name not in of_protocol} for kind in _LISTS}
     resolved = _sources.resolve(
-        of_user, withheld=routed.withheld, of_protocol=of_protocol, of_data=workloads.suggested(of_user)
+        of_user,
+        withheld=routed.withheld,
+        of_protocol=of_protocol,
+        of_data=workloads.suggested(of_user, routed.is_option),
     )
 
     declared = _by_name.declaration(of_user["method"])
     _check_method(label, routed, resolved)
-    options = _for_workload(routed, resolved, "given", "data", "protocol")
+    options = workloads.options_for(of_user["method"], _for_workload(routed, resolved, "given", "data", "protocol"))
     usual = _for_workload(routed, resolved, "declared")
     is_pooled, tunes = declared.clients == "pooled", bool(of_user["tune"])
     workload = workloads.of(options, usual, named_metrics, following, pooled=is_pooled, tunes=tunes)
@@ -132,7 +135,9 @@ def _with_defaults(
     if declared.gradients:
         values |= {"work": _recipe.gradient, "batch_size": None, "cohort": None}
     elif recipe & {*names("recipe")}:
-        values["work"] = _recipe.work(recipe)
+        values["work"] = _recipe.work(
+            {name: resolved[name].value for name in recipe}, counts_steps=workload.keeps_optimizer
+        )
     values |= _sources.from_sources(resolved, "declared", "data", "given", "protocol")
     values |= {name: x for name, x in _sources.from_sources(resolved, "tried").items() if x is not None}
     values["loss"] = workload.loss

@@ -8,9 +8,10 @@ A local step with gradient g, which includes a method's terms, is that of PyTorc
 """
 
 import functools
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import optax
 
@@ -18,7 +19,12 @@ from jfed import _marks, _validate, local, sampling
 from jfed.core import ClientWork, Sampler
 from jfed.experiment import _by_name, options, registry
 from jfed.experiment._by_name import Values
-from jfed.local import regularisers
+from jfed.experiment._workloads.clients import examples_of
+from jfed.local import _accumulation, regularisers
+from jfed.parallel._traced import specs
+
+OPTIMIZER = ("optimizer", "client_optimizer")
+"""The two names of one option."""
 
 
 def plain_sgd(
@@ -56,8 +62,19 @@ def sgd(
     local_steps: int | None = None,
     client_optimizer: str | None = None,
     keep_optimizer: bool | None = None,
+    optimizer: Any = None,
+    warmup: Any = None,
+    lr_schedule: Any = None,
+    accumulate: int | None = None,
+    rounds: int = 1,
+    model: Any = None,
+    train: Any = None,
+    counts_steps: bool = False,
 ) -> ClientWork:
-    """Makes the work of a cell with a recipe; its arguments are the values of `compare`, and floats may be traced."""
+    """Makes the work of a cell with a recipe; its arguments are the values of `compare`, and floats may be traced.
+
+    With `counts_steps` the optimizer continues over the rounds, so that a schedule can follow its steps.
+    """
     links = []
     if clip is not None:
         _check_number("clip", clip)
@@ -66,8 +83,14 @@ def sgd(
     if weight_decay is not None:
         _check_number("weight_decay", weight_decay)
         _validate.at_least_zero("compare", "weight_decay", weight_decay, "0.001 is usual")
-        links.append(regularisers.decay_weights(weight_decay))
-    links.append(_optimizer(client_optimizer, learning_rate, momentum))
+    supplied = {"learning_rate": learning_rate, "momentum": momentum, "weight_decay": weight_decay}
+    supplied["hidden"] = functools.partial(_hidden_matrices, loss, model, train)
+    links += _optimizer(_validate.one_of("compare", optimizer=optimizer, client_optimizer=client_optimizer), supplied)
+    if warmup is not None or lr_schedule is not None:
+        steps = local_steps or 1
+        factor = _schedule(warmup, lr_schedule, rounds * steps)
+        by_round = local.scale_by_round(lambda t: factor((t + 0.5) * steps))
+        links.append(optax.scale_by_schedule(factor) if counts_steps else by_round)
     if callable(decay):
         links.append(local.scale_by_round(decay))
     elif decay is not None:
@@ -76,7 +99,7 @@ def sgd(
             raise ValueError(f"compare(decay={decay}): it must lie in (0, 1]; 0.998 is usual, and 1 keeps the rate.")
         links.append(local.scale_by_round(lambda rounds: jnp.asarray(decay, float) ** rounds))
     work = local.sgd(
-        loss,
+        accumulating(loss, accumulate),
         optax.chain(*links),
         batch_size=batch_size,
         epochs=epochs,
@@ -89,14 +112,51 @@ def sgd(
     return _with_steps(work, local_steps)
 
 
-def _optimizer(name: str | None, learning_rate: Any, momentum: Any) -> optax.GradientTransformation:
-    if name == "adam":
-        return optax.adam(learning_rate, b1=0.9 if momentum is None else momentum)
-    if name not in (None, "sgd"):
+def accumulating(loss: Callable, accumulate: int | None) -> Callable:
+    """The loss for the option `accumulate`."""
+    if accumulate is None:
+        return loss
+    _validate.at_least_one("compare", "accumulate", accumulate, "it counts the microbatches of a batch")
+    return _accumulation.in_microbatches(loss, accumulate)
+
+
+def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformation]:
+    """The optimizer that a name or a function makes, after the weight decay if it does not take that itself."""
+    given = "sgd" if given is None else given
+    function = registry.found("optimizer", given).function if isinstance(given, str) else given
+    supplied = {name: x for name, x in supplied.items() if x is not None}
+    made = registry.made("optimizer", given, supplied) if callable(function) else given
+    if not isinstance(made, optax.GradientTransformation):
         raise ValueError(
-            f"compare(client_optimizer={_validate.shown(name)}): choose sgd or adam, or give your own `work`."
+            f"compare(optimizer={_validate.shown(given)}): this makes no optax optimizer. Name one such as adamw, or "
+            "write a function of learning_rate that returns one."
         )
-    return optax.sgd(learning_rate, momentum)
+    if unused := supplied.keys() & {"learning_rate", "momentum"} - _by_name.takes(function):
+        raise ValueError(f"compare(optimizer=...): it would ignore {min(unused)}. Give it an argument of that name.")
+    decays = "weight_decay" in supplied.keys() - _by_name.takes(function)
+    return [regularisers.decay_weights(supplied["weight_decay"]), made] if decays else [made]
+
+
+def _hidden_matrices(loss: Callable, model: Any, train: Any) -> Values:
+    examples = examples_of(train(0) if callable(train) else train)
+    batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((2, *x.shape[1:]), x.dtype), examples)
+    return specs.hidden_matrices(loss, jax.eval_shape(model.init, jax.random.key(0)), batch)
+
+
+def _schedule(warmup: Any, decay: Any, steps: int) -> Callable[[Any], Any]:
+    """The factor of the learning rate after some of so many steps, as in optax and transformers."""
+    warmup = 0 if warmup is None else warmup
+    _check_number("warmup", warmup)
+    _validate.at_least_zero("compare", "warmup", warmup, "give steps, or a share such as 0.05")
+    rising, falling = warmup * (1 + (warmup < 1) * (steps - 1)), registry.with_arguments("lr_schedule", decay)
+    if not (falling is None or callable(falling)):
+        raise ValueError(f"compare(lr_schedule={_validate.shown(decay)}): give a name such as cosine, or a function.")
+
+    def factor(done: Any) -> Any:
+        after = 1.0 if falling is None else falling(jnp.clip((done - rising) / jnp.maximum(steps - rising, 1), 0, 1))
+        return jnp.where(done < rising, done / jnp.where(rising > 0, rising, 1), after)
+
+    return factor
 
 
 def _with_steps(work: Any, steps: int) -> ClientWork:
@@ -119,7 +179,14 @@ def makes_work(values: Values) -> bool:
     return "work" not in values and _by_name.takes_work(values["method"], values)
 
 
-def work(names: Set[str]) -> Callable[..., ClientWork]:
-    """Returns `sgd` as a function that takes only these of the recipe's values."""
-    left_out: Values = {name: None for name in options.names("recipe") if name not in names}
-    return functools.partial(sgd, **left_out)
+def work(values: Values, *, counts_steps: bool) -> Callable[..., ClientWork]:
+    """Returns `sgd` as a function that takes only these of the recipe's values, and what they need besides."""
+    left_out: Values = {name: None for name in options.names("recipe") if name not in values}
+    optimizers = [values[name] for name in OPTIMIZER if name in values]
+    if not values.keys() & {"warmup", "lr_schedule"}:
+        left_out["rounds"] = 1
+    if not optimizers:
+        left_out |= {"model": None, "train": None}
+    if any(isinstance(x, optax.GradientTransformation) for x in optimizers):
+        left_out |= {"learning_rate": None, "momentum": None}
+    return functools.partial(sgd, **left_out, counts_steps=counts_steps)

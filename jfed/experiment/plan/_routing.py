@@ -22,6 +22,7 @@ from jfed.experiment.plan._design import Design, merged_lists
 
 _LISTS = names("cell", kind="list")
 _CHANGE_NO_RESULT = (*names(saved=False), "keep_models", "data_name")
+_OF_STRATEGIES = {"optimizer", "accumulate", "all_reduce", "outer_rate", "outer_momentum", "tensor"}  # these yield too
 
 
 class Routed(NamedTuple):
@@ -51,7 +52,7 @@ def routed(design: Design, shared: Values, label: str, setting: str) -> Routed |
     own_levels = design.levels_of(label, setting)
     if own_levels is None:
         return None
-    levels = shared, design.settings[setting], *own_levels
+    levels = *_meant_for(design, own_levels[0]["method"], [shared, design.settings[setting]]), *own_levels
     values = {name: x for level in levels for name, x in level.items()} | merged_lists(*levels)
     own = own_levels[0] | own_levels[1]
     arguments = _arguments([values])
@@ -61,6 +62,21 @@ def routed(design: Design, shared: Values, label: str, setting: str) -> Routed |
         arguments |= {"problem"}
     withheld = _arguments_in(design, setting) & _set_in(levels[:2]) - _set_in(own_levels) - arguments
     return Routed(_with_own_arguments(values, own), frozenset(arguments), frozenset(withheld))
+
+
+def _meant_for(design: Design, method: Any, levels: Sequence[Values]) -> Sequence[Values]:
+    """Shared values without those that a strategy would take by mistake."""
+    declared = _by_name.declaration(method)
+    if not declared.is_strategy:
+        return levels
+    others = [level for level in design.levels if not _by_name.declaration(level.get("method")).is_strategy]
+    left_out = _OF_STRATEGIES & set().union(*map(_by_name.taken_by, others))
+    left_out |= {"optimizer", "client_optimizer"} if "optimizer" in declared.usual else set()
+
+    def without(values: Values) -> Values:
+        return {name: without(x) if name in _LISTS else x for name, x in values.items() if name not in left_out}
+
+    return list(map(without, levels))
 
 
 def shared_options(design: Design) -> dict[str, Values]:
@@ -123,6 +139,7 @@ def report_collisions(design: Design, cells: Sequence[Cell], of_reader: Sequence
             if name not in routes.values or _could_be_option(name, routes.values[name]):
                 losers.setdefault(name, {})[cell.label] = None
         _check_every(cell, design.settings[cell.setting])
+        _check_strategy(cell, _set_in([design.shared, design.settings[cell.setting]]) - _set_in([routes.values]))
         _note_own_values(cell, design.methods[cell.label])
     for name in sorted({*takers, *losers}):
         if OPTIONS[name].owner == "reader" and name not in of_reader:
@@ -150,6 +167,8 @@ def _arguments(levels: Iterable[Values]) -> set[str]:
             own -= {"downlink"}
         if _by_name.declaration(function).gradients:
             own -= {"problem"}
+        if _by_name.declaration(function).is_strategy:
+            own -= {*names("recipe")}
         arguments |= own
     return arguments
 
@@ -192,6 +211,17 @@ def _check_every(cell: Cell, of_setting: Mapping[str, Any]) -> None:
             f"compare(settings): `every` sets the rounds between evaluations, and not the argument of {cell.label}",
             "To vary the argument, name the method once for each value, as in METHOD:every=2",
         )
+
+
+def _check_strategy(cell: Cell, lost: set[str]) -> None:
+    """Warns of shared values that a strategy takes, and has left to another function."""
+    for name in sorted(lost & _OF_STRATEGIES & _by_name.takes(cell.method) - cell.declared.usual.keys()):
+        if cell.declared.is_strategy and name not in cell.values.keys() - cell.recipe:
+            messages.warn(
+                messages.DoubtfulComparison,
+                f"compare({name}=...): it goes to another function's argument of that name, and not to {cell.label}",
+                f"Decorate that function with @declare.strategy(NAME), or write {cell.label}:{name}=VALUE",
+            )
 
 
 def _note_own_values(cell: Cell, own: Values) -> None:

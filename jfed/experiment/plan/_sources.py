@@ -50,6 +50,10 @@ def resolve(of_user: Values, *, withheld: Set[str], of_protocol: Values, of_data
     for name in sorted((lists - {*of_user, *of_protocol}) & {*names("recipe", "model")}):
         chosen[name] = values.get(name), "tried"
     taken_by_users, taken_by_any = _by_name.taken_by(of_user), _by_name.taken_by(values)
+    if _by_name.declaration(method).is_strategy:  # which gets the optimizer that the recipe makes of these
+        taken_by_users, taken_by_any = (
+            {*taken} - {"optimizer", "local_steps"} for taken in (taken_by_users, taken_by_any)
+        )
 
     def receiver(name: str, source: Source) -> Receiver:
         if name not in names("recipe", "model"):

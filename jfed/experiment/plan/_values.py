@@ -37,13 +37,14 @@ def understood(values: Values) -> Values:
     of_kit = _by_name.takes(values["method"]) | {*names("cell", "parts")}
     of_kit |= set() if "work" in values else {*_NUMBERS}
 
+    is_strategy = _by_name.declaration(values["method"]).is_strategy
     switches = {name for f in functions for name, one in _by_name.named(f).items() if _by_name.is_switch(one)}
 
     def one(name: str, value: Any) -> Any:
         if name in switches and str(value).lower() not in ("none", "null"):
             return _by_name.meant(name, value, False)
         value = _by_name.meant(name, value, defaults.get(name, inspect.Parameter.empty))
-        if name in of_users or name not in of_kit:
+        if name in of_users or name not in of_kit or (name == "optimizer" and is_strategy):
             return value
         return _checked(name, value, is_number=isinstance(defaults.get(name), float))
 
@@ -112,7 +113,7 @@ def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: b
         } - {*names(help="")}
         known |= {*names("call"), "epsilon"} if is_shared else set()
         if isinstance(values[name], str | int | float):
-            known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator"}
+            known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator", "optimizer"}
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")
 
 

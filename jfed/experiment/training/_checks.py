@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _validate, clients, messages, metrics
+from jfed import _validate, clients, messages, metrics, tree
 from jfed._distributed import _processes
 from jfed._jax import bodies, unread
 from jfed._jax.equality.digest import digest
@@ -45,6 +45,7 @@ class Traced:
     parameters: int  # of the model
     examples: tuple[int, int]  # to train and to test on, in seed 0
     state: str = ""  # the checksum of the shapes of its state
+    saved: str = ""  # the same as a checkpoint has them, whatever the mesh
     has_float_arguments: bool = False  # whether the method's own floats can be arguments too
     parts: Made | None = dataclasses.field(default=None, compare=False)  # those that were traced, if they can train
     protections: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their facts for the caption
@@ -93,6 +94,9 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             _validate.EXAMPLES.reset(before)
         has_float_arguments &= bool(floats.for_method)
         _check_devices(program)
+        parts.check()
+        if parts.stream is not None and cell.workload.fills_devices and "sampler" in cell.given:
+            raise ValueError("compare(sampler=...): the strategies read a corpus in their own order. Leave it out.")
         if metric not in means:
             known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
             raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
@@ -109,19 +113,23 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     tested = int(test.size.sum()) if isinstance(test, Population) else length(test) if jax.tree.leaves(test) else 0
     has_personal = parts.algorithm.personal is not None
     examples = int(population.size.sum()), tested
-    shapes = _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
     return Traced(
         program=_described.checksum(digests) + suffix,
         tested=parts.evaluation.tested,
         has_personal=has_personal,
         parameters=parameters,
         examples=examples,
-        state=shapes,
+        state=_shapes(state),
+        saved=_shapes(tree.map_packed(lambda packed: packed.shapes(), state)),
         has_float_arguments=has_float_arguments,
         protections=facts.facts(one, parts, state),
         untraced=untraced,
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
+
+
+def _shapes(state: Tree) -> str:
+    return _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
 
 
 def is_spread(cell: Cell) -> bool:
@@ -188,6 +196,8 @@ def _check_values(cell: Cell, metric: str, last: float) -> None:
     _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")
     if cell.grid and cell.rounds % cell.every:
         raise ValueError(f"compare(every={cell.every}): with a grid it must divide the {cell.rounds} rounds.")
+    if cell.grid and cell.workload.spans_processes(cell.method):
+        raise ValueError("compare(grid=...): its runs cannot span processes. Give `tune` or `settings`.")
     if cell.grid and cell.summarise:
         raise ValueError("compare(summarise=...): runs of a grid keep no state; compute the results in `evaluate`.")
     for name, function in (("evaluate", cell.evaluate), ("summarise", cell.summarise)):

@@ -17,6 +17,7 @@ import jax
 import numpy as np
 
 from jfed import _machine, clients, mesh, report
+from jfed._distributed import _processes
 from jfed._programs import _inventory
 from jfed._storage import _files
 from jfed._training import _declaration
@@ -33,6 +34,7 @@ from jfed.report._folder import _plain
 from jfed.report._numbers import best_index, diverged, ending, logarithm, reached
 from jfed.report.comparison import Grid, read_grid
 from jfed.run import client_state, iterate
+from jfed.run.stream import stream
 
 
 def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, int]:
@@ -41,11 +43,12 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
     They are found once; the caller holds the lock of the cell.
     """
     order = (goal.order or max).__name__
-    if not (run.folder / "tuned.json").exists():
+    if not _processes.of_first((run.folder / "tuned.json").exists()):
         with report.progress(1, f"{title}, tuning", unit="grids") as advance:
             best = _plain(best_on_validation(cell, goal), "tuned", nonfinite=str)
             report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best)
             advance(1)
+        _processes.of_first(None)  # which has written the files by then
     if not (run.folder / "tuning.json").exists():
         ran = [row["round"] for row in report.rows(seed_folder(run.folder, 0))[-1:] if not cell.stop]
         is_done = (seed_folder(run.folder, 0) / "summary.json").exists()
@@ -211,7 +214,7 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
         if _is_on_device(first, place) and _is_one_program(first, population, examples):
             swept = _side_by_side(*arguments, options)
         else:
-            swept = _one_by_one(*arguments, place, **options)
+            swept = _one_by_one(*arguments, place, tunes=lists is cell.tune, **options)
         settings += [{name: (fixed | setting)[name] for name in lists} for setting in swept.settings]
         curves.append(swept.curves)
         guarantee = _declaration.of(first.made().algorithm).guarantee
@@ -229,7 +232,7 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
 def _is_one_program(cell: Cell, population: Population, examples: Tree) -> bool:
     """Whether one program can initialise the model and evaluate it, which for an AUC calls the host."""
     parts = cell.made()
-    if cell.workload.fills_devices or evaluates_on_host(cell, parts, population, examples):
+    if cell.workload.fills_devices or parts.stream or evaluates_on_host(cell, parts, population, examples):
         return False
 
     def untrained() -> dict[str, jax.Array]:
@@ -253,18 +256,21 @@ def _one_by_one(
     examples: Tree,
     place: str,
     *,
+    tunes: bool,
     every: int,
     seeds: int = 1,
     first_seed: int = 0,
 ) -> Sweep:
-    """What `_side_by_side` returns, for a user's evaluation on the host, or for large client states."""
+    """What `_side_by_side` returns, for a user's evaluation on the host, large client states, or a stream."""
 
     def curves_of(parts: Made, seed: int) -> dict[str, np.ndarray]:
         params, key = initial(cell, seed)
         older = jax.live_arrays()
         state = with_own_memory(client_state.init(parts.algorithm, params, client_state=place), older)
-        points, arguments = [], (parts.algorithm, parts.sampler, population, state, key)
-        for _, state, log in iterate(*arguments, rounds=cell.rounds, every=every, donate=True):
+        trained_on = (parts.sampler, population) if parts.stream is None else parts.stream(seed, tunes)
+        runs: Callable = iterate if parts.stream is None else stream
+        points, arguments = [], (parts.algorithm, *trained_on, state, key)
+        for _, state, log in runs(*arguments, rounds=cell.rounds, every=every, donate=True):
             points.append(
                 jax.device_get((_training(log) | _evaluated(parts, state, examples, population), _costs(log)))
             )

@@ -20,8 +20,17 @@ from jfed.report._numbers import at_edge
 
 
 def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:
-    """Trains the runs of a call that `registered` has opened; those that others hold are waited for at the end."""
-    left = list(call.tasks)
+    """Trains the runs of a call that `registered` has opened: first those that need all processes, then the others."""
+    spanning = [place for place, task in call.tasks.items() if task.cell.workload.spans_processes(task.cell.method)]
+    if spanning:
+        _run(whole, call, plans, {i: dataclasses.replace(runs[i], writer=_processes.index() == 0) for i in spanning})
+    with _processes.apart():
+        _run(whole, call, plans, {place: runs[place] for place in call.tasks if place not in spanning})
+
+
+def _run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:
+    """Trains some cells; those that others hold are waited for at the end."""
+    left = list(runs)
     is_ahead = _machine.usable_cores() > 1 and _processes.joined() == 1  # other processes may take the next cell
     following = dict(itertools.pairwise(left)) if is_ahead else {}
     _prepare(call, runs, left[:1] if is_ahead else [])
@@ -50,7 +59,11 @@ def _prepare(call: Call, runs: Mapping[int, report.Run], places: Sequence[int]) 
 
 @contextlib.contextmanager
 def _working_on(task: Task, run: report.Run, activity: str) -> Iterator[None]:
-    with _doubts.kept(run.folder, writer=True), _stopwatch.doing(activity, task.cell.title), task.fixed.declared():
+    with (
+        _doubts.kept(run.folder, writer=run.writer),
+        _stopwatch.doing(activity, task.cell.title),
+        task.fixed.declared(),
+    ):
         yield
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jfed import _machine, _origins, _stopwatch, messages, report
+from jfed._distributed import _processes
 from jfed._programs._fixed import Fixed
 from jfed._storage import _formats
 from jfed.experiment import _released
@@ -122,13 +123,13 @@ def _task(
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
     with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
-        with fixed.declared(), _machine.garbage_kept():
+        with fixed.declared(), _machine.garbage_kept(), _processes.seen(cell.workload.spans_processes(cell.method)):
             traced = _checks.traced(cell, goal.metric, goal.last)
     now = Description(
         config=config,
         fingerprint=_identity.fingerprint(
             cell, code, called, traced.program, traced.state, {0, *seeds}, traced.untraced
-        ),
+        )._replace(saved=traced.saved),
         begun_in=_formats.COMPARISON if stored is None else stored.begun_in,
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,

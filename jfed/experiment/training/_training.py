@@ -15,7 +15,7 @@ from jfed._checkpoints import steps
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.clients.sharded import over_devices
-from jfed.core import Tree
+from jfed.core import Population, Tree
 from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import audit, inversion
@@ -26,6 +26,7 @@ from jfed.experiment.training import _floats, _seeds
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
 from jfed.experiment.training._padding import Padded, Room
+from jfed.models.published._sharding import on_first_host
 from jfed.report._cells import final_summary, last_round, seed_folder
 from jfed.report._numbers import diverged
 from jfed.run import client_state, rounds
@@ -46,7 +47,7 @@ class Goal(NamedTuple):
 
 def prepare(run: report.Run, cell: Cell, traced: Traced, seeds: Sequence[int], goal: Goal) -> None:
     """Starts to compile the rounds of a cell on other threads, if they were checked as they run, and are needed."""
-    if traced.parts is None or _processes.device_count() > 1:
+    if traced.parts is None or traced.parts.stream is not None or _processes.device_count() > 1:
         return
     if all(final_summary(seed_folder(run.folder, seed), cell.rounds) for seed in seeds):
         return
@@ -98,7 +99,7 @@ def train(
 
     def rows_of(seed: int, own: report.Run, group: list[int]) -> Generator:
         place = places[(group[0] + group.index(seed)) % len(places)]
-        _reopen(own, f"{title}, seed {seed}")
+        _processes.by_first("checkpoints", lambda: _reopen(own, f"{title}, seed {seed}"))
         examples, start = place(room.padded(*cell.clients.of_seed(seed))), place(initial(cell, seed))
         bar = f"{title}, {_words_for(group)}" if seed == group[0] else None
         yield from _train_seed(own, cell, parts, examples, start, goal, bar, seed=seed, ahead=bool(devices))
@@ -111,7 +112,7 @@ def train(
             if locks.enter_context(_folder.locked_cell(run.folder, seed, wait=waits)):
                 left.remove(seed)
                 own = _folder.open_seed(run, seed)
-                if not _is_done(own.folder, cell, goal):
+                if not _processes.of_first(_is_done(own.folder, cell, goal)):
                     group[seed] = own
         return group
 
@@ -157,8 +158,7 @@ def _train_seed(
     rows = record(
         run,
         parts.algorithm,
-        parts.sampler,
-        trained_on,
+        *((parts.sampler, trained_on) if parts.stream is None else parts.stream(seed, False)),
         params,
         key,
         rounds=cell.rounds,
@@ -183,7 +183,8 @@ def _train_seed(
     if parts.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
         accuracies = parts.evaluation.by_client(state, test, population)["accuracy"]
         summary |= fairness(run, accuracies) if np.isfinite(accuracies).any() else {}
-    own = parts.summarise(state, test, population)
+    _keep_models(run, cell, parts, state, population, keeps or goal.keep_models)
+    own = parts.summarise(state, test, population)  # which may use the state up
     if taken := sorted(own.keys() & row.keys()):
         messages.warn(
             messages.Notice, f"compare(summarise): tables take {taken} from the rows of a run", "Choose other names"
@@ -193,11 +194,22 @@ def _train_seed(
     if "invert" in cell.probes:
         own |= inversion.recovered(cell, population, seed, run.folder)
     summary = summary | own | {"round": row["round"]}
-    if keeps:
-        kept.write(run.folder, parts, cell.declared, state, population)
-        kept.write_blueprint(run.folder, cell.blueprint)
     report.finish(run, summary, show=False)
-    _prune(run, keeps_last)
+    _processes.by_first("checkpoints", lambda: _prune(run, keeps_last))
+
+
+def _keep_models(
+    run: report.Run, cell: Cell, parts: Made, state: Tree, population: Population, keeps: bool | None
+) -> None:
+    """Writes the final models as `keep_models` asks; all processes of the run help to gather the global one."""
+    gathered = functools.cache(lambda: on_first_host(parts.global_model(state, population)))
+    if keeps is not False and (parts.algorithm.personal is None or cell.declared.global_model):
+        cell.workload.export(run.folder, gathered, is_asked=bool(keeps))
+    if keeps and not run.writer:
+        gathered()
+    elif keeps:
+        kept.write(run.folder, parts._replace(global_model=lambda *_: gathered()), cell.declared, state, population)
+        kept.write_blueprint(run.folder, cell.blueprint)
 
 
 def _donates(cell: Cell, state: Tree) -> bool:

@@ -21,7 +21,7 @@ from jfed._jax import programs
 from jfed._jax.dataflow import Dataflow, variables
 from jfed._training import _optimizer
 from jfed.core import Tree
-from jfed.parallel._traced import stacks, tracing
+from jfed.parallel._traced import ravels, stacks, tracing
 from jfed.parallel._traced.packing import Buffers, as_numbers, from_numbers
 from jfed.parallel._traced.partition import Array, Partition
 from jfed.parallel._traced.splits import Axis, Split, is_padded
@@ -59,6 +59,8 @@ class Step:
         # A `cond`, as in `optax.apply_if_finite`, would be one operation that needs all parameters.
         program = tracing.without_branches(tracing.without_calls(tracing.traced(step, given)))
         places = [Place(x.shape, x.dtype) for x in jax.tree.leaves(state)]
+        if any(place.rows or place.tensor or place.data for place in params.places):
+            program = ravels.undone(program)
         if any(place.rows for place in params.places):
             program, places = _in_pieces(program, [place.rows for place in params.firsts], places)
         for name in ("tensor", "data"):

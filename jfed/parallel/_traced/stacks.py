@@ -7,7 +7,6 @@ joined, which is slower and never wrong. An optimizer's program is treated alike
 import dataclasses
 import functools
 import itertools
-import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -95,8 +94,6 @@ def computed(eqn: JaxprEqn, operands: list) -> list:
         results = _consecutive_loops(eqn, loop, operands)
     elif name in _REDUCTIONS and first.dim in eqn.params["axes"]:
         results = [functools.reduce(_REDUCTIONS[name], [programs.bound(eqn, [x])[0] for x in first.arrays])]
-    elif name == "reshape" and first.dim == 0 and len(eqn.params["new_sizes"]) == 1 and not eqn.params["dimensions"]:
-        results = [Pieces([lax.reshape(x, [math.prod(x.shape)]) for x in first.arrays], 0)]  # as for a norm
     else:
         results = _for_each_piece(eqn, operands, position)
     return results or programs.bound(eqn, [cut(x, None) for x in operands])

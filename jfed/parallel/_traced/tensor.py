@@ -41,6 +41,13 @@ class Undivided(NamedTuple):
     length: int
 
 
+class Sides(NamedTuple):
+    """The dimensions of a matrix; along any other it is a stack of matrices."""
+
+    inputs: tuple[int, ...]
+    outputs: tuple[int, ...]
+
+
 class _Region(NamedTuple):
     splits: dict[Any, Split]  # by variable
     sent: int  # bytes that are added up over devices, forward and backward
@@ -62,7 +69,7 @@ def choose(
     Returns:
       The splits, and whether the model has convolutions.
     """
-    program = tracing.without_loops(tracing.without_branches(tracing.without_calls(forward)))
+    program = _straight(forward)
     graph = _Graph(program, count, size, pads=pads)
     taken, _ = graph.taken(fixed)
     # A matrix between arrays that stay whole is split by itself, by rows if that is possible.
@@ -70,6 +77,27 @@ def choose(
     splits = [(alone | taken).get(v) for v in graph.weights]
     undivided = None if fixed else _undivided(_Graph(program, count, 1, pads=False), taken, size)
     return Choice(splits, graph.has_convolutions, undivided)
+
+
+def hidden_matrices(forward: ClosedJaxpr, count: int) -> dict[int, Sides]:
+    """The first `count` inputs of a loss that only matrix products read, except those of the last such product."""
+    program = _straight(forward)
+    graph, order = _Graph(program, count, 1, pads=False), {id(eqn): place for place, eqn in enumerate(program.eqns)}
+    sides, last_use = {}, {}
+    for i, weight in enumerate(graph.weights):
+        uses: dict[int, Any] = {split.dim: graph.uses(weight, split) for split in graph.matrices[weight]}
+        eqns = [eqn for own in uses.values() for eqn, _ in own]
+        last_use[i] = max((order[id(eqn)] for eqn in eqns), default=-1)
+        ways = {dim: way for dim, ((_, way), *_) in uses.items()}
+        inputs = tuple(sorted(dim for dim, way in ways.items() if PARTIAL in way.results))
+        outputs = tuple(sorted(dim for dim, way in ways.items() if sum(map(bool, way.operands)) == 1))
+        if inputs and outputs and all(operations.kind(eqn) & Kind.MATRIX_PRODUCT for eqn in eqns):
+            sides[i] = Sides(inputs, outputs)
+    return {i: own for i, own in sides.items() if last_use[i] < max(last_use.values())}
+
+
+def _straight(program: ClosedJaxpr) -> ClosedJaxpr:
+    return tracing.without_loops(tracing.without_branches(tracing.without_calls(program)))
 
 
 def _undivided(ideal: "_Graph", taken: Mapping[Any, Split | None], size: int) -> Undivided | None:
@@ -157,24 +185,24 @@ class _Graph:
         lengths = enumerate(weight.aval.shape if weight.aval.ndim > 1 else ())
         splits = [Split(dim, length) for dim, length in lengths if length > 1 and can_split(length, self._size)]
         splits = [split for split in splits if self._pads or not is_padded(split, self._size)]
-        ways = {split: self._ways_of_uses(weight, split) for split in splits}
+        ways = {split: [way for _, way in self.uses(weight, split)] for split in splits}
         usable = [split for split in splits if ways[split] and all(ways[split])]
         return sorted(usable, key=lambda split: all(way and PARTIAL not in way.results for way in ways[split]))
 
-    def _ways_of_uses(self, v: Any, split: Split) -> list[rules.Way | None]:
-        """The ways of the products and lookups that read a split array, also after it is transposed or scaled."""
-        ways: list[rules.Way | None] = []
+    def uses(self, v: Any, split: Split) -> list[tuple[JaxprEqn, rules.Way | None]]:
+        """The products and lookups that read a split array, also after it is transposed or scaled, with their ways."""
+        ways: list[tuple[JaxprEqn, rules.Way | None]] = []
         for eqn, position in self._around[v]:
             if position >= len(eqn.invars):
                 continue
             way = rules.way_with(eqn, position, split, self._size)
             if operations.kind(eqn) & (Kind.MATRIX_PRODUCT | Kind.LOOKUP):
-                ways.append(way)
+                ways.append((eqn, way))
             elif way is None or not self._of_batch.isdisjoint(eqn.outvars):
-                ways.append(None)
+                ways.append((eqn, None))
             else:
                 pairs = zip(eqn.outvars, way.results, strict=True)
-                ways += [x for result, new in pairs if isinstance(new, Split) for x in self._ways_of_uses(result, new)]
+                ways += [x for result, new in pairs if isinstance(new, Split) for x in self.uses(result, new)]
         return ways
 
 

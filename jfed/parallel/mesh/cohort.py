@@ -9,6 +9,7 @@ explicitly, through the functions of `jfed.parallel.conjugate`: `on_parts`.
 
 import math
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -20,11 +21,20 @@ from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed._training._declaration import wrapped
 from jfed.core import Algorithm, Cohort, Tree
+from jfed.parallel._traced.specs import planned
 from jfed.parallel.mesh._placement import axes_of, shardings_of, shortest, specs_like, started
 
 
 @_explicit.takes_mesh
-def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
+def split_model(
+    algorithm: Algorithm,
+    *,
+    mesh: Mesh,
+    specs: Tree = None,
+    model: Any = None,
+    batch: Tree = None,
+    loss: Callable | None = None,
+) -> Algorithm:
     """Shards the state of a federated method over the devices of a mesh.
 
     A leaf whose path and shape end in those of a parameter is split like it, whatever axes come before: momenta,
@@ -39,8 +49,16 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
       * A device holds only its part, between rounds and within them, unless an operation needs a whole leaf: sorting or
         factoring one, as `compress.top_k` and `power_sgd` do, gathers that leaf.
 
-    `specs` is a tree like params, of `PartitionSpec`s. `algorithm.params(state)` must have the shapes of the params
-    given to `init`. `mesh`, from `jfed.mesh.make`, may span processes, which all call `init` with equal params.
+    Args:
+      algorithm: the method. `algorithm.params(state)` must have the shapes of the params given to `init`.
+      mesh: from `jfed.mesh.make`. It may span processes, which all call `init` with equal params.
+      specs: a tree like params, of `PartitionSpec`s.
+      model: in place of `specs`, any `Model`, which is split as `on_mesh` would along the axis "tensor" or "model".
+      batch: with `model`, that of a client's step, or its shapes.
+      loss: with `model`, the clients' loss; by default cross-entropy.
+
+    Returns:
+      The same method with a sharded state.
 
     >>> import optax
     >>> from jfed import algorithms, local
@@ -51,6 +69,10 @@ def split_model(algorithm: Algorithm, *, mesh: Mesh, specs: Tree) -> Algorithm:
     >>> print(*fedavg.init(jnp.zeros(4)).params.sharding.spec)
     model
     """
+    if specs is None:
+        _, specs = planned("split_model", mesh, model, batch, loss)
+    elif any(x is not None for x in (model, batch, loss)):
+        raise ValueError("split_model: give either specs, or model and batch.")
     _known(specs, mesh, "split_model")
 
     def specs_of(state: Tree) -> Tree:

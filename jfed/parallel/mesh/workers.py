@@ -1,17 +1,28 @@
 """Workers that are groups of devices, each with its copy of the model split over its own devices."""
 
 import math
+from collections.abc import Callable
+from typing import Any
 
 import jax
 from jax.sharding import Mesh
 
 from jfed._distributed import _explicit
 from jfed.core import Tree
+from jfed.parallel._traced.specs import planned
 from jfed.parallel.mesh._placement import axes_of, specs_like
 from jfed.parallel.replicated._workers import Workers
 
 
-def islands(mesh: Mesh, params: Tree, specs: Tree) -> Workers:
+def islands(
+    mesh: Mesh,
+    params: Tree = None,
+    specs: Tree = None,
+    *,
+    model: Any = None,
+    batch: Tree = None,
+    loss: Callable | None = None,
+) -> Workers:
     """Makes `workers` for `diloco` and its variants, whose models are split over devices, as in a data centre each.
 
     Loss and optimizers are written for whole arrays, and the compiler adds the messages inside a worker. So Muon, which
@@ -22,10 +33,17 @@ def islands(mesh: Mesh, params: Tree, specs: Tree) -> Workers:
         other axes are the workers.
       params: the parameters, as arrays or their shapes.
       specs: a tree like `params`, with a `PartitionSpec` for each array.
+      model: in place of both, any `Model`, which is split as `on_mesh` would along the axis "tensor" or "model".
+      batch: with `model`, that of a worker's step, or its shapes.
+      loss: with `model`, the workers' loss; by default cross-entropy.
 
     Returns:
       The value to pass as `workers`.
     """
+    if params is None and specs is None:
+        params, specs = planned("islands", mesh, model, batch, loss)
+    elif any(x is not None for x in (model, batch, loss)):
+        raise ValueError("islands: give either params and specs, or model and batch.")
     if jax.tree.structure(params) != jax.tree.structure(specs):  # type: ignore[operator]
         raise ValueError("islands(specs): give a PartitionSpec for each array of params, as by jax.tree.map.")
     mesh = _explicit.free(mesh)

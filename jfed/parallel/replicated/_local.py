@@ -12,7 +12,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _validate, statistics, tree
+from jfed import _marks, _validate, statistics, tree
 from jfed._training import _keys, _optimizer
 from jfed.analysis.overlap import LOCAL_STEPS
 from jfed.core import Tree
@@ -118,7 +118,7 @@ class Local(NamedTuple):
             parts = _workers.split_batch(self.where, self.team, batch, self.steps, "steps")
             return spread(state, parts, _keys.portable(key))
 
-        return round_fn
+        return _marks.add(round_fn, steps=self.steps)
 
     def apart(self, step: Callable, kind: Any, *own: str) -> Callable:
         """The `round` of `step(state, turn) -> (state, sum of losses)`, which averages no loss itself."""

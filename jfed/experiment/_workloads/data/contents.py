@@ -20,6 +20,10 @@ def contents(read: Data) -> dict[str, Any]:
     """The content of `data.json`. The lists are in the order of the classes' and clients' numbers."""
     parts = {name: part for name, part in (("train", read.train), ("test", read.test)) if _has_rows(part)}
     summary: dict[str, Any] = {"parts": {name: length(examples_of(part)) for name, part in parts.items()}}
+    if read.text is not None:  # of which only the first examples may be in memory
+        summary["parts"]["train"] = len(read.text.train)
+        parts["train"] = read.train._replace(size=read.text.train.size) if read.clients else read.train
+        summary["tokens"] = {"length": read.text.train.length, "characters": read.text.characters}
     summary["sources"] = [
         {
             "name": name,
@@ -42,6 +46,9 @@ def contents(read: Data) -> dict[str, Any]:
 def text(read: Data) -> str:
     """The contents in a few lines."""
     summary, is_share = contents(read), isinstance(read.test, float)
+    if read.text is not None:
+        train, test = (summary["parts"][part] * read.text.train.length for part in ("train", "test"))
+        return f"{read.name}: {train:,} tokens to train on and {test:,} to test on."
     if is_share:
         parts = f"{summary['parts'].get('train', 0):,} examples, with {100 * read.test:g} % still to be held out"
     else:

@@ -15,6 +15,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import held_out, libsvm, public, pytorch, tables
 from jfed.experiment._workloads.data.record import Data
+from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.options import OPTIONS, of_reader
 from jfed.graphs.readers import is_graph
 from jfed.graphs.readers._common import is_a
@@ -27,7 +28,13 @@ _TABLE_ENDINGS = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".parquet", 
 
 
 def reader_options(source: Any) -> tuple[str, ...]:
-    """The names of the values that go to the reader of a source."""
+    """The names of the values that go to the reader of a source, which they may declare a corpus."""
+    may_be_corpus = isinstance(source, str | os.PathLike) and (source == corpora.EMBEDDED or _is_path(source))
+    of_corpus = [name for name in of_reader("corpus") if OPTIONS[name].yields and may_be_corpus]
+    return tuple(dict.fromkeys([*_own_options(source), *of_corpus]))
+
+
+def _own_options(source: Any) -> tuple[str, ...]:
     if not isinstance(source, str | os.PathLike):
         if is_a(source, "pandas", "DataFrame"):
             return ("edges", "node", "ends", "label", "client", "part", "task", "leave_out", "words", "missing")
@@ -56,6 +63,8 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
     Returns:
       The data, whose `test` is None only if `train` are arrays and `test` is None.
     """
+    if odd := {name for name in reader_options(train) if options.get(name) is not None} - {*_own_options(train)}:
+        raise ValueError(f"compare({min(odd)}=...): it is for a language model. Give a tokenizer too, or leave it out.")
     source = options.get("public_data")
     if source is None:
         return _read(train, test, options, name)
@@ -96,7 +105,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
     time, usual_task, has_name_of_kit = options.get("time"), None, False
     if time is not None:
-        if reader_options(train) != of_reader("table"):
+        if _own_options(train) != of_reader("table"):
             raise ValueError(
                 f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
             )

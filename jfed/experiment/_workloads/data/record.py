@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from jfed.core import Population
 from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.text.windows import Text
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.table import Rules
@@ -18,7 +19,7 @@ class Data(NamedTuple):
     train: Any
     test: Any
     name: str = ""
-    kind: Literal["arrays", "images", "texts", "classes", "regression"] = "arrays"  # the last two are tables
+    kind: Literal["arrays", "images", "texts", "corpus", "classes", "regression"] = "arrays"  # the last two: tables
     note: str = ""  # a sentence for the caption, if the test part was held out here
     rules: "Rules | None" = None  # of a table, by which `data.read_table` reads the next one for its models
     own_test: Any = None  # the test part that the data have, also if `test` was given in its place
@@ -37,11 +38,12 @@ class Data(NamedTuple):
     is_renumbered: bool = False  # whether the labels of a table were numbers, as further arrays would have them
     ignores_zero: bool = False  # whether the value 0 of masks is no label, so that no class is the background
     has_name_of_kit: bool = False  # whether `name` is that of the kit's data set, and not one of the user's
+    text: Text | None = None  # of a corpus
 
     @property
     def usual(self) -> Values:
         """The values that differ from the defaults for such data."""
-        if self.kind in ("arrays", "images", "texts"):
+        if self.kind in ("arrays", "images", "texts", "corpus"):
             return {}
         if isinstance(self.train, Population):
             return {"standardise": True}

@@ -1,1 +1,1 @@
-"""The workload of training on several devices: `batches` has the workload, and `costs` what its steps cost."""
+"""The workload of training on several devices: `batches` has it, `costs` measures it, and `memory` checks it."""

@@ -9,28 +9,32 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from jfed import _machine, _validate, declare, mesh, tree
+from jfed import _machine, _marks, _validate, declare, mesh, messages, tree
 from jfed._distributed import _processes
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _strategies, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples
-from jfed.experiment._workloads.distributed import costs
+from jfed.experiment._workloads.distributed import costs, memory
 from jfed.experiment._workloads.evaluation import Evaluation
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Made, Outline
 from jfed.experiment.options import names
 from jfed.experiment.plan import _recipe
+from jfed.models.published._sharding import on_host
 
 _OF_CLIENTS = ("partition", "num_clients", "problem", *names("scenario"))
-_OF_OPTIMIZER = ("momentum", "weight_decay", "clip", "client_optimizer")
+_OF_OPTIMIZER = ("momentum", "weight_decay", "clip", *_recipe.OPTIMIZER, "warmup", "lr_schedule")
+_FUNCTIONS = ("all_reduce", "schedule")  # the values of a strategy that may be names
 _OF_STATISTICS = (
     "BatchNorm normalises over each microbatch; over a device's share of the batch in an all-reduce, a parameter "
     "server and DiLoCo; and else over the whole batch."
 )
 _REFUSED = {
-    "decay": "a strategy does not know the round. Give a schedule of optax as the learning_rate.",
+    "decay": "a strategy does not know the round. Give lr_schedule=cosine, or in Python a schedule of optax as "
+    "the learning_rate.",
     "keep_optimizer": "a strategy always keeps its optimizer. Leave it out.",
 }
 
@@ -48,7 +52,7 @@ class Distributed(examples.Examples):
     def defaults(self, declared: declare.Method) -> Values:
         """The devices, the sampler, and the shapes of a batch; a user's strategy takes the sizes of jfed's too."""
         shapes = declare.Derived(self._shapes_of_batch, "the shapes of a batch")
-        return _strategies.SIZES | {
+        return declare._OF_STRATEGIES | {
             "workers": self.devices,
             "mesh": mesh.make((self.devices,), ("data",)),
             "batch": shapes,
@@ -56,13 +60,27 @@ class Distributed(examples.Examples):
             "work": _work,
         }
 
+    def for_method(self, values: Values) -> Values:
+        """Gives a declared strategy its optimizer, and the functions that its values name."""
+        takes = _by_name.takes(values["method"])
+        if not _by_name.declaration(values["method"]).is_strategy:
+            return values
+        named = {kind: registry.with_arguments(kind, values[kind]) for kind in _FUNCTIONS if kind in takes & {*values}}
+        loss = _recipe.accumulating(values["loss"], values.get("accumulate"))
+        named |= {"accumulate": values.get("accumulate") or 1} if "accumulate" in takes else {"loss": loss}
+        return values | named | ({"optimizer": _optimizer_of(values["work"])} if "optimizer" in takes else {})
+
+    def spans_processes(self, method: Callable) -> bool:
+        """If one process has too few devices, except for the strategies that compute on one."""
+        return self.devices > jax.local_device_count() and method not in (_strategies.single, _strategies.asynchronous)
+
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Evaluates the model as a whole; on a CPU on one device, since virtual ones would share its cores."""
 
         def params_fn(state: Tree) -> Tree:
             params = algorithm.params(state)
             is_on_host = _validate.is_concrete(params) and not _machine.on_accelerator()
-            return jax.tree.map(jnp.asarray, jax.device_get(params)) if is_on_host else params
+            return jax.tree.map(lambda x: jnp.asarray(on_host(x)), params) if is_on_host else params
 
         return super().evaluation(algorithm._replace(params=params_fn), declared, values)._replace(by_client=None)
 
@@ -71,14 +89,21 @@ class Distributed(examples.Examples):
         _check_values(values, self.devices)
         step = parts.algorithm
         sampler = _augmenting(parts.sampler, registry.augment(values.get("augment")))
-        at_once = _strategies.pace_of(step).steps
+        at_once = _steps_in_a_call(step, values)
 
         def summarise_fn(state: Tree, test: Tree, population: Population) -> dict[str, Any]:
             batch = _in_calls(jax.jit(sampler)(population, jax.random.key(0), 0), at_once)
-            return measured(state, jax.tree.map(lambda x: x[0], batch)) | parts.summarise(state, test, population)
+            own = parts.summarise(state, test, population)
+            return measured(state, jax.tree.map(lambda x: x[0], batch)) | own
 
-        measured = costs.Meter(step, self.devices)
-        return parts._replace(algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn)
+        def check_fn() -> None:
+            batch = self._shapes_of_batch(values["batch_size"] * at_once)
+            memory.check_strategy(_by_name.name_of(values["method"]), step, self.model, batch)
+
+        measured = costs.Meter(step, self.devices, at_once)
+        return parts._replace(
+            algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn, check=check_fn
+        )
 
     def check_fleet(self, label: str) -> None:
         """Refuses any, since the steps of a strategy are timed on its devices."""
@@ -102,8 +127,8 @@ class Distributed(examples.Examples):
         return facts | unused | of_devices
 
     def stated(self) -> Set[str]:
-        """The workers, which are its devices."""
-        return {"workers"}
+        """The workers, which are its devices, and the options that a strategy may take."""
+        return {"workers", *names("sgd", "recipe")}
 
     def _shapes_of_batch(self, batch_size: int) -> Tree:
         _validate.at_least_one("compare", "batch_size", batch_size, "it counts the examples of all devices in a step")
@@ -114,6 +139,11 @@ class Distributed(examples.Examples):
             )
         first = self.clients.first_examples()
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct((batch_size, *x.shape[1:]), jnp.result_type(x)), first)
+
+
+def is_strategy(method: Callable) -> bool:
+    """Whether a method trains on the devices that a comparison gives to it."""
+    return "devices" in _by_name.declaration(method).usual or bool({"workers", "mesh"} & _by_name.takes(method))
 
 
 def reserve_devices(settings: Sequence[Values]) -> None:
@@ -128,8 +158,10 @@ def workload(request: Request) -> Distributed:
     options, available = request.options, jax.local_device_count()
     devices = available if request.values["devices"] == "all" else request.values["devices"]
     _validate.at_least_one("compare", "devices", devices, "give their number, such as 4")
-    if devices > available:
+    if available < devices != jax.device_count():
         cure = "Give fewer." if _machine.on_accelerator() else f"Call jfed.mesh.use_cores({devices}) before JAX starts."
+        if jax.process_count() > 1:
+            cure = f"Give at most so many, or {jax.device_count()} to train on those of all processes."
         raise ValueError(f"compare(devices={devices}): this process has {available}. {cure}")
     if of_clients := [name for name in _OF_CLIENTS if options.get(name) is not None]:
         raise ValueError(f"compare({of_clients[0]}=...): a strategy draws its batches from all examples. Leave it out.")
@@ -149,7 +181,7 @@ def _check_values(values: Values, devices: int) -> None:
     """Refuses a method that is no strategy, and values that it would leave unused."""
     method, takes = values["method"], _by_name.takes(values["method"])
     name = _by_name.name_of(method)
-    if "devices" not in _by_name.declaration(method).usual and not {"workers", "mesh"} & takes:
+    if not is_strategy(method):
         raise ValueError(
             f"compare(devices=...): {name} is no strategy of training on several devices. Name one such as ring, "
             "give a function of `mesh` or `workers`, or leave devices out."
@@ -158,9 +190,52 @@ def _check_values(values: Values, devices: int) -> None:
         raise ValueError("compare(epochs=...): a strategy counts a round in local_steps. Leave epochs out.")
     if values["workers"] != devices:
         raise ValueError(f"compare(workers={values['workers']}): a strategy has a worker on each device. Give devices.")
-    unused = [option for option in _OF_OPTIMIZER if values.get(option) is not None and option not in takes]
-    if unused and "work" not in takes:
-        raise ValueError(f"compare({unused[0]}=...): {name} makes its own optimizer. Give it an argument of that name.")
+    is_declared = _by_name.declaration(method).is_strategy
+    unused = [] if "work" in takes or (is_declared and "optimizer" in takes) else list(_OF_OPTIMIZER)
+    for option in unused + ["accumulate"] * (not is_declared):
+        if values.get(option) is not None and option not in takes:
+            raise ValueError(
+                f"compare({option}=...): {name} makes its own optimizer. Give it an argument of that name, or the "
+                "argument optimizer and the decorator @declare.strategy(NAME)."
+            )
+
+
+def _optimizer_of(work: ClientWork) -> optax.GradientTransformation:
+    optimizers = []
+
+    def read(gradient: Callable, optimizer: optax.GradientTransformation) -> tuple:
+        optimizers.append(optimizer)
+        return gradient, optimizer
+
+    assert work.remake is not None  # the comparison has made it
+    work.remake(read)
+    return optimizers[0]
+
+
+def _steps_in_a_call(step: Algorithm, values: Values) -> int:
+    """The optimizer steps in a call of a strategy's round, as it declares them or as its algorithm does."""
+    method, in_round = values["method"], values["local_steps"]
+    name, declared = _by_name.name_of(method), _by_name.declaration(method)
+    _validate.at_least_one("compare", "local_steps", in_round, "it counts the steps of a round")
+    steps: Any = declared.steps or _marks.of(step.round).steps
+    if isinstance(steps, str):
+        steps = ({own: x.default for own, x in _by_name.named(method).items()} | values).get(steps)
+        _validate.at_least_one(
+            name, str(declared.steps), steps, "declare.strategy(steps=) names it, so give it a value"
+        )
+    if steps is None and "local_steps" in _by_name.takes(method):
+        messages.warn(
+            messages.DoubtfulComparison,
+            f"compare: {name} reads local_steps, but each call of its round counts as one step on one batch",
+            "Say how many it takes by @declare.strategy(NAME, steps='local_steps'), or steps=1",
+        )
+    if steps is None or in_round % steps == 0:
+        return steps or 1
+    found, fix = f"compare(local_steps={in_round}): {name} takes {steps} steps at a time", f"Give local_steps={steps}"
+    if declared.is_strategy:
+        raise ValueError(f"{found}. {fix}, or a multiple.")
+    messages.warn(messages.DoubtfulComparison, f"{found}, and so {steps} times the steps of the others", fix)
+    return 1
 
 
 def _work(

@@ -14,10 +14,10 @@ from jfed import _cpu, _machine, _marks, parallel, tree
 from jfed._distributed import _scheduler
 from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
-from jfed.experiment import _strategies
 from jfed.parallel._traced import traffic as of_plans
 
 _REPEATS = 3  # of which the fastest counts
+_LARGE = 2**29  # bytes of a state that the measurement uses up, since a copy may not fit
 
 
 class Link(NamedTuple):
@@ -31,6 +31,7 @@ class Link(NamedTuple):
 LINKS = {
     "ethernet": Link(50e-6, 8 / 10e9, "Ethernet has 10 Gbit/s and 50 µs"),
     "nvlink": Link(2e-6, 1 / 300e9, "NVLink has 300 GB/s and 2 µs"),
+    "internet": Link(25e-3, 8 / 100e6, "the internet has 100 Mbit/s and 25 ms"),
 }
 
 
@@ -45,31 +46,32 @@ class Traffic(NamedTuple):
 class Meter:
     """Measures the steps of one strategy, whose program it compiles once for all seeds."""
 
-    def __init__(self, step: Algorithm, devices: int):
-        self._step, self._devices, self._pace = step, devices, _strategies.pace_of(step)
+    def __init__(self, step: Algorithm, devices: int, steps: int):
+        self._step, self._devices, self._steps = step, devices, steps
         self._compiled: Any = None
         self._traffic: Traffic | None = None
 
     def __call__(self, state: Tree, batch: Tree) -> dict[str, float]:
         """The columns of the costs, for a state and the batch of one call of the strategy's round."""
-        key, steps = jax.random.key(0), self._pace.steps
+        key, steps = jax.random.key(0), self._steps
         if self._traffic is None:
             self._traffic = traffic_of(self._step, self._devices, state, batch)
-            lowered = jax.jit(_cpu.with_kernels(self._step.round), donate_argnums=0).lower(state, batch, key)
-            self._compiled = lowered.compile(_scheduler.options(state))
-        seconds, traffic = self._seconds(state, batch, key) / steps, self._traffic
-        computing = seconds / self._sharing(state) / (1 if _machine.on_accelerator() else 1 - traffic.bubble)
-        memory = self._compiled.memory_analysis()
-        held = memory.argument_size_in_bytes + memory.output_size_in_bytes - memory.alias_size_in_bytes
+            self._compiled = compiled(self._step, state, batch)
+        sharing, traffic = self._sharing(state), self._traffic
+        seconds = self._seconds(state, batch, key) / steps
+        computing = seconds / sharing / (1 if _machine.on_accelerator() else 1 - traffic.bubble)
         return {
             "step_bytes": traffic.sent / steps,
-            "device_bytes": held + memory.temp_size_in_bytes,
+            "device_bytes": device_bytes(self._compiled),
             "pipeline_bubble": traffic.bubble,
             "step_seconds": seconds,
         } | {f"step_seconds_{name}": computing + traffic.seconds(link) / steps for name, link in LINKS.items()}
 
     def _seconds(self, state: Tree, batch: Tree, key: jax.Array) -> float:
-        state, times = jax.block_until_ready(jax.tree.map(jnp.copy, state)), []
+        state, times = (
+            jax.block_until_ready(state if tree.nbytes(state) > _LARGE else jax.tree.map(jnp.copy, state)),
+            [],
+        )
         for _ in range(1 + _REPEATS):
             began = time.perf_counter()
             state, _ = jax.block_until_ready(self._compiled(state, batch, key))
@@ -78,9 +80,22 @@ class Meter:
 
     def _sharing(self, state: Tree) -> int:
         """How many workers have shared one processor in the measurement."""
-        if self._pace.is_simulated_server:
+        if _marks.of(self._step.round).simulates_server:
             return self._devices
-        return 1 if _machine.on_accelerator() else max(len(x.devices()) for x in jax.tree.leaves(state))
+        return 1 if _machine.on_accelerator() else max(len(x.addressable_shards) for x in jax.tree.leaves(state))
+
+
+def compiled(step: Algorithm, state: Tree, batch: Tree) -> Any:
+    """Compiles one call of a strategy's round, which reuses the memory of its state."""
+    lowered = jax.jit(_cpu.with_kernels(step.round), donate_argnums=0).lower(state, batch, jax.random.key(0))
+    return lowered.compile(_scheduler.options(state))
+
+
+def device_bytes(program: Any) -> int:
+    """The compiler's estimate of the memory that a device needs for a compiled program."""
+    memory = program.memory_analysis()
+    held = memory.argument_size_in_bytes + memory.output_size_in_bytes - memory.alias_size_in_bytes
+    return held + memory.temp_size_in_bytes
 
 
 def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traffic:
@@ -95,7 +110,7 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traff
     Returns:
       What its program sends.
     """
-    if _strategies.pace_of(step).is_simulated_server:  # it sends n models while it receives n gradients
+    if _marks.of(step.round).simulates_server:  # it sends n models while it receives n gradients
         sent = devices * tree.nbytes(jax.eval_shape(step.params, state))
         return Traffic(sent, lambda link: 2 * link.alpha + sent * link.beta)
     if (training := _marks.of(step.round).on_mesh) is not None:
@@ -115,7 +130,7 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traff
 
 def note() -> str:
     """The sentences of a caption on how the costs came about."""
-    links = ", and ".join(link.text for link in LINKS.values())
+    links = ", ".join(link.text for link in LINKS.values())
     shared = (
         "" if _machine.on_accelerator() else ", as if each virtual device had the whole CPU and a pipeline its bubble"
     )

@@ -1,0 +1,85 @@
+"""Writes `models.transformer` as the files of a GPT-2 that computes the same logits.
+
+Notation: H the width, V tokens in the vocabulary.
+"""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from jfed.core import Tree
+from jfed.models.published import saving
+
+_IN_A_BLOCK = {
+    "norm_attention": "ln_1",
+    "qkv": "attn.c_attn",
+    "attention_out": "attn.c_proj",
+    "norm_mlp": "ln_2",
+    "mlp_in": "mlp.c_fc",
+    "mlp_out": "mlp.c_proj",
+}
+
+
+def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str) -> None:
+    """Writes the model and its tokenizer.
+
+    Args:
+      folder: where to write.
+      params: those of `models.transformer`.
+      heads: of its attention.
+      tokenizer: "characters", "bytes", the name or folder of another, or "" for none.
+      characters: those that its tokens stand for, if any.
+    """
+    (context, width), layers = params["positions"].shape, sum(name.startswith("block_") for name in params)
+    tensors = {"wte.weight": params["embed"]["embedding"], "wpe.weight": params["positions"]}
+    tensors |= {"ln_f.weight": np.ones(width, np.float32), "ln_f.bias": np.ones(width, np.float32)}
+    for i in range(layers):
+        for layer, name in _IN_A_BLOCK.items():
+            arrays = params[f"block_{i}"][layer].items()
+            tensors |= {f"h.{i}.{name}.{'bias' if part == 'bias' else 'weight'}": x for part, x in arrays}
+    tensors = {f"transformer.{name}": np.asarray(x) for name, x in tensors.items()} | {"lm_head.weight": _head(params)}
+    config: dict[str, Any] = {
+        "model_type": "gpt2",
+        "architectures": ["GPT2LMHeadModel"],
+        "vocab_size": len(tensors["lm_head.weight"]),
+        "n_positions": context,
+        "n_embd": width,
+        "n_layer": layers,
+        "n_head": heads,
+        "activation_function": "gelu_new",
+        "layer_norm_epsilon": 1e-6,
+        "tie_word_embeddings": False,
+    }
+    config |= dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0) | dict.fromkeys(
+        ("bos_token_id", "eos_token_id")
+    )
+    saving._write(folder, "model.safetensors", tensors, "config.json", config)
+    if tokenizer in ("characters", "bytes"):
+        saving._write_json(folder / "tokenizer.json", _plain_tokenizer(characters))
+        saving._write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
+    elif tokenizer:
+        saving._write_files(folder, saving._with_tokenizer("compare", {}, tokenizer))
+
+
+def _head(params: Tree) -> np.ndarray:
+    """The last norm's scale and bias, and the last layer, as one matrix [V, H], since GPT-2's head has no bias.
+
+    Normalised activations add up to 0. With 1 added to each, the mean of a row therefore acts only as a bias.
+    """
+    kernel = np.asarray(params["out"]["kernel"], float).T
+    scaled = kernel * np.asarray(params["norm"]["scale"])
+    bias = kernel @ np.asarray(params["norm"]["bias"]) + np.asarray(params["out"]["bias"])
+    return (scaled - scaled.mean(1, keepdims=True) + bias[:, None] / kernel.shape[1]).astype(np.float32)
+
+
+def _plain_tokenizer(characters: str) -> dict[str, Any]:
+    """The content of tokenizer.json for single characters, or without any for bytes: BPE that merges nothing."""
+    tokens = list(characters) or [f"<0x{byte:02X}>" for byte in range(256)]
+    vocabulary = {token: number for number, token in enumerate(tokens)}
+    return {
+        "version": "1.0",
+        "added_tokens": [],
+        "model": {"type": "BPE", "vocab": vocabulary, "merges": [], "byte_fallback": not characters},
+        "decoder": {"type": "Sequence", "decoders": [{"type": "ByteFallback"}, {"type": "Fuse"}]},
+    }
