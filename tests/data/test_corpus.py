@@ -133,6 +133,7 @@ REFUSALS = {
     "not a whole number": ("a.bin", b"\1\0\2", {}),
     "holds text": ("a.bin", TEXT * 10, {}),
     "torch.save": ("a.bin", b"PK\3\4\0\0", {}),
+    "ZIP archive": ("a.bin", b"PK\3\4", {"token_dtype": "uint32"}),
     "announces 2000": ("a.bin", with_header(20240520, 1, "<u2")[:-2], {}),
     "negative token -100": ("a.npy", npy([1, -100]), {}),
     "one axis": ("a.npy", npy([[1]]), {}),

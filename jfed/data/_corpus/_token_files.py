@@ -149,7 +149,7 @@ def _map(path: Path, token_dtype: str | None) -> np.ndarray:
             if size == _HEADER + count * width:
                 return np.memmap(path, f"<u{width}", "r", _HEADER)
         raise ValueError(f"{path}: its header announces {count} tokens, but it has {size} bytes; fetch it again.")
-    if token_dtype is None:
+    if token_dtype not in ("uint8", "uint16"):  # of these, any bytes may be tokens
         _refuse_other_file(path, start)
     return np.memmap(path, _checked_dtype(path, start, size, token_dtype), "r")
 
@@ -157,7 +157,7 @@ def _map(path: Path, token_dtype: str | None) -> np.ndarray:
 def _refuse_other_file(path: Path, start: bytes) -> None:
     for mark, what in _OTHER_FILES.items():
         if start.startswith(mark):
-            raise ValueError(f"{path}: it is {what}.")
+            raise ValueError(f"{path}: it is {what} (or give token_dtype=uint16 if it does hold raw tokens).")
     is_printable = not re.search(rb"[\x00-\x08\x0e-\x19]", start) and (start.isascii() or len(start) >= 128)
     if is_printable or start.startswith(codecs.BOM_UTF16_LE):
         raise ValueError(f"{path}: it holds text, not tokens; rename it to .txt, or give token_dtype=uint8 for bytes.")
