@@ -193,8 +193,8 @@ def apart() -> Iterator[None]:
 
 @contextlib.contextmanager
 def seen(all_of_them: bool) -> Iterator[None]:
-    """Lets a process that works apart see the devices of all, to trace a program for them; it must exchange nothing."""
-    was_apart, _own.is_apart = _own.is_apart, _own.is_apart and not all_of_them
+    """Lets a process see the devices of all or only its own, to plan a run; it must exchange nothing meanwhile."""
+    was_apart, _own.is_apart = _own.is_apart, joined() > 1 and not all_of_them
     try:
         yield
     finally:

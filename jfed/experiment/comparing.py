@@ -80,7 +80,7 @@ def compare(
     method. If a function declares nothing, a `learning_rate` or `momentum` for which it has a default is its server's.
 
     Processes that `jfed.cluster.join` has joined all call it alike. Each takes the next run that no other has, and
-    trains it on its own devices. If `devices` counts those of all processes, they train each strategy together.
+    trains it on its own devices. With `together=True`, all train each run of a strategy.
 
     A value that you give to one method reaches its argument of that name. If a function has an argument with the name
     of an option such as `decay`, `attack` or `protocol`, only such functions get a shared value of that name, with a

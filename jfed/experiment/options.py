@@ -163,6 +163,8 @@ _ROWS = (
 
     Option("devices", "whole", "parts", "for strategies such as ring and pipeline; a CPU is split into so many",
            yields=True, topic="devices"),
+    Option("together", "flag", "parts", "all processes train each strategy at once, and devices counts those of all",
+           yields=True, for_speed=True, topic="devices"),
 
     Option("shift", "any", "scenario", "changes the examples, such as rotate:0,75, noisy_labels:0.4 or long_tail:0.01"),
     Option("shifted", "list", "scenario", "the clients that it changes: names, numbers or a share; by default all"),

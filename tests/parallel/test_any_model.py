@@ -22,7 +22,7 @@ from own_models import (
     trained,
 )
 
-from jfed import analysis, checkpoint, collectives, data, mesh, models, parallel, run, tree
+from jfed import analysis, checkpoint, collectives, data, mesh, messages, models, parallel, run, tree
 from jfed._jax import bodies, compatibility
 from jfed.parallel import schedules
 
@@ -352,7 +352,8 @@ def test_a_limit_on_memory_moves_the_cut():
 
 
 def test_the_plan_names_the_operation_that_prevents_even_stages():
-    notes = parallel.explain(method_of(*widths(8, 8, 512, 512, 8), {"pipe": 4})).notes
+    with pytest.warns(messages.SlowOrLarge, match="97% of the weights, where an even share is 25%.* is layer_2"):
+        notes = parallel.explain(method_of(*widths(8, 8, 512, 512, 8), {"pipe": 4})).notes
     assert any("dot_general on layer_2" in note and "cannot be cut" in note for note in notes)
 
 

@@ -1,5 +1,6 @@
 """A partitioned program computes the parts of what the whole one does, for any split of its inputs."""
 
+import functools
 import itertools
 
 import jax
@@ -8,11 +9,12 @@ import numpy as np
 import pytest
 from jax import lax
 
-from jfed import models
+from jfed import mesh, models
 from jfed._jax import programs
 from jfed.parallel._traced import tracing
 from jfed.parallel._traced.partition import Array, Partition, Role
 from jfed.parallel._traced.splits import Axis, Split
+from jfed.parallel.replicated import _workers
 
 AXIS = Axis("devices", 2)
 IDS = np.array([[0, 7, 3, 3], [5, 4, 1, 6]])
@@ -57,7 +59,7 @@ FUNCTIONS = {  # each with the shapes of its operands
         (4, 4),
     ),
     "dynamic slices": (
-        lambda x, y: lax.dynamic_update_slice(x, y * lax.dynamic_slice(x, (1, 0), y.shape), (2, 0)),
+        lambda x, y: lax.dynamic_update_slice(x, y * lax.dynamic_slice(x, (0, 0), y.shape), (2, 0)),
         (4, 4),
         (2, 4),
     ),
@@ -75,29 +77,48 @@ FUNCTIONS = {  # each with the shapes of its operands
     "grouped convolution": (grouped, (2, 4, 6), (4, 2, 3)),
     "jfed's convolution": (models.conv2d, (2, 4, 4, 2), (3, 3, 2, 4)),
     "pool": (lambda x: lax.reduce_window(x, -np.inf, lax.max, (1, 2, 1), (1, 2, 1), "VALID"), (2, 4, 2)),
+    "odd vocabulary": (
+        lambda h, table: jax.nn.log_softmax(-9 - jnp.square((h + table[IDS[0]]) @ table.T)),
+        (4, 3),
+        (9, 3),
+    ),
+    "odd rows out of range": (
+        lambda table: jnp.take(table, IDS + 4, 0, mode="clip") * jnp.take(table, IDS + 4, 0, fill_value=2.0),
+        (9, 3),
+    ),
+    "odd extremes": (
+        lambda x: jnp.log(jnp.exp(x).min(0) - (-jnp.exp(x)).max(0)).reshape(1, 3) * jnp.sort(x, 0),
+        (5, 3),
+    ),
+    "ragged product": (lambda x, w: lax.ragged_dot(x, w, np.int32([1, 0, 4])), (6, 3), (3, 3, 4)),
     "without a rule": (lambda x: jnp.linalg.inv(x + 5 * jnp.eye(4)), (4, 4)),
 }
 USUAL = (
     "attention with one matrix",
     "indices out of range",
     "bools",
+    "odd vocabulary",
+    "odd rows out of range",
+    "odd extremes",
     "layers in a loop",
     "slices and padding",
     "sums of sums",
 )
 
 
-def parts_of(x, split):
+def parts_of(x, split, padding=np.nan):
     """Entry i along the dimension lies on the device of its place within its run."""
     if split is None:
         return np.stack([x] * AXIS.size)
+    if split.period % AXIS.size:
+        x, split = np.insert(x, split.period, padding, split.dim), split._replace(period=split.period + 1)
     device = np.arange(x.shape[split.dim]) % split.period // (split.period // AXIS.size)
     return np.stack([np.compress(device == one, x, split.dim) for one in range(AXIS.size)])
 
 
 def splits_of(shape):
     periods = [(dim, length // runs) for dim, length in enumerate(shape) for runs in (1, 2, 3) if length % runs == 0]
-    return [None, *(Split(dim, period) for dim, period in periods if period % AXIS.size == 0)]
+    return [None, *(Split(dim, period) for dim, period in periods if period % AXIS.size == 0 or period == shape[dim])]
 
 
 def program_of(function, shapes):
@@ -127,12 +148,13 @@ def test_the_devices_compute_the_parts_of_the_results_and_of_the_gradients(name)
             for i, split in enumerate(splits)
         ]
         local = Partition(program, AXIS, inputs, [Array(), *inputs]).local([None, *splits], dict([AXIS]))
-        on_devices = jax.jit(jax.vmap(lambda *parts, local=local: programs.run(local, *parts), axis_name=AXIS.name))
+        each = _workers.of("test", mesh.make((AXIS.size,), (AXIS.name,)))
+        on_devices = jax.jit(_workers.each(each, functools.partial(programs.run, local), own=(True,) * len(shapes)))
         for found, right, split in zip(
             on_devices(*map(parts_of, operands, splits)), expected, [None, *splits], strict=True
         ):
             np.testing.assert_allclose(
-                found, parts_of(np.asarray(right), split), rtol=2e-4, atol=2e-4, err_msg=str(splits)
+                found, parts_of(np.asarray(right), split, 0), rtol=2e-4, atol=2e-4, err_msg=str(splits)
             )
 
 

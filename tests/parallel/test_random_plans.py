@@ -15,6 +15,7 @@ from own_models import assert_trains_as_one_device
 from jfed import analysis, collectives, models, parallel
 from jfed._jax import bodies, dataflow, programs
 from jfed.experiment._workloads.distributed import costs
+from jfed.local import regularisers
 from jfed.parallel import schedules
 
 pytestmark = pytest.mark.filterwarnings("ignore::jfed.messages.SlowOrLarge")
@@ -30,6 +31,7 @@ ALL_REDUCES = [
 OPTIMIZERS = [
     optax.sgd(0.1, 0.9),
     optax.chain(optax.clip_by_global_norm(0.1), optax.adamw(1e-3, eps=1e-3, weight_decay=1)),
+    optax.chain(regularisers.clip_gradient(0.1), optax.sgd(0.1)),
     optax.lamb(1e-3, eps=1e-3),
 ]
 

@@ -59,6 +59,7 @@ FUNCTIONS = {  # each with the shapes of its operands
     "pools": (lambda x: [pool(0.0, lax.add)(x), pool(-np.inf, lax.max)(x), pool(np.inf, lax.min)(x)], (2, 3, 2)),
     "gradient of a pool": (gradient_of(pool(-np.inf, lax.max), 0), (2, 3, 2)),
     "product": (functools.partial(jnp.einsum, "ibk,jkb->bij"), (2, 3, 2), (4, 2, 3)),
+    "ragged product": (gradient_of(lambda x, w: lax.ragged_dot(x, w, np.int32([1, 2])), (0, 1)), (3, 2), (2, 2, 4)),
     "convolution": (convolution(), (2, 2, 3), (3, 2, 2)),
     "grouped convolution": (convolution(feature_group_count=2), (2, 4, 3), (2, 2, 2)),
     "convolution in groups of examples": (convolution(batch_group_count=2), (4, 2, 3), (2, 2, 2)),
@@ -83,6 +84,17 @@ def is_float(x):
     return jnp.issubdtype(jnp.result_type(x), jnp.floating)
 
 
+def by_columns(function):
+    """`jax.jacfwd` for an operation of one result that JAX cannot `vmap`."""
+
+    def one(some, place):
+        x, of_one = some[place], lambda x: function(some | {place: x})[0]
+        columns = lax.map(lambda dx: jax.jvp(of_one, (x,), (dx.reshape(x.shape),))[1], jnp.eye(x.size))
+        return jnp.moveaxis(columns, 0, -1).reshape(*columns.shape[1:], *x.shape)
+
+    return lambda some: [{place: one(some, place) for place in some}]
+
+
 def jacobians(eqn, operands):
     """For each floating operand and result, their places and the indices of the Jacobian's nonzeros."""
     places = [i for i, x in enumerate(operands) if is_float(x) and np.ndim(x)]
@@ -90,7 +102,8 @@ def jacobians(eqn, operands):
     def function(some):
         return programs.bound(eqn, [some.get(i, x) for i, x in enumerate(operands)])
 
-    for result, of_each in enumerate(jax.jit(jax.jacfwd(function))({i: operands[i] for i in places})):
+    differentiated = by_columns if eqn.primitive.name == operations.RAGGED_PRODUCT else jax.jacfwd
+    for result, of_each in enumerate(jax.jit(differentiated(function))({i: operands[i] for i in places})):
         for place, jacobian in of_each.items() if is_float(eqn.outvars[result].aval) else ():
             yield place, len(operands) + result, np.nonzero(np.asarray(jacobian))
 

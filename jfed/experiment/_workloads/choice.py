@@ -24,7 +24,7 @@ from jfed.experiment.options import names
 
 _OF_DATA_AND_MODEL = ("train", "test", "validation", "partition", "num_clients", "model", "problem", *names("model"))
 
-OPTIONS = (*_OF_DATA_AND_MODEL, *names("scenario"), "loss", "metrics", "evaluate", "work", "rounds", "devices")
+OPTIONS = (*_OF_DATA_AND_MODEL, *names("scenario"), "loss", "metrics", "evaluate", "work", "rounds", *batches.OPTIONS)
 """The options that may decide a workload."""
 
 
@@ -118,7 +118,7 @@ class Workloads:
 
     def options_for(self, method: Callable, options: Values) -> Values:
         """On a corpus, strategies stand beside federated methods, and each leaves to the others what is theirs."""
-        of_others = ("num_clients", "partition") if batches.is_strategy(method) else ("devices",)
+        of_others = ("num_clients", "partition") if batches.is_strategy(method) else batches.OPTIONS
         return {name: x for name, x in options.items() if self.data.text is None or name not in of_others}
 
     def _for_optimizer(self, values: Values) -> Values:

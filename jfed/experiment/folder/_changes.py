@@ -119,7 +119,7 @@ def _without_harmless(cell: Cell, stored: Mapping[str, Any], current: Mapping[st
             was[name] = current.get(name)  # only the text or the name of a function has changed
         elif names_file and _spelling.without_paths(value) == _spelling.without_paths(str(was.get(name))):
             was[name] = current.get(name)  # its file has moved
-    own_arguments = _by_name.named_by_users(values) & {*names("model")}
+    own_arguments = _by_name.named_by_users(values) & {*names("model"), "together"}
     was |= {name: current.get(name) for name in names(for_speed=True) if name not in own_arguments}
     uses_rounds = any("rounds" in _by_name.takes(values.get(name)) for name in FUNCTIONS) or cell.private is not None
     if was.get("rounds", cell.rounds) < cell.rounds and (is_same_program or not uses_rounds):

@@ -159,15 +159,19 @@ class Step:
         pairs = zip(self._jaxpr.invars, of_inputs, strict=True)
         self._device: dict[Any, int] = {v: device for v, device in pairs if device is not None}
         self._round, self._sent = dict.fromkeys(self._device, 0), dict[Any, None]()
+        sliced = variables([eqn.invars for eqn in self._flow.eqns if eqn.primitive.name == "slice"])
         for eqn in self._flow.eqns:
             operands: list[Any] = [v for v in eqn.invars if variables(v) and v in self._device]
-            if operands:
+            rounds = [self._round[v] for v in variables(eqn.invars) if v in self._round]
+            if operands and eqn.primitive.name == "broadcast_in_dim" and eqn.outvars[0] in sliced:
+                self._sent[operands[0]] = None  # such as the norm of a stack, which each stage repeats for its piece
+                rounds.append(self._round[operands[0]] + 1)
+            elif operands:
                 device = self._device[max(operands, key=lambda v: (v.aval.size, v.aval.ndim, self._round[v]))]
                 self._sent |= {v: None for v in operands if self._device[v] != device}
                 self._device |= dict.fromkeys(eqn.outvars, device)
-                self._round |= dict.fromkeys(
-                    eqn.outvars, max(self._round[v] + (self._device[v] != device) for v in operands)
-                )
+                rounds += [self._round[v] + 1 for v in operands if self._device[v] != device]
+            self._round |= dict.fromkeys(eqn.outvars, max(rounds, default=0))
 
 
 def _pieces(sizes: Mapping[_Slot, int], slots_read_for: Callable[[_Slot], set[_Slot]]) -> list[set[_Slot]]:

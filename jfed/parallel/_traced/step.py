@@ -10,13 +10,13 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr
 
 from jfed import _cpu, messages, tree
+from jfed import mesh as meshes
 from jfed._axis import permute
-from jfed._jax import kernels
+from jfed._jax import bodies, kernels
 from jfed._jax.programs import run
 from jfed.collectives import _buckets
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import stages as staging
-from jfed.parallel._traced import tracing
 from jfed.parallel._traced.executor import Pipeline
 from jfed.parallel._traced.partition import Array, Partition, Role
 from jfed.parallel._traced.splits import PARTIAL, Axis, Split
@@ -78,7 +78,10 @@ class BatchGradient:
 
     def programs_of_devices(self) -> list[list[ClosedJaxpr]]:
         """For each device along the axis "pipe", the programs that communicate over other axes once a step."""
-        return [[tracing.traced(self._reduced, [self._sums.shapes()], self._layout.mesh.shape)]] * self._devices
+        # Outside `shard_map`, a permute would send from all devices, as `vmap` needs it.
+        reduced = meshes.shard_map(mesh=self._layout.mesh, in_specs=jax.P(), out_specs=jax.P())(self._reduced)
+        mapped = bodies.find(jax.make_jaxpr(reduced)(self._sums.shapes()).jaxpr, bodies.ShardMap)
+        return [[one.body for one in mapped]] * self._devices
 
     @functools.cached_property
     def programs_of_stages(self) -> list[list[ClosedJaxpr]]:

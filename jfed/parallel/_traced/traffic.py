@@ -34,11 +34,16 @@ def sent(request: Request, optimizer: Step, gradient: BatchGradient) -> Sent:
     of_stages, waits = gradient.programs_of_stages, np.zeros(devices, int)
     for device, once in enumerate(gradient.programs_of_devices()):
         in_passes = list(_collectives([eqn for own in of_stages[device::devices] for one in own for eqn in one.eqns]))
-        others = list(_collectives([*(eqn for one in once for eqn in one.eqns), *optimizer.operations_of(device)]))
-        for eqn, times in [*((eqn, request.microbatches * times) for eqn, times in in_passes), *others]:
+        # The loop of an all-reduce is counted as a whole, since each of its turns has other senders.
+        reducing = [eqn for one in once for eqn in one.eqns]
+        updating = list(_collectives(optimizer.operations_of(device)))
+        repeated = [(eqn, request.microbatches * times) for eqn, times in in_passes]
+        for eqn, times in [*repeated, *updating, *((eqn, 1) for eqn in reducing)]:
             each = _rounds.sent_by(eqn, (mesh, mesh.axis_names), mesh.size)
             if each.any():
-                by_axis[_jaxpr.axes(eqn)[0]] += times * each * (along_pipe == device)
+                first, _ = next(_collectives([eqn]))
+                by_axis[_jaxpr.axes(first)[0]] += times * each * (along_pipe == device)
+        others = [*_collectives(reducing), *updating]
         hops = sum(times for eqn, times in others if eqn.primitive.name == "ppermute")  # compilers merge the others
         waits[device] = request.microbatches * sum(times for _, times in in_passes) + max(hops, bool(others))
     if devices > 1:

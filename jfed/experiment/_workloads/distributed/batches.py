@@ -25,6 +25,8 @@ from jfed.experiment.options import names
 from jfed.experiment.plan import _recipe
 from jfed.models.published._sharding import on_host
 
+OPTIONS = ("devices", "together")
+
 _OF_CLIENTS = ("partition", "num_clients", "problem", *names("scenario"))
 _OF_OPTIMIZER = ("momentum", "weight_decay", "clip", *_recipe.OPTIMIZER, "warmup", "lr_schedule")
 _FUNCTIONS = ("all_reduce", "schedule")  # the values of a strategy that may be names
@@ -45,16 +47,20 @@ class Distributed(examples.Examples):
 
     Attributes:
       devices: n.
+      is_together: whether these are the devices of several processes.
     """
 
     devices: int
+    is_together: bool
 
     def defaults(self, declared: declare.Method) -> Values:
         """The devices, the sampler, and the shapes of a batch; a user's strategy takes the sizes of jfed's too."""
         shapes = declare.Derived(self._shapes_of_batch, "the shapes of a batch")
+        with _processes.seen(self.is_together):
+            devices = mesh.make((self.devices,), ("data",))
         return declare._OF_STRATEGIES | {
             "workers": self.devices,
-            "mesh": mesh.make((self.devices,), ("data",)),
+            "mesh": devices,
             "batch": shapes,
             "sampler": _sampler,
             "work": _work,
@@ -71,8 +77,8 @@ class Distributed(examples.Examples):
         return values | named | ({"optimizer": _optimizer_of(values["work"])} if "optimizer" in takes else {})
 
     def spans_processes(self, method: Callable) -> bool:
-        """If one process has too few devices, except for the strategies that compute on one."""
-        return self.devices > jax.local_device_count() and method not in (_strategies.single, _strategies.asynchronous)
+        """With the option `together`, except for the strategies that compute on one."""
+        return self.is_together and method not in (_strategies.single, _strategies.asynchronous)
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Evaluates the model as a whole; on a CPU on one device, since virtual ones would share its cores."""
@@ -82,7 +88,11 @@ class Distributed(examples.Examples):
             is_on_host = _validate.is_concrete(params) and not _machine.on_accelerator()
             return jax.tree.map(lambda x: jnp.asarray(on_host(x)), params) if is_on_host else params
 
-        return super().evaluation(algorithm._replace(params=params_fn), declared, values)._replace(by_client=None)
+        return (
+            super()
+            .evaluation(algorithm._replace(params=params_fn, personal=None), declared, values)
+            ._replace(by_client=None)
+        )
 
     def around(self, parts: Made, values: Values, order_of: Callable[[str], Callable]) -> Made:
         """Makes rounds of the method's steps, augments their batches, and measures a step after the run."""
@@ -148,20 +158,29 @@ def is_strategy(method: Callable) -> bool:
 
 def reserve_devices(settings: Sequence[Values]) -> None:
     """Splits a CPU into as many devices as any setting asks for, if JAX has not started."""
-    counts = [options["devices"] for options in settings if _validate.is_whole(options.get("devices"), 1)]
+    counts = [
+        options["devices"] * (1 if _is_together(options) else _processes.joined())
+        for options in settings
+        if _validate.is_whole(options.get("devices"), 1)
+    ]
     if counts:
-        mesh.sizes_of(f"data={max(counts) * _processes.joined()}", ["data"])
+        mesh.sizes_of(f"data={max(counts)}", ["data"])
 
 
 def workload(request: Request) -> Distributed:
     """Makes the workload for the option `devices`."""
-    options, available = request.options, jax.local_device_count()
+    options, is_together = request.options, _is_together(request.values)
+    available = jax.device_count() if is_together else jax.local_device_count()
     devices = available if request.values["devices"] == "all" else request.values["devices"]
     _validate.at_least_one("compare", "devices", devices, "give their number, such as 4")
-    if available < devices != jax.device_count():
+    if is_together and devices != available:
+        raise ValueError(
+            f"compare(devices={devices}, together=True): the processes have {available}. Give that number."
+        )
+    if devices > available:
         cure = "Give fewer." if _machine.on_accelerator() else f"Call jfed.mesh.use_cores({devices}) before JAX starts."
-        if jax.process_count() > 1:
-            cure = f"Give at most so many, or {jax.device_count()} to train on those of all processes."
+        if devices == jax.device_count():
+            cure = "Give together=True to train on those of all processes."
         raise ValueError(f"compare(devices={devices}): this process has {available}. {cure}")
     if of_clients := [name for name in _OF_CLIENTS if options.get(name) is not None]:
         raise ValueError(f"compare({of_clients[0]}=...): a strategy draws its batches from all examples. Leave it out.")
@@ -172,9 +191,15 @@ def workload(request: Request) -> Distributed:
     has_clients = isinstance(examples.first_examples(options["train"]), Population)
     plain = examples.workload(request if has_clients else request._replace(options=options | {"num_clients": 1}))
     fields = {field.name: getattr(plain, field.name) for field in dataclasses.fields(plain)}
-    fields |= {"reads": plain.reads | {"devices"}, "refuses": _REFUSED, "fills_devices": True, "keeps_optimizer": True}
+    fields |= {"reads": plain.reads | {*OPTIONS}, "refuses": _REFUSED, "fills_devices": True, "keeps_optimizer": True}
     fields["optional"] = frozenset({"uplink"})  # which applies to the strategies that send gradients
-    return Distributed(**fields, devices=devices).pooled()  # type: ignore[return-value]
+    return Distributed(**fields, devices=devices, is_together=is_together).pooled()  # type: ignore[return-value]
+
+
+def _is_together(options: Values) -> bool:
+    together = _by_name.meant("together", options.get("together") or False, False)
+    _validate.flags("compare", together=together)
+    return together and _processes.joined() > 1
 
 
 def _check_values(values: Values, devices: int) -> None:

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 
 from jfed import _cpu, _machine, _marks, parallel, tree
 from jfed._distributed import _scheduler
+from jfed._jax import bodies
 from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import traffic as of_plans
@@ -55,8 +56,8 @@ class Meter:
         """The columns of the costs, for a state and the batch of one call of the strategy's round."""
         key, steps = jax.random.key(0), self._steps
         if self._traffic is None:
-            self._traffic = traffic_of(self._step, self._devices, state, batch)
             self._compiled = compiled(self._step, state, batch)
+            self._traffic = traffic_of(self._step, self._devices, state, batch, self._compiled)
         sharing, traffic = self._sharing(state), self._traffic
         seconds = self._seconds(state, batch, key) / steps
         computing = seconds / sharing / (1 if _machine.on_accelerator() else 1 - traffic.bubble)
@@ -98,7 +99,7 @@ def device_bytes(program: Any) -> int:
     return held + memory.temp_size_in_bytes
 
 
-def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traffic:
+def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree, program: Any = None) -> Traffic:
     """Counts one call of a strategy's round.
 
     Args:
@@ -106,6 +107,7 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traff
       devices: their number.
       state: its state, or the shapes of that.
       batch: likewise.
+      program: the result of `compiled`, if it exists already.
 
     Returns:
       What its program sends.
@@ -117,6 +119,10 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree) -> Traff
         planned = of_plans.sent(training.request, training.optimizer, training.gradient_for(batch))
         sent, bubble = planned.most(), parallel.explain(step, batch).bubble
         return Traffic(sent, lambda link: planned.waits * link.alpha + sent * link.beta, bubble)
+    mapped = bodies.find(jax.make_jaxpr(step.round)(state, batch, jax.random.key(0)).jaxpr, bodies.ShardMap)
+    if not mapped or any(len(one.axes) < len(one.mesh.shape) for one in mapped):  # the compiler adds messages
+        sent = int(count.compiled((program or compiled(step, state, batch)).as_text()).sent.max(initial=0))
+        return Traffic(sent, lambda link: bool(sent) * link.alpha + sent * link.beta)
     counted = count.traced(step.round, state, batch, jax.random.key(0))
 
     def seconds(link: Link) -> float:

@@ -94,8 +94,12 @@ def _tokenizer(given: Any, models: Sequence[Any]) -> tuple[str, Any]:
     given = next(iter(of_models), None) if given is None else given
     if given in _PLAIN and of_models:
         raise ValueError(f"compare(tokenizer={given}): {of_models[0]} was trained with its own. Leave it out.")
-    if given is None or isinstance(given, data.Tokenizer):
-        return "", given
+    if given is None:
+        return "", None
+    if not isinstance(given, str | os.PathLike):
+        raise ValueError(
+            f"compare(tokenizer={type(given).__name__}): give its name or its folder, which results record."
+        )
     return str(given), str(given) if given in _PLAIN else data.tokenizer(str(given))
 
 

@@ -171,8 +171,10 @@ def workload(request: Request) -> _Language:
         clients = _streamed(request, clients, text.train if text.has_clients else text.train.divided(clients.number))
     fields = vars(plain) | {"clients": clients, "text": text, "metric": "loss", "unit": "tokens"}
     fields["refuses"] = dict(plain.refuses) | {"augment": "it is not for a language model. Leave it out."}
-    if text.characters:
-        fields["exposes"] = "its vocabulary of characters. Give tokenizer=bytes."
+    if text.tokenizer in ("", "characters"):
+        fields["exposes"] = (
+            "the vocabulary comes from the training data without noise. Give a fixed one, as tokenizer=bytes."
+        )
     return _OnDevices(**fields) if has_devices else _AtClients(**fields)
 
 

@@ -1,0 +1,59 @@
+"""The optimizers and schedules that a comparison names, and gradient accumulation."""
+
+import jax
+import numpy as np
+import optax
+import own_models
+import pytest
+from compared import TEST, TRAIN
+
+from jfed import experiment, models, run
+from jfed.experiment import _optimizers
+from jfed.experiment.plan import _recipe
+from jfed.parallel._traced import specs
+
+KEY = jax.random.key(0)
+
+
+@pytest.mark.parametrize(
+    ("warmup", "decay", "expected"),
+    [
+        (4, "cosine:0.1", optax.warmup_cosine_decay_schedule(0, 1, 4, 20, 0.1)),
+        (0.25, "linear", lambda t: np.interp(t, [0, 5, 20], [0, 1, 0])),
+        (None, "wsd:cooldown=0.25,final=0.5", lambda t: np.interp(t, [15, 20], [1, 0.5])),
+        (1, None, lambda t: np.minimum(t, 1)),
+    ],
+)
+def test_the_rate_rises_and_then_falls(warmup, decay, expected):
+    steps = np.arange(23)
+    np.testing.assert_allclose(_recipe._schedule(warmup, decay, 20)(steps), expected(steps), atol=1e-6)
+
+
+def test_muon_orthogonalises_each_hidden_matrix_of_a_stack_and_nothing_else():
+    model, batch = own_models.model_of("scanned transformer")
+    params = jax.tree.map(
+        lambda x: own_models.RNG.normal(size=x.shape).astype(x.dtype), jax.eval_shape(model.init, KEY)
+    )
+    sides = specs.hidden_matrices(models.cross_entropy(model), params, batch)
+    of_attention = dict.fromkeys(("query", "key", "value"), ((1,), (2, 3))) | {"out": ((1, 2), (3,))}
+    assert {name.split("/")[-2]: x for name, x in sides.items()} == of_attention | dict.fromkeys(
+        ("up", "down"), ((1,), (2,))
+    )
+    muon = _optimizers.muon(1.0, lambda: sides)
+    updates, _ = jax.jit(lambda x: muon.update(x, muon.init(x), x))(params)
+    singular = np.linalg.svd(updates["blocks"]["up"]["kernel"], compute_uv=False) / (0.2 * np.sqrt(64))
+    assert 0.65 < singular.min() <= singular.max() < 1.25  # which five steps of Newton and Schulz reach
+    np.testing.assert_allclose(updates["tokens"]["embedding"], -np.sign(params["tokens"]["embedding"]), atol=1e-3)
+    mlp = models.mlp(12, 8, 3)
+    assert [*specs.hidden_matrices(models.cross_entropy(mlp), mlp.init(KEY), own_models.ROWS)] == ["dense_0/kernel"]
+
+
+def test_a_client_accumulates_and_takes_the_rate_of_the_middle_of_its_round(tmp_path):
+    model, size = models.mlp(4, 8, 3), len(TRAIN["y"])
+    options = {"num_clients": 1, "batch_size": size + 1, "local_steps": 2, "rounds": 2, "seeds": 1, "keep_models": True}
+    run.compare(["fedavg"], model, TRAIN, TEST, out=tmp_path, learning_rate=1.0, warmup=4, accumulate=2, **options)
+    params = model.init(jax.random.split(KEY)[0])
+    for rate in (0.25, 0.25, 0.75, 0.75):
+        gradient = jax.grad(lambda params: models.cross_entropy(model)(params, TRAIN).mean())(params)
+        params = optax.tree.add_scale(params, -rate, gradient)
+    own_models.assert_close(experiment.load_model(tmp_path, "fedavg", model=model)[1], params)
