@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _marks, _validate, availability, collectives, declare, parallel
+from jfed import _machine, _marks, _validate, availability, collectives, declare, parallel, tree
 from jfed import mesh as meshes
+from jfed._distributed import _processes
 from jfed.core import Algorithm, Tree
 from jfed.parallel.server.arrivals import simulated
 
@@ -42,6 +43,7 @@ __all__ = [
 
 _Optimizer = optax.GradientTransformation
 _ZERO = "Rajbhandari et al. 2020, arXiv:1910.02054"
+_SMALL = 2**26  # bytes of a model
 _RING = collectives.ring_all_reduce
 
 
@@ -117,10 +119,16 @@ def zero2(
 
 @declare.strategy("FSDP", paper=_ZERO)
 def fsdp(
-    loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
+    loss: Callable,
+    optimizer: _Optimizer,
+    model: Any,
+    workers: int,
+    batch: Tree,
+    gather_once: bool | None = None,
+    accumulate: int = 1,
 ) -> Algorithm:
     """Data parallelism in which each device keeps a share of the parameters and of the optimizer's state."""
-    return mesh(loss, optimizer, model, workers, batch, fsdp=True, accumulate=accumulate)
+    return mesh(loss, optimizer, model, workers, batch, fsdp=True, gather_once=gather_once, accumulate=accumulate)
 
 
 @declare.strategy("Tensor parallelism", paper="Shoeybi et al. 2019, arXiv:1909.08053")
@@ -181,8 +189,15 @@ def mesh(
         all_reduce=all_reduce,
         loss=loss,
         batch=batch,
-        gather_once=fsdp and (pipe or 1) > 1 if gather_once is None else gather_once,
+        gather_once=fsdp and ((pipe or 1) > 1 or _is_bound_by_latency(model)) if gather_once is None else gather_once,
     )
+
+
+def _is_bound_by_latency(model: Any) -> bool:
+    """Between the CPUs of several processes, each collective takes about a millisecond, and XLA merges no gathers."""
+    if _processes.count() == 1 or _machine.on_accelerator():
+        return False
+    return tree.nbytes([jax.eval_shape(model.init, jax.random.key(0)), getattr(model, "frozen", ())]) < _SMALL
 
 
 def _sizes(name: str, devices: int, data: int | None, **others: int) -> dict[str, int]:

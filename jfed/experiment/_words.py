@@ -160,7 +160,7 @@ def _of_method(label: str) -> str:
     method, _, arguments = label.partition(":")
     words = []
     for name, value in _arguments(arguments):
-        has_words = name in _KINDS or (name in _WITHOUT and _is_none(value))
+        has_words = (name in _KINDS and name != "data") or (name in _WITHOUT and _is_none(value))
         words.append(_in_words(name, value) if has_words else f"{name.replace('_', ' ')} {value}".strip())
     return f"{method} with {' and '.join(words)}" if words else method
 

@@ -5,15 +5,20 @@ import functools
 from collections.abc import Callable
 
 import jax
+from jax import lax
 from jax.extend.core import ClosedJaxpr
 
 from jfed import tree
 from jfed.parallel._traced import splits, tracing
 from jfed.parallel._traced.plan import Plan
 from jfed.parallel._traced.request import Request
-from jfed.parallel._traced.splits import PARTIAL, Axis
+from jfed.parallel._traced.splits import Axis
 from jfed.parallel._traced.state import Held, Layout, Storage, by_device
 from jfed.parallel._traced.step import BatchGradient
+
+_BUCKET = 2**22  # bytes, below which the latency of a message outweighs a copy
+
+_Arrays = dict[int, jax.Array]  # by their places
 
 
 class GatheredOnce(BatchGradient):
@@ -61,28 +66,53 @@ class GatheredOnce(BatchGradient):
             super()._note_partial_sum(i, axis)
 
     def _gather(self, layout: Layout) -> "_Move":
-        def whole(i: int, shard: jax.Array) -> jax.Array:
-            return splits.changed(shard, layout.places[i].data, None, self._axis)
+        def whole(shards: _Arrays) -> _Arrays:
+            own = {i: split for i in shards if (split := layout.places[i].data)}
+            gather = functools.partial(lax.all_gather, axis_name=self._axis.name, tiled=True)
+            stacked = _in_buckets(gather, {i: shards[i][None] for i in own})
+            return shards | {i: splits.joined(stacked[i], split) for i, split in own.items()}
 
         return _Move(layout.storage, _gathered(layout).storage, whole)
 
-    def _scattered(self, i: int, gradient: jax.Array) -> jax.Array:
-        placement = PARTIAL if i in self._partial_sums else None
-        return splits.changed(gradient, placement, self._sharded.places[i].data, self._axis)
+    def _scattered(self, gradients: _Arrays) -> _Arrays:
+        own = {i: split for i in gradients if (split := self._sharded.places[i].data)}
+        scatter = functools.partial(lax.psum_scatter, axis_name=self._axis.name, tiled=True)
+        parts = {i: splits.stacked(gradients[i], own[i], self._axis.size) for i in own if i in self._partial_sums}
+        sliced = {i: splits.changed(gradients[i], None, own[i], self._axis) for i in own if i not in parts}
+        return gradients | sliced | {i: x[0] for i, x in _in_buckets(scatter, parts).items()}
+
+
+def _in_buckets(collective: Callable[[jax.Array], jax.Array], arrays: _Arrays) -> _Arrays:
+    """Applies a collective along the first axis of some arrays; neighbours of one dtype share a message."""
+    buckets: list[_Arrays] = []
+    for i, x in arrays.items():
+        if (
+            not buckets
+            or tree.nbytes([buckets[-1], x]) > _BUCKET
+            or any(y.dtype != x.dtype for y in buckets[-1].values())
+        ):
+            buckets.append({})
+        buckets[-1][i] = x.reshape(len(x), -1)
+    results = {}
+    for bucket in buckets:
+        message = collective(lax.concatenate(list(bucket.values()), 1))
+        parts = zip(bucket, lax.split(message, [x.shape[1] for x in bucket.values()], 1), strict=True)
+        results |= {i: x.reshape(len(x), *arrays[i].shape[1:]) for i, x in parts}
+    return results
 
 
 @dataclasses.dataclass(frozen=True)
 class _Move:
-    """Fills a storage from another; `change(place, array)` may communicate within a stage."""
+    """Fills a storage from another; `change` may communicate within a stage."""
 
     old: Storage
     new: Storage
-    change: Callable[[int, jax.Array], jax.Array]
+    change: Callable[[_Arrays], _Arrays]
 
-    def arrays_of(self, device: int | None, held: Held) -> dict[int, jax.Array]:
+    def arrays_of(self, device: int | None, held: Held) -> _Arrays:
         """The new arrays of one device along the axis "pipe", or those that all have."""
         own = [i for i, owner in enumerate(self.new.devices) if owner == device]
-        return {i: self.change(i, self.old.read(held, i)) for i in own}
+        return self.change({i: self.old.read(held, i) for i in own})
 
     def __call__(self, held: Held) -> Held:
         def packed(device: int) -> dict:

@@ -8,6 +8,7 @@ import enum
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax import lax
 
 from jfed.tree import nbytes
@@ -117,6 +118,19 @@ def changed(x: jax.Array, old: Placement, new: Placement, axis: Axis) -> jax.Arr
     else:
         own = lax.dynamic_slice_in_dim(runs, lax.axis_index(axis.name), 1, new.dim + 1)
     return lax.reshape(own, local_shape(x.shape, new, axis.size))
+
+
+def stacked(x: jax.Array, split: Split, size: int) -> jax.Array:
+    """The parts of all devices, [n, ...], of an array that is split in one run."""
+    rows = share(split.period, size)
+    whole = padded(x, replaced(x.shape, split.dim, size * rows))
+    return jnp.moveaxis(lax.reshape(whole, replaced(x.shape, split.dim, size, rows)), split.dim, 0)
+
+
+def joined(parts: jax.Array, split: Split) -> jax.Array:
+    """The inverse of `stacked`."""
+    whole = lax.collapse(jnp.moveaxis(parts, 0, split.dim), split.dim, split.dim + 2)
+    return lax.slice_in_dim(whole, 0, split.period, axis=split.dim)
 
 
 def _gathered(x: jax.Array, split: Split, axis: Axis) -> jax.Array:
