@@ -50,6 +50,7 @@ class Marks(Interface):
     made_of: tuple[Callable, Callable] | None = None  # a loss is `criterion(apply(x), y)`: (apply, criterion)
     masks: Callable | None = None  # `(logits, batch) -> logits`, which a loss applies before its criterion
     rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
+    reads_rows: Callable | None = None  # of a source's `load`: `rows -> examples`, where rows count through all clients
     most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read
     private: Any = None  # how a gradient of DP-SGD was made
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example

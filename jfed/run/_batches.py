@@ -6,7 +6,7 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from jfed import _machine
+from jfed import _machine, _marks
 from jfed.data._checks import MOST_ROWS
 from jfed.data.source import Source, fetch
 
@@ -21,6 +21,8 @@ def reader(rows: Callable[[int, jax.Array], jax.Array], source: Source) -> Calla
 
     def read(t: int) -> list[np.ndarray]:
         drawn = np.asarray(draw(jax.device_put(np.int32(t), _machine.cpu())))
+        if at_once := _marks.of(source.load).reads_rows:
+            return jax.tree.leaves(at_once(drawn))
         owners = np.searchsorted(ends, drawn, side="right")
         batch = [np.empty((size, *one.shape), one.dtype) for one in jax.tree.leaves(source.row)]
         for i in np.unique(owners).tolist():

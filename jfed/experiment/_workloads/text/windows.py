@@ -4,11 +4,13 @@ The last windows of each client are held out. What is left of a client after its
 """
 
 import dataclasses
+import functools
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from jfed import _marks
 from jfed.core import Population, Tree
 from jfed.data.source import Source
 
@@ -52,14 +54,22 @@ class Windows:
 
     def population(self, most: int | None = None) -> Population:
         """Reads all windows, or at `most` so many at even distances."""
-        count, ends = min(len(self), most or len(self)), np.cumsum(self.size)
+        count = min(len(self), most or len(self))
         rows = np.arange(count, dtype=np.int64) * len(self) // max(count, 1)
-        owner = np.searchsorted(ends, rows, side="right")
-        starts = self.start[owner] + (rows - (ends - self.size)[owner]) * self.length
-        read = np.lib.stride_tricks.sliding_window_view(self.tokens, self.length + 1)[starts]
-        size: Any = np.bincount(owner, minlength=len(ends)).astype(np.int32)
-        examples = {"x": read[:, :-1].astype(np.int32), "y": read[:, 1:].astype(np.int32)}
+        size: Any = np.diff(np.searchsorted(rows, self._ends), prepend=0).astype(np.int32)
+        examples = {name: x.astype(np.int32) for name, x in self.read(rows).items()}
         return Population(examples, size.cumsum(dtype=np.int32) - size, size)
+
+    def read(self, rows: np.ndarray) -> dict[str, np.ndarray]:
+        """The windows of some numbers, which count through all clients, in the dtype of the tokens."""
+        owner = np.searchsorted(self._ends, rows, side="right")
+        starts = self.start[owner] + (rows - self._ends[owner] + self.size[owner]) * self.length
+        tokens = np.lib.stride_tricks.sliding_window_view(self.tokens, self.length + 1)[starts]
+        return {"x": tokens[:, :-1], "y": tokens[:, 1:]}
+
+    @functools.cached_property
+    def _ends(self) -> np.ndarray:
+        return np.cumsum(self.size)
 
     def source(self) -> Source:
         """The windows as views of the tokens, in their dtype."""
@@ -69,7 +79,7 @@ class Windows:
             return {"x": own[:-1].reshape(-1, self.length), "y": own[1:].reshape(-1, self.length)}
 
         row = dict.fromkeys("xy", jax.ShapeDtypeStruct((self.length,), self.tokens.dtype))
-        return Source(self.size.astype(np.int32), row, load)
+        return Source(self.size.astype(np.int32), row, _marks.add(load, reads_rows=self.read))
 
 
 class Text(NamedTuple):
