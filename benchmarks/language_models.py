@@ -42,7 +42,7 @@ def command(line: str, until: Callable[[], bool] = lambda: False) -> tuple[float
             time.sleep(0.05)
         if process.poll():
             sys.exit(f"failed: jfed compare {line}")
-        process.kill()
+        process.terminate()
     return time.perf_counter() - began, peak * 1024 / 1e6
 
 
@@ -139,11 +139,9 @@ def resumed() -> Figures:
     )
     line += " --learning-rate 1e-4 --warmup 2 --lr-schedule cosine --weight-decay 0.1 --clip 1 --seeds 1 --out run"
 
-    def saved() -> int:
-        return checkpoint.latest("run/lm/checkpoints") or 0
-
-    command(f"{line} --methods lm=fsdp --devices 2", until=lambda: saved() > 1)
-    yield "steps before the kill", saved()
+    rows = Path("run/lm/metrics.jsonl")
+    command(f"{line} --methods lm=fsdp --devices 2", until=lambda: rows.exists() and rows.read_bytes().count(b"\n") > 2)
+    yield "steps before SIGTERM", checkpoint.latest("run/lm/checkpoints") or 0
     command(f"{line} --methods lm=mesh:tensor=2 --devices 4 --resume --accept-changes")
     reader = data.tokenizer(DISTILGPT2)
     windows = np.lib.stride_tricks.sliding_window_view(np.array([*reader.encode(text), reader.end]), 33)[::32]

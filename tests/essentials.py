@@ -57,6 +57,7 @@ PACKAGES = {  # besides the laws
         "experiment/changes a_constant_or_a_helper",
         "experiment/protections compression_saves_simulated_time",
         "experiment/strategies equals_a_plain_loop",
+        "experiment/language_models equals_a_plain_loop",
     ],
     "gossip": ["gossip/methods"],
     "graphs": ["graphs/compare_graphs tested_with_the_cut_edges", "graphs/cutting", "graphs/readers_files"],

@@ -19,6 +19,7 @@ PAGES = [HOUSE / "README.md", HOUSE / "CONTRIBUTING.md", HOUSE / "CHANGELOG.md",
 _COMMAND = re.compile(r"^(?:srun |exec |python -m )*jfed (.*)$", re.M)
 _NEEDS_PYTORCH = re.compile(r"net\.py:Net|torchvision:|timm:")
 _SMALLER = {"fashion_mnist": "fashion_small", "rotated_mnist:1000": "rotated_mnist:50"}
+_SMALLER["distilbert/distilgpt2"] = str(HOUSE / "tests" / "models" / "published" / "gpt2")
 _UNET = """
 from flax import nnx
 from jfed import models
@@ -176,6 +177,7 @@ _FILES = {
         "site,date,load",
         [(site, np.datetime64(19_723 + day, "D"), np.sin(day).round(3)) for site in "ab" for day in range(200)],
     ),
+    "input.txt": lambda: Path("input.txt").write_text("\n".join(map(_sentence, range(400)))),
     "posts.jsonl": lambda: _frame("posts.jsonl", [{"author": f"a{i % 12}", "post": _sentence(i)} for i in range(240)]),
     "alpaca.parquet": lambda: _frame(
         "alpaca.parquet", [{"instruction": _sentence(i), "input": "", "output": _sentence(i + 1)} for i in range(400)]

@@ -6,7 +6,7 @@ Each is written as a user's is; see `declare.strategy`. The workload has made th
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -41,7 +41,7 @@ __all__ = [
     "zero2",
 ]
 
-_Optimizer = optax.GradientTransformation
+_Optimizer: TypeAlias = optax.GradientTransformation
 _ZERO = "Rajbhandari et al. 2020, arXiv:1910.02054"
 _SMALL = 2**26  # bytes of a model
 _RING = collectives.ring_all_reduce

@@ -46,10 +46,10 @@ class _WithoutExamples(Forward):
         return jnp.zeros(self.real.shape)
 
     @functools.cached_property
-    def _pass(self) -> tuple[Any, jax.Array]:
+    def _pass(self) -> tuple[Any, jax.Array, None]:
         head = models.dense_head(self._setting.needed_model(), self.params)
         features = jnp.zeros((len(self.real), len(head.kernel)), head.kernel.dtype)
-        return features, head(features)
+        return features, head(features), None
 
 
 class _Hidden(Forward):

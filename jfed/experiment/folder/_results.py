@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
@@ -41,15 +40,7 @@ def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
                 )
             print(f"over {_columns.label_of(shown, cost)[0]}: {path}")
     for cost in _OF_TOKENS if _columns.has_tokens(shown) else ():
-        ends = {cell.method: cell.curves[cost].max() for cell in shown.cells if np.any(cell.curves.get(cost, 0))}
-        look: Any = {
-            "x": cost,
-            "methods": list(ends),
-            "log_x": bool(ends) and 30 * min(ends.values()) < max(ends.values()),
-        }
-        paths = [shown.figure(folder / f"{name}_over_{cost}.{ending}", **look) for ending in ("png", "pdf") if ends]
-        for path in paths[-1:]:
-            print(f"over {_columns.label_of(shown, cost)[0]}: {path}")
+        _draw_over(shown, cost, name)
     if _budgets.has_several(shown):
         _budgets.plot(shown, folder / f"{name}_over_epsilon.png")
         print(f"over epsilon: {_budgets.plot(shown, folder / f'{name}_over_epsilon.pdf')}")
@@ -69,3 +60,14 @@ def write(result: report.Comparison, columns: Sequence[str] | None) -> None:
         print(f"durability: {report.plot_durability(result, folder / 'durability.pdf')}")
     print(f"page: {report.write_page([folder])}")
     print(shown.figure(folder / f"{name}.pdf"))
+
+
+def _draw_over(result: report.Comparison, cost: str, name: str) -> None:
+    """Draws the methods that have a cost over it, if any do; `name` is that of the metric in a file's name."""
+    ends = {cell.method: cell.curves[cost].max() for cell in result.cells if np.any(cell.curves.get(cost, 0))}
+    if not ends:
+        return
+    is_wide = 30 * min(ends.values()) < max(ends.values())
+    for ending in ("png", "pdf"):
+        path = result.figure(result.folder / f"{name}_over_{cost}.{ending}", x=cost, methods=list(ends), log_x=is_wide)
+    print(f"over {_columns.label_of(result, cost)[0]}: {path}")

@@ -155,10 +155,12 @@ def _train_seed(
     (trained_on, population, test), (params, key) = examples, start
     shapes = jax.eval_shape(parts.algorithm.init, params)
     keeps_last = tree.nbytes(shapes) <= most and most > 0
+    sampler, source = (parts.sampler, trained_on) if parts.stream is None else parts.stream(seed, False)
     rows = record(
         run,
         parts.algorithm,
-        *((parts.sampler, trained_on) if parts.stream is None else parts.stream(seed, False)),
+        sampler,
+        source,
         params,
         key,
         rounds=cell.rounds,

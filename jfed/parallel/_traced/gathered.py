@@ -93,7 +93,7 @@ def _in_buckets(collective: Callable[[jax.Array], jax.Array], arrays: _Arrays) -
         ):
             buckets.append({})
         buckets[-1][i] = x.reshape(len(x), -1)
-    results = {}
+    results: _Arrays = {}
     for bucket in buckets:
         message = collective(lax.concatenate(list(bucket.values()), 1))
         parts = zip(bucket, lax.split(message, [x.shape[1] for x in bucket.values()], 1), strict=True)

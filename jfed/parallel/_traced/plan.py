@@ -95,7 +95,7 @@ def of(request: Request) -> Plan:
     for name, x in zip(request.names(), leaves, strict=True):
         if not jnp.issubdtype(x.dtype, jnp.inexact):
             raise ValueError(f"on_mesh(model): its parameter {name} of {x.dtype} has no gradient. Make it a constant.")
-    batch_axes, cuts, example = ("data",) if request.size("data") > 1 else (), [], None
+    batch_axes, cuts, example = ("data",) if request.size("data") > 1 else (), list[int](), None
     constants: dict[str, Any] = {}
     undivided = None
     if request.batch is not None:

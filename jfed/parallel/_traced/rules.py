@@ -83,7 +83,7 @@ def way_along(eqn: Any, position: int, dim: int, *, looks_up: bool = False) -> W
         other = way and (*way.operands, *way.results)[1 - position]
         return way if way and other.period == op.shapes[1 - position][other.dim] == split.period else None
     labels = None if op.name in kernels.NAMES else operations.labels(op)
-    label = labels and labels[position][dim]
+    label = None if labels is None else labels[position][dim]
     if labels is None or not (keeps_places(label) or (looks_up and label == INDEXED)):
         return None
     return _way_by_label(eqn, op, labels, label, split)

@@ -49,7 +49,7 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     _validate.at_least_one("compare", "length", length, f"{_LENGTH} tokens are usual")
     _validate.at_least_one("compare", "test_tokens", tokens, "an evaluation reads at most so many")
     name, tokenizer = _tokenizer(options.get("tokenizer"), models)
-    given = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
+    given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
     if source == EMBEDDED:
         corpus = _corpus.read(data.speeches(), tokenizer=tokenizer, **{"client": "role"} | given)
     else:
