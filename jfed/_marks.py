@@ -51,6 +51,9 @@ class Marks(Interface):
     masks: Callable | None = None  # `(logits, batch) -> logits`, which a loss applies before its criterion
     rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
     reads_rows: Callable | None = None  # of a source's `load`: `rows -> examples`, where rows count through all clients
+    stream: Callable | None = None  # of a sampler in a comparison: see `Made.stream`
+    check_memory: Callable | None = None  # of a `round` in a comparison: see `Made.check`
+    steps_at_once: int = 1  # likewise: the steps for which it calls its strategy once
     most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read
     private: Any = None  # how a gradient of DP-SGD was made
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example

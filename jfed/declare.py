@@ -54,7 +54,7 @@ class Method:
     steps: int | str | None = None
 
 
-_OF_STRATEGIES = {"batch_size": 64, "local_steps": 10}  # the examples of all devices in a step; the steps in a round
+_SIZES_OF_STRATEGIES = {"batch_size": 64, "local_steps": 10}  # examples in a step; steps in a round
 
 
 def method(
@@ -167,7 +167,7 @@ def strategy(
         raise ValueError('declare.strategy: it needs the name of the strategy; write @declare.strategy("Mine").')
     if not (steps is None or isinstance(steps, str) or (isinstance(steps, int) and steps > 0)):
         raise ValueError(f"declare.strategy(steps={steps!r}): give their number, or a name such as 'local_steps'.")
-    values = {"devices": "all"} | _OF_STRATEGIES | dict(usual or {})
+    values = {"devices": "all"} | _SIZES_OF_STRATEGIES | dict(usual or {})
     declared = Method(name, paper, values, clients="all", is_strategy=True, steps=steps)
     return lambda function: _marks.add(function, method=declared)
 

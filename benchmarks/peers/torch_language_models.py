@@ -24,7 +24,7 @@ def loop(name: str, batches: str, exported: str) -> None:
     model, first, other = (transformers.AutoModelForCausalLM.from_pretrained(x).eval() for x in (name, name, exported))
     matrices, vectors = ([x for x in model.parameters() if (x.ndim > 1) == is_matrix] for is_matrix in (True, False))
     optimizer = torch.optim.AdamW(
-        [{"params": matrices, "weight_decay": 0.1}, {"params": vectors}], 1e-4, weight_decay=0
+        [{"params": matrices, "weight_decay": 0.1}, {"params": vectors}], 1e-4, eps=1e-6, weight_decay=0
     )
     windows = torch.tensor(np.load(batches)).long()
     schedule = transformers.get_cosine_schedule_with_warmup(optimizer, 2, len(windows))

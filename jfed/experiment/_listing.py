@@ -22,6 +22,7 @@ class Listed(NamedTuple):
     option: str  # which takes them
     examples: str
     title: str
+    values: tuple[str, ...] = ()  # further kinds in the registry, whose names only serve these
 
 
 # fmt: off
@@ -63,15 +64,10 @@ KINDS = {
     "topologies": Listed("topology", "--topology", "ring torus exponential",
                          "Topologies, for --topology"),
     "strategies": Listed("strategy", "--methods", "ring fsdp tensor pipeline diloco",
-                         "Strategies of training on several devices, for --methods beside --devices"),
-    "all_reduces": Listed("all_reduce", "--all-reduce", "ring_all_reduce psum",
-                          "All-reduces, for data_parallel, mesh and diloco; _all_reduce may be left out"),
-    "schedules": Listed("schedule", "--schedule", "gpipe one_f_one_b interleaved zb_h1",
-                        "Schedules of a pipeline, for the strategies pipeline and mesh"),
+                         "Strategies of training on several devices, for --methods beside --devices",
+                         values=("all_reduce", "schedule")),
     "optimizers": Listed("optimizer", "--optimizer", "sgd adamw muon",
-                         "Optimizers of clients and strategies, for --optimizer"),
-    "lr_schedules": Listed("lr_schedule", "--lr-schedule", "cosine linear wsd",
-                           "Decays of the learning rate after --warmup, for --lr-schedule"),
+                         "Optimizers of clients and strategies, for --optimizer", values=("lr_schedule",)),
     "problems": Listed("problem", "--problem", "logistic least_squares quadratics",
                        "Optimisation problems, for --problem"),
 }
@@ -98,6 +94,7 @@ def text(words: Sequence[str]) -> str:
 
 def table(kind: str, entries: Mapping[str, list[str]] | None = None) -> str:
     """The title of a kind, and its names, or some `entries`, with what they are. Only a terminal gets lines wrapped."""
+    values = KINDS[kind].values if entries is None else ()
     entries = described(kind) if entries is None else entries
     indent = " " * (max(map(len, entries)) + 4)
     width = max(shutil.get_terminal_size().columns, 2 * len(indent)) if sys.stdout.isatty() else sys.maxsize
@@ -107,6 +104,9 @@ def table(kind: str, entries: Mapping[str, list[str]] | None = None) -> str:
             textwrap.fill(first, width, initial_indent=f"  {name}".ljust(len(indent)), subsequent_indent=indent)
         )
         lines += [textwrap.fill(line, width, initial_indent=indent, subsequent_indent=indent) for line in further]
+    lines += [
+        textwrap.fill(f"{value} takes {', '.join(registry.spellings(value).values())}.", width) for value in values
+    ]
     return "\n".join(lines)
 
 

@@ -175,8 +175,16 @@ def mesh(
 ) -> Algorithm:
     """Data, pipeline and tensor parallelism at once, as in mesh:data=2,pipe=2; by default data takes the rest."""
     sizes = _sizes("mesh", workers, data, **({} if pipe is None else {"pipe": pipe}), tensor=tensor)
+    share = len(jax.tree.leaves(batch)[0]) // sizes["data"]
     if microbatches is None:
-        microbatches = math.gcd(len(jax.tree.leaves(batch)[0]) // sizes["data"] // accumulate, 4 * pipe if pipe else 1)
+        microbatches = math.gcd(share // accumulate, 4 * pipe if pipe else 1)
+    if accumulate > 1 and share % (microbatches * accumulate):
+        raise ValueError(
+            f"compare(accumulate={accumulate}): times {microbatches} microbatches it must divide a device's {share} "
+            "examples. Give a larger batch_size, or fewer of either."
+        )
+    if gather_once is None:
+        gather_once = fsdp and (sizes.get("pipe", 1) > 1 or _is_bound_by_latency(model))
     used = {axis: size for axis, size in sizes.items() if size > 1 or axis == "pipe"} or {"data": 1}
     return parallel.on_mesh(
         model,
@@ -189,7 +197,7 @@ def mesh(
         all_reduce=all_reduce,
         loss=loss,
         batch=batch,
-        gather_once=fsdp and ((pipe or 1) > 1 or _is_bound_by_latency(model)) if gather_once is None else gather_once,
+        gather_once=gather_once,
     )
 
 
@@ -214,7 +222,7 @@ def _sizes(name: str, devices: int, data: int | None, **others: int) -> dict[str
 
 def _workers_of(mesh: Mesh, tensor: int, model: Any, loss: Callable, batch: Tree) -> Any:
     """A worker on each device, or on each `tensor` of them."""
-    sizes = _sizes("diloco", mesh.size, None, tensor=tensor)
+    sizes = _sizes("tensor", mesh.size, None, tensor=tensor)
     if tensor == 1:
         return mesh
     own = jax.tree.map(lambda x: x.update(shape=(len(x) // sizes["data"], *x.shape[1:])), batch)
@@ -276,9 +284,9 @@ def muloco(
     all_reduce: Any = None,
 ) -> Algorithm:
     """DiLoCo whose workers step by Muon, whichever optimizer the other strategies have."""
-    return diloco(
-        loss, optimizer, model, mesh, batch, local_steps, outer_rate, outer_momentum, tensor, uplink, all_reduce
-    )
+    outer: dict[str, Any] = {"outer_rate": outer_rate, "outer_momentum": outer_momentum}
+    options: dict[str, Any] = {"tensor": tensor, "uplink": uplink, "all_reduce": all_reduce}
+    return diloco(loss, optimizer, model, mesh, batch, local_steps, **outer, **options)
 
 
 @declare.strategy("Streaming DiLoCo", paper="Douillard et al. 2025, arXiv:2501.18512")

@@ -241,7 +241,7 @@ _ROWS = (
     Option("vocabulary", "whole", "reader", "the most frequent words of these texts; by default 10,000",
            topic="texts", **_OF_SOME_TABLES),
     Option("length", "whole", "reader", "of an example of these texts; by default 20 words, or 128 tokens",
-           topic="texts", readers=_TABLE + _CORPUS, yields=True),
+           also_called=("seq_len", "block_size", "max_length"), topic="texts", readers=_TABLE + _CORPUS, yields=True),
     Option("tokenizer", "any", "reader", "characters, bytes, or a Hugging Face name or folder; by default the model's",
            **_OF_A_CORPUS),
     Option("token_dtype", "text", "reader", "of a file of tokens without a header; by default uint16", **_OF_A_CORPUS),
@@ -306,6 +306,9 @@ YIELDING = frozenset(names("recipe", "model", "scenario", "system", "privacy") +
 
 A new option must be one of them.
 """
+
+OPTIMIZER = ("optimizer", "client_optimizer")
+"""The two names of one option."""
 
 STANDARDISE = ("standardise", "standardize")
 """The two spellings of one option."""

@@ -201,6 +201,16 @@ def found(kind: str, text: str) -> Found:
     return Found(function, unnamed, named)
 
 
+def in_file(text: str) -> Callable | None:
+    """The function that a text such as `"mine.py:ours:mu=1"` names in a user's file; None if it names none."""
+    return next(iter(in_files(text)), None)
+
+
+def parts_of(text: str) -> list[str]:
+    """The names that a text joins by +, as "nnm+median" does."""
+    return _spelling.parts_of(text)
+
+
 def in_files(text: str) -> list[Callable]:
     """The functions of users' files that a text such as `"top_k:0.1+mine.py:ours"` names, as far as they exist."""
     places = [(_files.located(name.file).absolute(), name.function) for name in _spelling.own_names(text)]
@@ -413,6 +423,10 @@ def _known_name(kind: str, name: str, text: str) -> str:
         return name
     if "," in name:
         raise ValueError(f"compare: there is no {kind} {text!r}; part several by spaces, or in Python give a list.")
+    if kind == "model" and not name.endswith(".py"):
+        hint = _by_name.hint(name, texts | dict(aliases))
+        hint += " A language model of Hugging Face is named as in openai-community/gpt2." * hint.endswith(".")
+        raise ValueError(f"compare: there is no model {text!r}; {hint}")
     if name.endswith(".py"):
         raise ValueError(f"compare: there is no {kind} {text!r}; name a function in it, as in {text}:my_{kind}.")
     raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, texts | dict(aliases))}")

@@ -80,7 +80,9 @@ def test_the_overview_has_the_option_and_true_examples_of_each_kind(kind, printe
 
 
 def test_every_kind_of_name_is_listed():
-    assert {listed.kind for listed in _listing.KINDS.values()} - {""} == registry.KINDS.keys()
+    assert {kind for listed in _listing.KINDS.values() for kind in (listed.kind, *listed.values)} - {
+        ""
+    } == registry.KINDS.keys()
 
 
 def test_a_terminal_gets_lines_of_its_width(printed, monkeypatch):

@@ -5,7 +5,7 @@ import numpy as np
 import optax
 import own_models
 import pytest
-from compared import TEST, TRAIN
+from compared import TEST, TRAIN, cells_of
 
 from jfed import experiment, models, run
 from jfed.experiment import _optimizers
@@ -57,3 +57,18 @@ def test_a_client_accumulates_and_takes_the_rate_of_the_middle_of_its_round(tmp_
         gradient = jax.grad(lambda params: models.cross_entropy(model)(params, TRAIN).mean())(params)
         params = optax.tree.add_scale(params, -rate, gradient)
     own_models.assert_close(experiment.load_model(tmp_path, "fedavg", model=model)[1], params)
+
+
+@pytest.mark.parametrize(
+    ("values", "rate"),
+    [
+        ({"optimizer": "AdamW"}, 1e-3),
+        ({"optimizer": optax.lion}, 1e-3),
+        ({"client_optimizer": "muon"}, 1e-3),
+        ({"tune": {"optimizer": ["adamw", "muon"]}}, 1e-3),
+        ({"optimizer": "sgd:nesterov=true"}, 0.05),
+        ({"client_optimizer": "adam"}, 0.05),
+    ],
+)
+def test_an_adaptive_optimizer_has_a_lower_default_rate(values, rate):
+    assert cells_of(["fedavg"], **values)[0].values["learning_rate"] == rate

@@ -1,5 +1,8 @@
 """A user's strategy, schedule, all-reduce and optimizer stand beside jfed's, on equal terms."""
 
+import json
+from pathlib import Path
+
 import manual
 import numpy as np
 import optax
@@ -60,7 +63,9 @@ def undeclared(loss, mesh, learning_rate, local_steps, outer_rate=0.7):
 
 
 def test_a_function_that_returns_diloco_takes_as_many_steps():
-    assert_equal_rows(undeclared, "diloco")
+    assert_equal_rows(undeclared, "diloco", out="run")
+    stored = json.loads(Path("run/own/config.json").read_text())
+    assert stored["cell"]["fingerprint"]["revisions"] == {"run.compare": [2]}  # so that earlier folders warn
 
 
 @pytest.mark.slow

@@ -134,7 +134,8 @@ def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work
     def semi_supervised(work, augment):
         return algorithms.fedavg(work)
 
-    assert taken_by_work(cells_of([semi_supervised, "fedavg"], work=work, augment=data.augment.flip())) == [set()] * 2
+    cells = cells_of([semi_supervised, "fedavg"], work=work, augment=data.augment.flip())
+    assert [taken - {"optimizer"} for taken in taken_by_work(cells)] == [set()] * 2
 
 
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():

@@ -38,6 +38,7 @@ VALUES = {
     "sampler": lambda work: sampling.full(steps=work.steps),
     "evaluate": lambda state: {"accuracy": 0.0},
     "summarise": lambda state: {},
+    **{"optimizer": "adamw", "warmup": 0.5, "lr_schedule": "cosine", "accumulate": 2, "lora": 2},
 }
 SERIES = {"train": {"x": TRAIN["x"], "y": TRAIN["x"][:, 0]}, "test": 0.2, "model": "mlp:3"}
 OF_TABLE = {"train": "table.csv", "label": "y", "test": None, "model": "mlp:3", "num_clients": ...}
@@ -79,7 +80,7 @@ def fedavg_beside(neighbours, name):
 
 def test_every_option_that_decides_a_run_has_a_value_here():
     without = {*options.OPTIONS} - VALUES.keys() - {*options.names("command", "reader"), *options.names(saved=False)}
-    not_for_fedavg = {"server_rate", "server_momentum", "topology", "pick", "method", "train", "methods"}
+    not_for_fedavg = {"server_rate", "server_momentum", "topology", "pick", "method", "train", "methods", "together"}
     assert without - not_for_fedavg == {"seeds", "metric", "last", "keep_models", "data_name"}
 
 

@@ -20,7 +20,7 @@ from jfed.experiment._workloads.scenario.facts import label_of
 from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment._workloads.text import workload as text
 from jfed.experiment._workloads.workload import Workload
-from jfed.experiment.options import names
+from jfed.experiment.options import OPTIMIZER, names
 
 _OF_DATA_AND_MODEL = ("train", "test", "validation", "partition", "num_clients", "model", "problem", *names("model"))
 
@@ -39,7 +39,7 @@ class Workloads:
         self,
         call: Values,
         settings: Sequence[Values],
-        models: Sequence[Any] = (),
+        levels: Sequence[Values] = (),
         *,
         validates: bool = False,
         tests: bool = True,
@@ -49,14 +49,15 @@ class Workloads:
         Args:
           call: the options that are the same for all cells: `train`, `test`, `metric`, `protocol`, those of the reader.
           settings: the options that all methods have in each setting.
-          models: those that any cell is given.
+          levels: all values that are given, also to single methods.
           validates: whether validation data choose the round.
           tests: False if nothing is evaluated, so that the data need no test part.
         """
         self.protocol = protocols.named(call["protocol"]) if "protocol" in call else None
         self._call, self._validates, self._tests = call, validates, tests
         self._is_convex = any(options.get("problem") is not None for options in settings)
-        self._memo, self._models = Memo(), models
+        self._memo, self._models = Memo(), [level.get("model") for level in levels]
+        self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
         batches.reserve_devices(settings)
 
     def precision(self) -> contextlib.AbstractContextManager:
@@ -113,23 +114,26 @@ class Workloads:
         """The values that suit the data of a cell better than the defaults, such as the standardisation of a table."""
         usual = self.data.usual if values["train"] is self.data.train else {}
         devices = values.get("devices") or _by_name.declaration(values["method"]).usual.get("devices")
-        usual = usual | (self._for_optimizer(values) if is_option("optimizer") else {})
+        usual = usual | self._for_optimizer(values, is_option)
         return {name: x for name, x in usual.items() if name != "num_clients" or devices is None}
 
     def options_for(self, method: Callable, options: Values) -> Values:
         """On a corpus, strategies stand beside federated methods, and each leaves to the others what is theirs."""
+        if self.data.text is None or not self._is_mixed:
+            return options
         of_others = ("num_clients", "partition") if batches.is_strategy(method) else batches.OPTIONS
-        return {name: x for name, x in options.items() if self.data.text is None or name not in of_others}
+        return {name: x for name, x in options.items() if name not in of_others}
 
-    def _for_optimizer(self, values: Values) -> Values:
+    def _for_optimizer(self, values: Values, is_option: Callable[[str], bool]) -> Values:
         """AdamW for the strategies on a corpus, and for any adaptive optimizer a rate at which it trains."""
         declared, usual = _by_name.declaration(values["method"]), dict[str, Any]()
         named = {*values, *values["tune"], *values["grid"], *declared.usual}
         takes_optimizer = declared.is_strategy and "optimizer" in _by_name.takes(values["method"])
-        if self.data.text is not None and takes_optimizer and not named & {"optimizer", "client_optimizer"}:
+        if self.data.text is not None and takes_optimizer and not named & {*OPTIMIZER}:
             usual["optimizer"] = "adamw"
-        name = str((dict(declared.usual) | usual | values).get("optimizer")).partition(":")[0]
-        if name in ("adam", "adamw", "muon") and "learning_rate" not in named:
+        chosen, lists = dict(declared.usual) | usual | values, values["tune"] | values["grid"]
+        optimizers = [(name, x) for name in OPTIMIZER for x in lists.get(name, [chosen.get(name)]) if is_option(name)]
+        if any(map(_is_adaptive, optimizers)) and "learning_rate" not in named:
             fine_tunes_all = pretrained.is_name(values["model"]) and not values.get("lora")
             usual["learning_rate"] = 5e-5 if fine_tunes_all else 1e-3
         return usual
@@ -192,6 +196,15 @@ class Workloads:
         if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
             raise ValueError(wrapping.NO_TEST)
         return workload
+
+
+def _is_adaptive(option: tuple[str, Any]) -> bool:
+    """Whether the name and the value of an option ask for another optimizer than SGD, which takes a learning rate."""
+    name, value = option
+    if not isinstance(value, str):
+        return callable(value)
+    has_released_rate = name == "client_optimizer" and value == "adam"
+    return not has_released_rate and value.partition(":")[0].lower() != "sgd"
 
 
 def _ready_made(request: Request) -> Workload:

@@ -17,9 +17,8 @@ from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import _spelling, registry
 
-_PARTITION, _TEST, _VALIDATION, SCENARIO, BATCHES = range(
-    2, 7
-)  # streams of a seed's key; 0 and 1 draw model and rounds
+# Streams of a seed's key; 0 and 1 draw the model and the rounds.
+_PARTITION, _TEST, _VALIDATION, SCENARIO, BATCHES = 2, 3, 4, 5, 6
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

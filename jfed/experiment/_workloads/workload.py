@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import declare
+from jfed import _marks, declare
 from jfed._jax import bodies
 from jfed._programs._head import head_of
 from jfed.availability.stages import Stages
@@ -38,8 +38,16 @@ class Made(NamedTuple):
     evaluation: Evaluation
     summarise: Callable[[Tree, Tree, Population], dict[str, Any]]  # (state, examples, population) -> results
     global_model: Callable[[Tree, Population], Tree]  # (state, population) -> params
-    check: Callable[[], None] = lambda: None  # refuses, before anything is trained, what no trace shows
-    stream: Callable[[int, bool], tuple[Sampler, Source]] | None = None  # (seed, whether it tunes) -> what it trains on
+
+    @property
+    def stream(self) -> Callable[[int, bool], tuple[Sampler, Source]] | None:
+        """`(seed, whether it tunes) -> (sampler, source)`, if its runs train on more than their population."""
+        return _marks.of(self.sampler).stream
+
+    def check(self) -> None:
+        """Refuses a run that cannot fit, if its workload can tell."""
+        if check := _marks.of(self.algorithm.round).check_memory:
+            check()
 
 
 class Outline(NamedTuple):

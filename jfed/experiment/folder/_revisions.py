@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import jax
 
-from jfed import declare
+from jfed import _marks, declare
+from jfed._distributed import _processes
 from jfed.experiment import _by_name, _strategies
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
@@ -70,6 +71,13 @@ def _sums_casts(cell: Cell, used: Set[str]) -> bool:
     return has_enough and "float8" not in str(described(cell.values.get("uplink")))
 
 
+def _takes_steps_at_once(cell: Cell, used: Set[str]) -> bool:
+    if cell.declared.is_strategy or not cell.workload.fills_devices:
+        return False
+    with _processes.seen(cell.workload.spans_processes(cell.method)):
+        return _marks.of(cell.first().made().algorithm.round).steps_at_once > 1
+
+
 def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
     """The values of a cell that are computed from its model's head."""
     derived = {name: value for name, value in cell.values.items() if isinstance(value, declare.Derived)}
@@ -84,6 +92,8 @@ _RANKING = "compress.top_k compress.threshold compress.ternary compress.nonzeros
 _SEVERAL_GRADIENTS = (
     "ditto apfl fedmatch perfedavg perfedavg_fo perfedavg_hf mime mimelite pfedme fedewc fedpac fedala fedmd"
 )
+
+_OF_ALL = "run.compare"
 
 HEAD = "declare.THE_HEAD"
 """Marks the runs whose head is a last layer. It has no row, since `_released/_heads` continues the others."""
@@ -105,6 +115,7 @@ REVISIONS = (
     Revision("algorithms.build", 2, "lets no penalty on the parameters move running statistics", _has_statistics),
     Revision("poisoning.label_flip", 2, "keeps labels that count from 1 among these", _flips_from_one),
     Revision("compress.low_precision", 2, "is summed in 16 bits by an all-reduce, with fewer bytes", _sums_casts),
+    Revision(_OF_ALL, 2, "counts the local steps of a strategy of your own", _takes_steps_at_once),
 )
 
 
@@ -112,7 +123,7 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     """For the functions that a cell uses, by their public names, the revisions that have changed its results."""
     numbers: dict[str, list[int]] = {HEAD: [2]} if of_the_head(cell) else {}
     for row in REVISIONS:
-        names = sorted(used & {*row.functions.split()})
+        names = sorted({*used, _OF_ALL} & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():
             numbers.setdefault(name, []).append(row.number)
     return numbers

@@ -11,6 +11,7 @@ from jfed.experiment.cell import Cell
 def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
     """Checks the values of a cell; `shared` are those that are given to all methods."""
     _check_server(cell)
+    _note_long_warmup(cell)
     _check_epsilon(cell, shared)
     if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
         messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
@@ -21,6 +22,16 @@ def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
             "compare(learning_rate): the schedule counts a client's local steps, and starts anew in every round",
             "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
         )
+
+
+def _note_long_warmup(cell: Cell) -> None:
+    """It is no mistake in a short trial, but a method that counts rounds may never reach its rate by accident."""
+    warmup, steps = cell.values.get("warmup"), cell.values.get("local_steps")
+    if "warmup" in cell.recipe and isinstance(warmup, int | float) and warmup > cell.rounds * (steps or 1):
+        length = (
+            f"{cell.rounds * steps} steps" if steps else f"{cell.rounds} rounds, which it counts without local_steps"
+        )
+        messages.note(f"The warmup of {warmup:g} is longer than the run of {cell.label}: {length}.")
 
 
 def _check_server(cell: Cell) -> None:

@@ -34,8 +34,7 @@ def designed(
 
 def workloads_of(design: Design, options: Values, **flags: bool) -> Workloads:
     """The workloads for the results of `designed`; the flags are those of `Workloads`."""
-    models = [level.get("model") for level in design.levels]
-    return Workloads(options, list(_routing.shared_options(design).values()), models, **flags)
+    return Workloads(options, list(_routing.shared_options(design).values()), design.levels, **flags)
 
 
 def planned(design: Design, options: Values, workloads: Workloads) -> tuple[Design, list[Cell]]:

@@ -17,14 +17,11 @@ import optax
 
 from jfed import _marks, _validate, local, sampling
 from jfed.core import ClientWork, Sampler
-from jfed.experiment import _by_name, options, registry
+from jfed.experiment import _by_name, _optimizers, options, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
 from jfed.local import _accumulation, regularisers
 from jfed.parallel._traced import specs
-
-OPTIMIZER = ("optimizer", "client_optimizer")
-"""The two names of one option."""
 
 
 def plain_sgd(
@@ -121,9 +118,14 @@ def accumulating(loss: Callable, accumulate: int | None) -> Callable:
 
 
 def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformation]:
-    """The optimizer that a name or a function makes, after the weight decay if it does not take that itself."""
+    """The optimizer that a name or a function makes, and before SGD and Adam their weight decay."""
     given = "sgd" if given is None else given
-    function = registry.found("optimizer", given).function if isinstance(given, str) else given
+    function, _, named = registry.found("optimizer", given) if isinstance(given, str) else (given, [], {})
+    if twice := named.keys() & {*supplied, "b1"} - (_by_name.takes(function) & {"b1"}):
+        option = min(twice).replace("b1", "momentum")
+        raise ValueError(
+            f"compare(optimizer={given!r}): tables would not show its {min(twice)}. Give the option {option}."
+        )
     supplied = {name: x for name, x in supplied.items() if x is not None}
     made = registry.made("optimizer", given, supplied) if callable(function) else given
     if not isinstance(made, optax.GradientTransformation):
@@ -131,9 +133,10 @@ def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformatio
             f"compare(optimizer={_validate.shown(given)}): this makes no optax optimizer. Name one such as adamw, or "
             "write a function of learning_rate that returns one."
         )
-    if unused := supplied.keys() & {"learning_rate", "momentum"} - _by_name.takes(function):
+    is_coupled = function in (_optimizers.sgd, _optimizers.adam)
+    if unused := supplied.keys() - {"hidden", *["weight_decay"] * is_coupled} - _by_name.takes(function):
         raise ValueError(f"compare(optimizer=...): it would ignore {min(unused)}. Give it an argument of that name.")
-    decays = "weight_decay" in supplied.keys() - _by_name.takes(function)
+    decays = is_coupled and "weight_decay" in supplied
     return [regularisers.decay_weights(supplied["weight_decay"]), made] if decays else [made]
 
 
@@ -148,9 +151,16 @@ def _schedule(warmup: Any, decay: Any, steps: int) -> Callable[[Any], Any]:
     warmup = 0 if warmup is None else warmup
     _check_number("warmup", warmup)
     _validate.at_least_zero("compare", "warmup", warmup, "give steps, or a share such as 0.05")
-    rising, falling = warmup * (1 + (warmup < 1) * (steps - 1)), registry.with_arguments("lr_schedule", decay)
+    rising, falling = jnp.where(warmup < 1, warmup * steps, warmup), registry.with_arguments("lr_schedule", decay)
     if not (falling is None or callable(falling)):
         raise ValueError(f"compare(lr_schedule={_validate.shown(decay)}): give a name such as cosine, or a function.")
+    with jax.ensure_compile_time_eval():
+        first = 1.0 if falling is None else float(falling(jnp.zeros(())))
+    if abs(first - 1) > 1e-3:
+        raise ValueError(
+            f"compare(lr_schedule=...): it maps the progress of the run to a factor, and must begin at 1, not "
+            f"{first:g}. Give a schedule of optax as the learning_rate."
+        )
 
     def factor(done: Any) -> Any:
         after = 1.0 if falling is None else falling(jnp.clip((done - rising) / jnp.maximum(steps - rising, 1), 0, 1))
@@ -182,7 +192,7 @@ def makes_work(values: Values) -> bool:
 def work(values: Values, *, counts_steps: bool) -> Callable[..., ClientWork]:
     """Returns `sgd` as a function that takes only these of the recipe's values, and what they need besides."""
     left_out: Values = {name: None for name in options.names("recipe") if name not in values}
-    optimizers = [values[name] for name in OPTIMIZER if name in values]
+    optimizers = [values[name] for name in options.OPTIMIZER if name in values]
     if not values.keys() & {"warmup", "lr_schedule"}:
         left_out["rounds"] = 1
     if not optimizers:

@@ -17,7 +17,7 @@ from jfed import _validate, declare, messages
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment.cell import FUNCTIONS, NOT_PASSED, Cell
-from jfed.experiment.options import OPTIONS, YIELDING, names
+from jfed.experiment.options import OPTIMIZER, OPTIONS, YIELDING, names
 from jfed.experiment.plan._design import Design, merged_lists
 
 _LISTS = names("cell", kind="list")
@@ -52,7 +52,7 @@ def routed(design: Design, shared: Values, label: str, setting: str) -> Routed |
     own_levels = design.levels_of(label, setting)
     if own_levels is None:
         return None
-    levels = *_meant_for(design, own_levels[0]["method"], [shared, design.settings[setting]]), *own_levels
+    levels = *_meant_for(design, own_levels[0], [shared, design.settings[setting]]), *own_levels
     values = {name: x for level in levels for name, x in level.items()} | merged_lists(*levels)
     own = own_levels[0] | own_levels[1]
     arguments = _arguments([values])
@@ -64,14 +64,14 @@ def routed(design: Design, shared: Values, label: str, setting: str) -> Routed |
     return Routed(_with_own_arguments(values, own), frozenset(arguments), frozenset(withheld))
 
 
-def _meant_for(design: Design, method: Any, levels: Sequence[Values]) -> Sequence[Values]:
-    """Shared values without those that a strategy would take by mistake."""
-    declared = _by_name.declaration(method)
+def _meant_for(design: Design, own: Values, levels: Sequence[Values]) -> Sequence[Values]:
+    """Shared values without those that a strategy, which has its `own`, would take by mistake."""
+    declared = _by_name.declaration(own["method"])
     if not declared.is_strategy:
         return levels
     others = [level for level in design.levels if not _by_name.declaration(level.get("method")).is_strategy]
     left_out = _OF_STRATEGIES & set().union(*map(_by_name.taken_by, others))
-    left_out |= {"optimizer", "client_optimizer"} if "optimizer" in declared.usual else set()
+    left_out |= {*OPTIMIZER} if {*OPTIMIZER} & {*declared.usual, *own} else set()
 
     def without(values: Values) -> Values:
         return {name: without(x) if name in _LISTS else x for name, x in values.items() if name not in left_out}
@@ -134,7 +134,7 @@ def report_collisions(design: Design, cells: Sequence[Cell], of_reader: Sequence
         for name in routes.arguments & _set_in([design.shared, design.settings[cell.setting]]):
             takers.setdefault(name, {})[cell.label] = None
         for name in (
-            routes.withheld - cell.reads - ({"devices"} - cell.declared.usual.keys())
+            routes.withheld - cell.reads - (set() if "devices" in cell.declared.usual else {"devices", "together"})
         ):  # only strategies take it
             if name not in routes.values or _could_be_option(name, routes.values[name]):
                 losers.setdefault(name, {})[cell.label] = None
@@ -216,7 +216,7 @@ def _check_every(cell: Cell, of_setting: Mapping[str, Any]) -> None:
 def _check_strategy(cell: Cell, lost: set[str]) -> None:
     """Warns of shared values that a strategy takes, and has left to another function."""
     for name in sorted(lost & _OF_STRATEGIES & _by_name.takes(cell.method) - cell.declared.usual.keys()):
-        if cell.declared.is_strategy and name not in cell.values.keys() - cell.recipe:
+        if cell.declared.is_strategy and not (name == "optimizer" and "client_optimizer" in cell.given):
             messages.warn(
                 messages.DoubtfulComparison,
                 f"compare({name}=...): it goes to another function's argument of that name, and not to {cell.label}",

@@ -111,7 +111,7 @@ def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: b
             "problem",
             "downlink",
         } - {*names(help="")}
-        known |= {*names("call"), "epsilon"} if is_shared else set()
+        known |= {*names("call"), "epsilon", "length"} if is_shared else set()
         if isinstance(values[name], str | int | float):
             known -= {*_OBJECTS, "train", "tune", "grid"} - {"aggregator", "optimizer"}
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {_hint(name, known - {name})}")

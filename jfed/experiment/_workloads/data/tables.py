@@ -29,11 +29,16 @@ def read(path: Path, test: Any, options: Values, time: Any, like: Any, *, are_se
     if odd := own.keys() & {"node", "ends", "part"}:
         raise ValueError(f"compare({min(odd)}=...): it is for a table of nodes. Give edges too, or leave it out.")
     if odd := own.keys() & {"vocabulary", "length"}:
-        raise ValueError(f"compare({min(odd)}=...): it is for texts. Name their column as `text`, or leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): it is for texts. Give a tokenizer, or for words their column as `text`."
+        )
     if not path.exists():
         raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
     if "label" not in own:
-        raise ValueError(f"compare({path}): name the column to predict, as in --label COLUMN, or of texts by --text.")
+        raise ValueError(
+            f"compare({path}): name the column to predict, as in --label COLUMN, or of texts by --text; for a language "
+            "model give --tokenizer."
+        )
     of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
 
     def in_order(file: Any, table: "Table") -> "Table":

@@ -21,14 +21,14 @@ from jfed.experiment._workloads.distributed import costs, memory
 from jfed.experiment._workloads.evaluation import Evaluation
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Made, Outline
-from jfed.experiment.options import names
+from jfed.experiment.options import OPTIMIZER, names
 from jfed.experiment.plan import _recipe
 from jfed.models.published._sharding import on_host
 
 OPTIONS = ("devices", "together")
 
 _OF_CLIENTS = ("partition", "num_clients", "problem", *names("scenario"))
-_OF_OPTIMIZER = ("momentum", "weight_decay", "clip", *_recipe.OPTIMIZER, "warmup", "lr_schedule")
+_OF_OPTIMIZER = ("momentum", "weight_decay", "clip", *OPTIMIZER, "warmup", "lr_schedule")
 _FUNCTIONS = ("all_reduce", "schedule")  # the values of a strategy that may be names
 _OF_STATISTICS = (
     "BatchNorm normalises over each microbatch; over a device's share of the batch in an all-reduce, a parameter "
@@ -58,7 +58,7 @@ class Distributed(examples.Examples):
         shapes = declare.Derived(self._shapes_of_batch, "the shapes of a batch")
         with _processes.seen(self.is_together):
             devices = mesh.make((self.devices,), ("data",))
-        return declare._OF_STRATEGIES | {
+        return declare._SIZES_OF_STRATEGIES | {
             "workers": self.devices,
             "mesh": devices,
             "batch": shapes,
@@ -111,9 +111,9 @@ class Distributed(examples.Examples):
             memory.check_strategy(_by_name.name_of(values["method"]), step, self.model, batch)
 
         measured = costs.Meter(step, self.devices, at_once)
-        return parts._replace(
-            algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn, check=check_fn
-        )
+        in_rounds = _in_rounds(step, at_once)
+        _marks.add(in_rounds.round, check_memory=check_fn, steps_at_once=at_once)
+        return parts._replace(algorithm=in_rounds, sampler=sampler, summarise=summarise_fn)
 
     def check_fleet(self, label: str) -> None:
         """Refuses any, since the steps of a strategy are timed on its devices."""

@@ -69,10 +69,9 @@ class Meter:
         } | {f"step_seconds_{name}": computing + traffic.seconds(link) / steps for name, link in LINKS.items()}
 
     def _seconds(self, state: Tree, batch: Tree, key: jax.Array) -> float:
-        state, times = (
-            jax.block_until_ready(state if tree.nbytes(state) > _LARGE else jax.tree.map(jnp.copy, state)),
-            [],
-        )
+        if tree.nbytes(state) <= _LARGE:
+            state = jax.tree.map(jnp.copy, state)
+        state, times = jax.block_until_ready(state), []
         for _ in range(1 + _REPEATS):
             began = time.perf_counter()
             state, _ = jax.block_until_ready(self._compiled(state, batch, key))

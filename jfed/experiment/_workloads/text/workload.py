@@ -7,6 +7,7 @@ Notation: T tokens in a window, B windows in a batch, H steps in a round.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -113,7 +114,9 @@ class _OnDevices(_Language, batches.Distributed):
         def summarise(state: Tree, test: Tree, population: Population) -> Values:
             return made.summarise(state, test, population) | {"steps_a_round": steps}
 
-        return made._replace(algorithm=made.algorithm._replace(round=round_fn), stream=stream, summarise=summarise)
+        algorithm = made.algorithm._replace(round=_marks.add(round_fn, check_memory=made.check))
+        sampler = _marks.add(functools.partial(made.sampler), stream=stream)
+        return made._replace(algorithm=algorithm, sampler=sampler, summarise=summarise)
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Its batches are drawn without replacement."""
@@ -134,14 +137,14 @@ class _AtClients(_Language):
             state, metrics = algorithm.round(state, cohort, key)
             return state, metrics | {"trained_tokens": _windows_read(work, cohort) * self.text.train.length}
 
-        def check() -> None:
-            memory.check_one_device(self.model)
-
-        parts = parts._replace(algorithm=_declaration.wrapped(algorithm, round=round_fn), check=check)
+        parts = parts._replace(algorithm=_declaration.wrapped(algorithm, round=round_fn))
+        _marks.add(parts.algorithm.round, check_memory=functools.partial(memory.check_one_device, self.model))
         if not isinstance(clients, _Streamed):
             return parts
         sampler = _with_next_windows(parts.sampler, _windows_of_a_round(values))
-        return parts._replace(stream=lambda seed, tunes: (sampler, clients.source(tunes=tunes)))
+        return parts._replace(
+            sampler=_marks.add(sampler, stream=lambda seed, tunes: (sampler, clients.source(tunes=tunes)))
+        )
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Says how a large corpus without clients is divided."""
@@ -181,6 +184,11 @@ def workload(request: Request) -> _Language:
 def _checked_logits(plain: examples.Examples, text: Text) -> int:
     """The number of the model's logits, which must have one for each token."""
     shape = objective.output_shape(plain.model, plain.clients.first_examples()["x"])
+    if shape is not None and shape[:-1] != (text.train.length,) and "loss" not in plain.options:
+        raise ValueError(
+            f"compare(model): it returns {list(shape)} for a text, and no logits for each token. Name a language model "
+            "such as transformer; or if the file is a table, the column to predict as label."
+        )
     if shape and shape[-1] <= text.largest:
         fix = "Let the model take an argument vocab_size"
         if not text.tokenizer:
