@@ -138,7 +138,7 @@ def resumed() -> Figures:
         f"--data input.txt --test other.txt --model {DISTILGPT2} --length 32 --batch-size 4 --local-steps 1 --rounds 8"
     )
     line += " --learning-rate 1e-4 --warmup 2 --lr-schedule cosine --weight-decay 0.1 --clip 1 --seeds 1 --out run"
-    line += " --optimizer adamw:eps=1e-6"  # with 1e-8, a gradient that is 0 but for rounding gives a part of a step
+    line += " --optimizer adamw:eps=1e-6"  # a smaller one amplifies the rounding of tiny gradients
     rows = Path("run/lm/metrics.jsonl")
     command(f"{line} --methods lm=fsdp --devices 2", until=lambda: rows.exists() and rows.read_bytes().count(b"\n") > 2)
     yield "steps before SIGTERM", checkpoint.latest("run/lm/checkpoints") or 0

@@ -211,7 +211,8 @@ def _protocol_rules(protocol: protocols.Protocol) -> list[str]:
 def usual_values(method: Callable) -> str:
     """The values that a method takes unless others are given, and those that it needs."""
     usual = _by_name.declaration(method).usual
-    parameters = {name: one for name, one in _by_name.named(method).items() if name not in _OF_COMPARISON}
+    supplied = _OF_COMPARISON | ({"optimizer", "accumulate"} if _by_name.declaration(method).is_strategy else set())
+    parameters = {name: one for name, one in _by_name.named(method).items() if name not in supplied}
     values: dict[str, Any] = {
         name: one.default for name, one in parameters.items() if isinstance(one.default, int | float)
     }

@@ -23,7 +23,8 @@ def test_the_manual_has_the_rows_of_the_table():
 
 
 def test_each_row_has_its_use():
-    assert {*options.names("sgd", "recipe"), "loss"} == inspect.signature(_recipe.sgd).parameters.keys()
+    others = "loss", "rounds", "model", "train", "counts_steps"
+    assert {*options.names("sgd", "recipe"), *others} == inspect.signature(_recipe.sgd).parameters.keys()
     assert {*options.names("call")} - inspect.signature(run.compare).parameters.keys() == {
         "seed",
         "strict",

@@ -135,7 +135,7 @@ def test_a_function_of_the_mesh_is_a_strategy_and_gets_augmented_batches(tmp_pat
             {"clip": 1.0},
             "makes its own optimizer",
         ),
-        ("pipeline:schedule=fast", {}, "choose among naive"),
+        ("pipeline:schedule=fast", {}, "choose among gpipe, .*naive"),
     ],
 )
 def test_what_a_strategy_cannot_do_is_refused_before_training(method, values, message, tmp_path):

@@ -27,8 +27,8 @@ FAULTS = [
     Fault(
         "weight decay is clipped with the gradient",
         "jfed/experiment/plan/_recipe.py",
-        "links.append(regularisers.decay_weights(weight_decay))",
-        "links.insert(0, regularisers.decay_weights(weight_decay))",
+        "optax.chain(*links)",
+        "optax.chain(*links[1::-1], *links[2:])",
         "tests/experiment/test_recipe.py",
     ),
     Fault(

@@ -251,8 +251,8 @@ FAULTS = [
     Fault(
         "reader: tensor parallelism stops at a branch",
         "jfed/parallel/_traced/tensor.py",
-        "tracing.without_branches(tracing.without_calls(forward))",
-        "tracing.without_calls(forward)",
+        "tracing.without_branches(tracing.without_calls(program))",
+        "tracing.without_calls(program)",
         "tests/programs/test_spellings.py -k mlp",
     ),
     Fault(

@@ -246,8 +246,8 @@ FAULTS = [
     Fault(
         "convex: bits are those of all clients",
         "jfed/report/_cells.py",
-        ' / int(plan.facts["clients"])',
-        "",
+        ' / int(plan.facts["clients"]) for',
+        " for",
         "tests/experiment/test_problem.py -k first",
     ),
 ]

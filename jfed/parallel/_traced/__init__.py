@@ -9,8 +9,9 @@ stages          the gradient of a microbatch, and its division into the phases o
 step, gathered  the gradient of a batch
 packing, state  where parameters and the optimizer's state lie
 frozen          the weights that a model closes over
-optimizer       a step of any optax optimizer on that state
+optimizer       a step of any optax optimizer on that state; `ravels` prepares its program
 executor        runs a schedule with stages that differ
 plan, training  put these together
 traffic, waste  what a plan sends, and the warnings of a bad one; `explaining` shows all
+specs           the tensor splits alone, for clients and workers
 """

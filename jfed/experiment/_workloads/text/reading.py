@@ -51,7 +51,8 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     name, tokenizer = _tokenizer(options.get("tokenizer"), models)
     given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
     if source == EMBEDDED:
-        corpus = _corpus.read(data.speeches(), tokenizer=tokenizer, **{"client": "role"} | given)
+        given.setdefault("client", "role")
+        corpus = _corpus.read(data.speeches(), tokenizer=tokenizer, **given)
     else:
         corpus = _corpus.read(_files.located(source), tokenizer=tokenizer, **given)
         test = _corpus.validation_file(_files.located(source)) if test is None else test
