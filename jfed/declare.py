@@ -144,6 +144,7 @@ def strategy(
     `run.compare` passes arguments by name. Besides its options these may be `model`, `loss`, `optimizer` with the
     comparison's schedule and clipping, `mesh` with all devices along the axis "data", their number `workers`, and
     `batch`, the shapes of the batch of one step. If it takes `clip` or `accumulate`, it applies that option itself.
+    An `uplink`, `all_reduce` or `schedule` that is given by name arrives as the transform or the function.
 
     Args:
       name: as papers write it.

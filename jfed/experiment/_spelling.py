@@ -6,11 +6,13 @@
 A path may contain any of these signs, so the path of a file that exists is never split.
 """
 
+import functools
 import os
 import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from jfed import messages
 from jfed.experiment import _by_name
 
 _END_OF_FILE = re.compile(r"(?<=.\.py):")
@@ -118,4 +120,11 @@ def _continues_value(first: str, rest: str, is_built_in: Callable[[str], bool]) 
     if not isinstance(_by_name.literal(value), _by_name.Word):
         return False
     before, after = (name_of(parts_of(text)[0]).function for text in (value, rest))
-    return is_built_in(before) or not is_built_in(after)
+    if is_built_in(after) and not is_built_in(before):
+        _note_value(name.function, value, rest)
+    return True
+
+
+@functools.cache  # a text is split several times
+def _note_value(function: str, value: str, rest: str) -> None:
+    messages.note(f"{function} gets the value {value}+{rest}. To apply {rest} after it, write '{value}' in quotes.")

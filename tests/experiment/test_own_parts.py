@@ -10,7 +10,7 @@ import optax
 import pytest
 from compared import cells_of, compared
 
-from jfed import compress
+from jfed import algorithms, compress, declare
 from jfed.experiment import _spelling, _strategies, _words, registry
 from jfed.experiment.folder import _revisions
 from jfed.experiment.plan import _compressors
@@ -22,7 +22,7 @@ from jfed import aggregate, algorithms, compress
 
 def ours(bits=8): return compress.quantize(bits, rounding="nearest")
 def around(inner): return compress.named(inner)
-def method(work, uplink=None): return algorithms.fedavg(work, uplink=uplink)
+def method(work, **options): return algorithms.fedavg(work, **options)
 def rule(): return aggregate.median()
 def plus(key, x, by=1): return x + by
 def same(key, examples): return examples
@@ -97,6 +97,30 @@ def test_a_path_may_have_any_sign(folder):
     write(path := f"{folder}/mine.py")
     assert registry.method(f"{path}:method:mu=1")[0] == "method:mu=1"
     assert _spelling.parts_of(f"rotate+{path}:ours+ef") == ["rotate", f"{path}:ours", "ef"]
+
+
+def test_a_word_keeps_its_plus_unless_it_is_quoted(capsys):
+    assert _compressors._parts_of("mine.py:ours:mode=fast+ef") == ["mine.py:ours:mode=fast+ef"]
+    assert "write 'fast' in quotes" in capsys.readouterr().err
+    assert _compressors._parts_of("mine.py:ours:mode='fast'+ef") == ["mine.py:ours:mode='fast'", "ef"]
+
+
+@pytest.mark.parametrize("text", ["mine.py:ours", "quantize:4"])
+def test_a_declared_strategy_gets_its_uplink_made_and_another_function_the_text(text):
+    received = []
+
+    def federated(work, uplink):
+        received.append(uplink)
+        return algorithms.fedavg(work)
+
+    @declare.strategy("Mine")
+    def strategy(loss, optimizer, mesh, uplink):
+        received.append(uplink)
+        return _strategies.ring(loss, optimizer, mesh, uplink)
+
+    cells_of(federated, uplink=text)[0].made()
+    cells_of(strategy, uplink=text, devices=4, num_clients=..., cohort=...)[0].made()
+    assert received[0] == text and isinstance(received[1], optax.GradientTransformation)
 
 
 def test_a_missing_file_is_named():

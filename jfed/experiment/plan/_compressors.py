@@ -20,7 +20,7 @@ def names_in(values: Values, withheld: Set[str], workload: Workload) -> frozense
     Args:
       values: those that are no defaults.
       withheld: the names of those that are meant for other cells.
-      workload: unless it counts bits, a user's function gets its words as they are, if they name no file.
+      workload: unless it counts bits, a user's function gets its words as they are, except a declared strategy.
 
     Returns:
       Their names.
@@ -30,8 +30,8 @@ def names_in(values: Values, withheld: Set[str], workload: Workload) -> frozense
         return frozenset(named | _by_name.declaration(values["method"]).usual.keys() & {"downlink"})
     tried = {name: [values.get(name), *values["tune"].get(name, ()), *values["grid"].get(name, ())] for name in named}
     named = {name for name in named if name == "downlink" or any(isinstance(x, str) for x in tried[name])}
-    in_files = {name for name in named if any(isinstance(x, str) and _spelling.has_own(x) for x in tried[name])}
-    return frozenset(named - (_by_name.named_by_users(values) - in_files) - withheld)
+    as_words = set() if _by_name.declaration(values["method"]).is_strategy else _by_name.named_by_users(values)
+    return frozenset(named - as_words - withheld)
 
 
 def transforms(values: Values, links: Set[str], num_clients: int) -> Values:
