@@ -41,6 +41,7 @@ _KERNELS = re.compile(rb"jfed_\w+?_(float32|float64)")
 
 _in_memory: contextvars.ContextVar[dict[str, Future] | None] = contextvars.ContextVar("executables", default=None)
 _of_traces: "weakref.WeakKeyDictionary[Any, dict[tuple, Callable | None]]" = weakref.WeakKeyDictionary()
+_called: "weakref.WeakSet[Any]" = weakref.WeakSet()
 _stderr = threading.Lock()
 _tracing = threading.RLock()  # runs that train side by side trace one after another
 
@@ -101,9 +102,18 @@ def finished(executable: Future) -> Any:
 def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tree:
     """Calls a function of `jax.jit` whose first arguments are `static`; `donated` counts the leaves of the others."""
     run = prepared(jitted, static, *args, donated=donated)
-    if run is None:
+    if run is not None:
+        return run(*jax.tree.leaves(args[static:]))
+    with _counted_as_compiling(jitted):
         return _closures.call(jitted, static, *args, donated=donated)
-    return run(*jax.tree.leaves(args[static:]))
+
+
+def _counted_as_compiling(jitted: Any) -> contextlib.AbstractContextManager:
+    """The first call of a function, as on a mesh, returns once JAX has compiled it."""
+    if not are_reused() or jitted in _called or programs.is_compiling():
+        return contextlib.nullcontext()
+    _called.add(jitted)
+    return _stopwatch.doing("compiling")
 
 
 def as_one_program(function: Callable[[Tree], Tree], arrays: Tree) -> Tree:

@@ -136,6 +136,7 @@ def usual(result: "Comparison") -> list[str]:
     costs: tuple[str, ...] = ("round", "bits_up", "gradient_calls") if _has_problem(result) else ("round", "bytes_up")
     if has_tokens(result):
         of_tokens = ["perplexity", "trained_tokens", "tokens_per_second", "bytes_sent", "device_bytes"]
+        of_tokens += ["pipeline_bubble"] * any(np.any(cell.curves.get("pipeline_bubble")) for cell in result.cells)
         names += [name for name in of_tokens if _is_measured(result, name) and name not in names]
         costs = ("trained_tokens",)
     elif _has_devices(result):

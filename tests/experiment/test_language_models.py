@@ -96,6 +96,7 @@ def test_an_exact_strategy_equals_a_plain_loop(name):
     table = result.table(style="markdown")
     assert all(title in table for title in ("validation loss", "perplexity", "tokens a second", "memory, MB"))
     assert "216 training tokens" in table and "equally many" not in table
+    assert ("bubble, %" in table) == ("pipe" in name)
 
 
 @slow

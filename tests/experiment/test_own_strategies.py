@@ -3,13 +3,15 @@
 import json
 from pathlib import Path
 
+import jax
 import manual
 import numpy as np
 import optax
 import pytest
 from compared import TEST, TRAIN
 
-from jfed import declare, messages, models, parallel, run
+from jfed import collectives, declare, mesh, messages, models, parallel, run
+from jfed.experiment._workloads.distributed import costs
 
 OPTIONS = {"devices": 2, "rounds": 2, "seeds": 1, "local_steps": 4, "batch_size": 32}
 MINE = """
@@ -110,3 +112,21 @@ def test_what_would_be_unfair_or_wrong_is_named_before_training(methods, values,
     with pytest.raises(category, match=message):
         compared(methods, **values)
     assert not (tmp_path / "runs").exists()
+
+
+def leaf_by_leaf(tree, axis_name):
+    for hop in (1, 2):
+        tree = jax.tree.map(jax.numpy.add, tree, jax.lax.ppermute(tree, axis_name, [(i, i ^ hop) for i in range(4)]))
+    return tree
+
+
+@pytest.mark.parametrize(
+    ("all_reduce", "rounds"), [(jax.lax.psum, 1), (leaf_by_leaf, 2), (collectives.ring_all_reduce, 6)]
+)
+def test_each_round_of_messages_waits_for_the_link_once(all_reduce, rounds):
+    model, workers = models.mlp(4, 16, 3), mesh.make((4,), ("data",))
+    step = parallel.data_parallel(models.cross_entropy(model), optax.sgd(0.1), workers=workers, all_reduce=all_reduce)
+    state = jax.eval_shape(lambda: step.init(model.init(jax.random.key(0))))
+    traffic = costs.traffic_of(step, 4, state, jax.tree.map(lambda x: x[:8], TRAIN))
+    assert traffic.seconds(costs.Link(1.0, 0.0, "")) == pytest.approx(rounds)
+    assert traffic.seconds(costs.Link(0.0, 1.0, "")) == pytest.approx(traffic.sent)

@@ -3,14 +3,16 @@
 Notation: n devices, k bytes of the model.
 """
 
+import functools
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from jfed import _cpu, _machine, _marks, parallel, tree
+from jfed import _cpu, _machine, _marks, _stopwatch, parallel, tree
 from jfed._distributed import _scheduler
 from jfed._jax import bodies
 from jfed.analysis import count, network
@@ -85,6 +87,7 @@ class Meter:
         return 1 if _machine.on_accelerator() else max(len(x.addressable_shards) for x in jax.tree.leaves(state))
 
 
+@_stopwatch.doing("compiling")
 def compiled(step: Algorithm, state: Tree, batch: Tree) -> Any:
     """Compiles one call of a strategy's round, which reuses the memory of its state."""
     lowered = jax.jit(_cpu.with_kernels(step.round), donate_argnums=0).lower(state, batch, jax.random.key(0))
@@ -123,14 +126,24 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree, program:
         sent = int(count.compiled((program or compiled(step, state, batch)).as_text()).sent.max(initial=0))
         return Traffic(sent, lambda link: bool(sent) * link.alpha + sent * link.beta)
     counted = count.traced(step.round, state, batch, jax.random.key(0))
+    return Traffic(float(counted.sent.max(initial=0)), functools.partial(_seconds_on, counted))
 
-    def seconds(link: Link) -> float:
-        if not count.total(counted):
-            return 0.0
-        switch = network.switch(counted.sent.size, alpha=link.alpha, beta=link.beta)
-        return network.seconds(counted._replace(opaque=0), switch) + counted.opaque / counted.sent.size * link.beta
 
-    return Traffic(float(counted.sent.max(initial=0)), seconds)
+def _seconds_on(counted: count.Counted, link: Link) -> float:
+    """A round of XLA's own collectives waits for the link once, as in a plan of `on_mesh`."""
+    if not count.total(counted):
+        return 0.0
+    steps, devices = tuple(map(_one_message_a_pair, counted.steps or ())), counted.sent.size
+    switch = network.switch(devices, alpha=link.alpha, beta=link.beta)
+    of_permutes = network.seconds(counted._replace(opaque=0, steps=steps), switch)
+    other_rounds = (counted.rounds or 0) - sum(step.times for step in steps)
+    return of_permutes + other_rounds * link.alpha + counted.opaque / devices * link.beta
+
+
+def _one_message_a_pair(step: count.Step) -> count.Step:
+    """Joins the arrays that one device sends to another in the same round."""
+    pairs, places = np.unique(step.pairs, axis=0, return_inverse=True)
+    return step._replace(pairs=pairs, bytes=np.bincount(places.ravel(), step.bytes).astype(np.int64))
 
 
 def note() -> str:
