@@ -28,7 +28,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import PartitionSpec
 
 from jfed import compress, core, data, experiment, mesh, models, parallel, plot, report, run, tree
 from jfed.collectives import cost, ring_all_reduce
@@ -86,15 +85,6 @@ class Method(NamedTuple):
     sent: int = 0  # bytes that a worker sends in each synchronisation
 
 
-class Task(NamedTuple):
-    """The task that all methods share."""
-
-    config: Config
-    model: models.Model
-    population: core.Population
-    held_out: core.Tree
-
-
 def main(config: Config) -> None:
     """Trains by every method from the same initial models, then shows a table and two plots."""
     check(config)
@@ -106,29 +96,32 @@ def main(config: Config) -> None:
     model = models.transformer(symbols, width=config.width, layers=config.layers, heads=config.heads, context=80)
     population = core.Population(train.examples, jnp.array([0]), jnp.array([len(train.examples["x"])]))
     chosen = jax.random.permutation(jax.random.key(0), len(test.examples["x"]))[: config.judged]
-    task = Task(config, model, population, tree.take(test.examples, chosen))
-    start = functools.cache(lambda: started(task))  # computed only if a cell is not finished
+    held_out, methods = tree.take(test.examples, chosen), methods_of(config, model)
+    start = functools.cache(functools.partial(started, config, model, population))
+    seen = config.before * config.workers * config.batch_size
 
-    def cell(method: Method) -> dict[str, Any]:
-        seen = config.before * config.workers * config.batch_size
-        return trained(task, method, start(), config.learning_rates, config.steps, seen)[0]
+    def batches(batch_size: int, seed: int) -> Callable:
+        """Continues the order of the examples on which the initial model has trained."""
+        sample = parallel.batches(batch_size, key=key_of(seed))
+        return lambda population, key, t: sample(population, key, t + math.ceil(seen / batch_size))
 
-    methods = methods_of(config, model)
-    cells = {name: lambda method=method: cell(method) for name, method in methods.items()}
-    whole, results = experiment.over_cells("diloco", config, cells, deal=True)
+    task = experiment.language_task(model, population, held_out, test_batch=256, batches=batches, start=start)
+    grid = {"learning_rate": list(map(float, config.learning_rates))}
+    result = experiment.compare("diloco", config, methods=values_of(config, methods), train=task, grid=grid)
+    whole = result.run
 
     most = methods["data_parallel"].sent * config.steps
     at = np.arange(0, config.steps + 1, config.every)
-    whole_batch = results["data_parallel"]
-    reference = np.array(whole_batch["loss"], float)[best_rate(whole_batch), :, -1]
+    reference = result["data_parallel"]["loss"][:, -1]
     rows, by_bytes, by_steps = [], {}, {}
-    start_loss = float(np.mean([curve[0] for curve in whole_batch["loss"][0]]))
+    initial = [run.evaluate(task.metrics, start(seed)[0], held_out)["loss"] for seed in range(config.seeds)]
+    start_loss = float(np.mean(initial))
     summary: dict[str, Any] = {"seeds": config.seeds, "start_loss": start_loss}
-    for name, method in methods.items():
-        loss, accuracy = (np.array(results[name][of], float) for of in ("loss", "accuracy"))  # [rates, seeds, points]
-        best = best_rate(results[name])
-        end = "*" if best in (0, len(loss) - 1) else ""
-        loss, accuracy, sent = loss[best], 100 * accuracy[best], method.sent * config.steps // method.period
+    for cell, (name, method) in zip(result.cells, methods.items(), strict=True):
+        best = config.learning_rates.index(cell.tuned["learning_rate"])
+        end = "*" if best in (0, len(config.learning_rates) - 1) else ""
+        loss, accuracy = np.column_stack([initial, cell.curves["loss"]]), 100 * cell.curves["accuracy"]
+        sent = method.sent * config.steps // method.period
         name_shown = name.replace("_", " ")
         rows.append(
             {
@@ -182,38 +175,36 @@ def from_pretrained(config: Config, name: str) -> None:
     if devices is not None:
         workers = parallel.islands(devices, params, jax.tree.map(lambda x: x.sharding.spec, params))
     methods = {name: one for name, one in methods_of(config, model, workers).items() if name.startswith("diloco")}
-    metrics = models.metrics(model)
-
-    def evaluate(params: core.Tree) -> dict[str, jax.Array]:
-        found = run.evaluate(metrics, params, test, batch_size=config.batch_size)
-        return found | {"perplexity": jnp.exp(found["loss"])}
-
-    def recorded(name: str, own: report.Run, key: jax.Array) -> dict[str, Any]:
-        method = methods[name]
-        batch = method.workers * config.batch_size * method.period
-        for row, _ in experiment.record(
-            own,
-            method.make(config.rate),
-            parallel.batches(batch, key=key),
-            train if config.corpus else mesh.onto(train, devices),
-            params,
-            mesh.onto(key, devices),
-            rounds=config.steps // method.period,
-            every=config.every // method.period,
-            evaluate=evaluate,
-            description=name,
-            throughput=experiment.throughput_of(model, examples=batch, length=config.length, mesh=devices),
-        ):
-            pass
-        return row
-
-    fine_tune_lm.compare_in_turn("diloco", config, list(methods), recorded, float(evaluate(params)["perplexity"]))
+    task = experiment.language_task(
+        model,
+        train,
+        test,
+        test_batch=config.batch_size,
+        mesh=devices,
+        batches=lambda batch_size, seed: parallel.batches(batch_size, key=jax.random.key(seed)),
+        start=lambda seed: (params, mesh.onto(jax.random.key(seed), devices)),
+        throughput=lambda batch_size: experiment.throughput_of(
+            model, examples=batch_size, length=config.length, mesh=devices
+        ),
+    )
+    before = float(jnp.exp(run.evaluate(task.metrics, params, test, batch_size=config.batch_size)["loss"]))
+    values: dict[str, Any] = {"learning_rate": config.rate, "metric": "perplexity"}
+    result = experiment.compare("diloco", config, methods=values_of(config, methods), train=task, **values)
+    fine_tune_lm.show("diloco", result, before)
 
 
-def best_rate(found: dict[str, Any]) -> int:
-    """Index of the learning rate with the lowest final loss, mean over seeds; diverged runs count as infinite."""
-    final = np.array(found["loss"], float)[:, :, -1]
-    return int(np.argmin(np.where(np.isfinite(final), final, np.inf).mean(1)))
+def values_of(config: Config, methods: dict[str, Method]) -> dict[str, dict[str, Any]]:
+    """The methods as `compare` takes them. A round ends with a synchronisation, and its batch is that of all steps."""
+
+    def values(method: Method) -> dict[str, Any]:
+        return {
+            "method": lambda learning_rate: method.make(learning_rate),
+            "batch_size": method.workers * config.batch_size * method.period,
+            "rounds": config.steps // method.period,
+            "every": config.every // method.period,
+        }
+
+    return {name: values(method) for name, method in methods.items()}
 
 
 def check(config: Config) -> None:
@@ -272,65 +263,20 @@ def methods_of(config: Config, model: models.Model, islands: Any = None) -> dict
     return methods
 
 
-def started(task: Task) -> core.Tree:
-    """Trains the common initial models by data parallelism; leaves [seeds, ...]."""
-    config, loss = task.config, models.cross_entropy(task.model)
-    keys = jax.vmap(jax.random.key)(jnp.arange(config.seeds))
-    plain = Method(lambda rate: parallel.data_parallel(loss, optax.adamw(rate), workers=config.workers), config.workers)
-    _, params = trained(task, plain, jax.vmap(task.model.init)(keys), (config.first_rate,), config.before, 0)
-    return jax.tree.map(lambda x: x[0], params)
+def key_of(seed: int) -> jax.Array:
+    """The key of a seed's order of examples."""
+    return jax.random.fold_in(jax.random.key(1), seed)
 
 
-def trained(
-    task: Task, method: Method, start: core.Tree, rates: tuple[float, ...], steps: int, seen: int
-) -> tuple[dict[str, np.ndarray], core.Tree]:
-    """Trains with each learning rate and seed; runs are assigned to all devices.
-
-    Args:
-      task: the data and the model.
-      method: the training method.
-      start: the initial models, leaves [seeds, ...].
-      rates: learning rates of the workers.
-      steps: of each worker.
-      seen: examples that earlier steps took from the seed's order.
-
-    Returns:
-      `(curves, params)`: {metric: [rates, seeds, points]}, whose first point is the initial model; and the final
-      models, leaves [rates, seeds, ...].
-    """
-    config, metrics = task.config, models.metrics(task.model)
-    rounds, every = steps // method.period, math.gcd(config.every, steps) // method.period
-    batch = method.workers * config.batch_size * method.period
-    begin = -(-seen // batch)
-    rate, seed = (x.reshape(-1) for x in np.meshgrid(np.float32(rates), np.arange(config.seeds), indexing="ij"))
-    devices = mesh.make((min(jax.local_device_count(), len(rate)),), ("runs",))
-    filled = np.arange(-(-len(rate) // devices.size) * devices.size) % len(rate)
-
-    def one(rate, seed, start, population, held_out):
-        algorithm, key = method.make(rate), jax.random.fold_in(jax.random.key(1), seed)
-        sampler = parallel.batches(batch, key=key)
-
-        def evaluate(state):
-            return run.evaluate(metrics, algorithm.params(state), held_out)
-
-        def stretch(state, t):
-            state, _ = run.scan_rounds(algorithm, sampler, population, state, key, rounds=every, start=t)
-            return state, evaluate(state)
-
-        state = algorithm.init(jax.tree.map(lambda x: x[seed], start))
-        first = evaluate(state)
-        state, curves = jax.lax.scan(stretch, state, jnp.arange(begin, begin + rounds, every))
-        return jax.tree.map(lambda x, y: jnp.append(x, y), first, curves), algorithm.params(state)
-
-    split, whole = PartitionSpec("runs"), PartitionSpec()
-
-    @jax.jit
-    @mesh.shard_map(mesh=devices, in_specs=(split, split, whole, whole, whole), out_specs=split)
-    def program(rate, seed, *rest):
-        return jax.lax.map(lambda pair: one(*pair, *rest), (rate, seed))
-
-    found = program(rate[filled], seed[filled], start, task.population, task.held_out)
-    return jax.tree.map(lambda x: np.asarray(x)[: len(rate)].reshape(len(rates), config.seeds, *x.shape[1:]), found)
+def started(config: Config, model: models.Model, population: core.Population, seed: int) -> tuple[core.Tree, jax.Array]:
+    """Trains the common initial model of a seed by data parallelism; returns it with the seed's key."""
+    key, optimizer = key_of(seed), optax.adamw(config.first_rate)
+    plain = parallel.data_parallel(models.cross_entropy(model), optimizer, workers=config.workers)
+    sampler = parallel.batches(config.workers * config.batch_size, key=key)
+    state = plain.init(model.init(jax.random.key(seed)))
+    if config.before:
+        state, _ = run.scan_rounds(plain, sampler, population, state, key, rounds=config.before)
+    return plain.params(state), key
 
 
 if __name__ == "__main__":

@@ -16,14 +16,14 @@ import functools
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, clients, core, data, experiment, local, mesh, models, plot, report, run, sampling
+from jfed import algorithms, core, data, experiment, local, mesh, models, plot, report, run, sampling
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,17 +57,6 @@ class Config(experiment.Options):
 SMOKE = {"length": 8, "held_out": 8, "num_clients": 2, "cohort": 2, "rounds": 2, "batch_size": 2}
 
 
-class Task(NamedTuple):
-    """What a run on a mesh trains."""
-
-    devices: jax.sharding.Mesh
-    model: models.Part
-    methods: dict[str, core.Algorithm]
-    sampler: core.Sampler
-    train: core.Population | data.Source
-    evaluate: Callable
-
-
 def main(config: Config) -> None:
     """Fine-tunes by each method, then shows perplexities and bytes, and writes a plot."""
     if config.corpus and not config.mesh:
@@ -98,10 +87,18 @@ def main(config: Config) -> None:
     given["evaluate"] = lambda algorithm, state: perplexity(algorithm.params(state))
     methods = {name: method(name) for name in config.methods}
     if devices is not None:
-        client_map = clients.sharded(devices, clients.waves(1))
-        makers: dict[str, Any] = {name: algorithms.fedavg if name == "fedavg" else method(name) for name in methods}
-        made = {name: make(work, client_map=client_map) for name, make in makers.items()}
-        on_mesh(config, Task(devices, small, made, given["sampler"](), train, perplexity), before)
+        size = {"examples": config.cohort * config.steps * config.batch_size, "length": config.length}
+        task = experiment.language_task(
+            small,
+            train,
+            test,
+            test_batch=config.batch_size,
+            mesh=devices,
+            throughput=lambda: experiment.throughput_of(small, mesh=devices, **size),
+            at_end=lambda own, params: save_adapter(own, small, params),
+        )
+        del given["evaluate"]
+        show("fine_tune_lm", experiment.compare("fine_tune_lm", config, methods=methods, train=task, **given), before)
         return
     result = experiment.compare("fine_tune_lm", config, methods, small, train, test, **given)
     result.figure(result.folder / "perplexity.png")
@@ -112,62 +109,31 @@ def main(config: Config) -> None:
     report.finish(result.run, summary | {"perplexity_before": before, "seconds": result.seconds})
 
 
-def on_mesh(config: Config, task: Task, before: float) -> None:
-    """Trains one method after another, each on all devices; `compare` would give each process a run of its own."""
-    examples = config.cohort * config.steps * config.batch_size
-    options: dict[str, Any] = {"rounds": config.rounds, "every": max(config.rounds // 20, 1), "evaluate": task.evaluate}
-    options["throughput"] = experiment.throughput_of(
-        task.model, examples=examples, length=config.length, mesh=task.devices
-    )
-    train = task.train if config.corpus else mesh.replicate(task.train, task.devices)
-
-    def trained(name: str, own: report.Run, key: jax.Array) -> dict[str, Any]:
-        init_key, run_key = jax.random.split(key)
-        initial, run_key = mesh.onto((task.model.init(init_key), run_key), task.devices)
-        given = task.methods[name], task.sampler, train, initial, run_key
-        for row, params in experiment.record(own, *given, description=name, **options):
-            pass
-        if name not in ("flora", "fedex_lora"):  # whose changes to the frozen matrices are no adapter
-            save_adapter(own, task.model, params)
-        return row
-
-    compare_in_turn("fine_tune_lm", config, list(task.methods), trained, before)
-
-
-def compare_in_turn(
-    title: str, options: experiment.Options, names: list[str], trained: Callable, before: float
-) -> None:
-    """Records each method and seed in a folder of its own, then shows a table and a plot of their perplexities.
-
-    Args:
-      title: the name of the experiment.
-      options: its options.
-      names: of the methods.
-      trained: `(name, run, key) -> last row`, which records one run with its throughput.
-      before: the perplexity of the pretrained model.
-    """
+def show(title: str, result: report.Comparison, before: float) -> None:
+    """Shows a table and plots of the perplexities on a mesh; `before` is that of the pretrained model."""
+    if not result.run.writer:
+        return
     columns = "perplexity", "tokens_per_second", "mfu", "seconds"
-
-    def one_seed(seed: report.Run, key: jax.Array) -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        curves = {}
-        for name in names:
-            own = report.open_run(seed.folder / name, seed.config | {"method": name}, resume=True, track=seed.track)
-            last = report.finish(own, trained(name, own, key), show=False)
-            found |= {f"{name}_{column}": last[column] for column in columns}
-            rows = report.rows(own.folder) if own.writer else []
-            curves[name] = [0, *(row["round"] for row in rows)], [before, *(row["perplexity"] for row in rows)]
-        plot.plot_curves(seed.folder / "perplexity.png", curves, xlabel="round", ylabel="perplexity", title=title)
-        return found
-
-    whole, summary = experiment.over_seeds(title, options, one_seed)
-    table = [{"": name} | {column: summary[f"{name}_{column}"] for column in columns} for name in names]
+    seeds = result.cells[0].seeds
+    for seed in seeds:
+        own = dataclasses.replace(result.run, folder=result.folder / f"seed_{seed}", track=None)
+        last, curves = {}, {}
+        for cell in result.cells:
+            last |= {f"{cell.method}_{column}": cell.curves[column][seed, -1] for column in columns}
+            curves[cell.method] = [0, *cell.curves["round"][seed]], [before, *cell.curves["perplexity"][seed]]
+        plot.plot_curves(own.folder / "perplexity.png", curves, xlabel="round", ylabel="perplexity", title=title)
+        report.finish(own, last, show=False)
+    result.figure(result.folder / "perplexity.png")
+    summary = experiment.mean_of_seeds(result.run, len(seeds))
+    table = [{"": name} | {column: summary[f"{name}_{column}"] for column in columns} for name in curves]
     print(report.table(f"Perplexity of the pretrained model: {before:.1f}", list(table)), "\n")
-    report.finish(whole, summary | {"perplexity_before": before})
+    report.finish(result.run, summary | {"perplexity_before": before})
 
 
 def save_adapter(own: report.Run, model: models.Part, params: core.Tree) -> None:
     """Writes the folder `adapter` of a run, which may be in a bucket."""
+    if jax.tree.structure(params) != jax.tree.structure(jax.eval_shape(model.init, jax.random.key(0))):
+        return  # FLoRA and FedEx-LoRA change the frozen matrices, which is no adapter
     with tempfile.TemporaryDirectory() as local_folder:
         saved = models.save_adapter(local_folder, model, params)
         for file in saved.iterdir() if own.writer else ():

@@ -17,7 +17,6 @@ Expected: a loss of 1.83, as with --mesh data=1.
 import dataclasses
 import functools
 import math
-import time
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
@@ -141,12 +140,28 @@ def main(config: Config) -> None:
     setup = setup_of(config)
     # The folder records the task without the placement, so that a run can be resumed on another mesh.
     task = Task(**{field.name: getattr(config, field.name) for field in dataclasses.fields(Task)})
-    whole, summary = experiment.over_seeds("train_lm", task, functools.partial(trained, config, setup))
-    rows = table_of(summary) | {"plots and metrics": str(whole.folder)}
-    print(report.table("train_lm", [{"": name, "result": value} for name, value in rows.items()]), "\n")
-    if whole.writer:
-        print((report.seed_folders(whole.folder)[0] / "sample.txt").read_text(encoding="utf-8"))
-    report.finish(whole, summary)
+    windows_of_text = experiment.language_task(
+        setup.model,
+        setup.population,
+        setup.held_out,
+        mesh=setup.devices,
+        batches=lambda batch_size: windows(batch_size, config.context),
+        start=functools.partial(start_of, setup),
+        at_end=functools.partial(concluded, config, setup),
+    )
+
+    def evaluate(algorithm: core.Algorithm, state: core.Tree, examples: core.Tree) -> dict[str, jax.Array]:
+        return run.evaluate(setup.metrics, setup.gather(algorithm.params(state)), examples, batch_size=64)
+
+    values = {"rounds": config.steps, "evaluate": evaluate, **config.named("batch_size", "every")}
+    methods = {"transformer": lambda: setup.method}
+    result = experiment.compare("train_lm", task, methods=methods, train=windows_of_text, **values)
+    if result.run.writer:
+        summary = experiment.mean_of_seeds(result.run, config.seeds)
+        rows = table_of(summary) | {"plots and metrics": str(result.folder)}
+        print(report.table("train_lm", [{"": name, "result": value} for name, value in rows.items()]), "\n")
+        print((result.folder / "seed_0" / "sample.txt").read_text(encoding="utf-8"))
+        report.finish(result.run, summary)
 
 
 def setup_of(config: Config) -> Setup:
@@ -176,7 +191,7 @@ def setup_of(config: Config) -> Setup:
         gather=lambda params: jax.tree.map(np.asarray, gathered(params)),
         model=alone,
         metrics=models.metrics(alone),
-        population=meshes.replicate(population, devices),
+        population=population,
         held_out=chosen(test.examples, config.judged),
         vocabulary=vocabulary,
     )
@@ -184,55 +199,34 @@ def setup_of(config: Config) -> Setup:
     return setup
 
 
-def trained(config: Config, setup: Setup, folder: report.Run, key: jax.Array) -> dict[str, Any]:
-    """Trains with one seed, plots its curves and writes a sample; returns the seed's summary."""
-    init_key, train_key, write_key = jax.random.split(key, 3)
-    resumed, stretches = time.monotonic(), []  # seconds of training between evaluations
+def start_of(setup: Setup, seed: int) -> tuple[core.Tree, jax.Array]:
+    """The initial model, of which each device will get only its part, and the key of the steps."""
+    init_key, train_key, _ = jax.random.split(jax.random.key(seed), 3)
+    return setup.model.init(init_key), meshes.replicate(train_key, setup.devices)
 
-    def evaluate(params: core.Tree) -> dict[str, Any]:
-        jax.block_until_ready(params)
-        stretches.append(time.monotonic() - resumed)
-        return run.evaluate(setup.metrics, setup.gather(params), setup.held_out, batch_size=64)
 
-    initial = setup.model.init(init_key)
-    size, held = sum(x.size for x in jax.tree.leaves(initial)), bytes_held(setup.method.init(initial))
-    for row, params in experiment.record(
-        folder,
-        setup.method,
-        windows(config.batch_size, config.context),
-        setup.population,
-        initial,
-        meshes.replicate(train_key, setup.devices),
-        rounds=config.steps,
-        every=config.every,
-        evaluate=evaluate,
-        description="train_lm",
-    ):
-        resumed = time.monotonic()
+def concluded(config: Config, setup: Setup, folder: report.Run, params: core.Tree) -> dict[str, Any]:
+    """Plots the curves of a seed and writes a sample; returns what its summary has besides the last row."""
+    params = setup.gather(params)
+    held = bytes_held(setup.method.init(params))
+    if not folder.writer:
+        return {}
     plots(folder, config, setup.mesh)
-    written = write(config, setup.model, setup.gather(params), setup.vocabulary, write_key)
-    if folder.writer:
-        (folder.folder / "sample.txt").write_text(written + "\n", encoding="utf-8")
+    _, _, write_key = jax.random.split(jax.random.key(folder.config["seed"]), 3)
+    written = write(config, setup.model, params, setup.vocabulary, write_key)
+    (folder.folder / "sample.txt").write_text(written + "\n", encoding="utf-8")
+    rows = report.rows(folder.folder)
+    # The first row includes compilation, and so does a last one after fewer steps.
+    rates = [row["tokens_per_second"] for row in rows[1 : config.steps // config.every] if "tokens_per_second" in row]
     return {
-        "loss": row["loss"],
-        "perplexity": math.exp(row["loss"]),
-        "accuracy": row["accuracy"],
-        "train_loss": row["train_loss"],
-        "tokens_per_second": tokens_per_second(config, stretches),
-        "parameters": size,
+        "perplexity": math.exp(rows[-1]["loss"]),
+        "tokens_per_second": float(np.median(rates)) if rates else None,
+        "parameters": sum(x.size for x in jax.tree.leaves(params)),
         "bytes_held": held,
         "bubble": setup.bubble,
         "mesh": setup.mesh,
-        **{name: row[name] for name in ("bytes_up", "bytes_down", "seconds")},
-        "rounds": row["round"],
+        "rounds": rows[-1]["round"],
     }
-
-
-def tokens_per_second(config: Config, stretches: list[float]) -> float | None:
-    """Characters trained on a second, from the seconds of each stretch of `every` steps; None if there are too few."""
-    # The first stretch includes compilation, and the last may be shorter.
-    full = stretches[1 : len(stretches) - (config.steps % config.every > 0)]
-    return config.batch_size * config.context * config.every / float(np.median(full)) if full else None
 
 
 def table_of(summary: dict[str, Any]) -> dict[str, str]:

@@ -52,6 +52,7 @@ class Marks(Interface):
     rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
     reads_rows: Callable | None = None  # of a source's `load`: `rows -> examples`, where rows count through all clients
     stream: Callable | None = None  # of a sampler in a comparison: see `Made.stream`
+    throughput: Callable | None = None  # likewise: see `Made.throughput`
     check_memory: Callable | None = None  # of a `round` in a comparison: see `Made.check`
     steps_at_once: int = 1  # likewise: the steps for which it calls its strategy once
     most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read

@@ -1,9 +1,20 @@
 """Experiments: recorded runs, sweeps, comparisons of methods, and the command line of scripts."""
 
 from jfed.clients.sharded import over_devices
+from jfed.experiment._workloads.text.task import language_task
 from jfed.experiment.kept import load_model
 from jfed.experiment.recording import fairness, record
-from jfed.experiment.script import Options, as_script, cli, client_map, compare, conclude, over_cells, over_seeds
+from jfed.experiment.script import (
+    Options,
+    as_script,
+    cli,
+    client_map,
+    compare,
+    conclude,
+    mean_of_seeds,
+    over_cells,
+    over_seeds,
+)
 from jfed.experiment.throughput import Throughput, throughput_of
 
 __all__ = [
@@ -15,7 +26,9 @@ __all__ = [
     "compare",
     "conclude",
     "fairness",
+    "language_task",
     "load_model",
+    "mean_of_seeds",
     "over_cells",
     "over_devices",
     "over_seeds",

@@ -1,6 +1,7 @@
 # Written by `python tests/stubs.py`; do not edit.
 from jfed import report
 from jfed.clients.sharded import over_devices as over_devices
+from jfed.experiment._workloads.text.task import language_task as language_task
 from jfed.experiment.kept import load_model as load_model
 from jfed.experiment.recording import fairness as fairness
 from jfed.experiment.recording import record as record
@@ -9,6 +10,7 @@ from jfed.experiment.script import as_script as as_script
 from jfed.experiment.script import cli as cli
 from jfed.experiment.script import client_map as client_map
 from jfed.experiment.script import conclude as conclude
+from jfed.experiment.script import mean_of_seeds as mean_of_seeds
 from jfed.experiment.script import over_cells as over_cells
 from jfed.experiment.script import over_seeds as over_seeds
 from jfed.experiment.throughput import Throughput as Throughput
@@ -16,13 +18,13 @@ from jfed.experiment.throughput import throughput_of as throughput_of
 from typing import Any
 
 __all__ = [
-    "Options", "Throughput", "as_script", "cli", "client_map", "compare", "conclude", "fairness", "load_model",
-    "over_cells", "over_devices", "over_seeds", "record", "throughput_of",
+    "Options", "Throughput", "as_script", "cli", "client_map", "compare", "conclude", "fairness", "language_task",
+    "load_model", "mean_of_seeds", "over_cells", "over_devices", "over_seeds", "record", "throughput_of",
 ]
 
 def compare(
-    name: str, options: Options, *arguments: Any, metric: str | Any = ..., last: float | Any = ..., model: Any = ...,
-    train: Any = ..., test: Any = ..., rounds: int | Any = ..., settings: Any = ..., tune: Any = ..., grid: Any = ...,
+    name: str, options: Options, *arguments: Any, metric: str | Any = ..., last: float | Any = ..., train: Any = ...,
+    grid: Any = ..., model: Any = ..., test: Any = ..., rounds: int | Any = ..., settings: Any = ..., tune: Any = ...,
     resume: bool | Any = ..., track: str | Any = ..., job: Any = ..., order: Any = ..., keep_models: bool | Any = ...,
     data_name: str | Any = ..., protocol: Any = ..., result: Any = ..., client_state: Any = ..., methods: Any = ...,
     download: bool | Any = ..., seed: int | Any = ..., strict: bool | Any = ..., debug: bool | Any = ...,

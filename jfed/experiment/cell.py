@@ -236,6 +236,8 @@ def _with_arrays(values: Values, names: Set[str]) -> Values:
 
 def initial(cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
     """The initial model of a seed, and the key of its rounds; they are those of `sweep`."""
+    if cell.workload.start is not None and not is_compiling():
+        return cell.workload.start(seed)
     init_key, run_key = jax.random.split(jax.random.key(seed))
     model = cell.workload.model
     if is_compiling() or origin_of(model) is None:

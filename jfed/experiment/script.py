@@ -25,7 +25,7 @@ from jfed._storage import _cache, _files
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
 from jfed.experiment import _joining, _parser
-from jfed.experiment._released import _over_cells_folders
+from jfed.experiment._released import _over_cells_folders, _over_seeds_folders
 from jfed.experiment.comparing import compare as _compare
 from jfed.experiment.folder import _config, _single_seed, _stored_options
 from jfed.experiment.training import _registering
@@ -293,7 +293,16 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
     with _opened(name, options, left_out) as (whole, _):
         _over_cells_folders.migrate(whole, name, options, arguments, values)
         values |= {"accept_changes": True} if "--accept-changes" in _FLAGS.get() else {}
-        return _compare(*arguments, seeds=options.seeds, out=whole, **values)
+        with _over_seeds_folders.kept(whole, name, options, values):
+            return _compare(*arguments, seeds=options.seeds, out=whole, **values)
+
+
+def mean_of_seeds(run: report.Run, seeds: int) -> dict[str, Any]:
+    """The summary that `over_seeds` would return for the finished runs in `seed_0`, `seed_1`, ... of a folder."""
+    summaries = [dataclasses.replace(run, folder=run.folder / f"seed_{seed}").summary for seed in range(seeds)]
+    if None in summaries:
+        raise ValueError(f"mean_of_seeds({run.folder}): seed {summaries.index(None)} has no summary. Resume the run.")
+    return _mean([summary or {} for summary in summaries])
 
 
 def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[str, Any]) -> None:

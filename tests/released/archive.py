@@ -30,6 +30,8 @@ def pack(folder, path):
                 held = json.loads(file.read_text())
                 held["environment"]["command"] = None
                 archive.writestr(name, json.dumps(held, indent=2))
+            elif file.name == "adapter_config.json":
+                archive.writestr(name, file.read_text().replace(f"{Path(folder).resolve()}/", ""))
             elif name.endswith(RECEIPT):
                 archive.writestr(name, WITHOUT_PATH)
             elif file.name == "jfed.json" and (file.parent / RECEIPT).exists():

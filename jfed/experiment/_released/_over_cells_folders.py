@@ -16,6 +16,7 @@ import jax
 import numpy as np
 
 from jfed import messages, report, tree
+from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.experiment.folder._stored_options import stored_settings
 
@@ -74,12 +75,22 @@ def migrate(whole: report.Run, name: str, options: Any, arguments: tuple[Any, ..
     Raises:
       Finished: if the run has finished.
     """
-    if not whole.writer or not holds(whole.folder) or (whole.folder / "cells.json").exists():
-        return
-    if whole.summary is not None:
+    is_former = whole.writer and holds(whole.folder) and not (whole.folder / "cells.json").exists()
+    summary = _processes.of_first(whole.summary if is_former else None)
+    if summary is not None:
+        end(whole, name, summary)
+    _processes.by_first("folders", lambda: _migrate(whole, name, options, arguments, values) if is_former else None)
+
+
+def end(whole: report.Run, name: str, summary: _Values) -> None:
+    """Ends a script with the summary of a run that an earlier release has finished."""
+    if whole.writer:
         messages.note(f"{name}: this run has finished. Its cells and plots are in {whole.folder}.")
-        report.finish(whole, whole.summary)
-        raise Finished
+    report.finish(whole, summary)
+    raise Finished
+
+
+def _migrate(whole: report.Run, name: str, options: Any, arguments: tuple[Any, ...], values: _Values) -> None:
     given = dict(zip(("methods", "model"), arguments, strict=False)) | values
     script = _Script(options, given.get("methods"), given.get("model"), values)
     index: list[_Values] = []
@@ -193,6 +204,15 @@ def _decentralised(name: str, old: _Values, script: _Script) -> list[_Cell]:
     return [_Cell(*labels, script.values["every"], curves, grid, seconds=old["seconds"])]
 
 
+def _diloco(name: str, old: _Values, script: _Script) -> list[_Cell]:
+    """The first point of each curve is that of the initial model."""
+    loss, accuracy = (_floats(old[metric])[:, :, 1:] for metric in ("loss", "accuracy"))
+    grid = [{"learning_rate": rate} for rate in script.options.learning_rates]
+    best = int(np.argmin(np.nan_to_num(loss[:, :, -1], nan=np.inf).mean(1)))
+    curves = {"loss": loss, "accuracy": accuracy, "perplexity": np.exp(loss)}
+    return [_Cell(name, "", script.methods[name]["every"], curves, grid, best)]
+
+
 def _dp_fedavg(name: str, old: _Values, script: _Script) -> list[_Cell]:
     curves = {"accuracy": _ends(old["accuracy"]) / 100, "clip": _ends(old["clip"])}
     curves |= {"epsilon": old["epsilon"], "noise": old["noise"]}
@@ -302,6 +322,7 @@ _READERS: Mapping[str, Callable[[str, _Values, _Script], list[_Cell]]] = {
     "choco": _choco,
     "compression_frontier": _compression_frontier,
     "decentralised_noniid": _decentralised,
+    "diloco": _diloco,
     "dp_fedavg": _dp_fedavg,
     "dropped_messages": _decentralised,
     "fedprox_stragglers": _fedprox_stragglers,

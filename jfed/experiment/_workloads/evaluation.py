@@ -180,6 +180,16 @@ def with_mean_over_clients(evaluation: Evaluation, scored: Collection[str]) -> E
     return evaluation._replace(means=means)
 
 
+def with_perplexity(evaluation: Evaluation, needs: str = "loss") -> Evaluation:
+    """Adds the exponential of the mean loss to all results that have the metric `needs`."""
+
+    def means(state: Tree, examples: Tree, population: Population) -> Means:
+        results = evaluation.means(state, examples, population)
+        return results | ({"perplexity": jnp.exp(results["loss"])} if needs in results else {})
+
+    return evaluation._replace(means=means)
+
+
 def with_root(means: Means) -> Means:
     """Adds the root of a mean squared error, which is no mean over examples."""
     return means | {"rmse": jnp.sqrt(means["mse"])} if "mse" in means and "rmse" not in means else means

@@ -2,13 +2,11 @@
 
 import dataclasses
 
-import jax.numpy as jnp
-
 from jfed import declare
-from jfed.core import Algorithm, Population, Tree
+from jfed.core import Algorithm
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples
-from jfed.experiment._workloads.evaluation import Evaluation, Means
+from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Outline
 
@@ -21,13 +19,7 @@ class NextWords(examples.Examples):
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Adds the exponential of the mean loss over all words."""
-        evaluation = super().evaluation(algorithm, declared, values)
-
-        def means(state: Tree, test: Tree, population: Population) -> Means:
-            results = evaluation.means(state, test, population)
-            return results | ({"perplexity": jnp.exp(results["loss"])} if "top3_accuracy" in results else {})
-
-        return evaluation._replace(means=means)
+        return with_perplexity(super().evaluation(algorithm, declared, values), needs="top3_accuracy")
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Adds the vocabulary, and how unknown words count."""

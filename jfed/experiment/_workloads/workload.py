@@ -40,9 +40,18 @@ class Made(NamedTuple):
     global_model: Callable[[Tree, Population], Tree]  # (state, population) -> params
 
     @property
-    def stream(self) -> Callable[[int, bool], tuple[Sampler, Source]] | None:
+    def stream(self) -> Callable[[int, bool], tuple[Sampler, Population | Source]] | None:
         """`(seed, whether it tunes) -> (sampler, source)`, if its runs train on more than their population."""
         return _marks.of(self.sampler).stream
+
+    def trained_on(self, population: Population, seed: int, *, tunes: bool = False) -> tuple[Sampler, Any]:
+        """The sampler of a seed, and the population or the source from which it draws."""
+        return (self.sampler, population) if self.stream is None else self.stream(seed, tunes)
+
+    def throughput(self) -> Any:
+        """The work of a round as `record` takes it, if its workload knows it."""
+        count = _marks.of(self.sampler).throughput
+        return None if count is None else count()
 
     def check(self) -> None:
         """Refuses a run that cannot fit, if its workload can tell."""
@@ -92,6 +101,10 @@ class Workload:
       exposes: what its model takes from the training data without noise, if anything, and after a full stop the fix.
       exposes_clients: the same for data that are public, but belong to clients that train.
       has_public_data: whether some examples are declared public.
+      has_own_batches: whether it draws the batches itself, and so takes no sampler.
+      keeps_checkpoint: whether a run keeps its last checkpoint by default, however large that is.
+      start: `seed -> (params, key)`, if its runs begin otherwise than by the key of their seed.
+      at_end: `(run, params) -> results or None`, which all processes of a run call after its last round.
     """
 
     clients: Clients
@@ -120,6 +133,10 @@ class Workload:
     exposes: str = ""
     exposes_clients: str = ""
     has_public_data: bool = False
+    has_own_batches: bool = False
+    keeps_checkpoint: bool = False
+    start: Callable[[int], tuple[Tree, jax.Array]] | None = None
+    at_end: Callable | None = None
 
     def functions(self) -> tuple[Any, ...]:
         """What its methods trace, and so need to trace only once."""

@@ -64,23 +64,34 @@ def _copy(run: report.Run, copy: Path) -> None:
         stage.rename(copy)
     if not is_copy(copy):  # the script has made a folder of this name
         return
-    stage.mkdir()
-    for path in _in_order(run):
-        if path.is_dir() and not path.is_symlink():
-            copy_file = _link if path.name == "checkpoints" else shutil.copy2
-            shutil.copytree(path, stage / path.name, symlinks=True, copy_function=copy_file)
-        else:
-            shutil.copy2(path, stage / path.name, follow_symlinks=False)
-        os.replace(stage / path.name, copy / path.name)
-    stage.rmdir()
+    copy_into(copy, files_to_copy(run))
 
 
 def _copy_in_bucket(run: report.Run, copy: Path) -> None:
     if not copy.exists():
         _write_config(run, copy)
-    for path in _in_order(run) if is_copy(copy) else ():
-        if path.name != "checkpoints":
-            _files.copy_files(path, copy / path.name)
+    if is_copy(copy):
+        copy_into(copy, files_to_copy(run))
+
+
+def copy_into(folder: Path, paths: list[Path]) -> None:
+    """Copies files and folders of a run in their order; on a disk, each appears in one step."""
+    if _files.in_bucket(folder):
+        for path in paths:
+            _files.copy_files(path, folder / path.name)
+        return
+    stage = folder / ".copying"
+    shutil.rmtree(stage, ignore_errors=True)
+    stage.mkdir()
+    for path in paths:
+        if path.is_dir() and not path.is_symlink():
+            copy_file = _link if path.name == "checkpoints" else shutil.copy2
+            shutil.copytree(path, stage / path.name, symlinks=True, copy_function=copy_file)
+            _files.remove_folder(folder / path.name)
+        else:
+            shutil.copy2(path, stage / path.name, follow_symlinks=False)
+        os.replace(stage / path.name, folder / path.name)
+    stage.rmdir()
 
 
 def _write_config(run: report.Run, copy: Path) -> None:
@@ -88,8 +99,10 @@ def _write_config(run: report.Run, copy: Path) -> None:
     _files.write(copy / "config.json", json.dumps(held, indent=2))
 
 
-def _in_order(run: report.Run) -> list[Path]:
-    paths = [path for path in files_of_seed(run.folder) if not (run.track and path.name in _OF_TRACKERS)]
+def files_to_copy(run: report.Run) -> list[Path]:
+    """What the copy of a run has, with the summary last."""
+    left_out = (*_OF_TRACKERS * bool(run.track), *["checkpoints"] * _files.in_bucket(run.folder))
+    paths = [path for path in files_of_seed(run.folder) if path.name not in left_out]
     return sorted(paths, key=lambda path: path.name == "summary.json")
 
 

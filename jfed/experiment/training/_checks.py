@@ -95,7 +95,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         has_float_arguments &= bool(floats.for_method)
         _check_devices(program)
         parts.check()
-        if parts.stream is not None and cell.workload.fills_devices and "sampler" in cell.given:
+        if cell.workload.has_own_batches and "sampler" in cell.given:
             raise ValueError("compare(sampler=...): the strategies read a corpus in their own order. Leave it out.")
         if metric not in means:
             known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]

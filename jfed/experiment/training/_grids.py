@@ -22,6 +22,7 @@ from jfed._programs import _inventory
 from jfed._storage import _files
 from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Tree
+from jfed.data.source import Source
 from jfed.experiment._by_name import Values
 from jfed.experiment._released import _format1
 from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial, traffic_of_test
@@ -97,7 +98,8 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, tit
                 if not is_mine(seed, locks, wait):
                     continue
                 count = 1
-                while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
+                share_a_program = cell.clients.are_fixed and cell.workload.start is None
+                while share_a_program and is_mine(seed + count, locks, False):
                     count += 1
                 options: Values = {"every": cell.every, "seeds": count, "first_seed": seed}
                 grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
@@ -232,7 +234,12 @@ def _swept(cell: Cell, lists: Lists, population: Population, examples: Tree, pla
 def _is_one_program(cell: Cell, population: Population, examples: Tree) -> bool:
     """Whether one program can initialise the model and evaluate it, which for an AUC calls the host."""
     parts = cell.made()
-    if cell.workload.fills_devices or parts.stream or evaluates_on_host(cell, parts, population, examples):
+    _, source = parts.trained_on(population, 0)
+    if (
+        cell.workload.fills_devices
+        or isinstance(source, Source)
+        or evaluates_on_host(cell, parts, population, examples)
+    ):
         return False
 
     def untrained() -> dict[str, jax.Array]:
@@ -267,9 +274,9 @@ def _one_by_one(
         params, key = initial(cell, seed)
         older = jax.live_arrays()
         state = with_own_memory(client_state.init(parts.algorithm, params, client_state=place), older)
-        trained_on = (parts.sampler, population) if parts.stream is None else parts.stream(seed, tunes)
-        runs: Callable = iterate if parts.stream is None else stream
-        points, arguments = [], (parts.algorithm, *trained_on, state, key)
+        sampler, source = parts.trained_on(population, seed, tunes=tunes)
+        runs: Callable = stream if isinstance(source, Source) else iterate
+        points, arguments = [], (parts.algorithm, sampler, source, state, key)
         for _, state, log in runs(*arguments, rounds=cell.rounds, every=every, donate=True):
             points.append(
                 jax.device_get((_training(log) | _evaluated(parts, state, examples, population), _costs(log)))
@@ -304,12 +311,15 @@ def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: T
     def evaluate(state: Tree, **setting: Any) -> dict[str, jax.Array]:
         return _evaluated(cell.with_values(setting).made(), state, examples, population)
 
+    seed = options.get("first_seed", 0)
+    sampler, _ = cell.with_values({name: x[0] for name, x in traced.items()}).made().trained_on(population, seed)
+    params = None if cell.workload.start is None else initial(cell, seed)[0]
     try:
         return sweep(
             make,
             traced,
-            init=cell.model.init,
-            sampler=cell.with_values({name: x[0] for name, x in traced.items()}).made().sampler,
+            init=cell.model.init if params is None else lambda key: params,
+            sampler=sampler,
             population=population,
             evaluate=evaluate,
             rounds=cell.rounds,

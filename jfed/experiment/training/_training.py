@@ -151,11 +151,12 @@ def _train_seed(
 ) -> Generator:
     """Trains a seed, and pauses after each row. Without a title it shows no progress."""
     keeps = goal.keep_models or (run.folder / kept.FILE).exists()
-    most = sys.maxsize if keeps else _SMALL_STATE if goal.keep_models is None else 0
+    by_default = sys.maxsize if cell.workload.keeps_checkpoint else _SMALL_STATE
+    most = sys.maxsize if keeps else by_default if goal.keep_models is None else 0
     (trained_on, population, test), (params, key) = examples, start
     shapes = jax.eval_shape(parts.algorithm.init, params)
     keeps_last = tree.nbytes(shapes) <= most and most > 0
-    sampler, source = (parts.sampler, trained_on) if parts.stream is None else parts.stream(seed, False)
+    sampler, source = parts.trained_on(trained_on, seed)
     rows = record(
         run,
         parts.algorithm,
@@ -170,7 +171,8 @@ def _train_seed(
         client_state=goal.client_state,
         donate=not ahead and _donates(cell, shapes),
         sent_once=traffic_of_test(cell, parts, population),
-        save_first=False,
+        throughput=parts.throughput(),
+        save_first=cell.workload.keeps_checkpoint and keeps_last,
         save_last=keeps_last,
         description=title,
         ahead=ahead,
@@ -186,6 +188,8 @@ def _train_seed(
         accuracies = parts.evaluation.by_client(state, test, population)["accuracy"]
         summary |= fairness(run, accuracies) if np.isfinite(accuracies).any() else {}
     _keep_models(run, cell, parts, state, population, keeps or goal.keep_models)
+    if cell.workload.at_end is not None:
+        summary |= cell.workload.at_end(run, parts.global_model(state, population)) or {}
     own = parts.summarise(state, test, population)  # which may use the state up
     if taken := sorted(own.keys() & row.keys()):
         messages.warn(

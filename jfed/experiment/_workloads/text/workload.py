@@ -24,7 +24,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples, objective
 from jfed.experiment._workloads.clients import BATCHES, Clients, examples_of, key_of, length
 from jfed.experiment._workloads.distributed import batches, memory
-from jfed.experiment._workloads.evaluation import Evaluation, Means
+from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.text import export
 from jfed.experiment._workloads.text.windows import Text, Windows
@@ -59,13 +59,7 @@ class _Language(examples.Examples):
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Adds the perplexity."""
-        evaluation = super().evaluation(algorithm, declared, values)
-
-        def means(state: Tree, test: Tree, population: Population) -> Means:
-            results = evaluation.means(state, test, population)
-            return results | ({"perplexity": jnp.exp(results["loss"])} if "loss" in results else {})
-
-        return evaluation._replace(means=means)
+        return with_perplexity(super().evaluation(algorithm, declared, values))
 
     def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> None:
         """Writes the model for transformers."""
@@ -173,6 +167,7 @@ def workload(request: Request) -> _Language:
     if has_devices or not text.is_in_memory:
         clients = _streamed(request, clients, text.train if text.has_clients else text.train.divided(clients.number))
     fields = vars(plain) | {"clients": clients, "text": text, "metric": "loss", "unit": "tokens"}
+    fields["has_own_batches"] = has_devices
     fields["refuses"] = dict(plain.refuses) | {"augment": "it is not for a language model. Leave it out."}
     if text.tokenizer in ("", "characters"):
         fields["exposes"] = (
@@ -229,13 +224,18 @@ def _windows_read(work: ClientWork, cohort: Cohort) -> jax.Array:
     return jnp.sum(epochs * cohort.size + rest * batch_size, dtype=jnp.float32)
 
 
-def _windows_of_a_round(values: Values) -> int:
-    """How many of a client's windows are streamed. What would read the others is refused."""
+def check_streamed(values: Values) -> None:
+    """Refuses the methods and options that read more of a client's examples than its round gets."""
     method, declared = _by_name.name_of(values["method"]), _by_name.declaration(values["method"])
     if declared.before_test or declared.adapt or declared.gradients or declared.clients == "pooled":
         raise ValueError(f"compare(methods): {method} {_IN_MEMORY_ONLY}")
     if asked := [name for name in (*names("privacy"), "epsilon", "attack") if values.get(name)]:
         raise ValueError(f"compare({asked[0]}=...): it {_IN_MEMORY_ONLY}")
+
+
+def _windows_of_a_round(values: Values) -> int:
+    """How many of a client's windows are streamed."""
+    check_streamed(values)
     if not _validate.is_whole(values.get("local_steps"), 1):
         raise ValueError("compare: this corpus is too large for a whole epoch in each round. Give local_steps=10.")
     return values["local_steps"] * values["batch_size"]
