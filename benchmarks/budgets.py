@@ -116,6 +116,8 @@ PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
     "fsdp": mesh_budgets.fsdp,
     "tensor": mesh_budgets.tensor,
     "pipeline": mesh_budgets.pipeline,
+    "scanned": mesh_budgets.scanned,
+    "cast": mesh_budgets.cast,
 }
 if importlib.util.find_spec("torch"):
     PROGRAMS["pytorch"] = functools.partial(two_nn, optax.sgd(0.05), 0.4, in_pytorch)

@@ -8,6 +8,7 @@
 
 import argparse
 import contextlib
+import importlib.util
 import re
 import shlex
 import subprocess
@@ -42,7 +43,7 @@ def command(line: str, until: Callable[[], bool] = lambda: False) -> tuple[float
             time.sleep(0.05)
         if process.poll():
             sys.exit(f"failed: jfed compare {line}")
-        process.terminate()
+        process.kill()
     return time.perf_counter() - began, peak * 1024 / 1e6
 
 
@@ -113,9 +114,13 @@ def scanned() -> Figures:
 
 def tensor() -> Figures:
     """Megatron-LM adds up activations four times in a layer, and twice at the ends."""
-    model, _ = models.pretrained(DISTILGPT2, recompute=False)
-    sent = analysis.count.compiled(compiled(model, "tensor").as_text()).sent.max()
-    yield "distilgpt2, compiled bytes over Megatron's", sent / ((4 * 6 + 2) * 2 * (3 / 4) * (8 * 1024 * 768 * 4))
+    variants = {"distilgpt2": models.pretrained(DISTILGPT2, recompute=False)[0]}
+    if importlib.util.find_spec("transformers"):
+        module = importlib.import_module("transformers").AutoModelForCausalLM.from_pretrained(DISTILGPT2).eval()
+        variants["converted from PyTorch"] = models.from_torch(module, np.ones((2, 1024), np.int32), output="logits")
+    for name, model in variants.items():
+        sent = analysis.count.compiled(compiled(model, "tensor").as_text()).sent.max()
+        yield f"{name}, compiled bytes over Megatron's", sent / ((4 * 6 + 2) * 2 * (3 / 4) * (8 * 1024 * 768 * 4))
 
 
 def corpus() -> Figures:
@@ -139,9 +144,8 @@ def resumed() -> Figures:
     )
     line += " --learning-rate 1e-4 --warmup 2 --lr-schedule cosine --weight-decay 0.1 --clip 1 --seeds 1 --out run"
     line += " --optimizer adamw:eps=1e-6"  # a smaller one amplifies the rounding of tiny gradients
-    rows = Path("run/lm/metrics.jsonl")
-    command(f"{line} --methods lm=fsdp --devices 2", until=lambda: rows.exists() and rows.read_bytes().count(b"\n") > 2)
-    yield "steps before SIGTERM", checkpoint.latest("run/lm/checkpoints") or 0
+    command(f"{line} --methods lm=fsdp --devices 2", until=lambda: checkpoint.latest("run/lm/checkpoints") is not None)
+    yield "steps saved before SIGKILL", checkpoint.latest("run/lm/checkpoints") or 0
     command(f"{line} --methods lm=mesh:tensor=2 --devices 4 --resume --accept-changes")
     reader = data.tokenizer(DISTILGPT2)
     windows = np.lib.stride_tricks.sliding_window_view(np.array([*reader.encode(text), reader.end]), 33)[::32]

@@ -34,10 +34,10 @@ class Block(nn.Module):
         return h + dense(WIDTH)(hidden)
 
 
-def transformer(dtype: Any = jnp.bfloat16, block: Callable = Block) -> models.Model:
-    """Four blocks, whose layers compute in `dtype`."""
+def transformer(dtype: Any = jnp.bfloat16, block: Callable = Block, blocks: int = 4) -> models.Model:
+    """Some blocks, whose layers compute in `dtype`."""
     embedding, head = nn.Embed(VOCABULARY, WIDTH, dtype=dtype), nn.Dense(VOCABULARY, use_bias=False, dtype=dtype)
-    module = nn.Sequential([embedding, *(block(dtype) for _ in range(4)), head, jnp.float32])
+    module = nn.Sequential([embedding, *(block(dtype) for _ in range(blocks)), head, jnp.float32])
     return models.from_pair(lambda key: module.init(key, jnp.zeros((1, 8), int)), module.apply)
 
 
@@ -72,11 +72,13 @@ def on_mesh(model: models.Model, mesh: Any, batch: core.Tree, **options: Any) ->
 
 
 @functools.cache
-def data_parallel(all_reduce: Callable) -> Counts:
+def data_parallel(all_reduce: Callable, uplink: Any = None) -> Counts:
     """A step of SGD on 8 devices, with 4 x 512 tokens on each."""
     model, mesh = transformer(), mesh_of(data=8)
     loss = models.cross_entropy(model)
-    make = functools.partial(parallel.data_parallel, loss, optax.sgd(0.1), workers=mesh, all_reduce=all_reduce)
+    make = functools.partial(
+        parallel.data_parallel, loss, optax.sgd(0.1), workers=mesh, all_reduce=all_reduce, uplink=uplink
+    )
     return of_step(make, model, mesh, tokens(32, 512))
 
 
@@ -129,3 +131,28 @@ def pipeline() -> Iterator[Figure]:
     step = on_mesh(transformer(), mesh_of(pipe=stages), tokens(16, 512), microbatches=microbatches)
     yield Figure("waits", step.waits, 2 * ticks + 1)  # the optimizer has one
     yield Figure("share of copies among the bytes moved", step.copied / step.bytes, 0.05)
+
+
+class Scanned(nn.Module):
+    """Four blocks under `scan`."""
+
+    @nn.compact
+    def __call__(self, h: jax.Array) -> jax.Array:
+        """Maps [examples, tokens, WIDTH] to the same."""
+        axes: dict[str, Any] = {"variable_axes": {"params": 0}, "split_rngs": {"params": True}, "length": 4}
+        return nn.scan(lambda block, h, _: (block(h), None), **axes)(Block(jnp.bfloat16), h, None)[0]
+
+
+def scanned() -> Iterator[Figure]:
+    """That pipeline for layers under `scan`, beside the same layers written out."""
+    variants = transformer(block=lambda dtype: Scanned(), blocks=1), transformer()
+    own, plain = (on_mesh(model, mesh_of(pipe=4), tokens(16, 512), microbatches=16) for model in variants)
+    yield Figure("waits over those of separate layers", own.waits / plain.waits, 1.0)
+    yield Figure("bytes moved over theirs", own.bytes / plain.bytes, 1.15)
+
+
+def cast() -> Iterator[Figure]:
+    """The ring with gradients in 16 bits."""
+    own = data_parallel(collectives.ring_all_reduce, compress.low_precision("bfloat16"))
+    yield Figure("bytes sent over float32's", own.sent / data_parallel(collectives.ring_all_reduce).sent, 0.51)
+    yield Figure("waits", own.waits, 0)

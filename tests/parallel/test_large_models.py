@@ -195,3 +195,11 @@ def test_the_planner_splits_the_model_of_a_client():
     state, expected = (jax.jit(method.round)(method.init(model.init(KEY)), cohort, KEY)[0] for method in (split, whole))
     assert_close(state.params, jax.device_get(expected.params))
     assert share_of_a_device(state.params) < 0.55
+
+
+def test_the_stages_of_a_loop_run_backward_in_the_same_ticks_by_default():
+    def bubble(**options):
+        return parallel.explain(method_of(stack(4, width=64), ROWS, {"pipe": 4}, microbatches=8, **options)).bubble
+
+    assert bubble() == pytest.approx(3 / (8 + 3), abs=0.01)
+    assert bubble(schedule=parallel.schedules.one_f_one_b) > 0.5

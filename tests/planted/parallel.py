@@ -381,4 +381,11 @@ FAULTS = [
         "if False:",
         "tests/parallel/test_large_models.py -k heads_that",
     ),
+    Fault(
+        "on_mesh: scanned stages wait for each other's backward pass",
+        "jfed/parallel/mesh/on_mesh.py",
+        "chooses_schedule=schedule is None",
+        "chooses_schedule=False",
+        "tests/parallel/test_large_models.py -k same_ticks",
+    ),
 ]

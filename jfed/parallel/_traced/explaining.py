@@ -145,7 +145,7 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
         {axis: int(each.max()) for axis, each in sent.by_axis.items()},
         sent.waits,
         memory,
-        _bubble(request.schedule, stages),
+        _bubble(request.schedule, stages, are_loops=training.plan.cuts_a_loop()),
         notes,
         request.microbatches,
     )
@@ -181,11 +181,12 @@ def _chain(plan: Plan) -> Chain:
     return plan.traced.chain
 
 
-def _bubble(schedule: schedules.Schedule | None, stages: Sequence[dict[str, Any]]) -> float:
+def _bubble(schedule: schedules.Schedule | None, stages: Sequence[dict[str, Any]], *, are_loops: bool) -> float:
     if schedule is None:
         return 0.0
     flops = np.bincount([row["device"] for row in stages], [row["flops"] for row in stages])
-    return schedules.predict(schedule, slowness=(flops / flops.mean()).tolist()).lockstep_bubble
+    seconds = {"input_gradient": 2.0, "weight_gradient": 1e-9} if are_loops else {}
+    return schedules.predict(schedule, slowness=(flops / flops.mean()).tolist(), **seconds).lockstep_bubble
 
 
 def _notes_on_splits(training: Training, gradient: BatchGradient) -> Iterator[str]:

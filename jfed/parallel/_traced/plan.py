@@ -55,6 +55,10 @@ class Plan:
         """The type of each weight on a device that has it."""
         return [*self.layout.local, *self.frozen.layout.local]
 
+    def cuts_a_loop(self) -> bool:
+        """Whether its stages are loops over layers, which compute the gradients of input and weights in one tick."""
+        return any(place.rows for place in self.places)
+
     def are_running(self) -> list[bool]:
         """For each place of the parameters, whether it holds a running statistic."""
         shapes = self.layout.structure.unflatten([place.whole() for place in self.layout.firsts])

@@ -36,6 +36,7 @@ class Request(NamedTuple):
     splits: Mapping[str, int | None]
     memory: float | None
     gather_once: bool = False
+    chooses_schedule: bool = False  # whether `schedule` is only the default
 
     def size(self, axis: str) -> int:
         """The number of devices along an axis."""

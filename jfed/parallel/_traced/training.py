@@ -20,6 +20,7 @@ from jfed.parallel._traced.optimizer import Step
 from jfed.parallel._traced.state import Layout, Shards
 from jfed.parallel._traced.step import BatchGradient
 from jfed.parallel.mesh import _placement
+from jfed.parallel.schedules import one_f_one_b_lockstep
 
 _ROUNDING = 1.01  # for the optimizer's counters
 
@@ -45,6 +46,8 @@ class State(NamedTuple):
 def algorithm(request: planning.Request) -> Algorithm:
     """The method, whose state is a `State`."""
     plan, mesh = planning.of(request), request.mesh
+    if request.chooses_schedule and plan.cuts_a_loop():
+        request = request._replace(schedule=one_f_one_b_lockstep(request.size("pipe"), request.microbatches))
     step = Step(request.optimizer, plan.layout, jax.ShapeDtypeStruct((), jnp.result_type(float)))
     layouts, gradient_for = (plan.layout, step.layout, plan.frozen.layout), _gradients(request, plan)
     if request.memory is not None and request.schedule is not None:

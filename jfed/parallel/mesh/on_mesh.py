@@ -94,7 +94,8 @@ def on_mesh(
       mesh: its axes are among "data", "pipe" and "tensor"; for a `Layered` model, among `layered.AXES`.
       microbatches: m; gradients are added up over them.
       schedule: of the axis "pipe", which needs one: a function (p, m) such as `gpipe` or
-        `functools.partial(interleaved, chunks=2)`, or a table; by default `one_f_one_b`.
+        `functools.partial(interleaved, chunks=2)`, or a table; by default `one_f_one_b`, and for layers under `scan`
+        `one_f_one_b_lockstep`.
       fully_sharded: shard every array over "data" as well, along its longest axis that n divides; arrays without such
         an axis are padded, or stay whole if they are small or a `Layered` model's. A weight is gathered where it is
         used; the embedding and the head of a `Layered` model stay gathered for the whole step.
@@ -161,6 +162,7 @@ def on_mesh(
             splits=splits or {},
             memory=memory,
             gather_once=gather_once,
+            chooses_schedule=schedule is None,
         )
         return training.algorithm(request)
     of_plan = {"cuts": cuts, "splits": splits, "memory": memory, "gather_once": gather_once or None}
