@@ -4,7 +4,8 @@ An optimizer is a function that names values, among `learning_rate`, `momentum` 
 function from the share of the steps after the warm-up that are done to a factor of the learning rate.
 """
 
-from collections.abc import Callable, Mapping
+import functools
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -28,15 +29,25 @@ def adam(
 
 
 def adamw(
-    learning_rate: Any, momentum: Any = None, weight_decay: Any = 0.0, b2: float = 0.999, eps: float = 1e-8
+    learning_rate: Any,
+    momentum: Any = None,
+    weight_decay: Any = 0.0,
+    b2: float = 0.999,
+    eps: float = 1e-8,
+    stacked_vectors: Callable[[], Sequence[str]] = tuple,
 ) -> optax.GradientTransformation:
-    """Adam with decoupled weight decay of the arrays that have two or more axes."""
+    """Adam with decoupled weight decay of the arrays that have two or more axes in one layer."""
     b1 = 0.9 if momentum is None else momentum
-    return optax.adamw(learning_rate, b1, b2, eps, weight_decay=weight_decay, mask=_are_matrices)
+    mask = functools.partial(_are_matrices, stacked_vectors())
+    return optax.adamw(learning_rate, b1, b2, eps, weight_decay=weight_decay, mask=mask)
 
 
 def muon(
-    learning_rate: Any, hidden: Callable[[], Mapping[str, Any]], momentum: Any = None, weight_decay: Any = 0.0
+    learning_rate: Any,
+    hidden: Callable[[], Mapping[str, Any]],
+    momentum: Any = None,
+    weight_decay: Any = 0.0,
+    stacked_vectors: Callable[[], Sequence[str]] = tuple,
 ) -> optax.GradientTransformation:
     """Muon for the hidden matrices, with steps of AdamW's size, and AdamW for embeddings, head and vectors."""
     sides = hidden()
@@ -61,7 +72,8 @@ def muon(
         consistent_rms=0.2,
         muon_weight_dimension_numbers=numbers,
     )
-    return optax.partition({"muon": orthogonalised, "adamw": adamw(learning_rate, None, weight_decay)}, labels)
+    others = adamw(learning_rate, None, weight_decay, stacked_vectors=stacked_vectors)
+    return optax.partition({"muon": orthogonalised, "adamw": others}, labels)
 
 
 def constant(progress: jax.Array) -> jax.Array:
@@ -90,5 +102,5 @@ def _checked(name: str, share: float) -> float:
     return share
 
 
-def _are_matrices(params: Tree) -> Tree:
-    return jax.tree.map(lambda x: jnp.ndim(x) > 1, params)
+def _are_matrices(stacked_vectors: Sequence[str], params: Tree) -> Tree:
+    return jax.tree.map_with_path(lambda path, x: jnp.ndim(x) > 1 and tree.name_of(path) not in stacked_vectors, params)

@@ -82,7 +82,9 @@ KINDS = {
         "devices microbatches",
         {"1f1b": "one_f_one_b"},
     ),
-    "optimizer": Kind((_optimizers,), "sgd adam adamw muon", "learning_rate momentum weight_decay hidden"),
+    "optimizer": Kind(
+        (_optimizers,), "sgd adam adamw muon", "learning_rate momentum weight_decay hidden stacked_vectors"
+    ),
     "lr_schedule": Kind((_optimizers,), "constant linear cosine wsd", "progress"),
     "model": Kind(
         (models, graphs),

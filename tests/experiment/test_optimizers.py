@@ -9,6 +9,7 @@ from compared import TEST, TRAIN, cells_of
 
 from jfed import experiment, models, run
 from jfed.experiment import _optimizers
+from jfed.experiment._workloads.distributed import batches
 from jfed.experiment.plan import _recipe
 from jfed.parallel._traced import specs
 
@@ -46,6 +47,31 @@ def test_muon_orthogonalises_each_hidden_matrix_of_a_stack_and_nothing_else():
     np.testing.assert_allclose(updates["tokens"]["embedding"], -np.sign(params["tokens"]["embedding"]), atol=1e-3)
     mlp = models.mlp(12, 8, 3)
     assert [*specs.hidden_matrices(models.cross_entropy(mlp), mlp.init(KEY), own_models.ROWS)] == ["dense_0/kernel"]
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+@pytest.mark.parametrize("name", ["transformer", "scanned transformer"])
+def test_norms_and_biases_do_not_decay_whether_or_not_layers_are_stacked(name, optimizer):
+    model, batch = own_models.model_of(name)
+    values = {"optimizer": optimizer, "weight_decay": 0.5, "model": model, "train": batch}
+    made = batches._optimizer_of(_recipe.sgd(models.cross_entropy(model), 1.0, 2, 1, **values))
+    ones = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), jax.eval_shape(model.init, KEY))
+    updates, _ = jax.jit(lambda x: made.update(optax.tree.zeros_like(x), made.init(x), x))(ones)
+    for path, x in jax.tree.leaves_with_path(updates):
+        np.testing.assert_array_equal(x, 0 if path[-1].key in ("scale", "bias") else -0.5)
+
+
+@jax.numpy_rank_promotion("allow")
+def test_stacked_vectors_are_found_in_any_loop_over_layers():
+    def loss(params, x, key):
+        x = jax.lax.fori_loop(0, 3, lambda i, x: x * params["indexed"][i], x)
+        x, _ = jax.lax.scan(lambda x, bias: (x + bias, None), x, params["transposed"].astype("bfloat16").T)
+        for bias in params["unrolled"]:
+            x = x + bias
+        return (x @ params["matrix"] + params["matrix"][0] + params["flattened"].ravel()[:3]).sum(1)
+
+    params = dict.fromkeys(("indexed", "transposed", "unrolled", "matrix", "flattened", "unused"), np.eye(3, dtype="f"))
+    assert specs.stacked_vectors(loss, params, np.ones((2, 3), "f")) == ["indexed", "transposed", "unrolled"]
 
 
 def test_a_client_accumulates_and_takes_the_rate_of_the_middle_of_its_round(tmp_path):

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, _validate, local, sampling
-from jfed.core import ClientWork, Sampler
+from jfed.core import ClientWork, Sampler, Tree
 from jfed.experiment import _by_name, _optimizers, options, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
@@ -82,6 +82,7 @@ def sgd(
         _validate.at_least_zero("compare", "weight_decay", weight_decay, "0.001 is usual")
     supplied = {"learning_rate": learning_rate, "momentum": momentum, "weight_decay": weight_decay}
     supplied["hidden"] = functools.partial(_hidden_matrices, loss, model, train)
+    supplied["stacked_vectors"] = tuple if weight_decay is None else lambda: _stacked_vectors(loss, model, train)
     links += _optimizer(_validate.one_of("compare", optimizer=optimizer, client_optimizer=client_optimizer), supplied)
     if warmup is not None or lr_schedule is not None:
         steps = local_steps or 1
@@ -134,16 +135,32 @@ def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformatio
             "write a function of learning_rate that returns one."
         )
     is_coupled = function in (_optimizers.sgd, _optimizers.adam)
-    if unused := supplied.keys() - {"hidden", *["weight_decay"] * is_coupled} - _by_name.takes(function):
+    if (
+        unused := supplied.keys()
+        - {"hidden", "stacked_vectors", *["weight_decay"] * is_coupled}
+        - _by_name.takes(function)
+    ):
         raise ValueError(f"compare(optimizer=...): it would ignore {min(unused)}. Give it an argument of that name.")
     decays = is_coupled and "weight_decay" in supplied
     return [regularisers.decay_weights(supplied["weight_decay"]), made] if decays else [made]
 
 
 def _hidden_matrices(loss: Callable, model: Any, train: Any) -> Values:
-    examples = examples_of(train(0) if callable(train) else train)
+    return specs.hidden_matrices(loss, *_params_and_batch(model, train))
+
+
+def _stacked_vectors(loss: Callable, model: Any, train: Any) -> list[str]:
+    try:
+        return specs.stacked_vectors(loss, *_params_and_batch(model, train))
+    except Exception:  # AdamW also trains losses that need more than two examples; a wrong one fails in its step
+        return []
+
+
+def _params_and_batch(model: Any, train: Any) -> tuple[Tree, Tree]:
+    with jax.ensure_compile_time_eval():
+        examples = examples_of(train(0) if callable(train) else train)
     batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((2, *x.shape[1:]), x.dtype), examples)
-    return specs.hidden_matrices(loss, jax.eval_shape(model.init, jax.random.key(0)), batch)
+    return jax.eval_shape(model.init, jax.random.key(0)), batch
 
 
 def _schedule(warmup: Any, decay: Any, steps: int) -> Callable[[Any], Any]:

@@ -63,6 +63,12 @@ def hidden_matrices(loss: Callable, params: Tree, batch: Tree) -> dict[str, tens
     return {names[place]: own for place, own in sides.items()}
 
 
+def stacked_vectors(loss: Callable, params: Tree, batch: Tree) -> list[str]:
+    """The paths of the parameters that hold a vector for each layer, such as the biases and norms under a `scan`."""
+    names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
+    return [names[place] for place in tensor.stacked_vectors(_program("loss", loss, params, batch), len(names))]
+
+
 def _program(where: str, loss: Callable, params: Tree, batch: Tree) -> ClosedJaxpr:
     with _vocabulary.is_split(True):
         return tracing.traced(_workers.total_of(where, loss), [params, shapes_of(batch), jax.random.key(0)])

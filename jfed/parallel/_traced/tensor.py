@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed._jax import operations
-from jfed._jax.dataflow import Dataflow
+from jfed._jax.dataflow import Dataflow, variables
 from jfed._jax.operations import Kind
 from jfed.parallel._traced import rules, tracing
 from jfed.parallel._traced.splits import PARTIAL, Split, can_split, is_padded
@@ -94,6 +94,28 @@ def hidden_matrices(forward: ClosedJaxpr, count: int) -> dict[int, Sides]:
         if inputs and outputs and all(operations.kind(eqn) & Kind.MATRIX_PRODUCT for eqn in eqns):
             sides[i] = Sides(inputs, outputs)
     return {i: own for i, own in sides.items() if last_use[i] < max(last_use.values())}
+
+
+def stacked_vectors(forward: ClosedJaxpr, count: int) -> list[int]:
+    """Those of the first `count` inputs of a loss that have several axes, but are read one vector at a time."""
+    program, readers = _straight(forward), collections.defaultdict(list)
+    for eqn in program.eqns:
+        for v in variables(eqn.invars):
+            readers[v].append(eqn)
+
+    def is_read_as_vectors(v: Any) -> bool:
+        return v.aval.ndim < 2 or all(_selects(eqn) and all(map(is_read_as_vectors, eqn.outvars)) for eqn in readers[v])
+
+    weights: list[Any] = program.jaxpr.invars[:count]
+    return [i for i, v in enumerate(weights) if v.aval.ndim > 1 and readers[v] and is_read_as_vectors(v)]
+
+
+def _selects(eqn: JaxprEqn) -> bool:
+    """Whether an operation only takes or rearranges entries, without flattening a matrix."""
+    if not operations.kind(eqn) & (Kind.VIEW | Kind.MOVE):
+        return False
+    operand, *_, result = (v.aval for v in _atoms(eqn))
+    return result.ndim > 1 or result.size <= max(operand.shape, default=1)
 
 
 def _straight(program: ClosedJaxpr) -> ClosedJaxpr:
