@@ -5,9 +5,10 @@ import numpy as np
 import optax
 import own_models
 import pytest
+import tiny
 from compared import TEST, TRAIN, cells_of
 
-from jfed import experiment, models, run
+from jfed import experiment, models, run, tree
 from jfed.experiment import _optimizers
 from jfed.experiment._workloads.distributed import batches
 from jfed.experiment.plan import _recipe
@@ -72,6 +73,13 @@ def test_stacked_vectors_are_found_in_any_loop_over_layers():
 
     params = dict.fromkeys(("indexed", "transposed", "unrolled", "matrix", "flattened", "unused"), np.eye(3, dtype="f"))
     assert specs.stacked_vectors(loss, params, np.ones((2, 3), "f")) == ["indexed", "transposed", "unrolled"]
+
+
+def test_muon_takes_all_lora_matrices_before_a_frozen_head():
+    model = models.lora(*models.pretrained(tiny.FOLDER / "gpt2"), rank=2)
+    params = jax.eval_shape(model.init, KEY)
+    sides = specs.hidden_matrices(models.cross_entropy(model), params, own_models.TOKENS)
+    assert sides == dict.fromkeys(tree.by_path(params), ((0,), (1,)))
 
 
 def test_a_client_accumulates_and_takes_the_rate_of_the_middle_of_its_round(tmp_path):

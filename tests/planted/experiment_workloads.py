@@ -349,8 +349,8 @@ FAULTS = [
     Fault(
         "language model: Muon steps the head",
         "jfed/parallel/_traced/tensor.py",
-        "last_use[i] < max(",
-        "last_use[i] <= max(",
+        "last_use[i] < head",
+        "last_use[i] <= head",
         "tests/experiment/test_optimizers.py -k muon",
     ),
     Fault(

@@ -80,8 +80,8 @@ def choose(
 
 
 def hidden_matrices(forward: ClosedJaxpr, count: int) -> dict[int, Sides]:
-    """The first `count` inputs of a loss that only matrix products read, except those of the last such product."""
-    program = _straight(forward)
+    """The first `count` inputs of a loss that only matrix products read, except the head, which may be frozen."""
+    program = tracing.without_barriers(_straight(forward))
     graph, order = _Graph(program, count, 1, pads=False), {id(eqn): place for place, eqn in enumerate(program.eqns)}
     sides, last_use = {}, {}
     for i, weight in enumerate(graph.weights):
@@ -93,12 +93,14 @@ def hidden_matrices(forward: ClosedJaxpr, count: int) -> dict[int, Sides]:
         outputs = tuple(sorted(dim for dim, way in ways.items() if sum(map(bool, way.operands)) == 1))
         if inputs and outputs and all(operations.kind(eqn) & Kind.MATRIX_PRODUCT for eqn in eqns):
             sides[i] = Sides(inputs, outputs)
-    return {i: own for i, own in sides.items() if last_use[i] < max(last_use.values())}
+    frozen = [order[id(eqn)] for eqn in program.eqns if graph.has_frozen_matrix(eqn)]
+    head = max([*last_use.values(), *frozen], default=-1)
+    return {i: own for i, own in sides.items() if last_use[i] < head}
 
 
 def stacked_vectors(forward: ClosedJaxpr, count: int) -> list[int]:
     """Those of the first `count` inputs of a loss that have several axes, but are read one vector at a time."""
-    program, readers = _straight(forward), collections.defaultdict(list)
+    program, readers = tracing.without_barriers(_straight(forward)), collections.defaultdict(list)
     for eqn in program.eqns:
         for v in variables(eqn.invars):
             readers[v].append(eqn)
@@ -198,6 +200,12 @@ class _Graph:
     def cost(self, region: _Region) -> float:
         """The bytes that a region sends for each byte of its weights."""
         return region.sent / sum(nbytes(v.aval) for v in self.weights if v in region.splits)
+
+    def has_frozen_matrix(self, eqn: JaxprEqn) -> bool:
+        """Whether an operation multiplies the model's activations by a constant matrix."""
+        if not operations.kind(eqn) & Kind.MATRIX_PRODUCT or not any(map(self._is_trained, eqn.invars)):
+            return False
+        return any(v.aval.ndim > 1 for v in variables(eqn.invars) - self._trained - self._of_batch)
 
     def _is_trained(self, atom: Any) -> bool:
         return not hasattr(atom, "val") and atom in self._trained

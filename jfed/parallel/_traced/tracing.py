@@ -50,6 +50,15 @@ def without_calls(program: ClosedJaxpr) -> ClosedJaxpr:
     return _retraced(passes.inline(program, ELEMENTARY, barriers=True).program, rule)
 
 
+def without_barriers(program: ClosedJaxpr) -> ClosedJaxpr:
+    """A program without calls or loops in which no barrier ties unrelated arrays together."""
+
+    def rule(eqn: JaxprEqn, operands: list) -> list:
+        return operands if eqn.primitive is lax.optimization_barrier_p else programs.bound(eqn, operands)
+
+    return _retraced(program, rule)
+
+
 def without_branches(program: ClosedJaxpr) -> ClosedJaxpr:
     """A program without calls that computes all branches of each `cond`, and selects the results of one."""
 
