@@ -106,3 +106,10 @@ def test_a_client_accumulates_and_takes_the_rate_of_the_middle_of_its_round(tmp_
 )
 def test_an_adaptive_optimizer_has_a_lower_default_rate(values, rate):
     assert cells_of(["fedavg"], **values)[0].values["learning_rate"] == rate
+
+
+@pytest.mark.parametrize("values", [{"warmup": 50}, {"tune": {"warmup": [0.1, 50]}}, {"grid": {"warmup": [0, 50]}}])
+def test_a_warmup_in_steps_needs_rounds_of_steps(values):
+    with pytest.raises(ValueError, match=r"warmup=50.*trains by epochs.*warmup=0.05, or local_steps"):
+        cells_of(["fedavg"], **values)
+    assert cells_of(["fedavg"], **values, local_steps=2) and cells_of(["fedavg"], warmup=0.05)

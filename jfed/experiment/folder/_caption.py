@@ -261,9 +261,7 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
     if "local_steps" in cell.recipe:
         words.pop("epochs", None)
     if "warmup" in words and not isinstance(values["warmup"], str):
-        words["warmup"] += (
-            " of the run" if 0 < values["warmup"] < 1 else " steps" if "local_steps" in words else " rounds"
-        )
+        words["warmup"] += " of the run" if 0 < values["warmup"] < 1 else " steps"
     if "decay" in words:
         words["decay"] += "(t) in round t" if callable(values["decay"]) else " a round"
     return words

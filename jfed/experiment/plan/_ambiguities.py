@@ -25,13 +25,10 @@ def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
 
 
 def _note_long_warmup(cell: Cell) -> None:
-    """It is no mistake in a short trial, but a method that counts rounds may never reach its rate by accident."""
+    """It is no mistake in a short trial, but a method may also never reach its rate by accident."""
     warmup, steps = cell.values.get("warmup"), cell.values.get("local_steps")
-    if "warmup" in cell.recipe and isinstance(warmup, int | float) and warmup > cell.rounds * (steps or 1):
-        length = (
-            f"{cell.rounds * steps} steps" if steps else f"{cell.rounds} rounds, which it counts without local_steps"
-        )
-        messages.note(f"The warmup of {warmup:g} is longer than the run of {cell.label}: {length}.")
+    if "warmup" in cell.recipe and isinstance(warmup, int | float) and steps and warmup > cell.rounds * steps:
+        messages.note(f"The warmup of {warmup:g} is longer than the run of {cell.label}: {cell.rounds * steps} steps.")
 
 
 def _check_server(cell: Cell) -> None:

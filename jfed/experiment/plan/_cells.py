@@ -3,6 +3,7 @@
 import dataclasses
 import itertools
 import math
+import numbers
 from collections.abc import Callable, Mapping, Sequence, Set
 
 from jfed import _validate, declare, messages
@@ -103,6 +104,7 @@ def _cell(label: str, setting: str, routed: Routed, workloads: Workloads) -> Cel
         workload=workload,
         **workload.fields_of_cell(),
     )
+    _check_warmup(cell)
     if declared.gradients and "downlink" in cell.links - _by_name.takes(cell.method):
         messages.note(f"{label} has no theorem for a compressed downlink, and may diverge with one. See ef21_p.")
     cell = _with_stage_ends(_with_threat(_with_own_lists(cell), routed))
@@ -146,6 +148,20 @@ def _with_defaults(
     if declared.clients != "sampled":  # also beside methods that sample
         values["cohort"] = None
     return {name: x for name, x in values.items() if name not in _PARTS_OF_WORKLOAD}
+
+
+def _check_warmup(cell: Cell) -> None:
+    """Refuses a warm-up in steps for a round of epochs, whose steps depend on the size of each client."""
+    if "warmup" not in cell.recipe or "local_steps" in cell.recipe or cell.workload.keeps_optimizer:
+        return
+    for warmup in {**cell.tune, **cell.grid}.get("warmup", [cell.values.get("warmup")]):
+        if isinstance(warmup, numbers.Real) and float(warmup) >= 1:
+            counts_epochs = "epochs" in _by_name.takes(cell.declared.check)
+            fix = "a share of the run, as warmup=0.05" + ("" if counts_epochs else ", or local_steps")
+            raise ValueError(
+                f"compare(warmup={warmup}): it counts steps, but {cell.label} trains by epochs, whose steps depend on "
+                f"a client's size. Give {fix}."
+            )
 
 
 def _check_method(label: str, routed: Routed, resolved: Mapping[str, Resolved]) -> None:
