@@ -37,15 +37,16 @@ def check(where: str, all_reduce: Callable, axis_name: Axis, sizes: tuple[int, .
     n = math.prod(sizes)
     if not 1 < n <= _MOST_WORKERS:
         return
-    x = np.random.default_rng(0).uniform(1, 2, (n, 4 * n)).astype(np.float32)
-    from_one_worker = np.eye(n, dtype=np.float32)[:, :, None] * np.ones_like(x)
-    with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
-        results = thread.submit(_results, all_reduce, axis_name, sizes, keywords, [x, *from_one_worker]).result()
-    if results is not None:
-        _judge(where, x, sums=results[0], weights=results[1:], draws=bool(keywords))
+    for length in (4 * n, 5 * n - 1):  # the second leaves a remainder when it is cut into chunks
+        x = np.random.default_rng(0).uniform(1, 2, (n, length)).astype(np.float32)
+        from_one_worker = np.eye(n, dtype=np.float32)[:, :, None] * np.ones_like(x)
+        with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
+            results = thread.submit(_results, all_reduce, axis_name, sizes, keywords, [x, *from_one_worker]).result()
+        if results is None or not _passes(where, x, sums=results[0], weights=results[1:], draws=bool(keywords)):
+            return
 
 
-def _judge(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray, draws: bool) -> None:
+def _passes(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray, draws: bool) -> bool:
     """Compares the `sums` of x, both [n, d]; `weights[i]` are the results if worker i has ones and the others zeros."""
     is_lossless = not draws and _error(sums, np.einsum("ijd,id->jd", weights, x)) <= _ROUNDING
     tolerance = _ROUNDING if is_lossless else _COMPRESSION
@@ -64,11 +65,15 @@ def _judge(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray, 
         what = f"it misses the sum by {100 * _error(sums, x.sum(0)):.0f} %"
         fix = "Check its hops, or give it an argument `key=None` if it is lossy on purpose"
     else:
-        return
-    what = f"{where}: on {len(x)} workers {what}"
-    if is_lossless and (differs or is_mean):
+        return True
+    n, length = x.shape
+    what = f"{where}: on {n} workers {what}"
+    if length % n:  # no refusal, since the model's own lengths may be divisible
+        what, fix = f"{what}, if x has {length} entries", f"Pad x to a multiple of {n}, and cut the sum to its length"
+    elif is_lossless and (differs or is_mean):
         raise ValueError(f"{what}. {fix}.")
     messages.warn(messages.DoubtfulTraining, what, fix)
+    return False
 
 
 def _error(x: np.ndarray, right: np.ndarray) -> float:

@@ -74,6 +74,15 @@ def test_other_mistakes_are_named(all_reduce, words):
         trace_with(all_reduce, four())
 
 
+def test_one_that_forgets_the_remainder_of_its_chunks_is_named():
+    def whole_chunks(x, axis_name):
+        end = x.size - x.size % lax.axis_size(axis_name)
+        return x.at[:end].set(lax.psum(x[:end], axis_name))
+
+    with pytest.warns(messages.DoubtfulTraining, match="does not sum.*19 entries. Pad x to a multiple of 4"):
+        trace_with(whole_chunks)
+
+
 def test_it_is_tried_for_devices_that_do_not_exist():
     link = collectives.all_reduced(optax.identity(), "data", one_hop)
     spread = mesh.shard_map(mesh=jax.sharding.AbstractMesh((32,), ("data",)), in_specs=jax.P(), out_specs=jax.P())
