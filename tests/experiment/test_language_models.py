@@ -14,6 +14,7 @@ from flax import linen as nn
 from own_models import assert_close
 
 from jfed import _machine, data, experiment, models, parallel, report, run
+from jfed.data import _corpus
 from jfed.experiment import _strategies
 from jfed.experiment._workloads.text import reading
 from jfed.experiment._workloads.text.windows import Windows
@@ -194,6 +195,26 @@ def test_the_transformer_of_jfed_is_exported_as_a_gpt_2_with_its_tokenizer(token
     assert reader.encode("A lit\n") == tokens and reader.decode(tokens) == "A lit\n"
     x = np.array([tokens])
     np.testing.assert_allclose(exported.apply(weights, x), model.apply(params, x), atol=2e-5)
+    rows = [{"text": PROSE}, {"text": "A lit"}]
+    np.testing.assert_array_equal(*(_corpus.read(rows, tokenizer=one).tokens for one in (reader, tokenizer)))
+    if tokenizer == "characters":
+        with pytest.raises(ValueError, match="no token for 'é'"):
+            _corpus.read([{"text": "A lité"}], tokenizer=reader)
+
+
+@slow
+def test_an_exported_transformer_stops_at_the_token_that_ended_its_documents():
+    folder = str(tiny.FOLDER / "gpt2")
+    compared(["single"], SMALL, "input.txt", tokenizer=folder, keep_models=True)
+    end = _corpus.read("input.txt", tokenizer=data.tokenizer(folder)).tokens[-1]
+    assert json.loads(Path("run/single/model/config.json").read_text())["eos_token_id"] == [end]
+
+
+@slow
+def test_small_changes_of_lora_survive_the_export_of_a_model_in_bfloat16():
+    compared(["single"], f"{tiny.FOLDER / 'gpt2'}:dtype=bfloat16", "input.txt", lora=2, learning_rate=1e-5)
+    kernel = np.asarray(models.pretrained("run/single/model")[1]["block_0"]["value"]["kernel"])
+    assert np.mean(kernel != kernel.astype(jnp.bfloat16)) > 0.9
 
 
 def test_windows_stay_within_their_clients_and_the_last_are_held_out():

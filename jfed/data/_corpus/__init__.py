@@ -63,7 +63,7 @@ def read(
         raise ValueError(f"{texts.where}: token_dtype= is for .bin files; leave it out, or rename the file to .bin.")
     if like and tokenizer == "characters" and not characters:
         raise ValueError(f"{texts.where}: the training set has tokens, not characters; give its tokenizer=.")
-    if isinstance(tokenizer, Tokenizer) and tokenizer.end is None:
+    if isinstance(tokenizer, Tokenizer) and _encoders.end_of_document(tokenizer) is None:
         raise ValueError("tokenizer: it has no end token; give that of a model that continues texts, such as GPT-2.")
     return _store.tokenised(texts, tokenizer, characters)
 

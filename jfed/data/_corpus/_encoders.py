@@ -40,6 +40,14 @@ def vocabulary(tokenizer: Tokenizer | str, characters: str) -> int:
     return 256 if tokenizer == "bytes" else len(characters)
 
 
+def end_of_document(tokenizer: Tokenizer) -> int | None:
+    """The end token; or the line break of a tokenizer that adds no tokens, such as an exported one of characters."""
+    if tokenizer.end is not None:
+        return _hub.all_ends(tokenizer.end)[-1]
+    tokens = tokenizer.encode("\n")
+    return tokens[0] if len(tokens) == 1 and tokenizer.inner.decode(tokens) == "\n" else None
+
+
 def characters_in(documents: Iterable[Document]) -> str:
     """The sorted characters that occur."""
     occurs = np.zeros(sys.maxunicode + 1, bool)
@@ -94,11 +102,13 @@ def _by_characters(documents: Iterable[Document], characters: str) -> Iterator[R
 def _by_tokenizer(documents: Iterable[Document], tokenizer: Tokenizer) -> Iterator[Run]:
     added = tokenizer.encode("")
     start = added[: _answers._common(added, tokenizer.encode("a"))]  # without what the tokenizer adds behind a text
-    end, size = _hub.all_ends(tokenizer.end)[-1], vocabulary(tokenizer, "")
+    end, size = end_of_document(tokenizer), vocabulary(tokenizer, "")
     for batch in _batches(piece for document in documents for piece in _pieces(document, tokenizer)):
         texts = [piece.context + piece.text for piece in batch]
         for piece, encoded in zip(batch, tokenizer.inner.encode_batch(texts, add_special_tokens=False), strict=True):
             ids = encoded.ids
+            if tokenizer.end is None:
+                _check_characters(piece, tokenizer)
             if piece.context:
                 ids = ids[len(_ids(tokenizer, piece.context)) :]
             elif ids[: len(start)] != start:
@@ -112,6 +122,12 @@ def _by_tokenizer(documents: Iterable[Document], tokenizer: Tokenizer) -> Iterat
                     f"model's vocabulary of {size}; remove it from the text."
                 )
             yield piece.document.client, tokens
+
+
+def _check_characters(piece: _Piece, tokenizer: Tokenizer) -> None:
+    """A tokenizer of characters would silently drop those that it does not know."""
+    if unknown := [character for character in set(piece.text) if not _ids(tokenizer, character)]:
+        raise ValueError(f"{piece.document.place}: the tokenizer has no token for {min(unknown)!r}; remove it.")
 
 
 def _batches(pieces: Iterable[_Piece]) -> Iterator[list[_Piece]]:

@@ -21,7 +21,7 @@ _IN_A_BLOCK = {
 }
 
 
-def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str) -> None:
+def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str, ends: tuple[int, ...] = ()) -> None:
     """Writes the model and its tokenizer.
 
     Args:
@@ -30,6 +30,7 @@ def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str
       heads: of its attention.
       tokenizer: "characters", "bytes", the name or folder of another, or "" for none.
       characters: those that its tokens stand for, if any.
+      ends: the tokens at which generation stops.
     """
     (context, width), layers = params["positions"].shape, sum(name.startswith("block_") for name in params)
     tensors = {"wte.weight": params["embed"]["embedding"], "wpe.weight": params["positions"]}
@@ -60,6 +61,7 @@ def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str
         saving._write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
     elif tokenizer:
         saving._write_files(folder, saving._with_tokenizer("compare", {}, tokenizer))
+        saving._write_ends(folder, ends)
 
 
 def _head(params: Tree) -> np.ndarray:

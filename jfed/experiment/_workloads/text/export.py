@@ -1,5 +1,6 @@
 """Writes the language model of a run as a folder that transformers loads."""
 
+import functools
 import shutil
 import tempfile
 from collections.abc import Callable
@@ -8,7 +9,7 @@ from typing import Any
 
 import jax
 
-from jfed import messages, models
+from jfed import data, messages, models
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.core import Tree
@@ -50,10 +51,12 @@ def write(
 
 def _writers(model: Any, blueprint: blueprints.Blueprint, text: Text, *, is_asked: bool) -> dict[str, Callable]:
     """Functions `(folder, params)` by the names of their folders."""
+    tokenizer = None if text.tokenizer in ("", "characters", "bytes") else text.tokenizer
     if isinstance(getattr(model, "model", model), models.Pretrained):
-        tokenizer = None if text.tokenizer in ("", "characters", "bytes") else text.tokenizer
         saves: dict[str, Callable] = {"adapter": models.save_adapter} if blueprint.lora else {}
-        saves |= {"model": models.save_pretrained} if blueprint.name or isinstance(model, models.Pretrained) else {}
+        # In bfloat16, merging would round away much of what LoRA has learned.
+        whole = functools.partial(models.save_pretrained, dtype="float32" if blueprint.lora else None)
+        saves |= {"model": whole} if blueprint.name or isinstance(model, models.Pretrained) else {}
         return {
             name: lambda folder, params, save=save: save(folder, model, params, tokenizer=tokenizer)
             for name, save in saves.items()
@@ -62,7 +65,8 @@ def _writers(model: Any, blueprint: blueprints.Blueprint, text: Text, *, is_aske
     if found is None or found.function is not models.transformer or "projection" in found.named:
         return {}
     heads = (blueprints.USUAL[models.transformer] | found.named)["heads"]
-    return {"model": lambda folder, params: _as_gpt2.save(folder, params, heads, text.tokenizer, text.characters)}
+    ends = () if tokenizer is None else data.tokenizer(tokenizer).ends
+    return {"model": lambda folder, params: _as_gpt2.save(folder, params, heads, text.tokenizer, text.characters, ends)}
 
 
 def _upload(local: Path, target: Path) -> None:
