@@ -6,7 +6,7 @@ import optax
 import own_models
 import pytest
 import tiny
-from compared import TEST, TRAIN, cells_of
+from compared import TEST, TRAIN, cells_of, planned
 
 from jfed import experiment, models, run, tree
 from jfed.experiment import _optimizers
@@ -113,3 +113,11 @@ def test_a_warmup_in_steps_needs_rounds_of_steps(values):
     with pytest.raises(ValueError, match=r"warmup=50.*trains by epochs.*warmup=0.05, or local_steps"):
         cells_of(["fedavg"], **values)
     assert cells_of(["fedavg"], **values, local_steps=2) and cells_of(["fedavg"], warmup=0.05)
+
+
+def test_the_schedule_of_an_undeclared_strategy_spans_the_default_steps_of_its_rounds():
+    values = {"devices": 1, "rounds": 2, "learning_rate": 1.0, "lr_schedule": "linear", "model": models.mlp(4, 8, 3)}
+    _, (cell,) = planned({"mine": lambda work, mesh: None}, None, TRAIN, values | {"test": TEST})
+    optimizer, one = batches._optimizer_of(cell.protected_arguments()["work"]), np.float32(1)
+    _, updates = jax.lax.scan(lambda state, _: optimizer.update(one, state)[::-1], optimizer.init(one), length=20)
+    np.testing.assert_allclose(updates, np.arange(20) / 20 - 1, atol=1e-6)

@@ -212,6 +212,8 @@ def work(values: Values, *, counts_steps: bool) -> Callable[..., ClientWork]:
     optimizers = [values[name] for name in options.OPTIMIZER if name in values]
     if not values.keys() & {"warmup", "lr_schedule"}:
         left_out["rounds"] = 1
+    elif counts_steps:  # the length of a schedule also needs the default steps of a round
+        left_out.pop("local_steps", None)
     if not optimizers:
         left_out |= {"model": None, "train": None}
     if any(isinstance(x, optax.GradientTransformation) for x in optimizers):
