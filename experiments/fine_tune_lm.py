@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, core, data, experiment, local, mesh, models, plot, report, run, sampling
+from jfed import algorithms, core, data, experiment, local, mesh, models, plot, report, run, sampling, tree
 
 
 @dataclasses.dataclass(frozen=True)
@@ -114,17 +114,18 @@ def show(title: str, result: report.Comparison, before: float) -> None:
     if not result.run.writer:
         return
     columns = "perplexity", "tokens_per_second", "mfu", "seconds"
-    seeds = result.cells[0].seeds
-    for seed in seeds:
+    summaries = []
+    for seed in result.cells[0].seeds:
         own = dataclasses.replace(result.run, folder=result.folder / f"seed_{seed}", track=None)
-        last, curves = {}, {}
+        own.folder.mkdir(exist_ok=True)
+        last, curves = dict[str, Any](), {}
         for cell in result.cells:
             last |= {f"{cell.method}_{column}": cell.curves[column][seed, -1] for column in columns}
             curves[cell.method] = [0, *cell.curves["round"][seed]], [before, *cell.curves["perplexity"][seed]]
         plot.plot_curves(own.folder / "perplexity.png", curves, xlabel="round", ylabel="perplexity", title=title)
-        report.finish(own, last, show=False)
+        summaries.append(report.finish(own, last, show=False))
     result.figure(result.folder / "perplexity.png")
-    summary = experiment.mean_of_seeds(result.run, len(seeds))
+    summary = experiment.mean_of_seeds(summaries)
     table = [{"": name} | {column: summary[f"{name}_{column}"] for column in columns} for name in curves]
     print(report.table(f"Perplexity of the pretrained model: {before:.1f}", list(table)), "\n")
     report.finish(result.run, summary | {"perplexity_before": before})
@@ -132,7 +133,7 @@ def show(title: str, result: report.Comparison, before: float) -> None:
 
 def save_adapter(own: report.Run, model: models.Part, params: core.Tree) -> None:
     """Writes the folder `adapter` of a run, which may be in a bucket."""
-    if jax.tree.structure(params) != jax.tree.structure(jax.eval_shape(model.init, jax.random.key(0))):
+    if tree.by_path(params).keys() != tree.by_path(jax.eval_shape(model.init, jax.random.key(0))).keys():
         return  # FLoRA and FedEx-LoRA change the frozen matrices, which is no adapter
     with tempfile.TemporaryDirectory() as local_folder:
         saved = models.save_adapter(local_folder, model, params)

@@ -16,6 +16,7 @@ Expected: a loss of 1.83, as with --mesh data=1.
 
 import dataclasses
 import functools
+import json
 import math
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -129,6 +130,7 @@ class Setup(NamedTuple):
     population: core.Population
     held_out: core.Tree
     vocabulary: str
+    held: int  # bytes of the state on the fullest device
 
 
 def main(config: Config) -> None:
@@ -157,10 +159,11 @@ def main(config: Config) -> None:
     methods = {"transformer": lambda: setup.method}
     result = experiment.compare("train_lm", task, methods=methods, train=windows_of_text, **values)
     if result.run.writer:
-        summary = experiment.mean_of_seeds(result.run, config.seeds)
+        seeds = report.seed_folders(result.cells[0].folder)[: config.seeds]
+        summary = experiment.mean_of_seeds([json.loads((seed / "summary.json").read_bytes()) for seed in seeds])
         rows = table_of(summary) | {"plots and metrics": str(result.folder)}
         print(report.table("train_lm", [{"": name, "result": value} for name, value in rows.items()]), "\n")
-        print((result.folder / "seed_0" / "sample.txt").read_text(encoding="utf-8"))
+        print((seeds[0] / "sample.txt").read_text(encoding="utf-8"))
         report.finish(result.run, summary)
 
 
@@ -194,6 +197,7 @@ def setup_of(config: Config) -> Setup:
         population=population,
         held_out=chosen(test.examples, config.judged),
         vocabulary=vocabulary,
+        held=bytes_held(method.init(model.init(jax.random.key(0)))),
     )
     print(f"{len(text['x'])} characters to train on, {symbols} symbols, mesh {setup.mesh}\n")
     return setup
@@ -208,7 +212,6 @@ def start_of(setup: Setup, seed: int) -> tuple[core.Tree, jax.Array]:
 def concluded(config: Config, setup: Setup, folder: report.Run, params: core.Tree) -> dict[str, Any]:
     """Plots the curves of a seed and writes a sample; returns what its summary has besides the last row."""
     params = setup.gather(params)
-    held = bytes_held(setup.method.init(params))
     if not folder.writer:
         return {}
     plots(folder, config, setup.mesh)
@@ -219,10 +222,10 @@ def concluded(config: Config, setup: Setup, folder: report.Run, params: core.Tre
     # The first row includes compilation, and so does a last one after fewer steps.
     rates = [row["tokens_per_second"] for row in rows[1 : config.steps // config.every] if "tokens_per_second" in row]
     return {
-        "perplexity": math.exp(rows[-1]["loss"]),
+        "perplexity": np.exp(np.array(rows[-1]["loss"], float)),
         "tokens_per_second": float(np.median(rates)) if rates else None,
         "parameters": sum(x.size for x in jax.tree.leaves(params)),
-        "bytes_held": held,
+        "bytes_held": setup.held,
         "bubble": setup.bubble,
         "mesh": setup.mesh,
         "rounds": rows[-1]["round"],
@@ -232,6 +235,7 @@ def concluded(config: Config, setup: Setup, folder: report.Run, params: core.Tre
 def table_of(summary: dict[str, Any]) -> dict[str, str]:
     """The rows of the table, from the summary over seeds."""
     rate = summary["tokens_per_second"]
+    summary = {name: math.nan if x is None else x for name, x in summary.items()}  # of a run that has diverged
     return {
         "mesh": summary["mesh"],
         "loss, nats a character": f"{summary['loss']:.5f}",

@@ -55,6 +55,7 @@ class Marks(Interface):
     throughput: Callable | None = None  # likewise: see `Made.throughput`
     check_memory: Callable | None = None  # of a `round` in a comparison: see `Made.check`
     steps_at_once: int = 1  # likewise: the steps for which it calls its strategy once
+    start: Callable | None = None  # of a sweep's `init`: `traced seed -> (params, key, sampler)`, which replaces it
     most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read
     private: Any = None  # how a gradient of DP-SGD was made
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example

@@ -28,6 +28,7 @@ from jfed._training._linked import InGraph
 from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
 from jfed.core import Population, Tree
 from jfed.experiment import _source_text, _spelling
+from jfed.models.published._sharding import on_host
 
 _LONGEST = 160  # characters of an argument
 
@@ -103,7 +104,7 @@ def is_outside_jax(function: Any) -> bool:
 def _sample(params: Tree) -> list[np.ndarray]:
     """Some numbers of each array of a large model, chosen on its device."""
     arrays = [x if isinstance(x, jax.Array) else np.asarray(x) for x in jax.tree.leaves(params)]
-    return [np.asarray(x.ravel()[:: x.size // 1000 + 1]) for x in arrays]
+    return [on_host(x.ravel()[:: x.size // 1000 + 1]) for x in arrays]
 
 
 def _is_private(value: Any) -> bool:

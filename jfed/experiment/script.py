@@ -226,7 +226,7 @@ def over_seeds(
                 stored = _processes.of_first(stored)
                 summary = stored or report.finish(run, one_seed(run, jax.random.key(seed)), show=False)
             summaries.append(summary)
-    return whole, _mean(summaries)
+    return whole, mean_of_seeds(summaries)
 
 
 def over_cells(
@@ -295,14 +295,6 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
         values |= {"accept_changes": True} if "--accept-changes" in _FLAGS.get() else {}
         with _over_seeds_folders.kept(whole, name, options, values):
             return _compare(*arguments, seeds=options.seeds, out=whole, **values)
-
-
-def mean_of_seeds(run: report.Run, seeds: int) -> dict[str, Any]:
-    """The summary that `over_seeds` would return for the finished runs in `seed_0`, `seed_1`, ... of a folder."""
-    summaries = [dataclasses.replace(run, folder=run.folder / f"seed_{seed}").summary for seed in range(seeds)]
-    if None in summaries:
-        raise ValueError(f"mean_of_seeds({run.folder}): seed {summaries.index(None)} has no summary. Resume the run.")
-    return _mean([summary or {} for summary in summaries])
 
 
 def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[str, Any]) -> None:
@@ -383,7 +375,12 @@ def _main_plot(folder: Path) -> Path | None:
     return None
 
 
-def _mean(summaries: list[dict[str, Any]]) -> dict[str, Any]:
+def mean_of_seeds(summaries: list[dict[str, Any]]) -> dict[str, Any]:
+    """The mean of every number in the summaries of some seeds, with `<name>_std`, as `over_seeds` returns it.
+
+    >>> mean_of_seeds([{"loss": 1.0}, {"loss": 2.0}, {"loss": 3.0}])
+    {'seeds': 3, 'loss': 2.0, 'loss_std': 1.0}
+    """
     if len(summaries) == 1:
         return summaries[0]
     mean: dict[str, Any] = {"seeds": len(summaries)}

@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _machine, _validate, report
+from jfed import _machine, _marks, _validate, report
 from jfed._distributed import _processes
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.mesh import devices_along, shard_map
@@ -144,8 +144,12 @@ def sweep(
     for setting in settings:
         make(**setting)
 
-    def one_run(setting: dict, seed: jax.Array, population: Population) -> tuple[Tree, Tree]:
+    def usual_start(seed: jax.Array) -> tuple[Tree, jax.Array, Sampler]:
         init_key, run_key = jax.random.split(jax.random.key(seed))
+        return init(init_key), run_key, sampler
+
+    def one_run(setting: dict, seed: jax.Array, population: Population) -> tuple[Tree, Tree]:
+        params, run_key, sampler = (_marks.of(init).start or usual_start)(seed)
         algorithm = make(**setting)
 
         def stretch(state: Tree, start: jax.Array) -> tuple[Tree, Tree]:
@@ -153,7 +157,7 @@ def sweep(
             means = _training(log) | evaluate(state, **setting) if of_state else evaluate(algorithm.params(state))
             return state, (_scalars(means), _costs(log) if costs else {})
 
-        state = algorithm.init(init(init_key))
+        state = algorithm.init(params)
         state, curves = jax.lax.scan(stretch, state, jnp.arange(0, rounds, every))
         return curves, algorithm.params(state) if keep_params else ()
 

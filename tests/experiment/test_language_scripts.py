@@ -78,9 +78,11 @@ def test_a_run_changes_its_mesh_and_gets_more_seeds():
     with scripts.stopped("log", 0):
         scripts.run("one_seed", "--resume")
     assert rows_written("one_seed", "--mesh", "pipe=2,tensor=2", "--seeds", "2") == 3
-    shutil.copy("two_seeds.json", "one_seed.json")
+    for suffix in ("json", "txt"):
+        shutil.copy(f"two_seeds.{suffix}", f"one_seed.{suffix}")
     assert_as_released("one_seed", "mesh", "bytes_held", "bubble")
     assert [folder.name for folder in report.seed_folders("one_seed")] == ["seed_0", "seed_1"]
+    assert not Path("one_seed/metrics.jsonl").exists() and not Path("one_seed/checkpoints").exists()
 
 
 def test_a_run_that_a_release_has_finished_stays_as_it_is(capsys):

@@ -62,6 +62,9 @@ def test_what_it_cannot_do_or_has_changed_is_refused(tmp_path):
         compared(tune={"learning_rate": [0.1, 0.2]})
     with pytest.raises(ValueError, match="their own order"):
         compared(sampler=lambda: lambda population, key, t: EXAMPLES)
+    for values in ({"forget": [1]}, {"hold_out": [0]}, {"result": "validation"}):
+        with pytest.raises(ValueError, match=f"{min(values)}=.*decided its examples"):
+            compared(**values)
     compared()
     compared()
     with pytest.raises(ValueError, match="train sizes was"):

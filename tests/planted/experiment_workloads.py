@@ -370,8 +370,8 @@ FAULTS = [
     Fault(
         "language task: a source trains on its first example",
         "jfed/experiment/_workloads/text/task.py",
-        "return sampler, self.train",
-        "return sampler, self.clients.train",
+        "(seed), self.train",
+        "(seed), self.clients.train",
         "tests/experiment/test_language_task.py -k federated",
     ),
     Fault(
@@ -391,8 +391,8 @@ FAULTS = [
     Fault(
         "language task: the seeds of a grid start alike",
         "jfed/experiment/training/_grids.py",
-        " and cell.workload.start is None",
-        "",
+        "seed - seeds.start",
+        "0",
         "tests/experiment/test_language_task.py -k loop",
     ),
     Fault(
@@ -405,8 +405,8 @@ FAULTS = [
     Fault(
         "language task: a single seed is not copied back",
         "jfed/experiment/_released/_over_seeds_folders.py",
-        "is_single and not self.has_subfolders",
-        "False",
+        "copy_into(out, at_top)",
+        "copy_into(out, [])",
         "tests/experiment/test_language_scripts.py -k one_seed",
     ),
     Fault(

@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.experimental import multihost_utils
 
 _PIECE = 2**22  # numbers of an array that a checksum holds on the host at once
 
@@ -29,8 +30,13 @@ def pieces(array: Any) -> Iterator[bytes]:
     """The bytes of an array, some rows at a time.
 
     JAX keeps what numpy has fetched from an accelerator for as long as the array lives, so this fetches copies.
+    If other processes hold parts of the array, all must call this.
     """
     devices = array.devices() if isinstance(array, jax.Array) else set()
+    if len(devices) > 1 and not array.is_fully_replicated:  # each slice would gather it anew
+        is_spread = not array.is_fully_addressable
+        with jax.ensure_compile_time_eval():
+            array = np.asarray(multihost_utils.process_allgather(array, tiled=True) if is_spread else array.copy())
     if [device.platform for device in devices] in ([], ["cpu"]) or array.size <= 1:
         array = np.atleast_1d(np.asarray(array))
     rows = max(_PIECE // max(math.prod(array.shape[1:]), 1), 1)

@@ -19,6 +19,7 @@ from jfed import messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.experiment._released import _over_cells_folders
+from jfed.experiment._workloads.text.task import LanguageTask
 from jfed.experiment.folder import _folder, _single_seed
 from jfed.report._cells import seed_folder
 from jfed.report._folder import files_of_seed
@@ -39,7 +40,7 @@ def kept(whole: report.Run, name: str, options: Any, values: dict[str, Any]) -> 
     Raises:
       Finished: if an earlier release has finished the run.
     """
-    is_task = getattr(values.get("train"), "keeps_checkpoint", False) and not values.get("grid")
+    is_task = isinstance(values.get("train"), LanguageTask) and not values.get("grid")
     if name not in ("train_lm", "fine_tune_lm", "diloco") or not is_task or "methods" not in values:
         yield
         return
@@ -74,11 +75,12 @@ class _Layout:
     def prepare(self) -> None:
         """Copies earlier runs to their cells. The options alone identify these, so `train_lm` may change its mesh."""
         out = self.whole.folder
+        is_identified_by_options = not (self.has_index and self.has_subfolders)
         for method in self.methods:
             for seed in [] if self.has_index else report.seed_folders(out):
                 if (self._run_in(seed, method) / "metrics.jsonl").exists():
                     self._take_over(seed, method)
-            if (out / method / "config.json").exists() and not (self.has_index and self.has_subfolders):
+            if (out / method / "config.json").exists() and is_identified_by_options:
                 _folder.set_config(out / method, _MIGRATED)
 
     def copy_back(self, seeds: int) -> None:
@@ -95,8 +97,11 @@ class _Layout:
                     self._write_config(seed / method, {"seed": number, "method": method})
                 files = _single_seed.files_to_copy(dataclasses.replace(self.whole, folder=run))
                 _single_seed.copy_into(self._run_in(seed, method), files)
-                if is_single and not self.has_subfolders:
-                    _single_seed.copy_into(out, [path for path in files if path.name != "summary.json"])
+                at_top = [path for path in files if path.name != "summary.json" and not self.has_subfolders]
+                if is_single:
+                    _single_seed.copy_into(out, at_top)
+                else:
+                    _single_seed.remove_from(out, at_top)
 
     def _run_in(self, seed: Path, method: str) -> Path:
         return seed / method if self.has_subfolders else seed

@@ -18,6 +18,7 @@ from jfed.experiment._workloads.request import Memo, Request
 from jfed.experiment._workloads.scenario import staging, wrapping
 from jfed.experiment._workloads.scenario.facts import label_of
 from jfed.experiment._workloads.text import reading as corpora
+from jfed.experiment._workloads.text import task
 from jfed.experiment._workloads.text import workload as text
 from jfed.experiment._workloads.workload import Workload
 from jfed.experiment.options import OPTIMIZER, names
@@ -210,6 +211,8 @@ def _is_adaptive(option: tuple[str, Any]) -> bool:
 def _ready_made(request: Request) -> Workload:
     """A workload that is given as `train` has decided its data and its model."""
     workload, options = request.options["train"], request.options
+    if isinstance(workload, task.LanguageTask):
+        task.check_request(request)
     decided = [name for name in (*_OF_DATA_AND_MODEL[1:], "loss", "metrics") if options.get(name) is not None]
     if decided or request.named_metrics or request.protocol:
         name = decided[0] if decided else "metrics" if request.named_metrics else "protocol"

@@ -46,8 +46,13 @@ def copied(run: report.Run, whole: report.Run) -> Iterator[dict[str, Any] | None
 def _remove_outdated(run: report.Run, copy: Path) -> None:
     """Removes the copies of files that the seed may change; files that a script has added stay."""
     (copy / "summary.json").unlink(missing_ok=True)
-    for path in files_of_seed(run.folder):
-        target = copy / path.name
+    remove_from(copy, files_of_seed(run.folder))
+
+
+def remove_from(folder: Path, paths: list[Path]) -> None:
+    """Removes the copies of some files and folders of a run."""
+    for path in paths:
+        target = folder / path.name
         if target.is_dir() and not target.is_symlink():
             _files.remove_folder(target)
         else:

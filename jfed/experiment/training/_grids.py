@@ -8,15 +8,17 @@ Notation: S settings of a grid, K seeds, P evaluations.
 """
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, clients, mesh, report
+from jfed import _machine, _marks, clients, mesh, report
 from jfed._distributed import _processes
 from jfed._programs import _inventory
 from jfed._storage import _files
@@ -98,8 +100,7 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, tit
                 if not is_mine(seed, locks, wait):
                     continue
                 count = 1
-                share_a_program = cell.clients.are_fixed and cell.workload.start is None
-                while share_a_program and is_mine(seed + count, locks, False):
+                while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
                     count += 1
                 options: Values = {"every": cell.every, "seeds": count, "first_seed": seed}
                 grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
@@ -300,6 +301,19 @@ def _evaluated(parts: Made, state: Tree, examples: Tree, population: Population)
     return flag | parts.evaluation.means(state, examples, population)
 
 
+def _starts(cell: Cell, parts: Made, population: Population, seeds: range) -> Callable:
+    """`traced seed -> (params, key, sampler)`, so that seeds with starts of their own share a program."""
+    stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *(initial(cell, seed) for seed in seeds))
+    samplers = [parts.trained_on(population, seed)[0] for seed in seeds]
+
+    def start(seed: jax.Array) -> tuple:
+        place = seed - seeds.start
+        params, key = jax.tree.map(lambda x: x[place], stacked)
+        return params, key, samplers[0] if len({*samplers}) == 1 else functools.partial(jax.lax.switch, place, samplers)
+
+    return start
+
+
 def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: Tree, options: Values) -> Sweep:
     devices = min(jax.local_device_count(), int(np.prod([len(x) for x in traced.values()])))
     if jax.local_device_count() > 1:
@@ -311,15 +325,16 @@ def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: T
     def evaluate(state: Tree, **setting: Any) -> dict[str, jax.Array]:
         return _evaluated(cell.with_values(setting).made(), state, examples, population)
 
-    seed = options.get("first_seed", 0)
-    sampler, _ = cell.with_values({name: x[0] for name, x in traced.items()}).made().trained_on(population, seed)
-    params = None if cell.workload.start is None else initial(cell, seed)[0]
+    init, parts = cell.model.init, cell.with_values({name: x[0] for name, x in traced.items()}).made()
+    if cell.workload.start is not None:
+        seeds = range(options["first_seed"], options["first_seed"] + options["seeds"])
+        init = _marks.add(functools.partial(init), start=_starts(cell, parts, population, seeds))
     try:
         return sweep(
             make,
             traced,
-            init=cell.model.init if params is None else lambda key: params,
-            sampler=sampler,
+            init=init,
+            sampler=parts.sampler,
             population=population,
             evaluate=evaluate,
             rounds=cell.rounds,

@@ -18,8 +18,10 @@ from jfed.experiment import _by_name, _described
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import Clients
 from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
+from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.text.workload import check_streamed
 from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload
+from jfed.experiment.options import names
 from jfed.experiment.throughput import Throughput
 
 
@@ -37,19 +39,21 @@ def language_task(
 ) -> Workload:
     """A language model with examples that you have tokenised, which `compare` takes as its argument `train`.
 
-    Its runs report loss, perplexity and accuracy, and keep their last checkpoint. They have no validation data, so try
-    values by `settings`. `batches` and `throughput` name the values of the comparison that they need.
+    Its runs report loss, perplexity and accuracy, and keep their last checkpoint. They have no scenarios and no
+    validation data, so try values by `settings`. `batches` and `throughput` name the values that they need. A resumed
+    run notices an edit of `batches` or `start`, but no change of the variables that these read.
 
     Args:
       model: from tokens to logits; it may be split over the mesh, as by `models.pretrained(mesh=)`.
-      train: clients with tokens "x" and labels "y". A `Source` is streamed.
+      train: clients with tokens "x" and labels "y". A `Source` is streamed; `evaluate`, `summarise`, `debug` and the
+        check for changes see only its first example, and the last also its sizes.
       test: such examples.
       test_batch: how many of them an evaluation takes at once.
       mesh: the devices that train each run, also those of several processes. Federated methods assign their clients
         along its axis "clients".
-      batches: for methods of `jfed.parallel`, it returns their sampler of `batch_size` examples, and may name `seed`.
+      batches: returns a sampler of `batch_size` examples, and may name `seed`. The methods are then your functions
+        that return an algorithm of `jfed.parallel`.
       start: `seed -> (params, key)`, the initial model and the key of the rounds; by default those of `compare`.
-        The runs of a `grid` may take their key from `compare`.
       throughput: returns the work of a round, for tokens a second and MFU.
       at_end: `(run, params)`, which all processes call when a run ends. It may return further results.
 
@@ -70,7 +74,7 @@ def language_task(
         raise ValueError("language_task(train): it has no clients. Give data.population(examples, sizes), or a Source.")
     _validate.at_least_one("language_task", "test_batch", test_batch, "32 is the default")
     in_memory = train if isinstance(train, Population) else _with_one_example(train)
-    return _Task(
+    return LanguageTask(
         clients=Clients(in_memory, test, len(train.size), None, test_batch=test_batch),
         model=model,
         loss=models.cross_entropy(model),
@@ -90,7 +94,7 @@ def language_task(
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
-class _Task(Workload):
+class LanguageTask(Workload):
     """Its further fields are the arguments of `language_task`."""
 
     train: Population | Source
@@ -101,7 +105,7 @@ class _Task(Workload):
     def defaults(self, declared: declare.Method) -> Values:
         """The sampler with which programs are checked, or else the client map for the mesh."""
         if self.batches is not None:
-            return {"sampler": self._checked_batches}
+            return {"sampler": _repeating_first_example}
         if self.mesh is None:
             return {}
         has_axis = "clients" in self.mesh.shape
@@ -117,22 +121,27 @@ class _Task(Workload):
 
     def around(self, parts: Made, values: Values, order_of: Callable[[str], Callable]) -> Made:
         """Gives the runs of each seed their sampler, and their examples on the mesh."""
-        if values["tune"] or (values["grid"] and (self.mesh is not None or self.at_end is not None)):
+        if values["tune"] or (values["grid"] and (self.mesh, self.at_end, self.throughput) != (None, None, None)):
             raise ValueError(
                 f"compare({'tune' if values['tune'] else 'grid'}=...): this language_task cannot run it. Give its "
                 "values as `settings`."
             )
+        if self.batches is not None and "work" in _by_name.takes(values["method"]):
+            raise ValueError("language_task(batches=...): a federated method draws its own. Leave it out.")
         if isinstance(self.train, Source):
             check_streamed(values)
 
+        def sampler_of(seed: int) -> Sampler:
+            return parts.sampler if self.batches is None else _by_name.call(self.batches, values | {"seed": seed})
+
         def stream(seed: int, tunes: bool) -> tuple[Sampler, Population | Source]:
-            sampler = parts.sampler if self.batches is None else _by_name.call(self.batches, values | {"seed": seed})
             if isinstance(self.train, Source):
-                return sampler, self.train
-            return sampler, meshes.onto(self.clients.of_seed(seed)[0], self.mesh)
+                return sampler_of(seed), self.train
+            return sampler_of(seed), meshes.onto(self.clients.of_seed(seed)[0], self.mesh)
 
         throughput = None if self.throughput is None else functools.partial(_by_name.call, self.throughput, values)
-        sampler = functools.update_wrapper(functools.partial(parts.sampler), parts.sampler)
+        checked = parts.sampler if isinstance(self.train, Source) else sampler_of(0)
+        sampler = functools.update_wrapper(functools.partial(checked), checked)
         algorithm = parts.algorithm if self.batches is None else _counting_tokens(parts.algorithm)
         return parts._replace(algorithm=algorithm, sampler=_marks.add(sampler, stream=stream, throughput=throughput))
 
@@ -150,8 +159,17 @@ class _Task(Workload):
         facts = super().caption(facts, outline._replace(training_examples=int(np.sum(self.train.size))))
         return facts if self.batches is None else facts | dict.fromkeys(("clients", "cohort", "partition"), "")
 
-    def _checked_batches(self, batch_size: int) -> Sampler:
-        return lambda population, key, t: tree.take(self.clients.test, np.zeros(batch_size, np.int32))
+
+def check_request(request: Request) -> None:
+    """Refuses the options that would change the clients or the examples of a task."""
+    asked = [name for name in names("scenario") if request.values.get(name) is not None]
+    if asked or request.validates:
+        option = asked[0] if asked else "result"
+        raise ValueError(f"compare({option}=...): a language_task has decided its examples. Leave it out.")
+
+
+def _repeating_first_example(batch_size: int) -> Sampler:
+    return lambda population, key, t: tree.take(population.examples, jnp.zeros(batch_size, jnp.int32))
 
 
 def _with_one_example(source: Source) -> Population:
