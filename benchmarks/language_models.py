@@ -11,6 +11,7 @@ import contextlib
 import importlib.util
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -33,7 +34,7 @@ KEY, DISTILGPT2 = jax.random.key(0), "distilbert/distilgpt2"
 IN_PYTORCH = Path(__file__).parent / "peers" / "torch_language_models.py"
 
 
-def command(line: str, until: Callable[[], bool] = lambda: False) -> tuple[float, float]:
+def command(line: str, until: Callable[[], bool] = lambda: False, by: int = signal.SIGTERM) -> tuple[float, float]:
     """Runs `jfed compare`, or kills it once a condition holds; returns its seconds, and its MB without mapped files."""
     began, peak = time.perf_counter(), 0
     with subprocess.Popen([sys.executable, "-m", "jfed", "compare", *shlex.split(line)], stdout=sys.stderr) as process:
@@ -43,7 +44,7 @@ def command(line: str, until: Callable[[], bool] = lambda: False) -> tuple[float
             time.sleep(0.05)
         if process.poll():
             sys.exit(f"failed: jfed compare {line}")
-        process.kill()
+        process.send_signal(by)
     return time.perf_counter() - began, peak * 1024 / 1e6
 
 
@@ -144,8 +145,15 @@ def resumed() -> Figures:
     )
     line += " --learning-rate 1e-4 --warmup 2 --lr-schedule cosine --weight-decay 0.1 --clip 1 --seeds 1 --out run"
     line += " --optimizer adamw:eps=1e-6"  # a smaller one amplifies the rounding of tiny gradients
-    command(f"{line} --methods lm=fsdp --devices 2", until=lambda: checkpoint.latest("run/lm/checkpoints") is not None)
-    yield "steps saved before SIGKILL", checkpoint.latest("run/lm/checkpoints") or 0
+    rows, by_fsdp = Path("run/lm/metrics.jsonl"), f"{line} --methods lm=fsdp --devices 2"
+
+    def steps() -> int:
+        return rows.read_bytes().count(b"\n") if rows.exists() else 0
+
+    command(by_fsdp, until=lambda: steps() > 2)
+    yield "steps before SIGTERM", checkpoint.latest("run/lm/checkpoints") or 0
+    command(f"{by_fsdp} --resume", until=lambda: steps() > 4, by=signal.SIGKILL)
+    yield "steps before SIGKILL", steps()
     command(f"{line} --methods lm=mesh:tensor=2 --devices 4 --resume --accept-changes")
     reader = data.tokenizer(DISTILGPT2)
     windows = np.lib.stride_tricks.sliding_window_view(np.array([*reader.encode(text), reader.end]), 33)[::32]

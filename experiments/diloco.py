@@ -12,7 +12,7 @@ few for a momentum of 0.9; `--outer-momentum 0.6` does better.
 With `--model`, DiLoCo alone trains a pretrained language model, at one learning rate. `--mesh workers=2,model=4` then
 splits the model of each of two workers over four devices.
 
-Command: python -m jfed diloco  # five minutes on two CPU cores
+Command: python -m jfed diloco  # thirteen minutes on two CPU cores
 
 Expected: a perplexity of 6.75 by DiLoCo with H = 50.
 """
