@@ -12,9 +12,11 @@ from unittest import mock
 
 import jax
 import pytest
+import tensorstore
 from released import language_scripts as scripts
 
 from jfed import report
+from jfed._storage import _buckets, _files
 
 ARCHIVE = Path(scripts.__file__).with_name("language_scripts_369394c.zip")
 ROWS_LEFT = {"one_seed": 1, "two_seeds": 1, "lora": 3, "lora_seeds": 1, "lora_alone": 1, "islands": 1}
@@ -89,3 +91,16 @@ def test_a_run_that_a_release_has_finished_stays_as_it_is(capsys):
     shutil.copy("two_seeds.json", "two_seeds/summary.json")
     assert rows_written("two_seeds") == 0 and not Path("two_seeds/cells.json").exists()
     assert capsys.readouterr().out.endswith(Path("two_seeds.json").read_text())
+
+
+@slow
+@pytest.mark.parametrize("name", ["one_seed", "lora_seeds"])
+def test_a_released_run_in_a_bucket_goes_on(name, monkeypatch):
+    store = tensorstore.KvStore.open("memory://").result()
+    monkeypatch.setattr(_buckets, "_store", lambda path: store)
+    monkeypatch.setattr(_buckets, "_appended", _buckets._Appended())
+    folder = _files.stored("gs://bucket/run")
+    _files.copy_files(Path(name), folder)
+    assert rows_written(name, "--out", str(folder)) == 1
+    _files.copy_files(folder, Path(name))
+    assert_as_released(name)

@@ -146,7 +146,7 @@ FAULTS = [
     Fault(
         "once: a short run saves its first row",
         "jfed/experiment/training/_training.py",
-        "save_first=False",
+        "save_first=cell.workload.keeps_checkpoint and keeps_last",
         "save_first=True",
         "tests/experiment/test_compiling.py -k short_run",
     ),
