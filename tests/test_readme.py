@@ -214,8 +214,8 @@ def test_the_code_for_a_split_model_learns_and_saves(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     page = f"```python\n{manual.blocks(HOUSE / 'docs' / 'scale_out.md')[-1]}```"
     (tmp_path / "page.md").write_text(page.replace("distilbert/distilgpt2", str(HOUSE / "tests/models/published/gpt2")))
-    first, second = run(tmp_path / "page.md")["report"].rows("runs/split")
-    assert second["loss"] < first["loss"] and second["mfu"] > 0 and (tmp_path / "adapter").is_dir()
+    curves = run(tmp_path / "page.md")["result"]["fedavg"]
+    assert curves["loss"][0, 1] < curves["loss"][0, 0] and curves["mfu"][0, 1] > 0 and (tmp_path / "adapter").is_dir()
 
 
 def test_no_other_page_has_code_that_is_not_run():
