@@ -32,6 +32,7 @@ import optax
 from jfed import compress, core, data, experiment, mesh, models, parallel, plot, report, run, tree
 from jfed.collectives import cost, ring_all_reduce
 from jfed.experiments import fine_tune_lm
+from jfed.run.rounds import keys_of_round
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,9 +102,14 @@ def main(config: Config) -> None:
     seen = config.before * config.workers * config.batch_size
 
     def batches(batch_size: int, seed: int) -> Callable:
-        """Continues the order of the examples on which the initial model has trained."""
-        sample = parallel.batches(batch_size, key=key_of(seed))
-        return lambda population, key, t: sample(population, key, t + math.ceil(seen / batch_size))
+        """Continues the examples and the keys after those with which the initial model has trained."""
+        sample, begin = parallel.batches(batch_size, key=key_of(seed)), math.ceil(seen / batch_size)
+
+        def continued(population: core.Population, key: jax.Array, t: jax.Array) -> core.Tree:
+            _, round_key = keys_of_round(key_of(seed), begin + t)
+            return sample(population, key, begin + t) | {"key": round_key}
+
+        return continued
 
     task = experiment.language_task(model, population, held_out, test_batch=256, batches=batches, start=start)
     grid = {"learning_rate": list(map(float, config.learning_rates))}
@@ -198,13 +204,23 @@ def values_of(config: Config, methods: dict[str, Method]) -> dict[str, dict[str,
 
     def values(method: Method) -> dict[str, Any]:
         return {
-            "method": lambda learning_rate: method.make(learning_rate),
+            "method": lambda learning_rate: with_key_of_batch(method.make(learning_rate)),
             "batch_size": method.workers * config.batch_size * method.period,
             "rounds": config.steps // method.period,
             "every": config.every // method.period,
         }
 
     return {name: values(method) for name, method in methods.items()}
+
+
+def with_key_of_batch(algorithm: core.Algorithm) -> core.Algorithm:
+    """Lets a round take its key from its batch, if that has one."""
+
+    def round_fn(state: core.Tree, batch: core.Tree, key: jax.Array) -> tuple[core.Tree, dict]:
+        examples = {name: x for name, x in batch.items() if name != "key"}
+        return algorithm.round(state, examples, batch.get("key", key))
+
+    return algorithm._replace(round=round_fn)
 
 
 def check(config: Config) -> None:

@@ -131,6 +131,7 @@ class Setup(NamedTuple):
     held_out: core.Tree
     vocabulary: str
     held: int  # bytes of the state on the fullest device
+    evaluations: list[dict]  # of the current seed, since it began or resumed
 
 
 def main(config: Config) -> None:
@@ -153,7 +154,9 @@ def main(config: Config) -> None:
     )
 
     def evaluate(algorithm: core.Algorithm, state: core.Tree, examples: core.Tree) -> dict[str, jax.Array]:
-        return run.evaluate(setup.metrics, setup.gather(algorithm.params(state)), examples, batch_size=64)
+        means = run.evaluate(setup.metrics, setup.gather(algorithm.params(state)), examples, batch_size=64)
+        setup.evaluations.append(means)
+        return means
 
     values = {"rounds": config.steps, "evaluate": evaluate, **config.named("batch_size", "every")}
     methods = {"transformer": lambda: setup.method}
@@ -197,6 +200,7 @@ def setup_of(config: Config) -> Setup:
         population=population,
         held_out=chosen(test.examples, config.judged),
         vocabulary=vocabulary,
+        evaluations=[],
         held=bytes_held(method.init(model.init(jax.random.key(0)))),
     )
     print(f"{len(text['x'])} characters to train on, {symbols} symbols, mesh {setup.mesh}\n")
@@ -204,7 +208,8 @@ def setup_of(config: Config) -> Setup:
 
 
 def start_of(setup: Setup, seed: int) -> tuple[core.Tree, jax.Array]:
-    """The initial model, of which each device will get only its part, and the key of the steps."""
+    """Begins a seed; returns the initial model, which is not on the mesh yet, and the key of the steps."""
+    setup.evaluations.clear()
     init_key, train_key, _ = jax.random.split(jax.random.key(seed), 3)
     return setup.model.init(init_key), meshes.replicate(train_key, setup.devices)
 
@@ -219,8 +224,9 @@ def concluded(config: Config, setup: Setup, folder: report.Run, params: core.Tre
     written = write(config, setup.model, params, setup.vocabulary, write_key)
     (folder.folder / "sample.txt").write_text(written + "\n", encoding="utf-8")
     rows = report.rows(folder.folder)
-    # The first row includes compilation, and so does a last one after fewer steps.
-    rates = [row["tokens_per_second"] for row in rows[1 : config.steps // config.every] if "tokens_per_second" in row]
+    # The first row of this command includes compilation, and so does a last one after fewer steps.
+    first = len(rows) - len(setup.evaluations)
+    rates = [row["tokens_per_second"] for row in rows[first + 1 : config.steps // config.every]]
     return {
         "perplexity": np.exp(np.array(rows[-1]["loss"], float)),
         "tokens_per_second": float(np.median(rates)) if rates else None,

@@ -61,7 +61,7 @@ def test_a_new_run_has_the_released_results_and_files_and_resumes(name):
     with scripts.stopped("log", scripts.COMMANDS[name][1]):
         scripts.run(name)
     assert rows_written(name) == ROWS_LEFT.get(name, mock.ANY)
-    assert_as_released(name, *["4_bits"] * (name == "cells"))  # which round by other keys
+    assert_as_released(name)
     assert not Path(name, "flora", "adapter").exists()
     report.write_page(name)
 
@@ -73,6 +73,17 @@ def test_a_released_run_goes_on_where_it_was_stopped(name):
             Path(name, path).touch()
     assert rows_written(name) == ROWS_LEFT.get(name, mock.ANY)
     assert_as_released(name)
+
+
+@slow
+def test_a_resumed_run_leaves_the_users_files_and_times_no_compilation():
+    notes = Path("one_seed/notes.txt")
+    notes.write_text("before")
+    with scripts.stopped("log", 0):
+        scripts.run("one_seed", "--resume")
+    notes.write_text("after")
+    assert rows_written("one_seed") == 1 and notes.read_text() == "after"
+    assert json.loads(Path("one_seed/summary.json").read_text())["tokens_per_second"] is None
 
 
 @slow

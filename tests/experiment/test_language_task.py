@@ -53,6 +53,16 @@ def test_a_federated_method_trains_on_a_source_as_on_plain_clients(axis, tmp_pat
     assert result["scaffold"]["corner"][1, 0] == pytest.approx(table[0, 0], rel=1e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("values", [{"uplink": "quantize:4+ef"}, {"privacy": "central:8"}], ids=min)
+def test_noise_and_an_uplink_work_as_on_plain_clients(values, tmp_path):
+    task = experiment.language_task(BIGRAM, CLIENTS, EXAMPLES)
+    own = run.compare(["fedavg"], train=task, out=tmp_path / "task", **OPTIONS, **values)["fedavg"]
+    plain = run.compare(["fedavg"], BIGRAM, CLIENTS, EXAMPLES, out=tmp_path / "plain", **OPTIONS, **values)["fedavg"]
+    for column in {"loss", "bytes_up", "epsilon"} & plain.keys():
+        np.testing.assert_allclose(own[column], plain[column], rtol=1e-5)
+
+
 def test_what_it_cannot_do_or_has_changed_is_refused(tmp_path):
     def compared(train=SOURCE, **values):
         task = experiment.language_task(BIGRAM, train, EXAMPLES, batches=batches)

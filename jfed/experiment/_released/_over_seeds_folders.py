@@ -25,6 +25,10 @@ from jfed.report._cells import seed_folder
 from jfed.report._folder import files_of_seed
 
 _MIGRATED = {"migrated": True}  # the config of a cell that `compare` takes as it is
+_OF_A_RUN = (  # a user's own files stay where they are
+    *("metrics.jsonl", "checkpoints", "summary.json", "jfed_warnings.json", "jfed_choices.json", "trackers.json"),
+    *("bytes_by_client.csv", "labels_by_client.csv", "loss.png", "accuracy.png", "sample.txt", "adapter"),
+)
 
 
 @contextlib.contextmanager
@@ -96,12 +100,14 @@ class _Layout:
                 if self.has_subfolders:
                     self._write_config(seed / method, {"seed": number, "method": method})
                 files = _single_seed.files_to_copy(dataclasses.replace(self.whole, folder=run))
-                _single_seed.copy_into(self._run_in(seed, method), files)
                 at_top = [path for path in files if path.name != "summary.json" and not self.has_subfolders]
+                if not is_single:
+                    _single_seed.remove_from(out, at_top)
+                if (self._run_in(seed, method) / "summary.json").exists():  # the user may have added to it since
+                    continue
                 if is_single:
                     _single_seed.copy_into(out, at_top)
-                else:
-                    _single_seed.remove_from(out, at_top)
+                _single_seed.copy_into(self._run_in(seed, method), files)
 
     def _run_in(self, seed: Path, method: str) -> Path:
         return seed / method if self.has_subfolders else seed
@@ -112,7 +118,7 @@ class _Layout:
             target = cell if seed == self.whole.folder else cell / seed.name
             self._write_config(cell, {})
             self._write_config(target, {})
-            _single_seed.copy_into(target, [path for path in files_of_seed(run) if path != cell])
+            _single_seed.copy_into(target, [path for path in files_of_seed(run) if path.name in _OF_A_RUN])
 
     def _write_config(self, folder: Path, config: dict[str, Any], **more: Any) -> None:
         stored = _files.read_json(self.whole.folder / "config.json") | {"config": self.whole.config | config}

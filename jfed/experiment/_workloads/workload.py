@@ -103,6 +103,7 @@ class Workload:
       has_public_data: whether some examples are declared public.
       has_own_batches: whether it draws the batches itself, and so takes no sampler.
       keeps_checkpoint: whether a run keeps its last checkpoint by default, however large that is.
+      holds_state_once: whether rounds reuse the memory of a large state even if a user's `evaluate` has seen it.
       start: `seed -> (params, key)`, if its runs begin otherwise than by the key of their seed.
       at_end: `(run, params) -> results or None`, which all processes of a run call after its last round.
     """
@@ -135,6 +136,7 @@ class Workload:
     has_public_data: bool = False
     has_own_batches: bool = False
     keeps_checkpoint: bool = False
+    holds_state_once: bool = False
     start: Callable[[int], tuple[Tree, jax.Array]] | None = None
     at_end: Callable | None = None
 

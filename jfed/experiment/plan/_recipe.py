@@ -135,11 +135,8 @@ def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformatio
             "write a function of learning_rate that returns one."
         )
     is_coupled = function in (_optimizers.sgd, _optimizers.adam)
-    if (
-        unused := supplied.keys()
-        - {"hidden", "stacked_vectors", *["weight_decay"] * is_coupled}
-        - _by_name.takes(function)
-    ):
+    optional = {"hidden", "stacked_vectors", *["weight_decay"] * is_coupled}
+    if unused := supplied.keys() - optional - _by_name.takes(function):
         raise ValueError(f"compare(optimizer=...): it would ignore {min(unused)}. Give it an argument of that name.")
     decays = is_coupled and "weight_decay" in supplied
     return [regularisers.decay_weights(supplied["weight_decay"]), made] if decays else [made]

@@ -220,7 +220,7 @@ def _keep_models(
 
 def _donates(cell: Cell, state: Tree) -> bool:
     """Whether a run holds its state once. A user's `evaluate` may keep states, as long as memory has room for some."""
-    if cell.evaluate is None:
+    if cell.evaluate is None or cell.workload.holds_state_once:
         return is_large(state)
     memory = _processes.memory() if jax.default_backend() == "cpu" else _machine.free_memory()
     return tree.nbytes(state) > memory / 4

@@ -41,13 +41,14 @@ def language_task(
 
     Its runs report loss, perplexity and accuracy, and keep their last checkpoint. They have no scenarios and no
     validation data, so try values by `settings`. `batches` and `throughput` name the values that they need. A resumed
-    run notices an edit of `batches` or `start`, but no change of the variables that these read.
+    run notices an edit of `batches` or `start`, but no change of the variables that these read. Rounds reuse the
+    memory of a state of 64 MB or more, so `evaluate` must not keep it.
 
     Args:
       model: from tokens to logits; it may be split over the mesh, as by `models.pretrained(mesh=)`.
-      train: clients with tokens "x" and labels "y". A `Source` is streamed; `evaluate`, `summarise`, `debug` and the
-        check for changes see only its first example, and the last also its sizes.
-      test: such examples.
+      train: clients with tokens "x" and labels "y". A `Source` is streamed, and `evaluate`, `summarise` and `debug`
+        get only its first example. A resumed run checks only that example and the sizes of its clients.
+      test: held-out examples with "x" and "y".
       test_batch: how many of them an evaluation takes at once.
       mesh: the devices that train each run, also those of several processes. Federated methods assign their clients
         along its axis "clients".
@@ -84,6 +85,7 @@ def language_task(
         fills_devices=mesh is not None,
         has_own_batches=batches is not None,
         keeps_checkpoint=True,
+        holds_state_once=True,
         start=start or functools.partial(_start_on, mesh, model),
         at_end=at_end,
         train=train,
