@@ -33,14 +33,10 @@ import meshes
 import methods
 import numpy as np
 import optax
-import own_models
 import peer_methods
 import problem
 import reduces
-import seldom
-import shares
-import small_graphs
-import tiny
+from helpers import diloco_methods, own_models, shares, small_graphs, tiny_models
 from jax.experimental import topologies
 
 from jfed import (
@@ -122,8 +118,8 @@ def own_model(name, dtype, on):
 
 
 def diloco(name, dtype, on):
-    method = seldom.METHODS[name](seldom.loss, workers=on(data=8), steps=seldom.H)
-    return round_of(method, seldom.PARAMS, jax.tree.map(lambda x: x[:64], seldom.ROWS), dtype)
+    method = diloco_methods.METHODS[name](diloco_methods.loss, workers=on(data=8), steps=diloco_methods.H)
+    return round_of(method, diloco_methods.PARAMS, jax.tree.map(lambda x: x[:64], diloco_methods.ROWS), dtype)
 
 
 def all_reduces(name, dtype, on):
@@ -194,7 +190,7 @@ def in_buckets(name, dtype, on):
 
 def pretrained(name, dtype, on):
     family, _, bits = name.partition(" ")
-    model = models.lora(*tiny.load(family, dtype=dtype, bits=int(bits) if bits else None), rank=2)
+    model = models.lora(*tiny_models.load(family, dtype=dtype, bits=int(bits) if bits else None), rank=2)
     return fedavg_of(model, dict.fromkeys("xy", np.full((8, 8), 5)))
 
 
@@ -210,7 +206,7 @@ KINDS = {
     "peers": (peers, peer_methods.METHODS, ["choco"]),
     "mesh": (on_mesh, meshes.CASES, ["pipe_data_tensor", "expert_sequence_tensor"]),
     "own model": (own_model, ["U-Net", "transformer", "LSTM"], ["small"]),
-    "DiLoCo": (diloco, seldom.METHODS, ["streaming"]),
+    "DiLoCo": (diloco, diloco_methods.METHODS, ["streaming"]),
     "all-reduces": (all_reduces, [], ["all"]),
     "ring in buckets": (in_buckets, ["exact"], ["quantize:8"]),
     "long attention": (long_attention, [], ["transformer"]),

@@ -22,9 +22,9 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
     "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],
     "meshes.py": ["parallel/sharded", "parallel/pipeline", "parallel/any_model three_steps_of_adam plan_of_megatron"],
-    "seldom.py": ["parallel/seldom eight_devices_train"],
+    "helpers/diloco_methods.py": ["parallel/seldom eight_devices_train"],
     "peer_methods.py": ["gossip/common"],
-    "analyses.py": ["programs/spellings", "programs/operations a_new_product"],
+    "helpers/analyses.py": ["programs/spellings", "programs/operations a_new_product"],
     "released/": ["released released_names resumes_without_training"],
 }
 

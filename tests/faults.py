@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import planted
-import shares
+from helpers import shares
 from planted import Fault
 
 ROOT = Path(__file__).parents[1]

@@ -5,8 +5,8 @@ import inspect
 import re
 from pathlib import Path
 
-import calls
 import pytest
+from helpers import call_signatures
 
 from jfed import algorithms, gossip, run
 
@@ -30,7 +30,11 @@ def misfits(text):
     values = {name for function in (run.compare, *methods) for name in inspect.signature(function).parameters}
     values |= set(re.findall(r"`(\w+)`", run.compare.__doc__))
     values |= {node.arg for node in ast.walk(ast.parse(text)) if isinstance(node, ast.arg)}
-    return [line for line in calls.misfits(text) if line.partition(" compare: no function takes ")[2] not in values]
+    return [
+        line
+        for line in call_signatures.misfits(text)
+        if line.partition(" compare: no function takes ")[2] not in values
+    ]
 
 
 @pytest.mark.parametrize("files", ["experiments/*.py", "benchmarks/**/*.py", "notebooks/*.py", "docs/*.md", "*.md"])

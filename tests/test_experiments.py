@@ -16,7 +16,7 @@ from pathlib import Path
 
 import jax
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import __main__, data, experiment
 
@@ -111,7 +111,7 @@ def test_a_smoke_run_ends_with_its_summary(name, tmp_path, monkeypatch):
         make_small(monkeypatch)
         options += "--num-clients 10 --cohort 4 --rounds 2".split()
     if name in PUBLISHED:
-        options += ["--model", str(tiny.FOLDER / PUBLISHED[name])]
+        options += ["--model", str(tiny_models.FOLDER / PUBLISHED[name])]
     if name == "pipeline_schedules":  # it sets XLA flags, which only count before JAX starts
         done = run_script(name, *options)
         assert done.returncode == 0, done.stderr

@@ -4,13 +4,13 @@ import contextlib
 import functools
 import inspect
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers import mesh_axes
+from helpers.cases import cases
 
 import jfed
 from jfed import algorithms, clients, compress, data, gossip, local, mesh, models, parallel, run, sampling, vertical
@@ -123,16 +123,16 @@ def parties(devices):
 
 
 def predicted(devices):
-    import tiny
+    from helpers import tiny_models
 
-    model, params = tiny.load("llama")
+    model, params = tiny_models.load("llama")
     return parallel.predict_on_mesh(parallel.published(model), mesh=devices)(params, TOKENS["x"])
 
 
 def loaded(devices):
-    import tiny
+    from helpers import tiny_models
 
-    model = models.lora(*models.pretrained(tiny.FOLDER / "llama", mesh=devices), rank=2)
+    model = models.lora(*models.pretrained(tiny_models.FOLDER / "llama", mesh=devices), rank=2)
     work = local.sgd(models.cross_entropy(model), SGD, batch_size=4)
     method = algorithms.fedavg(work, client_map=clients.sharded(devices, clients.lanes(1)))
     params = model.init(jax.random.key(0))
@@ -180,7 +180,7 @@ USES = {
 
 def result(name, kind, in_context=False):
     names, use = USES[name]
-    devices = axes.mesh_of(kind, **dict.fromkeys(names.split(), 2))
+    devices = mesh_axes.mesh_of(kind, **dict.fromkeys(names.split(), 2))
     with jax.set_mesh(devices) if in_context else contextlib.nullcontext():
         return jax.device_get(use(devices))
 
@@ -192,7 +192,7 @@ expected = functools.cache(lambda name: result(name, "automatic"))  # which othe
 @pytest.mark.parametrize("name", cases("data_parallel", further=[name for name in USES if name != "data_parallel"]))
 def test_explicit_axes_give_the_result_of_automatic_ones(name, in_context):
     wanted = expected(name)  # first, so that no model is loaded and cached on an explicit mesh
-    axes.assert_close(result(name, "explicit", in_context), wanted)
+    mesh_axes.assert_close(result(name, "explicit", in_context), wanted)
 
 
 ON_HOST = {"split_model", "stream preassigned", "sweep", "pretrained"}  # loops and loaders, which are never traced
@@ -204,14 +204,14 @@ ON_HOST = {"split_model", "stream preassigned", "sweep", "pretrained"}  # loops 
 @pytest.mark.parametrize("name", [name for name in USES if name not in ON_HOST and "shard_map" not in name])
 def test_inside_a_manual_axis_the_result_is_the_same(name, kind):
     (names, use), wanted = USES[name], jax.tree.leaves(expected(name))
-    devices = axes.mesh_of(kind, runs=2, **dict.fromkeys(names.split(), 2))
+    devices = mesh_axes.mesh_of(kind, runs=2, **dict.fromkeys(names.split(), 2))
     own = {"in_specs": (), "out_specs": P(), "axis_names": {"runs"}, "check_vma": False}
     found = jax.tree.leaves(jax.jit(jax.shard_map(lambda: use(devices), mesh=devices, **own))())
-    axes.assert_close(jax.device_get(found), wanted[: len(found)])
+    mesh_axes.assert_close(jax.device_get(found), wanted[: len(found)])
 
 
 def test_a_client_map_works_inside_a_manual_axis():
-    devices = axes.mesh_of("explicit", runs=2, clients=2)
+    devices = mesh_axes.mesh_of("explicit", runs=2, clients=2)
 
     def trained_by(client_map, w):
         method = algorithms.fedavg(WORK, client_map=client_map)
@@ -222,31 +222,33 @@ def test_a_client_map_works_inside_a_manual_axis():
     each = functools.partial(trained_by, clients.sharded(devices, clients.lanes(1)))
     with jax.set_mesh(devices):
         both = jax.shard_map(each, out_specs=P("runs"), axis_names={"runs"}, check_vma=False)
-        found = np.asarray(jax.jit(both)(axes.put(X[:8] / 4, devices, "runs")))
-    axes.assert_close(found[4:], jax.jit(functools.partial(trained_by, clients.lanes(1)))(X[4:8] / 4))
+        found = np.asarray(jax.jit(both)(mesh_axes.put(X[:8] / 4, devices, "runs")))
+    mesh_axes.assert_close(found[4:], jax.jit(functools.partial(trained_by, clients.lanes(1)))(X[4:8] / 4))
 
 
 @pytest.mark.filterwarnings("ignore:jfed cannot examine this program")  # its probe of a loss runs on one device
 def test_functions_that_are_written_for_explicit_axes_keep_their_types():
-    devices = axes.mesh_of("explicit", data=2, model=2)
+    devices = mesh_axes.mesh_of("explicit", data=2, model=2)
 
     def typed(params, x, key):
         return jnp.sum(jnp.dot(x, params["w"], out_sharding=P(None, "model")) ** 2, 1)
 
     with jax.set_mesh(devices):
         method, twos = parallel.data_parallel(typed, SGD, workers=parallel.islands(devices, W, SPECS)), jnp.full(4, 2.0)
-        _, metrics = jax.jit(method.round)(method.init(W), axes.put(X, devices, "data"), jax.random.key(0))
+        _, metrics = jax.jit(method.round)(method.init(W), mesh_axes.put(X, devices, "data"), jax.random.key(0))
         mean = run.evaluate(lambda w, x: {"mean": (x @ twos, 1)}, W, X)["mean"]
         link = compress.over_tree(optax.scale(twos[0]), compress.scaled_sign())
         sent = jax.jit(lambda x: compress.decode(link.update(x, link.init(x))[0]))(twos)
-    axes.assert_close((metrics["loss"], mean, sent), (np.sum((X @ W["w"]) ** 2) / 16, X.sum() / 8, np.full(4, 4.0)))
+    mesh_axes.assert_close(
+        (metrics["loss"], mean, sent), (np.sum((X @ W["w"]) ** 2) / 16, X.sum() / 8, np.full(4, 4.0))
+    )
 
 
 def test_arrays_stay_on_their_mesh_beside_another_of_its_shape():
-    halves = [jax.sharding.Mesh(jax.devices()[i : i + 2], ("clients",), (axes.KINDS["explicit"],)) for i in (0, 2)]
+    halves = [jax.sharding.Mesh(jax.devices()[i : i + 2], ("clients",), (mesh_axes.KINDS["explicit"],)) for i in (0, 2)]
     for half in halves:
         clients.sharded(half, clients.lanes(1))
-    found = run.evaluate(lambda w, x: {"mean": (x @ w, 1)}, axes.put(X[0], halves[0]), X)
+    found = run.evaluate(lambda w, x: {"mean": (x @ w, 1)}, mesh_axes.put(X[0], halves[0]), X)
     assert found["mean"].devices() == set(halves[0].devices)
 
 

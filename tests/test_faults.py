@@ -2,7 +2,7 @@
 
 import faults
 import pytest
-import shares
+from helpers import shares
 
 
 def test_each_fault_changes_one_line_and_names_tests():
@@ -18,6 +18,7 @@ def test_each_fault_changes_one_line_and_names_tests():
 
 def test_the_word_that_selects_the_tests_of_a_fault_still_occurs_in_them_or_in_a_table_of_cases():
     helpers = [path for path in (faults.ROOT / "tests").glob("*.py") if not path.name.startswith(("test_", "faults"))]
+    helpers += (faults.ROOT / "tests/helpers").glob("*.py")
     helpers += (faults.ROOT / "tests/authors/rows").glob("*.py")
     tables = "".join(path.read_text(encoding="utf-8") for path in helpers)
 

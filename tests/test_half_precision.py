@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import algorithms, local, models, parallel, tree
 from jfed.gossip.decentralised import of_each_peer
@@ -50,7 +50,7 @@ def test_a_model_loaded_in_bfloat16_learns_from_widened_parameters_as_in_float32
     tokens, gains = np.arange(3, 12, dtype=np.int32)[None], []
     rows = {"x": tokens[:, :-1], "y": tokens[:, 1:]}
     for dtype in ("float32", "bfloat16"):
-        model, params = tiny.load("llama", dtype=dtype)
+        model, params = tiny_models.load("llama", dtype=dtype)
         method = parallel.data_parallel(models.cross_entropy(model), optax.adam(2e-5), workers=1)
         step, state = jax.jit(method.round), method.init(tree.wide(params))
         losses = []

@@ -10,8 +10,8 @@ import methods
 import peer_methods
 import problem
 import pytest
-import seldom
-from cases import cases
+from helpers import diloco_methods
+from helpers.cases import cases
 
 import jfed
 from jfed import aggregate, algorithms, clients, compress, gossip, incentives, models, privacy, vertical
@@ -79,8 +79,8 @@ def among_peers(name):
 
 
 def among_workers(name):
-    rows = jax.tree.map(lambda x: x[:64], seldom.ROWS)
-    return a_round(seldom.METHODS[name](seldom.loss, workers=8, steps=4), rows, seldom.PARAMS)
+    rows = jax.tree.map(lambda x: x[:64], diloco_methods.ROWS)
+    return a_round(diloco_methods.METHODS[name](diloco_methods.loss, workers=8, steps=4), rows, diloco_methods.PARAMS)
 
 
 def compressor(name):
@@ -129,7 +129,7 @@ FUNCTIONS = {
 TABLES = {
     "method": (federated, methods.METHODS),
     "peers": (among_peers, peer_methods.METHODS),
-    "workers": (among_workers, seldom.METHODS),
+    "workers": (among_workers, diloco_methods.METHODS),
     "compressor": (compressor, COMPRESSORS),
     "aggregator": (aggregator, AGGREGATORS),
     "function": (FUNCTIONS.get, FUNCTIONS),

@@ -3,10 +3,9 @@
 import re
 import sys
 
-import manual
 import pytest
-import tiny
-from started import ended, process
+from helpers import manual, tiny_models
+from helpers.cluster_processes import ended, process
 
 from jfed.__main__ import main
 from jfed.experiment.training import _running
@@ -71,7 +70,7 @@ def test_the_command_for_a_pretrained_model_runs_with_a_tiny_one(page, line, tmp
     monkeypatch.chdir(tmp_path)
     manual.write_files(page, line)
     for name, small in IN_PLACE_OF.items():
-        line = line.replace(name, str(tiny.FOLDER / small))
+        line = line.replace(name, str(tiny_models.FOLDER / small))
     line = re.sub(r"--(rounds|steps|every|periods) \d+", r"--\1 4", line)
     line = line.replace("--length 512", "--length 64").replace("--length 128", "--length 32")
     ended(process("-m", "jfed", *manual.shortened(line), "--smoke", "--out", tmp_path / "out"))

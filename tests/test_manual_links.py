@@ -2,7 +2,7 @@
 
 import re
 
-from manual import DOCS, HOUSE, PAGES
+from helpers.manual import DOCS, HOUSE, PAGES
 
 INDEX = (DOCS / "README.md").read_text(encoding="utf-8")
 

@@ -7,8 +7,8 @@ import warnings
 
 import optax
 import pytest
-from compared import TEST, TRAIN, compared
-from started import HOUSE
+from helpers.cluster_processes import HOUSE
+from helpers.small_comparisons import TEST, TRAIN, compared
 
 from jfed import algorithms, data, experiment, local, messages, privacy, report
 from jfed.experiment import command

@@ -4,8 +4,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from cases import cases
-from double import enable_x64
+from helpers.cases import cases
+from helpers.float64 import enable_x64
 from scipy import optimize, sparse
 
 from jfed import core, problems

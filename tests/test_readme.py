@@ -16,9 +16,8 @@ import sys
 from pathlib import Path
 
 import jax.numpy as jnp
-import manual
 import pytest
-import tiny
+from helpers import manual, tiny_models
 
 import jfed
 from jfed import algorithms, compress, gossip
@@ -210,9 +209,9 @@ def test_the_private_deployment_runs_as_it_stands(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["docs/pretrained.md", "notebooks/fine_tune.py"])
 def test_fine_tuning_takes_twenty_lines_and_writes_an_adapter(path, tmp_path):
-    text = (HOUSE / path).read_text().replace("distilbert/distilgpt2", str(tiny.FOLDER / "gpt2"))
+    text = (HOUSE / path).read_text().replace("distilbert/distilgpt2", str(tiny_models.FOLDER / "gpt2"))
     if path.endswith(".md"):
-        text = text.replace("distilbert/distilbert-base-uncased", str(tiny.FOLDER / "gpt2"))
+        text = text.replace("distilbert/distilbert-base-uncased", str(tiny_models.FOLDER / "gpt2"))
         blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
         assert len(blocks[0].splitlines()) <= 20
         text = "".join(blocks) + "assert 7.9 < privacy.epsilon(noise=noise, **accounting) <= 8"
@@ -223,7 +222,7 @@ def test_fine_tuning_takes_twenty_lines_and_writes_an_adapter(path, tmp_path):
 def test_the_code_about_texts_makes_a_client_of_each_category():
     (code,) = re.findall(r"```python\n(.*?)```", (HOUSE / "docs" / "texts.md").read_text(), re.DOTALL)
     names = {}
-    exec(code.replace("distilbert/distilgpt2", str(tiny.FOLDER / "gpt2")), names)
+    exec(code.replace("distilbert/distilgpt2", str(tiny_models.FOLDER / "gpt2")), names)
     assert names["texts"].clients == ["open_qa", "closed_qa"] and names["clients"].size.tolist() == [1, 1]
 
 

@@ -14,9 +14,9 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
-from cases import cases
-from compared import cells_of
+from helpers import tiny_models
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of
 from released import adapter, comparisons, runs, stored
 from released.surface import described
 
@@ -216,8 +216,8 @@ def test_the_warnings_of_a_run_of_the_released_kit_are_read(files):
 @pytest.mark.parametrize("release", RELEASES[2:])
 def test_an_adapter_of_the_released_kit_gives_its_logits(release, tmp_path):
     shutil.unpack_archive(RELEASED / f"adapter_{release}.zip", tmp_path)
-    part, params = models.load_adapter(tmp_path, base=tiny.FOLDER / "gpt2")
-    tiny.assert_same_logits(jax.jit(part.apply)(params, adapter.TOKENS), np.load(tmp_path / "logits.npy"))
+    part, params = models.load_adapter(tmp_path, base=tiny_models.FOLDER / "gpt2")
+    tiny_models.assert_same_logits(jax.jit(part.apply)(params, adapter.TOKENS), np.load(tmp_path / "logits.npy"))
 
 
 @pytest.fixture
@@ -300,7 +300,7 @@ def test_a_released_comparison_refuses_other_values_and_doubts_other_objects(com
     ("name", "checksums"), [("roberta", ["3dc55e3e", "e269a290"]), ("vit", ["d58ccffe", "6dd91cc8"])]
 )
 def test_a_pretrained_model_and_its_lora_have_the_checksums_that_released_folders_hold(name, checksums):
-    model, params = tiny.load(name)
+    model, params = tiny_models.load(name)
     model = dataclasses.replace(model, name=name)
     work = local.sgd(models.cross_entropy(models.lora(model, params)), optax.sgd(0.1), batch_size=2)
     assert [_checksums.described(value).split()[1] for value in (work, model)] == checksums

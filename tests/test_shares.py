@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-import shares
+from helpers import shares
 
 HERE = Path(__file__).parent
 FILES = "faults", "local", "resume", "launch"  # README's command runs all but the last
@@ -56,8 +56,10 @@ def runs(tmp_path_factory):
     """What pytest lists or prints in a folder of four files of tests, under this folder's conftest.py."""
     folder = tmp_path_factory.mktemp("shares") / "tests"
     folder.mkdir()
-    for name in ("conftest.py", "essentials.py", "shares.py"):
+    for name in ("conftest.py", "essentials.py"):
         shutil.copy(HERE / name, folder)
+    (folder / "helpers").mkdir()
+    shutil.copy(shares.__file__, folder / "helpers")
     for name in FILES:
         (folder / f"test_{name}.py").write_text(TESTS)
     env = os.environ | {"PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

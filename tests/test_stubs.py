@@ -13,7 +13,7 @@ import methods
 import peer_methods
 import pytest
 import stubs
-from manual import blocks
+from helpers.manual import blocks
 from released import surface
 from stubs import ROOT
 

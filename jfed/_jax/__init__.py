@@ -16,7 +16,7 @@ This package imports only `messages` from the rest of jfed.
 To add an analysis, subclass `passes.Analysis`, and say what `operation` does with an unknown operation: privacy assumes
 dependence, and the search for a head refuses. `passes.propagate` opens calls, checkpoints, custom derivatives and
 jfed's primitives, except those that `keep` names, and follows loops to their fixed point. Add a row to
-`tests/analyses.py`, which tests the analysis on ten spellings of three models.
+`tests/helpers/analyses.py`, which tests the analysis on ten spellings of three models.
 
 To add a rewrite, use `passes.rewrite`, which replaces operations in their places, or `passes.inline`, which makes one
 list of them. A program that is yet to be differentiated keeps its custom derivatives and checkpoints;

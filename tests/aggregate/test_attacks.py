@@ -6,9 +6,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_defences as plain
 import pytest
-from cases import cases
+from helpers import plain_defences as plain
+from helpers.cases import cases
 from problem import close
 from scipy import stats
 

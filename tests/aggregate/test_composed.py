@@ -6,9 +6,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_defences as plain
 import pytest
-from plain_defences import KEY, SLOTS, as_rows, first_round, make_rounds, slots_by_id
+from helpers import plain_defences as plain
+from helpers.plain_defences import KEY, SLOTS, as_rows, first_round, make_rounds, slots_by_id
 
 from jfed import aggregate
 

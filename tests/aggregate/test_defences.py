@@ -6,11 +6,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_defences as plain
 import problem
 import pytest
-from cases import cases
-from plain_defences import CLIENTS, KEY, NUMBERS, SLOTS, as_rows, as_tree, first_round, make_rounds, slots_by_id
+from helpers import plain_defences as plain
+from helpers.cases import cases
+from helpers.plain_defences import CLIENTS, KEY, NUMBERS, SLOTS, as_rows, as_tree, first_round, make_rounds, slots_by_id
 
 from jfed import aggregate, local
 from jfed.aggregate.filters import _some_coordinates

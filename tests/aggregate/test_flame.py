@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import aggregate
 

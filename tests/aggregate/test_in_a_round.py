@@ -6,9 +6,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_defences as plain
 import problem
 import pytest
+from helpers import plain_defences as plain
 from problem import PARAMS, POPULATION, cohort_of
 
 from jfed import aggregate, local, mesh, run, sampling, tree

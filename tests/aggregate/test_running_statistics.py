@@ -4,10 +4,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_defences as plain
 import problem
 import pytest
-from cases import cases
+from helpers import plain_defences as plain
+from helpers.cases import cases
 
 from jfed import aggregate, incentives, local
 from jfed.gossip import robust

@@ -10,8 +10,8 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
-from compared import cells_of, compared
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of, compared
 from methods import KEY, ON_NET, WORK
 from problem import NET, PARAMS, SIZES, cohort_of
 

@@ -6,11 +6,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_net
 import pytest
-from compared import compared
+from helpers import plain_net
+from helpers.plain_net import FIRST, IN_HEAD, PARAMS, RATE, WORK, check_close, vector
+from helpers.small_comparisons import compared
 from methods import KEY
-from plain_net import FIRST, IN_HEAD, PARAMS, RATE, WORK, check_close, vector
 from problem import NET, SIZES, cohort_of, examples_of
 
 from jfed import algorithms, local, messages, models, poisoning, privacy, tree

@@ -12,7 +12,7 @@ import problem
 import pytest
 import together
 import two_process_methods
-from cases import cases
+from helpers.cases import cases
 from methods import IDS, KEY, METHODS, make, two_rounds
 from problem import PARAMS, POPULATION, cohort_of
 

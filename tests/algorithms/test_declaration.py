@@ -9,7 +9,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 from methods import KEY, METHODS
 from problem import PARAMS, POPULATION, cohort_of
 

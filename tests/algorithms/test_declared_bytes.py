@@ -13,7 +13,7 @@ import methods
 import numpy as np
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 from problem import PARAMS, POPULATION, SIZES
 
 from jfed import algorithms, compress, declare, ledger, statistics

@@ -4,10 +4,10 @@ import functools
 
 import jax
 import numpy as np
-import plain_net
 import pytest
-from cases import cases
-from plain_net import FIRST, MODEL_BYTES, RATE, WORK, check_bytes, check_close, features, vector
+from helpers import plain_net
+from helpers.cases import cases
+from helpers.plain_net import FIRST, MODEL_BYTES, RATE, WORK, check_bytes, check_close, features, vector
 from problem import NET, SIZES, cohort_of, examples_of
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.distance import cdist

@@ -6,7 +6,7 @@ import numpy as np
 import peer_methods
 import problem
 import pytest
-from double import enable_x64
+from helpers.float64 import enable_x64
 from methods import METHODS
 
 from jfed import gossip, local

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import algorithms, compress, core, data, local
 from jfed.clients import vectorised

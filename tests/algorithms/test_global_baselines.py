@@ -12,8 +12,8 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
-from compared import TEST, cells_of, compared
+from helpers.cases import cases
+from helpers.small_comparisons import TEST, cells_of, compared
 from problem import CLASSES, CLIENTS, FEATURES, NET, SIZES
 
 from jfed import algorithms, core, data, experiment, local, models, shuffle

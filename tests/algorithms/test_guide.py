@@ -1,13 +1,12 @@
 """The methods of the page "Write a method" equal plain loops; tests/pytorch has the one that needs PyTorch."""
 
-import guide
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_net
 import pytest
-from plain_net import FIRST, PARAMS, WORK, check_close, vector
+from helpers import method_guide, plain_net
+from helpers.plain_net import FIRST, PARAMS, WORK, check_close, vector
 from problem import CLIENTS, SIZES, close, cohort_of, examples_of
 
 from jfed import clients, local, models
@@ -23,7 +22,7 @@ def rounds(method, params, cohorts, work=WORK):
 
 
 def test_the_first_method_leaves_out_the_client_with_the_highest_loss():
-    method = guide.functions("ours")["ours"](WORK, left_out=1, **ONE)
+    method = method_guide.functions("ours")["ours"](WORK, left_out=1, **ONE)
     ((ids, key, state, metrics),) = rounds(method, PARAMS, [[0, 3, 8]])
 
     def mean_loss(i):
@@ -39,7 +38,7 @@ def test_the_first_method_leaves_out_the_client_with_the_highest_loss():
 
 def test_fedau_equals_the_running_means_of_its_paper():
     cohorts = [[0, 3], [CLIENTS, CLIENTS], [3, 8], [0, CLIENTS], [3, 5], [0, 8], [3, 5]]
-    method = guide.functions("fedau")["fedau"](WORK, CLIENTS, cutoff=3, **ONE)
+    method = method_guide.functions("fedau")["fedau"](WORK, CLIENTS, cutoff=3, **ONE)
     w, omega, count, waited = FIRST, np.ones(CLIENTS), np.zeros(CLIENTS), np.zeros(CLIENTS)
     for ids, key, state, _ in rounds(method, PARAMS, cohorts):
         w = w + sum(omega[i] * (plain_net.trained(w, key, i) - w) for i in ids) / CLIENTS
@@ -80,7 +79,9 @@ def at_server(own, means, y, margin):
 def test_fedtgp_equals_a_plain_loop_and_predicts_the_nearest_prototype():
     model = models.one_of(models.mlp(4, 5, 3), models.mlp(4, 6, 5, 3))
     work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=16, epochs=2)
-    method = guide.functions("fedtgp")["fedtgp"](work, model, width=5, classes=3, pull=0.5, server_epochs=2, **ONE)
+    method = method_guide.functions("fedtgp")["fedtgp"](
+        work, model, width=5, classes=3, pull=0.5, server_epochs=2, **ONE
+    )
     history = rounds(method, model.init(jax.random.key(0)), [[CLIENTS] * 3, [0, 3, 5], [0, 5, 8]], work)
     *_, state, _ = next(history)  # nobody has trained yet
     own, centres = state.server["own"], None

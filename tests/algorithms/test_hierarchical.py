@@ -1,8 +1,8 @@
 """Hierarchical FedAvg against a plain loop."""
 
 import numpy as np
-import plain_net as net
 import pytest
+from helpers import plain_net as net
 from problem import SIZES
 
 from jfed import algorithms

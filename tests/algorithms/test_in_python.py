@@ -7,11 +7,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_net
 import pytest
-from plain_net import FIRST, MODEL_BYTES, PARAMS, RATE, WORK, check_close, vector
+from helpers import plain_net
+from helpers.plain_net import FIRST, MODEL_BYTES, PARAMS, RATE, WORK, check_close, vector
+from helpers.python_rounds import averaging, fedavg, scaffold
 from problem import CLIENTS, NET, POPULATION, SIZES, close, cohort_of, examples_of
-from python_rounds import averaging, fedavg, scaffold
 
 from jfed import (
     _machine,

@@ -4,10 +4,10 @@ import jax
 import numpy as np
 import optax
 import pytest
-from compared import cells_of, compared
-from plain_net import PARAMS, WORK
+from helpers.plain_net import PARAMS, WORK
+from helpers.python_rounds import fedavg
+from helpers.small_comparisons import cells_of, compared
 from problem import CLIENTS, POPULATION, close
-from python_rounds import fedavg
 
 from jfed import algorithms, availability, clients, core, data, local, run, sampling
 

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from plain_net import PARAMS, WORK
+from helpers.plain_net import PARAMS, WORK
 from problem import NET, close, cohort_of
 
 from jfed import _machine, algorithms, clients, data, local, models, sampling

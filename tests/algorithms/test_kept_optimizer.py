@@ -5,11 +5,11 @@ import functools
 import jax
 import numpy as np
 import optax
-import plain_net
 import pytest
-from cases import cases
+from helpers import plain_net
+from helpers.cases import cases
+from helpers.plain_net import FIRST, IN_HEAD, PARAMS, check_close, vector
 from methods import KEY, two_models
-from plain_net import FIRST, IN_HEAD, PARAMS, check_close, vector
 from problem import NET, SIZES, cohort_of, examples_of
 
 from jfed import algorithms, compress, gossip, local, models, privacy, run

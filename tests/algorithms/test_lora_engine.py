@@ -7,9 +7,9 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
+from helpers.tiny_models import slow
 from problem import PARAMS, close
-from tiny import slow
 
 from jfed import algorithms, checkpoint, clients, data, local, models, privacy, run, sampling, tree
 
@@ -110,8 +110,8 @@ def test_masks_and_large_steps_do_not_change_hetlora():
 
 @pytest.mark.slow
 def test_a_loaded_adapter_with_a_head_is_trained_by_name(tmp_path):
-    part = models.lora(*tiny.load("llama", classes=2), rank=2)
-    models.save_adapter(tmp_path / "adapter", part, tiny.trained(part))
+    part = models.lora(*tiny_models.load("llama", classes=2), rank=2)
+    models.save_adapter(tmp_path / "adapter", part, tiny_models.trained(part))
     model, params = models.load_adapter(tmp_path / "adapter")
     rows = {"x": DRAW.integers(3, 20, (8, 5), np.int32), "y": np.arange(8) % 2}
     found = run.compare(["flora"], model, rows, rows, rounds=1, seeds=1, num_clients=2, out=tmp_path / "runs")

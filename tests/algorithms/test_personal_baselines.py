@@ -6,14 +6,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_net as net
 import problem
 import pytest
 import scipy.cluster.hierarchy
 import scipy.optimize
 import scipy.spatial.distance
-from cases import cases
-from plain_net import FIRST, IN_HEAD, MODEL_BYTES, RATE, WORK, check_bytes, check_close
+from helpers import plain_net as net
+from helpers.cases import cases
+from helpers.plain_net import FIRST, IN_HEAD, MODEL_BYTES, RATE, WORK, check_bytes, check_close
 from problem import NET, SIZES, examples_of
 
 from jfed import algorithms, compress, local, models, statistics

@@ -6,11 +6,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_net
 import pytest
-from compared import MODEL, compared
+from helpers import plain_net
+from helpers.plain_net import FIRST, IN_HEAD, PARAMS, RATE, WORK, check_close, vector
+from helpers.small_comparisons import MODEL, compared
 from methods import KEY
-from plain_net import FIRST, IN_HEAD, PARAMS, RATE, WORK, check_close, vector
 from problem import NET, cohort_of, examples_of
 
 from jfed import algorithms, clients, local, mesh, messages, models, poisoning, privacy, report, run

@@ -1,10 +1,10 @@
 """The law of client maps on a work that exposes every way to break it."""
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from helpers import mesh_axes
 from problem import close
 
 from jfed import mesh
@@ -188,11 +188,11 @@ def test_settings_that_do_not_fit_are_refused(make, message):
         make()
 
 
-@pytest.mark.parametrize("kind", axes.KINDS)
+@pytest.mark.parametrize("kind", mesh_axes.KINDS)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.slow) for name in MAPS])
 def test_a_map_works_on_a_mesh_of_the_user(name, kind, monkeypatch):
-    devices = axes.mesh_of(kind, clients=2)
+    devices = mesh_axes.mesh_of(kind, clients=2)
     monkeypatch.setattr(mesh, "make", lambda *_: devices)
     with jax.set_mesh(devices):
         found = jax.jit(MAPS[name](), static_argnums=0)(WORK, jnp.int32(5), make_cohort(*COHORTS["ragged"]))
-    axes.assert_close(found, expected(*COHORTS["ragged"]))
+    mesh_axes.assert_close(found, expected(*COHORTS["ragged"]))

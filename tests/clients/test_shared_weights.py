@@ -9,8 +9,8 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
 from flax import linen as nn
+from helpers.cases import cases
 
 from jfed import aggregate, algorithms, clients, compress, core, data, local, mesh, models, privacy, sampling
 from jfed._jax import bodies, dataflow, passes

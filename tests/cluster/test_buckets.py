@@ -19,9 +19,9 @@ import jax.numpy as jnp
 import killed
 import numpy as np
 import pytest
-import started
 import tensorstore
-from started import ended, process, results, tasks
+from helpers import cluster_processes
+from helpers.cluster_processes import ended, process, results, tasks
 
 from jfed import _offload, checkpoint, data, experiment, mesh, report, run
 from jfed._checkpoints import shards
@@ -219,7 +219,7 @@ def answers(port):
 @pytest.fixture(params=["s3", "gs"])
 def served(request, tmp_path):
     """The URL of a bucket on a local server, and the variables with which clients ask no other address."""
-    port, program = started.free_port(), {"s3": "minio", "gs": "storage-testbench"}[request.param]
+    port, program = cluster_processes.free_port(), {"s3": "minio", "gs": "storage-testbench"}[request.param]
     if not shutil.which(program):
         pytest.skip(f"needs {program}")
     address = f"http://127.0.0.1:{port}"
@@ -235,7 +235,7 @@ def served(request, tmp_path):
     silent = dict.fromkeys(("stdout", "stderr"), subprocess.DEVNULL)
     with subprocess.Popen([program, *words], env=os.environ | variables, start_new_session=True, **silent) as server:
         try:
-            started.until(lambda: answers(port))
+            cluster_processes.until(lambda: answers(port))
             if request.param == "gs":
                 making = (
                     f"{address}/storage/v1/b?project=test",
@@ -253,7 +253,7 @@ import os, runpy
 from jfed._checkpoints import steps
 commit = steps.commit
 steps.commit = lambda folder, step, body: os.kill(os.getpid(), 9) if step == 50 else commit(folder, step, body)
-runpy.run_path({started.__file__!r}, run_name="__main__")
+runpy.run_path({cluster_processes.__file__!r}, run_name="__main__")
 """
 FETCHED = "import sys; from jfed._storage import _files; _files.copy_files(*map(_files.stored, sys.argv[1:]))"
 
@@ -263,18 +263,18 @@ def test_a_run_on_a_server_that_is_killed_while_it_saves_resumes_to_the_same_bit
     url, variables = served
     ended(process("-c", KILLED, url, **variables), code=-9)
     (resumed, progress), (whole, _) = ended(
-        *(process(started.__file__, to, **variables) for to in (url, tmp_path / "a"))
+        *(process(cluster_processes.__file__, to, **variables) for to in (url, tmp_path / "a"))
     )
     assert json.loads(resumed) == json.loads(whole) and "26/60" in progress
     ended(process("-c", FETCHED, url, tmp_path / "b", **variables))
     assert results(tmp_path / "a") == results(tmp_path / "b")
-    assert "61/62" in ended(*tasks(started.__file__, url, 62, **variables))[0][1]
+    assert "61/62" in ended(*tasks(cluster_processes.__file__, url, 62, **variables))[0][1]
 
 
 @pytest.mark.slow
 def test_two_processes_write_a_comparison_to_a_server(served, tmp_path):
     url, variables = served
-    command = *started.COMPARE, "--keep-models", "--out"
+    command = *cluster_processes.COMPARE, "--keep-models", "--out"
     ended(*tasks(*command, url, **variables), process(*command, tmp_path / "a"))
     ended(process("-c", FETCHED, url, tmp_path / "b", **variables), process("-m", "jfed", "report", url, **variables))
     assert results(tmp_path / "a") == results(tmp_path / "b") and (tmp_path / "b" / "accuracy.pdf").exists()

@@ -9,8 +9,8 @@ from unittest import mock
 import jax
 import numpy as np
 import pytest
-import tiny
-from started import COMPARE, HOUSE, ended, free_port, process, results, tasks
+from helpers import tiny_models
+from helpers.cluster_processes import COMPARE, HOUSE, ended, free_port, process, results, tasks
 
 from jfed import cluster, data, experiment, mesh, models
 from jfed._distributed import _processes, _roll_call
@@ -209,7 +209,7 @@ def test_a_model_in_two_processes_trains_on_a_corpus_as_on_one_device(name, one,
         "jfed",
         name,
         *"--smoke --seeds 1 --length 8 --corpus corpus --model".split(),
-        tiny.FOLDER / "llama",
+        tiny_models.FOLDER / "llama",
     ]
     alone = process(*command, *one.split(), "--out", "one", cwd=tmp_path)
     said = ended(alone, *tasks(*command, *two.split(), "--out", "two", cwd=tmp_path))
@@ -249,6 +249,6 @@ assert (jfed.models.save_pretrained(sys.argv[2], model, params) / "model.safeten
 
 @slow
 def test_processes_that_share_a_model_write_the_file_of_one(tmp_path):
-    command = "-c", EXPORT, tiny.FOLDER / "gpt2"
+    command = "-c", EXPORT, tiny_models.FOLDER / "gpt2"
     ended(*tasks(*command, tmp_path / "two"), process(*command, tmp_path / "one"))
     assert len({(tmp_path / run / "model.safetensors").read_bytes() for run in ("one", "two")}) == 1

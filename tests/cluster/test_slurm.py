@@ -8,10 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import manual
 import pytest
-import started
-from started import COMPARE, ended, process, results
+from helpers import cluster_processes, manual
+from helpers.cluster_processes import COMPARE, ended, process, results
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif("JFED_TEST_SLURM" not in os.environ, reason="run it by slurm.sh")]
 SRUN = "srun", "-n", "2", sys.executable
@@ -27,7 +26,7 @@ MPIRUN = (
 
 
 def called(*command, cwd=None):
-    env = started.ENV | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    env = cluster_processes.ENV | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(list(map(str, command)), env=env, cwd=cwd, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -37,7 +36,7 @@ def test_the_quickstart_of_two_tasks_is_that_of_one_process_with_two_devices(tmp
     said = called(*SRUN, "-m", "jfed", "quickstart", "--smoke", cwd=tmp_path)
     (folder,) = (tmp_path / "runs").iterdir()
     devices = json.loads((folder / "config.json").read_text())["environment"]["devices"]
-    flags = f"{started.ENV['XLA_FLAGS']} --xla_force_host_platform_device_count={devices}"
+    flags = f"{cluster_processes.ENV['XLA_FLAGS']} --xla_force_host_platform_device_count={devices}"
     ended(process("-m", "jfed", "quickstart", "--smoke", "--out", tmp_path / "one", XLA_FLAGS=flags))
     assert said.count("test accuracy") == 1 and '"processes": 2' in (folder / "config.json").read_text()
     for found, wanted in zip(*(results(one)["metrics.jsonl"] for one in (folder, tmp_path / "one")), strict=True):
@@ -68,12 +67,12 @@ def test_the_array_of_the_manual_gives_the_results_of_one_call(tmp_path):
 
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_a_requeued_job_saves_its_round_and_ends_in_the_same_bits(tasks, tmp_path):
-    command = "srun", "-n", str(tasks), sys.executable, started.__file__
+    command = "srun", "-n", str(tasks), sys.executable, cluster_processes.__file__
     options = "--parsable", "--requeue", "--open-mode=append", "--output=log", f"--ntasks={tasks}"
     job = called("sbatch", *options, "--wrap", shlex.join([*command, "cut", "120", "1000"]), cwd=tmp_path).strip()
-    started.until(lambda: started.has_rows(tmp_path / "cut", 5))
+    cluster_processes.until(lambda: cluster_processes.has_rows(tmp_path / "cut", 5))
     called("scontrol", "requeue", job)
-    started.until((tmp_path / "cut" / "summary.json").exists, 240)
+    cluster_processes.until((tmp_path / "cut" / "summary.json").exists, 240)
     saved, last = sorted(int(path.name[5:]) for path in (tmp_path / "cut" / "checkpoints").iterdir())
     assert 5 <= saved < last == 120
     assert called(*command, tmp_path / "whole", 120).endswith((tmp_path / "cut" / "summary.json").read_text())

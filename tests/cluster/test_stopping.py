@@ -6,9 +6,9 @@ import threading
 import jax
 import numpy as np
 import pytest
-import started
-from cases import cases
-from started import COMPARE, ended, has_rows, process, results, tasks, until
+from helpers import cluster_processes
+from helpers.cases import cases
+from helpers.cluster_processes import COMPARE, ended, has_rows, process, results, tasks, until
 
 from jfed import _machine, checkpoint, mesh, report
 from jfed.experiment.training._saver import Saver
@@ -73,9 +73,9 @@ def test_a_forked_child_ends_at_the_signal_and_a_handler_in_c_comes_back():
 
 
 STARTS = {
-    "alone": lambda folder: [process(started.__file__, folder)],
-    "one_of_two_tasks": lambda folder: tasks(started.__file__, folder, OWN_CHECKPOINT="1"),
-    "launcher": lambda folder: [process("-m", "jfed.launch", "-n", 2, started.__file__, folder)],
+    "alone": lambda folder: [process(cluster_processes.__file__, folder)],
+    "one_of_two_tasks": lambda folder: tasks(cluster_processes.__file__, folder, OWN_CHECKPOINT="1"),
+    "launcher": lambda folder: [process("-m", "jfed.launch", "-n", 2, cluster_processes.__file__, folder)],
 }
 
 

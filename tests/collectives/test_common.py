@@ -2,14 +2,14 @@
 
 import functools
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 import reduces
 import together
-from cases import cases
+from helpers import mesh_axes
+from helpers.cases import cases
 from jax import lax
 from jax.sharding import PartitionSpec
 from reduces import ALL, in_one, on_devices, options_for, trees
@@ -221,11 +221,13 @@ WITH_COMPRESSED = ALL | {f"compressed, {x}": getattr(collectives.compressed, x)(
 @pytest.mark.parametrize("kind", cases("explicit", further=["automatic"]))
 @pytest.mark.parametrize("name", cases("ring", further=sorted(WITH_COMPRESSED.keys() - {"ring"})))
 def test_a_replicated_sum_of_a_split_model_passes_the_checks_of_shard_map(name, kind):
-    devices, x = axes.mesh_of(kind, data=4, model=2), numbers(8)[:, :4]
+    devices, x = mesh_axes.mesh_of(kind, data=4, model=2), numbers(8)[:, :4]
     total = functools.partial(collectives.replicated(WITH_COMPRESSED[name]), axis_name="data")
     with jax.set_mesh(devices):
         mapped = jax.shard_map(total, in_specs=PartitionSpec("data"), out_specs=PartitionSpec(), axis_names={"data"})
-        axes.assert_close(jax.jit(mapped)(axes.put(x, devices, "data", "model")), x.reshape(4, 2, 4).sum(0), 1e-4)
+        mesh_axes.assert_close(
+            jax.jit(mapped)(mesh_axes.put(x, devices, "data", "model")), x.reshape(4, 2, 4).sum(0), 1e-4
+        )
 
 
 def test_a_replicated_sum_has_the_gradient_of_psum():

@@ -4,10 +4,10 @@ import functools
 
 import jax
 import jax.numpy as jnp
-import manual
 import numpy as np
 import optax
 import pytest
+from helpers import manual
 from jax import lax
 
 from jfed import analysis, collectives, compress, mesh, messages, models, parallel

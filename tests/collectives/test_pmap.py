@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 import reduces
-from cases import cases
+from helpers.cases import cases
 from problem import close
 
 from jfed import collectives, compress

@@ -12,13 +12,13 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers import mesh_axes
+from helpers.cases import cases
 from jax.sharding import PartitionSpec
 
 from jfed import compress, mesh
@@ -558,7 +558,7 @@ def test_without_key_and_round_it_draws_anew_as_the_parameters_change(name):
 
 MATRIX = np.random.default_rng(5).normal(size=(16, 64)).astype(np.float32)
 OFTEN_ON_A_MESH = [("quantize, 3 bits a block", "explicit"), ("scaled_sign", "automatic"), ("random_k", "explicit")]
-ON_A_MESH = [(name, kind) for name in COMPRESSORS for kind in axes.KINDS if (name, kind) not in OFTEN_ON_A_MESH]
+ON_A_MESH = [(name, kind) for name in COMPRESSORS for kind in mesh_axes.KINDS if (name, kind) not in OFTEN_ON_A_MESH]
 
 
 def with_feedback(name):
@@ -580,25 +580,29 @@ def on_one_device(name):
 
 @pytest.mark.parametrize(("name", "kind"), cases(*OFTEN_ON_A_MESH, further=ON_A_MESH))
 def test_a_sharded_array_has_the_message_of_one_device_and_stays_in_its_shards(name, kind):
-    (step, init), expected, devices = with_feedback(name), on_one_device(name), axes.mesh_of(kind, rows=2, columns=2)
+    (step, init), expected, devices = (
+        with_feedback(name),
+        on_one_device(name),
+        mesh_axes.mesh_of(kind, rows=2, columns=2),
+    )
     with jax.set_mesh(devices):
-        x = axes.put(MATRIX, devices, "rows", "columns")
+        x = mesh_axes.put(MATRIX, devices, "rows", "columns")
         state = init(x)
         assert state.residual.sharding == x.sharding
         found = jax.jit(step)(x, state)
-        axes.assert_close(found, expected)
+        mesh_axes.assert_close(found, expected)
         assert jax.typeof(found[0]) == jax.typeof(found[1].residual) == jax.typeof(x)
         if name not in OF_WHOLE_ARRAYS:
-            assert not axes.moves(jax.jit(lambda *given: step(*given)[:2]).lower(x, state).compile())
+            assert not mesh_axes.moves(jax.jit(lambda *given: step(*given)[:2]).lower(x, state).compile())
 
 
 @pytest.mark.parametrize("name", cases("scaled_sign", further=[name for name in COMPRESSORS if name != "scaled_sign"]))
 def test_on_a_manual_axis_each_device_compresses_as_one_alone(name):
-    (step, init), devices = with_feedback(name), axes.mesh_of("explicit", data=2, model=2)
+    (step, init), devices = with_feedback(name), mesh_axes.mesh_of("explicit", data=2, model=2)
     with jax.set_mesh(devices):
         each = jax.shard_map(lambda x: step(x, init(x))[0], out_specs=jax.P("data"), axis_names={"data"})
-        found = jax.jit(each)(axes.put(np.concatenate([MATRIX[::-1], MATRIX]), devices, "data", "model"))
-    axes.assert_close(np.asarray(found)[len(MATRIX) :], on_one_device(name)[0])
+        found = jax.jit(each)(mesh_axes.put(np.concatenate([MATRIX[::-1], MATRIX]), devices, "data", "model"))
+    mesh_axes.assert_close(np.asarray(found)[len(MATRIX) :], on_one_device(name)[0])
 
 
 @pytest.mark.parametrize("name", ["top_k, bitmap", pytest.param("float8_e4m3fn", marks=pytest.mark.slow)])

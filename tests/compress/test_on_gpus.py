@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import collectives, compress, mesh
 from jfed._jax import bodies, compatibility

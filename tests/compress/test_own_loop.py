@@ -1,14 +1,14 @@
 """Compressors in loops that are not jfed's: without keys, and on the user's mesh."""
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
 from flax import nnx
 from flax.training.train_state import TrainState
+from helpers import mesh_axes
+from helpers.cases import cases
 
 from jfed import compress
 
@@ -43,22 +43,22 @@ def test_a_scan_of_train_states_on_a_mesh_equals_that_on_one_device(name, kind):
     def train(state):
         return jax.lax.fori_loop(0, 2, lambda _, state: state.apply_gradients(grads=state.params), state).params
 
-    optimizer, devices = sgd_after(compress.seeded(LINKS[name])), axes.mesh_of(kind, rows=2, columns=2)
+    optimizer, devices = sgd_after(compress.seeded(LINKS[name])), mesh_axes.mesh_of(kind, rows=2, columns=2)
     expected = train(TrainState.create(apply_fn=None, params={"w": X, "b": X[0]}, tx=optimizer))
     with jax.set_mesh(devices):
-        params = {"w": axes.put(X, devices, "rows", "columns"), "b": axes.put(X[0], devices)}
+        params = {"w": mesh_axes.put(X, devices, "rows", "columns"), "b": mesh_axes.put(X[0], devices)}
         state = TrainState.create(apply_fn=None, params=params, tx=optimizer)
         compiled = train.lower(state).compile()
-        axes.assert_close(compiled(state), expected)
-    assert name not in IN_SHARDS or not axes.moves(compiled)
+        mesh_axes.assert_close(compiled(state), expected)
+    assert name not in IN_SHARDS or not mesh_axes.moves(compiled)
 
 
 @pytest.mark.parametrize("compile", cases(lambda f: f, further=[jax.jit]))
 def test_explicit_axes_need_neither_a_context_nor_a_key(compile):
     optimizer = sgd_after(compress.quantize(4))
     update = compile(lambda x: optimizer.update(x, optimizer.init(x), x)[0])
-    x = axes.put(X, axes.mesh_of("explicit", model=2), None, "model")
-    axes.assert_close(update(x), update(X))
+    x = mesh_axes.put(X, mesh_axes.mesh_of("explicit", model=2), None, "model")
+    mesh_axes.assert_close(update(x), update(X))
     assert update(x).sharding == x.sharding
 
 
@@ -68,7 +68,9 @@ def test_a_message_that_was_changed_on_a_mesh_decodes_to_its_new_content():
         message.rest["codes"] = ~message.rest["codes"]
         return compress.decode(message)
 
-    axes.assert_close(jax.jit(flipped)(axes.put(X, axes.mesh_of("automatic", model=2), "model")), -np.sign(X))
+    mesh_axes.assert_close(
+        jax.jit(flipped)(mesh_axes.put(X, mesh_axes.mesh_of("automatic", model=2), "model")), -np.sign(X)
+    )
 
 
 @pytest.mark.parametrize("link", [compress.random_k(0.25), compress.seeded(compress.random_k(0.25))])

@@ -4,7 +4,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from double import enable_x64
+from helpers.float64 import enable_x64
 from problem import PARAMS, POPULATION
 
 from jfed import compress, local, run, sampling

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 import pytest
 import scipy.linalg
-from cases import cases
+from helpers.cases import cases
 
 from jfed import compress
 

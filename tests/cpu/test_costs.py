@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 import pytest
-from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
+from helpers.random_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from jax import lax
 
 from jfed._cpu._rewriting import jobs

@@ -7,15 +7,15 @@ import subprocess
 import sys
 from unittest import mock
 
-import drawn_programs
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 import scipy.special
-from convolution import Sum
-from double import enable_x64
-from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
+from helpers import random_programs
+from helpers.float64 import enable_x64
+from helpers.plain_convolution import Sum
+from helpers.random_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from jax import lax
 
 from jfed import tree
@@ -32,9 +32,9 @@ def seeds(quick, every):
 
 
 @pytest.mark.parametrize("seed", seeds(4, 150))
-@pytest.mark.parametrize("kind", drawn_programs.KINDS)
+@pytest.mark.parametrize("kind", random_programs.KINDS)
 def test_random_programs_equal_lax(kind, seed):
-    function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
+    function, operands = random_programs.KINDS[kind](np.random.default_rng(seed))
     text = assert_equals_lax(with_gradients(function), operands)
     assert not any(
         name in text for name in ("hlo.convolution", "hlo.dot_general", "reduce_window", "select_and_scatter")
@@ -45,7 +45,7 @@ def test_random_programs_equal_lax(kind, seed):
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("kind", ["convolution", "elementwise"])
 def test_float64_has_kernels_of_its_own(kind, seed):
-    function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
+    function, operands = random_programs.KINDS[kind](np.random.default_rng(seed))
     with enable_x64():
         assert "jfed_jobs_float64" in assert_equals_lax(
             with_gradients(function), list(map(np.float64, operands)), 1e-11
@@ -236,7 +236,7 @@ def test_constant_indices_that_do_not_repeat_in_order_are_gathered():
 
 @pytest.mark.parametrize("seed", seeds(5, 60))
 def test_random_interpolations_equal_lax(seed):
-    function, operands = drawn_programs.resize(np.random.default_rng(seed))
+    function, operands = random_programs.resize(np.random.default_rng(seed))
     assert_equals_lax(with_gradients(function), operands, 1e-4)  # float32 rounds the places of the samples
 
 

@@ -2,15 +2,15 @@
 
 import re
 
-import drawn_programs
 import jax
 import jax.export
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from flax import linen, nnx
+from helpers import random_programs
+from helpers.random_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from jax import lax
 
 from jfed import algorithms, data, local, models, run, sampling
@@ -98,7 +98,7 @@ def test_accelerators_and_exported_programs_keep_xlas_operations():
 @pytest.mark.parametrize("kind", ["convolution", "groups", "pool"])
 def test_without_kernels_random_programs_equal_lax_and_avoid_xlas_slow_ways(kind, seed, monkeypatch):
     monkeypatch.setenv("JFED_KERNELS", "0")
-    function, operands = drawn_programs.KINDS[kind](np.random.default_rng(seed))
+    function, operands = random_programs.KINDS[kind](np.random.default_rng(seed))
     text = assert_equals_lax(with_gradients(function), operands, kernels=False)
     for line in re.findall(r"stablehlo\.convolution.*", text):
         assert re.search(r"\[b, 0(, 1)?, f\]x\[0(, 1)?, i, o\]->\[b, 0(, 1)?, f\]", line)

@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from drawn_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from flax import linen
+from helpers.random_programs import assert_equals_lax, draw, needs_a_compiler, with_gradients
 from jax import lax
 
 from jfed._cpu._rewriting import recurrent

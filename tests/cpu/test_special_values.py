@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from drawn_programs import needs_a_compiler
 from flax import nnx
+from helpers.random_programs import needs_a_compiler
 from jax import lax
 
 from jfed._cpu._rewriting.call import without_slow_ways

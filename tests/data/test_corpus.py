@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pandas as pd
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import data, messages
 from jfed.data._corpus import _documents, _encoders, _store, _token_files, holds_tokens, read, validation_file
@@ -58,7 +58,7 @@ def with_header(magic, version, dtype):
 
 def tokenizer_with_merges(folder, style):
     """The tiny tokenizer with merges, also across spaces; Llama's style adds a start token and a prefix space."""
-    folder = tiny.copied(folder, "gpt2")
+    folder = tiny_models.copied(folder, "gpt2")
     stored = json.loads((folder / "tokenizer.json").read_text())
     blank, newline = "▁\n" if style == "llama" else "ĠĊ"
     merges = [["a", blank], [blank, "b"], ["a", "a"], ["a", "b"], [blank, blank], [newline, newline]]
@@ -77,7 +77,7 @@ def tokenizer_with_merges(folder, style):
     else:
         for code in [*range(33, 127), *range(161, 173), *range(174, 324)]:  # the signs of all bytes
             model["vocab"].setdefault(chr(code), len(model["vocab"]))
-    tiny.update(folder / "tokenizer.json", model=model, **steps)
+    tiny_models.update(folder / "tokenizer.json", model=model, **steps)
     return dataclasses.replace(data.tokenizer(folder), embedded=None)
 
 

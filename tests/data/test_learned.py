@@ -5,8 +5,8 @@ import itertools
 import types
 
 import pytest
-import tiny
-from tokenizer_files import BYTE_LEVEL, load, pieces
+from helpers import tiny_models
+from helpers.tokenizer_files import BYTE_LEVEL, load, pieces
 
 from jfed import _hub, data, models
 from jfed.data._texts._learned import learned_tokens
@@ -139,14 +139,14 @@ def test_a_function_of_two_arguments_serves_as_a_template():
     def template(messages, answer_follows):
         return "".join(f"{one['role']}:{one['content']}</s>" for one in messages) + "assistant:" * answer_follows
 
-    tokenizer = dataclasses.replace(data.tokenizer(tiny.FOLDER / "gpt2"), template=template)
+    tokenizer = dataclasses.replace(data.tokenizer(tiny_models.FOLDER / "gpt2"), template=template)
     _, labels = learned_tokens(tokenizer, "who", "me")
     assert pieces(tokenizer, labels[labels >= 0]) == "m e </s>"
 
 
 @pytest.mark.parametrize("label", [None, "label"])
 def test_a_token_that_the_model_has_no_embedding_for_is_named(label, tmp_path):
-    tokenizer = data.tokenizer(tiny.copied(tmp_path, "gpt2", vocab_size=6))
+    tokenizer = data.tokenizer(tiny_models.copied(tmp_path, "gpt2", vocab_size=6))
     with pytest.warns(UserWarning, match="the token 'c' has the number 6"):
         data.read_texts([{"text": "abc", "label": 0}, {"text": "a", "label": 1}], tokenizer, length=4, label=label)
 
@@ -159,7 +159,7 @@ def test_a_text_that_has_its_start_token_gets_no_second_one(answer, tmp_path):
 
 
 def test_a_turn_without_loss_is_not_learned():
-    tokenizer = data.tokenizer(tiny.FOLDER / "llama")
+    tokenizer = data.tokenizer(tiny_models.FOLDER / "llama")
     turns = [("human", None, "q"), ("gpt", False, "x"), ("human", None, "q"), ("gpt", True, "y")]
     rows = [{"text": [dict(zip(("from", "loss", "value"), turn, strict=True)) for turn in turns]}]
     labels = data.read_texts(rows, tokenizer, length=64).examples["y"]
@@ -192,7 +192,7 @@ def completed_prompt(monkeypatch, tokenizer, text, **options):
         return [[]]
 
     monkeypatch.setattr("jfed.models.published.inference.generate", generate)
-    models.complete(*tiny.load("llama"), tokenizer, text, **options)
+    models.complete(*tiny_models.load("llama"), tokenizer, text, **options)
     return seen[0]
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import data
 from jfed.data._tables import _limits
@@ -18,7 +18,7 @@ ROWS = [{"who": "ann", "text": "to be,\nor"}, {"who": "bob", "text": "not"}, {"w
 
 @functools.cache
 def tokenizer(name="gpt2"):
-    return data.tokenizer(tiny.FOLDER / name)
+    return data.tokenizer(tiny_models.FOLDER / name)
 
 
 def shown(rows, name="gpt2"):
@@ -126,7 +126,7 @@ def test_mistakes_name_their_cure(rows, name, options, words):
 
 def with_template(folder, template):
     for name in ("config.json", "tokenizer.json"):
-        (folder / name).write_bytes((tiny.FOLDER / "gpt2" / name).read_bytes())
+        (folder / name).write_bytes((tiny_models.FOLDER / "gpt2" / name).read_bytes())
     (folder / "chat_template.jinja").write_text(template)
     return data.tokenizer(folder)
 

@@ -4,7 +4,7 @@ import json
 
 import pandas as pd
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import data
 
@@ -15,7 +15,7 @@ CHAT = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
 
 
 def texts(source, **options):
-    found = data.read_texts(source, data.tokenizer(tiny.FOLDER / "llama"), length=32, **options)
+    found = data.read_texts(source, data.tokenizer(tiny_models.FOLDER / "llama"), length=32, **options)
     return found.examples["x"].tolist(), found.examples["y"].tolist(), found.classes, found.clients
 
 

@@ -9,7 +9,7 @@ import warnings
 import numpy as np
 import pandas as pd
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import data
 
@@ -21,7 +21,7 @@ SYSTEM = {"role": "system", "content": "s"}
 
 @functools.cache
 def tokenizer(name):
-    return data.tokenizer(tiny.FOLDER / name)
+    return data.tokenizer(tiny_models.FOLDER / name)
 
 
 def tokens(source, name="llama", **options):
@@ -286,13 +286,13 @@ def test_messages_of_the_type_json_in_parquet_are_decoded(tmp_path):
     messages = [{"role": "user", "content": "who"}, {"role": "assistant", "content": "me"}]
     column = arrow.ListArray.from_arrays([0, 2], arrow.array(map(json.dumps, messages), arrow.json_()))
     parquet.write_table(arrow.table({"text": column}), tmp_path / "a.parquet")
-    tokenizer, sources = data.tokenizer(tiny.FOLDER / "llama"), (tmp_path / "a.parquet", [{"text": messages}])
+    tokenizer, sources = data.tokenizer(tiny_models.FOLDER / "llama"), (tmp_path / "a.parquet", [{"text": messages}])
     found, wanted = (data.read_texts(source, tokenizer, length=32).examples["y"].tolist() for source in sources)
     assert found == wanted
 
 
 def test_classes_in_another_order_than_the_pretrained_heads_get_a_warning():
-    tokenizer = dataclasses.replace(data.tokenizer(tiny.FOLDER / "bert"), classes=("B", "A"))
+    tokenizer = dataclasses.replace(data.tokenizer(tiny_models.FOLDER / "bert"), classes=("B", "A"))
     with pytest.warns(UserWarning, match="the pretrained head has the order"):
         data.read_texts([{"text": "a", "y": "a"}], tokenizer, length=4, label="y", classes=["a", "b"])
 

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tokenizer_files import BYTE_LEVEL, WORD_PIECES, load, pieces
+from helpers.tokenizer_files import BYTE_LEVEL, WORD_PIECES, load, pieces
 
 from jfed import _hub, data
 

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 from problem import PARAMS, POPULATION
 
 from jfed import algorithms, data, deploy, local, models
@@ -82,7 +82,12 @@ OWN = {
 
 @pytest.mark.parametrize(
     "name",
-    ["beside LoRA", "mean image", "mask", *tiny.slow("embedding", "convolution", "scanned", "class weights", "anchor")],
+    [
+        "beside LoRA",
+        "mean image",
+        "mask",
+        *tiny_models.slow("embedding", "convolution", "scanned", "class weights", "anchor"),
+    ],
 )
 def test_of_other_constants_only_weights_count(name):
     def text(constant):
@@ -99,7 +104,7 @@ def test_of_other_constants_only_weights_count(name):
 def test_dtype_and_bits_of_a_pretrained_model_count(options):
     if "bits" in options:
         pytest.importorskip("qwix")
-    loaded = [tiny.load("llama", **given) for given in ({}, options, options | {"recompute": True})]
+    loaded = [tiny_models.load("llama", **given) for given in ({}, options, options | {"recompute": True})]
     plain, other, again = (text_of(models.lora(*one), np.ones((1, 4), np.int32)) for one in loaded)
     assert _frozen.difference(plain, other)
     assert not _frozen.difference(other, again)

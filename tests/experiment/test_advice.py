@@ -5,8 +5,8 @@ import re
 import warnings
 
 import pytest
-from cases import cases
-from compared import cells_of
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of
 
 from jfed import algorithms
 from jfed.experiment import registry

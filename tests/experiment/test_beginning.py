@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import killed
 import numpy as np
 import pytest
-from cases import cases
-from compared import MODEL, compared
+from helpers.cases import cases
+from helpers.small_comparisons import MODEL, compared
 from problem import PARAMS, POPULATION, close
 
 from jfed import _machine, checkpoint, experiment, report, sampling

@@ -4,8 +4,8 @@ import dataclasses
 import re
 
 import pytest
-from compared import TEST, TRAIN, caption_of, compared, planned
-from written import seed, write
+from helpers.comparison_folders import seed, write
+from helpers.small_comparisons import TEST, TRAIN, caption_of, compared, planned
 
 from jfed import report
 from jfed.experiment import _words, registry

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from compared import MODEL, TEST, TRAIN, compared
+from helpers.small_comparisons import MODEL, TEST, TRAIN, compared
 
 import jfed
 from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, messages, report

@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from axes import assert_close
-from cases import cases
-from compared import MODEL, TRAIN, compared
 from flax import linen as nn
+from helpers.cases import cases
+from helpers.mesh_axes import assert_close
+from helpers.small_comparisons import MODEL, TRAIN, compared
 
 from jfed import (
     __main__,

@@ -6,7 +6,7 @@ import sys
 
 import numpy as np
 import pytest
-from compared import X, Y, cells_of
+from helpers.small_comparisons import X, Y, cells_of
 
 from jfed import __version__, data, experiment, mesh, report
 from jfed.__main__ import main

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from compared import MODEL, TEST, TRAIN, Y, caption_of, cells_of, compared
+from helpers.small_comparisons import MODEL, TEST, TRAIN, Y, caption_of, cells_of, compared
 from scipy import stats
 
 from jfed import (

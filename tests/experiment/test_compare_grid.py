@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from compared import TEST, TRAIN, cells_of, compared
+from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
 from jfed import algorithms, availability, data, messages, models, report, run
 from jfed.experiment.cell import Cell

@@ -5,7 +5,7 @@ import json
 import jax
 import numpy as np
 import pytest
-from compared import cells_of
+from helpers.small_comparisons import cells_of
 
 from jfed import __main__, data, models
 from jfed.experiment._workloads import blueprints

@@ -1,5 +1,6 @@
 """A method whose round is Python is compared, tuned, attacked, kept and resumed like any other."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -7,10 +8,10 @@ import sys
 import jax
 import numpy as np
 import pytest
-import python_rounds
-from compared import TEST, compared
+from helpers import python_rounds
+from helpers.python_rounds import fedavg
+from helpers.small_comparisons import TEST, compared
 from problem import close
-from python_rounds import fedavg
 
 from jfed import algorithms, experiment, models
 
@@ -96,7 +97,8 @@ def test_more_rounds_continue_a_finished_comparison(tmp_path):
 )
 def test_a_killed_run_resumes_to_the_same_bits(name, tmp_path):
     command = [sys.executable, python_rounds.__file__, name, tmp_path / "killed"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
         assert "7\n" in process.stdout
         process.send_signal(signal.SIGKILL)
     resumed, whole = (list(python_rounds.record(name, tmp_path / folder)) for folder in ("killed", "whole"))

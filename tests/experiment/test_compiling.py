@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from compared import MODEL, TRAIN, cells_of, compared
+from helpers.small_comparisons import MODEL, TRAIN, cells_of, compared
 
 from jfed import algorithms, checkpoint, messages, models
 from jfed._programs import _executables

@@ -3,7 +3,7 @@
 import dataclasses
 
 import pytest
-from compared import cells_of
+from helpers.small_comparisons import cells_of
 
 from jfed.experiment import _by_name, _parser
 from jfed.experiment.folder import _config, _repeat

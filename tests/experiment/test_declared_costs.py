@@ -1,8 +1,8 @@
 """A comparison counts and checks what its methods declare."""
 
 import pytest
-from cases import cases
-from compared import cells_of, compared
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms, availability, declare, messages, run, sampling
 from jfed._training import _declaration

@@ -6,7 +6,7 @@ import shutil
 
 import optax
 import pytest
-from compared import MODEL, compared
+from helpers.small_comparisons import MODEL, compared
 
 import jfed
 from jfed import _marks, compress, core, local, models, privacy, report

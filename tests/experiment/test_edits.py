@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from compared import compared
+from helpers.small_comparisons import compared
 from released import methods
 
 from jfed import clients, compress, messages

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from compared import TEST, TRAIN, compared
+from helpers.small_comparisons import TEST, TRAIN, compared
 
 from jfed import experiment, messages, report
 from jfed.__main__ import main

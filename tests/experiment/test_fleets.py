@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from cases import cases
-from compared import cells_of, compared
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import data, systems
 from jfed.experiment._protections import fleets

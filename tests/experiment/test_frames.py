@@ -1,10 +1,10 @@
 """A comparison takes frames of pandas and sparse matrices as it takes the arrays or the file with the same numbers."""
 
-import compared
 import numpy as np
 import problem
 import pytest
 import scipy.sparse
+from helpers import small_comparisons
 
 pd = pytest.importorskip("pandas")
 
@@ -20,38 +20,47 @@ def sparse(examples):
 
 
 def data_of(train, test, settings=None, **options):
-    [cell] = compared.cells_of(["fedavg"], settings, train=train, test=test, model="mlp:4", **options)
+    [cell] = small_comparisons.cells_of(["fedavg"], settings, train=train, test=test, model="mlp:4", **options)
     population, tested = cell.clients.of_seed(0)
     return population.examples, tested, cell.clients.for_tuning()[1]
 
 
 @pytest.mark.parametrize("convert", [in_frame, sparse])
 def test_examples_are_those_of_their_arrays(convert):
-    expected = data_of(compared.TRAIN, compared.TEST, validation=compared.TEST)
-    train, test = convert(compared.TRAIN), convert(compared.TEST)
+    expected = data_of(small_comparisons.TRAIN, small_comparisons.TEST, validation=small_comparisons.TEST)
+    train, test = convert(small_comparisons.TRAIN), convert(small_comparisons.TEST)
     problem.close(data_of(train, test, validation=test), expected)
     problem.close(data_of(None, None, {"own": {"train": train, "test": test}}, validation=test), expected)
-    problem.close(data_of(compared.TRAIN, compared.TEST, {"own": {"train": train}}, validation=test), expected)
+    problem.close(
+        data_of(small_comparisons.TRAIN, small_comparisons.TEST, {"own": {"train": train}}, validation=test), expected
+    )
 
 
 def test_words_of_a_series_are_numbered_and_a_setting_keeps_the_shared_test_set():
     train, test = (
-        one | {"y": pd.Series(np.array(["a", "b", "c"])[one["y"]])} for one in (compared.TRAIN, compared.TEST)
+        one | {"y": pd.Series(np.array(["a", "b", "c"])[one["y"]])}
+        for one in (small_comparisons.TRAIN, small_comparisons.TEST)
     )
-    problem.close(data_of(train, test, {"own": {"train": dict(train)}}), data_of(compared.TRAIN, compared.TEST))
+    problem.close(
+        data_of(train, test, {"own": {"train": dict(train)}}), data_of(small_comparisons.TRAIN, small_comparisons.TEST)
+    )
 
 
 @pytest.mark.slow
 def test_a_frame_trains_as_its_array_does_also_beside_a_test_frame_without_names(tmp_path):
     options = {"model": "mlp:4", "standardise": True}
-    test = compared.TEST | {"x": pd.DataFrame(compared.TEST["x"])}
-    result = compared.compared(["fedavg"], tmp_path / "frame", train=in_frame(compared.TRAIN), test=test, **options)
-    expected = compared.compared(["fedavg"], tmp_path / "array", **options)
+    test = small_comparisons.TEST | {"x": pd.DataFrame(small_comparisons.TEST["x"])}
+    result = small_comparisons.compared(
+        ["fedavg"], tmp_path / "frame", train=in_frame(small_comparisons.TRAIN), test=test, **options
+    )
+    expected = small_comparisons.compared(["fedavg"], tmp_path / "array", **options)
     assert result.final("fedavg", metric="loss") == pytest.approx(expected.final("fedavg", metric="loss"), rel=1e-5)
 
 
 def test_a_whole_frame_is_read_as_its_file(tmp_path):
-    table = in_frame(compared.TRAIN)["x"].assign(job=list("abc") * 80, buys=np.array(["x", "y", "z"])[compared.Y[:240]])
+    table = in_frame(small_comparisons.TRAIN)["x"].assign(
+        job=list("abc") * 80, buys=np.array(["x", "y", "z"])[small_comparisons.Y[:240]]
+    )
     table[:200].to_csv(tmp_path / "train.csv", index=False)
     table[200:].to_csv(tmp_path / "test.csv", index=False)
     expected = data_of(tmp_path / "train.csv", tmp_path / "test.csv", label="buys")
@@ -59,21 +68,21 @@ def test_a_whole_frame_is_read_as_its_file(tmp_path):
 
 
 def test_parties_name_the_columns_of_a_frame():
-    frames = {"train": in_frame(compared.TRAIN), "test": in_frame(compared.TEST)}
+    frames = {"train": in_frame(small_comparisons.TRAIN), "test": in_frame(small_comparisons.TEST)}
     parties = {"bank": ["debt", "income"], "shop": None}
-    [cell] = compared.cells_of(["vertical"], model="mlp:4", cohort=..., parties=parties, **frames)
+    [cell] = small_comparisons.cells_of(["vertical"], model="mlp:4", cohort=..., parties=parties, **frames)
     assert dict(cell.blueprint.parties[0]) == {"bank": [1, 3], "shop": [0, 2]}
 
 
 @pytest.mark.parametrize("age", ["old", np.nan])
 def test_a_frame_that_needs_encoding_is_sent_to_the_reader_of_tables(age):
-    train = in_frame(compared.TRAIN)
+    train = in_frame(small_comparisons.TRAIN)
     with pytest.raises(ValueError, match="words, categories, missing values"):
         data_of(train | {"x": train["x"].assign(age=age)}, 0.2)
 
 
 def test_columns_in_another_order_and_a_frame_without_a_label_are_refused():
-    train, test = in_frame(compared.TRAIN), in_frame(compared.TEST)
+    train, test = in_frame(small_comparisons.TRAIN), in_frame(small_comparisons.TEST)
     reversed_ = test | {"x": test["x"][COLUMNS[::-1]]}
     with pytest.raises(ValueError, match="test.: its frame has the columns in another order"):
         data_of(train, reversed_)

@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 import pytest
-from compared import TEST, TRAIN, cells_of, compared
+from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
 from jfed import graphs, messages
 from jfed.experiment._workloads.data import reading

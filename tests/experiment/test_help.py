@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from started import HOUSE
+from helpers.cluster_processes import HOUSE
 
 from jfed.__main__ import main
 from jfed.experiment import _help, _listing, options, registry

@@ -6,7 +6,7 @@ import time
 
 import numpy as np
 import pytest
-from compared import cells_of, compared
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import report
 from jfed.experiment.folder import _folder

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 import pytest
-from compared import TEST, TRAIN, X, Y, caption_of, cells_of, planned
+from helpers.small_comparisons import TEST, TRAIN, X, Y, caption_of, cells_of, planned
 from PIL import Image
 
 from jfed import algorithms, data, declare, local, messages, metrics, models, poisoning

@@ -8,10 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import started
-import tiny
 from flax import linen as nn
-from own_models import assert_close
+from helpers import cluster_processes, tiny_models
+from helpers.own_models import assert_close
 
 from jfed import _machine, data, experiment, models, parallel, report, run
 from jfed.data import _corpus
@@ -85,7 +84,7 @@ EXACT = [
 ]
 
 
-@pytest.mark.parametrize("name", ["ring", *tiny.slow(*EXACT)])
+@pytest.mark.parametrize("name", ["ring", *tiny_models.slow(*EXACT)])
 def test_an_exact_strategy_equals_a_plain_loop(name):
     result = compared({"it": name}, **RECIPE, seeds=2, keep_models=True)
     params, loss = by_a_loop(BIGRAM, seed=1)
@@ -175,7 +174,7 @@ def test_federated_methods_stand_beside_strategies_and_the_table_says_who_saw_mo
     ("method", "lora"), [("mesh:tensor=2,fsdp=true", None), ("ring", 2), ("fsdp", 2), ("fedavg", 2)]
 )
 def test_a_pretrained_model_is_exported_as_it_was_evaluated(method, lora):
-    folder, where = tiny.FOLDER / "gpt2", {"devices": None, "num_clients": 2} if method == "fedavg" else {}
+    folder, where = tiny_models.FOLDER / "gpt2", {"devices": None, "num_clients": 2} if method == "fedavg" else {}
     result = compared({"lm": method}, str(folder), "input.txt", test="input.txt", lora=lora, **where)
     tokens = np.array([*data.tokenizer(folder).encode(PROSE), data.tokenizer(folder).end])
     examples = {name: tokens[first:][: (len(tokens) - 1) // 6 * 6].reshape(-1, 6) for first, name in enumerate("xy")}
@@ -204,7 +203,7 @@ def test_the_transformer_of_jfed_is_exported_as_a_gpt_2_with_its_tokenizer(token
 
 @slow
 def test_an_exported_transformer_stops_at_the_token_that_ended_its_documents():
-    folder = str(tiny.FOLDER / "gpt2")
+    folder = str(tiny_models.FOLDER / "gpt2")
     compared(["single"], SMALL, "input.txt", tokenizer=folder, keep_models=True)
     end = _corpus.read("input.txt", tokenizer=data.tokenizer(folder)).tokens[-1]
     assert json.loads(Path("run/single/model/config.json").read_text())["eos_token_id"] == [end]
@@ -212,7 +211,7 @@ def test_an_exported_transformer_stops_at_the_token_that_ended_its_documents():
 
 @slow
 def test_small_changes_of_lora_survive_the_export_of_a_model_in_bfloat16():
-    compared(["single"], f"{tiny.FOLDER / 'gpt2'}:dtype=bfloat16", "input.txt", lora=2, learning_rate=1e-5)
+    compared(["single"], f"{tiny_models.FOLDER / 'gpt2'}:dtype=bfloat16", "input.txt", lora=2, learning_rate=1e-5)
     kernel = np.asarray(models.pretrained("run/single/model")[1]["block_0"]["value"]["kernel"])
     assert np.mean(kernel != kernel.astype(jnp.bfloat16)) > 0.9
 
@@ -235,7 +234,7 @@ def test_windows_stay_within_their_clients_and_the_last_are_held_out():
         ({"length": 200}, "one to test on"),
         ({"label": "y", "tokenizer": "bytes"}, "label.*not for the corpus"),
         ({"train": "shakespeare", "length": None, "test_tokens": 5}, "Give a tokenizer too"),
-        ({"model": str(tiny.FOLDER / "gpt2"), "tokenizer": "bytes"}, "was trained with its own"),
+        ({"model": str(tiny_models.FOLDER / "gpt2"), "tokenizer": "bytes"}, "was trained with its own"),
         ({"result": "validation"}, "this corpus is streamed"),
         ({"model": "two_nn"}, "no logits for each token"),
         ({"model": "distilgpt2"}, "named as in openai-community/gpt2"),
@@ -281,7 +280,9 @@ def test_two_processes_train_the_strategies_together_or_apart_and_resume(how):
         " --optimizer sgd --tune learning_rate=1e-6,0.1 --seeds 2 --keep-models --methods single ring fsdp --out run"
     )
     for further in ("--rounds 1", "--rounds 2 --resume"):
-        started.ended(*started.tasks(*f"{line} {how} {further}".split(), XLA_FLAGS="", cwd=Path.cwd()))
+        cluster_processes.ended(
+            *cluster_processes.tasks(*f"{line} {how} {further}".split(), XLA_FLAGS="", cwd=Path.cwd())
+        )
     result = report.read_comparison("run")
     for name in ("ring", "fsdp"):
         np.testing.assert_allclose(result[name]["loss"], result["single"]["loss"], rtol=1e-5)

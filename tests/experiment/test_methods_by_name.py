@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from compared import MODEL, TEST, cells_of, compared
+from helpers.small_comparisons import MODEL, TEST, cells_of, compared
 
 from jfed import algorithms, clients, data, declare, gossip, models, tree
 from jfed.core import Algorithm

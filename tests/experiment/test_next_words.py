@@ -5,7 +5,7 @@ import json
 import jax
 import numpy as np
 import pytest
-from compared import cells_of
+from helpers.small_comparisons import cells_of
 
 from jfed import data, models, run
 from jfed.experiment import _bigram

@@ -3,10 +3,9 @@
 import jax
 import numpy as np
 import optax
-import own_models
 import pytest
-import tiny
-from compared import TEST, TRAIN, cells_of, planned
+from helpers import own_models, tiny_models
+from helpers.small_comparisons import TEST, TRAIN, cells_of, planned
 
 from jfed import experiment, models, run, tree
 from jfed.experiment import _optimizers
@@ -76,7 +75,7 @@ def test_stacked_vectors_are_found_in_any_loop_over_layers():
 
 
 def test_muon_takes_all_lora_matrices_before_a_frozen_head():
-    model = models.lora(*models.pretrained(tiny.FOLDER / "gpt2"), rank=2)
+    model = models.lora(*models.pretrained(tiny_models.FOLDER / "gpt2"), rank=2)
     params = jax.eval_shape(model.init, KEY)
     sides = specs.hidden_matrices(models.cross_entropy(model), params, own_models.TOKENS)
     assert sides == dict.fromkeys(tree.by_path(params), ((0,), (1,)))

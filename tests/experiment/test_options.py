@@ -4,8 +4,8 @@ import inspect
 import runpy
 
 import pytest
-from compared import cells_of
-from started import HOUSE
+from helpers.cluster_processes import HOUSE
+from helpers.small_comparisons import cells_of
 
 from jfed import algorithms, declare, messages, run
 from jfed.experiment import command, options, registry

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
-import manual
 import numpy as np
 import optax
 import pytest
-from compared import cells_of, compared
 from flax import nnx
+from helpers import manual
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms, compress, declare
 from jfed.experiment import _spelling, _strategies, _words, registry

@@ -4,11 +4,11 @@ import json
 from pathlib import Path
 
 import jax
-import manual
 import numpy as np
 import optax
 import pytest
-from compared import TEST, TRAIN
+from helpers import manual
+from helpers.small_comparisons import TEST, TRAIN
 
 from jfed import collectives, declare, mesh, messages, models, parallel, run
 from jfed.experiment._workloads.distributed import costs

@@ -1,11 +1,11 @@
 """Vertical learning in a comparison: a table whose columns belong to parties, each party alone, and all pooled."""
 
-import compared
 import jax
 import numpy as np
 import optax
 import problem
 import pytest
+from helpers import small_comparisons
 
 from jfed import data, experiment, models, run, vertical
 from jfed.experiment import command
@@ -18,15 +18,17 @@ SMALL = {"model": "mlp:5", "cohort": ..., "num_clients": 1, "parties": PARTIES}
 
 def test_it_trains_as_parties_that_only_exchange_their_messages_and_counts_these(tmp_path):
     options = SMALL | {"embedding": 2, "holder": "shop", "rounds": 2, "batch_size": 100, "shuffle": False}
-    clients = data.population(compared.TRAIN, [240])
-    result = compared.compared(["vertical"], tmp_path, train=clients, keep_models=True, learning_rate=0.3, **options)
+    clients = data.population(small_comparisons.TRAIN, [240])
+    result = small_comparisons.compared(
+        ["vertical"], tmp_path, train=clients, keep_models=True, learning_rate=0.3, **options
+    )
 
     networks = {party: models.mlp(len(places), 5, 2) for party, places in PLACES.items()}
     net, key, sent = vertical.split(networks, models.mlp(6, 32, 3), holder="shop"), jax.random.key(0), 0
-    params, _ = initial(compared.cells_of(["vertical"], train=clients, **options)[0], 0)
+    params, _ = initial(small_comparisons.cells_of(["vertical"], train=clients, **options)[0], 0)
     for rows in 2 * [slice(0, 100), slice(100, 200), slice(200, 240)]:
-        batch = {party: compared.TRAIN["x"][rows][:, places] for party, places in PLACES.items()}
-        batch["y"] = compared.TRAIN["y"][rows]
+        batch = {party: small_comparisons.TRAIN["x"][rows][:, places] for party, places in PLACES.items()}
+        batch["y"] = small_comparisons.TRAIN["y"][rows]
         up = {party: net.send(party, params["parties"][party], batch[party], key) for party in ("bank", "clinic")}
         _, gradient, down = net.answer(params, batch, up, key)
         for party in up:
@@ -40,18 +42,18 @@ def test_it_trains_as_parties_that_only_exchange_their_messages_and_counts_these
 
 
 def test_one_party_may_have_all_columns_and_another_only_the_labels():
-    [cell] = compared.cells_of(["vertical"], **SMALL | {"parties": ["bank"], "holder": "none"})
+    [cell] = small_comparisons.cells_of(["vertical"], **SMALL | {"parties": ["bank"], "holder": "none"})
     assert cell.by_name()["bytes_of_example"] == 4 * 16
 
 
 def test_it_keeps_its_parties_in_a_scenario():
-    [cell] = compared.cells_of(["vertical"], shift="noisy_labels:0.2", **SMALL)
+    [cell] = small_comparisons.cells_of(["vertical"], shift="noisy_labels:0.2", **SMALL)
     assert cell.by_name()["bytes_of_example"] == 4 * 16 * 2 and cell.made().algorithm
 
 
 def test_a_party_alone_reads_only_its_columns():
-    [cell] = compared.cells_of(["centralised:party=bank"], **SMALL)
-    slopes = jax.grad(lambda x: cell.model.apply(initial(cell, 0)[0], x).sum())(compared.TRAIN["x"])
+    [cell] = small_comparisons.cells_of(["centralised:party=bank"], **SMALL)
+    slopes = jax.grad(lambda x: cell.model.apply(initial(cell, 0)[0], x).sum())(small_comparisons.TRAIN["x"])
     assert np.any(slopes, 0).tolist() == [True, False, False, True]
 
 
@@ -102,11 +104,11 @@ def test_on_the_census_it_is_within_a_point_of_pooled_training_and_beats_each_pa
         ({"holder": "nobody"}, "Choose among bank, shop, clinic"),
         ({"party": "bank"}, "Write centralised:party=bank"),
         ({"embedding": 0}, "embedding"),
-        ({"model": compared.MODEL}, "a network of its own size"),
+        ({"model": small_comparisons.MODEL}, "a network of its own size"),
         ({"privacy": "example:8"}, "parties send embeddings"),
         ({"model": None, "test": None, "problem": "least_squares"}, "a network of its own size"),
     ],
 )
 def test_parties_that_do_not_fit_are_refused_with_the_fix(tmp_path, options, words):
     with pytest.raises(ValueError, match=words):
-        compared.compared(["vertical"], tmp_path, **SMALL | options)
+        small_comparisons.compared(["vertical"], tmp_path, **SMALL | options)

@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 import pytest
-from compared import MODEL, X, caption_of, cells_of, compared
+from helpers.small_comparisons import MODEL, X, caption_of, cells_of, compared
 
 from jfed import algorithms, experiment, models
 from jfed._jax import bodies

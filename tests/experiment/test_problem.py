@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 import pytest
-from compared import X, Y, caption_of, cells_of, compared
+from helpers.small_comparisons import X, Y, caption_of, cells_of, compared
 
 from jfed import algorithms, declare, experiment, report, run
 from jfed.experiment import command, registry

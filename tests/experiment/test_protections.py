@@ -7,8 +7,8 @@ import jax
 import numpy as np
 import optax
 import pytest
-from cases import cases
-from compared import TRAIN, cells_of, compared, planned
+from helpers.cases import cases
+from helpers.small_comparisons import TRAIN, cells_of, compared, planned
 
 from jfed import algorithms, availability, data, graphs, local, messages, privacy, report, sampling, systems
 from jfed.experiment import command

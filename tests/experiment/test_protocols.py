@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from compared import MODEL, TEST, TRAIN, X, Y, caption_of, cells_of, compared
+from helpers.small_comparisons import MODEL, TEST, TRAIN, X, Y, caption_of, cells_of, compared
 
 from jfed import algorithms, data, declare, experiment, local, models, report, run
 from jfed.__main__ import main
@@ -102,7 +102,7 @@ def test_the_recipe_does_not_reach_an_argument_of_the_same_name_or_a_work_of_the
 @pytest.mark.parametrize(("test", "share"), [(TEST, 0.25), (None, 0.25), (0.5, 0.5)])
 def test_pfllib_pools_both_parts_and_each_client_holds_out_a_share(test, share, tmp_path):
     source = tmp_path / "mine.py"
-    source.write_text("from compared import TEST, TRAIN\ndef parts():\n    return TRAIN, TEST\n")
+    source.write_text("from helpers.small_comparisons import TEST, TRAIN\ndef parts():\n    return TRAIN, TEST\n")
     train = TRAIN if test is TEST else f"{source}:parts"
     population, held = cell_of("pfllib", train=train, test=test, partition="iid", num_clients=3).clients.of_seed(0)
     assert held.size.tolist() == [100 * share] * 3

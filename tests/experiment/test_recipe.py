@@ -2,12 +2,12 @@
 
 import functools
 
-import compared
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from helpers import small_comparisons
 
 from jfed import algorithms, clients, data, local, models, run
 from jfed.experiment import _by_name, registry
@@ -27,7 +27,7 @@ RECIPE = {"learning_rate": 0.1, "momentum": 0.5, "weight_decay": 0.3, "decay": 0
 
 def cells_of(methods, settings=None, **values):
     common = {"model": "logistic_regression", "train": EXAMPLES, "test": EXAMPLES, "rounds": 2, "num_clients": 3}
-    return compared.cells_of(methods, settings, **common | {"every": ..., "cohort": ...} | values)
+    return small_comparisons.cells_of(methods, settings, **common | {"every": ..., "cohort": ...} | values)
 
 
 def quadratic(params, batch, key):
@@ -125,7 +125,7 @@ def test_a_value_that_a_function_names_goes_to_no_recipe():
     assert taken_by_work(cells_of([ours, "fedavg"], tune={"decay": [0.5, 0.9]}, clip=1.0)) == [{"clip"}] * 2
     cells = cells_of([ours, "fedavg:decay=0.9"], decay=0.5)
     assert taken_by_work(cells) == [set(), {"decay"}]
-    assert "decays by a factor of 0.9 a round (only fedavg:decay=0.9)." in compared.caption_of(cells)
+    assert "decays by a factor of 0.9 a round (only fedavg:decay=0.9)." in small_comparisons.caption_of(cells)
 
 
 @pytest.mark.parametrize("work", [local.sgd, functools.partial(local.sgd, optimizer=optax.sgd(0.1))])
@@ -141,7 +141,7 @@ def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():
     (cell,) = cells_of(["fedavg"], momentum=0.9, clip=None)
     assert described(cell.work) == "plain_sgd eda6819f"
-    assert "clip" not in cell.reads and "clipped" not in compared.caption_of([cell])
+    assert "clip" not in cell.reads and "clipped" not in small_comparisons.caption_of([cell])
 
 
 def test_work_without_augmentation_keeps_the_checksum_of_released_folders():
@@ -175,7 +175,7 @@ def test_the_model_standardises_by_the_training_examples_alone(name):
     plain = models.logistic_regression(4, 3)
     expected = plain.apply(plain.init(KEY), (X - X.mean(0)) / X.std(0))
     np.testing.assert_allclose(cell.model.apply(plain.init(KEY), X), expected, atol=1e-5)
-    assert "Inputs are standardised by channel." in compared.caption_of([cell])
+    assert "Inputs are standardised by channel." in small_comparisons.caption_of([cell])
 
 
 @pytest.mark.parametrize(

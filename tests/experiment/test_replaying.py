@@ -4,13 +4,13 @@ import functools
 import json
 import warnings
 
-import compared
 import jax.numpy as jnp
 import numpy as np
 import optax
 import problem
 import pytest
 from authors import checks, network
+from helpers import small_comparisons
 
 from jfed import _torch, algorithms, data, experiment, local, messages, models
 from jfed.experiment import command, protocols
@@ -67,7 +67,7 @@ def test_a_run_of_data_parallel_is_replayed():
 
 
 def test_a_method_that_always_weighs_equally_says_so_if_it_is_told_not_to():
-    fedavg, feddyn = compared.cells_of(["fedavg", "feddyn"], equal_weights=False)
+    fedavg, feddyn = small_comparisons.cells_of(["fedavg", "feddyn"], equal_weights=False)
     with warnings.catch_warnings(action="error"):
         fedavg.made()
     with pytest.warns(messages.DoubtfulComparison, match="feddyn never weighs its clients by their sizes"):
@@ -76,7 +76,8 @@ def test_a_method_that_always_weighs_equally_says_so_if_it_is_told_not_to():
 
 def test_user_level_privacy_and_a_problem_say_that_they_weigh_equally_if_they_are_told_not_to():
     by_examples, by_users = (
-        compared.cells_of(["fedavg"], equal_weights=False, privacy=budget)[0] for budget in ("dp_sgd:8", "central_dp:8")
+        small_comparisons.cells_of(["fedavg"], equal_weights=False, privacy=budget)[0]
+        for budget in ("dp_sgd:8", "central_dp:8")
     )
     with warnings.catch_warnings(action="error"):
         by_examples.made()
@@ -84,7 +85,7 @@ def test_user_level_privacy_and_a_problem_say_that_they_weigh_equally_if_they_ar
         by_users.made()
     convex = {"problem": "logistic:0.1", "rounds": 2, "equal_weights": False}
     with pytest.warns(messages.DoubtfulComparison, match="in the objective of a problem"):
-        compared.planned(["fedavg"], None, "heart", convex)[1][0].made()
+        small_comparisons.planned(["fedavg"], None, "heart", convex)[1][0].made()
 
 
 @pytest.mark.slow
@@ -120,13 +121,13 @@ def test_a_comparison_follows_the_same_draws_and_says_so(tmp_path, by):
     )
     options |= {"num_clients": ..., "cohort": ..., "rounds": 5, "keep_models": True, "start_from": problem.PARAMS}
     examples = {"model": MODEL, "train": problem.POPULATION, "test": problem.POPULATION.examples}
-    result = compared.compared(["fedavg"], tmp_path / "out", **examples, **options)
+    result = small_comparisons.compared(["fedavg"], tmp_path / "out", **examples, **options)
     problem.close(experiment.load_model(tmp_path / "out", "fedavg", model=MODEL)[1], weights[-1])
     assert all(
         words in result.caption
         for words in ("equal weights", "Batches are given", "last batch of an epoch is dropped.")
     )
-    assert compared.compared(["fedavg"], tmp_path / "out", resume=True, **examples, **options).finished
+    assert small_comparisons.compared(["fedavg"], tmp_path / "out", resume=True, **examples, **options).finished
 
 
 @pytest.mark.slow
@@ -156,7 +157,7 @@ ALL = [{client: [list(range(10))] * 4 for client in range(6)}] * 4
         ({"cohorts": [[0]] * 4, "sampler": lambda work: None}, "both say who takes part"),
         ({"cohorts": [[0]] * 4, "privacy": "central:8"}, "Leave out `cohorts`"),
         ({"batches": ALL}, "Give cohorts too"),
-        ({"batches": ALL, "cohort": None, "train": compared.TRAIN}, "Give the clients of that run"),
+        ({"batches": ALL, "cohort": None, "train": small_comparisons.TRAIN}, "Give the clients of that run"),
         ({"batches": ALL, "cohort": None, "tune": {"learning_rate": [0.1, 0.2]}}, "in place of a share"),
         ({"batches": ALL[:3], "cohort": None}, "in round 4, client 0 has 0 batches"),
         ({"batches": ALL, "cohort": None, "epochs": 2}, "has 4 batches, and takes 8 steps"),
@@ -167,13 +168,15 @@ ALL = [{client: [list(range(10))] * 4 for client in range(6)}] * 4
 )
 def test_draws_that_do_not_fit_are_refused_with_the_fix(tmp_path, options, words):
     with pytest.raises(ValueError, match=words):
-        compared.compared(["fedavg"], tmp_path, **{"train": data.population(compared.TRAIN, [40] * 6)} | options)
+        small_comparisons.compared(
+            ["fedavg"], tmp_path, **{"train": data.population(small_comparisons.TRAIN, [40] * 6)} | options
+        )
 
 
 @pytest.mark.parametrize("option", [{"shuffle": False}, {"drop_last": True}, {"equal_weights": True}])
 def test_a_strategy_refuses_them(option):
     with pytest.raises(ValueError, match=f"compare.{min(option)}=..."):
-        compared.cells_of(["ring"], devices=2, num_clients=..., cohort=..., **option)
+        small_comparisons.cells_of(["ring"], devices=2, num_clients=..., cohort=..., **option)
 
 
 def test_a_method_keeps_its_own_arguments_of_these_names():
@@ -181,7 +184,7 @@ def test_a_method_keeps_its_own_arguments_of_these_names():
         return algorithms.fedavg(work, **options)
 
     work = functools.partial(local.sgd, optimizer=optax.sgd(0.1))
-    cells = compared.cells_of([ours], cohorts=4, batches=2, work=work, privacy="central:8")
+    cells = small_comparisons.cells_of([ours], cohorts=4, batches=2, work=work, privacy="central:8")
     assert cells[0].made().algorithm and not cells[0].has_given_cohorts
 
 

@@ -5,7 +5,7 @@ import inspect
 import jax
 import optax
 import pytest
-from compared import MODEL, TEST, TRAIN, cells_of, planned
+from helpers.small_comparisons import MODEL, TEST, TRAIN, cells_of, planned
 
 from jfed import algorithms, clients, local, messages, models, privacy, sampling
 from jfed.experiment import options

@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 import pytest
-from compared import TEST, TRAIN, Y, caption_of, cells_of
+from helpers.small_comparisons import TEST, TRAIN, Y, caption_of, cells_of
 
 from jfed import data, messages, models
 from jfed.experiment._workloads.clients import examples_of

@@ -7,8 +7,8 @@ import types
 import jax
 import numpy as np
 import pytest
-import python_rounds
-from compared import cells_of
+from helpers import python_rounds
+from helpers.small_comparisons import cells_of
 
 from jfed import checkpoint, clients, report, run
 from jfed._distributed import _sigterm

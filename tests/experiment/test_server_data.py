@@ -1,9 +1,9 @@
 """Methods that need examples at the server train by name on a share that no client has."""
 
-import compared
 import numpy as np
 import pytest
-from cases import cases
+from helpers import small_comparisons
+from helpers.cases import cases
 
 from jfed import algorithms, data
 
@@ -13,7 +13,7 @@ def rows(examples):
 
 
 @pytest.mark.parametrize(
-    "train", [compared.TRAIN, data.population(compared.TRAIN, [40] * 6)], ids=["pooled", "clients"]
+    "train", [small_comparisons.TRAIN, data.population(small_comparisons.TRAIN, [40] * 6)], ids=["pooled", "clients"]
 )
 def test_the_server_gets_a_share_that_the_clients_of_no_method_and_no_seed_have(train):
     got = []
@@ -22,13 +22,13 @@ def test_the_server_gets_a_share_that_the_clients_of_no_method_and_no_seed_have(
         got.append((labelled, public))
         return algorithms.fedavg(work)
 
-    cells = compared.cells_of([ours, "fedavg"], train=train, server_data=0.25)
+    cells = small_comparisons.cells_of([ours, "fedavg"], train=train, server_data=0.25)
     cells[0].made()
     [(labelled, public)] = got
     assert len(rows(labelled)) == 60 and rows({"x": public}) == rows(labelled)
     for cell, seed in zip(cells, (0, 1), strict=True):
-        assert rows(cell.clients.of_seed(seed)[0].examples) == rows(compared.TRAIN) - rows(labelled)
-    assert "The server holds 60 further examples." in compared.caption_of(cells)
+        assert rows(cell.clients.of_seed(seed)[0].examples) == rows(small_comparisons.TRAIN) - rows(labelled)
+    assert "The server holds 60 further examples." in small_comparisons.caption_of(cells)
 
 
 def jitter(key, x):
@@ -41,8 +41,8 @@ def test_a_method_says_that_it_needs_it_and_then_learns(tmp_path, method):
         {"augment": jitter} if method in ("semifl", "fedmatch") else {}
     )
     with pytest.raises(ValueError, match="give server_data=0.1"):
-        compared.compared([method], tmp_path / "without", **options)
-    assert compared.compared([method], tmp_path / "with", server_data=0.3, **options).final(method) > 0.7
+        small_comparisons.compared([method], tmp_path / "without", **options)
+    assert small_comparisons.compared([method], tmp_path / "with", server_data=0.3, **options).final(method) > 0.7
 
 
 @pytest.mark.parametrize(
@@ -50,10 +50,13 @@ def test_a_method_says_that_it_needs_it_and_then_learns(tmp_path, method):
     [
         ({"server_data": 0.1, "hold_out": 1}, "that hold_out hides"),
         ({"server_data": 1.5}, "0.1 is usual"),
-        ({"server_data": 0.1, "train": lambda seed: data.population(compared.TRAIN, [40] * 6)}, "same for all seeds"),
+        (
+            {"server_data": 0.1, "train": lambda seed: data.population(small_comparisons.TRAIN, [40] * 6)},
+            "same for all seeds",
+        ),
         ({"server_data": 0.1, "privacy": "central:8"}, "Leave out server_data"),
     ],
 )
 def test_a_share_that_cannot_be_held_out_is_refused_with_the_fix(tmp_path, options, words):
     with pytest.raises(ValueError, match=words):
-        compared.compared(["fedavg"], tmp_path, **options)
+        small_comparisons.compared(["fedavg"], tmp_path, **options)

@@ -3,7 +3,7 @@
 import numpy as np
 import optax
 import pytest
-from compared import cells_of, compared
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms
 from jfed.experiment import command

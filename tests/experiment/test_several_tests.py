@@ -6,7 +6,7 @@ import shutil
 import jax
 import numpy as np
 import pytest
-from compared import MODEL, TEST, TRAIN, X, compared
+from helpers.small_comparisons import MODEL, TEST, TRAIN, X, compared
 from PIL import Image
 from scipy.special import softmax
 from sklearn import metrics as sk

@@ -8,7 +8,7 @@ import dp_accounting as dp
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from compared import cells_of, compared
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms, messages, report
 from jfed.experiment import kept

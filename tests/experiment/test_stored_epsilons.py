@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from compared import cells_of
+from helpers.small_comparisons import cells_of
 from released import methods
 
 from jfed import report

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from compared import TEST, TRAIN
 from flax import nnx
+from helpers.small_comparisons import TEST, TRAIN
 
 from jfed import experiment, models, parallel, run
 from jfed.experiment import _listing

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from compared import MODEL, TEST, TRAIN, X, Y, cells_of, compared
+from helpers.small_comparisons import MODEL, TEST, TRAIN, X, Y, cells_of, compared
 
 from jfed import algorithms, data, declare, messages, models, tree
 from jfed._programs._head import head_of

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from compared import cells_of, compared
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import aggregate, algorithms, clients, local, models, poisoning, report, run, sampling
 from jfed.experiment import command, registry

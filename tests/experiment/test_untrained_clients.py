@@ -2,7 +2,7 @@
 
 import jax
 import numpy as np
-from compared import TEST, TRAIN, compared
+from helpers.small_comparisons import TEST, TRAIN, compared
 
 from jfed import data
 from jfed.experiment import load_model

@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
-from compared import MODEL, TEST, TRAIN, cells_of, compared
-from small_graphs import MOLECULES, SMALL
+from helpers.cases import cases
+from helpers.small_comparisons import MODEL, TEST, TRAIN, cells_of, compared
+from helpers.small_graphs import MOLECULES, SMALL
 
 from jfed import algorithms, clients, data, declare, experiment, graphs, mesh, messages, models, parallel, run
 from jfed.core import Algorithm

@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from compared import cells_of, compared
+from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms, sampling
 from jfed._training import _declaration, _influence

@@ -9,7 +9,7 @@ import peer_methods
 import problem
 import pytest
 import together
-from cases import cases
+from helpers.cases import cases
 from peer_methods import KEY, METHODS, MIXES, TRAINS, WORK, N
 
 from jfed import checkpoint, mesh, run, sampling, tree

@@ -6,10 +6,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import plain_defences as plain
 import problem
 import pytest
-from cases import cases
+from helpers import plain_defences as plain
+from helpers.cases import cases
 
 from jfed import aggregate, compress, local, mesh
 from jfed.gossip import adapt_then_combine, averaging, choco_gossip, mix, relay, robust, topology

@@ -9,7 +9,7 @@ import optax
 import problem
 import pytest
 import quadratic
-from cases import cases
+from helpers.cases import cases
 
 from jfed import compress, gossip, local
 from jfed.availability import per_step

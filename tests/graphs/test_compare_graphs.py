@@ -6,8 +6,8 @@ import jax
 import numpy as np
 import pandas as pd
 import pytest
-from compared import planned
-from small_graphs import KEY, MOLECULES, SMALL, UNEQUAL, close, matrix, some_params, two_layers
+from helpers.small_comparisons import planned
+from helpers.small_graphs import KEY, MOLECULES, SMALL, UNEQUAL, close, matrix, some_params, two_layers
 
 from jfed import clients, experiment, graphs, messages, run
 from jfed.__main__ import main

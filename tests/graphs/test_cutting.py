@@ -5,7 +5,7 @@ import functools
 
 import numpy as np
 import pytest
-from small_graphs import KEY, MOLECULES, SMALL, UNEQUAL, matrix
+from helpers.small_graphs import KEY, MOLECULES, SMALL, UNEQUAL, matrix
 
 from jfed import data, graphs, plot
 

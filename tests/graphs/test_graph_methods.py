@@ -8,9 +8,20 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers.cases import cases
+from helpers.small_graphs import (
+    KEY,
+    LAYERS,
+    MOLECULES,
+    SMALL,
+    close,
+    linear,
+    matrix,
+    normalised,
+    some_params,
+    two_layers,
+)
 from scipy.special import softmax, xlogy
-from small_graphs import KEY, LAYERS, MOLECULES, SMALL, close, linear, matrix, normalised, some_params, two_layers
 
 from jfed import algorithms, clients, core, data, graphs, local, messages, models, privacy, tree
 from jfed.algorithms.on_graphs.fedpub import random_graph

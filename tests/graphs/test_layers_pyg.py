@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 import pytest
-from small_graphs import SMALL, UNEQUAL, matrix, some_params, value_and_gradient
+from helpers.small_graphs import SMALL, UNEQUAL, matrix, some_params, value_and_gradient
 
 from jfed import graphs, models, tree
 

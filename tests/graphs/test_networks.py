@@ -5,9 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
 from flax import linen, nnx
-from small_graphs import (
+from helpers.cases import cases
+from helpers.small_graphs import (
     KEY,
     LAYERS,
     MOLECULES,

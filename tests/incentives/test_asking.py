@@ -5,7 +5,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from double import enable_x64
+from helpers.float64 import enable_x64
 
 from jfed import data, incentives, local, models, vertical
 from jfed.clients import vectorised

@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import aggregate, algorithms, incentives, local
 from jfed.clients import vectorised

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import algorithms, data, incentives, local, run, sampling
 from jfed.clients import vectorised

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
 from flax import linen, nnx
+from helpers.cases import cases
 from jax.sharding import PartitionSpec
 
 from jfed import mesh, models, parallel, statistics, tree

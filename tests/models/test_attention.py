@@ -7,13 +7,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import own_models
 import pytest
-import tiny
-from axes import assert_close
-from cases import cases
 from flax import linen as nn
 from flax import nnx
+from helpers import own_models, tiny_models
+from helpers.cases import cases
+from helpers.mesh_axes import assert_close
 
 from jfed import analysis, mesh, models
 from jfed._jax import bodies
@@ -183,7 +182,7 @@ def test_a_gradient_for_a_gpu_calls_cudnn_and_has_no_loop(with_kernel, pretended
     ("name", "is_fused"), [("llama", True), ("vit", True), ("gemma2", False), ("mistral", False), ("bert", False)]
 )
 def test_pretrained_models_declare_only_standard_attention(name, is_fused, with_kernel):
-    architecture = tiny.load(name)[0].architecture
+    architecture = tiny_models.load(name)[0].architecture
     shapes = [(2, 7, heads, architecture.head_size) for heads in (architecture.heads, *[architecture.key_heads] * 2)]
     qkv = [np.random.default_rng(i).normal(size=shape).astype("float16") for i, shape in enumerate(shapes)]
     given = _attention.Tokens(None, jnp.ones((2, 7), bool), jnp.tile(jnp.arange(7), (2, 1)))

@@ -7,11 +7,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
-from compared import compared
 from flax import linen as nn
 from flax import nnx
-from own_models import assert_close, method_of, trained
+from helpers.cases import cases
+from helpers.own_models import assert_close, method_of, trained
+from helpers.small_comparisons import compared
 
 from jfed import algorithms, clients, data, experiment, local, models, run, sampling
 from jfed.models._inner import auxiliary

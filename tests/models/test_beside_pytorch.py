@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from double import enable_x64
+from helpers.float64 import enable_x64
 
 from jfed import algorithms, data, local, models, run, sampling, tree
 

@@ -6,12 +6,12 @@ All cases are slow. The first skip without network; the others unless `pip insta
 import jax
 import numpy as np
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import data, models
 
 pytestmark = pytest.mark.slow
-REAL = dict(np.load(tiny.FOLDER / "real.npz"))
+REAL = dict(np.load(tiny_models.FOLDER / "real.npz"))
 
 
 @pytest.mark.parametrize("name", sorted({key.split(" ")[0] for key in REAL}))
@@ -30,7 +30,7 @@ def test_a_real_model_has_the_logits_of_transformers(name):
     found = jax.jit(model.hidden if model.architecture.head == "none" else model.apply)(params, x)
     found, wanted = np.ravel(found)[:: -(-found.size // 1000)], REAL[f"{name} logits"]
     print(name, np.abs(found - wanted).max() / np.abs(wanted).max())
-    tiny.assert_same_logits(found, wanted)
+    tiny_models.assert_same_logits(found, wanted)
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -42,9 +42,9 @@ def test_a_real_model_has_the_logits_of_transformers(name):
 )
 def test_written_files_have_the_same_logits_in_peft_and_transformers(name, classes, at, tmp_path):
     peft, torch, transformers = map(pytest.importorskip, ("peft", "torch", "transformers"))
-    model, whole = tiny.load(name, classes=classes)
+    model, whole = tiny_models.load(name, classes=classes)
     part = models.lora(model, whole, rank=2, alpha=5, at=at)
-    params, x = tiny.trained(part), tiny.expected(name)[1]["x"][:1]
+    params, x = tiny_models.trained(part), tiny_models.expected(name)[1]["x"][:1]
     wanted = np.asarray(jax.jit(part.apply)(params, x))
     if model.architecture.side:
         pixels = (x - model.architecture.mean) / model.architecture.deviation
@@ -55,7 +55,7 @@ def test_written_files_have_the_same_logits_in_peft_and_transformers(name, class
     base = load(model.folder, **({"num_labels": classes, "ignore_mismatched_sizes": True} if classes else {}))
     adapted = peft.PeftModel.from_pretrained(base, models.save_adapter(tmp_path / "adapter", part, params))
     for theirs in (adapted, load(models.save_pretrained(tmp_path / "merged", part, params))):
-        tiny.assert_same_logits(theirs.eval()(**given).logits.detach().numpy(), wanted, 1e-5)
+        tiny_models.assert_same_logits(theirs.eval()(**given).logits.detach().numpy(), wanted, 1e-5)
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -82,18 +82,18 @@ def test_written_files_have_the_same_logits_in_peft_and_transformers(name, class
 def test_an_adapter_that_peft_wrote_has_its_logits_also_when_merged(name, task, settings, tmp_path):
     peft, torch, transformers = map(pytest.importorskip, ("peft", "torch", "transformers"))
     load, settings = getattr(transformers, f"AutoModelFor{task}").from_pretrained, dict(settings)
-    base = load(tiny.FOLDER / name, num_labels=3)
+    base = load(tiny_models.FOLDER / name, num_labels=3)
     base.resize_token_embeddings(settings.pop("grow", None))
     theirs = peft.get_peft_model(base, peft.LoraConfig(r=3, lora_alpha=5, **settings)).eval()
     for parameter in theirs.parameters():
         parameter.data += 0.1 * parameter.requires_grad * torch.randn_like(parameter)
     theirs.save_pretrained(tmp_path / "adapter")
-    x = tiny.expected(name)[1]["x"][:1]
+    x = tiny_models.expected(name)[1]["x"][:1]
     wanted = theirs(input_ids=torch.tensor(x).long()).logits.detach().numpy()
     part, params = models.load_adapter(tmp_path / "adapter")
-    tiny.assert_same_logits(jax.jit(part.apply)(params, x), wanted)
+    tiny_models.assert_same_logits(jax.jit(part.apply)(params, x), wanted)
     merged = load(models.save_pretrained(tmp_path / "merged", part, params))
-    tiny.assert_same_logits(merged(input_ids=torch.tensor(x).long()).logits.detach().numpy(), wanted)
+    tiny_models.assert_same_logits(merged(input_ids=torch.tensor(x).long()).logits.detach().numpy(), wanted)
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -111,20 +111,20 @@ def test_an_adapter_that_peft_wrote_has_its_logits_also_when_merged(name, task, 
 )
 def test_a_setting_has_the_effect_that_it_has_in_transformers(name, settings, tmp_path):
     torch, transformers = map(pytest.importorskip, ("torch", "transformers"))
-    folder, x = tiny.copied(tmp_path, name, **settings), tiny.expected(name)[0][:1]
+    folder, x = tiny_models.copied(tmp_path, name, **settings), tiny_models.expected(name)[0][:1]
     wanted = transformers.AutoModelForCausalLM.from_pretrained(folder)(torch.tensor(x).long()).logits.detach().numpy()
     model, params = models.pretrained(folder)
-    tiny.assert_same_logits(jax.jit(model.apply)(params, x), wanted, 1e-5)
+    tiny_models.assert_same_logits(jax.jit(model.apply)(params, x), wanted, 1e-5)
 
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", ["vit", "dinov2"])
 def test_transformers_shows_a_saved_model_the_images_that_jfed_did(name, tmp_path):
     _, transformers = map(pytest.importorskip, ("torch", "transformers"))
-    model, params = tiny.load(name, classes=("cat", "dog"), side=8)
+    model, params = tiny_models.load(name, classes=("cat", "dog"), side=8)
     folder = models.save_pretrained(tmp_path, model, params)
     image = np.random.default_rng(0).integers(0, 256, (16, 24, 3), np.uint8)
     pixels = transformers.AutoImageProcessor.from_pretrained(folder)(image, return_tensors="pt")
     theirs = transformers.AutoModelForImageClassification.from_pretrained(folder)
-    tiny.assert_same_logits(model.apply(params, image[None]), theirs(**pixels).logits.detach().numpy(), 0.05)
+    tiny_models.assert_same_logits(model.apply(params, image[None]), theirs(**pixels).logits.detach().numpy(), 0.05)
     assert theirs.config.id2label == {0: "cat", 1: "dog"}

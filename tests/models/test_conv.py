@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from convolution import Sum
 from flax import nnx
+from helpers.plain_convolution import Sum
 from jax.sharding import PartitionSpec as P
 
 from jfed.models import _conv_ways as ways

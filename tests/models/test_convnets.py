@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from convolution import Sum
+from helpers.plain_convolution import Sum
 
 from jfed import _marks, models
 from jfed._programs import _probe

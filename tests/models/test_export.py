@@ -3,9 +3,9 @@
 import jax
 import numpy as np
 import pytest
-import tiny
-from cases import cases
 from flax import linen, nnx
+from helpers import tiny_models
+from helpers.cases import cases
 
 from jfed import models
 from jfed.experiment._workloads import blueprints
@@ -74,7 +74,7 @@ def test_a_model_exports_for_any_batch_size_in_evaluation_and_in_training(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["vit", "bert", "llama"])
 def test_a_pretrained_model_exports_for_any_batch_size(name):
-    (model, params), (x, _) = tiny.load(name), tiny.expected(name)
+    (model, params), (x, _) = tiny_models.load(name), tiny_models.expected(name)
     assert str(exported(model, params, x).out_avals[0].shape[0]) == "b"
 
 

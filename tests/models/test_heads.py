@@ -1,14 +1,13 @@
 """Every classifier gives the input of its head with its logits, and says which parameters are the head."""
 
-import compared
 import jax
 import jax.numpy as jnp
 import numpy as np
 import problem
 import pytest
-import tiny
-from cases import cases
 from flax import linen, nnx
+from helpers import small_comparisons, tiny_models
+from helpers.cases import cases
 
 from jfed import models, tree
 from jfed.experiment._released._checksums import described
@@ -66,8 +65,8 @@ def assert_head_reads_features(model, params, x, head):
     )
     arrays = tree.by_path(params)
     assert set(filter(model.is_head, arrays)) == {f"{head}/kernel", f"{head}/bias"}
-    tiny.assert_same_logits(logits, np.asarray(applied), 1e-6)
-    tiny.assert_same_logits(
+    tiny_models.assert_same_logits(logits, np.asarray(applied), 1e-6)
+    tiny_models.assert_same_logits(
         logits, np.asarray(features) @ arrays[f"{head}/kernel"] + np.asarray(arrays[f"{head}/bias"])
     )
 
@@ -80,10 +79,10 @@ def test_the_logits_are_those_of_apply_and_those_of_the_head_on_the_features(nam
 
 
 def test_a_pretrained_model_and_adapters_of_it_have_a_head_too():
-    (model, params), (x, _) = tiny.load("vit", classes=4), tiny.expected("vit")
+    (model, params), (x, _) = tiny_models.load("vit", classes=4), tiny_models.expected("vit")
     assert_head_reads_features(model, jax.tree.map(np.asarray, params), x, "head/out")
     both = models.together(a=models.lora(model, params, rank=1, trains=()), b=models.only(model, params, "head"))
-    assert_head_reads_features(both, tiny.trained(both), x, "b/head/out")
+    assert_head_reads_features(both, tiny_models.trained(both), x, "b/head/out")
 
 
 @pytest.mark.parametrize("name", ["nnx", "linen"])
@@ -173,9 +172,9 @@ def test_a_method_trains_the_same_whether_the_head_is_named_or_found(tmp_path, m
         )
 
     losses = [
-        compared.compared([method], tmp_path / str(head), model=models.from_nnx(make, head=head), test=0.25)[method][
-            "loss"
-        ]
+        small_comparisons.compared([method], tmp_path / str(head), model=models.from_nnx(make, head=head), test=0.25)[
+            method
+        ]["loss"]
         for head in (None, "layers.3")
     ]
     np.testing.assert_allclose(*losses, rtol=1e-4)

@@ -5,7 +5,7 @@ import dataclasses
 import jax
 import numpy as np
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import data, models
 
@@ -13,7 +13,10 @@ TEXTS = ["to be, or not to be", "ay", "that is it"]
 
 
 def test_texts_get_their_classes_by_name_in_their_order():
-    (model, params), tokenizer = tiny.load("bert", classes=("c", "a", "b")), data.tokenizer(tiny.FOLDER / "bert")
+    (model, params), tokenizer = (
+        tiny_models.load("bert", classes=("c", "a", "b")),
+        data.tokenizer(tiny_models.FOLDER / "bert"),
+    )
     logits = np.asarray(jax.jit(model.apply)(params, tokenizer.batch(TEXTS, 24)))
     found = models.classify(model, params, tokenizer, TEXTS, batch_size=2)
     np.testing.assert_allclose(found.scores, jax.nn.softmax(logits), atol=1e-6)
@@ -26,18 +29,20 @@ def test_texts_get_their_classes_by_name_in_their_order():
 
 @pytest.mark.slow
 def test_a_text_that_is_too_long_is_cut_and_pairs_are_read():
-    (model, params), tokenizer = tiny.load("bert"), data.tokenizer(tiny.FOLDER / "bert")
+    (model, params), tokenizer = tiny_models.load("bert"), data.tokenizer(tiny_models.FOLDER / "bert")
     for texts in (["no more" * 20], [("to be", "or not")]):
         wanted = model.features(params, tokenizer.batch(texts, 40))
         np.testing.assert_allclose(models.embed(model, params, tokenizer, texts), wanted, atol=1e-5)
 
 
 def test_a_question_is_answered_by_the_template_and_the_settings_of_generation(tmp_path):
-    (model, params), tokenizer = tiny.load("llama"), data.tokenizer(tiny.FOLDER / "llama")
+    (model, params), tokenizer = tiny_models.load("llama"), data.tokenizer(tiny_models.FOLDER / "llama")
     prompt = tokenizer.encode([{"role": "user", "content": "who"}])
     (whole,) = models.generate(model, params, [prompt], tokens=8, repetition_penalty=9.0, end=[-1, -1])
-    folder = tiny.copied(tmp_path, "llama")
-    tiny.update(folder / "generation_config.json", eos_token_id=[2, whole[6]], repetition_penalty=9.0, num_beams=4)
+    folder = tiny_models.copied(tmp_path, "llama")
+    tiny_models.update(
+        folder / "generation_config.json", eos_token_id=[2, whole[6]], repetition_penalty=9.0, num_beams=4
+    )
     with pytest.warns(UserWarning, match="does not compute num_beams"):
         found = models.complete(*models.pretrained(folder), data.tokenizer(folder), "who", tokens=8)
     assert found == [tokenizer.decode(whole[:6])] != [tokenizer.decode(whole)]
@@ -56,4 +61,4 @@ def test_a_question_is_answered_by_the_template_and_the_settings_of_generation(t
 )
 def test_mistakes_name_their_fix(call, texts, words):
     with pytest.raises(ValueError, match=words):
-        call(*tiny.load("gpt2"), data.tokenizer(tiny.FOLDER / "gpt2"), texts)
+        call(*tiny_models.load("gpt2"), data.tokenizer(tiny_models.FOLDER / "gpt2"), texts)

@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 from safetensors.numpy import save_file
 
 from jfed import data, models
@@ -22,8 +22,8 @@ def written(folder, shapes, **settings):
         tensors |= {f"base_model.model.{module}.lora_A.weight": a, f"base_model.model.{module}.lora_B.weight": b}
         products.append((b @ a).T)
     save_file(tensors, folder / "adapter_model.safetensors")
-    usual = {"peft_type": "LORA", "base_model_name_or_path": str(tiny.FOLDER / "llama"), "lora_alpha": 6}
-    tiny.update(folder / "adapter_config.json", **usual | settings)
+    usual = {"peft_type": "LORA", "base_model_name_or_path": str(tiny_models.FOLDER / "llama"), "lora_alpha": 6}
+    tiny_models.update(folder / "adapter_config.json", **usual | settings)
     return products
 
 
@@ -38,8 +38,8 @@ def written(folder, shapes, **settings):
     ],
 )
 def test_an_adapter_returns_as_it_was_saved(name, options, tmp_path):
-    part = models.lora(*tiny.load(name, **options), rank=2, alpha=6)
-    params = tiny.trained(part)
+    part = models.lora(*tiny_models.load(name, **options), rank=2, alpha=6)
+    params = tiny_models.trained(part)
     again, found = models.load_adapter(models.save_adapter(tmp_path, part, params))
     problem.close(found, params, 0)
     problem.close(again.init(jax.random.key(5)), params, 0)
@@ -51,7 +51,7 @@ def test_each_pair_has_its_own_rank_and_scale(tmp_path):
     shapes = {f"_orig_mod.{QUERY}": (16, 4, 32), VALUE: (16, 1, 16), "lm_head": (16, 4, 64)}
     query, value, head = written(tmp_path, shapes, use_rslora=True, alpha_pattern={"v_proj": 5})
     part, params = models.load_adapter(tmp_path)
-    change = jax.tree.map(np.subtract, part.merged(params), tiny.load("llama")[1])
+    change = jax.tree.map(np.subtract, part.merged(params), tiny_models.load("llama")[1])
     problem.close(change["block_0"]["query"]["kernel"], 6 / 2 * query)
     problem.close(change["block_1"]["value"]["kernel"], 5 * value)
     problem.close(change["head"]["out"]["embedding"], 6 / 2 * head.T)
@@ -82,7 +82,7 @@ def test_pretrained_names_the_function_for_adapters(tmp_path):
     written(tmp_path, {QUERY: (16, 2, 32)})
     with pytest.raises(ValueError, match="load it by models.load_adapter"):
         models.pretrained(tmp_path)
-    both = tiny.copied(tmp_path, "llama")
+    both = tiny_models.copied(tmp_path, "llama")
     written(both, {QUERY: (16, 2, 32)}, base_model_name_or_path="/moved")
     with pytest.warns(UserWarning, match="is not applied"):
         models.pretrained(both)
@@ -93,9 +93,9 @@ def test_the_small_files_of_an_adapter_come_before_those_of_its_model(tmp_path):
     written(tmp_path, {QUERY: (16, 2, 32)})
     (tmp_path / "chat_template.jinja").write_text("{% for one in messages %}{{ one.content }}!{% endfor %}")
     (tmp_path / "modules.json").write_text('[{}, {"type": "Pooling", "path": "1_Pooling"}]')
-    tiny.update(tmp_path / "1_Pooling" / "config.json", pooling_mode_max_tokens=True)
-    tiny.update(tmp_path / "generation_config.json", eos_token_id=9)
-    tiny.update(tmp_path / "config.json", of_a="run")
+    tiny_models.update(tmp_path / "1_Pooling" / "config.json", pooling_mode_max_tokens=True)
+    tiny_models.update(tmp_path / "generation_config.json", eos_token_id=9)
+    tiny_models.update(tmp_path / "config.json", of_a="run")
     loaded = models.load_adapter(tmp_path)
     merged, again = models.save_pretrained(tmp_path / "m", *loaded), models.save_adapter(tmp_path / "a", *loaded)
     for tokenizer in map(data.tokenizer, (tmp_path, merged, again)):
@@ -104,9 +104,9 @@ def test_the_small_files_of_an_adapter_come_before_those_of_its_model(tmp_path):
         assert model.architecture.sentence == ("max",)
 
 
-@pytest.mark.parametrize("name", ["phi3", *tiny.slow("gpt2")])
+@pytest.mark.parametrize("name", ["phi3", *tiny_models.slow("gpt2")])
 def test_an_untrained_adapter_of_a_joint_matrix_keeps_its_rank(name, tmp_path):
-    part = models.lora(*tiny.load(name), rank=2, alpha=6)
+    part = models.lora(*tiny_models.load(name), rank=2, alpha=6)
     params = part.init(jax.random.key(0))
     problem.close(models.load_adapter(models.save_adapter(tmp_path, part, params))[1], params, 0)
 

@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from double import enable_x64
 from flax import linen, nnx
+from helpers.float64 import enable_x64
 
 from jfed import models
 from jfed.models import Model, from_linen, from_nnx, from_pair

@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import (
     algorithms,
@@ -42,38 +42,38 @@ PARTS = {
 
 @pytest.mark.parametrize("kind", PARTS)
 def test_a_part_starts_at_the_published_model_and_merges_into_it(kind):
-    (model, whole), (x, kept) = tiny.load("gpt2"), tiny.expected("gpt2")
+    (model, whole), (x, kept) = tiny_models.load("gpt2"), tiny_models.expected("gpt2")
     part = PARTS[kind](model, whole)
-    apply, params = jax.jit(part.apply), tiny.trained(part)
-    tiny.assert_same_logits(apply(jax.jit(part.init)(KEY), x)[0], kept["logits"][0])
+    apply, params = jax.jit(part.apply), tiny_models.trained(part)
+    tiny_models.assert_same_logits(apply(jax.jit(part.init)(KEY), x)[0], kept["logits"][0])
     found = np.asarray(apply(params, x))
     assert np.abs(found[0] - kept["logits"][0]).max() > 0.01
-    tiny.assert_same_logits(jax.jit(lambda params: model.apply(part.merged(params), x))(params), found)
+    tiny_models.assert_same_logits(jax.jit(lambda params: model.apply(part.merged(params), x))(params), found)
 
 
 def test_factors_are_scaled_by_alpha_over_the_rank_in_any_model():
     part = models.lora(models.from_pair(None, problem.logits), problem.PARAMS, rank=2, alpha=6)
-    params, x = tiny.trained(part), problem.examples_of(0)["x"]
+    params, x = tiny_models.trained(part), problem.examples_of(0)["x"]
     wanted = x @ (problem.PARAMS["w"] + 3 * params["w"]["a"] @ params["w"]["b"]) + problem.PARAMS["b"][None]
     problem.close(part.apply(params, x), wanted)
 
 
 def test_a_soft_prompt_of_embeddings_is_a_text_before_the_text():
-    (model, whole), (x, kept) = tiny.load("llama"), tiny.expected("llama")
+    (model, whole), (x, kept) = tiny_models.load("llama"), tiny_models.expected("llama")
     prompt = {"embed": {"prompt": whole["embed"]["tokens"]["embedding"][x[0, :3]]}}
     part = models.soft_prompt(model, whole, length=3)
     assert jax.tree.map(jnp.shape, part.init(KEY)) == jax.tree.map(jnp.shape, prompt)
-    tiny.assert_same_logits(jax.jit(part.apply)(prompt, x[:1, 3:]), kept["logits"][:1, 3:])
+    tiny_models.assert_same_logits(jax.jit(part.apply)(prompt, x[:1, 3:]), kept["logits"][:1, 3:])
 
 
 def test_dropout_of_factors_leaves_the_frozen_model_alone():
-    (model, whole), (x, kept) = tiny.load("gpt2"), tiny.expected("gpt2")
+    (model, whole), (x, kept) = tiny_models.load("gpt2"), tiny_models.expected("gpt2")
     part = models.lora(model, whole, dropout=1.0)
-    tiny.assert_same_logits(jax.jit(part.apply)(tiny.trained(part), x, KEY)[0], kept["logits"][0])
+    tiny_models.assert_same_logits(jax.jit(part.apply)(tiny_models.trained(part), x, KEY)[0], kept["logits"][0])
 
 
 def test_a_new_head_is_trained_beside_a_part_in_float32():
-    model, whole = tiny.load("distilbert", classes=3, dtype=jnp.bfloat16)
+    model, whole = tiny_models.load("distilbert", classes=3, dtype=jnp.bfloat16)
     params = jax.eval_shape(models.lora(model, whole).init, KEY)
     assert sorted(params) == ["block_0", "block_1", "head"] and sorted(params["block_0"]) == ["query", "value"]
     assert {x.dtype.name for x in jax.tree.leaves(params)} == {"float32"}
@@ -88,23 +88,23 @@ def test_a_small_change_of_a_matrix_in_bfloat16_is_not_rounded_away():
 
 
 def test_a_comparison_does_not_resume_with_another_frozen_model():
-    model, whole = tiny.load("gpt2")
+    model, whole = tiny_models.load("gpt2")
     same, again, other = (described(models.lora(model, optax.tree.scale(x, whole))) for x in (1.0, 1.0, 0.5))
     assert same == again != other
 
 
 def test_clients_that_train_at_once_hold_no_copy_of_a_frozen_matrix():
-    (model, whole), (x, _) = tiny.load("gpt2"), tiny.expected("gpt2")
+    (model, whole), (x, _) = tiny_models.load("gpt2"), tiny_models.expected("gpt2")
     part = models.lora(model, whole, rank=2, at="mlp_in")
     gradient = jax.grad(lambda params: models.cross_entropy(part)(params, {"x": x[:, :5], "y": x[:, :5]}).sum())
-    seven = jax.tree.map(lambda x: jnp.stack([x] * 7), tiny.trained(part))
+    seven = jax.tree.map(lambda x: jnp.stack([x] * 7), tiny_models.trained(part))
     program = str(jax.make_jaxpr(jax.vmap(gradient))(seven))
     assert "[7,16,2]" in program and "[7,16,24]" not in program and "[7,24,16]" not in program
 
 
 @pytest.mark.slow
 def test_messages_and_checkpoints_hold_the_factors_alone(tmp_path):
-    part = models.lora(*tiny.load("gpt2"))
+    part = models.lora(*tiny_models.load("gpt2"))
     texts = data.read_texts(
         [{"text": "to be", "who": i} for i in range(3)], data.tokenizer(part.model.folder), length=8
     )
@@ -127,7 +127,7 @@ def test_messages_and_checkpoints_hold_the_factors_alone(tmp_path):
     [
         (lambda model, params: models.lora(model, params, at="q_proj"), "no path has this name; choose among.*query"),
         (lambda model, params: models.lora(model, params, at=lambda path: False), "selects no matrix"),
-        (lambda *_: models.cross_entropy(tiny.load("dinov2")[0])((), {"x": 0}), "load it with classes="),
+        (lambda *_: models.cross_entropy(tiny_models.load("dinov2")[0])((), {"x": 0}), "load it with classes="),
         (lambda model, params: models.only(model, params, ()), "selects no parameter"),
         (lambda model, params: models.lora(models.lora(model, params), params), "models.together"),
         (lambda model, params: models.adapters(models.two_nn(), params), "models.pretrained"),
@@ -142,7 +142,7 @@ def test_messages_and_checkpoints_hold_the_factors_alone(tmp_path):
 )
 def test_mistakes_name_their_cure(make, words):
     with pytest.raises(ValueError, match=words):
-        make(*tiny.load("gpt2"))
+        make(*tiny_models.load("gpt2"))
 
 
 def federated(make, **options):
@@ -176,7 +176,7 @@ METHODS = {
 @pytest.mark.parametrize("name", [pytest.param(x, marks=() if x == "diloco" else pytest.mark.slow) for x in METHODS])
 @pytest.mark.slow
 def test_a_method_trains_the_factors_of_a_published_model_alike_however_its_clients_run(name):
-    part = models.lora(*tiny.load("gpt2"), alpha=4.0 if name == "fedkseed" else 16.0)
+    part = models.lora(*tiny_models.load("gpt2"), alpha=4.0 if name == "fedkseed" else 16.0)
     examples = data.read_texts(["to be", "or not"] * 4, data.tokenizer(part.model.folder), length=8).examples
     loss, first, ends = models.cross_entropy(part), part.init(KEY), []
     for several in (False, True):

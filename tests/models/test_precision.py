@@ -11,7 +11,7 @@ import optax
 import peer_methods
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 
 from jfed import _marks, _validate, clients, mesh, models, parallel, tree
 from jfed._jax import bodies
@@ -164,9 +164,9 @@ KINDS = {
     "linen": (lambda: models.from_linen(Linen(), IMAGES), IMAGES, Y),
     "nnx": (of_nnx, X, Y),
     "lora": (lambda: problem.LORA, X, Y),
-    "pretrained": (lambda: tiny.load("gpt2")[0], TOKENS, TOKENS),
-    "pretrained classifier": (lambda: tiny.load("gpt2", classes=3)[0], TOKENS, Y[:2]),
-    "lora on bfloat16": (lambda: models.lora(*tiny.load("llama", dtype=jnp.bfloat16)), TOKENS, TOKENS),
+    "pretrained": (lambda: tiny_models.load("gpt2")[0], TOKENS, TOKENS),
+    "pretrained classifier": (lambda: tiny_models.load("gpt2", classes=3)[0], TOKENS, Y[:2]),
+    "lora on bfloat16": (lambda: models.lora(*tiny_models.load("llama", dtype=jnp.bfloat16)), TOKENS, TOKENS),
 }
 
 
@@ -271,7 +271,7 @@ def test_peers_on_several_devices_train_as_in_float32(monkeypatch):
 def test_a_model_on_a_mesh_trains_as_in_float32(pretrained):
     def step(change):
         if pretrained:
-            model = parallel.published(change(tiny.load("gpt2")[0]))
+            model = parallel.published(change(tiny_models.load("gpt2")[0]))
         else:
             model = change(parallel.transformer(16, width=8, layers=2, heads=2, context=5))
         method = parallel.on_mesh(model, optax.sgd(1.0), mesh=mesh.make((2, 2), ("pipe", "tensor")), microbatches=2)

@@ -7,12 +7,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import tiny
+from helpers import tiny_models
 from safetensors.numpy import load_file, save_file
 
 from jfed import models
 
-FOLDER = tiny.FOLDER / "resnets"
+FOLDER = tiny_models.FOLDER / "resnets"
 REAL = dict(np.load(FOLDER / "real.npz"))
 KEY = jax.random.key(0)
 
@@ -35,7 +35,7 @@ def copy_of(tmp_path):
 @pytest.mark.parametrize("name", ["basic", "bottleneck"])
 def test_logits_are_those_of_transformers(name):
     (model, params), kept = models.pretrained(FOLDER / name), expected(name)
-    tiny.assert_same_logits(jax.jit(model.apply)(params, kept["x"]), kept["logits"], 1e-5)
+    tiny_models.assert_same_logits(jax.jit(model.apply)(params, kept["x"]), kept["logits"], 1e-5)
 
 
 @pytest.mark.parametrize("recompute", [False, pytest.param(True, marks=pytest.mark.slow)])
@@ -48,7 +48,7 @@ def test_training_has_the_logits_and_the_next_running_statistics_of_pytorch_what
         return logits.sum(), logits
 
     gradient, logits = jax.jit(jax.grad(total, has_aux=True))(params)
-    tiny.assert_same_logits(logits, kept["training_logits"], 1e-5)
+    tiny_models.assert_same_logits(logits, kept["training_logits"], 1e-5)
     old, change = (tree["stage_1"]["block_0"]["shortcut"]["norm"] for tree in (params, gradient))
     for name in ("mean", "var"):
         np.testing.assert_allclose(old[name].value - change[name].value, kept[f"next_{name}"], rtol=1e-5)

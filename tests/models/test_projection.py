@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from compared import TEST, TRAIN, compared
+from helpers.small_comparisons import TEST, TRAIN, compared
 
 from jfed import experiment, models, tree
 from jfed.experiment._workloads import blueprints

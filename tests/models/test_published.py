@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 from safetensors.numpy import load_file, save_file
 
 from jfed import messages, models, run, tree
@@ -25,45 +25,49 @@ def logits(model, params, x):
 
 @pytest.fixture
 def copy_of(tmp_path):
-    return functools.partial(tiny.copied, tmp_path)
+    return functools.partial(tiny_models.copied, tmp_path)
 
 
-@pytest.mark.parametrize("name", tiny.NAMES)
+@pytest.mark.parametrize("name", tiny_models.NAMES)
 def test_logits_are_those_of_transformers(name):
-    (model, params), (x, kept) = tiny.load(name), tiny.expected(name)
+    (model, params), (x, kept) = tiny_models.load(name), tiny_models.expected(name)
     found = np.asarray(jax.jit(model.hidden if name == "dinov2" else model.apply)(params, x))
     real = kept["x"] != model.architecture.pad if found.ndim == 3 and name != "dinov2" else ...
-    tiny.assert_same_logits(found[real], kept["logits"][real], 1e-5)
+    tiny_models.assert_same_logits(found[real], kept["logits"][real], 1e-5)
 
 
 def test_every_kind_has_a_tiny_model():
-    assert {tiny.load(name)[0].config["model_type"] for name in tiny.NAMES} == set(models.published.kinds.KINDS)
+    assert {tiny_models.load(name)[0].config["model_type"] for name in tiny_models.NAMES} == set(
+        models.published.kinds.KINDS
+    )
 
 
 def test_bfloat16_halves_the_model_and_stays_near():
-    (model, params), (x, kept) = tiny.load("llama", dtype=jnp.bfloat16), tiny.expected("llama")
+    (model, params), (x, kept) = tiny_models.load("llama", dtype=jnp.bfloat16), tiny_models.expected("llama")
     assert {leaf.dtype.name for leaf in jax.tree.leaves(params)} == {"bfloat16"}
     found = logits(model, params, x[:1])
     assert found.dtype == jnp.float32
-    tiny.assert_same_logits(found, kept["logits"][:1], 0.05)
+    tiny_models.assert_same_logits(found, kept["logits"][:1], 0.05)
 
 
 @pytest.mark.parametrize("name", ["distilbert", "gpt2"])
 @pytest.mark.slow
 def test_padding_changes_no_class(name):
-    (model, params), (x, _) = tiny.load(name, classes=4), tiny.expected(name)
-    tiny.assert_same_logits(logits(model, params, x)[1:], np.asarray(logits(model, params, x[1:, :5])))
+    (model, params), (x, _) = tiny_models.load(name, classes=4), tiny_models.expected(name)
+    tiny_models.assert_same_logits(logits(model, params, x)[1:], np.asarray(logits(model, params, x[1:, :5])))
 
 
 @pytest.mark.slow
 def test_grey_bytes_are_images_too():
-    model, params = tiny.load("vit")
+    model, params = tiny_models.load("vit")
     grey = np.random.default_rng(0).integers(0, 256, (2, 6, 6, 1), np.uint8)
-    tiny.assert_same_logits(logits(model, params, grey), np.asarray(logits(model, params, np.repeat(grey, 3, 3) / 255)))
+    tiny_models.assert_same_logits(
+        logits(model, params, grey), np.asarray(logits(model, params, np.repeat(grey, 3, 3) / 255))
+    )
 
 
 def test_a_key_draws_the_new_head_alone():
-    model, params = tiny.load("bert", classes=4)
+    model, params = tiny_models.load("bert", classes=4)
     other = model.init(jax.random.key(1))
     same = jax.tree.map(np.array_equal, params, other)
     assert [path for path, equal in jax.tree.leaves_with_path(same) if not equal] == [
@@ -72,8 +76,8 @@ def test_a_key_draws_the_new_head_alone():
 
 
 def test_dropout_acts_in_training_alone():
-    (model, params), (x, kept) = tiny.load("gpt2", dropout=0.5), tiny.expected("gpt2")
-    tiny.assert_same_logits(logits(model, params, x)[0], kept["logits"][0])
+    (model, params), (x, kept) = tiny_models.load("gpt2", dropout=0.5), tiny_models.expected("gpt2")
+    tiny_models.assert_same_logits(logits(model, params, x)[0], kept["logits"][0])
     assert np.abs(jax.jit(model.apply)(params, x, KEY)[0] - kept["logits"][0]).max() > 0.1
 
 
@@ -81,10 +85,10 @@ def test_dropout_acts_in_training_alone():
 @pytest.mark.slow
 def test_a_loss_in_chunks_of_the_vocabulary_is_that_of_all_logits(frozen, monkeypatch):
     monkeypatch.setattr(_vocabulary, "_CHUNK", 25)  # of 61: the last overlaps
-    (model, params), (x, _) = tiny.load("distilbert"), tiny.expected("distilbert")
+    (model, params), (x, _) = tiny_models.load("distilbert"), tiny_models.expected("distilbert")
     if frozen:
         model = models.lora(model, params)
-        params = tiny.trained(model)
+        params = tiny_models.trained(model)
     y = np.array(logits(model, params, x).argmax(-1))
     y[:, ::2], y[1, 5:] = [[0, 60, 40, 36]], -100
 
@@ -97,7 +101,7 @@ def test_a_loss_in_chunks_of_the_vocabulary_is_that_of_all_logits(frozen, monkey
 
 
 def test_a_token_outside_the_vocabulary_gives_no_loss():
-    model, params = tiny.load("gpt2")
+    model, params = tiny_models.load("gpt2")
     x = np.array([[5, 6], [5, 61], [5, 6]])
     found = jax.jit(models.cross_entropy(model))(params, {"x": x, "y": np.array([[6, 61], [6, 7], [6, 7]])})
     assert np.isnan(found).tolist() == [True, True, False]
@@ -111,21 +115,21 @@ def test_a_large_frozen_model_is_not_copied_to_compare_metrics():
     assert content(jnp.ones(8)) == content(jnp.ones(8))
 
 
-@pytest.mark.parametrize("name", ["gpt2", "llama", "gemma3", *tiny.slow("mistral", "qwen3", "gemma2", "phi3")])
+@pytest.mark.parametrize("name", ["gpt2", "llama", "gemma3", *tiny_models.slow("mistral", "qwen3", "gemma2", "phi3")])
 def test_generation_continues_prompts_of_two_lengths_as_transformers_does(name):
-    (model, params), (x, kept) = tiny.load(name), tiny.expected(name)
+    (model, params), (x, kept) = tiny_models.load(name), tiny_models.expected(name)
     assert models.generate(model, params, [x[0], x[1, :5]], tokens=6) == kept["continued"].tolist()
 
 
 def test_long_texts_get_the_other_angles_of_longrope():
-    (model, params), (x, kept) = tiny.load("phi3"), tiny.expected("phi3")
-    tiny.assert_same_logits(logits(model, params, np.tile(x[:1], 3)), kept["long_logits"], 1e-5)
+    (model, params), (x, kept) = tiny_models.load("phi3"), tiny_models.expected("phi3")
+    tiny_models.assert_same_logits(logits(model, params, np.tile(x[:1], 3)), kept["long_logits"], 1e-5)
     with pytest.raises(ValueError, match="LongRoPE.*take tokens=9"):
         models.generate(model, params, x[:1], tokens=10)
 
 
 def test_a_repetition_penalty_and_several_ends_act_as_in_transformers():
-    (model, params), (x, kept) = tiny.load("phi3"), tiny.expected("phi3")
+    (model, params), (x, kept) = tiny_models.load("phi3"), tiny_models.expected("phi3")
     wanted = kept["penalised"].tolist()
     assert models.generate(model, params, x[:1], tokens=6, repetition_penalty=5.0, end=[0, wanted[5]]) == [wanted[:5]]
 
@@ -152,7 +156,7 @@ def test_a_loss_in_chunks_has_the_soft_cap_in_its_value_and_gradient(monkeypatch
 
 def test_gradients_keep_the_outputs_of_dense_layers_only_while_these_are_small(monkeypatch):
     def kept_bytes(**options):
-        part = models.lora(*tiny.load("llama", **options))
+        part = models.lora(*tiny_models.load("llama", **options))
         x = np.ones((64, 8), np.int32)
         return tree.nbytes(jax.eval_shape(lambda: jax.vjp(lambda p: part.apply(p, x), part.init(KEY))[1]))
 
@@ -163,7 +167,7 @@ def test_gradients_keep_the_outputs_of_dense_layers_only_while_these_are_small(m
 
 
 def test_generation_compiles_once_and_stops_at_the_end_of_a_text():
-    (model, params), (x, _) = tiny.load("gpt2"), tiny.expected("gpt2")
+    (model, params), (x, _) = tiny_models.load("gpt2"), tiny_models.expected("gpt2")
     first = models.generate(model, params, [x[0], x[1, :5]], tokens=6)[0]
     programs = generation._continued._cache_size()
     ended = models.generate(model, params, [x[0], [7]], tokens=6, end=first[-1])
@@ -173,7 +177,7 @@ def test_generation_compiles_once_and_stops_at_the_end_of_a_text():
 
 @pytest.mark.slow
 def test_drawn_tokens_follow_the_softmax_of_the_likeliest():
-    model, params = tiny.load("gpt2")
+    model, params = tiny_models.load("gpt2")
     drawn = np.ravel(models.generate(model, params, [[7]] * 1000, tokens=1, key=KEY, temperature=0.5, top_k=3))
     values, best = jax.lax.top_k(logits(model, params, np.array([[7]]))[0, 0], 3)
     assert set(drawn) == set(best.tolist())
@@ -182,16 +186,16 @@ def test_drawn_tokens_follow_the_softmax_of_the_likeliest():
 
 @pytest.mark.slow
 def test_generation_with_a_soft_prompt_is_that_without_a_cache():
-    part = models.soft_prompt(*tiny.load("gpt2"), length=3)
-    params = tiny.trained(part)
+    part = models.soft_prompt(*tiny_models.load("gpt2"), length=3)
+    params = tiny_models.trained(part)
     (found,) = models.generate(part, params, [[7, 8]], tokens=4)
     assert logits(part, params, np.array([[7, 8, *found]]))[0, 1:-1].argmax(-1).tolist() == found
 
 
-@pytest.mark.parametrize("name", tiny.NAMES)
+@pytest.mark.parametrize("name", tiny_models.NAMES)
 def test_a_saved_model_has_the_tensors_that_transformers_wrote(name, tmp_path):
-    saved = load_file(models.save_pretrained(tmp_path, *tiny.load(name)) / "model.safetensors")
-    written = {k: x for file in (tiny.FOLDER / name).glob("*.safetensors") for k, x in load_file(file).items()}
+    saved = load_file(models.save_pretrained(tmp_path, *tiny_models.load(name)) / "model.safetensors")
+    written = {k: x for file in (tiny_models.FOLDER / name).glob("*.safetensors") for k, x in load_file(file).items()}
     if name == "xlm_roberta":  # an untied head does not use this bias
         written["lm_head.bias"] = written["lm_head.decoder.bias"]
     np.testing.assert_equal(saved, written)
@@ -200,20 +204,20 @@ def test_a_saved_model_has_the_tensors_that_transformers_wrote(name, tmp_path):
 @pytest.mark.parametrize("name", ["gpt2", "roberta", "dinov2"])
 @pytest.mark.slow
 def test_a_merged_model_with_a_new_head_loads_again(name, tmp_path):
-    part = models.lora(*tiny.load(name, classes=4), at="all")
-    params, (x, _) = tiny.trained(part), tiny.expected(name)
+    part = models.lora(*tiny_models.load(name, classes=4), at="all")
+    params, (x, _) = tiny_models.trained(part), tiny_models.expected(name)
     again = models.pretrained(models.save_pretrained(tmp_path, part, params))
-    tiny.assert_same_logits(logits(*again, x), np.asarray(logits(part, params, x)))
+    tiny_models.assert_same_logits(logits(*again, x), np.asarray(logits(part, params, x)))
 
 
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 def test_an_adapter_changes_the_stored_matrices_as_peft_would(name, tmp_path):
-    part = models.lora(*tiny.load(name), rank=2, alpha=6)
-    params = tiny.trained(part)
+    part = models.lora(*tiny_models.load(name), rank=2, alpha=6)
+    params = tiny_models.trained(part)
     factors = load_file(models.save_adapter(tmp_path / "a", part, params) / "adapter_model.safetensors")
     config = json.loads((tmp_path / "a" / "adapter_config.json").read_text())
     merged = load_file(models.save_pretrained(tmp_path / "m", part, params) / "model.safetensors")
-    stored = load_file(tiny.FOLDER / name / "model.safetensors")
+    stored = load_file(tiny_models.FOLDER / name / "model.safetensors")
     assert len(factors) == 2 * len(config["target_modules"]) == {"gpt2": 4, "llama": 8}[name]
     for module in config["target_modules"]:
         a, b = (factors[f"base_model.model.{module}.lora_{letter}.weight"] for letter in "AB")
@@ -224,14 +228,14 @@ def test_an_adapter_changes_the_stored_matrices_as_peft_would(name, tmp_path):
 
 
 def test_what_a_format_cannot_hold_is_refused(tmp_path):
-    model, params = tiny.load("gpt2")
+    model, params = tiny_models.load("gpt2")
     for part, save, words in [
         (models.adapters(model, params), models.save_pretrained, "no place for block_0/adapter"),
         (models.only(model, params, "bias"), models.save_adapter, "it has no factors"),
         (models.lora(model, params, trains="norm"), models.save_adapter, "differs from the published model"),
     ]:
         with pytest.raises(ValueError, match=words):
-            save(tmp_path, part, tiny.trained(part))
+            save(tmp_path, part, tiny_models.trained(part))
     with pytest.raises(ValueError, match="loaded from there"):
         models.save_pretrained(model.folder, model, params)
 
@@ -243,7 +247,7 @@ def test_older_names_of_tensors_are_read(copy_of):
         for key, x in load_file(folder / "model.safetensors").items()
     }
     save_file(old, folder / "model.safetensors")
-    problem.close(models.pretrained(folder)[1], tiny.load("bert")[1], 0)
+    problem.close(models.pretrained(folder)[1], tiny_models.load("bert")[1], 0)
 
 
 @pytest.mark.parametrize(
@@ -295,18 +299,18 @@ def test_damaged_and_missing_files_are_named(copy_of):
         (lambda model, params: models.generate(model, params, [[5] * 100], tokens=30), "takes at most 128"),
         (lambda model, params: models.generate(model, params, ["to be"]), "tokenizer.encode"),
         (lambda model, params: models.generate(model, params, [[5]], top_k=3), "give key="),
-        (lambda model, params: models.generate(*tiny.load("bert"), [[5]]), "does not predict the next token"),
-        (lambda model, params: tiny.load("gpt2", side=8), "reads texts"),
-        (lambda model, params: tiny.load("vit", side=10), "multiple of a patch"),
+        (lambda model, params: models.generate(*tiny_models.load("bert"), [[5]]), "does not predict the next token"),
+        (lambda model, params: tiny_models.load("gpt2", side=8), "reads texts"),
+        (lambda model, params: tiny_models.load("vit", side=10), "multiple of a patch"),
     ],
 )
 def test_mistakes_name_their_cure(call, words):
     with pytest.raises(ValueError, match=words):
-        call(*tiny.load("gpt2"))
+        call(*tiny_models.load("gpt2"))
 
 
 def test_perplexity_is_the_exponential_of_the_loss_over_all_tokens():
-    (model, params), (x, kept) = tiny.load("gpt2"), tiny.expected("gpt2")
+    (model, params), (x, kept) = tiny_models.load("gpt2"), tiny_models.expected("gpt2")
     y = np.where(np.arange(8) < [[8], [3]], 9, -100)
     found = run.evaluate(models.metrics(model), params, {"x": x, "y": y}, batch_size=2)["loss"]
     np.testing.assert_allclose(found, -np.asarray(jax.nn.log_softmax(kept["logits"]))[..., 9][y > 0].mean(), rtol=1e-5)
@@ -314,9 +318,9 @@ def test_perplexity_is_the_exponential_of_the_loss_over_all_tokens():
 
 def test_a_head_that_is_asked_for_and_not_made_is_reported():
     with pytest.warns(messages.Notice, match="makes no new head"):
-        models.pretrained(tiny.FOLDER / "gpt2", head="classes")
+        models.pretrained(tiny_models.FOLDER / "gpt2", head="classes")
 
 
 def test_a_temperature_without_a_key_is_reported_also_if_it_is_one():
     with pytest.raises(messages.Notice, match="temperature=1.0 has no effect"), warnings.catch_warnings(action="error"):
-        models.generate(*tiny.load("gpt2"), [[7]], temperature=1.0)
+        models.generate(*tiny_models.load("gpt2"), [[7]], temperature=1.0)

@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
 from scipy.stats import norm
 
 from jfed import algorithms, clients, data, local, models, parallel, privacy, run, sampling, tree
@@ -34,14 +34,14 @@ def test_each_weight_becomes_the_nearest_level_of_its_group(bits, levels):
 
 
 def unpacked_twins():
-    model, packed = tiny.load("gpt2", bits=4)
+    model, packed = tiny_models.load("gpt2", bits=4)
     unpack = jax.jit(lambda packed: jax.tree.map(_quantised.unpacked, packed, is_leaf=_quantised.is_quantised))
     return models.lora(model, packed), models.lora(model, unpack(packed))
 
 
 def test_lora_has_the_loss_and_gradient_that_it_has_on_the_unpacked_model():
     parts = unpacked_twins()
-    params = tiny.trained(parts[0])
+    params = tiny_models.trained(parts[0])
 
     def gradient(part):
         return jax.jit(jax.value_and_grad(lambda params: models.cross_entropy(part)(params, BATCH).sum()))(params)
@@ -68,7 +68,7 @@ def test_rounds_are_those_on_the_unpacked_model(private, where):
 @pytest.mark.slow
 def test_a_quantised_model_generates_and_is_saved_as_the_unpacked_one(tmp_path):
     part, plain = unpacked_twins()
-    params = tiny.trained(part)
+    params = tiny_models.trained(part)
     assert models.generate(part, params, [[5, 6]]) == models.generate(plain, params, [[5, 6]])
     problem.close(models.pretrained(models.save_pretrained(tmp_path / "m", part, params))[1], plain.merged(params))
     again, found = models.load_adapter(models.save_adapter(tmp_path / "a", part, params), bits=4)
@@ -82,7 +82,7 @@ def test_a_gradient_keeps_no_unpacked_matrix():
 
 
 def test_quantised_matrices_are_not_trained():
-    model, params = tiny.load("gpt2", bits=4)
+    model, params = tiny_models.load("gpt2", bits=4)
     with pytest.raises(ValueError, match="are frozen; train models.lora"):
         jax.eval_shape(jax.grad(lambda params: model.apply(params, TOKENS).sum(), allow_int=True), params)
     with pytest.raises(ValueError, match="it selects block_1/.*frozen"):
@@ -90,4 +90,4 @@ def test_quantised_matrices_are_not_trained():
     with pytest.raises(ValueError, match="are frozen"):
         parallel.published(model)
     with pytest.raises(ValueError, match="take 8 or 4"):
-        tiny.load("gpt2", bits=16)
+        tiny_models.load("gpt2", bits=16)

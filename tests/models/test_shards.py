@@ -2,14 +2,13 @@
 
 import re
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import tiny
-from cases import cases
+from helpers import mesh_axes, tiny_models
+from helpers.cases import cases
 
 from jfed import algorithms, clients, data, experiment, local, mesh, models, run, sampling, tree
 from jfed.models.published import _attention, _sharding
@@ -19,25 +18,25 @@ TOKENS = np.random.default_rng(0).integers(3, 20, (8, 7))
 
 
 def in_shards(name, **options):
-    return models.pretrained(tiny.FOLDER / name, mesh=mesh.make((2, 2), ("clients", "model")), **options)
+    return models.pretrained(tiny_models.FOLDER / name, mesh=mesh.make((2, 2), ("clients", "model")), **options)
 
 
 @pytest.mark.parametrize("name", cases("llama", further=FAMILIES))
 def test_each_device_holds_half_of_each_matrix_and_the_model_predicts_the_same(name):
-    (model, split), (_, whole) = in_shards(name), tiny.load(name)
+    (model, split), (_, whole) = in_shards(name), tiny_models.load(name)
     jax.tree.map(np.testing.assert_array_equal, split, whole)
     for path, x in tree.by_path(split).items():
         if x.ndim == 2 and path.startswith(("block", "embed/tokens")):
             assert 2 * x.addressable_shards[0].data.size == x.size, path
     x = np.random.default_rng(0).random((2, 8, 8, 3), np.float32) if model.architecture.side else TOKENS
-    tiny.assert_same_logits(jax.jit(model.apply)(split, x), jax.jit(model.apply)(whole, x))
+    tiny_models.assert_same_logits(jax.jit(model.apply)(split, x), jax.jit(model.apply)(whole, x))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_shards_are_quantised_to_the_bits_of_the_whole_matrix(bits):
     split = in_shards("llama", bits=bits)[1]
-    jax.tree.map(np.testing.assert_array_equal, split, tiny.load("llama", bits=bits)[1])
+    jax.tree.map(np.testing.assert_array_equal, split, tiny_models.load("llama", bits=bits)[1])
     assert not any(x.is_fully_replicated for x in jax.tree.leaves(split["block_0"]["mlp_out"]["kernel"]))
 
 
@@ -47,7 +46,7 @@ def test_a_matrix_is_split_by_its_other_axis_if_rows_with_one_scale_would_part()
     with pytest.warns(UserWarning, match="5 devices divide no axis"):
         assert _sharding.spec_of("block_0/query/kernel", (192, 64), 5) == jax.P()
     with pytest.raises(ValueError, match="an axis 'model'"):
-        models.pretrained(tiny.FOLDER / "llama", mesh=mesh.make())
+        models.pretrained(tiny_models.FOLDER / "llama", mesh=mesh.make())
 
 
 @pytest.mark.slow
@@ -63,12 +62,12 @@ def test_lora_on_shards_equals_lora_on_one_device_and_keeps_the_shardings_of_its
     loaded = in_shards("llama")
     found = trained(loaded, clients.sharded(mesh.of(loaded[1]), clients.waves(1)))
     assert all(x.is_fully_replicated for x in jax.tree.leaves(found))
-    axes.assert_close(found, trained(tiny.load("llama"), clients.lanes(1)))
+    mesh_axes.assert_close(found, trained(tiny_models.load("llama"), clients.lanes(1)))
 
 
 @pytest.mark.parametrize("name", cases("gemma2", further=["llama", "mistral", "bert"]))
 def test_attention_in_chunks_has_the_value_and_gradient_of_attention_at_once(name, monkeypatch):
-    architecture = tiny.load(name)[0].architecture
+    architecture = tiny_models.load(name)[0].architecture
     shapes = [(2, 7, heads, architecture.head_size) for heads in (architecture.heads, *[architecture.key_heads] * 2)]
     qkv = [np.random.default_rng(i).normal(size=shape).astype(np.float32) for i, shape in enumerate(shapes)]
     given = _attention.Tokens(None, jnp.arange(7)[None] < jnp.array([[7], [4]]), jnp.tile(jnp.arange(7), (2, 1)))
@@ -79,11 +78,11 @@ def test_attention_in_chunks_has_the_value_and_gradient_of_attention_at_once(nam
 
     at_once = result()
     monkeypatch.setattr("jfed.models._attention.blocks._QUERIES", 3)
-    axes.assert_close(result(), at_once)
+    mesh_axes.assert_close(result(), at_once)
 
 
 def test_the_largest_array_of_attention_and_its_gradient_grows_with_the_length():
-    architecture = tiny.load("llama")[0].architecture
+    architecture = tiny_models.load("llama")[0].architecture
 
     def largest(length):
         given = _attention.Tokens(None, None, np.arange(length)[None])
@@ -97,7 +96,7 @@ def test_the_largest_array_of_attention_and_its_gradient_grows_with_the_length()
 def test_the_flops_of_a_token_are_those_of_the_products_in_the_traced_gradient():
     from jfed._jax import bodies
 
-    model, params = tiny.load("llama", recompute=False)
+    model, params = tiny_models.load("llama", recompute=False)
     program = jax.make_jaxpr(jax.grad(lambda params: model.apply(params, TOKENS).sum()))(params)
     products = [eqn for eqn in bodies.equations(program.jaxpr) if eqn.primitive.name == "dot_general"]
     depths = [np.prod([e.invars[0].aval.shape[i] for i in e.params["dimension_numbers"][0][0]]) for e in products]

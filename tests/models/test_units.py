@@ -3,8 +3,8 @@
 import jax
 import numpy as np
 import pytest
-from cases import cases
 from flax import linen, nnx
+from helpers.cases import cases
 
 from jfed import _marks, models, tree
 from jfed.models import submodels

@@ -7,10 +7,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import own_models
 import pytest
 from flax import linen as nn
-from own_models import (
+from helpers import own_models
+from helpers.own_models import (
     MESHES,
     ROWS,
     TOKENS,

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
-from own_models import ROWS, assert_close, assert_trains_as_one_device
+from helpers.cases import cases
+from helpers.own_models import ROWS, assert_close, assert_trains_as_one_device
 
 from jfed import analysis, collectives, compress, data, mesh, models, parallel, run
 from jfed._distributed import _scheduler

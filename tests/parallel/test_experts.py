@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from double import enable_x64
+from helpers.float64 import enable_x64
 from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 

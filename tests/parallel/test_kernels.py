@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import optax
 import pytest
+from helpers.own_models import TOKENS, assert_trains_as_one_device, method_of, on_one_device
 from jax.experimental import pallas
-from own_models import TOKENS, assert_trains_as_one_device, method_of, on_one_device
 
 from jfed import messages, models
 from jfed._jax import bodies, kernels, operations

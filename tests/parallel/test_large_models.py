@@ -6,13 +6,20 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import own_models
 import pytest
-import tiny
 from flax import linen as nn
 from flax import nnx
+from helpers import own_models, tiny_models
+from helpers.own_models import (
+    ROWS,
+    TOKENS,
+    assert_close,
+    assert_trains_as_one_device,
+    method_of,
+    on_one_device,
+    trained,
+)
 from jax import lax
-from own_models import ROWS, TOKENS, assert_close, assert_trains_as_one_device, method_of, on_one_device, trained
 
 from jfed import algorithms, checkpoint, clients, data, local, mesh, messages, models, parallel, sampling, tree
 from jfed.local import regularisers
@@ -79,7 +86,7 @@ SCANNED = {
 }
 
 
-@pytest.mark.parametrize("name", [next(iter(SCANNED)), *tiny.slow(*list(SCANNED)[1:])])
+@pytest.mark.parametrize("name", [next(iter(SCANNED)), *tiny_models.slow(*list(SCANNED)[1:])])
 def test_scanned_layers_are_cut_and_train_as_on_one_device(name):
     optimizer = optax.apply_if_finite(optax.chain(regularisers.clip_gradient(0.1), optax.lamb(0.01, eps=1e-3)), 2)
     method, _ = assert_trains_as_one_device(SCANNED[name](), ROWS, {"pipe": 2}, optimizer, fill=np.nan)
@@ -119,7 +126,7 @@ def test_an_odd_vocabulary_is_padded_and_sends_what_an_even_one_does():
 
 
 def test_the_vocabulary_of_a_pretrained_model_is_split():
-    plan = parallel.explain(method_of(tiny.load("gpt2")[0], TOKENS, {"tensor": 4}))
+    plan = parallel.explain(method_of(tiny_models.load("gpt2")[0], TOKENS, {"tensor": 4}))
     assert {row["name"]: row["tensor"] for row in plan.parameters}["embed/tokens/embedding"] == 0
 
 

@@ -9,8 +9,8 @@ import numpy as np
 import optax
 import pytest
 from flax import linen as nn
+from helpers.own_models import assert_trains_as_one_device
 from jax import lax
-from own_models import assert_trains_as_one_device
 
 from jfed import analysis, collectives, models, parallel
 from jfed._jax import bodies, dataflow, programs

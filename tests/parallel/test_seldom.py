@@ -5,11 +5,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import seldom
 import together
+from helpers import diloco_methods
+from helpers.diloco_methods import KEY, METHODS, PARAMS, ROWS, SGD, H, N, loss
 from jax.sharding import PartitionSpec as P
 from problem import close
-from seldom import KEY, METHODS, PARAMS, ROWS, SGD, H, N, loss
 
 from jfed import checkpoint, compress, mesh, parallel, statistics, systems
 from jfed.analysis import count, overlap
@@ -237,10 +237,10 @@ def test_workers_whose_models_are_split_over_devices_train_as_one_device_does(na
 @pytest.mark.parametrize("name", METHODS)
 def test_two_processes_of_which_one_is_killed_and_comes_back_train_as_one_device_does(name, tmp_path):
     with pytest.raises(AssertionError, match="SIGKILL"):
-        together.two_processes(seldom.__file__, tmp_path / "two", name, 3, devices_per_process=4)
+        together.two_processes(diloco_methods.__file__, tmp_path / "two", name, 3, devices_per_process=4)
     assert checkpoint.latest(tmp_path / "two" / "checkpoints") == 2
-    together.two_processes(seldom.__file__, tmp_path / "two", name, devices_per_process=4)
-    wanted = jax.tree.leaves(seldom.recorded(tmp_path / "one", name, N))
+    together.two_processes(diloco_methods.__file__, tmp_path / "two", name, devices_per_process=4)
+    wanted = jax.tree.leaves(diloco_methods.recorded(tmp_path / "one", name, N))
     for process in (0, 1):
         close(list(np.load(tmp_path / "two" / f"found_{process}.npz").values()), wanted, 1e-4)
 

@@ -96,7 +96,7 @@ FAULTS = [
     ),
     Fault(
         "shares: shares overlap",
-        "tests/shares.py",
+        "tests/helpers/shares.py",
         "== self.number - 1",
         "<= self.number - 1",
         "tests/test_shares.py -k exactly_one",

@@ -1,6 +1,5 @@
 """Attackers that share a state from round to round, in compiled rounds, in rounds in Python and in a comparison."""
 
-import compared
 import jax
 import jax.numpy as jnp
 import methods
@@ -8,7 +7,8 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers import small_comparisons
+from helpers.cases import cases
 from problem import close, examples_of
 
 from jfed import algorithms, experiment, local, poisoning
@@ -125,10 +125,12 @@ def shifting():
 def test_a_comparison_measures_the_success_of_the_present_trigger_and_resumes_with_it(tmp_path, method):
     options = {"attack": shifting(), "attackers": 2, "cohort": 6, "every": 1, "keep_models": True, "client_map": ...}
     for rounds in (2, 4):
-        result = compared.compared({"ours": method}, tmp_path, rounds=rounds, resume=rounds > 2, **options)
-        params = experiment.load_model(tmp_path, "ours", model=compared.MODEL)[1]
-        x = compared.TEST["x"][compared.TEST["y"] != 1] + np.array([0.05 * 2 * rounds, 0, 0, 0], np.float32)
-        expected = np.mean(np.argmax(compared.MODEL.apply(params, x), 1) == 1)
+        result = small_comparisons.compared({"ours": method}, tmp_path, rounds=rounds, resume=rounds > 2, **options)
+        params = experiment.load_model(tmp_path, "ours", model=small_comparisons.MODEL)[1]
+        x = small_comparisons.TEST["x"][small_comparisons.TEST["y"] != 1] + np.array(
+            [0.05 * 2 * rounds, 0, 0, 0], np.float32
+        )
+        expected = np.mean(np.argmax(small_comparisons.MODEL.apply(params, x), 1) == 1)
         np.testing.assert_allclose(result["ours"]["attack_success"][0, -1], expected, rtol=1e-6)
 
 
@@ -148,7 +150,7 @@ def test_attackers_that_read_their_examples_learn_under_the_other_options_of_a_c
         return turns + attacker.sample(attacker.key, 2)["x"].std()
 
     attack = AdaptiveAttack(shifting().init, learn, shifting().attack)
-    result = compared.compared([method], tmp_path, attack=attack, attackers=3, **options)
+    result = small_comparisons.compared([method], tmp_path, attack=attack, attackers=3, **options)
     assert np.isfinite(result[method]["attack_success"]).all()
 
 

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from double import enable_x64
+from helpers.float64 import enable_x64
 
 from jfed import local, models, poisoning, run
 

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from compared import caption_of, cells_of, compared
+from helpers.small_comparisons import caption_of, cells_of, compared
 
 from jfed import models, poisoning
 from jfed.experiment._attacks import checks

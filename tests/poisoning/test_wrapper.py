@@ -14,7 +14,7 @@ import optax
 import peer_methods
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 from problem import close, examples_of, run_client
 
 from jfed import algorithms, core, local, poisoning, privacy, statistics, tree

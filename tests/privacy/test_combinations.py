@@ -12,7 +12,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 from methods import KEY, METHODS, ON_FACTORS, ON_NET, SGD, cancelling
 from problem import CLIENTS, PARAMS, SIZES, cohort_of
 

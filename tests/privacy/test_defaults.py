@@ -7,7 +7,7 @@ import methods
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import algorithms, clients, compress, core, data, local, privacy, run, tree
 from jfed._training import _declaration

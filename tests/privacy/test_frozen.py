@@ -7,9 +7,9 @@ import numpy as np
 import optax
 import problem
 import pytest
-import tiny
+from helpers import tiny_models
+from helpers.tiny_models import slow
 from problem import PARAMS
-from tiny import slow
 
 from jfed import algorithms, clients, data, local, models, privacy, sampling
 
@@ -86,7 +86,7 @@ def test_the_noise_of_a_whole_model_is_added_to_its_lora_matrices():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["bert", "distilbert"])
 def test_a_gradient_that_is_only_rounding_is_no_influence_between_examples(name):
-    (model, params), key = tiny.load(name, classes=2), jax.random.key(0)
+    (model, params), key = tiny_models.load(name, classes=2), jax.random.key(0)
     plain = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
     work = privacy.private_examples(plain, clip=1.0, noise=0.3, batch_size=2)
     population = data.population({"x": np.arange(4, 20).reshape(4, 4), "y": np.arange(4) % 2}, [4])

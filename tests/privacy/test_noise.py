@@ -8,8 +8,8 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
-from summing import summed
+from helpers.cases import cases
+from helpers.message_sums import summed
 
 from jfed import algorithms, availability, local, privacy, sampling
 from jfed.clients import lanes

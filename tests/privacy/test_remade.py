@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers.cases import cases
 
 from jfed import algorithms, core, local, privacy
 from jfed.clients import vectorised

@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
-from compared import cells_of, model_for
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of, model_for
 
 from jfed import (
     algorithms,

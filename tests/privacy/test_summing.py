@@ -8,9 +8,9 @@ import numpy as np
 import optax
 import problem
 import pytest
+from helpers.message_sums import summed
 from methods import METHODS, two_rounds
 from problem import PARAMS, cohort_of
-from summing import summed
 
 from jfed import algorithms, compress, core, local, privacy
 from jfed.clients import lanes

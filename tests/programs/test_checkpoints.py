@@ -3,13 +3,13 @@
 import functools
 import logging
 
-import analyses
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from spellings import DESIGNS, SPELLINGS, Spelling, Y, chained, model_of
+from helpers import analyses
+from helpers.spellings import DESIGNS, SPELLINGS, Spelling, Y, chained, model_of
 
 from jfed import data, experiment, mesh, models, parallel, run
 from jfed._programs import _inventory, _memory

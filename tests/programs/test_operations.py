@@ -3,16 +3,15 @@
 import functools
 import math
 
-import analyses
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import spellings
+from helpers import analyses, spellings
+from helpers.spellings import DESIGNS, SPELLINGS
 from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
-from spellings import DESIGNS, SPELLINGS
 
 from jfed import messages, models
 from jfed._jax import axes, bodies, kernels, operations, passes, programs

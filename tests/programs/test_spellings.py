@@ -1,10 +1,10 @@
 """However a model is written, each analysis gives the plain model's answer, or names the construct that stops it."""
 
 import pytest
-import spellings
-from analyses import differences
-from cases import cases
-from spellings import DESIGNS, SPELLINGS
+from helpers import spellings
+from helpers.analyses import differences
+from helpers.cases import cases
+from helpers.spellings import DESIGNS, SPELLINGS
 
 
 @pytest.mark.parametrize("spelling", SPELLINGS)

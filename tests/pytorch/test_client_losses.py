@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 import torch
-from compared import compared
+from helpers.small_comparisons import compared
 from pytorch.nets import ROWS, Net, X, Y
 from torch import nn
 from torch.nn import functional

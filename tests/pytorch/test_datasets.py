@@ -7,7 +7,7 @@ import numpy as np
 import problem
 import pytest
 import torch
-from compared import cells_of
+from helpers.small_comparisons import cells_of
 from PIL import Image
 from pytorch.nets import ROWS, X, Y, datasets
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset

@@ -4,13 +4,13 @@ import copy
 import functools
 
 import jax
-import manual
 import numpy as np
 import optax
 import pytest
 import torch
-from cases import cases
-from own_models import MESHES, method_of, trained
+from helpers import manual
+from helpers.cases import cases
+from helpers.own_models import MESHES, method_of, trained
 
 from jfed import algorithms, clients, data, local, mesh, models, run, sampling
 from jfed.models._from_torch import recording

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from compared import cells_of, compared
+from helpers.small_comparisons import cells_of, compared
 from PIL import Image
 
 from jfed import data, messages

@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 import torch
-from axes import assert_close
+from helpers.mesh_axes import assert_close
 
 from jfed import models, tree
 from jfed.models._attention import blocks

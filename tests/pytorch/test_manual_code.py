@@ -5,12 +5,12 @@ import subprocess
 import sys
 
 import jax
-import manual
 import numpy as np
 import optax
 import pytest
 import torch
-from compared import compared
+from helpers import manual
+from helpers.small_comparisons import compared
 from torch import nn
 
 from jfed import algorithms, data, local, models

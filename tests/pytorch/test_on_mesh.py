@@ -8,7 +8,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from own_models import MESHES, method_of, trained
+from helpers.own_models import MESHES, method_of, trained
 
 from jfed import models, parallel
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import scipy.stats
 import torch
-from cases import cases
+from helpers.cases import cases
 from torch.nn import functional as F
 
 from jfed.models._from_torch import exporting, graph

@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 import torch
-from compared import compared
+from helpers.small_comparisons import compared
 from problem import POPULATION, close
 from pytorch import nets
 from torch import nn

@@ -12,9 +12,9 @@ import optax
 import problem
 import pytest
 import torch
-from cases import cases
-from compared import cells_of, compared
 from experiment.test_methods_by_name import GIVEN, NEEDS, ON_NODES
+from helpers.cases import cases
+from helpers.small_comparisons import cells_of, compared
 from pytorch import nets
 from pytorch.nets import ROWS, Calling, Net, X, Y
 from torch import nn

@@ -2,11 +2,11 @@
 
 import itertools
 
-import guide
 import jax
 import numpy as np
 import optax
 import torch
+from helpers import method_guide
 from problem import SIZES, cohort_of, examples_of, numpy_gradient
 from sklearn.svm import SVC
 
@@ -31,7 +31,7 @@ def stepped(rows, i):
 def test_it_equals_a_plain_loop():
     model, ids = models.from_torch(network, torch.zeros(2, 4)), [0, 2, 3, 5, 7, 8, 9, 11]
     work = local.sgd(models.cross_entropy(model), optax.sgd(0.5), batch_size=16)
-    method = guide.functions("turbosvm")["turbosvm"](work, model, rounds=4, client_map=clients.lanes(1))
+    method = method_guide.functions("turbosvm")["turbosvm"](work, model, rounds=4, client_map=clients.lanes(1))
     state = method.init(jax.tree.map(lambda x: 8 * x, model.init(jax.random.key(0))))
     rows, first, second = rows_of(state.params), 0, 0
     for t in (1, 2, 3):

@@ -3,9 +3,9 @@
 import dataclasses
 import re
 
-import compared
 import numpy as np
 import pytest
+from helpers import small_comparisons
 
 from jfed import algorithms, declare
 from jfed.experiment import registry
@@ -20,7 +20,7 @@ def idle(work, **options):
 @pytest.fixture(scope="module")
 def result(tmp_path_factory):
     methods = {"learns": "fedavg", "idle": idle, "other": "fedprox"}
-    return compared.compared(methods, tmp_path_factory.mktemp("chance"), rounds=2, seeds=2)
+    return small_comparisons.compared(methods, tmp_path_factory.mktemp("chance"), rounds=2, seeds=2)
 
 
 def notes(result, ends, *, rounds=2, facts=None, **options):
@@ -37,7 +37,9 @@ def notes(result, ends, *, rounds=2, facts=None, **options):
 
 
 def test_chance_is_the_share_of_the_most_frequent_class(result):
-    assert float(result.plans[0].facts["chance"]) == pytest.approx(np.bincount(compared.TEST["y"]).max() / 60, abs=1e-3)
+    assert float(result.plans[0].facts["chance"]) == pytest.approx(
+        np.bincount(small_comparisons.TEST["y"]).max() / 60, abs=1e-3
+    )
 
 
 def test_a_run_at_chance_beside_one_that_learns_gets_the_cause_of_its_method(result):

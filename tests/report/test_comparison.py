@@ -9,7 +9,7 @@ import re
 
 import numpy as np
 import pytest
-from written import seed, write
+from helpers.comparison_folders import seed, write
 
 from jfed import plot, report
 from jfed.report._latex import latex

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from helpers.comparison_folders import RANGES, seed, write
 from matplotlib.colors import to_hex, to_rgb
-from written import RANGES, seed, write
 
 from jfed import plot, report
 from jfed.plot._legible import PALETTE

@@ -4,7 +4,7 @@ import shutil
 import subprocess
 
 import pytest
-from written import seed, write
+from helpers.comparison_folders import seed, write
 
 from jfed.messages import Doubt
 from jfed.report import _doubts

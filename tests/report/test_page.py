@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from written import RANGES
+from helpers.comparison_folders import RANGES
 
 from jfed import report
 from jfed.__main__ import main

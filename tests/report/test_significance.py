@@ -5,7 +5,7 @@ import io
 
 import numpy as np
 import pytest
-from compared import compared
+from helpers.small_comparisons import compared
 from scipy import stats
 
 from jfed.report import _significance

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 import problem
 import pytest
-from cases import cases
+from helpers.cases import cases
 from problem import CLIENTS, PARAMS, POPULATION, close
 
 from jfed import _machine, algorithms, checkpoint, clients, data, mesh, run, sampling, tree

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from compared import compared
+from helpers.small_comparisons import compared
 
 from jfed import algorithms, clients, data, experiment, gossip, local, messages, report, run, sampling
 

@@ -6,13 +6,13 @@ import gc
 import pickle
 import shutil
 
-import axes
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
+from helpers import mesh_axes
+from helpers.cases import cases
 
 from jfed import algorithms, checkpoint, clients, data, local, mesh, parallel, report, run, sampling
 from jfed.experiment.training import _beginning
@@ -48,7 +48,7 @@ def test_a_split_model_trains_and_resumes_with_its_client_states_anywhere(place,
     first = run.init(method, PARAMS, client_state=f"disk:{tmp_path}" if place == "disk" else place)
     checkpoint.save(tmp_path / "saved", 1, trained(method, first, rounds=1))
     state = trained(method, checkpoint.restore(tmp_path / "saved", first)[1], start=1)
-    axes.assert_close(whole(state), expected())
+    mesh_axes.assert_close(whole(state), expected())
     memory = state.memory["w"]
     if place in ("host", "disk"):
         memory = memory.store.on_devices(np.arange(4))[memory.column]
@@ -67,10 +67,10 @@ def test_a_copy_of_a_state_on_disk_is_a_branch_of_its_own(copied, tmp_path):
     other = copied(state)
     first = trained(PLAIN, state, seed=1, donate=True)
     before, other = whole(first), trained(PLAIN, other, start=1)
-    axes.assert_close(whole(first), before)
+    mesh_axes.assert_close(whole(first), before)
     del state, first
     gc.collect()
-    axes.assert_close(whole(other), expected())
+    mesh_axes.assert_close(whole(other), expected())
 
 
 def test_the_files_of_a_job_on_another_machine_stay_even_if_its_lock_is_not_seen(tmp_path, monkeypatch):

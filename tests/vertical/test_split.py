@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import cases
-from double import enable_x64
+from helpers.cases import cases
+from helpers.float64 import enable_x64
 
 from jfed import algorithms, compress, data, local, mesh, models, run, sampling, statistics, vertical
 from jfed.clients import lanes

@@ -1,4 +1,4 @@
-"""Runs a command of jfed on two CPU devices that jfed takes for T4s: python pretend.py compare --methods fedavg.
+"""Runs a command of jfed on two CPU devices that jfed takes for T4s: python mock_gpus.py compare --methods fedavg.
 
 JAX itself still compiles for the CPU, so this finds faults in jfed's own choices for GPUs, and measures nothing.
 """

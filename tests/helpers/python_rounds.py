@@ -8,8 +8,8 @@ import jax
 import numpy as np
 import optax
 import problem
-from plain_net import PARAMS, WORK
 
+from helpers.plain_net import PARAMS, WORK
 from jfed import algorithms, clients, compress, experiment, report, sampling
 
 sub = optax.tree.sub

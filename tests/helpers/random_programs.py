@@ -7,9 +7,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from double import enable_x64
 from jax import lax
 
+from helpers.float64 import enable_x64
 from jfed import models
 from jfed._cpu._kernels import library
 

@@ -7,9 +7,9 @@ import jax
 import jax.numpy as jnp
 import optax
 import pytest
-import spellings
-from spellings import DESIGNS, SPELLINGS, B, Y, model_of, params_of
 
+from helpers import spellings
+from helpers.spellings import DESIGNS, SPELLINGS, B, Y, model_of, params_of
 from jfed import mesh, models, parallel
 from jfed._jax import bodies
 from jfed._programs import _dependence, _frozen, _head, _inventory, _nan, _rows, _tables

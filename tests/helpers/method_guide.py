@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[1] / "docs" / "write_a_method.md"
+PAGE = Path(__file__).parents[2] / "docs" / "write_a_method.md"
 
 
 def functions(name):

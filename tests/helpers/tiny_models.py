@@ -11,7 +11,7 @@ import pytest
 
 from jfed import models
 
-FOLDER = Path(__file__).parent / "models" / "published"
+FOLDER = Path(__file__).parents[1] / "models" / "published"
 NAMES = sorted(path.parent.name for path in FOLDER.glob("*/config.json"))
 
 

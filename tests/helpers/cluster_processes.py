@@ -1,4 +1,4 @@
-"""Starts processes as a cluster does, and is the run that they train: python started.py FOLDER [ROUNDS]."""
+"""Starts processes as a cluster does. As a script, the run that they train: cluster_processes.py FOLDER [ROUNDS]."""
 
 import hashlib
 import json
@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-HOUSE = Path(__file__).parents[1]
+HOUSE = Path(__file__).parents[2]
 ENV = os.environ | {"PYTHONPATH": str(HOUSE), "XLA_FLAGS": "--xla_backend_optimization_level=0"}
 COMPARE = "-m jfed compare --methods fedavg scaffold --data heart --model logistic_regression --num-clients 4".split()
 COMPARE += "--rounds 4 --seeds 2".split()

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-HOUSE = Path(__file__).parents[1]
+HOUSE = Path(__file__).parents[2]
 DOCS = HOUSE / "docs"
 PAGES = [HOUSE / "README.md", HOUSE / "CONTRIBUTING.md", HOUSE / "CHANGELOG.md", *sorted(DOCS.rglob("*.md"))]
 

@@ -1,6 +1,6 @@
-"""DiLoCo and its kin on a small network. A new one joins the common tests by one row of METHODS.
+"""DiLoCo and its variants on a small network. A new one joins the common tests by one row of METHODS.
 
-As a script, one of two processes: python seldom.py FOLDER NAME [round at which the second process is killed].
+As a script, one of two processes: python diloco_methods.py FOLDER NAME [round at which the second is killed].
 """
 
 import functools
@@ -12,8 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from started import until
 
+from helpers.cluster_processes import until
 from jfed import checkpoint, compress, core, experiment, mesh, parallel, report
 
 N, H, KEY = 8, 4, jax.random.key(0)

@@ -1,0 +1,1 @@
+"""What several files of tests share: small problems, plain implementations to compare with, and processes."""
