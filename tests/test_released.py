@@ -1,4 +1,4 @@
-"""A program written against any of the six releases finds what it used, and its runs go on."""
+"""A program written against any of the seven releases finds what it used, and its runs go on."""
 
 import dataclasses
 import functools
@@ -17,25 +17,29 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, runs, stored
+from released import adapter, comparisons, paper, runs, stored
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
+from jfed._training import _choices
+from jfed.data._corpus import _store
 from jfed.experiment import _described, _released
 from jfed.experiment._released import _checksums
 from jfed.experiment.folder._identity import Description
 from jfed.report._folder import has_former_defaults, of_seeds
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c"]
+RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c", "522a9e8"]
 RUNS = [(name, release) for name in runs.RECORDED for release in RELEASES]
 FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:5]]
 FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_A63D3AA for release in RELEASES[3:5]]
 FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for release in RELEASES[4:5]]
 FOLDERS += [(name, "369394c") for name in comparisons.REPEATED_BY_369394C]
-FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_369394C for release in RELEASES[5:]]
+FOLDERS += [(name, "369394c") for name in comparisons.FOLDERS_SINCE_369394C]
+FOLDERS += [(name, "522a9e8") for name in (*comparisons.REPEATED_BY_522A9E8, *comparisons.FOLDERS_SINCE_522A9E8)]
 QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
 QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c"), ("flax_remat", "369394c")]
+QUICK += [("secure_grid_killed", "522a9e8")]
 OF_THE_MACHINE = {"step_seconds", "step_seconds_ethernet", "step_seconds_nvlink", "device_bytes"}
 NAMES = json.loads((RELEASED / "names.json").read_text())
 
@@ -135,6 +139,14 @@ def test_a_recorded_private_run_keeps_the_defaults_that_it_began_with(name, tmp_
         same(runs.record(name, tmp_path / "new", runs.ROUNDS), end)
 
 
+@pytest.mark.parametrize("name", cases("local_dp", further=[name for name in runs.PRIVATE if name != "local_dp"]))
+def test_a_recorded_run_with_the_second_privacy_defaults_resumes(name, tmp_path):
+    shutil.unpack_archive(RELEASED / "private_522a9e8.zip", tmp_path)
+    assert [row["round"] for row in report.rows(tmp_path / name)] == [1, 2]
+    assert not has_former_defaults(tmp_path / name)
+    same(runs.record(name, tmp_path / name, runs.ROUNDS), json.loads((tmp_path / "ends.json").read_text())[name])
+
+
 def test_further_seeds_of_a_released_run_keep_its_defaults(tmp_path):
     shutil.unpack_archive(RELEASED / "private_369394c.zip", tmp_path)
     for name, is_former in (("central_dp", True), ("new", False)):
@@ -213,6 +225,19 @@ def test_the_warnings_of_a_run_of_the_released_kit_are_read(files):
     assert report.warnings_of(files / "run") == [("DoubtfulComparison", stored.DOUBT)]
 
 
+@pytest.mark.parametrize("files", RELEASES[6:], indirect=True)
+def test_the_choices_of_a_run_of_the_released_kit_are_read(files, pretended_gpu):
+    assert _choices.of_folder(files / "run") == (_choices.Choice(**stored.CHOICE),)
+
+
+@pytest.mark.parametrize("files", RELEASES[6:], indirect=True)
+def test_a_corpus_that_the_released_kit_has_cached_is_not_tokenised_again(files, monkeypatch):
+    monkeypatch.delattr(_store, "_build")
+    corpus = stored.cached_corpus(files / "cache")
+    assert "".join(corpus.characters[token] for token in corpus.tokens) == "abba\nbc\ncab\n"
+    assert (corpus.clients, corpus.bounds.tolist()) == (("Ann", "Bo"), [0, 8, 12])
+
+
 @pytest.mark.parametrize("release", RELEASES[2:])
 def test_an_adapter_of_the_released_kit_gives_its_logits(release, tmp_path):
     shutil.unpack_archive(RELEASED / f"adapter_{release}.zip", tmp_path)
@@ -286,6 +311,48 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, com
     same_results(resumed(folder / name, release, more_seeds=1), longer)
     same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
     assert before <= finished_rows(folder / name) or not same_pick
+
+
+@pytest.mark.parametrize("release", RELEASES[6:])
+def test_a_released_run_goes_on_with_its_secret_key(compared):
+    folder, ends = compared
+    with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):
+        same_results(comparisons.compare(folder / "secret_killed"), ends["secret"][0])
+
+
+@pytest.fixture(params=RELEASES[6:])
+def paper_ends(request, tmp_path, monkeypatch):
+    """The losses with which a paper of a release ended, in the folder of its author."""
+    shutil.unpack_archive(RELEASED / f"paper_{request.param}.zip", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return json.loads(Path("ends.json").read_text())
+
+
+def same_losses(folder, end):
+    losses = paper.losses(folder)
+    assert list(losses) == list(end)
+    np.testing.assert_allclose(list(losses.values()), list(end.values()), rtol=1e-4)
+
+
+def test_a_paper_of_the_released_kit_opens(paper_ends):
+    page = report.write_page("out").read_text(encoding="utf-8")
+    assert "Curves, clients and settings of main" in page and page.count("Not finished.") == 1
+    same_losses("out/main", paper_ends["main"])
+
+
+def test_a_paper_of_the_released_kit_resumes_without_training_finished_runs(paper_ends):
+    before = finished_rows(Path("out"))
+    paper.command("--config paper.yaml --out out --resume")
+    for name in paper.EXPERIMENTS:
+        same_losses(f"out/{name}", paper_ends[name])
+    assert before <= finished_rows(Path("out"))
+
+
+@pytest.mark.slow
+def test_a_paper_of_the_released_kit_repeats_itself_with_its_kept_code(paper_ends):
+    Path("mine.py").unlink()
+    paper.command("--config out/config.yaml --out again --experiments main")
+    same_losses("again/main", paper_ends["main"])
 
 
 @pytest.mark.parametrize("release", ["a63d3aa"])

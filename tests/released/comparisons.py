@@ -139,15 +139,26 @@ SINCE_369394C = {
     "flax_head": {"methods": ["fedper"], "seeds": 1, "model": FlaxNet(remat=False), "test": 0.25},
     "flax_remat": {"methods": ["fedper"], "seeds": 1, "model": FlaxNet(remat=True), "test": 0.25},
 }
-EVERY = COMPARISONS | SINCE_A63D3AA | SINCE_60C406B | SINCE_369394C
+SINCE_522A9E8 = {
+    "untrained": {"methods": ["ditto"], "seeds": 1, "test": 0.25, "cohort": 1},
+    "last_stage": {"methods": ["fedbabu"], "seeds": 1, "model": "mlp:4", "test": 0.25},
+    "named_server": {"methods": ["fedbuff:concurrency=2,buffer=2"], "seeds": 1, "server": "adam", "server_rate": 0.1},
+}
+SECRET = {"secret": {"methods": ["fedavg"], "seeds": 1, "privacy": "local:8", "secret": True}}  # no run is like another
+EVERY = COMPARISONS | SINCE_A63D3AA | SINCE_60C406B | SINCE_369394C | SINCE_522A9E8 | SECRET
 KILLED_SINCE_A63D3AA = {"rows": 2, "cnn": 2}
 KILLED_SINCE_60C406B = {"convex": 5, "graph": 2, "tasks": 7, "links": 2, "subroutine": 2}
 KILLED_SINCE_369394C = {"python": 3, "private_fleet": 2, "strategy": 2, "flax_head": 2, "secure_grid": 2, "budgets": 2}
+KILLED_SINCE_522A9E8 = {"untrained": 3, "named_server": 3}
+EVERY_KILLED = KILLED | KILLED_SINCE_A63D3AA | KILLED_SINCE_60C406B | KILLED_SINCE_369394C | KILLED_SINCE_522A9E8
 FOLDERS_SINCE_A63D3AA = [*SINCE_A63D3AA, *(f"{name}_killed" for name in KILLED_SINCE_A63D3AA)]
 FOLDERS_SINCE_60C406B = [*SINCE_60C406B, *(f"{name}_killed" for name in KILLED_SINCE_60C406B)]
 FOLDERS_SINCE_369394C = [*SINCE_369394C, *(f"{name}_killed" for name in KILLED_SINCE_369394C)]
-# The earlier comparisons that 369394c has written again, in its format.
+FOLDERS_SINCE_522A9E8 = [*SINCE_522A9E8, *(f"{name}_killed" for name in KILLED_SINCE_522A9E8)]
+# The earlier comparisons that a release has written again, in its format and with its defaults.
 REPEATED_BY_369394C = "two_seeds two_seeds_killed tuned tuned_killed objects rows rows_killed table".split()
+_AGAIN = "two_seeds objects rows table attack links python private_fleet secure_grid budgets dp_fedavg strategy".split()
+REPEATED_BY_522A9E8 = [*_AGAIN, *(f"{name}_killed" for name in _AGAIN if name in EVERY_KILLED)]
 
 
 def compare(folder, more_seeds=0, **changes):
@@ -188,9 +199,13 @@ if __name__ == "__main__":
     out, names = Path(sys.argv[1]).absolute(), sys.argv[2:] or list(EVERY)
     ends = json.loads((out / "ends.json").read_text()) if (out / "ends.json").exists() else {}
     for name in names:
+        if name in SECRET:
+            kill(out / f"{name}_killed", 3)
+            ends[name] = [results(compare(shutil.copytree(out / f"{name}_killed", out.parent / "resumed" / name)))]
+            continue
         finished = results(compare(out / name))
         copy = shutil.copytree(out / name, out.parent / "more_seeds" / name)
         ends[name] = [finished, results(compare(copy, more_seeds=1))]
-        if row := (KILLED | KILLED_SINCE_A63D3AA | KILLED_SINCE_60C406B | KILLED_SINCE_369394C).get(name):
+        if row := EVERY_KILLED.get(name):
             kill(out / f"{name}_killed", row)
-        (out / "ends.json").write_text(json.dumps(ends))
+    (out / "ends.json").write_text(json.dumps(ends))

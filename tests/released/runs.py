@@ -1,7 +1,7 @@
 """Runs as the released kit left them, two rounds into four, and the models it ended with.
 
 `python tests/released/runs.py FOLDER`, with a released commit and its tests on the path and eight CPU devices, wrote
-what the archive of that commit holds; with the further argument `private`, it wrote `private_369394c.zip`.
+what the archive of that commit holds; with the further argument `private`, it wrote `private_COMMIT.zip`.
 """
 
 import functools

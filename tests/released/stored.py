@@ -1,13 +1,15 @@
-"""The other files that a release stores: checkpoints, memory-mapped examples, a table's rules, warnings.
+"""The other files that a release stores: checkpoints, memory-mapped examples, a table's rules, warnings, caches.
 
 `python tests/released/stored.py FOLDER`, with a released commit and its tests on the path, wrote what `archive.py`
 packed. It starts itself again as two processes, since a single one writes no checkpoint in shards.
 """
 
 import collections
+import os
 import sys
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +27,8 @@ ROWS = [
     {"dose": None, "town": "Oslo", "outcome": "ill"},
     {"dose": 2.5, "town": "Rome", "outcome": "ill"},
 ]
+TEXTS = [{"text": "abba", "author": "Ann"}, {"text": "cab", "author": "Bo"}, {"text": "bc", "author": "Ann"}]
+CHOICE = {"device": "NVIDIA A100", "job": "0123456789ab", "width": 8, "convolutions": "patches", "in_place_of": 32}
 DOUBT = "The test examples are few."
 WORK = local.sgd(problem.loss, optax.sgd(0.1), batch_size=4)
 
@@ -80,6 +84,14 @@ def after_a_round(method, state):
     return run.scan_rounds(method, sampler, problem.POPULATION, state, jax.random.key(0), rounds=1)[0]
 
 
+def cached_corpus(cache):
+    """Reads `TEXTS` as if they were large, so that their tokens are kept in this folder."""
+    from jfed.data import _corpus
+
+    with mock.patch.dict(os.environ, JFED_CACHE=str(cache)), mock.patch.object(_corpus._token_files, "SMALL", 0):
+        return _corpus.read(TEXTS, client="author")
+
+
 if __name__ == "__main__":
     out = Path(sys.argv[1])
     if jax.process_count() > 1:
@@ -90,4 +102,9 @@ if __name__ == "__main__":
         if hasattr(algorithms, "in_python"):  # since 0.6
             method = in_python([])
             checkpoint.save(out / "python", 1, after_a_round(method, method.init(problem.PARAMS)))
+        if hasattr(experiment, "replay"):  # since 0.7
+            from jfed._training import _choices
+
+            _choices.record(out / "run", (_choices.Choice(**CHOICE),))
+            cached_corpus(out / "cache")
         sys.exit(launch.run(__file__, [str(out)], processes=2, devices_per_process=2))
