@@ -29,6 +29,7 @@ from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_user
 from jfed.core import Population, Tree
 from jfed.experiment import _source_text, _spelling
 from jfed.models.published._sharding import on_host
+from jfed.privacy.budgets import _without_default_norm
 
 _LONGEST = 160  # characters of an argument
 
@@ -171,7 +172,7 @@ def _parts(value: Any) -> Sequence[Any]:
     if isinstance(value, models.Part):
         return value.model, value.into, _sample(value.frozen)
     if isinstance(value, tuple):
-        return value
+        return _without_default_norm(value)
     if isinstance(value, range | frozenset):
         return [repr(value)] if isinstance(value, range) else sorted(repr(x) for x in value if is_plain(x))
     if method := _method_of(value):

@@ -5,9 +5,15 @@ By default delta is 1e-5, or n^-1.1 for n clients or examples if that is less.
 Calibration, and the column and caption of a comparison, share dp-accounting's accountant of privacy loss distributions.
 """
 
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from jfed import _validate
+
+_LOCAL_NORM = 0.3
+
+
+class _DefaultNorm(float):
+    """The bound of a clipping norm that `mechanism` chooses. Programs read it as a number, and jfed as None."""
 
 
 class Budget(NamedTuple):
@@ -95,9 +101,9 @@ def local_dp(
       apart: a device is invited at most once in so many rounds, if devices have a condition for training.
 
     Returns:
-      The budget.
+      The budget. Without a given norm, its `clip` is the bound 0.3.
     """
-    return _checked(Budget("local", epsilon, delta, clip, apart))
+    return _checked(Budget("local", epsilon, delta, _DefaultNorm(_LOCAL_NORM) if clip is None else clip, apart))
 
 
 def example_dp(
@@ -120,6 +126,13 @@ def example_dp(
     """
     _validate.flags("example_dp", sampling=sampling)
     return _checked(Budget("example", epsilon, delta, clip, apart, sampling))
+
+
+def _without_default_norm(value: Any) -> Any:
+    """A user-level budget with None for a default clipping norm, which would equal a given one; else the value."""
+    if not isinstance(value, Budget) or not isinstance(value.clip, _DefaultNorm):
+        return value
+    return value._replace(clip=float(value.clip) if value.kind == "example" else None)
 
 
 def _checked(budget: Budget) -> Budget:

@@ -28,11 +28,11 @@ from jfed.privacy import _by_size, _former, _norms, summing, users
 from jfed.privacy._norms import excess_of_noise as excess_of_noise
 from jfed.privacy._whole import whole_messages
 from jfed.privacy.accounting import Releases
-from jfed.privacy.budgets import Budget
+from jfed.privacy.budgets import _LOCAL_NORM, Budget, _without_default_norm
 from jfed.privacy.by_example import private_examples
 from jfed.privacy.discrete import discrete_gaussian
 
-LOCAL_NORM = 0.3
+LOCAL_NORM = _LOCAL_NORM
 """The default clipping norm of local DP, at most."""
 
 _DELTA = 1e-5
@@ -160,7 +160,7 @@ def calibrated(budget: Budget, work: ClientWork, size: np.ndarray, run: Run) -> 
     num_clients, cohort = run.num_clients, run.cohort
     _validate.within("mechanism", "cohort", cohort, 1, num_clients, "there are no more clients")
     units = int(np.sum(size)) if budget.kind == "example" else num_clients
-    budget = budget._replace(delta=budget.delta or min(_DELTA, units**-1.1))
+    budget = _without_default_norm(budget)._replace(delta=budget.delta or min(_DELTA, units**-1.1))
     sampler = sampling.full(steps=work.steps) if cohort == num_clients else _cyclic(cohort, work.steps)
     if budget.kind == "example":
         return Calibrated(_for_examples(budget, work, size, run, sampler))

@@ -14,6 +14,7 @@ from jfed.experiment import registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections.system import System
 from jfed.privacy import mechanisms
+from jfed.privacy.budgets import _without_default_norm
 
 _RESTING = 4  # by default one in so many devices rests
 
@@ -69,7 +70,7 @@ def budget_of(given: Any) -> privacy.Budget | None:
             f"compare(privacy={given!r}): it needs a unit beside epsilon. Write central:8 for clients, or example:8; "
             "`jfed list privacy` has all."
         )
-    return budget
+    return _without_default_norm(budget)
 
 
 def arguments(mechanism: privacy.Mechanism, values: Values) -> Values:
