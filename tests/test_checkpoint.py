@@ -9,8 +9,10 @@ import re
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -333,3 +335,38 @@ def test_a_process_killed_while_saving_leaves_only_whole_steps(tmp_path):
 def test_a_folder_whose_path_has_brackets_restores(tmp_path):
     checkpoint.save(tmp_path / "lr[0.1]" / "run", 1, {"w": np.arange(3.0)})
     assert checkpoint.restore(tmp_path / "lr[0.1]" / "run", {"w": np.zeros(3)})[1]["w"].tolist() == [0, 1, 2]
+
+
+def test_threads_save_and_restore_their_own_folders_at_the_same_time(tmp_path):
+    def steps_of(seed):
+        for step in range(1, 6):
+            state = {"w": np.full(3, 10 * seed + step)}
+            checkpoint.save(tmp_path / str(seed), step, state)
+            assert words(checkpoint.restore(tmp_path / str(seed), state)[1]) == words(state)
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(steps_of, range(3)))
+
+
+@pytest.mark.parametrize("operation", ["save", "load"])
+def test_another_thread_does_not_enter_orbax_during_a_save(operation, tmp_path, monkeypatch):
+    """Orbax has one id for its current operation. A race for it harms only some saves, so this forces one."""
+    from orbax.checkpoint import v1 as ocp
+
+    state, save = {"w": np.arange(3.0)}, ocp.save
+    checkpoint.save(tmp_path / "other", 1, state)
+    calls = {"save": (checkpoint.save, tmp_path / "other", 2), "load": (checkpoint.restore, tmp_path / "other")}
+    watched, futures = mock.Mock(wraps=getattr(ocp, operation)), []
+
+    def slow_save(*arguments):
+        monkeypatch.setattr(ocp, operation, watched)
+        futures.append(thread.submit(*calls[operation], state))
+        wait(futures, timeout=0.5)
+        watched.assert_not_called()
+        save(*arguments)
+
+    monkeypatch.setattr(ocp, "save", slow_save)
+    with ThreadPoolExecutor(1) as thread:
+        checkpoint.save(tmp_path / "own", 1, state)
+        futures[0].result()
+    watched.assert_called_once()

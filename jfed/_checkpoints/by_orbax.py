@@ -17,6 +17,10 @@ import numpy as np
 from jfed._distributed import _processes
 from jfed._storage import _files
 
+# Orbax keeps the id of the current save or load in one variable of the process, and by that id the writers of a save
+# wait for its folder. If another thread advances it, they write too early. It is reentrant for handlers of signals.
+_ONE_OPERATION = threading.RLock()
+
 
 def save(path: Path, step: int, arrays: dict[str, Any]) -> dict[str, str]:
     """Writes arrays below a step's folder, and returns the SHA-256 of each file."""
@@ -25,7 +29,7 @@ def save(path: Path, step: int, arrays: dict[str, Any]) -> dict[str, str]:
     context = ocp.Context()
     # Orbax finds the parts of its usual format by a pattern, in which brackets of the path would not match.
     context.array.saving.use_ocdbt = "[" not in str(path)
-    with _quiet(), context, _named_full_disk(path, arrays):
+    with _ONE_OPERATION, _quiet(), context, _named_full_disk(path, arrays):
         # The step itself is an array too, because Orbax refuses an empty tree.
         ocp.save(path / "arrays", arrays | {"step": np.asarray(step, np.int64)})
     files = sorted(file for file in (path / "arrays").rglob("*") if file.is_file())
@@ -40,7 +44,7 @@ def load(path: Path, wanted: dict[str, Any]) -> dict[str, Any]:
     if _processes.is_apart():
         context.multiprocessing.primary_host = jax.process_index()
         context.multiprocessing.active_processes = {jax.process_index()}
-    with _quiet(), context, _files.on_disk(path / "arrays") as arrays:
+    with _files.on_disk(path / "arrays") as arrays, _ONE_OPERATION, _quiet(), context:
         return ocp.load(arrays, wanted | {"step": np.empty((), np.int64)})
 
 

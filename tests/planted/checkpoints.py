@@ -11,6 +11,20 @@ FAULTS = [
         "tests/test_checkpoint.py",
     ),
     Fault(
+        "threads save checkpoints through Orbax at the same time",
+        "jfed/_checkpoints/by_orbax.py",
+        "with _ONE_OPERATION, _quiet()",
+        "with _quiet()",
+        "tests/test_checkpoint.py -k does_not_enter_orbax",
+    ),
+    Fault(
+        "a thread restores through Orbax while another saves",
+        "jfed/_checkpoints/by_orbax.py",
+        "as arrays, _ONE_OPERATION,",
+        "as arrays,",
+        "tests/test_checkpoint.py -k does_not_enter_orbax",
+    ),
+    Fault(
         "cluster: an incomplete step in a bucket counts",
         "jfed/_checkpoints/steps.py",
         ' or f"{n}.incomplete" in names',
