@@ -30,6 +30,10 @@ class Word(str):
     """Text from a command line or a file that is no literal; the argument that gets it decides what it means."""
 
 
+class Name(str):
+    """The text of an option that `compare` makes into its object, although a function of the user's names it."""
+
+
 def declaration(function: Any) -> declare.Method:
     """Returns what a method declares, or else what is assumed of it."""
     return declare.of(function) or undeclared(function)
@@ -85,7 +89,9 @@ def taken_by(values: Mapping[str, Any]) -> set[str]:
 def named_by_users(values: Mapping[str, Any]) -> set[str]:
     """The names that a function of the user's among some values has as its own arguments, and so gets as they are."""
     functions = (values.get(name) for name in options.names(kind="function"))
-    return set().union(*(named(function) for function in functions if not is_of_jfed(function)))
+    names = set().union(*(named(function) for function in functions if not is_of_jfed(function)))
+    lists = {**values.get("tune", {}), **values.get("grid", {})}
+    return {name for name in names if not any(isinstance(x, Name) for x in lists.get(name, [values.get(name)]))}
 
 
 def is_of_jfed(function: Any) -> bool:

@@ -21,7 +21,7 @@ from jfed.experiment._workloads.data import reading
 from jfed.experiment._wrappers import chain
 from jfed.experiment.cell import Cell, initial
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _cells, _planning, _routing
+from jfed.experiment.plan import _cells, _handed_on, _planning, _routing
 from jfed.models._rewrites._scopes import Layers
 from jfed.models.losses import criterion_of
 from jfed.models.precision import _transformed
@@ -139,7 +139,8 @@ def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "pr
     if _routing.shared_options(design)[""].get("problem") is not None:
         raise ValueError(f"{where}(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
     options |= {} if protocol is None else {"protocol": protocol}
-    cell, *added = _cells.cells(design, _planning.workloads_of(design, options, tests=False))
+    workloads = _planning.workloads_of(design, options, tests=False)
+    cell, *added = _cells.cells(_handed_on.resolved(design, workloads), workloads)
     if added:
         raise ValueError(
             f"{where}(epsilon=...): {cell.label} has no differential privacy; leave it out, or {where} the method "

@@ -121,7 +121,7 @@ def test_a_declared_strategy_gets_its_uplink_made_and_another_function_the_text(
 
     cells_of(federated, uplink=text)[0].made()
     cells_of(strategy, uplink=text, devices=4, num_clients=..., cohort=...)[0].made()
-    assert received[0] == text and isinstance(received[1], optax.GradientTransformation)
+    assert set(received[:-1]) == {text} and isinstance(received[-1], optax.GradientTransformation)
 
 
 def test_a_missing_file_is_named():

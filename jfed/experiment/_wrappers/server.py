@@ -14,12 +14,13 @@ if TYPE_CHECKING:
 
 
 def _is_named(cell: "Cell") -> bool:
-    """Whether `server` names an optimizer. An argument of a user's function gets the word itself."""
+    """Whether `server` names an optimizer. A user's function that can be built with the word gets that."""
     tried = {**cell.tune, **cell.grid}.get("server", [cell.values.get("server")])
     if not any(isinstance(one, str) for one in tried):
         return False
     functions = {name: getattr(cell, name) for name in names(kind="function")}
-    return "server" in _by_name.takes(cell.method) - _by_name.named_by_users(functions)
+    as_words = _by_name.named_by_users(functions | {"tune": {"server": tried}})
+    return "server" in _by_name.takes(cell.method) - as_words
 
 
 def _reads(cell: "Cell") -> set[str]:

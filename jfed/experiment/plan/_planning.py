@@ -8,7 +8,7 @@ from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _cells, _design, _local_only, _routing
+from jfed.experiment.plan import _cells, _design, _handed_on, _local_only, _routing
 from jfed.experiment.plan._design import Design
 
 
@@ -53,7 +53,7 @@ def planned(design: Design, options: Values, workloads: Workloads) -> tuple[Desi
         design = design._replace(
             shared=design.shared | {"rounds": of_protocol.get("rounds", OPTIONS["rounds"].default)}
         )
-    design = _with_variants(design, workloads)
+    design = _handed_on.resolved(_with_variants(design, workloads), workloads)
     cells = _cells.cells(design, workloads)
     if any(cell.following for cell in cells) and (longer := _local_only.added(design, cells)) is not None:
         design, cells = longer, _cells.cells(longer, workloads)

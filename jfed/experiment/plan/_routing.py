@@ -10,7 +10,7 @@ No other module looks at the signatures of a neighbouring cell.
 
 import functools
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 from jfed import _validate, declare, messages
@@ -64,6 +64,7 @@ def routed(design: Design, shared: Values, label: str, setting: str) -> Routed |
     withheld = _arguments_in(design, setting) & _set_in(levels[:2]) - _set_in(own_levels) - arguments
     if _implies_server(design, values, own_levels):
         values["server"] = "sgd"
+    values = _with_names(values, design.as_objects.get((label, setting), set()))
     return Routed(_with_own_arguments(values, own), frozenset(arguments), frozenset(withheld))
 
 
@@ -79,6 +80,19 @@ def has_option(design: Design, name: str) -> bool:
         return False
     cells = (routed(design, design.shared, label, setting) for label in design.methods for setting in design.settings)
     return any(one is not None and option_of(one, name) is not None for one in cells)
+
+
+def _with_names(values: Values, options: Set[str]) -> Values:
+    """Marks the texts of some options, also in their lists, as names of objects."""
+
+    def marked(value: Any) -> Any:
+        return _by_name.Name(value) if isinstance(value, str) else value
+
+    values = values | {name: marked(values[name]) for name in values.keys() & options}
+    for kind in _LISTS:
+        lists = values[kind]
+        values[kind] = lists | {name: list(map(marked, lists[name])) for name in lists.keys() & options}
+    return values
 
 
 def _implies_server(design: Design, values: Values, own_levels: Sequence[Values]) -> bool:
