@@ -85,6 +85,12 @@ def at_least_one(where: str, name: str, value: Any, cure: str) -> None:
         raise ValueError(f"{where}({name}={shown(value)}): {name} must be a whole number of at least 1; {cure}.")
 
 
+def one_input(where: str, x: Any, cure: str = "Join the inputs into one array") -> None:
+    """Refuses an "x" that is a tuple, list or dict of arrays."""
+    if isinstance(x, tuple | list | Mapping):
+        raise ValueError(f"{where}: it takes one array, and 'x' has several inputs. {cure}.")
+
+
 def positive(where: str, name: str, value: Any, cure: str) -> None:
     """Raises a `ValueError` unless `value` is traced or a finite number above 0."""
     if is_concrete(value) and not (np.ndim(value) == 0 and np.isfinite(value) and value > 0):

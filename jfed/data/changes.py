@@ -132,6 +132,7 @@ def noise(deviation: float, to: float | None = None) -> Change:
 
     def changed(key: jax.Array, examples: dict) -> dict:
         x = leaf_named("noise", examples, "x")
+        _validate.one_input("noise", x)
         if x.dtype.kind in "iub" and x.dtype != np.uint8:
             raise ValueError(f"noise(x of {x.dtype}): it needs floats, or images as bytes. Convert the inputs.")
         drawn = numpy_generator("noise", key).standard_normal(x.shape, np.float32)
@@ -208,6 +209,7 @@ def _of_images(where: str, function: Callable, amounts: Callable, channels: tupl
 
     def changed(key: jax.Array, examples: dict) -> dict:
         x = leaf_named(where, examples, "x")
+        _validate.one_input(where, x)
         if channels and math.prod(x.shape[3:]) not in channels:
             raise ValueError(
                 f"{where}(x of shape {x.shape}): it needs colour images [E, H, W, 3]. Choose rotate or blur."

@@ -103,6 +103,7 @@ def _arrays(where: str, clients: Population, features: Any) -> tuple[Any, np.nda
         raise ValueError(f"{where}(clients): client {np.argmin(clients.size)} has no examples. Take fewer clients.")
     y = np.asarray(examples["y"], np.float64)
     if features is None:
+        _validate.one_input(f"{where}(clients)", examples["x"])
         a: Any = np.asarray(examples["x"], np.float64).reshape(len(y), -1)
     else:
         a = csr_array(features, dtype=np.float64)[np.asarray(examples["row"])]

@@ -45,6 +45,8 @@ _FOR_ALL_LABELS = (  # with a logit for the test labels too; other models keep t
     ),
 )
 
+_SEVERAL = "several"  # the `dtype` of inputs that are a tuple, list or dict of arrays, and so have no one shape
+
 USUAL: dict[Callable, Values] = {models.transformer: {"width": 64, "layers": 2, "heads": 4}}
 """Values for the arguments of models that have no default."""
 
@@ -127,14 +129,19 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
             f"compare(model={model!r}): a model by name needs examples {{'x': ..., 'y': ...}}; give a model."
         )
     x, y = frames.numbers(examples["x"]), examples["y"]
-    plan = Blueprint(model, x.shape[1:], of_images=of_images, dtype=x.dtype.name)
+    has_several = isinstance(x, tuple | list | Mapping)
+    if has_several:
+        plan = Blueprint(model, dtype=_SEVERAL)
+    else:
+        plan = Blueprint(model, x.shape[1:], of_images=of_images, dtype=x.dtype.name)
     if regression:
         return _for_numbers(plan, y)
     classes = int(np.max(y)) + 1
     is_released_shape = not of_images and registry.found("model", model).function not in _FOR_ALL_LABELS
     if isinstance(tested, Mapping) and "y" in tested and not is_released_shape:
         classes = max(classes, int(np.max(tested["y"])) + 1)
-    vocabulary = max(classes, int(np.max(x)) + 1) if np.issubdtype(x.dtype, np.integer) else None
+    are_tokens = not has_several and np.issubdtype(x.dtype, np.integer)
+    vocabulary = max(classes, int(np.max(x)) + 1) if are_tokens else None
     return plan._replace(outputs=classes, vocabulary=vocabulary)
 
 
@@ -330,6 +337,8 @@ def _named(name: str, plan: Blueprint) -> models.Model:
     projection = re.fullmatch(r"(.+)[:,] *projection=(\d+)", name)
     if projection and not _spelling.is_own(name):  # a user's function may have such an argument itself
         return models.projected(_named(projection[1], plan), int(projection[2]))
+    if plan.dtype == _SEVERAL:
+        return _for_several_inputs(name, plan)
     function, unnamed, named = registry.found("model", name)
     shape: Any = tuple(plan.shape)
     features = math.prod(shape)
@@ -347,6 +356,25 @@ def _named(name: str, plan: Blueprint) -> models.Model:
     if _torch.is_a(function, "nn.Module"):  # the file has made it
         make = function
     return pytorch.converted(make, shape, plan.dtype, plan.outputs) if pytorch.is_module(model) else model
+
+
+def _for_several_inputs(name: str, plan: Blueprint) -> models.Model:
+    """The model that a user's function makes; the data tell it only the number of its outputs."""
+    if not _spelling.is_own(name):
+        raise ValueError(
+            f"compare(model={name!r}): it takes one array, and 'x' has several inputs. Join the inputs into one array, "
+            "or give a model of your own, as in mine.py:net."
+        )
+    function = registry.found("model", name).function
+    sizes = {"num_classes": plan.outputs}
+    model: Any = function if pytorch.is_module(function) else registry.made("model", name, sizes)
+    if flax.is_module(model) or pytorch.is_module(model):
+        adapter = "from_nnx or from_linen" if flax.is_module(model) else "from_torch"
+        raise ValueError(
+            f"compare(model={name!r}): a module is converted only if 'x' is one array. For several inputs, name a "
+            f"function that converts it by models.{adapter}."
+        )
+    return model
 
 
 def _sizes(plan: Blueprint) -> Values:

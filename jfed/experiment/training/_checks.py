@@ -18,7 +18,7 @@ from jfed._programs import _inventory
 from jfed._training import _declaration, _linked, _needs
 from jfed._user_code import _purity
 from jfed.core import Population, Tree
-from jfed.experiment import _by_name, _described, registry
+from jfed.experiment import _by_name, _described, _spelling, registry
 from jfed.experiment._attacks import checks
 from jfed.experiment._described import described
 from jfed.experiment._protections import checks as protections
@@ -271,6 +271,9 @@ def _check_augment(cell: Cell, population: Population) -> None:
     augment = registry.augment(cell.values.get("augment")) if "augment" in cell.recipe else None
     if augment is not None and isinstance(population.examples, Mapping) and "x" in population.examples:
         _linked.check_changeable("compare(augment)", population.examples)
+        text = cell.values["augment"]
+        if isinstance(text, str) and not _spelling.has_own(text):
+            _validate.one_input(f"compare(augment={text!r})", population.examples["x"], "Give a function of your own")
         with _purity.tracing({"augment": augment}):
             jax.eval_shape(augment, jax.random.key(0), jax.tree.map(lambda x: x[:2], population.examples["x"]))
         x, is_jitter = population.examples["x"], "colour_jitter(" in str(described(augment))
