@@ -4,8 +4,8 @@
     python tests/faults.py gossip mesh   # those whose name or file contains one of the words
     python tests/faults.py --share 7/20  # a twentieth, as in a run of CI
 
-The faults are listed in `tests/planted/`. Run it before and after you make tests shorter: no fault that they
-found may be missed afterwards.
+The faults are listed in `tests/planted/`. A fault is found if a test fails with it and passes without it. Run this
+before and after you make tests shorter: no fault that they found may be missed afterwards.
 """
 
 import argparse
@@ -19,6 +19,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 import planted
 from helpers import shares
@@ -27,49 +28,89 @@ from planted import Fault
 ROOT = Path(__file__).parents[1]
 FILES = "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "CITATION.cff", "pyproject.toml"  # which tests read
 FAULTS = planted.all_faults()
+# A plugin of pytest that notes each test before it runs, since a crash leaves no report.
+LAST_TEST = """
+import pathlib
+
+def pytest_runtest_logstart(nodeid):
+    pathlib.Path(__file__).with_suffix(".txt").write_text(nodeid, encoding="utf-8")
+"""
 
 
-def plant(fault: Fault, folder: Path) -> None:
-    """Copies the project to a folder, with the fault in it."""
+class Run(NamedTuple):
+    """What a call of pytest gave."""
+
+    code: int
+    last_test: str  # empty if none has begun
+    output: str
+
+
+def copy_project(folder: Path) -> None:
     # With its bytecode, which stays valid since a copy keeps the times of files. That of tests would hold their paths.
     shutil.copytree(ROOT / "jfed", folder / "jfed", ignore=shutil.ignore_patterns("*.pyc.*"))  # still being written
     for name in ("tests", "experiments", "benchmarks", "docs", "notebooks"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in FILES:
         shutil.copy(ROOT / name, folder)
+
+
+def plant(fault: Fault, folder: Path) -> None:
+    """Replaces the fault's line in a copy of the project."""
     text = (folder / fault.file).read_text(encoding="utf-8")
     assert text.count(fault.right) == 1, f"{fault.name}: not once in {fault.file}: {fault.right}"
     (folder / fault.file).write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
 
 
-def is_found(fault: Fault, deadline: float | None = None) -> bool:
-    """Whether one of the fault's tests fails or crashes. Raises `subprocess.TimeoutExpired` at the deadline."""
+def run_tests(selection: list[str], *, fault: Fault | None, deadline: float | None) -> Run:
+    """Runs tests in a new copy until one fails. Raises `subprocess.TimeoutExpired` at the deadline."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
-        plant(fault, Path(name))
+        folder = Path(name)
+        copy_project(folder)
+        if fault:
+            plant(fault, folder)
+        (folder / "last_test.py").write_text(LAST_TEST, encoding="utf-8")
+        (folder / "last_test.txt").touch()
         # Nobody reads why a test failed, so pytest need not rewrite assertions or parse files for a traceback.
-        command = [sys.executable, "-m", "pytest", "-x", "-q", "--assert=plain", "--tb=line", *fault.tests.split()]
-        env = os.environ | {"PYTHONPATH": name}
-        for cases in ("not slow", "slow"):
-            left = None if deadline is None else deadline - time.monotonic()
-            ran = subprocess.run(
-                [*command, "-m", cases], cwd=name, env=env, capture_output=True, text=True, timeout=left
-            )
-            if ran.returncode == 1 or ran.returncode < 0:
-                return True
-            if ran.returncode not in (0, 5):  # 5: there is no such case
-                output = ran.stdout[-2000:] + ran.stderr[-2000:]
-                raise RuntimeError(f"{fault.name}: pytest did not run its tests:\n{output}")
-    return False
+        options = "-x", "-q", "--assert=plain", "--tb=line", "-p", "last_test"
+        ran = subprocess.run(
+            [sys.executable, "-m", "pytest", *options, *selection],
+            cwd=folder,
+            env=os.environ | {"PYTHONPATH": name},
+            capture_output=True,
+            text=True,
+            timeout=None if deadline is None else deadline - time.monotonic(),
+        )
+        last_test = (folder / "last_test.txt").read_text(encoding="utf-8")
+    return Run(ran.returncode, last_test, ran.stdout[-2000:] + ran.stderr[-2000:])
+
+
+def failing_tests(fault: Fault, deadline: float | None) -> list[str]:
+    """Pytest's arguments for the first of the fault's tests that fails or crashes with it; empty if all pass."""
+    for cases in ("not slow", "slow"):
+        selection = [*fault.tests.split(), "-m", cases]
+        run = run_tests(selection, fault=fault, deadline=deadline)
+        if run.code == 1 or run.code < 0:
+            return [run.last_test] if run.last_test else selection  # an import may fail before any test
+        if run.code not in (0, 5):  # 5: there is no such case
+            raise RuntimeError(f"{fault.name}: pytest did not run its tests:\n{run.output}")
+    return []
 
 
 def outcome(fault: Fault, deadline: float | None) -> str:
-    """Returns "found" or "MISSED", or "skipped" if the deadline comes first."""
+    """Returns "found", "MISSED", "BROKEN" if the test also fails without the fault, or "skipped" at the deadline."""
     if deadline is not None and time.monotonic() >= deadline:
         return "skipped"
     try:
-        return "found" if is_found(fault, deadline) else "MISSED"
+        failing = failing_tests(fault, deadline)
+        if not failing:
+            return "MISSED"
+        control = run_tests(failing, fault=None, deadline=deadline)
     except subprocess.TimeoutExpired:
         return "skipped"
+    if control.code in (0, 5):
+        return "found"
+    print(f"{' '.join(failing)} also fails without the fault {fault.name!r}:\n{control.output}", file=sys.stderr)
+    return "BROKEN"
 
 
 def chosen(words: list[str], share: shares.Share) -> list[Fault]:
@@ -79,7 +120,7 @@ def chosen(words: list[str], share: shares.Share) -> list[Fault]:
 
 
 def main(arguments: list[str]) -> int:
-    """Prints a line for each fault; returns the number of those that no test finds."""
+    """Prints a line for each fault; returns the number of those that are missed or whose test is broken."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("words", nargs="*", help="only the faults whose name or file contains one of these")
     parser.add_argument("--share", default="1/1", metavar="K/N", help="only share K of N")
@@ -106,7 +147,7 @@ def main(arguments: list[str]) -> int:
             print(f"{result:7} {fault.file}: {fault.name}", flush=True)
             counts[result] += 1
     print(f"{counts['found']} of {len(faults)} faults found, {counts['skipped']} skipped for lack of time")
-    return counts["MISSED"]
+    return counts["MISSED"] + counts["BROKEN"]
 
 
 if __name__ == "__main__":

@@ -69,6 +69,31 @@ def test_a_fault_is_found_if_a_test_fails_or_crashes_and_else_missed(project, ca
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[:-1]] == ["found", "found", "MISSED"]
 
 
+@pytest.mark.parametrize(
+    "test", ["def test_it(): assert twice(2) == 5", "def test_it(): os.kill(os.getpid(), 9)", "os.kill(os.getpid(), 9)"]
+)
+def test_a_fault_is_not_found_by_a_test_that_also_fails_without_it(project, tmp_path, capsys, test):
+    (tmp_path / "tests/test_it.py").write_text(f"from jfed.twice import os, twice\n{test}\n")
+    project("3 * x")
+    assert faults.main([]) == 1
+    assert capsys.readouterr().out.startswith("BROKEN  jfed/twice.py: 3 * x\n0 of 1 faults found")
+
+
+def test_only_the_test_that_failed_runs_without_the_fault(project, tmp_path):
+    log = tmp_path / "log"
+    (tmp_path / "tests/test_it.py").write_text(
+        "import pytest\n"
+        "from jfed.twice import twice\n"
+        "@pytest.mark.parametrize('x', [0, 1, 2], ids='x is {}'.format)\n"
+        "def test_it(x):\n"
+        f"    with open({str(log)!r}, 'a') as file: print(x, twice(x), file=file)\n"
+        "    assert twice(x) == x + x\n"
+    )
+    project("3 * x")
+    assert faults.main([]) == 0
+    assert log.read_text().splitlines() == ["0 0", "1 3", "1 2"]
+
+
 @pytest.mark.parametrize("seconds", ["0", "1"])
 def test_a_fault_that_is_not_decided_in_time_is_counted_as_skipped(project, capsys, seconds):
     project("time.sleep(60)")
