@@ -160,6 +160,12 @@ def test_a_threshold_leaves_room_unused(fraction):
     assert np.count_nonzero(message.payload["values"]) == 3
 
 
+def test_the_index_of_an_empty_slot_is_not_read_as_0_if_the_length_is_a_power_of_two():
+    x = np.zeros(64)
+    x[0] = 2.0
+    np.testing.assert_array_equal(both(compress.threshold(1.0, capacity=3 / 64), x)[1], x)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("fraction", cases(0.2, further=[0.01]))
 def test_a_threshold_that_too_many_exceed_keeps_the_largest(fraction):
@@ -193,6 +199,14 @@ def test_senders_of_a_round_send_the_same_coordinates_and_others_in_the_next():
     one, other = coordinates()[:, 0], coordinates()[:, 1]
     np.testing.assert_array_equal(one, other)
     assert np.all(one.sum(1) == KEPT) and len(np.unique(one[:10], axis=0)) == 10
+
+
+def test_random_k_multiplies_what_it_keeps_by_d_over_k():
+    x = np.arange(1.0, D + 1)
+    decoded = np.asarray(both(compress.random_k(k=KEPT), x)[1])
+    kept = decoded != 0
+    assert kept.sum() == KEPT
+    np.testing.assert_allclose(decoded[kept], x[kept] * D / KEPT, rtol=1e-6)
 
 
 def test_coordinates_are_drawn_uniformly_and_in_pairs():

@@ -144,6 +144,11 @@ def test_every_schedule_trains_as_one_device(name, recompute):
     assert_trains_as_one_device(*model_of("small"), {"pipe": 2}, **options)
 
 
+def test_three_stages_with_delayed_weight_gradients_train_as_one_device():
+    """With two stages, the next device is also the previous one."""
+    assert_trains_as_one_device(MLP, ROWS, {"pipe": 3}, schedule=schedules.zb_h1, microbatches=4, fill=np.nan)
+
+
 def is_matrix(params):
     return jax.tree.map_with_path(lambda path, x: tree.name_of(path).endswith("kernel"), params)
 
