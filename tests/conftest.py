@@ -99,6 +99,8 @@ def pytest_configure(config):
     """Makes tests strict, as `JFED_STRICT` does for the programs that they start, and refuses a wrong share at once."""
     config.addinivalue_line("filterwarnings", "error::jfed.messages.ResultInDoubt")
     shares_of(config)
+    if config.option.shuffle or not runs_long_tests(config):
+        config.option.loadscopereorder = False  # xdist would begin with the files that have the most cases
 
 
 def pytest_addoption(parser):
@@ -141,7 +143,7 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Leaves out other shares and unwanted tests, and puts tests that share programs side by side."""
+    """Leaves out other shares and unwanted tests, orders the files, and puts tests that share programs side by side."""
     (share, long_share), with_slow_cases = shares_of(config), runs_slow_cases(config)
 
     def is_wanted(item):
@@ -154,6 +156,8 @@ def pytest_collection_modifyitems(config, items):
     paths = list(dict.fromkeys(item.path for item in items))
     if config.option.shuffle:
         paths.sort(key=lambda path: shares.checksum(f"{config.option.shuffle} {path.name}"))
+    elif not runs_long_tests(config):
+        paths.sort(key=lambda path: essentials.place_of(below_tests(path)))
     places = {path: place for place, path in enumerate(paths)}
     items.sort(key=lambda item: (places[item.path], group_of(item)))
 

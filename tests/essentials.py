@@ -1,36 +1,46 @@
 """The tests that README's command runs: every law of the architecture, and what a user relies on in every package.
 
-An entry is a file below tests/ without "test_", then any words. With words, it takes the tests whose names have one.
+An entry is a file below tests/ without "test_", then any words. With words, it takes the tests whose names have one;
+a word may go on into the name of a case, as in `finished_runs[objects`.
 """
 
 from pathlib import PurePath
+
+# What the kit exists for runs first: rounds, collectives, pipelines and tensor parallelism, and compressors.
+CORE = "test_golden.py", "algorithms/", "run/", "clients/", "collectives/", "parallel/", "compress/"
 
 LAWS = {  # by the tests that docs/architecture.md names for each
     "methods.py": ["algorithms/common change_nothing every_client_map empty_slots saved_and_restored"],
     "test_resume.py": ["resume"],
     "cluster/": ["cluster/stopping", "cluster/buckets", "cluster/joining"],
     "experiment/test_compiling.py": ["experiment/compiling the_same_comparison"],
-    "cpu/test_costs.py": ["cpu/costs"],
+    "cpu/test_costs.py": ["cpu/costs cost_a_small_multiple"],
     "run/test_stream.py": ["run/stream is_the_run_on"],
     "run/test_client_state.py": ["run/client_state computes_the_same do_not_depend_on_the_place"],
     "test_highest_precision.py": ["highest_precision"],
     "poisoning/test_wrapper.py": ["poisoning/wrapper an_honest_client a_flip_of_all"],
-    "privacy/test_sensitivity.py": ["privacy/sensitivity a_client_moves_the_release an_example_moves"],
+    "privacy/test_sensitivity.py": ["privacy/sensitivity a_client_moves_the_release"],
     "test_local.py": ["local"],
     "compress/test_common.py": ["compress/common within_its_bounds a_sharded_array on_a_manual_axis"],
     "reduces.py": ["collectives/common"],
     "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
     "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],
-    "meshes.py": ["parallel/sharded", "parallel/pipeline", "parallel/any_model three_steps_of_adam plan_of_megatron"],
+    "meshes.py": [
+        "parallel/sharded",
+        "parallel/pipeline",
+        "parallel/any_model three_steps_of_adam three_stages plan_of_megatron",
+    ],
     "helpers/diloco_methods.py": ["parallel/seldom eight_devices_train"],
     "peer_methods.py": ["gossip/common"],
     "helpers/analyses.py": ["programs/spellings", "programs/operations a_new_product"],
-    "released/": ["released released_names resumes_without_training"],
+    "released/": ["released released_names finished_runs[two_seeds finished_runs[objects finished_runs[subroutine"],
 }
 
 PACKAGES = {  # besides the laws
     "aggregate": ["aggregate/common", "aggregate/rules"],
     "algorithms": [
+        "golden",
+        "algorithms/federated",
         "algorithms/papers",
         "algorithms/builder a_stack_has_each what_cannot_work",
         "algorithms/in_python trains_from_its_own_model new_lambdas_compile_nothing a_slip_is_named",
@@ -38,44 +48,30 @@ PACKAGES = {  # besides the laws
     "analysis": ["analysis/count"],
     "availability": ["sampling", "availability dropout partial_work"],
     "clients": ["clients/maps", "clients/shared_weights a_plain_loop"],
-    "collectives": ["collectives/cost"],
-    "compress": ["compress/feedback"],
-    "data": [
-        "data/partition",
-        "data/population",
-        "data/read_images",
-        "data/read_texts",
-        "data/readers",
-        "data/sets",
-        "data/table",
-    ],
+    "collectives": ["collectives/compressed", "collectives/cost"],
+    "compress": ["compress/sparse", "compress/quantize", "compress/sign", "compress/feedback"],
+    "data": ["data/partition dirichlet", "data/population"],
     "deploy": ["deploy/methods nodes_train_the_model personal_parts_stay", "transport"],
     "experiment": [
-        "experiment/compare a_seed_is_the_single_run a_killed_comparison a_mistake_is_named",
-        "experiment/compare_in_python give_the_curves_of_the_built_in",
+        "experiment/compare a_seed_is_the_single_run a_mistake_is_named",
         "experiment/command learns_a_table",
-        "experiment/changes a_constant_or_a_helper",
-        "experiment/protections compression_saves_simulated_time",
-        "experiment/strategies equals_a_plain_loop",
-        "experiment/language_models equals_a_plain_loop",
     ],
     "gossip": ["gossip/methods"],
-    "graphs": ["graphs/compare_graphs tested_with_the_cut_edges", "graphs/cutting", "graphs/readers_files"],
+    "graphs": ["graphs/cutting"],
     "incentives": ["incentives/shapley"],
     "local": ["local/passes"],
     "metrics": ["metrics"],
-    "models": ["models/losses", "models/precision", "models/zoo"],
-    "parallel": ["parallel/schedules"],
+    "models": ["models/losses"],
+    "parallel": ["parallel/tensor", "parallel/schedules"],
     "plot": ["report/page"],
     "poisoning": ["poisoning/backdoors"],
     "privacy": [
         "privacy/budgets private_scaffold with_a_norm_it_is_dp_fedavg",
         "privacy/secure masked_and_packed",
-        "privacy/secagg",
     ],
     "problems": ["problems"],
     "report": ["report/comparison"],
-    "run": ["run/rounds", "run/debugging a_nan_in_a_gradient", "checkpoint"],
+    "run": ["run/rounds", "checkpoint"],
     "systems": ["systems/fleet", "systems/traces"],
     "vertical": ["vertical/split the_programs_of_the_parties"],
     "_cpu": ["cpu/kernels random_programs_equal_lax"],
@@ -85,7 +81,7 @@ PROJECT = [  # what any change may outdate
     "dependencies",
     "docstrings",
     "essentials",
-    "faults",
+    "faults changes_one_line still_occurs",
     "layers a_room only_one",
     "manual_links",
     "stubs up_to_date",
@@ -102,6 +98,12 @@ def file_of(name: str) -> str:
 
 
 WORDS = {file_of(name): words for name, *words in ENTRIES}
+
+
+def place_of(file: str) -> tuple[int, int]:
+    """Sorts the files of README's command: those of the core in its order, and otherwise as they are listed here."""
+    part = next((place for place, start in enumerate(CORE) if file.startswith(start)), len(CORE))
+    return part, list(WORDS).index(file)
 
 
 def holds(file: str, test: str) -> bool:

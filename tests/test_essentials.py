@@ -21,5 +21,8 @@ def test_every_public_package_has_an_entry():
 def test_each_file_has_one_entry_and_each_word_selects_a_test():
     assert len(essentials.WORDS) == len(essentials.ENTRIES)
     for file, words in essentials.WORDS.items():
-        names = " ".join(re.findall(r"def (test_\w+)", (ROOT / "tests" / file).read_text(encoding="utf-8")))
-        assert not [word for word in words if word not in names], file
+        text = (ROOT / "tests" / file).read_text(encoding="utf-8")
+        names = " ".join(re.findall(r"def (test_\w+)", text))
+        for word in words:
+            name, _, case = word.partition("[")
+            assert name in names and case in text, f"{file}: {word}"

@@ -11,7 +11,7 @@ import pytest
 from helpers import shares
 
 HERE = Path(__file__).parent
-FILES = "faults", "local", "resume", "launch"  # README's command runs all but the last
+FILES = "docstrings", "golden", "resume", "launch"  # README's command runs all but the last
 TESTS = """
 import pytest
 
@@ -36,14 +36,16 @@ import contextlib, io, json, pathlib, sys, pytest
 
 def printed(*arguments):
     with contextlib.redirect_stdout(io.StringIO()) as out:
-        pytest.main(["-q", "--import-mode=importlib", "--every-case", "-W", "ignore", *arguments])
+        pytest.main(["-q", "--import-mode=importlib", "-W", "ignore", *arguments])
     return out.getvalue().splitlines()
 
 def listed(*arguments):
-    return [line for line in printed("--collect-only", *arguments) if "::" in line]
+    return [line for line in printed("--collect-only", "--every-case", *arguments) if "::" in line]
 
 runs = {"all": listed(), "shares": [listed("--share", f"{k}/3") for k in (1, 2, 3)]}
-runs |= {"shuffled": [listed("--shuffle", seed) for seed in "123"], "late": printed("--seconds", "1e-9")}
+runs["shuffled"] = [listed("--shuffle", seed) for seed in "123"]
+runs["late"] = printed("--every-case", "--seconds", "1e-9")
+runs["readme"] = [line for line in printed("--collect-only") if line.endswith("::test_one")]
 runs["long"] = [listed("--long-share", f"{k}/3") for k in (1, 2, 3)]
 pathlib.Path("test_0.py").write_text("def test_new(): pass")
 runs["later"] = [listed("--share", f"{k}/3") for k in (1, 2, 3)]
@@ -73,6 +75,10 @@ def test_each_test_lies_in_exactly_one_share(runs):
 def test_a_share_of_the_long_files_keeps_all_other_files(runs):
     for test in runs["all"]:
         assert sum(test in share for share in runs["long"]) == (1 if "test_launch" in test else 3)
+
+
+def test_the_command_of_readme_begins_with_the_core(runs):
+    assert runs["readme"] == [f"test_{name}.py::test_one" for name in ("golden", "docstrings", "resume")]
 
 
 def test_a_new_test_moves_no_other(runs):
