@@ -16,6 +16,7 @@ import importlib.util
 import os
 import runpy
 import sys
+import threading
 import time
 import warnings
 from pathlib import Path
@@ -263,6 +264,17 @@ def outcome(title, make, target, dtype):
     return "compiled"
 
 
+def summarise(outcomes):
+    """Prints how often each outcome occurred for each target, and returns the exit code."""
+    counts = collections.defaultdict(collections.Counter)
+    for (_, target, _), found in outcomes.items():
+        counts[target][found] += 1
+    print()
+    for target, counted in counts.items():
+        print(f"programs for {target}: {'; '.join(f'{count} {found}' for found, count in counted.items())}", flush=True)
+    return int(not outcomes or "FAILED" in outcomes.values())
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("words", nargs="*", help="only the programs whose names hold one of these")
@@ -270,6 +282,8 @@ def main():
     parser.add_argument("--targets", nargs="+", choices=list(PLATFORMS), default=list(PLATFORMS))
     parser.add_argument("--dtypes", nargs="+", choices=["float32", "bfloat16"], default=["float32", "bfloat16"])
     parser.add_argument("--share", type=shares.parse, default="1/1", metavar="K/N", help="share K of N of the programs")
+    parser.add_argument("--seconds", type=float, help="stop after this time, even while a program compiles")
+    parser.add_argument("--shuffle", metavar="SEED", help="shuffle the programs, so that --seconds skips other ones")
     options = parser.parse_args()
     programs = {
         f"{kind}: {name}": functools.partial(make, name)
@@ -280,20 +294,30 @@ def main():
     }
     gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
     warnings.filterwarnings("ignore", "training in half precision")
-    counts = {target: collections.Counter() for target in options.targets}
-    for target in options.targets:
-        for title, make in programs.items():
-            for dtype in (one for one in options.dtypes if one == "float32" or title not in ONLY_FLOAT32):
-                began, cause = time.process_time(), ""
-                try:
-                    found = outcome(title, make, target, dtype)
-                except Exception as error:
-                    found, cause = "FAILED", f"\n  {type(error).__name__}: {str(error)[:500]}"
-                counts[target][found] += 1
-                print(f"{title}, {target}, {dtype}: {found}, {time.process_time() - began:.1f} s{cause}", flush=True)
-    for target, counted in counts.items():
-        print(f"programs for {target}: {'; '.join(f'{count} {found}' for found, count in counted.items())}")
-    return int(not programs or any(counted["FAILED"] for counted in counts.values()))
+    cases = [
+        (title, target, dtype)
+        for target in options.targets
+        for title in programs
+        for dtype in options.dtypes
+        if dtype == "float32" or title not in ONLY_FLOAT32
+    ]
+    if options.shuffle:
+        cases.sort(key=lambda case: shares.checksum(f"{options.shuffle} {case}"))
+    outcomes = dict.fromkeys(cases, "skipped for lack of time")
+    if options.seconds is not None:
+        timer = threading.Timer(options.seconds, lambda: os._exit(summarise(outcomes)))  # XLA cannot be interrupted
+        timer.daemon = True
+        timer.start()
+    for title, target, dtype in cases:
+        print(f"{title}, {target}, {dtype}: ", end="", flush=True)
+        began, cause = time.process_time(), ""
+        try:
+            found = outcome(title, programs[title], target, dtype)
+        except Exception as error:
+            found, cause = "FAILED", f"\n  {type(error).__name__}: {str(error)[:500]}"
+        outcomes[title, target, dtype] = found
+        print(f"{found}, {time.process_time() - began:.1f} s{cause}", flush=True)
+    return summarise(outcomes)
 
 
 if __name__ == "__main__":

@@ -87,10 +87,10 @@ def is_long(item):
     return not essentials.holds(below_tests(item.path), item.name)
 
 
-def shares_of(config):
-    """Returns the shares that the command asks for: of all tests, and of those that only --long runs."""
+def share_of(config):
+    """Returns the share of the tests that the command asks for."""
     try:
-        return shares.parse(config.option.share), shares.parse(config.option.long_share)
+        return shares.parse(config.option.share)
     except ValueError as error:
         raise pytest.UsageError(error) from None
 
@@ -98,7 +98,7 @@ def shares_of(config):
 def pytest_configure(config):
     """Makes tests strict, as `JFED_STRICT` does for the programs that they start, and refuses a wrong share at once."""
     config.addinivalue_line("filterwarnings", "error::jfed.messages.ResultInDoubt")
-    shares_of(config)
+    share_of(config)
     if config.option.shuffle or not runs_long_tests(config):
         config.option.loadscopereorder = False  # xdist would begin with the files that have the most cases
 
@@ -108,7 +108,6 @@ def pytest_addoption(parser):
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
     parser.addoption("--seconds", type=float, help="skip the tests that have not begun after this time")
     parser.addoption("--share", default="1/1", metavar="K/N", help="run share K of N of the selected tests")
-    parser.addoption("--long-share", default="1/1", metavar="K/N", help="the same for the tests of --long alone")
     parser.addoption("--shuffle", metavar="SEED", help="shuffle the files, so that --seconds skips other ones")
 
 
@@ -144,10 +143,10 @@ def pytest_ignore_collect(collection_path, config):
 
 def pytest_collection_modifyitems(config, items):
     """Leaves out other shares and unwanted tests, orders the files, and puts tests that share programs side by side."""
-    (share, long_share), with_slow_cases = shares_of(config), runs_slow_cases(config)
+    share, with_slow_cases = share_of(config), runs_slow_cases(config)
 
     def is_wanted(item):
-        if is_long(item) and not (runs_long_tests(config) and long_share.holds(unit_of(item))):
+        if is_long(item) and not runs_long_tests(config):
             return False
         return share.holds(unit_of(item)) and (with_slow_cases or "slow" not in item.keywords)
 

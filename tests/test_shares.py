@@ -46,7 +46,6 @@ runs = {"all": listed(), "shares": [listed("--share", f"{k}/3") for k in (1, 2, 
 runs["shuffled"] = [listed("--shuffle", seed) for seed in "123"]
 runs["late"] = printed("--every-case", "--seconds", "1e-9")
 runs["readme"] = [line for line in printed("--collect-only") if line.endswith("::test_one")]
-runs["long"] = [listed("--long-share", f"{k}/3") for k in (1, 2, 3)]
 pathlib.Path("test_0.py").write_text("def test_new(): pass")
 runs["later"] = [listed("--share", f"{k}/3") for k in (1, 2, 3)]
 print(json.dumps(runs))
@@ -70,11 +69,6 @@ def runs(tmp_path_factory):
 
 def test_each_test_lies_in_exactly_one_share(runs):
     assert all(runs["shares"]) and sorted(sum(runs["shares"], [])) == sorted(runs["all"])
-
-
-def test_a_share_of_the_long_files_keeps_all_other_files(runs):
-    for test in runs["all"]:
-        assert sum(test in share for share in runs["long"]) == (1 if "test_launch" in test else 3)
 
 
 def test_the_command_of_readme_begins_with_the_core(runs):

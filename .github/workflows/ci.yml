@@ -11,11 +11,11 @@ permissions:
 jobs:
   tests:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0  # the history chooses the share, and the files whose types are checked
+          fetch-depth: 0  # the history chooses the turns, the change, and the files whose types are checked
       - uses: actions/setup-python@v6
         with:
           python-version: |
@@ -24,7 +24,7 @@ jobs:
             3.13
       - run: .ci/run
         env:
-          CI_BASE: ${{ github.event.pull_request.base.sha }}  # empty for a push
+          CI_BASE: ${{ github.event.pull_request.base.sha }}  # empty for a push, whose change is its recent commits
 
   manual:
     runs-on: ubuntu-latest
