@@ -5,7 +5,7 @@
 
 Each case that ends adds a line with its outcome, seconds and name to `.every_case/COMMIT.tsv`. Cases that have passed
 on this commit do not run again; uncommitted changes have a list of their own. A case that fails or crashes its worker
-runs once more in a new process, since the cause may be the memory that earlier cases took.
+runs again in a new process, since the cause may be the memory that earlier cases took.
 """
 
 import collections
