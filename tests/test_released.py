@@ -40,7 +40,13 @@ FOLDERS += [(name, "522a9e8") for name in (*comparisons.REPEATED_BY_522A9E8, *co
 QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
 QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c"), ("flax_remat", "369394c")]
 QUICK += [("secure_grid_killed", "522a9e8")]
-OF_THE_MACHINE = {"step_seconds", "step_seconds_ethernet", "step_seconds_nvlink", "device_bytes"}
+OF_THE_MACHINE = {
+    "step_seconds",
+    "step_seconds_ethernet",
+    "step_seconds_nvlink",
+    "step_seconds_internet",
+    "device_bytes",
+}
 NAMES = json.loads((RELEASED / "names.json").read_text())
 
 
@@ -285,6 +291,9 @@ def resumed(folder, release, **changes):
     """Resumes a folder under strict; those that hold a wrong or doubtful result say so, and go on as they began."""
     if folder.name == "dp_fedavg":
         with pytest.warns(messages.NoPrivacyGuarantee, match="4 clients make delta 0.22"):
+            return comparisons.compare(folder, **changes)
+    if folder.name.startswith("budgets") and release == "522a9e8":
+        with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):
             return comparisons.compare(folder, **changes)
     if folder.name.startswith("flax_remat"):
         with pytest.warns(messages.DoubtfulComparison, match="hidden/kernel.* for the head"):
