@@ -29,7 +29,6 @@ class Interface:
     graph: Any = None  # the `graphs.networks.Parts` of a graph neural network
     members: tuple = ()  # the models among which the parameters of a `models.one_of` choose
     traits: Any = None  # of an aggregator's `update`
-    holds_messages: bool = False  # such an `update` has those of earlier rounds, so its method decides when to step
     view: Callable | None = None  # `(population, t) -> population`, from which a sampler draws
     reaches_nodes: bool = False  # a client map sends its work to other machines
     secret: Callable | None = None  # of such a map: `key -> key` that only the server knows

@@ -17,6 +17,7 @@ MOVED = (
     ("jfed.algorithms", "fine_tune lora ranks fedkseed", "jfed.algorithms.fine_tuning.*"),
     ("jfed.algorithms", "fedema fedmatch semifl kfed", "jfed.algorithms.few_labels.*"),
     ("jfed.algorithms", "heterofl static_norm splitfed", "jfed.algorithms.sub_models.*"),
+    ("jfed.algorithms", "_stages", "jfed.algorithms._round.round"),  # which pickled states name
     ("jfed.availability", "durations", "jfed.availability.stragglers"),
     ("jfed.clients", "by_default", "jfed.clients.cores"),
     ("jfed.clients", "dealt stationary", "jfed.clients.sharded"),

@@ -9,7 +9,7 @@ import jax
 from jfed import tree
 from jfed._training import _declaration, _influence, _needs
 from jfed._training._declaration import MODEL, UPDATE, Message, Round, Test
-from jfed.algorithms._stages import knows_model
+from jfed.algorithms._round.round import knows_model
 from jfed.core import Algorithm, Cohort, Population, Tree
 
 

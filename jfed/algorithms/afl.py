@@ -14,7 +14,7 @@ import optax
 from jfed import _validate, declare, tree
 from jfed._training._declaration import Message, wrapped
 from jfed.algorithms._declaring import declared
-from jfed.algorithms._stages import ReadByServer
+from jfed.algorithms._round.client import ReadByServer
 from jfed.algorithms._work import by_part, equally_weighted, scaled, server_of, specialised, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort

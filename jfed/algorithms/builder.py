@@ -28,7 +28,6 @@ from jfed import _offload, _validate, tree
 from jfed._cpu import _cores
 from jfed._training import _keys
 from jfed._training._declaration import MODEL, UPDATE, Round, wrapped
-from jfed.algorithms import _stages
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection
 from jfed.algorithms._builder._at_client import AtClient, Result
 from jfed.algorithms._builder._at_server import AtServer, Server, Stack, Updated
@@ -36,7 +35,8 @@ from jfed.algorithms._builder._client import Client
 from jfed.algorithms._builder._forward import Forward
 from jfed.algorithms._builder._shares import Share
 from jfed.algorithms._declaring import declared
-from jfed.algorithms._stages import FederatedState
+from jfed.algorithms._round.client import TrackedByServer
+from jfed.algorithms._round.round import FederatedState, knows_model
 from jfed.algorithms._work import equally_weighted, specialised
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
@@ -187,7 +187,7 @@ def build(
         return jax.vmap(lambda i: nbytes(now.before.params, i, now.before.round, **drawn))(now.cohort.ids)
 
     def bytes_down(now: Round) -> jax.Array:
-        before, is_known = now.before, _stages.knows_model(now.before)
+        before, is_known = now.before, knows_model(now.before)
         got = _down.nbytes(name, sent, before.params, before.server, now.cohort.ids, model_is_known=is_known)
         if nbytes is not None and not is_known:
             got = own_bytes(now)[0].astype(got.dtype)
@@ -259,13 +259,13 @@ def _federated(at_client: AtClient, at_server: AtServer, down: _down.Down | None
         options["decode"] = functools.partial(_at_server.decoded, at_server)
         own |= {"nbytes": None if _codes_messages(options) else _at_server.nbytes}
         if options.get("uplink") is not None:
-            options["uplink"] = _at_server.uplink_of(at_server)
+            options["uplink"] = _at_server.uplink_of(at_server.where, at_server.compressed, options["uplink"])
     if at_server.stacked:
         own |= {"aggregator": _at_server.stacking()}
     if down is not None:
         own["broadcast"] = lambda held, shared, clients: _down.Source(_at_server.state_in(at_server, held), down)
     given = {name: value for name, value in options.items() if value is not None}
-    memory = _stages.TrackedByServer(at_client.memory) if at_client.memory and tracks_clients else at_client.memory
+    memory = TrackedByServer(at_client.memory) if at_client.memory and tracks_clients else at_client.memory
     return specialised(at_client.where, _at_client.client_work(at_client, kept), given, memory=memory, **own)
 
 

@@ -20,14 +20,15 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, _validate, availability, declare, messages, tree
-from jfed._training import _clock, _declaration, _keys
+from jfed._training import _clock, _declaration, _keys, _optimizer
 from jfed._training._summands import protection_of
-from jfed.algorithms import _buffered_sum
+from jfed.algorithms._round.buffered import Buffered, Returns, Schedule
+from jfed.algorithms._round.encoded import uplink_for
 from jfed.algorithms._work import specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.availability import Duration
 from jfed.availability.stragglers import only, present
-from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
+from jfed.core import Algorithm, ClientWork, Cohort, Summation, Tree
 
 
 class Places(NamedTuple):
@@ -39,20 +40,11 @@ class Places(NamedTuple):
     left: jax.Array  # [M] int32, steps of the server before the client started
 
 
-class _Returns(NamedTuple):
-    """The clients that finish before the next step of the server, in order."""
-
-    place: jax.Array  # [K] int32
-    row: jax.Array  # [K] int32, in this round's cohort; -1 for those that started in an earlier round
-    staleness: jax.Array  # [K] float32, steps of the server since they started
-    real: jax.Array  # [K] bool; False if clients ran out, since too many were lost
-
-
 class _Events(NamedTuple):
     """The events before the next step of the server."""
 
     places: Places  # after the events
-    returns: _Returns
+    returns: Returns
     awaited: jax.Array  # [] bool, whether the server waited for the returns: not while places are being filled
     elapsed: jax.Array  # [] float32, seconds
     gone: jax.Array  # [] int32, clients that started
@@ -156,43 +148,17 @@ def asynchronous(
     if buffer > concurrency:
         raise ValueError(f"{where}(buffer={buffer}): no more than concurrency={concurrency} can return; lower it.")
 
-    secure = _buffered_sum.of(where, options)
-    if secure is not None and (fewest := protection_of(secure.summed_as).fewest) > buffer:
-        raise ValueError(
-            f"{where}(buffer={buffer}): a secure sum needs {fewest} updates, so every buffer would be discarded. Take "
-            f"fedbuff with buffer={fewest} and a larger concurrency, or give it secure_sum=none."
-        )
-    options = options if secure is None else secure.options
-
-    def init_aggregator(like):
-        # Of each place, what is kept of the client in it. Within a round it also holds the `returns` and, of each
-        # client of the cohort, what is `new`.
-        return {"messages": tree.zeros(like, (concurrency,)), "weights": jnp.zeros(concurrency)}
-
-    def aggregate(stack, state, params=None, *, weights, **extra_args):
-        """The mean of the messages that are due, some of them of clients that start in this round."""
-        new = {"messages": jax.vmap(kept, (None, 0))(params, stack), "weights": weights}
-        held = {name: state[name] for name in new}
-        returns = state["returns"]
-        of_this_round = tree.take(new, jnp.maximum(returns.row, 0))
-        due = tree.select(returns.row >= 0, of_this_round, tree.take(held, returns.place))
-        due["weights"] = jnp.where(returns.real, due["weights"], 0.0)
-        total = jnp.maximum(jnp.sum(due["weights"]), jnp.finfo(jnp.float32).tiny)
-        share = due["weights"] * staleness(returns.staleness) / total
-        changes = jax.vmap(recalled, (None, 0))(params, due["messages"])
-        if secure is not None:
-            shared = Shared(params, (), extra_args["key"], extra_args["round"])
-            mean, summed = secure.mean(changes, staleness(returns.staleness), due["weights"], state["summed"], shared)
-            return mean, state | {"new": new, "summed": summed}
-        mean = jax.tree.map(lambda m: jnp.tensordot(share.astype(m.dtype), m, 1, precision="highest"), changes)
-        return mean, state | {"new": new}
-
+    secure = _secure_sum(where, buffer, options)
+    if secure is not None:
+        options = {name: value for name, value in options.items() if name != "summed_as"}
+        if options.get("uplink") is not None:
+            options["uplink"] = uplink_for(secure, _optimizer.transform_of(where, "uplink", options["uplink"]))
     inner = specialised(
         where,
         work,
         options,
         server=server,
-        aggregator=optax.GradientTransformationExtraArgs(init_aggregator, _marks.add(aggregate, holds_messages=True)),
+        aggregator=Buffered(concurrency, buffer, staleness, kept, recalled, secure),
         summed_as=None,  # messages wait one by one until they are due
         normalise_by=None,
     )
@@ -200,10 +166,7 @@ def asynchronous(
     def init_fn(params: Tree) -> AsynchronousState:
         zero, zeros = jnp.zeros((), jnp.int32), jnp.zeros(concurrency, jnp.int32)
         free = Places(jnp.zeros(concurrency), jnp.zeros(concurrency, bool), zeros, zeros)
-        model = inner.init(params)
-        if secure is not None:
-            model = model._replace(aggregator=model.aggregator | {"summed": secure.init(model.params)})
-        return AsynchronousState(model, free, zero, zero)
+        return AsynchronousState(inner.init(params), free, zero, zero)
 
     def round_fn(state: AsynchronousState, cohort: Cohort, key: jax.Array) -> tuple[AsynchronousState, dict]:
         timed = cohort.state if isinstance(cohort.state, _clock.Timed) else None
@@ -220,32 +183,13 @@ def asynchronous(
         starting = only(cohort, now.out)._replace(size=jnp.where(now.out, cohort.size, 0))
         if timed is not None:  # lost clients need not train
             starting = only(starting, starting.weight != 0)
-        held = {name: state.model.aggregator[name] for name in ("messages", "weights")}
-        new = jax.tree.map(lambda x: jnp.zeros((cohort.ids.shape[0], *x.shape[1:]), x.dtype), held)
-        within = {"returns": now.returns, "new": new}
-        within |= {} if secure is None else {"summed": secure.opened(state.model.aggregator["summed"])}
-        before = state.model._replace(aggregator=state.model.aggregator | within)
-        model, metrics = inner.round(before, starting, key)
-        happened = metrics["reports"] > 0 if timed is None else jnp.any(now.out)
-        steps = now.awaited & happened & jnp.any(now.returns.real)
+        happens = None if timed is None else jnp.any(now.out)
+        scheduled = state.model.aggregator | {"schedule": Schedule(now.returns, now.awaited, now.place, happens)}
+        model, metrics = inner.round(state.model._replace(aggregator=scheduled), starting, key)
+        happened = metrics["reports"] > 0 if happens is None else happens
         if timed is not None:
             metrics["started"] = now.out
-        if secure is not None:
-            summed, too_few, counts = secure.after(model.aggregator["summed"], state.model.aggregator["summed"], steps)
-            steps &= ~too_few
-            metrics |= counts | {
-                "too_few": too_few.astype(jnp.int32),
-                "traffic": secure.traffic(metrics["traffic"], model.params, buffer),
-            }
-        # Put here and not by the aggregator, whose state is copied whole in case no client reports.
-        held = tree.put(held, jnp.where(happened, now.place, concurrency), model.aggregator["new"])
-        # While places are still being filled the server does not step.
-        params, server_state = tree.select(
-            steps, (model.params, model.server), (state.model.params, state.model.server)
-        )
-        held |= {} if secure is None else {"summed": summed}
-        model = model._replace(params=params, server=server_state, aggregator=held)
-        after = AsynchronousState(model, now.places, state.turn + now.gone, state.steps + steps)
+        after = AsynchronousState(model, now.places, state.turn + now.gone, state.steps + metrics.pop("has_stepped"))
         after = tree.select(happened, after, state._replace(model=model))
         return after, metrics | {
             "seconds": jnp.where(happened, now.elapsed, 0.0),
@@ -254,8 +198,34 @@ def asynchronous(
 
     method = inner._replace(init=init_fn, round=round_fn, params=lambda state: inner.params(state.model))
     declaration = _declaration.of(inner)
-    parts = declaration.parts._replace(summed_as=None if secure is None else secure.summed_as)
+    parts = declaration.parts._replace(summed_as=secure)
     return _declaration.marked(method, dataclasses.replace(declaration, is_asynchronous=True, parts=parts))
+
+
+def _secure_sum(where: str, buffer: int, options: dict[str, Any]) -> Summation | None:
+    """The secure sum among the options of an asynchronous method, if there is one; any other summation is refused."""
+    summed_as = options.get("summed_as")
+    protection = protection_of(summed_as)
+    if protection.scale is not None:
+        raise ValueError(
+            f"{where}: its server adds updates in the order of their arrival, so one client's could meet in a buffer, "
+            "and the noise of a sum would not cover them."
+        )
+    if not protection.fewest:
+        return None
+    if _marks.of(options.get("client_map")).reaches_nodes:
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            f"{where}(summed_as=...): nodes send their updates without masks, and the server only simulates this sum",
+            "Deploy a synchronous method, such as fedavg",
+        )
+    if protection.fewest > buffer:
+        raise ValueError(
+            f"{where}(buffer={buffer}): a secure sum needs {protection.fewest} updates, so every buffer would be "
+            f"discarded. Take fedbuff with buffer={protection.fewest} and a larger concurrency, or give it "
+            "secure_sum=none."
+        )
+    return summed_as
 
 
 def _events(
@@ -296,7 +266,7 @@ def _events(
         _, soonest = _clock.next_to_finish(loop[0].due, loop[0].taken)
         now, row, gone = fill(loop, ~loop[0].taken & (loop[0].due < soonest))
         place, _ = _clock.next_to_finish(now.due, now.taken, now.turn)
-        event = _Returns(place, row[place], (steps - now.left[place]).astype(float), jnp.asarray(True))
+        event = Returns(place, row[place], (steps - now.left[place]).astype(float), jnp.asarray(True))
         weight = jnp.where(row[place] >= 0, cohort.weight[row[place]], state.model.aggregator["weights"][place])
         counts = weight != 0 if loses else True
         returns = tree.put(returns, jnp.where(counts, returned, buffer), event)
@@ -312,7 +282,7 @@ def _events(
     places = places._replace(due=jnp.where(places.taken, places.due, 0.0))
     ready = fill((places, no_row, jnp.zeros((), jnp.int32)), ~places.taken)
     awaited = jnp.all(ready[0].taken)
-    nothing = _Returns(*jnp.zeros((2, buffer), jnp.int32), jnp.zeros(buffer), jnp.zeros(buffer, bool))
+    nothing = Returns(*jnp.zeros((2, buffer), jnp.int32), jnp.zeros(buffer), jnp.zeros(buffer, bool))
     loop, returns, last, _ = jax.lax.while_loop(is_open, next_return, (ready, nothing, jnp.zeros(()), jnp.int32(0)))
     places, row, gone = tree.select(awaited, loop, ready)
     elapsed = jnp.where(awaited, last, 0.0)

@@ -16,7 +16,8 @@ import optax
 
 from jfed import _offload, _validate, declare, tree
 from jfed.algorithms._declaring import declared
-from jfed.algorithms._stages import FederatedState, TrackedByServer
+from jfed.algorithms._round.client import TrackedByServer
+from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms._work import corrected, equally_weighted, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 

@@ -9,20 +9,23 @@ arXiv:2003.00295, Algorithm 1).
 Notation of the papers: K clients, n_k examples of client k, w global model, Delta pseudo-gradient.
 """
 
+import dataclasses
 from collections.abc import Callable
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, declare, statistics, tree
+from jfed import _marks, _validate, declare, statistics
 from jfed._cpu import _cores
-from jfed._training import _declaration, _keys, _optimizer
-from jfed.algorithms import _stages
-from jfed.algorithms._stages import FederatedState
+from jfed._training import _declaration, _optimizer
+from jfed.aggregate._rows import traits
+from jfed.algorithms._round import encoded
+from jfed.algorithms._round.client import ClientSide
+from jfed.algorithms._round.combination import Combination, Mean
+from jfed.algorithms._round.round import FederatedState, Parts, first_state, one_round
+from jfed.algorithms._round.stacked import Aggregated
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Summation, Tree
-from jfed.local import _terms
 
 __all__ = ["FederatedState", "federated"]
 
@@ -100,6 +103,7 @@ def federated(
     Returns:
       The method, whose state is a `FederatedState`.
 
+    >>> import jax.numpy as jnp
     >>> from jfed import core, local
     >>> work = local.full_batch(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(0.5))
     >>> fedavg = federated(work)
@@ -114,6 +118,39 @@ def federated(
     server = _optimizer.transform_of("federated", "server", optax.sgd(1.0) if server is None else server)
     if num_clients is not None:
         _validate.at_least_one("federated", "num_clients", num_clients, "it is the number of clients in the population")
+    combination = _combination(aggregator, summed_as, normalise_by, reaches_nodes=_marks.of(client_map).reaches_nodes)
+    if uplink is not None:
+        uplink = _optimizer.transform_of("federated", "uplink", uplink)
+        uplink = uplink if summed_as is None else encoded.uplink_for(summed_as, uplink)
+    side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes)
+    side = side if message is None else dataclasses.replace(side, message=message)
+    side = side if decode is None else dataclasses.replace(side, decode=decode)
+    server = _optimizer.widened(statistics.beside(server)) if message is None else server
+    parts = Parts(side, combination, server, client_map, broadcast)
+
+    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
+        return one_round(parts, state, cohort, key)
+
+    # Compiled also where a loop of one's own calls it; inside another program it is inlined.
+    method = Algorithm(
+        init=lambda params: first_state(parts, params),
+        round=_cores.jit_round(round_fn),
+        params=lambda state: _optimizer.evaluated(state.params, state.server),
+    )
+    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=aggregator is None)
+    options = _declaration.Parts(work, aggregator, summed_as, normalise_by, server)
+    secret = _marks.of(client_map).secret if summed_as is not None and summed_as.apart else None
+    return _declaration.marked(method, _declaration.Declaration("federated", sent, parts=options, secret=secret))
+
+
+def _combination(
+    aggregator: optax.GradientTransformation | Combination | None,
+    summed_as: Summation | None,
+    normalise_by: float | None,
+    *,
+    reaches_nodes: bool,
+) -> Combination:
+    """Checks the options that say how messages are combined, and makes the part that does it."""
     if normalise_by is not None:
         _validate.positive("federated", "normalise_by", normalise_by, "give the expected sum of weights of a round")
     if isinstance(aggregator, str):
@@ -126,98 +163,16 @@ def federated(
             "federated(aggregator=...): it sees every client's message, so none are summed; leave out summed_as and "
             "normalise_by, or the aggregator."
         )
-    fixed = None if summed_as is None else summed_as.normalise_by
-    if fixed is not None and normalise_by is not None:
+    if isinstance(aggregator, Combination):
+        return aggregator
+    if aggregator is not None:
+        rule = _optimizer.transform_of("federated", "aggregator", aggregator)
+        return Aggregated(rule, traits(aggregator).skips_empty_rounds)
+    if summed_as is None:
+        return Mean(normalise_by)
+    if summed_as.normalise_by is not None and normalise_by is not None:
         raise ValueError(
-            f"federated(normalise_by={normalise_by}, summed_as=...): the summation divides by {fixed:g} already; leave "
-            "out normalise_by."
+            f"federated(normalise_by={normalise_by}, summed_as=...): the summation divides by "
+            f"{summed_as.normalise_by:g} already; leave out normalise_by."
         )
-    marks = _marks.of(getattr(aggregator, "update", None))
-    holds_messages, skips_empty_rounds = marks.holds_messages, marks.traits and marks.traits.skips_empty_rounds
-    options = _stages.Options(
-        work=work,
-        server=_optimizer.widened(statistics.beside(server)) if message is None else server,
-        uplink=_optimizer.transform_of("federated", "uplink", optax.identity() if uplink is None else uplink),
-        sent_as_is=uplink is None,
-        aggregator=None if aggregator is None else _optimizer.transform_of("federated", "aggregator", aggregator),
-        num_clients=num_clients,
-        memory=memory,
-        message=(lambda params: params) if message is None else message,
-        broadcast=broadcast,
-        decode=(lambda message, shared: message) if decode is None else decode,
-        summed_as=summed_as,
-        normalise_by=normalise_by,
-        nbytes=nbytes,
-        reaches_nodes=_marks.of(client_map).reaches_nodes,
-    )
-
-    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
-        if not isinstance(state, FederatedState):
-            raise ValueError(f"round(state={type(state).__name__}): it must be what method.init(params) made.")
-        key = _keys.portable(key)
-        if _optimizer.nodes(state.uplink, _optimizer.SummedByServer):
-            cohort = cohort.without_repeats()
-        shared, clients = _stages.broadcast(options, state, cohort, key)
-        local = _stages.client_work(options)
-        kept, added = _stages.trained(options, local, client_map, shared, clients)
-        message = _stages.message_shapes(options, local, shared, clients)
-
-        given = {"key": jax.random.fold_in(key, _keys.SERVER), "round": state.round}
-        mean, aggregator, of_sum = _stages.aggregate(options, state, shared, clients, kept, added, message, **given)
-
-        trained, examples = added["trained"]["loss"], added["trained"]["examples"]
-        loss = jnp.where(examples > 0, tree.ratio(trained, examples), jnp.nan)
-        given |= {"extra": shared.extra}
-        if fixed is None:  # differential privacy covers the sum of messages alone
-            given |= {"value": loss, "reports": added["reports"], "weight": added["weight"]}
-        elif options.protection.scale is not None:
-            given |= dict.fromkeys(("reports", "weight"), jnp.asarray(fixed, float))
-        if "clipped" in added:  # no noise covers it, so the nodes of a secure sum do not send it
-            of_sum["clipped"] = tree.ratio(added["clipped"].astype(float), added["reports"])
-        if options.protection.fewest:  # a sum that the server may not decrypt changes no state
-            is_read = of_sum["too_few"] == 0
-            added["reports"] = jnp.where(is_read, added["reports"], 0)
-            cohort = cohort._replace(steps=cohort.steps * is_read, weight=jnp.where(is_read, cohort.weight, 0.0))
-        updates, server = options.server.update(mean, state.server, state.params, **given)
-        of_server = {}
-        if isinstance(server, _stages.WithMetrics):
-            server, numbers = server
-            has_stepped = fixed is not None or added["reports"] > 0
-            of_server["server"] = {name: jnp.where(has_stepped, x, jnp.nan) for name, x in numbers.items()}
-        after = optax.apply_updates(state.params, updates), server, aggregator
-        if fixed is None and not holds_messages:  # else a model without noise would show that no client reported
-            if not skips_empty_rounds:
-                aggregator = tree.select(added["reports"] > 0, aggregator, state.aggregator)
-            after = *tree.select(added["reports"] > 0, after[:2], (state.params, state.server)), aggregator
-        elif options.protection.scale is not None:  # whose noise goes on in any case
-            is_used = of_sum.pop("is_used") & (of_sum.get("too_few", 0) == 0)
-            after = *tree.select(is_used, after[:2], (state.params, state.server)), aggregator
-
-        all_clients = _stages.remember(options, state, cohort, kept["remembered"])
-        metrics = {
-            "loss": loss,
-            "reports": added["reports"],
-            "dropped": added["dropped"],
-            "steps": jnp.sum(clients.steps),
-            "traffic": _stages.traffic(options, state, shared, clients, message, kept.get("bytes")),
-            **of_sum,
-            **of_server,
-        }
-        if work.by_example:
-            metrics["private_steps"] = {"ids": clients.ids, "steps": clients.steps}
-        if "terms" in added["trained"]:
-            metrics["terms"] = _terms.means(added["trained"]["terms"])
-        if "answered" in kept:  # by nodes; the traffic must not depend on it, since a clock reads that before the round
-            metrics |= {"answered": kept["answered"], "steps": jnp.sum(clients.steps * kept["answered"])}
-        return FederatedState(*after, **all_clients, round=state.round + 1, known=state.known), metrics
-
-    # Compiled also where a loop of one's own calls it; inside another program it is inlined.
-    method = Algorithm(
-        init=lambda params: _stages.first_state(options, params),
-        round=_cores.jit_round(round_fn),
-        params=lambda state: _optimizer.evaluated(state.params, state.server),
-    )
-    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=aggregator is None)
-    parts = _declaration.Parts(work, aggregator, summed_as, normalise_by, options.server)
-    secret = _marks.of(client_map).secret if summed_as is not None and summed_as.apart else None
-    return _declaration.marked(method, _declaration.Declaration("federated", sent, parts=parts, secret=secret))
+    return encoded.Encoded(summed_as, normalise_by, reaches_nodes)

@@ -19,7 +19,7 @@ from jfed._training import _keys, _optimizer
 from jfed._training._declaration import MODEL, UPDATE, wrapped
 from jfed.algorithms._declaring import declared, from_clients, to_clients
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
-from jfed.algorithms._stages import ReadByServer
+from jfed.algorithms._round.client import ReadByServer
 from jfed.algorithms._work import NO_MESSAGE, same, specialised, weighted_sum
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, Cohort, Shared, Tree

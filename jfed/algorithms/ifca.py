@@ -16,7 +16,7 @@ import optax
 from jfed import _validate, declare, tree
 from jfed._training import _keys
 from jfed._training._declaration import wrapped
-from jfed.algorithms._stages import ReadByServer
+from jfed.algorithms._round.client import ReadByServer
 from jfed.algorithms._work import by_part, scaled, specialised, whole_of
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Tree

@@ -13,7 +13,7 @@ import optax
 
 from jfed import declare, tree
 from jfed.algorithms._declaring import declared
-from jfed.algorithms._stages import TrackedByServer
+from jfed.algorithms._round.client import TrackedByServer
 from jfed.algorithms._work import by_part, corrected, equally_weighted, measured, per_array, server_of, specialised
 from jfed.core import Algorithm, ClientWork
 

@@ -18,8 +18,8 @@ from problem import PARAMS, POPULATION, SIZES
 
 from jfed import algorithms, compress, declare, ledger, statistics
 from jfed._training import _declaration
-from jfed.algorithms import _stages
 from jfed.algorithms._builder import _down, _shares
+from jfed.algorithms._round import client as client_side
 from jfed.algorithms.non_iid import ccvr
 from jfed.algorithms.sub_models import static_norm
 from jfed.clients import vectorised
@@ -212,7 +212,7 @@ KINDS = ["fedproto", "mime", "fedgcn", "compressed both ways"]  # shares; a seco
 
 @pytest.mark.parametrize("name", cases(*KINDS, further=[name for name in methods.METHODS if name not in KINDS]))
 def test_the_declared_bytes_are_those_of_the_arrays_that_cross(name, monkeypatch):
-    monkeypatch.setattr(_stages, "ReadByServer", type("Unused", (), {}))  # else a work does not say what it sends
+    monkeypatch.setattr(client_side, "ReadByServer", type("Unused", (), {}))  # else a work does not say what it sends
     visits, counted = collections.defaultdict(list), []
     method = methods.make(name, spying(visits))
     program = jax.jit(method.round)

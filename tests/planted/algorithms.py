@@ -145,7 +145,7 @@ FAULTS = [
     ),
     Fault(
         "released: a run claims an epsilon under a wrapper that compares clients",
-        "jfed/algorithms/_stages.py",
+        "jfed/algorithms/_round/encoded.py",
         'jnp.zeros_like(metrics["noise"])',
         'metrics["noise"]',
         "tests/privacy/test_combinations.py",
@@ -593,9 +593,9 @@ FAULTS = [
     ),
     Fault(
         "settings: builder: metrics show an empty round under DP",
-        "jfed/algorithms/federated.py",
-        "has_stepped = fixed is not None or ",
-        "has_stepped = ",
+        "jfed/algorithms/_round/round.py",
+        'readable.get("reports", 1) > 0',
+        'trained.added["reports"] > 0',
         "tests/algorithms/test_builder_hooks.py -k do_not_show",
     ),
     Fault(
@@ -838,8 +838,8 @@ FAULTS = [
     ),
     Fault(
         "terms: DP-SGD logs them",
-        "jfed/algorithms/_stages.py",
-        "    if options.work.by_example:\n        return client_map",
+        "jfed/algorithms/_round/client.py",
+        "    if side.work.by_example:\n        return client_map",
         "    if False:\n        return client_map",
         "tests/algorithms/test_phases.py -k logs_no_terms",
     ),
@@ -894,9 +894,9 @@ FAULTS = [
     ),
     Fault(
         "protections: a buffer that is too small is applied",
-        "jfed/algorithms/_buffered_sum.py",
-        'is_due & new["too_few"]',
-        "is_due & False",
+        "jfed/algorithms/_round/buffered.py",
+        "is_due & ~too_few",
+        "is_due",
         "tests/privacy/test_secure.py -k fedbuff",
     ),
     Fault(

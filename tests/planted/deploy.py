@@ -54,9 +54,9 @@ FAULTS = [
     ),
     Fault(
         "private nodes: DP-SGD draws from the server's key",
-        "jfed/algorithms/_stages.py",
-        "if work.by_example else None",
-        "if False else None",
+        "jfed/algorithms/_round/client.py",
+        'if work.by_example and "secret" in client.state:',
+        "if False:",
         "tests/deploy/test_secrets.py -k stays_spent",
     ),
     Fault(
@@ -68,14 +68,14 @@ FAULTS = [
     ),
     Fault(
         "private nodes: central noise draws from the run's key",
-        "jfed/algorithms/_stages.py",
+        "jfed/algorithms/_round/encoded.py",
         'kept.get("secret")',
         "None",
         "tests/deploy/test_secrets.py -k no_loss[central]",
     ),
     Fault(
         "private nodes: a node reports its loss",
-        "jfed/algorithms/_stages.py",
+        "jfed/algorithms/_round/client.py",
         "tree.zeros(trained)",
         "trained",
         "tests/deploy/test_secrets.py -k no_loss[central]",

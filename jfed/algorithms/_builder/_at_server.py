@@ -21,7 +21,7 @@ from jfed.algorithms._builder._at_client import Result, running, shapes
 from jfed.algorithms._builder._forward import Forward
 from jfed.algorithms._builder._phases import Phase, Trains
 from jfed.algorithms._builder._returned import like_before, own_containers
-from jfed.algorithms._stages import WithMetrics
+from jfed.algorithms._round.round import WithMetrics
 from jfed.algorithms._work import SENDS_MORE, by_part
 from jfed.core import ClientWork, Shared, Tree
 from jfed.local import _terms
@@ -170,7 +170,7 @@ def packed(method: AtServer, result: Result, params: Tree) -> Tree:
         if method.has_down or shapes(result.statistics) != shapes(running(params)):
             return message  # only `up` knows how the client's statistics relate to the global ones
         return _with_statistics(method.where, message, result.statistics, params)
-    check_compressed(method, message)
+    check_compressed(method.where, method.compressed, message)
     if not method.stacked:
         message = _with_statistics(method.where, message, result.statistics, params)
     return _shares.apart(message)
@@ -195,17 +195,19 @@ def nbytes(message: Tree) -> jax.Array | None:
     return _shares.nbytes(_shares.joined(message)) if isinstance(message, _shares.Apart) else None
 
 
-def uplink_of(method: AtServer) -> optax.GradientTransformationExtraArgs:
+def uplink_of(
+    where: str, compressed: tuple[str, ...] | None, given: optax.GradientTransformation
+) -> optax.GradientTransformationExtraArgs:
     """The caller's uplink, which sees neither the weights of shares nor entries that are not `compressed`."""
-    options = method.options if method.compressed is None else by_part(method.where, method.options, *method.compressed)
-    uplink = _optimizer.transform_of(method.where, "uplink", options["uplink"])
+    given = given if compressed is None else by_part(where, {"uplink": given}, *compressed)["uplink"]
+    uplink = _optimizer.transform_of(where, "uplink", given)
 
     def init_fn(message: Tree) -> Tree:
         if not isinstance(message, _shares.Apart):
             return uplink.init(message)
         state = uplink.init(message.values)
-        if method.compressed is None:
-            OwnNoise.warn_in(state, method.where, *SENDS_MORE)
+        if compressed is None:
+            OwnNoise.warn_in(state, where, *SENDS_MORE)
         return state
 
     def update_fn(message: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
@@ -289,12 +291,12 @@ def with_model(message: Tree, params: Tree) -> Tree:
     return jax.tree.map(lambda x: params if is_like_model(x) else tree.zeros(x), message, is_leaf=is_like_model)
 
 
-def check_compressed(method: AtServer, message: Tree) -> None:
+def check_compressed(where: str, compressed: tuple[str, ...] | None, message: Tree) -> None:
     """Refuses entries to compress that a message does not have."""
     entries = list(message) if isinstance(message, dict) else []
-    if missing := [name for name in method.compressed or () if name not in entries]:
+    if missing := [name for name in compressed or () if name not in entries]:
         raise ValueError(
-            f"{method.where}(compressed={list(method.compressed or ())}): the message has no entry {missing[0]!r}; let "
+            f"{where}(compressed={list(compressed or ())}): the message has no entry {missing[0]!r}; let "
             "`up` return a dict, and list some of its keys."
         )
 

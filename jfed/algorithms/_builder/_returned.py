@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _validate, tree
-from jfed.algorithms._stages import warn_if_cut
+from jfed.algorithms._round.client import warn_if_cut
 from jfed.core import Tree
 
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jfed._training import _keys
 from jfed.algorithms._builder._at_server import AtServer, Server
 from jfed.algorithms._builder._returned import like_before, own_containers, pair
-from jfed.algorithms._stages import FederatedState
+from jfed.algorithms._round.round import FederatedState
 from jfed.availability.stragglers import contacting
 from jfed.core import Cohort
 

@@ -6,6 +6,7 @@ slots, so fewer clients leave some empty, and more take several calls.
 Notation: S slots.
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
@@ -14,19 +15,20 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import compress, tree
 from jfed._cpu import _cores
 from jfed._programs import _dependence
 from jfed._training import _exchanges, _influence, _optimizer
 from jfed._training._influence import OwnNoise, nodes
 from jfed._user_code import _purity
-from jfed.algorithms import _kept_optimizer, _stages
+from jfed.algorithms import _kept_optimizer
 from jfed.algorithms._builder import _at_client, _at_server, _down, _indices, _shares
 from jfed.algorithms._builder._at_client import AtClient, Result
-from jfed.algorithms._builder._at_server import AtServer
 from jfed.algorithms._builder._phases import Phase
 from jfed.algorithms._builder._returned import like_before, own_containers, pair
 from jfed.algorithms._python._arrays import copied
+from jfed.algorithms._round.client import ClientSide, mapped, message_shapes, sending
+from jfed.algorithms._round.stacked import Stacked
 from jfed.clients import lanes
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 from jfed.local._keeping import KeepingWork
@@ -81,20 +83,20 @@ class Program:
         with _purity.tracing(task):
             message, carry = jax.eval_shape(self._untrained, shared, client)
         self._message = _shares.apart(message)
-        options_of_stages = self._options()
-        first = options_of_stages.uplink.init(options_of_stages.message(shared.params))
+        side = self._side()
+        first = side.first_uplink(shared.params)
         if isinstance(task.at_client.work, KeepingWork) and task.question is None:
             first = _kept_optimizer.first(first, lambda: tree.zeros(carry))
         self.first_uplink = copied(_optimizer.strongly_typed(first))
         self.has_noise = bool(task.at_client.work.by_example or nodes(first, OwnNoise))
         self.size = tree.nbytes((message, self.first_uplink, memory))
-        self.nbytes = tree.nbytes(self._travelling(options_of_stages, shared, client))
+        self.nbytes = tree.nbytes(self._travelling(side, shared, client))
         is_private = _exchanges.LIMITS.get() is not None
         self.reveals_examples = is_private and self._reveals_examples(shared, client)
         if not task.compressed and options.get("uplink") is not None and not is_private:
             state = jax.eval_shape(options["uplink"].init, jnp.zeros(2))
             OwnNoise.warn_in(state, task.at_client.where, "a message bypasses the uplink", "give compressed=True")
-        self.run = _cores.jit_round(functools.partial(_run, self._options, self._client_map))
+        self.run = _cores.jit_round(functools.partial(_run, self._side, self._client_map))
 
     def _reveals_examples(self, shared: Shared, client: Cohort) -> bool:
         """Whether the traced exchange lets a message depend on examples other than through the noise.
@@ -104,9 +106,9 @@ class Program:
         by_example = self.task.at_client.work.by_example
 
         def exchanged(examples: Tree, memory: Tree, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
-            options, state = self._options(), {"uplink": self.first_uplink, "memory": memory}
+            side, state = self._side(), {"uplink": self.first_uplink, "memory": memory}
             shared, clients = shared._replace(examples=examples), _stacked(client._replace(state=state))
-            kept, _ = _stages.trained(options, _stages.client_work(options), lanes(1), shared, clients)
+            kept, _ = mapped(side, sending(side, Stacked()), lanes(1), shared, clients)
             return kept["message"], kept["remembered"]["memory"] if by_example else ()
 
         private = shared.examples, client.state
@@ -123,34 +125,26 @@ class Program:
         (message, _), _ = work.finish(shared, client, carry)
         return _shares.joined(message), carry
 
-    def _travelling(self, options: _stages.Options, shared: Shared, client: Cohort) -> Tree:
+    def _travelling(self, side: ClientSide, shared: Shared, client: Cohort) -> Tree:
         if self._uplink is None:
             return self._message
         client = client._replace(state={"uplink": self.first_uplink, "memory": client.state})
-        return _stages.message_shapes(options, _stages.client_work(options), shared, _stacked(client))
+        return message_shapes(side, sending(side, Stacked()), shared, _stacked(client))
 
-    def _options(self) -> _stages.Options:
-        """Those of `federated`'s stages, which keep each client's message."""
+    def _side(self) -> ClientSide:
+        """The clients as a round of `federated` has them."""
         where, compressed = self.task.at_client.where, self.task.compressed
         entries = compressed if isinstance(compressed, tuple) else None
-        at_server = AtServer(where, None, None, True, entries, {"uplink": self._uplink}, True, self._work(), None)
-        _at_server.check_compressed(at_server, _shares.joined(self._message))
-        as_is = optax.with_extra_args_support(optax.identity())
-        return _stages.Options(
-            work=at_server.work,
-            server=as_is,
-            uplink=as_is if self._uplink is None else _at_server.uplink_of(at_server),
-            sent_as_is=self._uplink is None,
-            aggregator=_at_server.stacking(),
-            num_clients=None,
-            memory=lambda params: (),
-            message=lambda params: () if self._uplink is None else _at_server.with_model(self._message, params),
-            broadcast=None,
-            decode=lambda message, shared: self._changes(_at_server.decoded(at_server, message, shared), shared.params),
-            summed_as=None,
-            normalise_by=None,
-            nbytes=_at_server.nbytes if self._uplink is None else None,
-        )
+        _at_server.check_compressed(where, entries, _shares.joined(self._message))
+
+        def decode(message: Tree, shared: Shared) -> Tree:
+            return self._changes(compress.decode(_shares.joined(message)), shared.params)
+
+        side = ClientSide(self._work(), memory=lambda params: (), decode=decode)
+        if self._uplink is None:
+            return dataclasses.replace(side, nbytes=_at_server.nbytes)
+        uplink = _at_server.uplink_of(where, entries, self._uplink)
+        return dataclasses.replace(side, uplink=uplink, message=functools.partial(_at_server.with_model, self._message))
 
     def _work(self) -> ClientWork:
         """Keeps `(message, memory)`."""
@@ -179,11 +173,11 @@ class Program:
 
 
 def _run(
-    options_of: Callable[[], _stages.Options], client_map: ClientMap, shared: Shared, common: Sent, clients: Cohort
+    side_of: Callable[[], ClientSide], client_map: ClientMap, shared: Shared, common: Sent, clients: Cohort
 ) -> Results:
     """Runs clients whose `state` has "uplink", "memory", and under "sent" what differs from client to client."""
-    options = options_of()
-    inner = _stages.client_work(options)
+    side = side_of()
+    inner = sending(side, Stacked())
 
     def with_own(function: Callable) -> Callable:
         def called(shared: Shared, client: Cohort, *rest: Any) -> Tree:
@@ -200,7 +194,7 @@ def _run(
 
     work = ClientWork(inner.steps, with_own(inner.start), with_own(inner.step), with_own(finish))
     shared = shared._replace(params=common.params, extra=common.context)
-    return cast(Results, _stages.trained(options, work, client_map, shared, clients)[0])
+    return cast(Results, mapped(side, work, client_map, shared, clients)[0])
 
 
 def _seen(shared: Shared, sent: Sent) -> Shared:

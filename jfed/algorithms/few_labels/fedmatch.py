@@ -31,7 +31,7 @@ from jfed._training import _labels
 from jfed._training._declaration import UPDATE, Message, Round, wrapped
 from jfed._training._influence import handles_noise
 from jfed.algorithms._declaring import declared
-from jfed.algorithms._stages import ReadByServer
+from jfed.algorithms._round.client import ReadByServer
 from jfed.algorithms._work import equally_weighted, remade, scaled, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of

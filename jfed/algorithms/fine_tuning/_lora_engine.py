@@ -17,7 +17,7 @@ from jfed._training import _keys
 from jfed._training._declaration import UPDATE, Round, wrapped
 from jfed._training._summands import protection_of
 from jfed.algorithms._declaring import declared, model_of
-from jfed.algorithms._stages import knows_model
+from jfed.algorithms._round.round import knows_model
 from jfed.algorithms._work import by_part, remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.algorithms.fine_tuning._pairs import BY_LAYER, Layout, Pair, first, norm_of_product, product

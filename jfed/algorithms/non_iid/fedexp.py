@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, declare, tree
-from jfed.algorithms._stages import FederatedState
+from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms.builder import Client, Server, build
 from jfed.core import Algorithm, ClientWork, Tree
 

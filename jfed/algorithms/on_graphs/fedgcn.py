@@ -17,7 +17,7 @@ from jfed import declare, tree
 from jfed._training._declaration import Message, Round, wrapped
 from jfed._training._linked import store_of
 from jfed.algorithms._declaring import declared
-from jfed.algorithms._stages import FederatedState
+from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms.builder import build
 from jfed.core import Algorithm, ClientWork, Cohort
 from jfed.graphs._store import Store

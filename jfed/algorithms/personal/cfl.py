@@ -13,7 +13,7 @@ import optax
 
 from jfed import _validate, declare, tree
 from jfed._training._declaration import wrapped
-from jfed.algorithms._stages import FederatedState
+from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms.builder import Server, Stack, build
 from jfed.algorithms.personal import _rows
 from jfed.core import Algorithm, ClientWork, Cohort, Tree

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 
 from jfed._programs import _dependence
 from jfed._training import _influence, _optimizer
-from jfed.algorithms._stages import FederatedState
+from jfed.algorithms._round.round import FederatedState
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
 
