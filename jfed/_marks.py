@@ -8,12 +8,28 @@ names of results still holds, since such a wrapper has the same ones.
 import dataclasses
 import functools
 import inspect
+import types
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _ATTRIBUTE = "_jfed_marks"
+
+
+class LocalSteps(NamedTuple):
+    """What the local steps of a work do."""
+
+    gradients: int = 1  # that each of them takes
+    batch_size: int | None = None  # the examples that each of them reads
+    shuffles: bool = False  # each has a batch of `local.sgd`, which could be drawn otherwise
+    batching: Any = None  # their `Batching`, unless they visit all examples in random orders
+
+
+class Nodes(NamedTuple):
+    """The other machines of a client map."""
+
+    secret: Callable | None = None  # `key -> key` that only the server knows
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,11 +46,8 @@ class Interface:
     members: tuple = ()  # the models among which the parameters of a `models.one_of` choose
     traits: Any = None  # of an aggregator's `update`
     view: Callable | None = None  # `(population, t) -> population`, from which a sampler draws
-    reaches_nodes: bool = False  # a client map sends its work to other machines
-    secret: Callable | None = None  # of such a map: `key -> key` that only the server knows
+    nodes: Nodes | None = None  # of a client map that sends its work to other machines
     declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
-    on_mesh: Any = None  # of the `round` of `parallel.on_mesh`: what it has planned
-    steps: int | None = None  # of the `round` of a method of `parallel`: its optimizer steps, if it takes several
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,28 +66,19 @@ class Marks(Interface):
     masks: Callable | None = None  # `(logits, batch) -> logits`, which a loss applies before its criterion
     rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
     reads_rows: Callable | None = None  # of a source's `load`: `rows -> examples`, where rows count through all clients
-    stream: Callable | None = None  # of a sampler in a comparison: see `Made.stream`
-    throughput: Callable | None = None  # likewise: see `Made.throughput`
-    check_memory: Callable | None = None  # of a `round` in a comparison: see `Made.check`
-    steps_at_once: int = 1  # likewise: the steps for which it calls its strategy once
     start: Callable | None = None  # of a sweep's `init`: `traced seed -> (params, key, sampler)`, which replaces it
     most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read
     private: Any = None  # how a gradient of DP-SGD was made
     inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example
     for_single_examples: bool = False  # a gradient holds such a change
     handles_noise: bool = False  # DP-SGD need not examine this change of a gradient
-    gradients: int = 1  # of a work's `steps`: how many gradients each of them takes
-    batch_size: int | None = None  # of a work's `steps`: how many examples each of them reads
-    shuffles: bool = False  # of a work's `steps`: each has a batch of `local.sgd`, which could be drawn otherwise
-    batching: Any = None  # of a work's `steps`: their `Batching`, unless they visit all examples in random orders
+    local_steps: LocalSteps = LocalSteps()  # of a work's `steps`
     stacks: bool = False  # a compressor's `encode` draws nothing and takes many kernels, so arrays may share them
     compresses: tuple | None = None  # of a compressed all-reduce: its compressor, and the exact one that sends alike
     in_buckets: Callable | None = None  # of a compressed ring: its way for `collectives._buckets`
     rounds: bool = False  # a compressor's `update` only rounds each number, so it may get a tree in parts
-    simulates_server: bool = False  # in a strategy's `round`, one device computes for all workers of a server
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
-    turns: int | None = None  # of a guarantee's `spent`: the messages of one client that it covers
-    rounds_sampled: int | None = None  # likewise, the rounds that it covers if it relies on the sampling of clients
+    covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 
@@ -132,6 +136,14 @@ def with_signature(inner: Callable, wrapper: _Function) -> _Function:
 def behind_partial(function: Any) -> Any:
     """The function of a `functools.partial`, and any other as it is."""
     return function.func if isinstance(function, functools.partial) else function
+
+
+def behind_declaration(value: Any) -> Any:
+    """The function as its author wrote it, if a value only adds the declaration of a method; any other as it is."""
+    if type(value) not in (types.FunctionType, functools.partial):
+        return value
+    marks = of(value)
+    return marks.computes_as if marks.method is not None and marks.computes_as is not None else value
 
 
 def _held(function: Any) -> Marks:

@@ -1,14 +1,17 @@
 """What methods and metrics say about themselves, beside their code, for `run.compare` and `jfed list`.
 
-A declaration is an attribute of the function, which is otherwise unchanged. A model declares its head with
-`models.classifier`, or with `head=` in an adapter.
+A declaration is an attribute of the function. That of a method also goes with the `Algorithm` which the function
+returns, so a function that builds on the method inherits it. A model declares its head with `models.classifier`, or
+with `head=` in an adapter.
 """
 
 import dataclasses
+import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, NamedTuple, TypeVar, get_args
+from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
 
 from jfed import _marks
+from jfed._training import _declaration
 
 _Function = TypeVar("_Function", bound=Callable)
 
@@ -53,6 +56,9 @@ class Method:
     is_strategy: bool = False  # whether `strategy` has made it
     steps: int | str | None = None
     at_chance: str = ""
+    states_test: bool = False  # whether `tested`, `global_model` or `before_test` was given
+    states_clients: bool = False
+    basis: "Method | None" = None  # in a comparison, that of the method from which its function inherits
 
 
 _SIZES_OF_STRATEGIES = {"batch_size": 64, "local_steps": 10}  # examples in a step; steps in a round
@@ -64,9 +70,9 @@ def method(
     paper: str = "",
     usual: Mapping[str, Any] | None = None,
     at_server: tuple[str, ...] | None = None,
-    clients: Clients = "sampled",
+    clients: Clients | None = None,
     tested: Tested | None = None,
-    global_model: bool = True,
+    global_model: bool | None = None,
     adapt: Callable | None = None,
     check: Callable | None = None,
     before_test: Callable | None = None,
@@ -76,9 +82,10 @@ def method(
 ) -> Callable[[_Function], _Function]:
     """Declares a function that returns an `Algorithm` as a method.
 
-    `compare` warns if a declaration changes whose rate an argument is. If your function calls `algorithms.perfedavg`,
-    declare Per-FedAvg's `tested` and `adapt` for it too, or copy them by `functools.wraps`. The stage `before_test`
-    costs no bytes in a method of your own.
+    `compare` warns if a declaration changes whose rate an argument is. A function that returns another declared method,
+    also with a wrapped round, inherits what it leaves out here, apart from `name`, `paper`, `at_server` and the usual
+    values of that method's arguments. `tested`, `adapt`, `global_model` and `before_test` are inherited together,
+    unless you give any of them. Your own stage `before_test` costs no bytes.
 
     Args:
       name: as papers write it, such as "FedProx".
@@ -88,11 +95,11 @@ def method(
       at_server: which of the arguments `learning_rate` and `momentum` are the server's. A comparison calls these
         `server_rate` and `server_momentum`, and keeps the plain names for the clients. If you leave it out, they are
         the clients', with a warning if the function has a default for one.
-      clients: who takes part in a round; see `Clients`.
+      clients: who takes part in a round; see `Clients`. By default they are "sampled".
       tested: which model the paper tests; see `Tested`. By default it is "personal" if the `Algorithm` has personal
         models, and else "global".
-      global_model: whether `algorithm.params(state)` is a model that the method trains. If it is, and personal models
-        are tested, a comparison also reports it, as `global_accuracy`.
+      global_model: whether `algorithm.params(state)` is a model that the method trains, as it is by default. If it
+        is, and personal models are tested, a comparison also reports it, as `global_accuracy`.
       adapt: for `tested="adapted"`, a function that names the values it needs, and returns the `ClientWork` that
         adapts the global model to a client.
       check: a function that names values, and raises a `ValueError` if the method cannot learn with them.
@@ -105,7 +112,7 @@ def method(
       at_chance: the usual cause if it learns nothing, and the fix, in a sentence or two for the note under a table.
 
     Returns:
-      A decorator, which returns its function.
+      A decorator, whose result has the signature and the results of its function.
 
     >>> import optax
     >>> from jfed import algorithms
@@ -117,7 +124,7 @@ def method(
     """
     if not isinstance(name, str):
         raise ValueError('declare.method: it needs the name of the method; write @declare.method("FedMine").')
-    if clients not in get_args(Clients):
+    if clients is not None and clients not in get_args(Clients):
         raise ValueError(f"declare.method(clients={clients!r}): choose among {', '.join(get_args(Clients))}.")
     if tested is not None and tested not in get_args(Tested):
         raise ValueError(f"declare.method(tested={tested!r}): choose among {', '.join(get_args(Tested))}.")
@@ -130,9 +137,9 @@ def method(
         paper=paper,
         usual=dict(usual or {}),
         at_server=tuple(at_server or ()),
-        clients=clients,
+        clients=clients or "sampled",
         tested=tested,
-        global_model=global_model,
+        global_model=global_model is None or global_model,
         adapt=adapt,
         check=check,
         before_test=before_test,
@@ -140,8 +147,15 @@ def method(
         gradients=gradients,
         test_examples=test_examples,
         at_chance=at_chance,
+        states_test=any(value is not None for value in (tested, global_model, before_test)),
+        states_clients=clients is not None,
     )
-    return lambda function: _marks.add(function, method=declared)
+
+    def decorate(function: _Function) -> _Function:
+        _marks.add(function, method=declared)
+        return cast(_Function, _declaration.noting_calls(function)) if inspect.isfunction(function) else function
+
+    return decorate
 
 
 def strategy(

@@ -149,6 +149,19 @@ def collected(on_each: Callable[[Doubt], None] = lambda doubt: None) -> Iterator
         _listeners.remove(listen)
 
 
+@contextlib.contextmanager
+def unheard() -> Iterator[None]:
+    """Hides the warnings of a trial, also from `collected`, since the real call will give them."""
+    listeners = _listeners[:]
+    _listeners.clear()
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            yield
+    finally:
+        _listeners[:0] = listeners
+
+
 def passes_doubts_on(function: _Function) -> _Function:
     """Lets the arrays that a function returns keep its doubts, and those of its arguments, for a later run."""
 

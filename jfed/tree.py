@@ -190,7 +190,7 @@ def sum_and_gradient(total: Callable) -> Callable:
     """
 
     def gradient_fn(*args: Any) -> tuple[tuple, Tree]:
-        floats = _inventory.floats(jax.make_jaxpr(lambda *args: total(*args))(*args).jaxpr)
+        floats = _inventory.floats(jax.make_jaxpr(functools.partial(total))(*args).jaxpr)
         overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does
 
         def divided(*args: Any) -> tuple[jax.Array, tuple]:

@@ -11,6 +11,8 @@ CORE = "test_golden.py", "algorithms/", "run/", "clients/", "collectives/", "par
 
 LAWS = {  # by the tests that docs/architecture.md names for each
     "methods.py": ["algorithms/common change_nothing every_client_map empty_slots saved_and_restored"],
+    "experiment/test_wrapped_methods.py": ["experiment/wrapped_methods alike_in_every_wrapper a_chain_around_a_part"],
+    "privacy/test_wrapped_noise.py": ["privacy/wrapped_noise noise_is_counted noise_of_its_own"],
     "test_resume.py": ["resume"],
     "cluster/": ["cluster/stopping", "cluster/buckets", "cluster/joining"],
     "experiment/test_compiling.py": ["experiment/compiling the_same_comparison"],
@@ -41,6 +43,8 @@ PACKAGES = {  # besides the laws
     "algorithms": [
         "golden",
         "algorithms/federated",
+        "algorithms/combination",
+        "algorithms/wrapped",
         "algorithms/papers",
         "algorithms/builder a_stack_has_each what_cannot_work",
         "algorithms/in_python trains_from_its_own_model new_lambdas_compile_nothing a_slip_is_named",
@@ -82,7 +86,7 @@ PROJECT = [  # what any change may outdate
     "docstrings",
     "essentials",
     "faults changes_one_line still_occurs",
-    "layers a_room only_one",
+    "layers a_room only_one the_round no_new",
     "manual_links",
     "stubs up_to_date",
     "validate",

@@ -1,6 +1,7 @@
 """Who may import whom. A room not named here fails the first test: give it a floor."""
 
 import ast
+import dataclasses
 import functools
 import json
 import os
@@ -10,6 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from jfed import _marks
 
 HOUSE = Path(__file__).parents[1] / "jfed"
 STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
@@ -114,6 +117,64 @@ def test_no_comparison_asks_for_the_kind_of_its_workload():
         return names & {"problem", "graph", "scenario", "regression", "request", "plain", "task"}
 
     assert not {path.name: asked(path) for path in OUTSIDE if room_of(path) == "experiment" and asked(path)}
+
+
+def test_the_round_knows_no_protection():
+    forbidden = {"_summands", "_secrets", "_influence", "_marks", "_summing", "encoded", "stacked", "buffered"}
+    names = imported(HOUSE / "algorithms" / "_round" / "round.py")
+    assert names and not [name for name in names if forbidden & {*name.split(".")}]
+
+
+# State that travels beside a function's arguments is lost in a wrapper. Pass a value, or add to `Declaration`.
+MARKS = set(
+    "method orders head units normalises_images torch graph members traits view nodes declaration owner "
+    "copied_from features_and_logits inputs found_head call scales_bytes independent made_of masks rows "
+    "reads_rows start most_rows private inside_clipping for_single_examples handles_noise local_steps stacks "
+    "compresses in_buckets rounds protects covered origin computes_as".split()
+)
+CONTEXTS = {
+    "_cpu/_cores/call.py": 1,
+    "_cpu/_rewriting/call.py": 1,
+    "_origins.py": 2,
+    "_programs/_executables.py": 1,
+    "_programs/_fixed.py": 1,
+    "_programs/_probe.py": 1,
+    "_stopwatch.py": 1,
+    "_training/_choices.py": 2,
+    "_training/_exchanges.py": 5,
+    "_training/_influence.py": 1,
+    "_training/_stepping.py": 1,
+    "_user_code/_purity/__init__.py": 1,
+    "_validate.py": 2,
+    "algorithms/_builder/_indices.py": 1,
+    "experiment/_described.py": 2,
+    "experiment/_spelling.py": 1,
+    "experiment/script.py": 1,
+    "local/_terms.py": 1,
+    "models/_attention/cudnn.py": 1,
+    "models/_attention/of_jax.py": 1,
+    "models/_from_flax/_flax.py": 2,
+    "models/_inner/auxiliary.py": 1,
+    "models/_inner/labels.py": 1,
+    "models/_vocabulary.py": 1,
+    "poisoning/adaptive.py": 1,
+    "privacy/_former.py": 1,
+    "report/_figures.py": 1,
+    "run/_quiet.py": 1,
+    "statistics.py": 2,
+}
+
+
+def test_there_is_no_new_mark():
+    assert {field.name for field in dataclasses.fields(_marks.Marks)} == MARKS
+
+
+def test_there_is_no_new_context_variable():
+    def count(path):
+        calls = [ast.unparse(node.func) for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)]
+        return sum(bool(re.search(r"\b(ContextVar|make_user_context|threading\.local)\b", call)) for call in calls)
+
+    assert {path.relative_to(HOUSE).as_posix(): count(path) for path in FILES if count(path)} == CONTEXTS
 
 
 def test_the_lower_floors_need_only_jax_optax_numpy_and_scipy():

@@ -17,7 +17,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, paper, runs, stored
+from released import adapter, comparisons, paper, runs, stored, wrappers
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
@@ -459,3 +459,19 @@ def test_a_users_arguments_may_have_the_names_of_later_options(compared):
 
     given = {"methods": ["fedavg", mine], "rescale": 2, "whole_model": 3, "strict": None}
     assert comparisons.compare(compared[0] / "one_seed", **given).finished
+
+
+@pytest.mark.slow
+def test_wrapped_methods_of_0_7_go_on_as_they_began_until_they_are_trained_anew(tmp_path):
+    shutil.unpack_archive(RELEASED / "wrappers_522a9e8.zip", tmp_path)
+    later, out = json.loads((tmp_path / "later.json").read_text()), tmp_path / "stored"
+    with pytest.warns(messages.RunChanged, match="tests a wrapped method as that method") as caught:
+        resumed = wrappers.results(wrappers.INHERITING | wrappers.UNCHANGED, out, 3, resume=True)
+    assert sum(one.category is messages.RunChanged for one in caught) == len(wrappers.INHERITING)
+    for label, numbers in later.items():
+        np.testing.assert_allclose(resumed[label], numbers, rtol=1e-5)
+
+    methods = wrappers.INHERITING | {"by name": "ditto"}
+    wrappers.results(methods, out, 3, resume=True, retrain_changed=True)
+    anew = wrappers.results(methods, out, 4, resume=True)  # which has no warning
+    assert anew["by function"] == anew["by round"] == anew["by name"]

@@ -1,9 +1,9 @@
 """Rules that all training shares: for keys, labels, optimizers, privacy and simulated time.
 
-What a method declares is one record, a mark on its `round` (`_declaration`). `federated` and `build` derive the usual
-one: the model down, the update up, and one gradient a step. A method adds its differences with `declared`, and a
-wrapper passes the record on with `wrapped`. An `Algorithm` without the mark counts as the usual one, and its own metric
-"traffic" stays as it is. The record declares:
+A method carries what it declares in one record (`_declaration`). `federated` and `build` derive the usual one: the
+model down, the update up, and one gradient a step. A method adds its differences with `declared`, and `_replace` passes
+the record on to a wrapper. An `Algorithm` without one counts as the usual one, and its own metric "traffic" stays as it
+is; `_undeclared` warns if it hides a method that differs. The record declares:
 
 * The bytes of each message, and whether it belongs to the set-up, a round or the test. Examples are FedGCN's sums
   before training, Mime's gradients, SplitFed's activations and CCVR's statistics. The metric "traffic" reads this, and
@@ -16,4 +16,5 @@ wrapper passes the record on with `wrapped`. An `Algorithm` without the mark cou
 * Whether the method needs all clients (MARINA), the mean over those that report (FedNova) or a plain mean (SCAFFOLD),
   and whether it has a server (`local_only` has none). By these, `_needs` refuses or warns of samplers, sums,
   aggregators and downlinks.
+* The calls that have made the method. By their declarations a comparison tests it, whichever function has returned it.
 """

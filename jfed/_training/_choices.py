@@ -54,7 +54,7 @@ def default(work: ClientWork, shared: Tree) -> Choice:
         return Choice(_device(), "")
     params = [(jnp.shape(x), str(getattr(x, "dtype", ""))) for x in jax.tree.leaves(shared.params)]
     examples = [jnp.shape(x)[1:] for x in jax.tree.leaves(shared.examples)]
-    job = params, examples, _marks.of(work.steps).batch_size
+    job = params, examples, _marks.of(work.steps).local_steps.batch_size
     return Choice(_device(), hashlib.sha256(repr(job).encode()).hexdigest()[:12])
 
 

@@ -1,7 +1,9 @@
 """What a method declares: its messages, the work of its clients, and what it needs of samplers and aggregators.
 
-The record is a mark on the method's `round`. Bytes, clocks, privacy checks and refusals read it. An algorithm without
-one, such as a user's own, has the defaults, which describe FedAvg.
+Bytes, clocks, privacy checks, refusals and the tests of a comparison read this one record. A `Declared` method carries
+it, also through `_replace`. A round that jfed has made has it as a mark too, so that it survives a new `Algorithm` of
+the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared` warns if these are
+wrong.
 
 Notation: N clients in the population, C in a cohort.
 """
@@ -10,7 +12,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Self, cast
 
 import jax
 import jax.numpy as jnp
@@ -104,6 +106,28 @@ VOID = Guarantee(math.inf, 0.0, spent=None)
 """Of a method with noise whose model has also taken something from the data without it."""
 
 
+class Covered(NamedTuple):
+    """What a calibrated guarantee relies on; it is a mark on its `spent`, since `Guarantee` is released."""
+
+    noise: str  # the label of `_influence.with_noise` that its noise has
+    turns: int | None = None  # the messages of one client
+    rounds_sampled: int | None = None  # in their place the rounds, if it relies on the sampling of clients
+
+
+def noise_of(guarantee: Guarantee | None) -> str | None:
+    """The label of the noise for which a guarantee is calibrated; None if it is that which the rounds report."""
+    covered = _marks.of(guarantee and guarantee.spent).covered
+    return None if covered is None else covered.noise
+
+
+class Call(NamedTuple):
+    """A call of a function that `declare.method` has decorated."""
+
+    function: Callable
+    args: tuple
+    kwargs: dict[str, Any]
+
+
 @dataclasses.dataclass(frozen=True)
 class Declaration:
     """The messages, the work and the needs of a method.
@@ -129,6 +153,12 @@ class Declaration:
       changing: `params -> tree` of those of their arrays that a round may change at clients, if others are frozen.
       starts_personal: whether a personal model is a client's own copy of the initial model until the client trains.
       secret: `key -> key` that no node can compute, for the sampler of a deployed method with user-level DP.
+      calls: those that have returned the method, the outermost first. Their declarations say how it is tested.
+      round_by: who has written its round. A "wrapper" inherits costs and restrictions; but it may call the round twice
+        or not at all, so its guarantee and its secure sum are checked anew. Of an "unknown" one nothing is declared.
+      steps: of a method of `parallel`, the optimizer steps in a round, if it takes several.
+      on_mesh: of `parallel.on_mesh`, what it has planned.
+      simulates_server: of a strategy, whether one device computes for all workers of a server.
     """
 
     name: str = "algorithm"
@@ -150,6 +180,11 @@ class Declaration:
     exchanges: int | None = None
     changing: Callable[[Tree], Tree] | None = None
     starts_personal: bool = False
+    calls: tuple[Call, ...] = ()
+    round_by: Literal["jfed", "wrapper", "unknown"] = "jfed"
+    steps: int | None = None
+    on_mesh: Any = None
+    simulates_server: bool = False
 
     def gradients_in_step(self, key: jax.Array) -> int | jax.Array:
         """The gradients of one local step in the round of this key."""
@@ -171,39 +206,114 @@ class Declaration:
         batch_size = self._of_steps().batch_size or jnp.maximum(-(-cohort.size // jnp.maximum(cohort.steps, 1)), 1)
         return steps + -(-self.examples_beside_steps(cohort) // batch_size)
 
+    def works_more(self) -> bool:
+        """Whether its clients compute more or less than FedAvg's gradient in each local step."""
+        return self.gradients != 1 or self._of_steps().gradients != 1 or self.further_examples is not None
+
     def visits(self) -> Callable[[jax.Array], jax.Array] | None:
         """From a client's size to the examples that an epoch reads; None if it always reads all."""
         batching = self._of_steps().batching
         return None if batching is None else batching.visits
 
-    def _of_steps(self) -> _marks.Marks:
-        return _marks.of(None if self.parts.work is None else self.parts.work.steps)
+    def _of_steps(self) -> _marks.LocalSteps:
+        return _marks.of(None if self.parts.work is None else self.parts.work.steps).local_steps
+
+
+class Declared(Algorithm):
+    """An `Algorithm` whose `_replace` keeps its declaration. A further field would break code that unpacks it."""
+
+    def _replace(self, **changes: Any) -> Self:
+        replaced, declaration = super()._replace(**changes), of(self)
+        if replaced.round is not self.round:
+            declaration = _own(replaced.round) or _inherited(declaration, replaced.round)
+        return _holding(replaced, _with_test_of(self, replaced, declaration))  # type: ignore[return-value]
+
+    __replace__ = _replace
 
 
 def of(algorithm: Algorithm) -> Declaration:
     """The declaration of a method."""
-    return _marks.of(algorithm.round).declaration or Declaration()
+    declaration = getattr(algorithm, "_declaration", None) or _own(algorithm.round)
+    if declaration is not None:
+        return declaration
+    copied = _marks.of(algorithm.round).declaration  # by `functools.wraps` or `jax.jit`
+    return Declaration(round_by="unknown") if copied is None else _inherited(copied, algorithm.round)
 
 
 def marked(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
-    """Gives a declaration to a method whose `round` no other method shares, and returns the method."""
+    """Gives a declaration to a method whose `round` jfed has just made."""
     _marks.add(algorithm.round, declaration=declaration)
-    return algorithm
+    return _holding(algorithm, declaration)
+
+
+def changed(algorithm: Algorithm, **fields: Any) -> Algorithm:
+    """Changes the declaration of a method that the caller has just made; a user's round gets no mark."""
+    declaration = dataclasses.replace(of(algorithm), **fields)
+    return _holding(algorithm, declaration) if _own(algorithm.round) is None else marked(algorithm, declaration)
 
 
 def needing_all(algorithm: Algorithm) -> Algorithm:
     """Declares that a method, which the caller has just made, is wrong if a client misses a round."""
-    return marked(algorithm, dataclasses.replace(of(algorithm), needs_all=True))
+    return changed(algorithm, needs_all=True)
 
 
 def with_guarantee(algorithm: Algorithm, guarantee: Guarantee) -> Algorithm:
     """Declares the guarantee of a method that the caller has just made."""
-    return marked(algorithm, dataclasses.replace(of(algorithm), guarantee=guarantee))
+    return changed(algorithm, guarantee=guarantee)
 
 
 def wrapped(algorithm: Algorithm, *, round: Callable, **functions: Any) -> Algorithm:
-    """Replaces the `round` of a method by a new function around it, and other functions too; the declaration stays."""
-    return marked(algorithm._replace(round=round, **functions), of(algorithm))
+    """Replaces the `round` of a method by one of jfed's that calls it once, and other functions too."""
+    replaced = Algorithm(*algorithm)._replace(round=round, **functions)
+    return marked(replaced, _with_test_of(algorithm, replaced, of(algorithm)))
+
+
+def noting_calls(function: Callable) -> Callable:
+    """The same function of `declare.method`, whose results have their call in their declarations.
+
+    So has an error, as a mark, since a comparison may avoid it by the function's usual values.
+    """
+
+    def make(*args: Any, **kwargs: Any) -> Any:
+        try:
+            made = function(*args, **kwargs)
+        except (TypeError, ValueError) as error:
+            inner = _marks.of(error).declaration or Declaration()
+            _marks.add(cast(Any, error), declaration=Declaration(calls=(Call(make, args, kwargs), *inner.calls)))
+            raise
+        if not isinstance(made, Algorithm):
+            return made
+        return changed(made, calls=(Call(make, args, kwargs), *of(made).calls))
+
+    return _marks.with_signature(function, make)
+
+
+def _own(round_fn: Callable) -> Declaration | None:
+    """The declaration that jfed has made for this very function."""
+    marks = _marks.of(round_fn)
+    return marks.declaration if marks.owner() is round_fn else None
+
+
+def _holding(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
+    if type(algorithm) not in (Algorithm, Declared):  # a user's subclass stays what it is
+        return algorithm
+    holder = Declared(*algorithm)
+    vars(holder)["_declaration"] = declaration
+    return holder
+
+
+def _inherited(declaration: Declaration, round_fn: Callable) -> Declaration:
+    """The declaration of a user's function around a round that has this one."""
+    if declaration.round_by == "unknown":
+        return declaration
+    untraced = (*declaration.untraced, round_fn) if declaration.in_python else ()
+    return dataclasses.replace(declaration, round_by="wrapper", untraced=untraced)
+
+
+def _with_test_of(before: Algorithm, after: Algorithm, declaration: Declaration) -> Declaration:
+    """A wrapper that adds personal models has a test of its own."""
+    adds_personal = before.personal is None and after.personal is not None
+    return dataclasses.replace(declaration, calls=()) if adds_personal else declaration
 
 
 def traffic(messages: Sequence[Message], now: Round) -> Traffic:

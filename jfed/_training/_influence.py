@@ -6,37 +6,81 @@ step, and a secure sum or an uplink's noise covers the update alone: a method's 
 """
 
 import contextlib
-import contextvars
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import ClosedJaxpr, Jaxpr
 
 from jfed import _marks, messages
+from jfed._jax import bodies, dataflow
+from jfed._programs import _dependence
 from jfed._training._declaration import UPDATE, Declaration, Message
 from jfed._training._optimizer import nodes
 from jfed.core import ClientWork, Tree
 
-NOISY = "jfed_private"
-"""The label of values that have their noise, in a program that is traced under `labelling`."""
+_NOISY, _TRAINED, _SECURE = "jfed_private", "jfed_trained", "jfed_secure"
 
-_labels = contextvars.ContextVar("labels", default=False)
-
-
-@contextlib.contextmanager
-def labelling() -> Iterator[None]:
-    """Lets `with_noise` label values within a block; other programs stay without these operations."""
-    before = _labels.set(True)
-    try:
-        yield
-    finally:
-        _labels.reset(before)
+_labels = jax.make_user_context(default_value=False)  # a context of JAX, which keeps these traces from all others
 
 
-def with_noise(values: Tree) -> Tree:
-    """Declares that some values are clipped and have their noise, so that anything may be computed from them."""
-    return jax.tree.map(lambda x: checkpoint_name(x, NOISY), values) if _labels.get() else values
+def labelling() -> contextlib.AbstractContextManager:
+    """Lets the functions below label values within a block; other programs stay without these operations."""
+    return _labels(True)
+
+
+def label_of_noise(*mechanism: object) -> str:
+    """The label of the values to which a mechanism, given by its name and its numbers, has added noise."""
+    return " ".join([_NOISY, *map(repr, mechanism)])
+
+
+def with_noise(values: Tree, *mechanism: object) -> Tree:
+    """Declares that some values are clipped and have their noise, so that anything may be computed from them.
+
+    Without a `mechanism` they count as private under any guarantee.
+    """
+    return jax.tree.map(lambda x: checkpoint_name(x, label_of_noise(*mechanism)), values) if _labels.value else values
+
+
+def private_labels(program: Jaxpr, noise: str | None) -> dict[str, bool]:
+    """The argument of `_dependence.dependent` by which the noise of this label hides examples; with None, any noise."""
+    if noise is not None:
+        return {_NOISY: False, noise: False}
+    labels = map(_dependence.label, bodies.equations(program))
+    return {label: False for label in labels if label is not None and label.startswith(_NOISY)}
+
+
+def as_trained(results: Tree, key: jax.Array) -> Tree:
+    """Declares that these are the results of one round of local training, which has drawn from this key."""
+    return _counted(results, key, _TRAINED)
+
+
+def as_secure_sum(mean: Tree, key: jax.Array) -> Tree:
+    """Declares that the server has this mean from a secure sum, in the round of this key."""
+    return _counted(mean, key, _SECURE)
+
+
+class Counts(NamedTuple):
+    """How often a program does something whose results it uses; infinite within a `while` loop."""
+
+    trainings: float
+    secure_sums: float
+
+
+def counts(program: ClosedJaxpr) -> Counts:
+    """Counts in a program that was traced under `labelling`."""
+    used = dataflow.without_unused(program).jaxpr
+    return Counts(_dependence.times_computed(used, _TRAINED), _dependence.times_computed(used, _SECURE))
+
+
+def _counted(values: Tree, key: jax.Array, label: str) -> Tree:
+    """Ties one labelled number to all values. It reads the key, so that a `vmap` over keys multiplies it."""
+    if not _labels.value:
+        return values
+    flag = checkpoint_name(jax.random.bernoulli(key), label)
+    return jax.tree.map(lambda x: jnp.where(flag, x, x), values)
 
 
 def check_examples(where: str, work: ClientWork, why: str) -> None:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _marks, _validate, messages
-from jfed._training import _declaration, _keys, _summands
+from jfed._training import _declaration, _keys, _optimizer, _summands
 from jfed._training._declaration import Declaration
 from jfed.core import Algorithm, Population, Sampler, Summation
 
@@ -111,5 +111,5 @@ def warn_of_absence(algorithm: Algorithm, size: jax.Array | np.ndarray, metrics:
 
 
 def _is_mean(aggregator: object) -> bool:
-    traits = _marks.of(getattr(aggregator, "update", None)).traits
-    return traits is not None and traits.is_mean
+    each = [_marks.of(update).traits for update in _optimizer.links(aggregator)]
+    return len(each) == 1 and each[0] is not None and each[0].is_mean

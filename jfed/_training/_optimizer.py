@@ -1,7 +1,10 @@
 """Checks and adapts optax optimizers."""
 
 import abc
+import functools
 import re
+import types
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -52,6 +55,33 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
             ) from error
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
+
+
+def links(transform: Any) -> list[Callable]:
+    """The `update` of each link of an `optax.chain`, also of a nested or named one; `optax.identity` is left out.
+
+    What a link declares is a mark on that function. Any other transform is its own single link.
+
+    >>> len(links(optax.chain(optax.identity(), optax.chain(optax.scale(2.0), optax.clip(1.0)))))
+    2
+    """
+    update = getattr(transform, "update", transform)
+    code = getattr(update, "__code__", None)
+    if code is optax.identity().update.__code__:
+        return []
+    if code not in _codes_of_chains():
+        return [update]
+    held = [cell.cell_contents for cell in update.__closure__]
+    parts = jax.tree.leaves(held, is_leaf=lambda node: isinstance(node, optax.GradientTransformation))
+    return [link for part in parts if not isinstance(part, str) for link in links(part)]
+
+
+@functools.cache
+def _codes_of_chains() -> list[types.CodeType]:
+    """The code of the functions by which optax only passes an update from one link to the next."""
+    plain = optax.GradientTransformation(*optax.identity())
+    chains = optax.chain(plain), optax.named_chain(("link", plain)), optax.with_extra_args_support(plain)
+    return [chain.update.__code__ for chain in chains]
 
 
 def widened(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:

@@ -23,7 +23,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _origins
+from jfed import _marks, _origins
 
 LIBRARIES = ("jfed", "jax", "optax", "flax")
 _OF_PYTHON = Path(sysconfig.get_path("stdlib"))
@@ -46,6 +46,7 @@ def reached(values: Iterable[Any], *, skip: Callable[[Any], bool] = lambda value
 
 def is_public(value: Any) -> bool:
     """Whether a value is a public function of jfed, such as a method."""
+    value = _marks.behind_declaration(value)
     if not inspect.isfunction(value) or package_of(value) != "jfed":
         return False
     return value.__qualname__.isidentifier() and not value.__name__.startswith("_")
@@ -71,7 +72,7 @@ def _search(values: list[Any], attributes: Set[str], skip: Callable[[Any], bool]
     seen: dict[int, Any] = {}  # they stay alive, so that their ids stay theirs
     waiting = list(values)
     while waiting:
-        value = waiting.pop()
+        value = _marks.behind_declaration(waiting.pop())
         if issubclass(type(value), _LEAVES) or id(value) in seen or skip(value):
             continue
         seen[id(value)] = value

@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _marks, _validate
+from jfed._training import _optimizer
 from jfed.aggregate._columns import Operation, apply
 from jfed.core import Tree
 from jfed.tree import wide
@@ -36,8 +37,15 @@ def with_traits(
 
 
 def traits(aggregator: optax.GradientTransformation) -> Traits:
-    """The traits of an aggregator; a user's own has none of them."""
-    return _marks.of(aggregator.update).traits or Traits()
+    """The traits of an aggregator, also within an `optax.chain`; a user's own link has none of them."""
+    each = [_marks.of(update).traits or Traits() for update in _optimizer.links(aggregator)] or [Traits()]
+    return Traits(
+        filters=any(one.filters for one in each),
+        of_updates=any(one.of_updates for one in each),
+        by_client=any(one.by_client for one in each),
+        is_mean=all(one.is_mean for one in each),
+        skips_empty_rounds=all(one.skips_empty_rounds for one in each),
+    )
 
 
 class Filtered(NamedTuple):

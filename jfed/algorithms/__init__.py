@@ -11,6 +11,7 @@ gradient over all examples of a client.
 from jfed import _moved
 from jfed.algorithms._builder._torch_loss import torch_loss
 from jfed.algorithms._kinds import Kind
+from jfed.algorithms._wrapping import wrapped
 from jfed.algorithms.adaptive import fedadagrad, fedadam, fedyogi
 from jfed.algorithms.afl import afl
 from jfed.algorithms.apfl import apfl
@@ -207,6 +208,7 @@ __all__ = [
     "splitfed_v2",
     "task_finetune",
     "torch_loss",
+    "wrapped",
 ]
 
 _moved.old_paths(__name__)

@@ -3,6 +3,7 @@ from collections.abc import Callable
 from collections.abc import Sequence
 from jfed.algorithms._builder._torch_loss import torch_loss as torch_loss
 from jfed.algorithms._kinds import Kind as Kind
+from jfed.algorithms._wrapping import wrapped as wrapped
 from jfed.algorithms.baselines import pooled as pooled
 from jfed.algorithms.builder import Client as Client
 from jfed.algorithms.builder import Forward as Forward
@@ -51,7 +52,7 @@ __all__ = [
     "fine_tune", "flexlora", "flora", "fpl", "gcfl_plus", "gradient_ascent", "heterofl", "hetlora", "hierarchical",
     "ifca", "in_python", "kfed", "lg_fedavg", "local_only", "marina", "measure_statistics", "mime", "mimelite", "moon",
     "partially_local", "perfedavg", "perfedavg_fo", "perfedavg_hf", "pfedme", "pooled", "qfedavg", "retrain",
-    "scaffnew", "scaffold", "semifl", "splitfed_v1", "splitfed_v2", "task_finetune", "torch_loss",
+    "scaffnew", "scaffold", "semifl", "splitfed_v1", "splitfed_v2", "task_finetune", "torch_loss", "wrapped",
 ]
 
 def adiana(
@@ -233,7 +234,7 @@ def fedamp(
 
 def fedasync(
     work: ClientWork, *, concurrency: int, mixing: float, duration: Duration,
-    staleness: Callable[[jax.Array], jax.Array] = ..., summed_as: Any = ..., uplink: Any = ..., client_map: Any = ...,
+    staleness: Callable[[jax.Array], jax.Array] = ..., summed_as: Any = ..., client_map: Any = ..., uplink: Any = ...,
     num_clients: Any = ..., memory: Any = ..., message: Any = ..., broadcast: Any = ..., decode: Any = ...,
     nbytes: Any = ...,
 ) -> Algorithm: ...
@@ -269,7 +270,7 @@ def fedbn(
 def fedbuff(
     work: ClientWork, *, concurrency: int, buffer: int, duration: Duration,
     server: optax.GradientTransformation | None = None, staleness: Callable[[jax.Array], jax.Array] = ...,
-    summed_as: Any = ..., uplink: Any = ..., client_map: Any = ..., num_clients: Any = ..., memory: Any = ...,
+    summed_as: Any = ..., client_map: Any = ..., uplink: Any = ..., num_clients: Any = ..., memory: Any = ...,
     message: Any = ..., broadcast: Any = ..., decode: Any = ..., nbytes: Any = ...,
 ) -> Algorithm: ...
 

@@ -48,7 +48,9 @@ def specialised(
         if name == "server":
             cure = "leave it out, as well as its server_rate and server_momentum, or take the method federated"
         raise ValueError(f"{where}({name}=...): {where} decides that itself; {cure}.")
-    method = declared(federated(work, **own, **options), name=where, needs_mean=needs_mean)
+    method = _declaration.changed(federated(work, **own, **options), name=where)
+    if needs_mean:
+        method = declared(method, needs_mean=True)
     if steps_by is None:
         return method
     return declared(method, parts=_declaration.of(method).parts._replace(server=steps_by))

@@ -81,8 +81,7 @@ def build(
     The `key` of `state` and `memory` is the same for all seeds if the initial model is, as with weights that are all
     pretrained or all 0. A client whose `Share` has a negative weight is dropped, and counted in the metric "dropped".
     In a secure sum, `largest` must exceed the weights and the weighted values of a `Share`. With `local.full_batch`,
-    `after_step` runs once a pass and sees its last chunk. A `round` that you write around a method of jfed counts as
-    one gradient a step, so put the clock inside it.
+    `after_step` runs once a pass and sees its last chunk.
 
     Args:
       work: the local training, such as `local.sgd(...)`.

@@ -213,7 +213,7 @@ def _secure_sum(where: str, buffer: int, options: dict[str, Any]) -> Summation |
         )
     if not protection.fewest:
         return None
-    if _marks.of(options.get("client_map")).reaches_nodes:
+    if _marks.of(options.get("client_map")).nodes is not None:
         messages.warn(
             messages.NoPrivacyGuarantee,
             f"{where}(summed_as=...): nodes send their updates without masks, and the server only simulates this sum",

@@ -10,6 +10,7 @@ Notation of the papers: K clients, n_k examples of client k, w global model, Del
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable
 
 import jax
@@ -114,32 +115,30 @@ def federated(
     1.5 2
     """
     _validate.parts("federated", work=work)
+    has_default_map = client_map is None
     client_map = by_default() if client_map is None else client_map
     server = _optimizer.transform_of("federated", "server", optax.sgd(1.0) if server is None else server)
     if num_clients is not None:
         _validate.at_least_one("federated", "num_clients", num_clients, "it is the number of clients in the population")
-    combination = _combination(aggregator, summed_as, normalise_by, reaches_nodes=_marks.of(client_map).reaches_nodes)
+    nodes = _marks.of(client_map).nodes
+    combination = _combination(aggregator, summed_as, normalise_by, reaches_nodes=nodes is not None)
     if uplink is not None:
         uplink = _optimizer.transform_of("federated", "uplink", uplink)
         uplink = uplink if summed_as is None else encoded.uplink_for(summed_as, uplink)
-    side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes)
+    side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes, has_default_map=has_default_map)
     side = side if message is None else dataclasses.replace(side, message=message)
     side = side if decode is None else dataclasses.replace(side, decode=decode)
     server = _optimizer.widened(statistics.beside(server)) if message is None else server
     parts = Parts(side, combination, server, client_map, broadcast)
-
-    def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
-        return one_round(parts, state, cohort, key)
-
     # Compiled also where a loop of one's own calls it; inside another program it is inlined.
     method = Algorithm(
         init=lambda params: first_state(parts, params),
-        round=_cores.jit_round(round_fn),
+        round=_cores.jit_round(functools.partial(one_round, parts)),
         params=lambda state: _optimizer.evaluated(state.params, state.server),
     )
     sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=aggregator is None)
     options = _declaration.Parts(work, aggregator, summed_as, normalise_by, server)
-    secret = _marks.of(client_map).secret if summed_as is not None and summed_as.apart else None
+    secret = nodes.secret if nodes is not None and summed_as is not None and summed_as.apart else None
     return _declaration.marked(method, _declaration.Declaration("federated", sent, parts=options, secret=secret))
 
 
@@ -155,8 +154,7 @@ def _combination(
         _validate.positive("federated", "normalise_by", normalise_by, "give the expected sum of weights of a round")
     if isinstance(aggregator, str):
         raise ValueError(
-            f"federated(aggregator={aggregator!r}): give one of jfed.aggregate, such as aggregate.median(); `compare` "
-            "looks a name up only for a method that takes it through **options."
+            f"federated(aggregator={aggregator!r}): give one of jfed.aggregate, such as aggregate.median()."
         )
     if aggregator is not None and (summed_as is not None or normalise_by is not None):
         raise ValueError(

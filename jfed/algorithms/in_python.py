@@ -245,7 +245,7 @@ def _check(where: str, functions: dict[str, Any], options: dict[str, Any]) -> No
         is_for_clients = _validate.takes(PythonServer.train_clients, name)
         fix = "Give it to server.train_clients." if is_for_clients else "Leave it out."
         raise TypeError(f"{where}() got an unexpected keyword argument {name!r}. {fix}")
-    if _marks.of(options.get("client_map")).reaches_nodes:
+    if _marks.of(options.get("client_map")).nodes is not None:
         raise ValueError(
             f"{where}(client_map=deploy.over(...)): nodes need one compiled program, and this round is Python. Write "
             "the method with algorithms.build."

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _marks, _origins, _validate
-from jfed._training import _declaration, _exchanges, _keys
+from jfed._training import _declaration, _exchanges, _keys, _undeclared
 from jfed.availability.conditions import check_each, of_client
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Traffic, Tree
 
@@ -293,6 +293,8 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
         if "seconds" in metrics:
             raise ValueError("timed(algorithm): its metrics tell seconds already; give the duration to the method.")
         steps = declaration.gradient_steps(cohort, key)
+        if "gradients_of_each" not in metrics:
+            _undeclared.warn_of_time("timed", algorithm)
         if declaration.gradients == 1:  # a user's own round around `build(gradients=)` passes on only its metrics
             steps = steps * metrics.get("gradients_of_each", 1)
         seconds = duration(jax.random.fold_in(_keys.portable(key), _keys.STOPWATCH), cohort._replace(steps=steps))

@@ -34,6 +34,7 @@ from jax import lax
 from jfed import _marks
 from jfed import tree as trees
 from jfed._axis import cut, joined, permute, uncut
+from jfed._training import _optimizer
 from jfed.collectives import _buckets
 from jfed.collectives._call import countable, on_any_axes
 from jfed.collectives.butterfly import doubling_all_gather, halving_doubling_all_reduce
@@ -169,7 +170,8 @@ def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
     `low_precision` or `e3m0`; each bucket has chunks, and so scales, of its own.
     """
     all_reduce, encode = in_halves(compressor, ring_reduce_scatter, ring_all_gather), _encoder("ring", compressor)
-    if not _marks.of((named(compressor) if isinstance(compressor, str) else compressor).update).rounds:
+    links = _optimizer.links(named(compressor) if isinstance(compressor, str) else compressor)
+    if len(links) != 1 or not _marks.of(links[0]).rounds:
         return all_reduce
 
     def in_buckets(

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from jfed import _marks, _validate, messages
+from jfed._training._declaration import Covered
 from jfed.core import Tree
 from jfed.deploy import _works
 from jfed.deploy._request import Request
@@ -109,8 +110,8 @@ def of(fewest: int | None, budget: Mechanism | int | None, simulated_noise: bool
     if simulated_noise:
         raise ValueError("Node(budget=..., simulated_noise=True): the server knows that noise; leave out one of them.")
     if isinstance(budget, Mechanism):
-        marks = _marks.of(budget.guarantee.spent)
-        terms = terms._replace(is_sampled=bool(marks.rounds_sampled), mechanism=budget)
-        budget = marks.rounds_sampled or marks.turns
+        covered = _marks.of(budget.guarantee.spent).covered or Covered(noise="")
+        terms = terms._replace(is_sampled=bool(covered.rounds_sampled), mechanism=budget)
+        budget = covered.rounds_sampled or covered.turns
     _validate.whole_number("Node", "budget", budget, "give a privacy.mechanism, or a number of updates", low=1)
     return terms._replace(updates=budget)

@@ -124,7 +124,7 @@ def built(
         memory[:] = [np.array(x) for x in arrays]
         return [nothing]
 
-    method = make(client_map=_marks.add(look, reaches_nodes=True))
+    method = make(client_map=_marks.add(look, nodes=_marks.Nodes()))
 
     def one_round(params: Tree, cohort: Cohort, key: jax.Array) -> dict:
         # In one program with `init`, which then does not allocate the memory of all clients.

@@ -119,7 +119,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
         kept, added = replies.mapped(at_server, clients, results)
         return kept | {"secret": secret}, added
 
-    return _marks.add(map_fn, reaches_nodes=True, secret=None if simulated_noise else _secret)
+    return _marks.add(map_fn, nodes=_marks.Nodes(secret=None if simulated_noise else _secret))
 
 
 def _check_repeats(ids: np.ndarray, weights: np.ndarray) -> None:

@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import declare, local
+from jfed import _marks, declare, local
+from jfed._user_code import _variables
 from jfed.experiment import options
 
 Values = dict[str, Any]
@@ -37,6 +38,21 @@ class Name(str):
 def declaration(function: Any) -> declare.Method:
     """Returns what a method declares, or else what is assumed of it."""
     return declare.of(function) or undeclared(function)
+
+
+def is_declared(function: Any) -> bool:
+    """Whether the author of a method has declared it, whatever it inherits."""
+    return declare.of(_marks.behind_declaration(function)) is not None
+
+
+def rests_on(declared: declare.Method, function: Callable) -> bool:
+    """Whether a declaration is that of one of jfed's methods, or has inherited from it."""
+    return (declared.basis or declared) is declare.of(function)
+
+
+def is_as_it_comes(function: Any) -> bool:
+    """Whether a method is one of jfed's own, and no partial or wrapper of one."""
+    return declare.of(function) is not None and _variables.is_public(function)
 
 
 def undeclared(function: Any) -> declare.Method:
@@ -123,9 +139,10 @@ def call(function: Callable, values: Mapping[str, Any]) -> Any:
     if "work" in values and needed and "work" not in arguments and needed[0] not in keywords and not names_its_work:
         keywords[needed[0]] = values["work"]
     if missing := [spelled(function, name) for name in needed if name not in keywords]:
+        name = getattr(_marks.behind_partial(function), "__name__", "a function")
         of_server = "give server_data=0.1, or " * bool(OF_SERVER_DATA & {*missing})
         raise ValueError(
-            f"compare: {getattr(function, '__name__', 'a function')} needs {', '.join(missing)}; {of_server}give each "
+            f"compare: {name} needs {', '.join(missing)}; {of_server}give each "
             f"a value, as in {missing[0]}=..., or write a function of the work that makes the method."
         )
     return function(**keywords)

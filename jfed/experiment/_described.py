@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, models
+from jfed import _marks, _origins, models
 from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph
 from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
@@ -71,6 +71,7 @@ def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
     if isinstance(value, jax.Array | np.ndarray | np.generic):
         is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
         return value.item() if is_number else arrays.checksum(value)
+    value = _marks.behind_declaration(value)
     if id(value) in seen:
         return "itself"
     seen = seen | {id(value)}
@@ -177,7 +178,7 @@ def _parts(value: Any) -> Sequence[Any]:
         return [repr(value)] if isinstance(value, range) else sorted(repr(x) for x in value if is_plain(x))
     if method := _method_of(value):
         return [method.__func__]
-    function = value.func if isinstance(value, functools.partial) else value
+    function = _marks.behind_declaration(_marks.behind_partial(value))
     if not WITH_VARIABLES.get() and inspect.isfunction(function) and is_users(function):
         return [SOURCE.get()(function.__code__)]
     if isinstance(value, functools.partial):

@@ -16,9 +16,10 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _machine, _marks, _validate, availability, collectives, declare, parallel, tree
+from jfed import _machine, _validate, availability, collectives, declare, parallel, tree
 from jfed import mesh as meshes
 from jfed._distributed import _processes
+from jfed._training._declaration import Declaration, marked
 from jfed.core import Algorithm, Tree
 from jfed.parallel.server.arrivals import simulated
 
@@ -101,7 +102,7 @@ def asynchronous(loss: Callable, optimizer: _Optimizer, workers: int, buffer: in
         state, metrics = jax.lax.scan(lambda state, share: method.round(state, share, key), state, shares)
         return state, {"loss": jnp.mean(metrics["loss"])}
 
-    return method._replace(round=_marks.add(step_fn, simulates_server=True))
+    return marked(method._replace(round=step_fn), Declaration("asynchronous", simulates_server=True))
 
 
 @declare.strategy("ZeRO-1", paper=_ZERO)

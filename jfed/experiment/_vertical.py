@@ -31,7 +31,7 @@ def vertical(
     """
     if bytes_of_example is None:
         raise ValueError("compare(vertical): it needs a table. Give data=adult, or a file and its `parties`.")
-    marks = _marks.of(work.steps)
+    marks = _marks.of(work.steps).local_steps
     batch_size = marks.batch_size
     if batch_size is None:
         raise ValueError("compare(vertical): its bytes follow from the batches. Make the work with local.sgd.")

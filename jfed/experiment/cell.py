@@ -17,7 +17,7 @@ from jfed._jax.programs import is_compiling
 from jfed._programs import _fixed
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Traffic, Tree
-from jfed.experiment import _by_name, registry
+from jfed.experiment import _by_name, _inheritance, registry
 from jfed.experiment._attacks import threat_model
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections.private import Private
@@ -96,6 +96,9 @@ class Cell:
     patience: int | None = None  # evaluations without progress on validation data, after which a run ends
     equal_weights: bool | None = None  # None leaves it to the protocol
     has_given_cohorts: bool = False  # whether its sampler is that of the option `cohorts`
+    voided: str = ""  # why its noise gives no epsilon, and after a full stop the fix; only its trace shows that
+    as_written: Callable[[], "Cell"] | None = None  # plans it without what it inherits, if that changes its results
+    inherits: bool = True  # False if its runs began before version 0.8, where that changes their results
 
     def __post_init__(self) -> None:
         parts = {name: getattr(self, name) for name in ("clients", "model", "blueprint", "scored")}
@@ -186,22 +189,23 @@ class Cell:
         """
         plain = self._arguments(for_work)
         changes = chain.chained(self, plain)
-        algorithm = changes.algorithm(self._algorithm(changes.for_method, for_method), changes.for_method)
+        bare = self._algorithm(changes.for_method, for_method)
+        algorithm, declared = changes.algorithm(bare, changes.for_method), self._declared_for(bare)
         sampler = changes.sampler(_by_name.call(self.sampler, changes.for_others), changes.for_others)
         values = changes.for_others | {"work": plain["work"]}  # adaptation stays at a client, and needs no protection
 
-        own, notes_training = algorithm, self._notes_training(algorithm)
+        own, notes_training = algorithm, self._notes_training(_declaration.of(algorithm), algorithm)
         if notes_training:
             algorithm = untrained.with_global_model(algorithm, self.workload.clients.number)
 
         def with_state(function: Callable | None, state: Tree, examples: Tree, population: Population) -> dict:
-            examples, state = as_seen(self.declared, values, examples), state.method if notes_training else state
+            examples, state = as_seen(declared, values, examples), state.method if notes_training else state
             of_run = {"algorithm": own, "state": state, "examples": examples, "population": population}
             with _fixed.none():
                 return {} if function is None else _by_name.call(function, values | of_run)
 
         if self.evaluate is None:
-            evaluation = self.workload.evaluation(algorithm, self.declared, values)
+            evaluation = self.workload.evaluation(algorithm, declared, values)
         else:
             evaluation = Evaluation("function", functools.partial(with_state, self.evaluate))
         parts = Made(
@@ -209,9 +213,17 @@ class Cell:
             sampler=sampler,
             evaluation=changes.evaluation(evaluation, values),
             summarise=functools.partial(with_state, self.summarise),
-            global_model=functools.partial(global_model, algorithm, self.declared, values),
+            global_model=functools.partial(global_model, algorithm, declared, values),
         )
         return self.workload.around(parts, values, self._order)
+
+    def _bare_algorithm(self) -> Algorithm:
+        """What its method returns, before any wrapper of the comparison."""
+        return self._algorithm(chain.chained(self, self._arguments(frozenset())).for_method, frozenset())
+
+    def _declared_for(self, bare: Algorithm) -> declare.Method:
+        """Its declaration, whose functions have the arguments with which its method has made this algorithm."""
+        return _inheritance.bound(self.declared, self.method, bare) if self.inherits else self.declared
 
     def mechanism(self, values: Values | None = None) -> privacy.Mechanism:
         """The parts that are calibrated for its privacy budget, which it must have; by default for its own values."""
@@ -259,13 +271,12 @@ class Cell:
                 f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
                 "algorithms.federated(work, ...)."
             )
-        return algorithm
+        return algorithm if self.inherits else _inheritance.as_written(algorithm)
 
-    def _notes_training(self, algorithm: Algorithm) -> bool:
+    def _notes_training(self, declaration: _declaration.Declaration, algorithm: Algorithm) -> bool:
         """Whether clients that may never train get the global model; the stored runs of version 0.6 go without."""
         is_partial = self.values.get("cohort") not in (None, self.workload.clients.number) or "sampler" in self.given
         is_tested = self.declared.global_model and self.declared.tested != "global" and self.evaluate is None
-        declaration = _declaration.of(algorithm)
         is_own = declaration.starts_personal and declaration.has_server and algorithm.personal is not None
         return is_own and is_tested and (is_partial or self.system.fleet is not None) and not self.has_former_defaults
 

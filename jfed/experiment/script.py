@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 
@@ -33,10 +33,18 @@ from jfed.report import _doubts, _trackers
 from jfed.report._folder import _plain, of_seeds
 
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
-_GIVEN: ContextVar[Any] = ContextVar("options", default=None)  # of the experiment that `cli` runs
-_DOUBTS: ContextVar[Sequence[messages.Doubt]] = ContextVar("doubts", default=())  # that it has raised so far
-_WRITTEN: ContextVar[Set[str]] = ContextVar("written", default=frozenset())  # the options on its command line
-_FLAGS: ContextVar[Set[str]] = ContextVar("flags", default=frozenset())  # those of the following that it was given
+
+
+class _Command(NamedTuple):
+    """The experiment that `cli` runs."""
+
+    options: Any = None
+    doubts: Sequence[messages.Doubt] = ()  # that it has raised so far
+    written: Set[str] = frozenset()  # the options on its command line
+    flags: Set[str] = frozenset()  # those of `_COMMON_FLAGS` that it was given
+
+
+_COMMAND: ContextVar[_Command] = ContextVar("command", default=_Command())  # noqa: B039
 _COMMON_FLAGS = {"--join-cluster": "join_cluster", "--strict": "strict", "--accept-changes": "accept_changes"}
 _PLOTS = (".png", ".pdf", ".svg")
 _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: its row in the table, and its format
@@ -76,7 +84,7 @@ class Options:
 
     def is_on_command_line(self, name: str) -> bool:
         """Whether the command line that `cli` runs gives an option, even with its default value."""
-        return name in _WRITTEN.get()
+        return name in _COMMAND.get().written
 
 
 def cli(
@@ -137,18 +145,13 @@ def cli(
             _trackers.package(track)  # before data are loaded
         _FOLDERS.clear()
         given = _stored_options.with_former_defaults(chosen, former, smoke)
-        before = _GIVEN.set(given)
+        before = _COMMAND.set(_Command(given))
         try:
             with contextlib.suppress(_over_cells_folders.Finished), messages.collected(_keep) as doubts:
-                _DOUBTS.set(doubts)
-                _FLAGS.set(flags)
-                _WRITTEN.set(_parser.names_in(arguments))
+                _COMMAND.set(_Command(given, doubts, _parser.names_in(arguments), flags))
                 main(given)
         finally:
-            _DOUBTS.set(())
-            _FLAGS.set(frozenset())
-            _WRITTEN.set(frozenset())
-            _GIVEN.reset(before)
+            _COMMAND.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
             sys.stdout.flush()
             print(path, file=sys.stderr, flush=True)
@@ -294,7 +297,7 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
     left_out = ("out", "resume") if _over_cells_folders.holds(options.out) else ("out", "resume", "seeds")
     with _opened(name, options, left_out) as (whole, _):
         _over_cells_folders.migrate(whole, name, options, arguments, values)
-        values |= {"accept_changes": True} if "--accept-changes" in _FLAGS.get() else {}
+        values |= {"accept_changes": True} if "--accept-changes" in _COMMAND.get().flags else {}
         with _over_seeds_folders.kept(whole, name, options, values):
             return _compare(*arguments, seeds=options.seeds, out=whole, **values)
 
@@ -335,7 +338,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
         whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))
     if whole.writer:
         _FOLDERS.append(whole.folder)
-        _doubts.keep(whole.folder, _DOUBTS.get())
+        _doubts.keep(whole.folder, _COMMAND.get().doubts)
         _save_options(whole, options.out)
     try:
         with _doubts.kept(whole.folder, writer=whole.writer):
@@ -354,7 +357,7 @@ def _keep(doubt: messages.Doubt) -> None:
 
 def _save_options(whole: report.Run, out: Path | None) -> None:
     """Writes the file that repeats a run of `cli`, unless the experiment has an option `config` of its own."""
-    options = _GIVEN.get()
+    options = _COMMAND.get().options
     if options is None or options.out != out or (whole.finished and not (whole.folder / _config.FILE).exists()):
         return
     values = {k: v for k, v in dataclasses.asdict(options).items() if k not in ("out", "resume", *_tracked(options))}

@@ -19,6 +19,7 @@ from jfed import _validate, declare, statistics, tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._training import _declaration, _keys, _optimizer, _stepping
+from jfed._training._influence import as_trained
 from jfed.clients.cores import by_default
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix
@@ -159,6 +160,7 @@ def decentralised(
             (g, trained, losses), added = _stepping.client_map(client_map)(
                 of_peers(work), shared, clients._replace(state=z)
             )
+            g = as_trained(g, key)
 
         # Mixing, by the method's own step; absent peers keep their state.
         descend = _descent(optimizer, state, z, losses, trained, server_key)

@@ -35,7 +35,7 @@ def poisson_batches(work: ClientWork, *, largest_rate: float = 1.0) -> ClientWor
     """
     _validate.parts("poisson_batches", work=work)
     _validate.within("poisson_batches", "largest_rate", largest_rate, 1e-9, 1.0, "1 is no limit")
-    marks, remake = _marks.of(work.steps), work.remake
+    marks, remake = _marks.of(work.steps).local_steps, work.remake
     if marks.batching is not None:
         raise ValueError("poisson_batches(work): it draws its own batches. Leave out drop_last, shuffle and batches.")
     if not marks.shuffles or remake is None or marks.batch_size is None:

@@ -50,8 +50,9 @@ def sam(work: ClientWork, rho: float) -> ClientWork:
 
 def _with_two_gradients(work: Any) -> ClientWork:
     """The same work, whose steps tell simulated clocks that they cost twice as much, however often it is remade."""
-    steps = _marks.carry(work.steps, lambda size: work.steps(size), "batch_size", "batching")
+    once = _marks.of(work.steps).local_steps
+    twice = once._replace(gradients=2 * once.gradients, shuffles=False)
     return work._replace(
-        steps=_marks.add(steps, gradients=2 * _marks.of(work.steps).gradients),
+        steps=_marks.add(lambda size: work.steps(size), local_steps=twice),
         remake=lambda change: _with_two_gradients(work.remake(change)),
     )

@@ -163,9 +163,11 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: B
         carry = carry._replace(loss=_terms.with_batch(carry.loss, sums), examples=carry.examples + sums.examples)
         return _descend(optimizer, shared, client, carry, sums, epoch, last=t + 1 >= client.steps)
 
-    marks = {"shuffles": True} if batching.is_plain else {"batching": batching}
+    local_steps = _marks.LocalSteps(
+        batch_size=batching.size, shuffles=batching.is_plain, batching=None if batching.is_plain else batching
+    )
     return ClientWork(
-        steps=_marks.add(lambda size: batching.steps(size, epochs), batch_size=batching.size, **marks),
+        steps=_marks.add(lambda size: batching.steps(size, epochs), local_steps=local_steps),
         start=start_fn,
         step=step_fn,
         finish=_finish,
@@ -225,7 +227,9 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
         return jax.lax.cond((t + 1) % chunks == 0, end_of_pass, lambda c: c, carry)
 
     return ClientWork(
-        steps=_marks.add(lambda size: epochs * num_batches(size, chunk_size), batch_size=chunk_size),
+        steps=_marks.add(
+            lambda size: epochs * num_batches(size, chunk_size), local_steps=_marks.LocalSteps(batch_size=chunk_size)
+        ),
         start=lambda shared, client: _start(optimizer, shared, client)._replace(so_far=_nothing(shared)),
         step=step_fn,
         finish=_finish,

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _marks, tree
+from jfed._training import _declaration
 from jfed.core import Algorithm
 from jfed.privacy import _grid, _norms
 
@@ -27,7 +28,7 @@ def continued(algorithm: Algorithm) -> Algorithm:
         with applies(True):
             return algorithm.round(*arguments, **named)
 
-    return algorithm._replace(round=_marks.in_place_of(algorithm.round, round_fn))
+    return _declaration.wrapped(algorithm, round=_marks.in_place_of(algorithm.round, round_fn))
 
 
 class Median:

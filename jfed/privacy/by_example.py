@@ -93,7 +93,7 @@ def private_examples(
     if not callable(noise):
         _validate.at_least_zero("private_examples", "noise", noise, "privacy.noise_for computes it from epsilon")
     _validate.at_least_one("private_examples", "batch_size", batch_size, "it is that of the work")
-    if getattr(_marks.of(work.steps).batching, "given", None) is not None:
+    if getattr(_marks.of(work.steps).local_steps.batching, "given", None) is not None:
         raise ValueError("private_examples(work): given batches may repeat an example. Leave out `batches`.")
     if work.remake is None:
         raise ValueError(
@@ -144,7 +144,7 @@ def private_examples(
             drawn = normal(jax.random.fold_in(own.key, 2**31 - 1), summed, multiplier * clip)
             # What counts may depend on the examples, so the mean divides by the batch size.
             loss = tree.ratio(batch_size * total.loss, total.examples)
-            noisy = with_noise(jax.tree.map(jnp.add, summed, drawn))
+            noisy = with_noise(jax.tree.map(jnp.add, summed, drawn), "examples", noise)
             return Sums(noisy, loss, jnp.full_like(total.examples, batch_size))
 
         return _remade.noted(gradient_fn, _remade.Private(gradient, change, batch_size))

@@ -140,7 +140,8 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         enough = jnp.sum(clients_.weight > 0) >= fewest
         in_steps = _unpacked(total, shared) if is_packed() else optax.tree.cast(total, jnp.int32)
         floats = jax.tree.map(lambda x: jnp.where(enough, x, 0) * (clip / steps), in_steps)
-        return with_noise(floats), state, {"noise": jnp.asarray(noise, float), "too_few": (~enough).astype(jnp.int32)}
+        floats = with_noise(floats, "discrete", fewest, noise)
+        return floats, state, {"noise": jnp.asarray(noise, float), "too_few": (~enough).astype(jnp.int32)}
 
     _marks.add(encode, protects=Protection(noise_of=fewest))
     return Summation(lambda message: (), prepare, encode, decode, normalise_by=float(clients), by_clients=True, apart=1)

@@ -19,8 +19,8 @@ import numpy as np
 import optax
 
 from jfed import _marks, _validate, sampling, shuffle
-from jfed._training._declaration import Guarantee
-from jfed._training._influence import OwnNoise
+from jfed._training._declaration import Covered, Guarantee
+from jfed._training._influence import OwnNoise, label_of_noise
 from jfed._training._summands import Protection, protection_of
 from jfed.core import ClientWork, Cohort, Population, Sampler, Summation, Tree, make_cohort
 from jfed.local.poisson import poisson_batches
@@ -234,7 +234,8 @@ def _sampled(budget: Budget, work: ClientWork, run: Run) -> Calibrated:
     def spent(completed: int, size: np.ndarray) -> float:
         return releases._replace(rounds=completed).epsilon(noise)
 
-    guarantee = Guarantee(budget.epsilon, budget.delta, _marks.add(spent, rounds_sampled=run.rounds))
+    covered = Covered(label_of_noise("gaussian", noise), rounds_sampled=run.rounds)
+    guarantee = Guarantee(budget.epsilon, budget.delta, _marks.add(spent, covered=covered))
     words = "Gaussian noise at the server, Poisson sampling"
     return Calibrated(Mechanism(work, sampler, summed_as, None, guarantee, noise, words), drift)
 
@@ -256,6 +257,7 @@ def _in_turns(budget: Budget, work: ClientWork, run: Run, sampler: Sampler) -> C
     if budget.kind == "local":
         drift *= math.sqrt(run.divisor)
         words, summed_as, uplink = "noise on each update", secure, _local(_clip(budget, run, drift), noise)
+        label = label_of_noise("local", noise)
     else:
         if budget.kind == "distributed":
             fewest = protection_of(secure).fewest or max(math.floor(_REPORTING * run.divisor), 1)
@@ -264,14 +266,17 @@ def _in_turns(budget: Budget, work: ClientWork, run: Run, sampler: Sampler) -> C
                 protection._replace(fewest=fewest),
             )
             noisy = discrete_gaussian(clip=1.0, noise=noise, fewest=fewest, clients=run.divisor, packed=True)
+            label = label_of_noise("discrete", fewest, noise)
             drift, secure = drift * math.sqrt(run.divisor / fewest), None
         elif bands > 1:
             words = f"DP-FTRL with {bands} bands"
             noisy = users.correlated(
                 clip=1.0, noise=whole, clients=run.divisor, rounds=run.rounds, apart=run.apart, bands=bands
             )
+            label = label_of_noise("correlated", sensitivity(run.rounds), whole)
         else:
             words, noisy = "Gaussian noise at the server", users.gaussian(clip=1.0, noise=noise, clients=run.divisor)
+            label = label_of_noise("gaussian", noise)
         scaled = whole_messages(clip=_clip(budget, run, drift), noise=noise, clients=run.divisor, protection=protection)
         summed_as = summing.chain(scaled, noisy, *([secure] if secure else []))
 
@@ -281,7 +286,7 @@ def _in_turns(budget: Budget, work: ClientWork, run: Run, sampler: Sampler) -> C
         return release.epsilon(noise / sensitivity(completed))
 
     words += f", each client in at most {_rounds(run)}"
-    guarantee = Guarantee(budget.epsilon, delta, _marks.add(spent, turns=run.turns(run.rounds)))
+    guarantee = Guarantee(budget.epsilon, delta, _marks.add(spent, covered=Covered(label, run.turns(run.rounds))))
     made = Mechanism(work, sampler, summed_as, uplink, guarantee, whole if bands > 1 else noise, words)
     return Calibrated(made, drift)
 
@@ -298,7 +303,7 @@ def _accumulated(run: Run, bands: int) -> float:
 
 def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, sampler: Sampler) -> Mechanism:
     assert budget.delta is not None and budget.clip is not None
-    delta, marks = budget.delta, _marks.of(work.steps)
+    delta, marks = budget.delta, _marks.of(work.steps).local_steps
     if marks.batch_size is None or work.remake is None:
         raise ValueError("privacy=example: DP-SGD needs local steps on batches; make the work with local.sgd.")
     if marks.batching is not None:
@@ -327,7 +332,7 @@ def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, 
     def spent(completed: int, size: np.ndarray) -> float:
         return accounts.spent(completed, np.asarray(size))
 
-    _marks.add(spent, turns=run.turns(run.rounds))
+    _marks.add(spent, covered=Covered(label_of_noise("examples", noise), run.turns(run.rounds)))
     # `record` counts the steps for `Accounts`, and the checkpoints of version 0.6 have no such counts.
     guarantee = Guarantee(budget.epsilon, delta, spent, accounts.__call__ if _former.applies.value else accounts)
     return Mechanism(private, sampler, run.secure, None, guarantee, accounts.noises[0], words)

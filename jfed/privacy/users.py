@@ -53,7 +53,8 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
         clipped, length = clip_to("local_gaussian", updates, clip)
         clipped = tree.select(jnp.isfinite(length), clipped, tree.zeros(clipped))
         drawn = normal(state.key if isinstance(state, _secrets.SecretNoise) else key, clipped, noise * clip)
-        return with_noise(jax.tree.map(lambda u, c, e: (c + e).astype(u.dtype), updates, clipped, drawn)), state
+        noisy = jax.tree.map(lambda u, c, e: (c + e).astype(u.dtype), updates, clipped, drawn)
+        return with_noise(noisy, "local", noise), state
 
     return optax.GradientTransformationExtraArgs(lambda params: OwnNoise(), update_fn)
 
@@ -114,12 +115,13 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
     ) -> tuple[Tree, jax.Array, dict]:
         key = jax.random.fold_in(shared.key, _keys.NOISE)
         drawn = normal(jax.random.fold_in(key, 0), total["message"], on_updates * norms[0])
-        message = with_noise(jax.tree.map(jnp.add, total["message"], drawn))
+        message = with_noise(jax.tree.map(jnp.add, total["message"], drawn), "gaussian", noise)
         metrics = {"noise": jnp.asarray(noise, float)}
         if adaptive is None:
             return message, state, metrics
         # Each client sends 1/2 or -1/2, which halves the sensitivity.
-        count = with_noise(total["unclipped"] + share_noise * jax.random.normal(jax.random.fold_in(key, 1)))
+        count = total["unclipped"] + share_noise * jax.random.normal(jax.random.fold_in(key, 1))
+        count = with_noise(count, "gaussian", noise)
         share = count / clients + 0.5
         after = state * jnp.exp(-adaptive.rate * (share - adaptive.quantile))
         return message, after, metrics | {"clip": state, "unclipped": share}
@@ -245,7 +247,8 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
         drawn = normal(jax.random.fold_in(shared.key, _keys.NOISE), total, noise * clip * spread)
         with jax.default_matmul_precision("highest"):  # the guarantee is that of these coefficients
             drawn, state = mixing.multiply_next(drawn, state)
-        return with_noise(jax.tree.map(lambda x, e: x + e.astype(x.dtype), total, drawn)), state, {}
+        noisy = jax.tree.map(lambda x, e: x + e.astype(x.dtype), total, drawn)
+        return with_noise(noisy, "correlated", spread, noise), state, {}
 
     return Summation(
         init=lambda message: mixing.init_multiply(jax.tree.map(lambda x: x.astype(float), message)),

@@ -17,11 +17,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _cpu, _offload, _validate, mesh
+from jfed import _offload, _validate, mesh
 from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit
 from jfed._storage import _snapshots
-from jfed._training import _declaration, _needs
+from jfed._training import _declaration, _needs, _undeclared
 from jfed._training._keys import of_round as keys_of_round
 from jfed._user_code import _purity
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
@@ -103,7 +103,8 @@ def scan_rounds(
         )
     finally:
         _validate.EXAMPLES.reset(before)
-    _needs.warn_of_absence(algorithm, getattr(population, "size", ()), log)
+    if _declaration.of(algorithm).needs_all:
+        _needs.warn_of_absence(algorithm, population.size, log)
     return state, log if metrics is None else log | {name: evaluation}
 
 
@@ -117,7 +118,7 @@ def _scan_rounds(
 
     def stretch(state, first):
         state, log = jax.lax.scan(one_round, state, first + jnp.arange(every))
-        evaluation = {} if metrics is None else evaluate(metrics, algorithm.params(state), examples)
+        evaluation = {} if metrics is None else _evaluated(algorithm, metrics, state, examples)
         if report is not None:
             row = _reported(log, evaluation)
             io_callback(lambda t, row: report(int(t), _numbers(row)), None, first + every, row, ordered=True)
@@ -126,6 +127,11 @@ def _scan_rounds(
     state, (log, evaluation) = jax.lax.scan(stretch, state, start + jnp.arange(0, rounds, every))
     log = jax.tree.map(lambda m: m.reshape(rounds, *m.shape[2:]), log)
     return *pinned(shardings, state, log), evaluation, start + rounds
+
+
+def _evaluated(algorithm: Algorithm, metrics: Metrics, state: Tree, examples: Tree) -> dict:
+    with _purity.tracing(algorithm.params, {"metrics": metrics}):
+        return evaluate(metrics, algorithm.params(state), examples)
 
 
 def pinned(shardings: tuple | None, state: Tree, metrics: dict) -> tuple[Tree, dict]:
@@ -163,11 +169,13 @@ def sampled_round(
 ) -> tuple[Tree, dict]:
     """Draws the cohort of round t of a run, and trains it."""
     sample_key, round_key = keys_of_round(key, t)
-    if (secret := _declaration.of(algorithm).secret) is not None:
-        sample_key = secret(sample_key)
-    one_round = _explicit.on_given_mesh(_cpu.with_kernels(algorithm.round))
+    declaration = _declaration.of(algorithm)
+    if declaration.secret is not None:
+        sample_key = declaration.secret(sample_key)
+    if declaration.round_by == "unknown":
+        _undeclared.warn_of_sampling(algorithm)
     with _purity.tracing({"round": algorithm.round, "sampler": sampler}):
-        return one_round(state, sampler(population, sample_key, t), round_key)
+        return _cores.entered(algorithm.round)(state, sampler(population, sample_key, t), round_key)
 
 
 def _reported(log: dict, evaluation: dict) -> dict:
@@ -268,8 +276,8 @@ def check_run(where: str, key: jax.Array, rounds: int, start: int, every: int) -
     return int(start)
 
 
-_scan = _cores.OwnedJit(_scan_rounds, static=7)
-_scan_in_place = _cores.OwnedJit(_scan_rounds, static=7, donate=8)
+_scan = _cores.OwnedJit(_scan_rounds, static=7, checks_purity=False)
+_scan_in_place = _cores.OwnedJit(_scan_rounds, static=7, donate=8, checks_purity=False)
 
 
 class Moment(NamedTuple):

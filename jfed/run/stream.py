@@ -21,9 +21,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _cpu, _machine, _marks, _offload, _validate
+from jfed import _machine, _marks, _offload, _validate
 from jfed._cpu import _cores
-from jfed._distributed import _explicit
 from jfed._storage import _snapshots
 from jfed._training import _keys
 from jfed.clients.sharded import deal_on_host
@@ -320,7 +319,7 @@ def _round(
 ) -> tuple[Tree, dict]:
     """Runs a round as `scan_rounds` does; with a mesh, `shardings` are those of the leaves before and after."""
     _, round_key = keys_of_round(key, t)
-    state, metrics = _explicit.on_given_mesh(_cpu.with_kernels(algorithm.round))(state, cohort, round_key)
+    state, metrics = _cores.entered(algorithm.round)(state, cohort, round_key)
     return pinned(shardings, state, metrics)
 
 

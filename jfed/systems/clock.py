@@ -14,7 +14,7 @@ import numpy as np
 
 from jfed import _origins, _validate, tree
 from jfed._cpu import _cores
-from jfed._training import _declaration, _exchanges, _keys
+from jfed._training import _declaration, _exchanges, _keys, _undeclared
 from jfed._training._summands import protection_of
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Traffic, Tree
@@ -113,6 +113,7 @@ def clocked(
     if unfinished not in ("lost", "sent"):
         raise ValueError(f'clocked(unfinished={unfinished!r}): choose "lost" or "sent".')
 
+    _undeclared.warn_of_time("clocked", algorithm)
     rules = Rules(fleet, batch_size, deadline, available, sends, unfinished, network, server)
     declaration = dataclasses.replace(_declaration.of(algorithm), clock=_described(rules, first, selection))
     if declaration.is_asynchronous:

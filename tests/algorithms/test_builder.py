@@ -319,6 +319,15 @@ def test_the_methods_of_the_manual_are_those_of_the_kit(name):
     problem.close(own.memory, kits.memory.params if name == "fedproto" else kits.memory)
 
 
+@pytest.mark.slow
+def test_the_manuals_variant_of_fedbabu_is_fedbabu_without_decay_and_lags_with_it(tmp_path):
+    variant = manual()["averaged_fedbabu"]
+    methods = {"fedbabu": "fedbabu", "same": functools.partial(variant, decay=0.0), "averaged": variant}
+    result = compared(methods, tmp_path, model="mlp:4", test=0.25)
+    plain, same, averaged = (result[label]["loss"][0, -1] for label in methods)
+    assert same == pytest.approx(plain, rel=1e-5) and averaged != pytest.approx(plain, rel=1e-3)
+
+
 def test_the_other_methods_of_the_manual_can_be_traced():
     assert traced(manual()["with_server_data"](WORK, problem.examples_of(0), client_map=lanes(1)))
     assert traced(algorithms.build(ON_NET, NET, loss=manual()["distilling"], client_map=lanes(1)), START, ON_NET)

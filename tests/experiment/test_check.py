@@ -49,7 +49,7 @@ def widths(monkeypatch):
     seen, planned = [], clients._shared_weights.planned
 
     def noting(work, shared, cohort, width):
-        if _marks.of(work.steps).shuffles:  # and not an evaluation
+        if _marks.of(work.steps).local_steps.shuffles:  # and not an evaluation
             seen.append(width)
         return planned(work, shared, cohort, width)
 

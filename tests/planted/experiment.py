@@ -167,7 +167,7 @@ FAULTS = [
     Fault(
         "house: a script loses early doubts",
         "jfed/experiment/script.py",
-        "_doubts.keep(whole.folder, _DOUBTS.get())",
+        "_doubts.keep(whole.folder, _COMMAND.get().doubts)",
         "pass",
         "tests/test_messages.py -k a_script_keeps",
     ),
@@ -293,7 +293,7 @@ FAULTS = [
     Fault(
         "devices: a winner holds for any batch size",
         "jfed/_training/_choices.py",
-        ", _marks.of(work.steps).batch_size",
+        ", _marks.of(work.steps).local_steps.batch_size",
         "",
         "tests/experiment/test_check.py -k clear_winner",
     ),

@@ -370,7 +370,7 @@ FAULTS = [
     Fault(
         "language model: the steps of a user's DiLoCo are not counted",
         "jfed/experiment/_workloads/distributed/batches.py",
-        "declared.steps or _marks.of(step.round).steps",
+        "declared.steps or _declaration.of(step).steps",
         "declared.steps or 1",
         "tests/experiment/test_own_strategies.py -k returns_diloco",
     ),

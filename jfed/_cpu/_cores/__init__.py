@@ -12,8 +12,8 @@ between these, such as the cohort's client states, reuse the memory of the round
 until its results exist. Arrays past the limit of the spares get new memory.
 """
 
-from jfed._cpu._cores.call import jit, jit_round
+from jfed._cpu._cores.call import entered, jit, jit_round
 from jfed._cpu._cores.operations import on_host, side_by_side
 from jfed._cpu._cores.owned import OwnedJit
 
-__all__ = ["OwnedJit", "jit", "jit_round", "on_host", "side_by_side"]
+__all__ = ["OwnedJit", "entered", "jit", "jit_round", "on_host", "side_by_side"]

@@ -1,6 +1,7 @@
 """`jit` for functions whose clients may run side by side."""
 
 import contextlib
+import contextvars
 import functools
 import inspect
 import threading
@@ -14,7 +15,7 @@ from jfed import _cpu, _machine, _stopwatch, _validate, tree
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit
-from jfed._jax import compatibility, unread
+from jfed._jax import compatibility, programs, unread
 from jfed._programs import _executables
 from jfed._user_code import _purity
 
@@ -25,17 +26,38 @@ _KNOWN = 1024
 """Number of signatures for which a function knows that there is nothing to cut: small rounds take less than a trace."""
 
 
+_is_in_round = contextvars.ContextVar("is_in_round", default=False)
+
+
 def jit(function: Callable, *, donate: int | None = None, inline: bool = False) -> "Jitted":
     """Like `jax.jit`, and runs the parts of `side_by_side` maps on the cores of the CPU.
 
     Results may reuse the memory of argument `donate`.
     """
-    return Jitted(function, donate, inline)
+    return Jitted(_purity.checked(function), donate, inline)
 
 
 def jit_round(round_fn: Callable) -> "Jitted":
-    """Compiles the round of an algorithm, which a CPU computes by kernels if its model gains from them."""
-    return jit(_explicit.on_given_mesh(_cpu.with_kernels(round_fn)), inline=True)
+    """Compiles the round of an algorithm. Within another round it is only traced, since that has been `entered`."""
+    return _JittedRound(round_fn)
+
+
+def entered(round_fn: Callable) -> Callable:
+    """The same round on automatic mesh axes, which a CPU computes by kernels if its model gains from them.
+
+    This holds for all rounds that it calls. The caller checks that it is pure.
+    """
+
+    @functools.wraps(round_fn)
+    def outermost(*args: Any, **kwargs: Any) -> Any:
+        before = _is_in_round.set(programs.is_compiling())
+        try:
+            return round_fn(*args, **kwargs)
+        finally:
+            _is_in_round.reset(before)
+
+    # A round that is written for explicit axes leaves it to those within it to change the axes.
+    return _explicit.on_given_mesh(_cpu.with_kernels(outermost), as_given=_cpu.with_kernels(round_fn))
 
 
 class Jitted:
@@ -43,9 +65,7 @@ class Jitted:
 
     def __init__(self, function: Callable, donate: int | None, inline: bool):
         given_up = () if donate is None else (donate,)
-        self._jitted = jax.jit(
-            _purity.checked(function), donate_argnums=given_up, inline=inline and compatibility.INLINE
-        )
+        self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline and compatibility.INLINE)
         self._donate = donate
         self._plans: dict[Any, Plan] = {}
         self._uncut: set[tuple] = set()
@@ -81,8 +101,7 @@ class Jitted:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
         leaves = jax.tree.leaves(args)
-        if any(isinstance(x, tree.OffDevice) for x in leaves):
-            raise ValueError("round(state): its client states are off the device; call run.step(method, state, ...).")
+        _check_on_device(leaves)
         device = None if _signature(args) in self._uncut else _cpu_of(leaves)
         plan, results = (None, None) if device is None else self._planned(args, device)
         if plan is None:
@@ -125,6 +144,27 @@ class Jitted:
             return range(0)
         first = len(jax.tree.leaves(args[: self._donate]))
         return range(first, first + len(jax.tree.leaves(args[self._donate])))
+
+
+class _JittedRound(Jitted):
+    def __init__(self, round_fn: Callable):
+        super().__init__(_purity.checked(entered(round_fn)), None, inline=True)
+        self._within_round = jax.jit(round_fn, inline=compatibility.INLINE)
+
+    def clear_cache(self) -> None:
+        super().clear_cache()
+        self._within_round.clear_cache()  # type: ignore[attr-defined]
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if not _is_in_round.get():
+            return super().__call__(*args, **kwargs)
+        _check_on_device(jax.tree.leaves((args, kwargs)))
+        return self._within_round(*args, **kwargs)
+
+
+def _check_on_device(leaves: list) -> None:
+    if any(isinstance(x, tree.OffDevice) for x in leaves):
+        raise ValueError("round(state): its client states are off the device; call run.step(method, state, ...).")
 
 
 def _signature(args: tuple) -> tuple:

@@ -27,10 +27,13 @@ class _Programs(dict[tuple, Jitted]):
 
 
 class OwnedJit:
-    """Like `jit` with static arguments, among which is an algorithm or one of its functions."""
+    """Like `jit` with static arguments, among which is an algorithm or one of its functions.
 
-    def __init__(self, function: Callable, *, static: int, donate: int | None = None):
-        self._function, self._static = function, static
+    With `checks_purity=False` the function checks that itself.
+    """
+
+    def __init__(self, function: Callable, *, static: int, donate: int | None = None, checks_purity: bool = True):
+        self._function, self._static, self._checks_purity = function, static, checks_purity
         self._donate = None if donate is None else donate - static
         self._alive = weakref.WeakSet[Jitted]()
         self._lock = threading.Lock()
@@ -54,12 +57,17 @@ class OwnedJit:
             held = self._held_by(_owner(static))
             program = held.pop((self, static), None)
             if program is None:
-                program = jit(functools.partial(self._function, *static), donate=self._donate)
+                program = self._compiled(functools.partial(self._function, *static))
                 self._alive.add(program)
             held[self, static] = program
             if len(held) > _KEPT:
                 del held[next(iter(held))]
         return program
+
+    def _compiled(self, function: Callable) -> Jitted:
+        if self._checks_purity:
+            return jit(function, donate=self._donate)
+        return Jitted(functools.update_wrapper(function, self._function, ["__name__"], []), self._donate, inline=False)
 
     def _held_by(self, owner: Any) -> _Programs:
         owner = owner.__self__ if inspect.ismethod(owner) else owner

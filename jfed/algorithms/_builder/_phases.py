@@ -52,10 +52,10 @@ def steps_of(where: str, work: ClientWork, size: Any, steps: Any, epochs: int | 
     if steps is not None:
         raise ValueError(f"{where}(steps=..., epochs={epochs}): both say how long it trains. Leave out one of them.")
     _validate.at_least_one(where, "epochs", epochs, "give steps for less than one")
-    batch_size = _marks.of(work.steps).batch_size
+    batch_size = _marks.of(work.steps).local_steps.batch_size
     if batch_size is None:
         raise ValueError(f"{where}(epochs={epochs}): this work does not say how large its batches are. Give steps.")
-    batching = _marks.of(work.steps).batching or Batching(batch_size)
+    batching = _marks.of(work.steps).local_steps.batching or Batching(batch_size)
     return jnp.where(size > 0, batching.steps(size, epochs), 0).astype(jnp.int32)
 
 

@@ -50,7 +50,7 @@ def trained(
       The trained parameters, and the terms that the loss has logged.
     """
     where = f"{where}: server.train"
-    batch_size = _marks.of(work.steps).batch_size if length.batch_size is None else length.batch_size
+    batch_size = _marks.of(work.steps).local_steps.batch_size if length.batch_size is None else length.batch_size
     if batch_size is None:
         raise ValueError(f"{where}(batch_size=None): the clients' work has no batch size. Give one.")
     if shared.examples is None:

@@ -44,7 +44,8 @@ class Aggregator:
     """
 
     def __init__(self, where: str, given: Any):
-        origin, attack = _origins.of(given), None
+        links, attack = [] if given is None else _optimizer.links(given), None
+        origin = _origins.of(links[0]) if len(links) == 1 else None
         self._attack_has_state = False
         if origin is not None and origin.factory is aggregate.attacked:
             arguments = dict(zip(("aggregator", "attack", "is_malicious"), origin.args, strict=False)) | origin.kwargs

@@ -91,15 +91,15 @@ class Program:
         self.has_noise = bool(task.at_client.work.by_example or nodes(first, OwnNoise))
         self.size = tree.nbytes((message, self.first_uplink, memory))
         self.nbytes = tree.nbytes(self._travelling(side, shared, client))
-        is_private = _exchanges.LIMITS.get() is not None
-        self.reveals_examples = is_private and self._reveals_examples(shared, client)
-        if not task.compressed and options.get("uplink") is not None and not is_private:
+        limits = _exchanges.LIMITS.get()
+        self.reveals_examples = limits is not None and self._reveals_examples(shared, client, limits.noise)
+        if not task.compressed and options.get("uplink") is not None and limits is None:
             state = jax.eval_shape(options["uplink"].init, jnp.zeros(2))
             OwnNoise.warn_in(state, task.at_client.where, "a message bypasses the uplink", "give compressed=True")
         self.run = _cores.jit_round(functools.partial(_run, self._side, self._client_map))
 
-    def _reveals_examples(self, shared: Shared, client: Cohort) -> bool:
-        """Whether the traced exchange lets a message depend on examples other than through the noise.
+    def _reveals_examples(self, shared: Shared, client: Cohort, noise: str | None) -> bool:
+        """Whether the traced exchange lets a message depend on examples other than through noise of this label.
 
         Under local DP a memory may depend on them too. Under DP-SGD it must not, since a later message may read it.
         """
@@ -116,7 +116,7 @@ class Program:
             traced = jax.make_jaxpr(exchanged)(*private, shared._replace(examples=None), client._replace(state=()))
         examples, memory = (len(jax.tree.leaves(part)) for part in private)
         flags = [True] * examples + [not by_example] * memory + [False] * (len(traced.jaxpr.invars) - examples - memory)
-        return any(_dependence.dependent(traced.jaxpr, flags, {_influence.NOISY: False}))
+        return any(_dependence.dependent(traced.jaxpr, flags, _influence.private_labels(traced.jaxpr, noise)))
 
     def _untrained(self, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
         """The message of a client that takes no step, and its carry."""

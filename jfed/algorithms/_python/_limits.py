@@ -25,6 +25,13 @@ class Allowance:
         self._most = math.inf if declared is None else declared
         self._most = self._most if limits is None else min(self._most, limits.exchanges)
         self._used = collections.Counter[int]()
+        if limits is not None:
+            limits.rounds.append(where)
+            if len(limits.rounds) > 1:
+                raise ValueError(
+                    f"{where}: a function around its round calls it twice, and the noise is calibrated for one call. "
+                    "Train twice within the round and give in_python exchanges=2, or give the method privacy=none."
+                )
 
     def spend(self, call: str, costs: Sequence[tuple[int, int]]) -> None:
         """Refuses a call that would give a client too many further exchanges; `costs` has them with its id."""
@@ -51,6 +58,7 @@ class Allowance:
         """Refuses a message that depends on a client's examples other than through the noise."""
         if reveals_examples:
             raise ValueError(
-                f"{self._where}: in {call}, clients send something about their examples that no noise covers. Under "
-                "privacy=local, give compressed=True and send no Share; or give the method privacy=none."
+                f"{self._where}: in {call}, clients send something about their examples that no noise covers, or only "
+                "noise of their own. Pass the work and the uplink on; under privacy=local, give compressed=True and "
+                "send no Share; or give the method privacy=none."
             )

@@ -15,11 +15,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import compress, messages, tree
+from jfed import _machine, compress, messages, tree
 from jfed._jax import compatibility
 from jfed._programs import _executables
 from jfed._training import _keys, _optimizer, _secrets, _stepping
-from jfed._training._influence import OwnNoise
+from jfed._training._influence import OwnNoise, as_trained
 from jfed._xla_cpu import computed_once
 from jfed.algorithms import _kept_optimizer, _summing
 from jfed.compress.drawn import sender_for
@@ -42,6 +42,7 @@ class ClientSide:
     message: Callable[[Tree], Tree] = lambda params: params
     decode: Callable[[Tree, Shared], Tree] = lambda message, shared: message
     nbytes: Callable[[Tree], jax.Array | None] | None = None
+    has_default_map: bool = False  # another may give the steps axes of its own
 
     def first_uplink(self, params: Tree) -> Tree:
         """The state of one client's uplink before its first round."""
@@ -196,7 +197,10 @@ def trained(
     """Lets the clients of a round train, and gives their messages to a combination."""
     work = sending(side, combination)
     kept, added = mapped(side, work, client_map, shared, clients)
-    return Trained(shared, clients, kept, added, message_shapes(side, work, shared, clients), work.by_example)
+    nbytes = kept.get("bytes")  # which a clock also reads of a round that it discards
+    kept, added = as_trained((kept, added), shared.key)
+    message = message_shapes(side, work, shared, clients)
+    return Trained(shared, clients, kept | {"bytes": nbytes}, added, message, work.by_example)
 
 
 def sending(side: ClientSide, combination: "Combination") -> ClientWork:
@@ -215,12 +219,15 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
         kept, added = _receive(side, combination, shared, client, sent)
         return kept | {"remembered": tree.select(added["reports"] > 0, memory, kept["remembered"])}, added
 
+    def step(shared: Shared, client: Cohort, carry: Tree, t: jax.Array) -> Tree:
+        return work.step(*_inputs(work, shared, client), carry, t)
+
     apart = not isinstance(side.memory, ReadByServer)
     return ClientWork(
         work.steps,
-        # Client maps trace both several times; behind `jit` the work itself is traced once.
+        # Client maps trace these several times; behind `jit` the work itself is traced once.
         start=jax.jit(start, inline=compatibility.INLINE),
-        step=lambda shared, client, carry, t: work.step(*_inputs(work, shared, client), carry, t),
+        step=jax.jit(step, inline=compatibility.INLINE),
         finish=jax.jit(finish, inline=compatibility.INLINE),
         send=(lambda shared, client, carry: _send(side, shared, client, carry)[0]) if apart else None,
         receive=functools.partial(_receive, side, combination) if apart else None,
@@ -233,9 +240,16 @@ def mapped(
 ) -> tuple[dict, dict]:
     """Runs a work of `sending`, with the terms that its loss logs; DP-SGD's noise would not cover those."""
     client_map = _stepping.client_map(client_map)
-    if side.work.by_example:
+
+    def train(shared: Shared) -> tuple[dict, dict]:
+        if side.has_default_map and _is_traced_first():
+            client = first_of(clients)
+            jax.eval_shape(work.step, shared, client, jax.eval_shape(work.start, shared, client), 0)
         return client_map(work, shared, clients)
-    return _terms.logged(lambda shared: client_map(work, shared, clients), shared)
+
+    if side.work.by_example:
+        return train(shared)
+    return _terms.logged(train, shared)
 
 
 def message_shapes(side: ClientSide, work: ClientWork, shared: Shared, clients: Cohort) -> Tree:
@@ -281,6 +295,14 @@ def warn_if_cut(where: str, name: str, new: Tree, old: Tree) -> None:
                 f"{where}: the {name} has an integer dtype{f' at {path!r}' if path else ''}, so its fractions are cut"
             )
             messages.warn(messages.DoubtfulTraining, what, "Start it as a float, such as 0.0, or return integers")
+
+
+def _is_traced_first() -> bool:
+    """Whether to trace a step before the default client map does, so that a mistake in the loss has a short traceback.
+
+    On one CPU device that map reuses the trace, unless it has several lanes.
+    """
+    return jax.device_count() == 1 and not _machine.on_accelerator() and not _stepping.is_on()
 
 
 def _inputs(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Shared, Cohort]:

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import compress, messages, tree
-from jfed._training import _secrets
+from jfed._training import _influence, _secrets
 from jfed._training._summands import Protection, Static, protection_of
 from jfed.algorithms import _summing
 from jfed.algorithms._round.client import ClientSide, Received, Trained, first_of, for_work, or_zeros
@@ -142,7 +142,8 @@ class Encoded(Combination):
         if "noise" in metrics and clients.drawn.why and not clients.drawn.by_sampler:
             metrics["noise"] = jnp.zeros_like(metrics["noise"])  # so that `record` claims no epsilon
         fixed = self.summed_as.normalise_by
-        return divided(side, total, trained, self.normalise_by if fixed is None else fixed), after, metrics
+        mean = divided(side, total, trained, self.normalise_by if fixed is None else fixed)
+        return _influence.as_secure_sum(mean, shared.key) if self.protection.fewest else mean, after, metrics
 
     def travelling(self, side: ClientSide, message: Tree, shared: Shared, clients: Cohort) -> Tree:
         """The shapes of the codes that one of some prepared clients sends for a message of these shapes."""

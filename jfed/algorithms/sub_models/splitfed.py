@@ -131,7 +131,7 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
         train_all,
         lambda state: state.params,
     )
-    method = declared(method, *_messages("splitfed_v2", net, batch_size), name="splitfed_v2")
+    method = declared(method, *_messages("splitfed_v2", net, batch_size), name="splitfed_v2", round_by="jfed")
 
     def round_fn(state: SplitFedState, cohort: Cohort, key: jax.Array) -> tuple[SplitFedState, dict]:
         return method.round(state, cohort._replace(steps=jnp.where(cohort.weight != 0, cohort.steps, 0)), key)

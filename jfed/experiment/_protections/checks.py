@@ -1,4 +1,7 @@
-"""Refuses a method or an option that would void the guarantee of a cell, or bypass its secure sum."""
+"""Refuses a method or an option that would void the guarantee of a cell, or bypass its secure sum.
+
+A method that has noise, but not that of its budget or not once a round, trains without an epsilon.
+"""
 
 import contextlib
 import dataclasses
@@ -50,10 +53,13 @@ def check_options(cell: Cell) -> None:
         _check_options(cell)
 
 
-def check_program(cell: Cell, population: Population) -> None:
-    """Traces a cell with one value of each hyperparameter; any doubt about its guarantee is an error."""
+def check_program(cell: Cell, population: Population) -> str:
+    """Traces a cell with one value of each hyperparameter; any doubt about its guarantee is an error.
+
+    Returns why its noise gives it no epsilon, and after a full stop the fix; "" if it has one, or has no noise.
+    """
     with _with_advice(cell):
-        _check_program(cell, population)
+        return _check_program(cell, population)
 
 
 @contextlib.contextmanager
@@ -78,10 +84,9 @@ def _passes(cell: Cell, kind: str) -> bool:
     other = dataclasses.replace(cell.first(), private=dataclasses.replace(cell.private, budget=budget))
     try:
         _check_options(other)
-        _check_program(other, other.clients.of_seed(0)[0])
+        return not _check_program(other, other.clients.of_seed(0)[0])
     except ValueError:
         return False
-    return True
 
 
 def _check_options(cell: Cell) -> None:
@@ -94,7 +99,9 @@ def _check_options(cell: Cell) -> None:
             f"compare(secure_sum=...): {cell.label} cannot have it, since a round in Python sees each message. Give it "
             "secure_sum=none."
         )
-    if cell.method is dp_fedavg and (odd := cell.system.values.keys() & {"first", "train_when", "send_when"}):
+    if _by_name.rests_on(cell.declared, dp_fedavg) and (
+        odd := cell.system.values.keys() & {"first", "train_when", "send_when"}
+    ):
         raise ValueError(
             f"compare({min(odd)}=...): the epsilon of {cell.label} holds only if the server samples its clients. Give "
             "privacy=central:8 in its place."
@@ -146,48 +153,102 @@ def _is_in_python(cell: Cell) -> bool:
     return _declaration.of(plain.made().algorithm).in_python
 
 
-def _check_program(cell: Cell, population: Population) -> None:
-    if "secure_sum" in cell.system.values and cell.private is None:
-        if not protection_of(_declaration.of(cell.made().algorithm).parts.summed_as).fewest:
-            raise ValueError(f"compare(secure_sum=...): {cell.label} does not sum by it. Give it secure_sum=none.")
+def _check_program(cell: Cell, population: Population) -> str:
     if cell.private is None:
-        return
+        return _check_without_budget(cell, population)
     try:
         with warnings.catch_warnings(), messages.collected() as doubts:
             warnings.simplefilter("ignore")  # the trace that trains gives the others
-            reason = _reason(cell, population)
+            return _checked_guarantee(cell, population, doubts)
+    except _Refused:
+        raise
     except ValueError as error:
-        _check_without_budget(cell, population)
-        reason = str(error)
-    voided = [doubt.text for doubt in doubts if doubt.category == messages.NoPrivacyGuarantee.__name__]
-    if reason or voided:
-        raise _Refused((voided or [reason])[0])
+        _traced(dataclasses.replace(cell, private=None), population)  # raises an error that no budget has caused
+        raise _Refused(_first_doubt(doubts) or str(error)) from None
 
 
-def _reason(cell: Cell, population: Population) -> str:
+def _checked_guarantee(cell: Cell, population: Population, doubts: list[messages.Doubt]) -> str:
+    """The result of `check_program` for a cell with a budget; `doubts` gets those that arise."""
     assert cell.private is not None
-    budget = cell.private.budget
-    if "client_map" in _by_name.takes(cell.method):
-        cell = cell.with_values({"client_map": clients.lanes(1)})  # all maps compute the same
-    parts = cell.made()
+    parts = _on_one_lane(cell).made()
     declaration, params = _declaration.of(parts.algorithm), jax.eval_shape(cell.model.init, jax.random.key(0))
+
+    def refuse(reason: str) -> None:
+        if text := _first_doubt(doubts) or reason:
+            raise _Refused(text)
+
     if declaration.in_python:
         reads = _by_name.takes(cell.method) & {"train", "validation"}
-        return f"its server reads the clients' examples, as its argument `{min(reads)}`." if reads else ""
+        refuse(f"its server reads the clients' examples, as its argument `{min(reads)}`." if reads else "")
+        return ""
     further = [one for one in declaration.messages if _influence.bypasses_uplink(one) and one.is_sent(params)]
-    if further and budget.kind != "example":
-        return f"clients also send {further[0].name}, which no noise covers."
+    if further and cell.private.budget.kind != "example":
+        refuse(f"clients also send {further[0].name}, which no noise covers.")
     has_global_model = cell.declared.global_model or parts.algorithm.personal is None
     published = parts.global_model if has_global_model else lambda state, population: ()
+    traced = flows.traced(parts.algorithm, parts.sampler, population, params, published)
     hides_sizes = getattr(parts.sampler, "capacity", None) is not None
-    if flows.reveals_examples(parts.algorithm, parts.sampler, population, params, published, hides_sizes=hides_sizes):
-        return "its model or its server reads the clients' data other than through the noise."
-    return ""
+    reveals = traced.reveal_examples(hides_sizes=hides_sizes, noise=_declaration.noise_of(declaration.guarantee))
+    has_no_noise = reveals and traced.reveal_examples(hides_sizes=hides_sizes)
+    refuse("its model or its server reads the clients' data other than through the noise." * has_no_noise)
+    if reveals:
+        option = {"local": "uplink", "example": "work"}.get(cell.private.budget.kind, "summed_as")
+        return (
+            "it adds noise of its own in place of that which is calibrated for the budget. Let it pass on the "
+            f"`{option}` that it gets, or give it privacy=none"
+        )
+    if declaration.round_by == "jfed":
+        return ""
+    if protection_of(declaration.parts.summed_as).fewest:
+        _check_secure_sums(cell, traced)
+    return flows.repetition(traced)
 
 
-def _check_without_budget(cell: Cell, population: Population) -> None:
-    """Raises the error of a cell that has one whatever its budget."""
-    parts = dataclasses.replace(cell, private=None).made()
-    if not _declaration.of(parts.algorithm).in_python:
-        params = jax.eval_shape(cell.model.init, jax.random.key(0))
-        flows.reveals_examples(parts.algorithm, parts.sampler, population, params, lambda *_: (), hides_sizes=False)
+def _check_without_budget(cell: Cell, population: Population) -> str:
+    """The result of `check_program` for a cell whose noise, if it has any, is the method's own."""
+    asks_for_secure_sum = "secure_sum" in cell.system.values
+    if _by_name.is_as_it_comes(cell.method) and not asks_for_secure_sum:
+        return ""
+    declaration = _declaration.of(cell.made().algorithm)
+    is_secure = bool(protection_of(declaration.parts.summed_as).fewest)
+    if asks_for_secure_sum and declaration.round_by == "unknown":
+        raise ValueError(
+            f"compare(secure_sum=...): the round of {cell.label} does not declare that it sums by it. Make the method "
+            "by algorithms.wrapped(method, round=...), or give it secure_sum=none."
+        )
+    if asks_for_secure_sum and not is_secure:
+        raise ValueError(f"compare(secure_sum=...): {cell.label} does not sum by it. Give it secure_sum=none.")
+    has_noise = _influence.has_noise(declaration)
+    traced = _traced(cell, population) if declaration.round_by == "wrapper" and (is_secure or has_noise) else None
+    if traced is None:
+        return ""
+    if is_secure:
+        _check_secure_sums(cell, traced)
+    return flows.repetition(traced) if has_noise else ""
+
+
+def _check_secure_sums(cell: Cell, traced: flows.Flows) -> None:
+    """Refuses a wrapper that lets the server read messages beside the secure sum which it has inherited."""
+    counts = _influence.counts(traced.program)
+    if "secure_sum" in cell.system.values and counts.secure_sums < max(counts.trainings, 1):
+        raise ValueError(
+            f"compare(secure_sum=...): the round of {cell.label} also trains clients that do not sum by it. Pass "
+            "`summed_as` on to every method that it calls, or give it secure_sum=none."
+        )
+
+
+def _traced(cell: Cell, population: Population) -> flows.Flows | None:
+    """The round of a cell with its labels, unless it is Python."""
+    parts = _on_one_lane(cell).made()
+    if _declaration.of(parts.algorithm).in_python:
+        return None
+    return flows.traced(parts.algorithm, parts.sampler, population, jax.eval_shape(cell.model.init, jax.random.key(0)))
+
+
+def _on_one_lane(cell: Cell) -> Cell:
+    """All client maps compute the same, and this one is traced quickly."""
+    return cell.with_values({"client_map": clients.lanes(1)}) if "client_map" in _by_name.takes(cell.method) else cell
+
+
+def _first_doubt(doubts: list[messages.Doubt]) -> str:
+    return next((doubt.text for doubt in doubts if doubt.category == messages.NoPrivacyGuarantee.__name__), "")

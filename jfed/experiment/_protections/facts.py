@@ -24,9 +24,9 @@ def facts(cell: Cell, parts: Made, state: Tree) -> Facts:
     declaration = _declaration.of(parts.algorithm)
     is_void = declaration.guarantee is _declaration.VOID
     if is_void:
-        what, _, fix = (cell.workload.exposes or cell.workload.exposes_clients).partition(". ")
+        what, _, fix = (cell.voided or cell.workload.exposes or cell.workload.exposes_clients).partition(". ")
         messages.warn(messages.NoPrivacyGuarantee, f"{cell.label}: {what}, so no epsilon holds", fix)
-    own = _devices(cell, declaration) | ({} if cell.private is None else _budget(cell, declaration))
+    own = _devices(cell, declaration) | ({} if cell.private is None or is_void else _budget(cell, declaration))
     if fewest := protection_of(declaration.parts.summed_as).fewest:
         own["secure_sum"] = f"{fewest:,} updates"
     if cell.has_given_cohorts:
@@ -35,7 +35,7 @@ def facts(cell: Cell, parts: Made, state: Tree) -> Facts:
         own["sampler"] = _call(parts.sampler if _origins.of(parts.sampler) else cell.sampler)
     if cell.private is None and declaration.guarantee is not None and not is_void:
         own |= {"budget": f"{declaration.guarantee.epsilon:g}", "unit": f"{_UNITS['central']} DP"}
-    if cell.private is None and (declaration.guarantee is None or is_void):
+    if declaration.guarantee is None or is_void:
         summed_as, work = declaration.parts.summed_as, declaration.parts.work
         if summed_as is not None and "secure_sum" not in cell.system.values:
             own["summed_as"] = _call(summed_as)

@@ -1,15 +1,19 @@
 """Follows the clients' examples through the traced rounds of a method, to whatever leaves the clients.
 
 A value counts as private once a mechanism has labelled it. The state of each client may depend on its examples, but
-nothing else may. This does not see data that a function closes over, or that pass between clients within a round;
-a method's declared messages cover the latter.
+nothing else may. This does not see data that a function closes over, or that pass between clients within a round; a
+method's declared messages cover the latter. It counts the rounds of `federated` and of peers that a wrapper calls, and
+not the calls of a client map in a round of one's own.
 """
 
+import dataclasses
+import math
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr
 
 from jfed._programs import _dependence
 from jfed._training import _influence, _optimizer
@@ -18,27 +22,66 @@ from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
 
 
-def reveals_examples(
+@dataclasses.dataclass(frozen=True)
+class Flows:
+    """A round that was traced with labels.
+
+    Attributes:
+      program: from the state, the examples, the rows of clients, the key and the round's number; to the next state,
+        what is published or lies at the server, and all else that is no client's own.
+      inputs: how many arrays each of those five has.
+      at_server: how many of the results after the state are published or lie at the server.
+    """
+
+    program: ClosedJaxpr
+    inputs: tuple[int, ...]
+    at_server: int
+
+    def reveal_examples(self, *, hides_sizes: bool, noise: str | None = None) -> bool:
+        """Whether the server's state or the published model may depend on examples other than through noise.
+
+        Args:
+          hides_sizes: whether the sizes of clients are private too.
+          noise: the label of the only noise that counts; by default any does.
+
+        Returns:
+          False only if the traced program shows that they do not.
+        """
+        # Sizes may decide what only counts costs, such as a clock.
+        by_sizes = self._reached(noise, examples=False, rows=True)[: self.at_server] if hides_sizes else []
+        return any(self._reached(noise, examples=True, rows=False)) or any(by_sizes)
+
+    def _reached(self, noise: str | None, *, examples: bool, rows: bool) -> list[bool]:
+        """Which results after the state depend on the private inputs, in any round."""
+        are_private = examples, rows, False, False
+        of_data = [flag for flag, count in zip(are_private, self.inputs[1:], strict=True) for _ in range(count)]
+        of_state, labels = [False] * self.inputs[0], _influence.private_labels(self.program.jaxpr, noise)
+        while True:
+            results = _dependence.dependent(self.program.jaxpr, of_state + of_data, labels)
+            further = [was or now for was, now in zip(of_state, results, strict=False)]
+            if further == of_state:
+                return results[len(of_state) :]
+            of_state = further
+
+
+def traced(
     algorithm: Algorithm,
     sampler: Sampler,
     population: Population,
     params: Tree,
-    published: Callable[[Tree, Population], Tree],
-    *,
-    hides_sizes: bool,
-) -> bool:
-    """Whether the server's state or the published model may depend on examples other than through noise.
+    published: Callable[[Tree, Population], Tree] = lambda state, population: (),
+) -> Flows:
+    """Traces one round of a run.
 
     Args:
-      algorithm: a method whose round was not traced before.
+      algorithm: the method.
       sampler: that of its run.
       population: the clients.
       params: the shapes of the model.
       published: `(state, population) -> tree`, what is saved and tested.
-      hides_sizes: whether the sizes of clients are private too.
 
     Returns:
-      False only if the traced program shows that they do not.
+      The round with its labels.
     """
 
     def one_round(state: Tree, examples: Tree, rows: Tree, key: jax.Array, t: jax.Array) -> Any:
@@ -49,23 +92,21 @@ def reveals_examples(
 
     with _influence.labelling():
         state = jax.eval_shape(algorithm.init, params)
-        others = population.examples, population[1:], jax.random.key(0), jnp.int32(0)
-        program, (_, at_server, _) = jax.make_jaxpr(one_round, return_shape=True)(state, *others)
+        inputs = state, population.examples, population[1:], jax.random.key(0), jnp.int32(0)
+        program, (_, at_server, _) = jax.make_jaxpr(one_round, return_shape=True)(*inputs)
+    return Flows(program, tuple(len(jax.tree.leaves(part)) for part in inputs), len(jax.tree.leaves(at_server)))
 
-    def reached(*are_private: bool) -> list[bool]:
-        """Which results after the state depend on the private ones among `others`, in any round."""
-        of_data = [flag for flag, part in zip(are_private, others, strict=True) for _ in jax.tree.leaves(part)]
-        of_state = [False] * len(jax.tree.leaves(state))
-        while True:
-            results = _dependence.dependent(program.jaxpr, of_state + of_data, {_influence.NOISY: False})
-            further = [was or now for was, now in zip(of_state, results, strict=False)]
-            if further == of_state:
-                return results[len(of_state) :]
-            of_state = further
 
-    # Sizes may decide what only counts costs, such as a clock.
-    by_sizes = reached(False, True, False, False)[: len(jax.tree.leaves(at_server))] if hides_sizes else []
-    return any(reached(True, False, False, False)) or any(by_sizes)
+def repetition(flows: Flows) -> str:
+    """Says why no epsilon holds if the clients train more than once in a round, and after a full stop the fix."""
+    trainings = _influence.counts(flows.program).trainings
+    if trainings <= 1:
+        return ""
+    how_often = "in a loop" if trainings == math.inf else f"{trainings:g} times"
+    return (
+        f"its round lets the clients train {how_often}, and the noise is accounted once a round. Call the inner round "
+        "once, and give more rounds"
+    )
 
 
 def _without_clients(node: Any) -> Any:

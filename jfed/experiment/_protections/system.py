@@ -66,7 +66,7 @@ class System:
         clocked = systems.clocked(
             algorithm,
             self.fleet,
-            batch_size=_marks.of(steps).batch_size or values.get("batch_size") or _CHUNK,
+            batch_size=_marks.of(steps).local_steps.batch_size or values.get("batch_size") or _CHUNK,
             first=None if declaration.is_asynchronous else self.values.get("first"),  # whose buffer does the same
             deadline=self.values.get("deadline"),
             available=self.available,

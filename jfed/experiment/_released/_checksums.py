@@ -58,6 +58,7 @@ def described(value: Any, seen: set[int] | None = None) -> Any:
 
 def is_private(value: Any, seen: frozenset[int] = frozenset()) -> bool:
     """Whether the description of a value depends on a function of jfed."""
+    value = _marks.behind_declaration(value)
     if id(value) in seen:
         return False
     seen = seen | {id(value)}

@@ -15,6 +15,7 @@ import numpy as np
 from jfed import algorithms, data
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
+from jfed.data.source import Source
 from jfed.experiment import _spelling, registry
 
 # Streams of a seed's key; 0 and 1 draw the model and the rounds.
@@ -204,3 +205,10 @@ def checksums(examples: Tree) -> np.ndarray:
 def key_of(seed: int, stream: int) -> jax.Array:
     """The key with which a seed draws one thing."""
     return jax.random.fold_in(jax.random.key(seed), stream)
+
+
+def with_one_example(source: Source) -> Population:
+    """Clients that all have the first example of a source, with which programs are checked."""
+    first = jax.tree.map(lambda x: np.array(x[:1]), source.load(int(np.argmax(source.size > 0))))
+    size: Any = np.minimum(source.size, 1).astype(np.int32)
+    return Population(first, 0 * size, size)

@@ -30,8 +30,8 @@ def with_global_model(algorithm: Algorithm, num_clients: int) -> Algorithm:
 
     def round_fn(state: Noted, cohort: Cohort, key: jax.Array) -> tuple[Noted, dict]:
         after, metrics = algorithm.round(state.method, cohort, key)
-        traffic = metrics["traffic"]
-        senders = jnp.where(traffic.up > 0, traffic.ids, num_clients)
+        ids, sent = metrics["traffic"][:2] if "traffic" in metrics else (cohort.ids, cohort.weight)  # of a wrapper
+        senders = jnp.where(sent > 0, ids, num_clients)
         return Noted(after, state.has_trained.at[senders].set(True, mode="drop")), metrics
 
     def personal_fn(state: Noted, i: jax.Array) -> Tree:

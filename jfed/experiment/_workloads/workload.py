@@ -8,11 +8,11 @@ import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence, Set
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import jax
 
-from jfed import _marks, declare
+from jfed import declare
 from jfed._jax import bodies
 from jfed._programs._head import head_of
 from jfed.availability.stages import Stages
@@ -30,6 +30,23 @@ Facts = dict[str, str]
 """The short texts by name from which a caption is written; an empty one is left out."""
 
 
+@dataclasses.dataclass(frozen=True)
+class Extras:
+    """What only some workloads know of a cell.
+
+    Attributes:
+      stream: `(seed, whether it tunes) -> (sampler, source)`, if its runs train on more than their population.
+      throughput: returns the work of a round as `record` takes it.
+      check_memory: refuses a run that cannot fit.
+      steps_at_once: those for which a round calls its strategy once.
+    """
+
+    stream: Callable[[int, bool], tuple[Sampler, Population | Source]] | None = None
+    throughput: Callable[[], Any] | None = None
+    check_memory: Callable[[], None] | None = None
+    steps_at_once: int = 1
+
+
 class Made(NamedTuple):
     """What a cell runs."""
 
@@ -42,7 +59,7 @@ class Made(NamedTuple):
     @property
     def stream(self) -> Callable[[int, bool], tuple[Sampler, Population | Source]] | None:
         """`(seed, whether it tunes) -> (sampler, source)`, if its runs train on more than their population."""
-        return _marks.of(self.sampler).stream
+        return extras_of(self).stream
 
     def trained_on(self, population: Population, seed: int, *, tunes: bool = False) -> tuple[Sampler, Any]:
         """The sampler of a seed, and the population or the source from which it draws."""
@@ -50,13 +67,36 @@ class Made(NamedTuple):
 
     def throughput(self) -> Any:
         """The work of a round as `record` takes it, if its workload knows it."""
-        count = _marks.of(self.sampler).throughput
+        count = extras_of(self).throughput
         return None if count is None else count()
 
     def check(self) -> None:
         """Refuses a run that cannot fit, if its workload can tell."""
-        if check := _marks.of(self.algorithm.round).check_memory:
+        if check := extras_of(self).check_memory:
             check()
+
+
+class _WithExtras(Made):
+    """`Made` is released, so it cannot gain a field."""
+
+    extras = Extras()
+
+    def _replace(self, **changes: Any) -> Self:
+        replaced = super()._replace(**changes)
+        replaced.extras = self.extras
+        return replaced
+
+
+def extras_of(made: Made) -> Extras:
+    """What its workload has added to the parts of a cell."""
+    return made.extras if isinstance(made, _WithExtras) else Extras()
+
+
+def with_extras(made: Made, **fields: Any) -> Made:
+    """The same parts, with these further fields of `Extras`."""
+    extended = _WithExtras(*made)
+    extended.extras = dataclasses.replace(extras_of(made), **fields)
+    return extended
 
 
 class Outline(NamedTuple):

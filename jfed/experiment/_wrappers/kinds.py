@@ -102,25 +102,31 @@ def _with_secure_sum(cell: "Cell", values: Values) -> Changes:
 def _with_privacy(cell: "Cell", values: Values) -> Changes:
     """Gives the method the parts that are calibrated for the cell's budget, and declares its guarantee."""
     if cell.private is None:
-        is_exposed = cell.workload.exposes or cell.workload.exposes_clients
-        return Changes(algorithm=_with_void_guarantee) if is_exposed else Changes()
-    mechanism, limits = cell.mechanism(values), _exchanges.Limits(cell.private.exchanges)
+        is_void = cell.workload.exposes or cell.workload.exposes_clients or cell.voided
+        return Changes(algorithm=_with_void_guarantee) if is_void else Changes()
+    mechanism = cell.mechanism(values)
     arguments = private.arguments(mechanism, values)
+
+    def guaranteed(algorithm: Algorithm, _: Values) -> Algorithm:
+        assert cell.private is not None
+        limited = _limited(algorithm, cell.private.exchanges, _declaration.noise_of(mechanism.guarantee))
+        return _declaration.with_guarantee(limited, _declaration.VOID if cell.voided else mechanism.guarantee)
+
     return Changes(
         for_method=arguments,
         for_others=arguments,
-        algorithm=lambda algorithm, _: _declaration.with_guarantee(_limited(algorithm, limits), mechanism.guarantee),
+        algorithm=guaranteed,
         sampler=lambda sampler, _: _private_sampler(sampler, mechanism, invites=cell.system.invites),
     )
 
 
-def _limited(algorithm: Algorithm, limits: _exchanges.Limits) -> Algorithm:
+def _limited(algorithm: Algorithm, exchanges: int, noise: str | None) -> Algorithm:
     """Holds a round in Python, which no trace shows, to what its noise is calibrated for."""
     if not _declaration.of(algorithm).in_python:
         return algorithm
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        with _exchanges.under(_exchanges.LIMITS, limits):
+        with _exchanges.under(_exchanges.LIMITS, _exchanges.Limits(exchanges, noise, rounds=[])):
             return algorithm.round(state, cohort, key)
 
     return _declaration.wrapped(algorithm, round=round_fn)

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jfed import declare
+from jfed._training import _declaration
 from jfed.experiment import _by_name, _dp_fedavg, _words
 from jfed.experiment._attacks import factories
 from jfed.experiment._described import described
@@ -128,7 +128,7 @@ def facts(cell: Cell, traced: Traced) -> Facts:
         "start_from": "" if workload.origin is None else workload.origin.name,
         "clock": "" if cell.clock is None else str(described(values["clock"])),
         "bits": "counted" if workload.counts_bits or cell.links & cell.reads else "",
-        "privacy": _privacy(cell, values),
+        "privacy": _privacy(cell),
     }
     own |= _training(cell, values) | _choice(cell) | dict(traced.protections)
     own |= {name: str(described(values[name] or "none")) for name in cell.links & cell.reads & values.keys()}
@@ -266,12 +266,14 @@ def _stop(cell: Cell) -> str:
     return " or ".join(rules)
 
 
-def _privacy(cell: Cell, values: Mapping[str, Any]) -> str:
-    if cell.method is not _dp_fedavg.dp_fedavg or cell.workload.exposes or cell.workload.exposes_clients:
+def _privacy(cell: Cell) -> str:
+    if not _by_name.rests_on(cell.declared, _dp_fedavg.dp_fedavg):
         return ""
-    delta = values.get("delta") or _dp_fedavg.delta_of(cell.clients.number)
+    guarantee = _declaration.of(cell.first().made().algorithm).guarantee
+    if guarantee is None or guarantee is _declaration.VOID:
+        return ""
     limit = ", which do not cover the choice of hyperparameters" if cell.tune or cell.grid else ""
-    return f"ε = {values['epsilon']:g} and δ = {delta:.2g}{limit}"
+    return f"ε = {guarantee.epsilon:g} and δ = {guarantee.delta:.2g}{limit}"
 
 
 def _cohort(cell: Cell, values: Mapping[str, Any], protections: Mapping[str, str]) -> str:
@@ -281,7 +283,9 @@ def _cohort(cell: Cell, values: Mapping[str, Any], protections: Mapping[str, str
     if cell.declared.clients == "pooled" or "cohort" not in taken or "concurrency" in taken or "cohort" not in values:
         return ""
     is_sampled = values["cohort"] not in (None, cell.clients.number)
-    is_poisson = cell.method is _dp_fedavg.dp_fedavg or "Poisson sampling" in protections.get("mechanism", "")
+    is_poisson = _by_name.rests_on(cell.declared, _dp_fedavg.dp_fedavg) or "Poisson sampling" in protections.get(
+        "mechanism", ""
+    )
     words = f"{values['cohort']}{' on average' * is_poisson}" if is_sampled else "all"
     return words + " sampled" * bool(protections.keys() & {"deadline", "first", "train_when", "send_when", "selection"})
 
@@ -310,12 +314,14 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
 
 def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     """The numbers and names that a declared method takes itself."""
-    if declare.of(cell.method) is None:
+    if not _by_name.is_declared(cell.method):
         return ""
     said = {"num_clients", "bytes_of_example", *cell.links, *STANDARDISE}
     said |= {"duration"} if cell.system.fleet is not None else set()
     said |= cell.workload.stated()
-    said |= {"epsilon", "delta", "rounds", "cohort"} if cell.method is _dp_fedavg.dp_fedavg else set()
+    said |= (
+        {"epsilon", "delta", "rounds", "cohort"} if _by_name.rests_on(cell.declared, _dp_fedavg.dp_fedavg) else set()
+    )
     stages = _by_name.takes(cell.declared.adapt) | _by_name.takes(cell.declared.before_test)
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())
     if of_server := SERVER.reads(cell):

@@ -48,7 +48,10 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
     keeps_shapes = _has_same_shapes(old, new) if old.state else all(one.startswith(names("sgd")) for one in changes)
     can_continue = keeps_shapes and not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
     # No epsilon would hold for a run of two mechanisms.
-    of_noise = ("privacy", *(("epsilon", "delta", "cohort", "num_clients") if cell.method is dp_fedavg else ()))
+    of_noise = (
+        "privacy",
+        *(("epsilon", "delta", "cohort", "num_clients") if _by_name.rests_on(cell.declared, dp_fedavg) else ()),
+    )
     can_continue &= cell.private is None and not any(change.partition(" was")[0] in of_noise for change in changes)
     if changes and not (accept and can_continue):
         is_of_data = any(change.startswith(("train", "test")) for change in changes)

@@ -9,13 +9,14 @@ from typing import NamedTuple
 
 import jax
 
-from jfed import _marks, declare
+from jfed import declare
 from jfed._distributed import _processes
 from jfed._training import _declaration
 from jfed.experiment import _by_name, _strategies
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
 from jfed.experiment._described import described
+from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, traffic_of_test
 from jfed.statistics import is_running
 
@@ -76,7 +77,7 @@ def _takes_steps_at_once(cell: Cell, used: Set[str]) -> bool:
     if cell.declared.is_strategy or not cell.workload.fills_devices:
         return False
     with _processes.seen(cell.workload.spans_processes(cell.method)):
-        return _marks.of(cell.first().made().algorithm.round).steps_at_once > 1
+        return extras_of(cell.first().made()).steps_at_once > 1
 
 
 def _leaves_out_frozen(cell: Cell, used: Set[str]) -> bool:
@@ -121,6 +122,9 @@ HEAD = "declare.THE_HEAD"
 STAGES = "declare.before_test"
 """Marks the runs that could tune the stage before a test. It has no row, since `_released/_stages` continues others."""
 
+INHERITED = "declare.method"
+"""Marks the runs whose results follow what their method inherits; `_released/_wrappers` continues the others."""
+
 REVISIONS = (
     Revision(f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin", 2, "ranks float64 in float64", _in_float64),
     Revision(
@@ -142,6 +146,7 @@ REVISIONS = (
     Revision(_OF_ALL, 2, "counts the local steps of a strategy of your own", _takes_steps_at_once),
     Revision(_OF_ALL, 3, "tests held-out clients without the personal models of others", _has_newcomers),
     Revision(_OF_ALL, 4, "leaves frozen arrays out of a compressed downlink", _leaves_out_frozen),
+    Revision(_OF_ALL, 5, "trains, times and tests a wrapped method as that method", lambda cell, _: not cell.inherits),
 )
 
 
@@ -149,6 +154,7 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     """For the functions that a cell uses, by their public names, the revisions that have changed its results."""
     numbers: dict[str, list[int]] = {HEAD: [2]} if of_the_head(cell) else {}
     numbers |= {STAGES: [2]} if cell.after_rounds else {}
+    numbers |= {INHERITED: [2]} if cell.as_written is not None else {}
     for row in REVISIONS:
         names = sorted({*used, _OF_ALL} & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():

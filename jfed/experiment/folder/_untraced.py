@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _origins, _torch
+from jfed import _marks, _origins, _torch
 from jfed._user_code import _variables
 from jfed.core import ClientWork
 from jfed.experiment import _described, _source_text
@@ -107,13 +107,14 @@ def _constant(value: Any) -> Any:
 
 
 def _bound_to(value: Any) -> _variables.Read:
-    if isinstance(value, functools.partial) and _user_code.is_users_function(value.func):
+    if isinstance(value, functools.partial) and _user_code.is_users_function(_marks.behind_declaration(value.func)):
         return [(f"the arguments of {value.func.__name__}", (value.args, value.keywords))]
     return []
 
 
 def _contents(value: Any, *, with_fields: bool) -> Any:
     """What is compared of an object of which `described` has only the type; no method of the user's is called."""
+    value = _marks.behind_declaration(value)
     if _is_of_jfed(value):  # which the checksum has; `remat` and `client_map` change them, and no result
         return "jfed"
     if _logs.is_log(value):

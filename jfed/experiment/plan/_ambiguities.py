@@ -6,6 +6,7 @@ from typing import Any
 from jfed import _marks, messages
 from jfed.experiment import _by_name, _dp_fedavg
 from jfed.experiment.cell import Cell
+from jfed.experiment.plan import _inheriting
 
 
 def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
@@ -13,6 +14,7 @@ def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
     _check_server(cell)
     _note_long_warmup(cell)
     _check_epsilon(cell, shared)
+    _inheriting.warn(cell)
     if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
         messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
     restarts = "learning_rate" in _by_name.takes(cell.work) and not cell.workload.keeps_optimizer
@@ -47,9 +49,10 @@ def _check_server(cell: Cell) -> None:
 def _check_epsilon(cell: Cell, shared: Mapping[str, Any]) -> None:
     """Finds a shared `epsilon` that a method of jfed takes with another meaning."""
     takes_it = shared.get("epsilon") is not None and "epsilon" in _by_name.named(cell.method)
-    if takes_it and _by_name.is_of_jfed(cell.method) and cell.method is not _dp_fedavg.dp_fedavg:
+    method = _marks.behind_partial(cell.method)
+    if takes_it and _by_name.is_of_jfed(method) and method is not _dp_fedavg.dp_fedavg:
         messages.warn(
             messages.NoPrivacyGuarantee,
             f"compare(epsilon={shared['epsilon']}): {cell.label} has an epsilon of its own, which gives no privacy",
-            f"Give it to one method, as in {cell.method.__name__}:epsilon=0.001 or dp_fedavg:epsilon=8",
+            f"Give it to one method, as in {method.__name__}:epsilon=0.001 or dp_fedavg:epsilon=8",
         )

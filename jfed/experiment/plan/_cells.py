@@ -7,7 +7,7 @@ import numbers
 from collections.abc import Callable, Mapping, Sequence, Set
 
 from jfed import _validate, declare, messages
-from jfed.experiment import _bigram, _by_name, _dp_fedavg, registry
+from jfed.experiment import _bigram, _by_name, _dp_fedavg, _inheritance, registry
 from jfed.experiment._attacks import threat_model
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import planning
@@ -16,7 +16,17 @@ from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment._workloads.workload import Workload
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import names
-from jfed.experiment.plan import _compressors, _given, _protocol, _recipe, _routing, _sources, _start, _values
+from jfed.experiment.plan import (
+    _compressors,
+    _given,
+    _inheriting,
+    _protocol,
+    _recipe,
+    _routing,
+    _sources,
+    _start,
+    _values,
+)
 from jfed.experiment.plan._design import Design
 from jfed.experiment.plan._routing import Routed
 from jfed.experiment.plan._sources import Resolved
@@ -60,7 +70,26 @@ def with_data(design: Design, workloads: Workloads, setting: str) -> tuple[Workl
 
 
 def _cell(label: str, setting: str, routed: Routed, workloads: Workloads) -> Cell:
-    """Completes the values of one method in one setting, finds their workload, and adds the method to it."""
+    """The cell of one method in one setting, with what its function inherits, and with its protections."""
+    written, options = _unprotected(label, setting, routed, workloads)
+    heir = _inheriting.heir_of(written)
+    if heir is None:
+        return planning.protected(written, options, workloads.once)
+    method = written.method
+    if heir.has_other_results:  # which depend on parts of a plan that read the function's declaration
+        method = _inheritance.with_declaration(method, heir.declared)
+    cell = dataclasses.replace(written, method=method, declared=heir.declared)
+    if heir.has_other_values:
+        cell, _ = _unprotected(label, setting, routed._replace(values=routed.values | {"method": method}), workloads)
+    cell = planning.protected(cell, options, workloads.once)
+    if not (heir.has_other_results or _inheriting.changes_wrapped_round(cell)):
+        return cell
+    former = dataclasses.replace(written, inherits=False)
+    return dataclasses.replace(cell, as_written=functools.partial(planning.protected, former, options, workloads.once))
+
+
+def _unprotected(label: str, setting: str, routed: Routed, workloads: Workloads) -> tuple[Cell, Values]:
+    """Completes the values of a method, finds their workload, and adds the method to it; also returns its options."""
     of_user = workloads.with_partition(_values.understood(_given.completed(routed, routed.values)))
     named_metrics = None
     if host_metrics.are_named(of_user.get("metrics")) and "metrics" not in _by_name.named_by_users(of_user):
@@ -126,7 +155,7 @@ def _cell(label: str, setting: str, routed: Routed, workloads: Workloads) -> Cel
     if declared.gradients and "downlink" in cell.links - _by_name.takes(cell.method):
         messages.note(f"{label} has no theorem for a compressed downlink, and may diverge with one. See ef21_p.")
     cell = _with_stage_ends(_with_threat(_with_own_lists(cell), routed))
-    return planning.protected(cell, {name: x for name, x in of_user.items() if routed.is_option(name)}, workloads.once)
+    return cell, {name: x for name, x in of_user.items() if routed.is_option(name)}
 
 
 def _for_workload(routed: Routed, resolved: Mapping[str, Resolved], *sources: _sources.Source) -> Values:
@@ -186,7 +215,8 @@ def _check_method(label: str, routed: Routed, resolved: Mapping[str, Resolved]) 
     """Checks what a method needs of its workload, and names its usual values that cannot reach its clients."""
     method, lists = resolved["method"].value, {*resolved["tune"].value, *resolved["grid"].value}
     _validate.at_least_one("compare", "rounds", resolved["rounds"].value, "100 is a good start")
-    if method is _dp_fedavg.dp_fedavg and (odd := lists & {"epsilon", "delta"} - routed.values.keys()):
+    is_private = _by_name.rests_on(_by_name.declaration(method), _dp_fedavg.dp_fedavg)
+    if is_private and (odd := lists & {"epsilon", "delta"} - routed.values.keys()):
         raise ValueError(
             f"compare({min(odd)}): a budget is not tuned, since more is always better. Give its values as `settings`."
         )

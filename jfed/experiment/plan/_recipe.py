@@ -191,9 +191,8 @@ def _schedule(warmup: Any, decay: Any, steps: int) -> Callable[[Any], Any]:
 
 def _with_steps(work: Any, steps: int) -> ClientWork:
     """A work in which every client takes so many steps, through as many epochs as that needs."""
-    marks = "batch_size", "gradients", "shuffles", "batching"
     return work._replace(
-        steps=_marks.carry(work.steps, lambda size: jnp.full_like(jnp.asarray(size), steps), *marks),
+        steps=_marks.carry(work.steps, lambda size: jnp.full_like(jnp.asarray(size), steps), "local_steps"),
         remake=lambda change: _with_steps(work.remake(change), steps),
     )
 

@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
-from jfed import _validate, declare, messages
+from jfed import _validate, messages
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import partitions
@@ -282,7 +282,7 @@ def _note_own_values(cell: Cell, own: Values) -> None:
     """Says who gets those values of a method that have two meanings."""
     for name in own.keys() & {*NOT_PASSED} & cell.given & getattr(cell.method, "keywords", {}).keys():
         messages.note(f"The {name} of {cell.label} goes to its argument, and is also the option of compare.")
-    for name in own.keys() & {*cell.declared.at_server} if declare.of(cell.method) is None else ():
+    for name in own.keys() & {*cell.declared.at_server} if not _by_name.is_declared(cell.method) else ():
         of_server = _by_name.spelled(cell.method, name)
         messages.note(f"The {name} of {cell.label} goes to its clients. For its own argument, give {of_server}.")
 

@@ -51,6 +51,7 @@ class Traced:
     parts: Made | None = dataclasses.field(default=None, compare=False)  # those that were traced, if they can train
     protections: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their facts for the caption
     untraced: tuple = dataclasses.field(default=(), compare=False)  # what it has made that may run on the host
+    voided: str = ""  # as in `Cell`
 
 
 class _Run(NamedTuple):
@@ -77,11 +78,13 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             first.with_values({name: value}).made()
     digests, suffix, has_float_arguments = list[object](), "", True
     untraced: tuple = ()
+    voided = cell.voided
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_augment(one, population)
         _own_compressors.check(one)
-        protections.check_program(one, population)
+        voided = protections.check_program(one, population) or voided
+        one = dataclasses.replace(one, voided=voided)
         parts = one.made()
         declaration = _declaration.of(parts.algorithm)
         cohort = one.by_name().get("cohort") if "cohort" in one.reads else None
@@ -127,6 +130,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         has_float_arguments=has_float_arguments,
         protections=facts.facts(one, parts, state),
         untraced=untraced,
+        voided=voided,
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
 
@@ -261,7 +265,9 @@ def _check_validated(cell: Cell, parts: Made, metric: str, evaluated: list[str])
 
 def _check_declared(cell: Cell) -> None:
     """Calls the method's own check, if the cell reads all values that it names."""
-    check, values = cell.declared.check, cell.by_name()
+    is_bound = cell.declared.check is not None and not _by_name.is_as_it_comes(cell.method)
+    declared = cell._declared_for(cell._bare_algorithm()) if is_bound else cell.declared
+    check, values = declared.check, cell.by_name()
     if check is not None and _by_name.takes(check) <= cell.reads & values.keys():
         _by_name.call(check, values)
 

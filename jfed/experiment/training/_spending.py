@@ -1,14 +1,17 @@
 """The privacy that a recorded run has spent."""
 
+import functools
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from jfed import messages, privacy
 from jfed._storage import _files
 from jfed._training import _declaration
-from jfed.core import Algorithm, Sampler
+from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.data.source import Source
+from jfed.experiment._protections import flows
+from jfed.experiment._workloads.clients import with_one_example
 from jfed.privacy._by_size import Accounts
 from jfed.run.rounds import Moment
 
@@ -22,13 +25,14 @@ class Spending:
       saved: what a checkpoint must hold; under DP-SGD the "releases" of each client so far, [N].
     """
 
-    def __init__(self, algorithm: Algorithm, sampler: Sampler, size: Any):
-        """Begins with nothing spent; `size` [N] has the examples of each client."""
-        self._guarantee, self._sampler, self._size = _declaration.of(algorithm).guarantee, sampler, size
+    def __init__(self, algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree):
+        """Begins with nothing spent; `params` has the shapes of the model."""
+        self._guarantee, self._sampler, self._size = _declaration.of(algorithm).guarantee, sampler, population.size
+        self._is_repeated = functools.cache(functools.partial(_is_repeated, algorithm, sampler, population, params))
         of_clients = self._guarantee and self._guarantee.of_clients
         self._accounts = of_clients if isinstance(of_clients, Accounts) else None
         self._has_warned = False
-        self.saved = {} if self._accounts is None else {"releases": np.zeros(size.shape, np.int64)}
+        self.saved = {} if self._accounts is None else {"releases": np.zeros(self._size.shape, np.int64)}
 
     def after(self, moment: Moment) -> dict[str, float]:
         """Adds the rounds of a moment, and returns the column "epsilon" if the run has one."""
@@ -40,7 +44,7 @@ class Spending:
         if guarantee is not None and guarantee.spent is not None:
             return {"epsilon": guarantee.spent(moment.round, np.asarray(self._size))}
         noise, clients = float(np.min(moment.metrics.get("noise", 0.0))), self._size.shape[0]
-        if not noise or getattr(sampler, "rate", None) is None:
+        if not noise or getattr(sampler, "rate", None) is None or self._is_repeated():
             return {}
         delta = clients**-1.1 if guarantee is None else guarantee.delta
         spent = privacy.epsilon(noise=noise, rate=sampler, rounds=moment.round, delta=delta, clients=clients)
@@ -77,3 +81,15 @@ class Spending:
                 "Give the most that a client takes as `local_steps`, and let the method only lower `cohort.steps`",
             )
         return spent
+
+
+def _is_repeated(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> bool:
+    """Warns if a user's round adds its noise more often than its metric "noise" tells."""
+    declaration = _declaration.of(algorithm)
+    if declaration.round_by == "jfed" or declaration.in_python:
+        return False
+    clients = with_one_example(population) if isinstance(population, Source) else population
+    what, _, fix = flows.repetition(flows.traced(algorithm, sampler, clients, params)).partition(". ")
+    if what:
+        messages.warn(messages.NoPrivacyGuarantee, f"record(algorithm): {what}, so no epsilon holds", fix)
+    return bool(what)

@@ -104,6 +104,7 @@ def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Desc
     stored = None if folder is None else _folder.read_cell(folder)
     if folder is None or stored is None:
         return _with_same_test(cell, same_test or cell.clients.same_test), None
+    cell = _released.with_stored_wrappers(cell, stored)
     cell = _continued(_released.with_stored_lists(cell, stored), stored)
     return _released.with_stored_defaults(_released.as_begun(cell, stored), folder), stored
 
@@ -137,6 +138,7 @@ def _task(
         with fixed.declared(), _machine.garbage_kept(), _processes.seen(cell.workload.spans_processes(cell.method)):
             traced = _checks.traced(cell, goal.metric, goal.last)
         _start.check(cell, config, seeds)
+    cell = dataclasses.replace(cell, voided=traced.voided) if traced.voided else cell
     now = Description(
         config=config,
         fingerprint=_identity.fingerprint(

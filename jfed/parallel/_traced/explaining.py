@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _marks, _terminal
+from jfed import _terminal
 from jfed._programs import _memory
+from jfed._training import _declaration
 from jfed.core import Algorithm, Tree
 from jfed.parallel import schedules
 from jfed.parallel._traced import traffic
@@ -108,7 +109,7 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
     >>> plan.memory["parameters"], plan.memory["optimizer"]
     (456, 916)
     """
-    training = _marks.of(getattr(method, "round", None)).on_mesh
+    training = _declaration.of(method).on_mesh if isinstance(method, Algorithm) else None
     if training is None:
         raise ValueError("explain(method): give what parallel.on_mesh has returned for a Model.")
     request = training.request

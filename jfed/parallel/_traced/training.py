@@ -8,9 +8,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jfed import _marks
 from jfed import mesh as meshes
-from jfed._training import _keys, _optimizer
+from jfed._training import _declaration, _keys, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import traffic, waste
@@ -98,7 +97,8 @@ def algorithm(request: planning.Request) -> Algorithm:
     def params_fn(state: State) -> Tree:
         return _optimizer.evaluated(state.params.unpacked(), state.optimizer.unpacked())
 
-    return Algorithm(init_fn, _marks.add(round_fn, on_mesh=Training(request, plan, step, gradient_for)), params_fn)
+    declaration = _declaration.Declaration("on_mesh", on_mesh=Training(request, plan, step, gradient_for))
+    return _declaration.marked(Algorithm(init_fn, round_fn, params_fn), declaration)
 
 
 def shapes_of(arrays: Tree) -> Tree:

@@ -14,6 +14,7 @@ from jax.sharding import Mesh
 
 from jfed import _marks, _validate, statistics, tree
 from jfed._training import _keys, _optimizer
+from jfed._training._declaration import Declaration
 from jfed.analysis.overlap import LOCAL_STEPS
 from jfed.core import Tree
 from jfed.parallel.replicated import _workers
@@ -118,7 +119,7 @@ class Local(NamedTuple):
             parts = _workers.split_batch(self.where, self.team, batch, self.steps, "steps")
             return spread(state, parts, _keys.portable(key))
 
-        return _marks.add(round_fn, steps=self.steps)
+        return _marks.add(round_fn, declaration=Declaration(self.where, steps=self.steps))
 
     def apart(self, step: Callable, kind: Any, *own: str) -> Callable:
         """The `round` of `step(state, turn) -> (state, sum of losses)`, which averages no loss itself."""

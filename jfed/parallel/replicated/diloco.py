@@ -25,6 +25,7 @@ from jfed import compress, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
+from jfed._training._declaration import Declared
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 
@@ -215,4 +216,4 @@ def _seldom(local: _local.Local, all_reduce: Callable | None, uplink: optax.Grad
         return DiLoCoState(params, outer, state, link, before.round + 1), {"loss": value}
 
     round_fn = local.round_of(_workers.stepping(team, train, DiLoCoState, "inner", "uplink"))
-    return Algorithm(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.outer))
+    return Declared(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.outer))

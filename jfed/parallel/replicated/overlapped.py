@@ -23,6 +23,7 @@ from jfed import _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
+from jfed._training._declaration import Declared
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 
@@ -137,7 +138,7 @@ def streaming_diloco(
             params = _with(params, _optimizer.evaluated(part(state.params, p), held))
         return params
 
-    return Algorithm(init_fn, local.apart(step, StreamingState, "local", "inner", "uplink"), params_fn)
+    return Declared(init_fn, local.apart(step, StreamingState, "local", "inner", "uplink"), params_fn)
 
 
 def _with(params: Tree, fragment: Tree) -> Tree:
@@ -212,7 +213,7 @@ def eager_diloco(
         params, held = local.outer_step(turn, tree.with_running(eager, change), before.outer, before.params)
         return EagerState(params, held, state, link, change, before.round), losses
 
-    return Algorithm(
+    return Declared(
         init_fn,
         local.apart(step, EagerState, *EagerState._fields[:-1]),
         lambda state: jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer)),

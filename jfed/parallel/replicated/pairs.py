@@ -20,6 +20,7 @@ from jfed import _axis, _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
+from jfed._training._declaration import Declared
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 
@@ -111,7 +112,7 @@ def gossip_diloco(
         return jax.tree.map(lambda x: jnp.mean(x, 0, where=oldest.reshape(-1, *[1] * (x.ndim - 1))), models_of(state))
 
     round_fn = local.apart(step, GossipState, "params", "outer", "inner")
-    return Algorithm(init_fn, round_fn, params_fn, lambda state, i: tree.take(models_of(state), i))
+    return Declared(init_fn, round_fn, params_fn, lambda state, i: tree.take(models_of(state), i))
 
 
 def partners(workers: int, round: jax.Array | int, *, seed: int = 0) -> jax.Array:

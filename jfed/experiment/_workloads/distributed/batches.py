@@ -11,8 +11,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _validate, declare, mesh, messages, tree
+from jfed import _machine, _validate, declare, mesh, messages, tree
 from jfed._distributed import _processes
+from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _strategies, registry
 from jfed.experiment._by_name import Values
@@ -20,7 +21,7 @@ from jfed.experiment._workloads import examples
 from jfed.experiment._workloads.distributed import costs, memory
 from jfed.experiment._workloads.evaluation import Evaluation
 from jfed.experiment._workloads.request import Request
-from jfed.experiment._workloads.workload import Facts, Made, Outline
+from jfed.experiment._workloads.workload import Facts, Made, Outline, with_extras
 from jfed.experiment.options import OPTIMIZER, names
 from jfed.experiment.plan import _recipe
 from jfed.models.published._sharding import on_host
@@ -112,9 +113,8 @@ class Distributed(examples.Examples):
             memory.check_strategy(_by_name.name_of(values["method"]), step, self.model, batch)
 
         measured = costs.Meter(step, self.devices, at_once)
-        in_rounds = _in_rounds(step, at_once)
-        _marks.add(in_rounds.round, check_memory=check_fn, steps_at_once=at_once)
-        return parts._replace(algorithm=in_rounds, sampler=sampler, summarise=summarise_fn)
+        in_rounds = parts._replace(algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn)
+        return with_extras(in_rounds, check_memory=check_fn, steps_at_once=at_once)
 
     def check_fleet(self, label: str) -> None:
         """Refuses any, since the steps of a strategy are timed on its devices."""
@@ -243,7 +243,7 @@ def _steps_in_a_call(step: Algorithm, values: Values) -> int:
     method, in_round = values["method"], values["local_steps"]
     name, declared = _by_name.name_of(method), _by_name.declaration(method)
     _validate.at_least_one("compare", "local_steps", in_round, "it counts the steps of a round")
-    steps: Any = declared.steps or _marks.of(step.round).steps
+    steps: Any = declared.steps or _declaration.of(step).steps
     if isinstance(steps, str):
         steps = ({own: x.default for own, x in _by_name.named(method).items()} | values).get(steps)
         _validate.at_least_one(
@@ -306,4 +306,4 @@ def _in_rounds(step: Algorithm, steps: int) -> Algorithm:
         state, metrics = jax.lax.scan(lambda state, given: step.round(state, *given), state, (calls, keys))
         return state, {"loss": jnp.mean(metrics["loss"])}
 
-    return step._replace(round=round_fn)
+    return Algorithm(*step)._replace(round=round_fn)  # whose declaration is that of one call

@@ -16,9 +16,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _machine, _marks, _stopwatch, parallel, tree
+from jfed import _cpu, _machine, _stopwatch, parallel, tree
 from jfed._distributed import _scheduler
 from jfed._jax import bodies
+from jfed._training import _declaration
 from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import traffic as of_plans
@@ -86,7 +87,7 @@ class Meter:
 
     def _sharing(self, state: Tree) -> int:
         """How many workers have shared one processor in the measurement."""
-        if _marks.of(self._step.round).simulates_server:
+        if _declaration.of(self._step).simulates_server:
             return self._devices
         return 1 if _machine.on_accelerator() else max(len(x.addressable_shards) for x in jax.tree.leaves(state))
 
@@ -118,10 +119,10 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree, program:
     Returns:
       What its program sends.
     """
-    if _marks.of(step.round).simulates_server:  # it sends n models while it receives n gradients
+    if _declaration.of(step).simulates_server:  # it sends n models while it receives n gradients
         sent = devices * tree.nbytes(jax.eval_shape(step.params, state))
         return Traffic(sent, lambda link: 2 * link.alpha + sent * link.beta)
-    if (training := _marks.of(step.round).on_mesh) is not None:
+    if (training := _declaration.of(step).on_mesh) is not None:
         planned = of_plans.sent(training.request, training.optimizer, training.gradient_for(batch))
         sent, bubble = planned.most(), parallel.explain(step, batch).bubble
         return Traffic(sent, lambda link: planned.waits * link.alpha + sent * link.beta, bubble)

@@ -4,9 +4,10 @@ from typing import Any
 
 import jax
 
-from jfed import _machine, _marks, _terminal, tree
+from jfed import _machine, _terminal, tree
 from jfed._jax import bodies
 from jfed._programs import _memory
+from jfed._training import _declaration
 from jfed.core import Algorithm, Tree
 from jfed.experiment._workloads.distributed import costs
 
@@ -42,7 +43,7 @@ def check_strategy(name: str, step: Algorithm, model: Any, batch: Tree) -> None:
         return
     fix = "Give a larger accumulate, or a lower batch_size or length"
     if 2 * _bytes_of_inputs(of_device) > available:  # with gradients and updates, the state alone is too much
-        is_split = _marks.of(step.round).on_mesh is not None
+        is_split = _declaration.of(step).on_mesh is not None
         fix = f"Take {'more devices' if is_split else 'the strategy fsdp'}, {_SMALLER}"
     raise _refusal(f"a step of {name} needs", needed, available, fix)
 

@@ -10,17 +10,18 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _marks, _validate, clients, declare, models, report, tree
+from jfed import _validate, clients, declare, models, report, tree
 from jfed import mesh as meshes
+from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data.source import Source
 from jfed.experiment import _by_name, _described
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads.clients import Clients
+from jfed.experiment._workloads.clients import Clients, with_one_example
 from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.text.workload import check_streamed
-from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload
+from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload, with_extras
 from jfed.experiment.options import names
 from jfed.experiment.throughput import Throughput
 
@@ -74,7 +75,7 @@ def language_task(
     if not isinstance(train, Population | Source):
         raise ValueError("language_task(train): it has no clients. Give data.population(examples, sizes), or a Source.")
     _validate.at_least_one("language_task", "test_batch", test_batch, "32 is the default")
-    in_memory = train if isinstance(train, Population) else _with_one_example(train)
+    in_memory = train if isinstance(train, Population) else with_one_example(train)
     return LanguageTask(
         clients=Clients(in_memory, test, len(train.size), None, test_batch=test_batch),
         model=model,
@@ -143,9 +144,8 @@ class LanguageTask(Workload):
 
         throughput = None if self.throughput is None else functools.partial(_by_name.call, self.throughput, values)
         checked = parts.sampler if isinstance(self.train, Source) else sampler_of(0)
-        sampler = functools.update_wrapper(functools.partial(checked), checked)
         algorithm = parts.algorithm if self.batches is None else _counting_tokens(parts.algorithm)
-        return parts._replace(algorithm=algorithm, sampler=_marks.add(sampler, stream=stream, throughput=throughput))
+        return with_extras(parts._replace(algorithm=algorithm, sampler=checked), stream=stream, throughput=throughput)
 
     def description(self) -> Values:
         """Adds the sizes of all clients, and the source of the functions that no traced program shows."""
@@ -174,13 +174,6 @@ def _repeating_first_example(batch_size: int) -> Sampler:
     return lambda population, key, t: tree.take(population.examples, jnp.zeros(batch_size, jnp.int32))
 
 
-def _with_one_example(source: Source) -> Population:
-    """Clients that all have the first example of a source, with which programs are checked."""
-    first = jax.tree.map(lambda x: np.array(x[:1]), source.load(int(np.argmax(source.size > 0))))
-    size: Any = np.minimum(source.size, 1).astype(np.int32)
-    return Population(first, 0 * size, size)
-
-
 def _start_on(mesh: Mesh | None, model: Any, seed: int) -> tuple[Tree, jax.Array]:
     init_key, run_key = jax.random.split(jax.random.key(seed))
     return meshes.onto((model.init(init_key), run_key), mesh)
@@ -191,4 +184,4 @@ def _counting_tokens(algorithm: Algorithm) -> Algorithm:
         state, metrics = algorithm.round(state, batch, key)
         return state, metrics | {"trained_tokens": jnp.float32(batch["y"].size)}
 
-    return algorithm._replace(round=round_fn)
+    return _declaration.wrapped(algorithm, round=round_fn)

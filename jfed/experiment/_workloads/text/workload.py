@@ -28,7 +28,7 @@ from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.text import export
 from jfed.experiment._workloads.text.windows import Text, Windows
-from jfed.experiment._workloads.workload import Facts, Made, Outline
+from jfed.experiment._workloads.workload import Facts, Made, Outline, with_extras
 from jfed.experiment.options import names
 
 _LOGITS = 2**25  # that an evaluation computes at once
@@ -108,9 +108,8 @@ class _OnDevices(_Language, batches.Distributed):
         def summarise(state: Tree, test: Tree, population: Population) -> Values:
             return made.summarise(state, test, population) | {"steps_a_round": steps}
 
-        algorithm = made.algorithm._replace(round=_marks.add(round_fn, check_memory=made.check))
-        sampler = _marks.add(functools.partial(made.sampler), stream=stream)
-        return made._replace(algorithm=algorithm, sampler=sampler, summarise=summarise)
+        algorithm = _declaration.wrapped(made.algorithm, round=round_fn)
+        return with_extras(made._replace(algorithm=algorithm, summarise=summarise), stream=stream)
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Its batches are drawn without replacement."""
@@ -132,13 +131,12 @@ class _AtClients(_Language):
             return state, metrics | {"trained_tokens": _windows_read(work, cohort) * self.text.train.length}
 
         parts = parts._replace(algorithm=_declaration.wrapped(algorithm, round=round_fn))
-        _marks.add(parts.algorithm.round, check_memory=functools.partial(memory.check_one_device, self.model))
+        parts = with_extras(parts, check_memory=functools.partial(memory.check_one_device, self.model))
         if not isinstance(clients, _Streamed):
             return parts
         sampler = _with_next_windows(parts.sampler, _windows_of_a_round(values))
-        return parts._replace(
-            sampler=_marks.add(sampler, stream=lambda seed, tunes: (sampler, clients.source(tunes=tunes)))
-        )
+        parts = parts._replace(sampler=sampler)
+        return with_extras(parts, stream=lambda seed, tunes: (sampler, clients.source(tunes=tunes)))
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Says how a large corpus without clients is divided."""
@@ -219,8 +217,8 @@ def _in_epochs(steps: int, size: int, key: jax.Array) -> Sampler:
 
 def _windows_read(work: ClientWork, cohort: Cohort) -> jax.Array:
     """By the local steps of a cohort; the last batch of an epoch may be short."""
-    batch_size = _marks.of(work.steps).batch_size or jnp.maximum(cohort.size, 1)
-    batching = _marks.of(work.steps).batching
+    batch_size = _marks.of(work.steps).local_steps.batch_size or jnp.maximum(cohort.size, 1)
+    batching = _marks.of(work.steps).local_steps.batching
     size = cohort.size if batching is None else batching.visits(cohort.size)
     epochs, rest = jnp.divmod(cohort.steps, jnp.maximum(-(-size // batch_size), 1))
     return jnp.sum(epochs * size + rest * batch_size, dtype=jnp.float32)

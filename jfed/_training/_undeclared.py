@@ -1,0 +1,52 @@
+"""Warns of a `core.Algorithm` that is made by hand around a method, and so hides what that method declares.
+
+Such an algorithm counts as FedAvg. The methods inside it are those that its round names, directly or through other
+functions and objects of the user's.
+"""
+
+from typing import Any
+
+from jfed import _marks, messages
+from jfed._training import _declaration
+from jfed._training._declaration import Declaration
+from jfed._user_code import _variables
+from jfed.core import Algorithm
+
+FIX = "Make it by algorithms.wrapped(method, init=..., round=..., params=...), or by method._replace(round=...)"
+
+
+def hidden_in(algorithm: Algorithm) -> list[Declaration]:
+    """The declarations of the methods within an algorithm that has none."""
+    found: list[Declaration] = []
+
+    def is_declared(value: Any) -> bool:
+        declaration = _declaration.of(value) if isinstance(value, Algorithm) else _marks.of(value).declaration
+        if declaration is None or declaration.round_by == "unknown":
+            return False
+        found.append(declaration)
+        return True
+
+    if _declaration.of(algorithm).round_by == "unknown":
+        list(_variables.reached([algorithm.round], skip=lambda value: _is_code(value) and is_declared(value)))
+    return found
+
+
+def warn_of_time(where: str, algorithm: Algorithm) -> None:
+    """Warns if a clock would miss some of the work of a hidden method."""
+    for inner in hidden_in(algorithm):
+        if inner.works_more():
+            what = f"{where}(algorithm): it hides {inner.name}, whose further gradients then take no time"
+            messages.warn(messages.DoubtfulTraining, what, FIX)
+
+
+def warn_of_sampling(algorithm: Algorithm) -> None:
+    """Warns if the clients of a hidden method had to be drawn from the secret of its server."""
+    for inner in hidden_in(algorithm):
+        if inner.secret is not None:
+            what = f"the algorithm hides {inner.name}, so the run's key tells who is sampled, and no epsilon holds"
+            messages.warn(messages.NoPrivacyGuarantee, what, FIX)
+
+
+def _is_code(value: Any) -> bool:
+    """Other objects may run code of their own when an attribute is looked up."""
+    return isinstance(value, Algorithm) or (callable(value) and not isinstance(value, type))

@@ -1,0 +1,107 @@
+"""Faults in what wrappers inherit, in the count of their noise, and in the parts of a round."""
+
+from planted import Fault
+
+_METHODS, _NOISE = "tests/experiment/test_wrapped_methods.py", "tests/privacy/test_wrapped_noise.py"
+_DECLARATION, _CHECKS = "jfed/_training/_declaration.py", "jfed/experiment/_protections/checks.py"
+
+FAULTS = [
+    Fault(
+        "wrappers: a wrapped round counts as jfed's own, whose noise is not counted",
+        _DECLARATION,
+        'round_by="wrapper", untraced=untraced',
+        "untraced=untraced",
+        f"{_NOISE} -k counted_as_often_as_a_wrapper_uses_it[twice-train",
+    ),
+    Fault(
+        "wrappers: two rounds in one keep their epsilon",
+        "jfed/experiment/_protections/flows.py",
+        "if trainings <= 1:",
+        "if trainings <= 2:",
+        f"{_NOISE} -k a_recorded_run",
+    ),
+    Fault(
+        "wrappers: rounds under a vmap over keys count once",
+        "jfed/_training/_influence.py",
+        "jax.random.bernoulli(key)",
+        "jnp.asarray(True)",
+        f"{_NOISE} -k averaged-4",
+    ),
+    Fault(
+        "wrappers: the round that a clock discards counts as noise",
+        "jfed/_training/_influence.py",
+        "dataflow.without_unused(program).jaxpr",
+        "program.jaxpr",
+        f"{_NOISE} -k a_clock_that_reads",
+    ),
+    Fault(
+        "wrappers: any noise counts for a budget",
+        _CHECKS,
+        "noise=_declaration.noise_of(declaration.guarantee)",
+        "noise=None",
+        f"{_NOISE} -k noise_of_its_own_does_not",
+    ),
+    Fault(
+        "wrappers: a row whose guarantee is void has an epsilon",
+        "jfed/experiment/_wrappers/kinds.py",
+        "_declaration.VOID if cell.voided else mechanism.guarantee",
+        "mechanism.guarantee",
+        f"{_NOISE} -k such_a_row",
+    ),
+    Fault(
+        "wrappers: a plain round beside a secure one passes",
+        _CHECKS,
+        "counts.secure_sums < max(counts.trainings, 1)",
+        "counts.secure_sums < 1",
+        f"{_NOISE} -k inherits_a_secure_sum",
+    ),
+    Fault(
+        "wrappers: a round in Python may be called twice under a budget",
+        "jfed/algorithms/_python/_limits.py",
+        "if len(limits.rounds) > 1:",
+        "if len(limits.rounds) > 2:",
+        f"{_NOISE} -k a_round_in_python",
+    ),
+    Fault(
+        "wrappers: the test adapts by the comparison's value, and not by the call's",
+        "jfed/experiment/_inheritance.py",
+        "defaults | explicit, _STAGES",
+        "defaults, _STAGES",
+        f"{_METHODS} -k adapts_by_the_arguments",
+    ),
+    Fault(
+        "wrappers: stored runs inherit what they did not begin with",
+        "jfed/experiment/_released/_wrappers.py",
+        "    return cell.as_written()",
+        "    return cell",
+        "tests/test_released.py -k wrapped_methods_of",
+    ),
+    Fault(
+        "wrappers: new runs lose what they have inherited when they resume",
+        "jfed/experiment/_released/_wrappers.py",
+        " or _revisions.INHERITED in stored.fingerprint.revisions",
+        "",
+        "tests/test_released.py -k wrapped_methods_of",
+    ),
+    Fault(
+        "wrappers: a chain with a further link counts as the mean",
+        "jfed/_training/_needs.py",
+        "len(each) == 1 and each[0]",
+        "each[0]",
+        f"{_METHODS} -k a_chain_keeps",
+    ),
+    Fault(
+        "round: clients keep their new states although the server could not decrypt their sum",
+        "jfed/algorithms/_round/round.py",
+        "is_changed &= combined.is_accepted",
+        "pass",
+        "tests/privacy/test_secure.py -k too_few_updates",
+    ),
+    Fault(
+        "round: a buffer's secure sum forgets the staleness",
+        "jfed/algorithms/_round/buffered.py",
+        "weight = factor * client.weight",
+        "weight = client.weight",
+        "tests/privacy/test_secure.py -k fedbuff",
+    ),
+]

@@ -1,0 +1,259 @@
+"""A guarantee follows from what ran: a row has the epsilon of the noise that its method adds, or none."""
+
+import warnings
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from helpers.cases import cases
+from helpers.small_comparisons import MODEL, TRAIN, cells_of, compared
+
+from jfed import (
+    algorithms,
+    clients,
+    core,
+    data,
+    deploy,
+    experiment,
+    gossip,
+    local,
+    messages,
+    models,
+    privacy,
+    report,
+    run,
+    sampling,
+)
+from jfed.experiment._protections import checks
+
+KEY = jax.random.key(0)
+BUDGETS = {
+    "central": {"privacy": "central:4,bands=1"},
+    "local": {"privacy": "local:4"},
+    "example": {"privacy": "example:4"},
+    "correlated": {"privacy": "central:4,bands=2,sampling=false"},
+    "distributed": {"privacy": "distributed:4"},
+}
+
+
+def once(method):
+    return method._replace(round=lambda state, cohort, key: method.round(state, cohort, key))
+
+
+def twice(method):
+    def round_fn(state, cohort, key):
+        state, _ = method.round(state, cohort, jax.random.fold_in(key, 1))
+        return method.round(state, cohort, key)
+
+    return method._replace(round=round_fn)
+
+
+def scanned(method):
+    def round_fn(state, cohort, key):
+        state, metrics = jax.lax.scan(lambda s, k: method.round(s, cohort, k), state, jax.random.split(key, 3))
+        return state, jax.tree.map(lambda x: x[-1], metrics)
+
+    return method._replace(round=round_fn)
+
+
+def averaged(method):
+    def round_fn(state, cohort, key):
+        states, metrics = jax.vmap(lambda key: method.round(state, cohort, key))(jax.random.split(key, 4))
+        first = jax.tree.map(lambda x: x[0], (states, metrics))
+        return first[0]._replace(params=jax.tree.map(lambda x: x.mean(0), states.params)), first[1]
+
+    return method._replace(round=round_fn)
+
+
+def looped(method):
+    def round_fn(state, cohort, key):
+        return jax.lax.fori_loop(0, 1 + state.round, lambda i, s: method.round(s, cohort, key)[0], state), {}
+
+    return method._replace(round=round_fn)
+
+
+def looking_ahead(method):
+    """Its second call only adds a metric, which no guarantee covers anyway."""
+
+    def round_fn(state, cohort, key):
+        state, metrics = method.round(state, cohort, key)
+        return state, metrics | {"next_loss": method.round(state, cohort, key)[1]["loss"]}
+
+    return method._replace(round=round_fn)
+
+
+def by_hand(method):
+    return core.Algorithm(*twice(method))
+
+
+def reason(method, **values):
+    """Why a comparison gives a method no epsilon; "" if it gives one."""
+    (cell,) = cells_of([method], **values)
+    return checks.check_program(cell, cell.clients.of_seed(0)[0])
+
+
+def fedavg_in(wrap):
+    return lambda work, **options: wrap(algorithms.fedavg(work, **options))
+
+
+@pytest.mark.parametrize("budget", cases("central", further=["local", "example", "correlated", "distributed"]))
+@pytest.mark.parametrize(
+    ("wrap", "words"),
+    cases(
+        (once, ""),
+        (twice, "train 2 times"),
+        further=[
+            (scanned, "3 times"),
+            (averaged, "4 times"),
+            (looped, "in a loop"),
+            (looking_ahead, ""),
+            (by_hand, "2 times"),
+        ],
+    ),
+)
+def test_noise_is_counted_as_often_as_a_wrapper_uses_it(wrap, words, budget):
+    found = reason(fedavg_in(wrap), **BUDGETS[budget])
+    assert words in found and bool(found) == bool(words)
+
+
+def test_a_clock_that_reads_the_bytes_of_a_round_first_does_not_count_as_a_second_round():
+    assert not reason(fedavg_in(once), privacy="central:4,bands=1", fleet="phones", deadline=100.0)
+
+
+def test_peers_that_train_twice_have_no_epsilon():
+    def peers(work, topology):
+        return twice(gossip.dpsgd(work, topology=topology))
+
+    assert "2 times" in reason(peers, privacy="example:4", cohort=...)
+
+
+def with_own_sum(work, **options):
+    return algorithms.fedavg(work, **options | {"summed_as": privacy.gaussian(clip=1.0, noise=0.001, clients=3)})
+
+
+def with_own_uplink(work, **options):
+    return algorithms.fedavg(work, **options | {"uplink": privacy.local_gaussian(clip=1.0, noise=0.001)})
+
+
+def with_own_work(work, loss, **options):
+    plain = local.sgd(loss, optax.sgd(0.1), batch_size=10)
+    return algorithms.fedavg(privacy.private_examples(plain, clip=1.0, noise=0.001, batch_size=10), **options)
+
+
+@pytest.mark.parametrize(
+    ("method", "budget", "option"),
+    cases(
+        (with_own_sum, "central", "summed_as"),
+        (with_own_uplink, "local", "uplink"),
+        further=[
+            (with_own_work, "example", "work"),
+            (with_own_sum, "correlated", "summed_as"),
+            (with_own_sum, "local", "uplink"),
+        ],
+    ),
+)
+def test_noise_of_its_own_does_not_count_for_a_budget(method, budget, option):
+    def without_uplink(work, loss, **options):
+        return with_own_sum(work, **options | {"uplink": None})
+
+    method = without_uplink if (method, budget) == (with_own_sum, "local") else method
+    assert f"pass on the `{option}`" in reason(method, **BUDGETS[budget])
+
+
+def test_further_noise_of_its_own_keeps_the_epsilon():
+    assert not reason(with_own_uplink, privacy="central:4,bands=1")
+
+
+@pytest.mark.parametrize("lists", cases({}, further=[{"grid": {"learning_rate": [0.1, 0.2]}}]))
+def test_such_a_row_trains_without_an_epsilon_and_says_why(lists, tmp_path):
+    methods = {"plain": fedavg_in(once), "twice": fedavg_in(twice)}
+    with pytest.warns(messages.NoPrivacyGuarantee, match="twice: its round lets the clients train 2 times"):
+        result = compared(methods, tmp_path, privacy="central:4,bands=1,sampling=false", rounds=2, **lists)
+    assert 3.9 < result["plain"]["epsilon"][0, -1] < 4.01
+    assert "epsilon" not in result["twice"] and "no epsilon holds" in str(result.warnings)
+
+
+def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once():
+    def wrapping(wrap):
+        def mine(work, rounds, cohort, num_clients):
+            return wrap(
+                experiment.registry.functions("method")["dp_fedavg"](
+                    work, epsilon=4.0, rounds=rounds, cohort=cohort, num_clients=num_clients, delta=1e-5
+                )
+            )
+
+        return mine
+
+    assert not reason(wrapping(once)) and "2 times" in reason(wrapping(twice))
+
+
+@pytest.mark.parametrize("wrap", [once, twice, by_hand])
+def test_a_recorded_run_has_an_epsilon_only_if_its_noise_is_added_once_a_round(wrap, tmp_path):
+    work = local.sgd(models.cross_entropy(MODEL), optax.sgd(0.1), batch_size=10)
+    summed_as = privacy.gaussian(clip=1.0, noise=4.0, clients=3)
+    method = wrap(algorithms.fedavg(work, summed_as=summed_as, client_map=clients.lanes(1)))
+    sampler, population = sampling.poisson(0.5, capacity=6, steps=work.steps), data.population(TRAIN, [40] * 6)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        ((row, _),) = experiment.record(
+            report.open_run(tmp_path, {}), method, sampler, population, MODEL.init(KEY), KEY, rounds=1
+        )
+    has_warned = any("train 2 times" in str(one.message) for one in caught)
+    assert ("epsilon" in row, has_warned) == (wrap is once, wrap is not once)
+
+
+def in_python(work, **options):
+    return algorithms.in_python(lambda w, state, server: (server.mean(server.train_clients(w)), state), work, **options)
+
+
+@pytest.mark.slow
+def test_a_round_in_python_is_held_to_the_noise_of_its_budget_once_a_round(tmp_path):
+    def repeated(work, **options):
+        return twice(in_python(work, **options))
+
+    def weaker(work, **options):
+        return in_python(work, **options | {"uplink": privacy.local_gaussian(clip=1.0, noise=0.001)})
+
+    for method, words in ((repeated, "calls it twice"), (weaker, "noise of their own")):
+        with pytest.raises(ValueError, match=words):
+            compared([method], tmp_path / words, privacy="local:1000")
+
+
+def test_a_wrapper_inherits_a_secure_sum_only_for_rounds_that_use_it():
+    def beside(work, **options):
+        secure, plain = algorithms.fedavg(work, **options), algorithms.fedavg(work)
+
+        def round_fn(state, cohort, key):
+            after, metrics = secure.round(state, cohort, key)
+            return after._replace(params=plain.round(plain.init(after.params), cohort, key)[0].params), metrics
+
+        return secure._replace(round=round_fn)
+
+    assert not reason(fedavg_in(twice), secure_sum=2)
+    with pytest.raises(ValueError, match="also trains clients that do not sum by it"):
+        reason(beside, secure_sum=2)
+    with pytest.raises(ValueError, match=r"does not declare that it sums by it. Make the method by algorithms.wrapped"):
+        reason(fedavg_in(by_hand), secure_sum=2)
+
+
+def test_a_deployed_method_keeps_its_secret_sample_in_a_wrapper_or_warns():
+    population, params = data.population(np.ones((16, 2), np.float32), [2] * 8), jnp.zeros(2)
+    work = local.sgd(lambda w, x, key: (x @ w - 1) ** 2, optax.sgd(0.1), batch_size=2)
+
+    def make(client_map):
+        return algorithms.fedavg(
+            work, summed_as=privacy.gaussian(clip=1.0, noise=1.0, clients=4), client_map=client_map
+        )
+
+    private = make(deploy.over(deploy.here(make, params, population)))
+    sampler = sampling.poisson(0.5, capacity=8, steps=work.steps)
+
+    def cohorts(method):
+        return run.scan_rounds(method, sampler, population, method.init(params), KEY, rounds=6)[1]["traffic"].ids
+
+    wrapped = once(private)
+    assert not np.array_equal(cohorts(wrapped), cohorts(wrapped))
+    with pytest.raises(messages.NoPrivacyGuarantee, match="the run's key tells who is sampled"):
+        cohorts(core.Algorithm(*once(private)))
