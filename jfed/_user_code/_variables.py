@@ -46,7 +46,6 @@ def reached(values: Iterable[Any], *, skip: Callable[[Any], bool] = lambda value
 
 def is_public(value: Any) -> bool:
     """Whether a value is a public function of jfed, such as a method."""
-    value = _marks.behind_declaration(value)
     if not inspect.isfunction(value) or package_of(value) != "jfed":
         return False
     return value.__qualname__.isidentifier() and not value.__name__.startswith("_")
@@ -54,6 +53,7 @@ def is_public(value: Any) -> bool:
 
 def package_of(value: Any) -> str:
     """Where a function was written, whatever `functools.wraps` has copied; for other values, their class."""
+    value = _marks.behind_declaration(value)
     module = value.__globals__.get("__name__", "") if inspect.isfunction(value) else type(value).__module__
     return module.partition(".")[0]
 
