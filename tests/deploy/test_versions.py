@@ -1,4 +1,4 @@
-"""Nodes and servers of release 0.6, taken from the history of this checkout, work together with today's."""
+"""Nodes and servers of releases 0.6 and 0.7, taken from the history of this checkout, work together with today's."""
 
 import os
 import shutil
@@ -13,9 +13,10 @@ ROOT, SCRIPT = Path(__file__).parents[2], Path(__file__).with_name("either_versi
 
 
 @pytest.mark.slow
-def test_either_side_may_be_of_the_release_and_a_node_opens_its_memory(tmp_path):
+@pytest.mark.parametrize("commit", ["369394c", "522a9e8"])
+def test_either_side_may_be_of_the_release_and_a_node_opens_its_memory(commit, tmp_path):
     archive, released = tmp_path / "released.zip", tmp_path / "released"
-    if not shutil.which("git") or subprocess.call(["git", "archive", "-o", archive, "369394c", "jfed"], cwd=ROOT):
+    if not shutil.which("git") or subprocess.call(["git", "archive", "-o", archive, commit, "jfed"], cwd=ROOT):
         pytest.skip("needs the history of jfed")
     shutil.unpack_archive(archive, released)
     with socket.create_server(("127.0.0.1", 0)) as probe:

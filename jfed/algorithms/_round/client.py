@@ -302,7 +302,8 @@ def _is_traced_first() -> bool:
 
     On one CPU device that map reuses the trace, unless it has several lanes.
     """
-    return jax.device_count() == 1 and not _machine.on_accelerator() and not _stepping.is_on()
+    is_eager = _stepping.is_on() or jax.config.jax_disable_jit
+    return jax.device_count() == 1 and not _machine.on_accelerator() and not is_eager
 
 
 def _inputs(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Shared, Cohort]:
@@ -317,11 +318,9 @@ def _send(side: ClientSide, shared: Shared, client: Cohort, carry: Tree) -> tupl
     before = {name: client.state[name] for name in ("uplink", "memory")}
     update, trained = side.work.finish(*_inputs(side.work, shared, client), carry)
     update, memory = (update, before["memory"]) if side.memory is None else update
+    message, uplink = _compressed(side, update, _kept_optimizer.uplink_of(before["uplink"]), shared, client)
     if "secret" in client.state:  # no noise covers the loss, so the node keeps it
         trained = tree.zeros(trained)
-    message, uplink = update, _kept_optimizer.uplink_of(before["uplink"])
-    if side.uplink is not None:
-        message, uplink = _compressed(side, update, uplink, shared, client)
     after = {"uplink": _kept_optimizer.stored(before["uplink"], uplink, carry), "memory": memory}
     warn_if_cut("federated", "client state", after, before)
     if _optimizer.nodes(uplink, OwnNoise):  # its message is always finite, and a missing one would tell of the examples
@@ -334,13 +333,16 @@ def _send(side: ClientSide, shared: Shared, client: Cohort, carry: Tree) -> tupl
 
 def _compressed(side: ClientSide, update: Tree, state: Tree, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
     """Passes an update through the uplink, which draws from the client's own key; returns its message and state."""
-    assert side.uplink is not None
+    # Also without an uplink, since nodes and their server compare the operations of a client, across releases.
     key = jax.random.fold_in(jax.random.fold_in(shared.key, _keys.UPLINK), client.ids)
-    state, has_secret = _keys.with_own_keys(state, key), "secret" in client.state
+    state, like = _keys.with_own_keys(state, key), side.message(shared.params)
+    has_secret = "secret" in client.state
     extra_args = {"key": key, "round": shared.round} | sender_for(state, client.ids, shared.key)
     if has_secret:
         state = _secrets.lent(state, jax.random.fold_in(client.state["secret"], _keys.OWN_NOISE))
-    message, state = side.uplink.update(update, state, side.message(shared.params), **extra_args)
+    message = update
+    if side.uplink is not None:
+        message, state = side.uplink.update(update, state, like, **extra_args)
     return message, _secrets.taken_back(state) if has_secret else state
 
 
