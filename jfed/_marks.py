@@ -8,7 +8,6 @@ names of results still holds, since such a wrapper has the same ones.
 import dataclasses
 import functools
 import inspect
-import types
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
@@ -140,7 +139,7 @@ def behind_partial(function: Any) -> Any:
 
 def behind_declaration(value: Any) -> Any:
     """The function as its author wrote it, if a value only adds the declaration of a method; any other as it is."""
-    if type(value) not in (types.FunctionType, functools.partial):
+    if not callable(value) or not isinstance(inspect.getattr_static(value, _ATTRIBUTE, None), Marks):
         return value
     marks = of(value)
     return marks.computes_as if marks.method is not None and marks.computes_as is not None else value

@@ -51,7 +51,7 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
       * The step appears at once: it is complete or absent.
       * Steps are never overwritten. Steps before the latest `keep` are removed, except folders without
         a manifest of jfed.
-      * Threads of one process may save to different folders, and restore, at the same time.
+      * Threads of one process may save and restore at the same time, each in a folder of its own.
 
     `folder` is created if it does not exist. `step`, usually the rounds completed, must be above every step in it, and
     `keep` at least 1. Leaves are JAX arrays (typed keys included), numpy arrays or Python numbers.

@@ -107,7 +107,7 @@ def outcome(fault: Fault, deadline: float | None) -> str:
         control = run_tests(failing, fault=None, deadline=deadline)
     except subprocess.TimeoutExpired:
         return "skipped"
-    if control.code in (0, 5):
+    if control.code == 0 or (control.code == 5 and len(failing) > 1):  # a selection may hold no case
         return "found"
     print(f"{' '.join(failing)} also fails without the fault {fault.name!r}:\n{control.output}", file=sys.stderr)
     return "BROKEN"

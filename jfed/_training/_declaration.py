@@ -11,8 +11,10 @@ Notation: N clients in the population, C in a cohort.
 import dataclasses
 import functools
 import math
+import sys
+import traceback
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Self, cast
+from typing import Any, Literal, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
@@ -269,23 +271,39 @@ def wrapped(algorithm: Algorithm, *, round: Callable, **functions: Any) -> Algor
 
 
 def noting_calls(function: Callable) -> Callable:
-    """The same function of `declare.method`, whose results have their call in their declarations.
-
-    So has an error, as a mark, since a comparison may avoid it by the function's usual values.
-    """
+    """The same function of `declare.method`, whose results have their call in their declarations."""
 
     def make(*args: Any, **kwargs: Any) -> Any:
-        try:
-            made = function(*args, **kwargs)
-        except (TypeError, ValueError) as error:
-            inner = _marks.of(error).declaration or Declaration()
-            _marks.add(cast(Any, error), declaration=Declaration(calls=(Call(make, args, kwargs), *inner.calls)))
-            raise
-        if not isinstance(made, Algorithm):
-            return made
-        return changed(made, calls=(Call(make, args, kwargs), *of(made).calls))
+        return _noted(Call(make, args, kwargs), function)
 
+    if getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function:
+        return _marks.with_signature(function, _Redeclared())
     return _marks.with_signature(function, make)
+
+
+def calls_in(error: BaseException) -> tuple[Call, ...]:
+    """The calls of declared methods that an error has ended, the outermost first."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return tuple(frame.f_locals["call"] for frame in frames if frame.f_code is _noted.__code__)
+
+
+class _Redeclared:
+    """The result of `noting_calls` for a function that keeps its name in its module, by which pickle would find it."""
+
+    __wrapped__: Callable
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return _noted(Call(self, args, kwargs), self.__wrapped__)
+
+    def __reduce__(self) -> str | tuple:
+        name = self.__wrapped__.__qualname__
+        has_its_name = getattr(sys.modules[self.__wrapped__.__module__], name, None) is self
+        return name if has_its_name else (noting_calls, (self.__wrapped__,))
+
+
+def _noted(call: Call, function: Callable) -> Any:
+    made = function(*call.args, **call.kwargs)
+    return changed(made, calls=(call, *of(made).calls)) if isinstance(made, Algorithm) else made
 
 
 def _own(round_fn: Callable) -> Declaration | None:

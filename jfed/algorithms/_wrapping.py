@@ -26,7 +26,7 @@ def wrapped(
       method: the one to build on.
       init: `params -> state`; by default, like the others, the method's own.
       round: `(state, cohort, key) -> (state, metrics)`.
-      params: `state -> params`, the global model.
+      params: `state -> params`, the global model. A new `init` and a new `round` need it.
       personal: `(state, id) -> params`. With a new state, a method that has personal models needs it.
 
     Returns:
@@ -51,6 +51,11 @@ def wrapped(
     for name, function in functions.items():
         if not callable(function):
             raise ValueError(f"wrapped({name}={_validate.shown(function)}): give a function, or leave it out.")
+    if init is not None and round is not None and params is None:
+        raise ValueError(
+            "wrapped(params=None): the global model would be read from your state. Give "
+            "params=lambda state: method.params(its part of the state)."
+        )
     if functions.keys() >= {"init", "round", "params"} and personal is None and method.personal is not None:
         raise ValueError(
             "wrapped(personal=None): the method has personal models, and they would be read from your state. Give "

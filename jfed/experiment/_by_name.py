@@ -3,6 +3,7 @@
 import ast
 import contextlib
 import difflib
+import functools
 import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -208,4 +209,6 @@ def hint(name: str, known: Iterable[str] | Mapping[str, str]) -> str:
 
 
 def _parameters(function: Any) -> Mapping[str, inspect.Parameter]:
+    if isinstance(function, functools.partial) and hasattr(function, "__wrapped__"):
+        function = functools.partial(function.func, *function.args, **function.keywords)  # `wraps` hides what it binds
     return inspect.signature(function).parameters if callable(function) else {}

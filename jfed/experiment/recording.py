@@ -179,7 +179,7 @@ def record(
         _doubts.keep(run.folder, messages.doubts_of((population, params)))
     if _processes.by_first("defaults", lambda: has_former_defaults(run.folder)):
         algorithm = _former.continued(algorithm)
-    spending = Spending(algorithm, sampler, population, jax.eval_shape(lambda: params))
+    spending = Spending(algorithm, sampler, population, params)
     counts: dict[str, Any] = {"ledger": ledger.empty(population.size.shape[0]), **spending.saved}
     with _doubts.kept(run.folder, writer=run.writer):
         start, state, counts = _beginning.begun(run, algorithm, params, key, counts, client_state)

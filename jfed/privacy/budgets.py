@@ -149,4 +149,6 @@ def _checked(budget: Budget) -> Budget:
         _validate.positive(where, "clip", budget.clip, "leave it out for the default")
     if budget.apart is not None:
         _validate.at_least_one(where, "apart", budget.apart, "leave it out for the default")
+    if isinstance(budget.clip, _DefaultNorm) and budget.kind != "local":  # which was read from a local budget
+        budget = budget._replace(clip=float(budget.clip))
     return budget._replace(epsilon=float(budget.epsilon))

@@ -2,16 +2,18 @@
 
 import copy
 import functools
+import pickle
 import traceback
 
 import jax
 import jax.numpy as jnp
 import methods
+import numpy as np
 import optax
 import problem
 import pytest
 
-from jfed import algorithms, availability, clients, core, local, parallel, run, sampling, systems
+from jfed import algorithms, availability, clients, core, declare, local, parallel, run, sampling, systems
 from jfed._cpu._rewriting import call
 from jfed._distributed import _explicit
 from jfed._training import _declaration
@@ -108,6 +110,48 @@ def test_a_new_state_needs_new_personal_models():
     with pytest.raises(ValueError, match=r"wrapped\(personal=None\)"):
         algorithms.wrapped(DITTO, init=DITTO.init, round=DITTO.round, params=DITTO.params)
     assert algorithms.wrapped(DITTO._replace(personal=None), init=DITTO.init, round=DITTO.round, params=DITTO.params)
+
+
+def test_a_new_state_needs_a_new_global_model():
+    with pytest.raises(ValueError, match=r"wrapped\(params=None\)"):
+        algorithms.wrapped(algorithms.fedavg(methods.WORK), init=DITTO.init, round=DITTO.round)
+
+
+def keeps_its_name(work):
+    return algorithms.fedavg(work)
+
+
+def loses_its_name(work):
+    return algorithms.fedavg(work)
+
+
+loses_its_name = declare.method("Assigned")(loses_its_name)
+
+
+@declare.method("Decorated")
+def decorated(work):
+    return algorithms.fedavg(work)
+
+
+@pytest.mark.parametrize("make", [declare.method("Beside")(keeps_its_name), loses_its_name, decorated])
+def test_a_declared_function_can_go_to_another_process(make):
+    copy = pickle.loads(pickle.dumps(make))
+    assert declare.of(copy) == declare.of(make)
+    assert [call.function for call in _declaration.of(copy(methods.WORK)).calls[:2]] == [copy, algorithms.fedavg]
+
+
+def test_the_error_of_a_declared_function_can_come_back_from_another_process():
+    with pytest.raises(ValueError) as caught:
+        algorithms.fedprox(methods.WORK, mu=-1.0)
+    assert pickle.loads(pickle.dumps(caught.value)).args == caught.value.args
+
+
+def test_a_loss_sees_numbers_if_jit_is_disabled():
+    work = local.full_batch(lambda w, x, key: (w - np.asarray(x)) ** 2 / 2, optax.sgd(0.5))
+    population, method = core.Population(jnp.arange(2.0), jnp.arange(2), jnp.ones(2, int)), algorithms.fedavg(work)
+    cohort = core.make_cohort(population, jnp.array([1]), steps=work.steps)
+    with jax.disable_jit():
+        assert method.round(method.init(jnp.array(0.0)), cohort, KEY)[0].params == 0.5
 
 
 def test_a_wrapped_strategy_keeps_its_steps():

@@ -42,6 +42,20 @@ FAULTS = [
         f"{_NOISE} -k noise_of_its_own_does_not",
     ),
     Fault(
+        "wrappers: a round that reads the examples keeps the guarantee inside it",
+        "jfed/experiment/_protections/flows.py",
+        "declaration.guarantee is not None and flows",
+        "declaration.guarantee is None and flows",
+        f"{_NOISE} -k reads_no_examples",
+    ),
+    Fault(
+        "wrappers: a stored private run goes on with the clipping norm of an inherited server",
+        "jfed/experiment/plan/_inheriting.py",
+        "cell.rounds) != 1)",
+        "cell.rounds) < 1)",
+        f"{_METHODS} -k a_stored_run_can_go_on",
+    ),
+    Fault(
         "wrappers: a row whose guarantee is void has an epsilon",
         "jfed/experiment/_wrappers/kinds.py",
         "_declaration.VOID if cell.voided else mechanism.guarantee",

@@ -34,6 +34,11 @@ def test_the_default_norm_is_lowered_for_the_noise_also_in_a_copy_of_the_budget(
     assert [noise_of(budget) for budget in (DEFAULT, *copies)] == [lowered] * 4
 
 
+def test_the_default_norm_is_a_given_one_in_another_kind_of_budget():
+    (cell,) = cells_of(["fedavg"], privacy=privacy.central_dp(2.0, clip=DEFAULT.clip))
+    assert cell.private.budget.clip == 0.3
+
+
 def test_a_comparison_tells_the_default_norm_from_a_given_one():
     cells = cells_of(["fedavg"], {"default": {"privacy": DEFAULT}, "given": {"privacy": GIVEN}})
     assert [cell.private.budget.clip for cell in cells] == [None, 0.3]

@@ -15,6 +15,7 @@ from jfed import (
     clients,
     core,
     data,
+    declare,
     deploy,
     experiment,
     gossip,
@@ -86,6 +87,18 @@ def looking_ahead(method):
 
 def by_hand(method):
     return core.Algorithm(*twice(method))
+
+
+def centred(method):
+    def round_fn(state, cohort, key):
+        state, metrics = method.round(state, cohort, key)
+        return state._replace(params=jax.tree.map(lambda w: w - cohort.examples["x"].mean(), state.params)), metrics
+
+    return method._replace(round=round_fn)
+
+
+def with_eager_init(method):
+    return method._replace(init=lambda params: method.init(jax.tree.map(np.asarray, params)), round=once(method).round)
 
 
 def reason(method, **values):
@@ -175,7 +188,7 @@ def test_such_a_row_trains_without_an_epsilon_and_says_why(lists, tmp_path):
     assert "epsilon" not in result["twice"] and "no epsilon holds" in str(result.warnings)
 
 
-def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once():
+def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once_and_reads_no_examples():
     def wrapping(wrap):
         def mine(work, rounds, cohort, num_clients):
             return wrap(
@@ -187,9 +200,16 @@ def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once():
         return mine
 
     assert not reason(wrapping(once)) and "2 times" in reason(wrapping(twice))
+    assert "other than through the noise" in reason(wrapping(centred))
 
 
-@pytest.mark.parametrize("wrap", [once, twice, by_hand])
+def test_the_sampler_of_a_method_yields_to_that_of_a_budget_with_a_warning():
+    usual = {"sampler": lambda work: sampling.with_replacement(3, steps=work.steps)}
+    with pytest.warns(messages.DoubtfulComparison, match="its own sampler is not used"):
+        cells_of([declare.method("Drawing", usual=usual)(fedavg_in(once))], privacy="local:4")
+
+
+@pytest.mark.parametrize("wrap", [once, with_eager_init, twice, by_hand])
 def test_a_recorded_run_has_an_epsilon_only_if_its_noise_is_added_once_a_round(wrap, tmp_path):
     work = local.sgd(models.cross_entropy(MODEL), optax.sgd(0.1), batch_size=10)
     summed_as = privacy.gaussian(clip=1.0, noise=4.0, clients=3)
@@ -201,7 +221,7 @@ def test_a_recorded_run_has_an_epsilon_only_if_its_noise_is_added_once_a_round(w
             report.open_run(tmp_path, {}), method, sampler, population, MODEL.init(KEY), KEY, rounds=1
         )
     has_warned = any("train 2 times" in str(one.message) for one in caught)
-    assert ("epsilon" in row, has_warned) == (wrap is once, wrap is not once)
+    assert ("epsilon" in row) == (wrap in (once, with_eager_init)) != has_warned
 
 
 def in_python(work, **options):

@@ -190,7 +190,7 @@ def _checked_guarantee(cell: Cell, population: Population, doubts: list[messages
     hides_sizes = getattr(parts.sampler, "capacity", None) is not None
     reveals = traced.reveal_examples(hides_sizes=hides_sizes, noise=_declaration.noise_of(declaration.guarantee))
     has_no_noise = reveals and traced.reveal_examples(hides_sizes=hides_sizes)
-    refuse("its model or its server reads the clients' data other than through the noise." * has_no_noise)
+    refuse(f"{flows.LEAK}." if has_no_noise else "")
     if reveals:
         option = {"local": "uplink", "example": "work"}.get(cell.private.budget.kind, "summed_as")
         return (
@@ -224,7 +224,7 @@ def _check_without_budget(cell: Cell, population: Population) -> str:
         return ""
     if is_secure:
         _check_secure_sums(cell, traced)
-    return flows.repetition(traced) if has_noise else ""
+    return flows.doubt_of_wrapper(traced, declaration) if has_noise else ""
 
 
 def _check_secure_sums(cell: Cell, traced: flows.Flows) -> None:

@@ -17,9 +17,12 @@ from jax.extend.core import ClosedJaxpr
 
 from jfed._programs import _dependence
 from jfed._training import _influence, _optimizer
+from jfed._training._declaration import Declaration
 from jfed.algorithms._round.round import FederatedState
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round
+
+LEAK = "its model or its server reads the clients' data other than through the noise"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -107,6 +110,13 @@ def repetition(flows: Flows) -> str:
         f"its round lets the clients train {how_often}, and the noise is accounted once a round. Call the inner round "
         "once, and give more rounds"
     )
+
+
+def doubt_of_wrapper(flows: Flows, declaration: Declaration) -> str:
+    """Like `repetition`, for a method whose noise is its own; a guarantee that it inherits must also cover its data."""
+    if declaration.guarantee is not None and flows.reveal_examples(hides_sizes=False):
+        return f"{LEAK}. Let its round use only the results of the inner one"
+    return repetition(flows)
 
 
 def _without_clients(node: Any) -> Any:

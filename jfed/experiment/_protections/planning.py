@@ -8,6 +8,7 @@ import numpy as np
 from jfed import _validate, messages
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
+from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment._protections import audit, checks, inversion
 from jfed.experiment._protections.private import Private, budget_of
 from jfed.experiment._protections.system import system
@@ -42,7 +43,11 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
     if budget is not None:
         size = np.asarray(cell.clients.of_seed(0)[0].size)
         private = Private(budget, size, checks.has_client_state(cell), checks.exchanges(cell))
-        sampler = cell.sampler if "sampler" in cell.given else _recipe.uniform  # in place of the method's usual one
+        sampler = cell.sampler if "sampler" in cell.given else _recipe.uniform
+        has_own_sampler = "sampler" in cell.declared.usual and not _by_name.rests_on(cell.declared, dp_fedavg)
+        if has_own_sampler and sampler is not cell.sampler:
+            what = f"compare: the noise of {cell.label} needs the cohorts of its budget, so its own sampler is not used"
+            messages.warn(messages.DoubtfulComparison, what, "Give it privacy=none to keep its sampler")
         cell = dataclasses.replace(cell, private=private, sampler=sampler)
     is_sampled = cell.values.get("cohort") not in (None, cell.clients.number) and "sampler" not in cell.given
     is_sampled &= "cohort" in _by_name.takes(cell.sampler)

@@ -10,6 +10,7 @@ from jfed.core import Algorithm
 from jfed.experiment import _by_name, _inheritance
 from jfed.experiment._protections.system import System
 from jfed.experiment.cell import Cell
+from jfed.privacy import _norms
 
 
 class Heir(NamedTuple):
@@ -21,9 +22,11 @@ class Heir(NamedTuple):
 
 
 def heir_of(cell: Cell) -> Heir | None:
-    """What the method of a cell inherits; None for one of jfed's own, and for a strategy."""
-    if not _may_inherit(cell):
+    """What the method of a cell inherits; None for one of jfed's own."""
+    if _by_name.is_as_it_comes(cell.method):
         return None
+    if _is_strategy(cell):  # only its round inherits
+        return Heir(cell.declared, has_other_values=False, has_other_results=False)
     algorithm, calls = _made(cell)
     declared = _inherited(cell, calls)
     has_other_values = _of_training(declared) != _of_training(cell.declared)
@@ -36,7 +39,7 @@ def heir_of(cell: Cell) -> Heir | None:
 
 def warn(cell: Cell) -> None:
     """Warns of what the method of a planned cell cannot inherit."""
-    if not _may_inherit(cell) or not cell.inherits:
+    if _by_name.is_as_it_comes(cell.method) or _is_strategy(cell) or not cell.inherits:
         return
     algorithm, _ = _made(cell)
     if algorithm is not None:
@@ -52,15 +55,31 @@ def changes_wrapped_round(cell: Cell) -> bool:
     declaration = _declaration.of(algorithm)
     if declaration.round_by != "wrapper":
         return False
-    has_clock = cell.clock is not None or cell.system.fleet is not None or cell.workload.counts_bits
-    has_downlink = "downlink" in cell.links and (declaration.changing is not None or not declaration.has_server)
-    sends_in_test = any(message.when == "test" for message in declaration.messages)
-    notes_training = cell._notes_training(declaration, algorithm)
-    return (has_clock and declaration.works_more()) or has_downlink or sends_in_test or notes_training
+    if _is_strategy(cell):
+        has_other_steps = declaration.steps is not None and cell.declared.steps is None
+        return has_other_steps or declaration.simulates_server or declaration.on_mesh is not None
+    counts_work = cell.clock is not None or cell.workload.counts_bits
+    return any(
+        [
+            cell.system.fleet is not None,
+            counts_work and declaration.works_more(),
+            "downlink" in cell.links and (declaration.changing is not None or not declaration.has_server),
+            any(message.when == "test" for message in declaration.messages),
+            cell._notes_training(declaration, algorithm),
+            _has_other_norm(cell, declaration),
+        ]
+    )
 
 
-def _may_inherit(cell: Cell) -> bool:
-    return not (_by_name.is_as_it_comes(cell.method) or cell.declared.is_strategy or cell.workload.fills_devices)
+def _has_other_norm(cell: Cell, declaration: _declaration.Declaration) -> bool:
+    """Whether the default clipping norm of a budget allows for the server of this method."""
+    if cell.private is None or cell.private.budget.clip is not None:
+        return False
+    return bool(_norms.gain(declaration.parts.server, cell.rounds) != 1)
+
+
+def _is_strategy(cell: Cell) -> bool:
+    return cell.declared.is_strategy or cell.workload.fills_devices
 
 
 def _inherited(cell: Cell, calls: tuple[Call, ...]) -> declare.Method:
@@ -76,8 +95,7 @@ def _made(cell: Cell) -> tuple[Algorithm | None, tuple[Call, ...]]:
         with messages.unheard():
             algorithm = first.with_values(dict.fromkeys(protections))._bare_algorithm()
     except Exception as error:
-        failed = _marks.of(error).declaration
-        return None, () if failed is None else failed.calls
+        return None, _declaration.calls_in(error)  # whose usual values may avoid it
     return algorithm, _declaration.of(algorithm).calls
 
 
@@ -88,7 +106,9 @@ def _of_training(declared: declare.Method) -> tuple:
 def _of_test(declared: declare.Method, algorithm: Algorithm) -> tuple:
     """All that decides which model is tested."""
     has_personal = algorithm.personal is not None
-    tested = declared.tested or "personal" if has_personal or declared.tested == "adapted" else "global"
+    tested = "global"
+    if has_personal or declared.tested == "adapted":
+        tested = declared.tested or "personal"
     return tested, declared.global_model and has_personal, declared.adapt, declared.before_test, declared.test_examples
 
 

@@ -3,6 +3,7 @@
 import functools
 from pathlib import Path
 
+import jax
 import numpy as np
 
 from jfed import messages, privacy
@@ -26,9 +27,9 @@ class Spending:
     """
 
     def __init__(self, algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree):
-        """Begins with nothing spent; `params` has the shapes of the model."""
+        """Begins with nothing spent; `params` is the initial model."""
         self._guarantee, self._sampler, self._size = _declaration.of(algorithm).guarantee, sampler, population.size
-        self._is_repeated = functools.cache(functools.partial(_is_repeated, algorithm, sampler, population, params))
+        self._is_in_doubt = functools.cache(functools.partial(_is_in_doubt, algorithm, sampler, population, params))
         of_clients = self._guarantee and self._guarantee.of_clients
         self._accounts = of_clients if isinstance(of_clients, Accounts) else None
         self._has_warned = False
@@ -44,7 +45,7 @@ class Spending:
         if guarantee is not None and guarantee.spent is not None:
             return {"epsilon": guarantee.spent(moment.round, np.asarray(self._size))}
         noise, clients = float(np.min(moment.metrics.get("noise", 0.0))), self._size.shape[0]
-        if not noise or getattr(sampler, "rate", None) is None or self._is_repeated():
+        if not noise or getattr(sampler, "rate", None) is None or self._is_in_doubt():
             return {}
         delta = clients**-1.1 if guarantee is None else guarantee.delta
         spent = privacy.epsilon(noise=noise, rate=sampler, rounds=moment.round, delta=delta, clients=clients)
@@ -83,13 +84,18 @@ class Spending:
         return spent
 
 
-def _is_repeated(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> bool:
-    """Warns if a user's round adds its noise more often than its metric "noise" tells."""
+def _is_in_doubt(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> bool:
+    """Warns if the metric "noise" of a user's round does not tell its privacy, as when it adds that noise twice."""
     declaration = _declaration.of(algorithm)
     if declaration.round_by == "jfed" or declaration.in_python:
         return False
     clients = with_one_example(population) if isinstance(population, Source) else population
-    what, _, fix = flows.repetition(flows.traced(algorithm, sampler, clients, params)).partition(". ")
+    try:
+        traced = flows.traced(algorithm, sampler, clients, params)
+    except jax.errors.JAXTypeError:  # its `init` reads the values of the model
+        state = algorithm.init(params)
+        traced = flows.traced(algorithm._replace(init=lambda _: state), sampler, clients, params)
+    what, _, fix = flows.doubt_of_wrapper(traced, declaration).partition(". ")
     if what:
         messages.warn(messages.NoPrivacyGuarantee, f"record(algorithm): {what}, so no epsilon holds", fix)
     return bool(what)

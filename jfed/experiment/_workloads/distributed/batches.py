@@ -306,4 +306,4 @@ def _in_rounds(step: Algorithm, steps: int) -> Algorithm:
         state, metrics = jax.lax.scan(lambda state, given: step.round(state, *given), state, (calls, keys))
         return state, {"loss": jnp.mean(metrics["loss"])}
 
-    return Algorithm(*step)._replace(round=round_fn)  # whose declaration is that of one call
+    return Algorithm(*step)._replace(round=round_fn)  # without the declaration, which describes one call
