@@ -15,7 +15,7 @@ from helpers.plain_net import PARAMS, WORK
 from problem import NET, close, cohort_of
 
 from jfed import _machine, algorithms, clients, data, local, models, sampling
-from jfed.algorithms._python import _clients, _on_device
+from jfed.algorithms._python import _clients, _on_device, _reply
 
 pytestmark = pytest.mark.usefixtures("pretended_gpu")
 
@@ -29,7 +29,7 @@ def rounds(round, count=1, client_map=None):
 
 
 def is_on_device(reply):
-    message = _clients.without_reading(reply)
+    message = _reply.without_reading(reply)
     return isinstance(message, _on_device.Unread) and message.stack.is_on_device
 
 

@@ -10,7 +10,7 @@ import pytest
 from helpers import manual
 from helpers.small_comparisons import TEST, TRAIN
 
-from jfed import collectives, declare, mesh, messages, models, parallel, run
+from jfed import collectives, core, declare, mesh, messages, models, parallel, run
 from jfed.experiment._workloads.distributed import costs
 
 OPTIONS = {"devices": 2, "rounds": 2, "seeds": 1, "local_steps": 4, "batch_size": 32}
@@ -89,7 +89,7 @@ def test_a_function_of_a_file_stands_where_a_name_does(own, built_in):
 
 def hiding_its_steps(loss, mesh, learning_rate, local_steps):
     method = undeclared(loss, mesh, learning_rate, local_steps)
-    return method._replace(round=lambda *given: method.round(*given))
+    return core.Algorithm(method.init, lambda *given: method.round(*given), method.params)
 
 
 @declare.strategy("In threes", steps="period")

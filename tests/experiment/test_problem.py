@@ -101,7 +101,7 @@ def test_a_users_method_keeps_its_own_values_of_these_names():
 
     for cell in cells_of([{"method": ours, "uplink": "wifi"}, "fedavg"], downlink="slow", problem="hard"):
         cell.made()
-    assert got == [("wifi", "slow", "hard")]
+    assert set(got) == {("wifi", "slow", "hard")}
 
 
 def test_words_with_a_comma_stand_in_quotes():

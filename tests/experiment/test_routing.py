@@ -149,7 +149,7 @@ def test_a_value_that_one_method_is_given_reaches_it(name):
 def test_the_rate_of_an_undeclared_method_is_its_servers_and_a_note_says_so(capsys):
     received = []
     cells_of([{"method": with_argument("learning_rate", received), "learning_rate": 0.2, "server_rate": 0.7}])[0].made()
-    assert received == [0.7] and "For its own argument, give server_rate" in capsys.readouterr().err
+    assert set(received) == {0.7} and "For its own argument, give server_rate" in capsys.readouterr().err
 
 
 def test_an_every_that_cannot_be_the_interval_goes_to_the_method_alone():

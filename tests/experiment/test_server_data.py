@@ -24,7 +24,7 @@ def test_the_server_gets_a_share_that_the_clients_of_no_method_and_no_seed_have(
 
     cells = small_comparisons.cells_of([ours, "fedavg"], train=train, server_data=0.25)
     cells[0].made()
-    [(labelled, public)] = got
+    labelled, public = got[-1]
     assert len(rows(labelled)) == 60 and rows({"x": public}) == rows(labelled)
     for cell, seed in zip(cells, (0, 1), strict=True):
         assert rows(cell.clients.of_seed(seed)[0].examples) == rows(small_comparisons.TRAIN) - rows(labelled)

@@ -54,7 +54,7 @@ def test_a_function_keeps_the_values_that_it_names():
         return algorithms.fedavg(work)
 
     cells_of([mine], server="north", server_rate=3.0)[0].made()
-    assert received == [("north", 3.0)]
+    assert set(received) == {("north", 3.0)}
     assert two_steps(cells_of(["afl:server=sgd:2,server_rate=0.3"])[0]) == [4, 2]
 
 

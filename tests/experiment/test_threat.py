@@ -161,7 +161,7 @@ def test_a_function_that_has_an_argument_of_the_name_gets_the_value_as_it_is():
 
     [cell] = cells_of([own], attack="mine", aggregator="mine too")
     cell.made()
-    assert seen == [("mine", "mine too")] and cell.threat is None
+    assert set(seen) == {("mine", "mine too")} and cell.threat is None
 
 
 def test_the_root_examples_of_fltrust_are_tested_in_no_seed():

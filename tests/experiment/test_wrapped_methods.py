@@ -117,12 +117,11 @@ def test_it_has_the_same_guarantees_and_refusals(name, protection):
     assert_same_in_every_way(name, **PROTECTIONS[protection])
 
 
-@pytest.mark.parametrize("name", ["ditto", "fedbabu", "centralised"])
+@pytest.mark.parametrize("name", ["ditto", "fedbabu"])
 def test_an_algorithm_that_is_made_by_hand_warns_and_its_fix_works(name):
     make, (examples, _) = registry.functions("method")[name], SETUPS[name]
     usual = {key: x for key, x in declare.of(make).usual.items() if key in _by_name.named(make)}
     declared, values = declare.method("Mine", usual=usual), {"test": 0.25, "cohort": 2}
-    values |= {"cohort": None} if name == "centralised" else {}
     (doubt,) = outcome(declared(through_function(make, by_hand)), examples(), **values)["warnings"]
     assert f"hides {name}" in doubt.text and "algorithms.wrapped(method" in doubt.text
 

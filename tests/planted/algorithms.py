@@ -839,8 +839,8 @@ FAULTS = [
     Fault(
         "terms: DP-SGD logs them",
         "jfed/algorithms/_round/client.py",
-        "    if side.work.by_example:\n        return client_map",
-        "    if False:\n        return client_map",
+        "    if side.work.by_example:\n        return train",
+        "    if False:\n        return train",
         "tests/algorithms/test_phases.py -k logs_no_terms",
     ),
     Fault(

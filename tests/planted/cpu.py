@@ -307,8 +307,8 @@ FAULTS = [
     Fault(
         "cpu: a round has no mark",
         "jfed/_cpu/_cores/call.py",
-        "on_given_mesh(_cpu.with_kernels(round_fn))",
-        "on_given_mesh(round_fn)",
+        "on_given_mesh(_cpu.with_kernels(outermost),",
+        "on_given_mesh(outermost,",
         "tests/cpu/test_marked_calls.py -k plain_functions",
     ),
     Fault(

@@ -83,7 +83,7 @@ FAULTS = [
     Fault(
         "private nodes: nodes can compute who is sampled",
         "jfed/run/rounds.py",
-        "sample_key = secret(sample_key)",
+        "sample_key = declaration.secret(sample_key)",
         "pass",
         "tests/deploy/test_secrets.py -k who_is_sampled",
     ),

@@ -69,7 +69,7 @@ FAULTS = [
     Fault(
         "paper: an untrained client keeps the initial model",
         "jfed/experiment/_workloads/untrained.py",
-        "traffic.up > 0, traffic.ids, num_clients)",
+        "sent > 0, ids, num_clients)",
         "True, jnp.arange(num_clients), 0)",
         "tests/experiment/test_untrained_clients.py -k never_sampled",
     ),

@@ -300,8 +300,8 @@ FAULTS = [
     Fault(
         "devices: buckets change what top_k selects",
         "jfed/collectives/compressed.py",
-        ".update).rounds:",
-        ".update):",
+        "(links[0]).rounds:",
+        "(links[0]):",
         "tests/parallel/test_buckets.py -k whole_gradient",
     ),
     Fault(

@@ -6,8 +6,8 @@ FAULTS = [
     Fault(
         "declared: a wrapper loses the declaration",
         "jfed/_training/_declaration.py",
-        "**functions), of(algorithm))",
-        "**functions), Declaration())",
+        "replaced, of(algorithm)))",
+        "replaced, Declaration()))",
         "tests/algorithms/test_declaration.py -k wrapper_carries",
     ),
     Fault(
@@ -27,7 +27,7 @@ FAULTS = [
     Fault(
         "declared: any aggregator counts as the plain mean",
         "jfed/_training/_needs.py",
-        "return traits is not None and traits.is_mean",
+        "return len(each) == 1 and each[0] is not None and each[0].is_mean",
         "return True",
         "tests/algorithms/test_declaration.py -k any_rule",
     ),

@@ -51,7 +51,7 @@ def extreme(rows, value):
 def releases(monkeypatch):
     recorded = []
 
-    def with_noise(values):
+    def with_noise(values, *mechanism):
         jax.debug.callback(
             lambda *leaves: recorded.append(np.concatenate([np.ravel(x) for x in leaves])), *jax.tree.leaves(values)
         )

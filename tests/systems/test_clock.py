@@ -190,7 +190,7 @@ def test_asynchronous_methods_read_the_same_fleet():
     cohort = problem.cohort_of(IDS, WORK)
     np.testing.assert_allclose(takes(KEY, cohort), 4 + problem.SIZES[IDS])
     for name, message in (
-        ("seconds", "asynchronous ones take"),
+        ("seconds", "has a clock of its own"),
         ("late", "metric 'late', which clocked adds"),
         ("paid", "Put incentives.paying around clocked"),
     ):

@@ -154,6 +154,7 @@ def workload(request: Request) -> Convex:
         note=plain.note,
         solved=1e-12 * max(1.0, abs(problem.minimum)),
         counts_bits=True,
+        weighs_equally=True,
         problem=problem,
     )
 

@@ -145,6 +145,7 @@ class Workload:
       solved: the value of a falling metric below which runs only differ by rounding, if there is one.
       needs_local_only: whether training alone may beat any method, so that every table needs that row.
       counts_bits: whether all methods get their compressors made, and figures show the metric over bits.
+      weighs_equally: whether all clients count the same in its objective, and so in its usual sampler.
       fills_devices: whether one run takes all devices, so that values to try run one after another.
       keeps_optimizer: whether the optimizer of its work always continues over the rounds, and with it a schedule.
       optional: options that elsewhere all methods must take if they are shared, and here only some do.
@@ -180,6 +181,7 @@ class Workload:
     solved: float | None = None
     needs_local_only: bool = False
     counts_bits: bool = False
+    weighs_equally: bool = False
     fills_devices: bool = False
     keeps_optimizer: bool = False
     optional: frozenset[str] = frozenset()

@@ -52,7 +52,7 @@ def _warning_of_equal_weights(cell: "Cell", algorithm: Algorithm) -> Algorithm:
         )
     elif cell.private is not None and cell.private.budget.kind != "example":
         cause, fix = "user-level DP needs all clients to count the same", "Give the option to the rows without it only."
-    elif cell.problem is not None and "sampler" not in cell.given:
+    elif cell.workload.weighs_equally and "sampler" not in cell.given:
         cause, fix = "all clients count the same in the objective of a problem", "Leave the option out."
     else:
         return algorithm
