@@ -26,6 +26,7 @@ from jfed.experiment.training import _checks
 from jfed.run.rounds import sampled_round
 
 SETUPS = {name.removeprefix("method: "): x for name, x in records.comparisons().items() if name.startswith("method: ")}
+del SETUPS["decentralised"]  # which needs the functions that make it one of the other methods of peers
 KINDS = ["ditto", "fedbabu", "ccvr", "perfedavg_fo", "fedrep", "centralised", "ef21", "dpsgd", "fedbuff", "dp_fedavg"]
 
 
