@@ -126,15 +126,19 @@ def test_a_killed_run_keeps_its_counts_and_history(tmp_path):
         compared(["fedavg"], tmp_path / "parts", **given | {"attackers": 3}, rounds=8, resume=True)
 
 
+def without_times(printed):
+    return [line for line in printed.splitlines() if not line.startswith("time: ")]
+
+
 @pytest.mark.slow
 def test_the_command_writes_all_tables_and_repeats_from_its_file(tmp_path, capsys):
     words = "--methods fedavg --model logistic_regression --rounds 4 --every 2 --seeds 1 --attack-end 2 --attackers 20"
     words += " --attack backdoor min_max --aggregator nnm+krum fltrust"
     command.compare([*words.split(), "--out", str(tmp_path)])
-    first = capsys.readouterr().out
+    first = without_times(capsys.readouterr().out)
     assert {"attacks.tex", "attacks.md", "durability.pdf", "stamped.png"} <= {path.name for path in tmp_path.iterdir()}
     command.compare(["--resume", "--out", str(tmp_path)])
-    assert capsys.readouterr().out == first
+    assert without_times(capsys.readouterr().out) == first
 
 
 @pytest.mark.parametrize(

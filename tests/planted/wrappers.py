@@ -25,7 +25,7 @@ FAULTS = [
         "jfed/_training/_influence.py",
         "jax.random.bernoulli(key)",
         "jnp.asarray(True)",
-        f"{_NOISE} -k averaged-4",
+        f"{_NOISE} -k averaged",
     ),
     Fault(
         "wrappers: the round that a clock discards counts as noise",
