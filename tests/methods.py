@@ -478,7 +478,7 @@ def make(method, client_map):
 def two_rounds(one_round, method, state, ids=IDS, place=lambda tree: tree):
     """State and metrics after two rounds; in the second, clients stop early, do nothing or stay away.
 
-    The traffic of the second is that of each client of the population.
+    The traffic and the private steps of the second are those of each client of the population.
     """
     first = cohort_of(ids, METHODS[method][0])
     slot = {client: row for row, client in enumerate(ids)}
@@ -488,4 +488,7 @@ def two_rounds(one_round, method, state, ids=IDS, place=lambda tree: tree):
     state, _ = one_round(place(state), place(first), place(jax.random.fold_in(KEY, 0)))
     state, metrics = one_round(state, place(second), place(jax.random.fold_in(KEY, 1)))
     here = Traffic(*(x.addressable_data(0) if isinstance(x, jax.Array) else x for x in metrics["traffic"]))
+    if "private_steps" in metrics:
+        private = metrics["private_steps"]
+        metrics = metrics | {"private_steps": jnp.zeros(problem.CLIENTS, int).at[private["ids"]].add(private["steps"])}
     return state, metrics | {"traffic": ledger.add(ledger.empty(problem.CLIENTS), here)}
