@@ -475,3 +475,15 @@ def test_wrapped_methods_of_0_7_go_on_as_they_began_until_they_are_trained_anew(
     wrappers.results(methods, out, 3, resume=True, retrain_changed=True)
     anew = wrappers.results(methods, out, 4, resume=True)  # which has no warning
     assert anew["by function"] == anew["by round"] == anew["by name"]
+
+
+@pytest.mark.slow
+def test_a_wrapped_method_of_0_7_goes_on_with_a_value_that_its_baseline_refuses(tmp_path):
+    shutil.unpack_archive(RELEASED / "wrappers_522a9e8.zip", tmp_path)
+    further, out = json.loads((tmp_path / "further.json").read_text()), tmp_path / "refused"
+    for methods, options in (wrappers.REFUSED, {"retrain_changed": True}), ({"new": wrappers.pooled}, {}):
+        with pytest.raises(ValueError, match="cohort=.*no value of any method"):
+            wrappers.results(methods, out, 3, resume=True, **options)
+    with pytest.warns(messages.RunChanged, match="tests a wrapped method as that method"):
+        resumed = wrappers.results(wrappers.REFUSED, out, 3, resume=True)
+    np.testing.assert_allclose(resumed["pooled"], further["pooled"], rtol=1e-5)

@@ -222,7 +222,15 @@ def _compared(
     """Plans, checks, opens, trains and gathers; `options` are those of the call and of its reader."""
     (folder, resumes, job), out = target[:3], options["out"]
     with messages.collected() as of_cells, _stopwatch.doing("reading"):
-        design, cells = _planning.planned(design, options, workloads)
+        try:
+            design, cells = _planning.planned(design, options, workloads)
+        except ValueError:
+            if folder is None or not resumes or _is_on(options, "retrain_changed"):
+                raise
+            as_stored = _released.planned_as_stored(design, options, workloads, folder)
+            if as_stored is None:
+                raise
+            design, cells = as_stored
         goal, orders = _goal(cells, options, workloads.protocol)
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
     if target.only_plans:

@@ -16,7 +16,7 @@ import records
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of, compared, planned
 
-from jfed import aggregate, algorithms, compress, core, declare, messages, parallel, privacy
+from jfed import aggregate, algorithms, availability, compress, core, declare, gossip, messages, parallel, privacy
 from jfed._jax.equality.digest import digest
 from jfed._training import _declaration
 from jfed.experiment import _by_name, registry
@@ -190,6 +190,30 @@ def test_a_declaration_wins_and_a_silent_one_inherits_through_the_users_own_meth
     cells = cells_of(methods, model="mlp:4", test=0.25)
     assert [cell.made().evaluation.tested for cell in cells] == ["adapted", "adapted", "global"]
     assert [cell.values.get("fine_tune_epochs") for cell in cells] == [2, 2, None]
+
+
+def test_a_usual_value_that_needs_an_option_is_left_out_without_it():
+    def with_own_stages(work, model):
+        return algorithms.fedreplay(work, model, stages=availability.Stages((2, 2), classes=((0, 1), (2,))))
+
+    (alone,), (on_tasks,) = cells_of([with_own_stages]), cells_of([with_own_stages], tasks=2)
+    assert not alone.clients.have_test_sets
+    assert on_tasks.clients.scenario.replay == 300
+    with pytest.raises(ValueError, match="replay=.*Give tasks too"):
+        cells_of([with_own_stages], replay=5)
+
+
+def test_all_peers_take_part_unless_a_cohort_can_only_be_meant_for_them():
+    def on_ring(work):
+        return gossip.dpsgd(work, gossip.topology.ring(6))
+
+    def cohorts(methods, **values):
+        return [cell.values["cohort"] for cell in cells_of(methods, test=0.25, **values)]
+
+    assert cohorts([on_ring], cohort=...) == [None]
+    assert cohorts([on_ring, "fedavg"], cohort=3) == [None, 3]
+    assert cohorts([on_ring], cohort=3) == [3]
+    assert cohorts({"peers": {"method": on_ring, "cohort": 2}, "FedAvg": "fedavg"}, cohort=3) == [2, 3]
 
 
 def test_a_wrapper_that_adds_personal_models_has_them_tested():

@@ -39,6 +39,11 @@ def on_pulled(work, **options):
     return pulled(work, mu=0.25, **options)
 
 
+def pooled(work, client_map):
+    return algorithms.centralised(work, client_map=client_map)
+
+
+REFUSED = {"pooled": pooled}  # whose baseline takes no cohort
 INHERITING = {"by function": by_function, "by round": by_round}
 UNCHANGED = {"declared": pulled, "partial": functools.partial(pulled, mu=0.1), "on declared": on_pulled}
 
@@ -53,8 +58,11 @@ def results(methods, out, rounds, **options):
 if __name__ == "__main__":
     folder = Path(sys.argv[1])
     results(INHERITING | UNCHANGED, folder / "stored", 2)
+    results(REFUSED, folder / "refused", 2)
     with tempfile.TemporaryDirectory() as other:
         later = results(
             INHERITING | UNCHANGED, shutil.copytree(folder / "stored", Path(other, "later")), 3, resume=True
         )
+        further = results(REFUSED, shutil.copytree(folder / "refused", Path(other, "further")), 3, resume=True)
+    (folder / "further.json").write_text(json.dumps(further))
     (folder / "later.json").write_text(json.dumps(later))

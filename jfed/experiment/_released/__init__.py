@@ -17,7 +17,7 @@ from jfed.experiment._released._epsilons import restate_epsilons
 from jfed.experiment._released._protections import with_stored_defaults
 from jfed.experiment._released._readings import other_readings, with_former_reading
 from jfed.experiment._released._stages import with_stored_lists
-from jfed.experiment._released._wrappers import with_stored_wrappers
+from jfed.experiment._released._wrappers import planned_as_stored, with_stored_wrappers
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _identity
@@ -27,6 +27,7 @@ from jfed.report._folder import _plain
 
 __all__ = [
     "other_readings",
+    "planned_as_stored",
     "restate_epsilons",
     "with_former_reading",
     "with_stored_defaults",

@@ -35,8 +35,12 @@ _LISTS = names("cell", kind="list")
 _PARTS_OF_WORKLOAD = ("model", "train", "test", "partition", "num_clients", "validation")
 
 
-def cells(design: Design, workloads: Workloads) -> list[Cell]:
-    """Makes a cell of every method in every setting: the methods of the first setting, then those of the next."""
+def cells(design: Design, workloads: Workloads, *, samples_peers: bool = False) -> list[Cell]:
+    """Makes a cell of every method in every setting: the methods of the first setting, then those of the next.
+
+    All peers of a user's decentralised method take part, unless a `cohort` can only be meant for it: that is its own
+    one, or with `samples_peers` a shared one.
+    """
     all_cells, of_settings = [], {}
     for setting in design.settings:
         of_setting, read = with_data(design, workloads, setting)
@@ -45,8 +49,11 @@ def cells(design: Design, workloads: Workloads) -> list[Cell]:
             routed = _routing.routed(read, shared, label, setting)
             if routed is None:
                 continue
-            cell = _cell(label, setting, routed, of_setting)
-            for level in design.levels_of(label, setting) or ():
+            levels = design.levels_of(label, setting) or ()
+            has_own_cohort = any(level.get("cohort") is not None for level in levels)
+            is_sampled = samples_peers or has_own_cohort
+            cell = _cell(label, setting, routed, of_setting, samples_peers=is_sampled, inherits=design.inherits)
+            for level in levels:
                 _values.check_read(level, [cell], label)
             _values.check_filled(cell)
             _given.check(cell)
@@ -54,6 +61,9 @@ def cells(design: Design, workloads: Workloads) -> list[Cell]:
             all_cells.append(cell)
     if not all_cells:
         raise ValueError("compare(methods): each is left out of every setting; give values for one at least.")
+    has_cohort = any(level.get("cohort") is not None for level in (shared, *of_settings.values()))
+    if has_cohort and not samples_peers and not any("cohort" in cell.reads for cell in all_cells):
+        return cells(design, workloads, samples_peers=True)
     for level in (shared, *(of_settings[cell.setting] for cell in all_cells)):
         _values.check_read(level, all_cells, "any method", is_shared=level is shared)
     _note_ignored(shared, all_cells)
@@ -69,13 +79,25 @@ def with_data(design: Design, workloads: Workloads, setting: str) -> tuple[Workl
     return of_setting, design._replace(shared=shared, settings=design.settings | {setting: values})
 
 
-def _cell(label: str, setting: str, routed: Routed, workloads: Workloads) -> Cell:
+def _cell(
+    label: str,
+    setting: str,
+    routed: Routed,
+    workloads: Workloads,
+    *,
+    samples_peers: bool = False,
+    inherits: bool = True,
+) -> Cell:
     """The cell of one method in one setting, with what its function inherits, and with its protections."""
     written, options = _unprotected(label, setting, routed, workloads)
-    heir = _inheriting.heir_of(written)
+    heir = _inheriting.heir_of(written, samples_peers=samples_peers)
     if heir is None:
         return planning.protected(written, options, workloads.once)
+    former = dataclasses.replace(written, inherits=False)
+    as_written = functools.partial(planning.protected, former, options, workloads.once)
     method = written.method
+    if heir.has_other_results and not inherits:
+        return as_written()
     if heir.has_other_results:  # which depend on parts of a plan that read the function's declaration
         method = _inheritance.with_declaration(method, heir.declared)
     cell = dataclasses.replace(written, method=method, declared=heir.declared)
@@ -84,8 +106,7 @@ def _cell(label: str, setting: str, routed: Routed, workloads: Workloads) -> Cel
     cell = planning.protected(cell, options, workloads.once)
     if not (heir.has_other_results or _inheriting.changes_wrapped_round(cell)):
         return cell
-    former = dataclasses.replace(written, inherits=False)
-    return dataclasses.replace(cell, as_written=functools.partial(planning.protected, former, options, workloads.once))
+    return dataclasses.replace(cell, as_written=as_written)
 
 
 def _unprotected(label: str, setting: str, routed: Routed, workloads: Workloads) -> tuple[Cell, Values]:

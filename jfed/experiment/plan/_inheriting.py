@@ -21,14 +21,16 @@ class Heir(NamedTuple):
     has_other_results: bool
 
 
-def heir_of(cell: Cell) -> Heir | None:
-    """What the method of a cell inherits; None for one of jfed's own."""
+def heir_of(cell: Cell, *, samples_peers: bool) -> Heir | None:
+    """What the method of a cell inherits; None for one of jfed's own. With `samples_peers`, a given cohort holds."""
     if _by_name.is_as_it_comes(cell.method):
         return None
     if _is_strategy(cell):  # only its round inherits
         return Heir(cell.declared, has_other_values=False, has_other_results=False)
     algorithm, calls = _made(cell)
     declared = _inherited(cell, calls)
+    if samples_peers and declared.clients == "all" and cell.declared.clients == "sampled" and "cohort" in cell.given:
+        declared = dataclasses.replace(declared, clients="sampled", states_clients=True)
     has_other_values = _of_training(declared) != _of_training(cell.declared)
     if algorithm is None:
         return Heir(declared, has_other_values, has_other_results=has_other_values)

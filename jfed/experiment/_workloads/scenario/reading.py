@@ -67,10 +67,14 @@ def scenario(
     return without_stages
 
 
+def without_effect(options: Values) -> set[str]:
+    """The names of the options that need another one, which is missing."""
+    return {name for name, needed in _NEEDS.items() if name in options and not options.keys() & set(needed)}
+
+
 def _check_together(options: Values) -> None:
-    for name, needed in _NEEDS.items():
-        if name in options and not options.keys() & set(needed):
-            raise ValueError(f"compare({name}=...): it has no effect by itself. Give {' or '.join(needed)} too.")
+    for name in sorted(without_effect(options)):
+        raise ValueError(f"compare({name}=...): it has no effect by itself. Give {' or '.join(_NEEDS[name])} too.")
     for one, other in _APART:
         if one in options and other in options:
             raise ValueError(f"compare({one}=..., {other}=...): a table shows only one of them. Leave one out.")

@@ -164,6 +164,8 @@ def in_scenario(plain: Workload, request: Request) -> Workload:
     """The workload in the scenario that the options ask for; the same workload if they ask for none."""
     values = request.values
     options = {name: values[name] for name in names("scenario") if values.get(name) is not None}
+    idle = reading.without_effect(options) - request.options.keys()  # a function may give its method stages of its own
+    options = {name: value for name, value in options.items() if name not in idle}
     if not options and not request.validates:
         return plain
     examples, named = plain.clients.first_examples(), domains(plain.clients, request.data)
