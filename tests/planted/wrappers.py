@@ -86,16 +86,23 @@ FAULTS = [
     Fault(
         "wrappers: stored runs inherit what they did not begin with",
         "jfed/experiment/_released/_wrappers.py",
-        "    return cell.as_written()",
-        "    return cell",
+        " else cell.as_written()",
+        " else cell",
         "tests/test_released.py -k wrapped_methods_of",
     ),
     Fault(
         "wrappers: new runs lose what they have inherited when they resume",
         "jfed/experiment/_released/_wrappers.py",
-        " or _revisions.INHERITED in stored.fingerprint.revisions",
+        " or _has_inherited(stored)",
         "",
         "tests/test_released.py -k wrapped_methods_of",
+    ),
+    Fault(
+        "wrappers: a new run takes a value that its baseline refuses, if the folder resumes",
+        "jfed/experiment/_released/_wrappers.py",
+        "all(one and not _has_inherited(one) for one in stored)",
+        "all(not (one and _has_inherited(one)) for one in stored)",
+        "tests/test_released.py -k its_baseline_refuses",
     ),
     Fault(
         "wrappers: a chain with a further link counts as the mean",
