@@ -82,6 +82,7 @@ def test_the_command_for_a_pretrained_model_runs_with_a_tiny_one(page, line, tmp
 def test_the_command_of_a_result_passes_all_checks_before_training(page, line, tmp_path, monkeypatch):
     monkeypatch.setattr(_running, "run", lambda folder, call, *rest: sys.exit(f"{len(call.cells)} cells"))
     monkeypatch.chdir(tmp_path)
+    manual.write_files(page, line)
     with pytest.raises(SystemExit) as stopped:
         main(manual.words_of(line))
     if "--download" in str(stopped.value):

@@ -4,6 +4,7 @@ import ast
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -158,7 +159,15 @@ def _sentence(i):
     return " ".join(np.random.default_rng(i).choice("the a king queen speaks sleeps now here".split(), 6)) + "."
 
 
+def _finished_comparison(folder):
+    command = [sys.executable, "-m", "jfed", *shortened(f"compare --methods fedavg --data heart --out {folder}")]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(HOUSE)}, capture_output=True, check=True)
+    Path(folder, "table.tex").unlink()  # so that only the command under test can have written one
+
+
 _FILES = {
+    "runs/paper/config.yaml": lambda: _finished_comparison("runs/paper"),
+    "experiments/baselines": lambda: shutil.copytree(HOUSE / "experiments/baselines", "experiments/baselines"),
     "net.py": lambda: Path("net.py").write_text(blocks(DOCS / "your_model.md", "py")[0]),
     "unet.py": lambda: Path("unet.py").write_text(_UNET),
     "table1.toml": lambda: Path("table1.toml").write_text(blocks(DOCS / "runs.md", "toml")[0]),
