@@ -108,20 +108,21 @@ def test_a_word_keeps_its_plus_unless_it_is_quoted(capsys):
 
 @pytest.mark.parametrize("text", ["mine.py:ours", "quantize:4"])
 def test_a_declared_strategy_gets_its_uplink_made_and_another_function_the_text(text):
-    received = []
+    texts, transforms = [], []
 
     def federated(work, uplink):
-        received.append(uplink)
+        texts.append(uplink)
         return algorithms.fedavg(work)
 
     @declare.strategy("Mine")
     def strategy(loss, optimizer, mesh, uplink):
-        received.append(uplink)
+        transforms.append(uplink)
         return _strategies.ring(loss, optimizer, mesh, uplink)
 
     cells_of(federated, uplink=text)[0].made()
     cells_of(strategy, uplink=text, devices=4, num_clients=..., cohort=...)[0].made()
-    assert set(received[:-1]) == {text} and isinstance(received[-1], optax.GradientTransformation)
+    assert set(texts) == {text}
+    assert transforms and all(isinstance(uplink, optax.GradientTransformation) for uplink in transforms)
 
 
 def test_a_missing_file_is_named():
