@@ -78,6 +78,8 @@ class Options:
     track: Literal["tensorboard", "wandb", "mlflow"] | None = dataclasses.field(default=None, kw_only=True)
     """Also send settings, metrics and results to this tracker."""
 
+    _change_no_run = "out", "resume", "seeds", "track"  # so they are no part of the code that a folder describes
+
     def named(self, *names: str) -> dict[str, Any]:
         """Some options by their names, to pass them on: `compare(..., **options.named("rounds", "cohort"))`."""
         return {name: getattr(self, name) for name in names}

@@ -3,6 +3,7 @@
 The archive holds what `released/language_scripts.py` wrote at 369394c, packed by `released/archive.py`.
 """
 
+import dataclasses
 import json
 import os
 import shutil
@@ -15,8 +16,9 @@ import pytest
 import tensorstore
 from released import language_scripts as scripts
 
-from jfed import report
+from jfed import experiment, report
 from jfed._storage import _buckets, _files
+from jfed.experiment.folder import _user_code
 
 ARCHIVE = Path(scripts.__file__).with_name("language_scripts_369394c.zip")
 ROWS_LEFT = {"one_seed": 1, "two_seeds": 1, "lora": 3, "lora_seeds": 1, "lora_alone": 1, "islands": 1}
@@ -115,3 +117,15 @@ def test_a_released_run_in_a_bucket_goes_on(name, monkeypatch):
     assert rows_written(name, "--out", str(folder)) == 1
     _files.copy_files(folder, Path(name))
     assert_as_released(name)
+
+
+def test_how_a_script_is_started_is_no_part_of_the_code_that_reads_its_options():
+    @dataclasses.dataclass(frozen=True)
+    class Config(experiment.Options):
+        rate: float = 0.1
+
+    def described(options):
+        return _user_code.reached([lambda: options.rate]).source
+
+    assert described(Config(resume=True, out=Path("elsewhere"), seeds=2)) == described(Config())
+    assert described(Config(rate=0.2)) != described(Config())

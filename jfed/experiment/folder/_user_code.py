@@ -67,7 +67,10 @@ def _merged(entries: list[Any]) -> Any:
 def _entries(value: Any, read: _variables.Read, with_lists: bool, contents: Callable) -> Iterator[tuple[str, Any]]:
     if is_users_function(value) and (text := _source_text.of(value.__code__)):
         yield f"{SOURCE_OF}{value.__qualname__.rpartition('<locals>.')[2]}", _described.checksum(text)
+    harmless = inspect.getattr_static(value, "_change_no_run", ())  # of a script's options
     for name, x in read:
+        if name.rpartition(".")[2] in harmless:
+            continue
         if with_lists or not isinstance(x, list | set):
             with contextlib.suppress(Exception):  # such as an array that was donated, or lies in other processes
                 constant = _described.described(_comparable(x, contents))
