@@ -54,12 +54,12 @@ def test_each_client_has_a_column_with_its_personal_model_also_on_several_device
 
 
 @pytest.mark.slow
-def test_each_domain_is_held_out_in_turn_and_training_alone_is_the_mean_of_its_clients(tmp_path):
+def test_each_domain_is_held_out_in_turn_and_the_table_has_their_mean_and_worst(tmp_path):
     given = {"train": data.population(TRAIN, [80] * 3), "test": None, "num_clients": ..., "cohort": ...}
-    result = compared(["local_only"], tmp_path, hold_out="each", keep_models=True, **given)
-    each = [result.final("local_only", f"client {i}")[0] for i in range(3)]
-    own = [probabilities(tmp_path, "local_only", X[80:160], "client 1", client=i).argmax(1) for i in range(2)]
-    close(each[1], np.mean(own == TRAIN["y"][80:160]), atol=1e-6)
+    result = compared(["fedavg"], tmp_path, hold_out="each", keep_models=True, **given)
+    each = [result.final("fedavg", f"client {i}")[0] for i in range(3)]
+    predicted = probabilities(tmp_path, "fedavg", X[80:160], "client 1").argmax(1)
+    close(each[1], np.mean(predicted == TRAIN["y"][80:160]), atol=1e-6)
     rows = dict(line.split(",")[1:3] for line in result.table(style="csv").splitlines())
     close([float(rows["mean"]), float(rows["worst"])], [100 * np.mean(each), 100 * min(each)], atol=1e-3)
 
