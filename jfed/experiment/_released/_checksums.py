@@ -31,6 +31,7 @@ _LATER_ARGUMENTS = {  # of jfed's functions; folders hold checksums without them
     "fedu": ("drift_in",),
     "fedema": ("drift_in",),
 }
+_LATER_VARIABLES = {"attacked.<locals>.update_fn": ("has_state",)}  # which follow from the others of a closure
 
 
 def described(value: Any, seen: set[int] | None = None) -> Any:
@@ -94,9 +95,9 @@ def _parts(value: Any) -> Sequence[Any]:
         left_out = ("run", "sample") if held["output"] is not None else ("run", "sample", "output")
         return [x for name, x in held.items() if name not in left_out and x is not _flax_losses.DEFAULT]
     parts: list[Any] = [x for x in (value.__defaults__, _former_defaults(value)) if x]
-    for cell in value.__closure__ or ():
-        with contextlib.suppress(ValueError):  # not yet assigned
-            parts.append(cell.cell_contents)
+    is_of_jfed = value.__globals__.get("__name__", "").startswith("jfed.")
+    later = _LATER_VARIABLES.get(value.__code__.co_qualname, ()) if is_of_jfed else ()
+    parts += [x for name, x in closure_of(value).items() if name not in later]
     if is_outside_jax(value):
         with contextlib.suppress(OSError):  # typed at a prompt
             parts.append(inspect.getsource(value))
