@@ -20,7 +20,7 @@ Pairs = Sequence[tuple[int, int]]
 
 def on_devices(axis_name: str | tuple[str, ...]) -> bool:
     """Whether the axis belongs to a mesh, not to a `vmap`."""
-    mesh, names = jax.sharding.get_abstract_mesh(), _names(axis_name)
+    mesh, names = jax.sharding.get_abstract_mesh(), names_of(axis_name)
     manual = [name in mesh.manual_axes for name in names]
     if len(names) > 1 and not all(manual):
         raise ValueError(f"axis_name={axis_name!r}: axes of vmap cannot be taken as one; sum over one after the other.")
@@ -30,6 +30,22 @@ def on_devices(axis_name: str | tuple[str, ...]) -> bool:
     return all(manual)
 
 
+def has_types(axis_name: str | tuple[str, ...]) -> bool:
+    """Whether the types of arrays say if they differ along the axis, as in a `shard_map` with `check_vma=True`."""
+    manual = jax.sharding.get_abstract_mesh().manual_axes
+    return compatibility.checks_types() and all(name in manual for name in names_of(axis_name))
+
+
+def others_than(axis_name: str | tuple[str, ...]) -> list[str]:
+    """The further axes of several devices that a map around this call has named."""
+    return [name for name, size in compatibility.named_axes().items() if size > 1 and name not in names_of(axis_name)]
+
+
+def varies(x: jax.Array, axis_name: str | tuple[str, ...]) -> bool:
+    """Whether the type of an array says that it differs along the axis."""
+    return not _varying(x).isdisjoint(names_of(axis_name))
+
+
 def vary(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:
     """Gives a tree a varying type, which loops that communicate need for their carry with `check_vma=True`."""
     if not on_devices(axis_name):
@@ -37,20 +53,57 @@ def vary(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:
 
     def one(x):
         x = jnp.asarray(x)
-        missing = tuple(name for name in _names(axis_name) if name not in _varying(x))
+        missing = tuple(name for name in names_of(axis_name) if name not in _varying(x))
         if not missing:
             return x
         if compatibility.has_pcast():
             return lax.pcast(x, missing, to="varying")
-        return differing(x, axis_name)
+        return lax.pvary(x, missing) if compatibility.checks_types() else differing(x, axis_name)
 
     return jax.tree.map(one, tree)
 
 
-def vary_alike(*arrays: jax.Array) -> list[jax.Array]:
+def as_varying(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:
+    """`vary`, which adds no operation to a program without such types."""
+    return vary(tree, axis_name) if has_types(axis_name) else tree
+
+
+def vary_alike(*trees: Tree) -> list[Tree]:
     """Gives arrays the same varying type inside `shard_map`, as JAX's own operations do with their operands."""
-    names = sorted(frozenset().union(*map(_varying, arrays)))
-    return functools.reduce(vary, names, list(arrays))
+    return functools.reduce(vary, sorted(varying_axes(trees)), list(trees))
+
+
+def typed_like(x: jax.Array, like: Tree) -> jax.Array:
+    """Lets a new array, such as the zeros of a carry, vary along the axes of other arrays or of their shapes."""
+    return functools.reduce(vary, sorted(varying_axes(like)), x)
+
+
+def with_gradient(forward: Callable, backward: Callable, *arrays: jax.Array, axis_name: str | None) -> jax.Array:
+    """Calls a function that communicates along an axis and has its own gradient, as `jax.custom_vjp` does.
+
+    Args:
+      forward: `(*arrays, axis_name) -> (result, residuals)`.
+      backward: `(residuals, cotangent, axis_name) -> gradients`, one for each array.
+      *arrays: the arguments. They get one varying type, so that JAX sums the gradient of one that devices share.
+      axis_name: None for one device.
+
+    Returns:
+      The result.
+    """
+    sizes = {} if axis_name is None else {name: lax.axis_size(name) for name in names_of(axis_name)}
+
+    def on_axis(rule: Callable, *operands: Tree) -> Tree:
+        with compatibility.naming(sizes):
+            return rule(*operands, axis_name)
+
+    function = jax.custom_vjp(lambda *arrays: forward(*arrays, axis_name)[0])
+    function.defvjp(functools.partial(on_axis, forward), functools.partial(on_axis, backward))
+    return function(*vary_alike(*(arrays if axis_name is None else as_varying(arrays, axis_name))))
+
+
+def varying_axes(tree: Tree) -> frozenset[str]:
+    """The axes along which the type of any leaf says that it differs between devices."""
+    return frozenset().union(*map(_varying, jax.tree.leaves(tree)))
 
 
 def is_sharded_explicitly(*arrays: jax.Array) -> bool:
@@ -101,7 +154,7 @@ def among(devices: Sequence[int] | set[int], axis_name: str | tuple[str, ...]) -
 
 
 def joined(f: Callable[[jax.Array], jax.Array], tree: Tree, *, lead: int = 0) -> Tree:
-    """Applies `f` to all leaves of one dtype as one array.
+    """Applies `f` to all leaves of one dtype and one varying type as one array.
 
     The leaves, [*lead, ...], share their first `lead` axes and become [*any, ...]; of empty ones only these axes
     change. `f` maps [*lead, d] to [*any, d] and must be elementwise along the last axis.
@@ -110,7 +163,7 @@ def joined(f: Callable[[jax.Array], jax.Array], tree: Tree, *, lead: int = 0) ->
     leaves = [jnp.asarray(x) for x in leaves]
     groups: dict = {}
     for i, x in enumerate(leaves):
-        groups.setdefault(x.dtype, []).append(i)
+        groups.setdefault((x.dtype, _varying(x)), []).append(i)
     for where in groups.values():
         flat = [leaves[i].reshape(*leaves[i].shape[:lead], -1) for i in where]
         came = f(jnp.concatenate(flat, axis=-1) if len(flat) > 1 else flat[0])
@@ -162,9 +215,10 @@ def from_bits(bits: jax.Array, dtype: jnp.dtype) -> jax.Array:
     return bits if bits.dtype == dtype else lax.bitcast_convert_type(bits, dtype)
 
 
-def _names(axis_name: str | tuple[str, ...]) -> tuple[str, ...]:
+def names_of(axis_name: str | tuple[str, ...]) -> tuple[str, ...]:
+    """The names of an axis, which may consist of several."""
     return axis_name if isinstance(axis_name, tuple) else (axis_name,)
 
 
 def _varying(x: jax.Array) -> frozenset[str]:
-    return compatibility.varying_axes(jax.typeof(x))
+    return compatibility.varying_axes(x if isinstance(x, jax.core.ShapedArray) else jax.typeof(x))

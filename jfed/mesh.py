@@ -160,8 +160,8 @@ def shard_map(
 ) -> Callable[[Callable], Callable]:
     """Wraps `jax.shard_map` without type checks of replication, so that code runs alike on one and on many devices.
 
-    A scan inside the function may therefore start from a replicated value. Do not differentiate through
-    collectives in it, except those of `jfed.parallel.conjugate`.
+    A scan inside the function may therefore start from a replicated value. For a gradient inside it, communicate
+    through `jfed.parallel.conjugate`: that of `lax.psum` is too large there by the number of devices.
 
     Returns a decorator. The function handles the axes in `axis_names`, by default all, and the compiler the others.
     """

@@ -157,6 +157,7 @@ CONTEXTS = {
     "models/_inner/auxiliary.py": 1,
     "models/_inner/labels.py": 1,
     "models/_vocabulary.py": 1,
+    "parallel/layers/_transposes.py": 1,
     "poisoning/adaptive.py": 1,
     "privacy/_former.py": 1,
     "report/_figures.py": 1,

@@ -47,6 +47,34 @@ def without_persistent_cache() -> contextlib.AbstractContextManager:
     return config.persistent_cache_min_compile_time_secs(1e9)
 
 
+def checks_types() -> bool:
+    """Whether this is traced within a `shard_map` with `check_vma=True`."""
+    from jax._src import config
+
+    return config._check_vma.value
+
+
+def without_types() -> contextlib.AbstractContextManager:
+    """Within this block, a `shard_map` around it behaves as with `check_vma=False`."""
+    from jax._src import config
+
+    return config._check_vma(False)
+
+
+def named_axes() -> dict[Any, int]:
+    """The sizes of the axes that a `shard_map`, `pmap` or `vmap` around this call has named."""
+    from jax._src import core
+
+    return dict(core.get_axis_env().axis_sizes)
+
+
+def naming(axes: Mapping[Any, int]) -> contextlib.AbstractContextManager:
+    """Names those of these axes that have no name now; `vmap` forgets its own in the rules of a `custom_vjp`."""
+    from jax._src import core
+
+    return core.extend_axis_env_nd([(name, size) for name, size in axes.items() if name not in named_axes()])
+
+
 def current_trace() -> Any:
     """The object that records the operations which are called now; it lives as long as any of its values."""
     return jnp.zeros(())._trace  # type: ignore[attr-defined]
@@ -118,6 +146,14 @@ def manual_type(aval: Any) -> Any:
 def varying_axes(aval: Any) -> frozenset[str]:
     """Those of these axes along which it differs between devices."""
     return aval.manual_axis_type.varying if hasattr(aval, "manual_axis_type") else aval.vma
+
+
+def without_varying(aval: Any, names: Sequence[str]) -> Any:
+    """The type of the same array if it were equal along some axes."""
+    varying = varying_axes(aval) - set(names)
+    if hasattr(aval, "manual_axis_type"):
+        return aval.update(manual_axis_type=aval.manual_axis_type.update(varying=varying))
+    return aval.update(vma=varying)
 
 
 def pallas_block_of(block: Any, shape: tuple[int, ...]) -> Any:
@@ -193,6 +229,26 @@ def batch_convolutions_on_meshes() -> None:
         return rule(*operands_and_axes, **of)
 
     rules[primitive] = batch
+
+
+def wrap_transposes_of_maps(block: Callable[[frozenset], contextlib.AbstractContextManager]) -> None:
+    """Lets JAX transpose each `shard_map` and `pmap` within `block(its axes)`, which no rule of its body could tell."""
+    from jax._src import shard_map
+    from jax._src.interpreters import ad, pxla
+
+    def wrap(primitive: Any, axes_of: Callable[..., frozenset]) -> None:
+        rules = ad.primitive_transposes if primitive in ad.primitive_transposes else ad.fancy_transposes  # from 0.10
+        rule = rules[primitive]
+
+        def transpose(*operands: Any, **parameters: Any) -> Any:
+            with block(axes_of(*operands, **parameters)):
+                return rule(*operands, **parameters)
+
+        rules[primitive] = transpose
+
+    wrap(shard_map.shard_map_p, lambda *_, **parameters: frozenset(manual_axes(parameters)))
+    if hasattr(pxla, "xla_pmap_p"):  # until 0.10; later a `pmap` is a `shard_map`
+        wrap(pxla.xla_pmap_p, lambda parameters, *_: frozenset([parameters["axis_name"]]))
 
 
 def wrap_attention(wrapper: Callable) -> None:

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _validate, messages, tree
+from jfed import _axis, _validate, messages, tree
 from jfed._training import _keys
 from jfed.core import Tree
 
@@ -20,6 +20,9 @@ _ASKS_FOR_MORE = re.compile(
     r"[\w.<>]*update\w*\(\) (missing|got an unexpected)|\w+ must be provided|.* attribute '?fast\b"
 )
 """Errors of optimizers that are called with other arguments than they need: line searches, SAM, Lookahead."""
+
+_OPTIMIZERS = "optimizer", "server", "inner", "outer", "dense_optimizer", "distill", "digest"
+"""The arguments whose transform must return a step."""
 
 
 def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformationExtraArgs:
@@ -44,7 +47,7 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         try:
-            return optimizer.update(updates, state, params, **extra_args)
+            updates, state = optimizer.update(updates, state, params, **extra_args)
         except (TypeError, ValueError, AttributeError) as error:
             if not _ASKS_FOR_MORE.match(str(error)):
                 raise
@@ -53,6 +56,9 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
                 f"{where}({name}): it needs other arguments than {given} ({error}); take another optimizer, such as "
                 "optax.sgd(0.1) or optax.adam(0.001)."
             ) from error
+        if name in _OPTIMIZERS:
+            refuse_messages(f"{where}({name})", updates, "it returns a message of a compressor, and not a step")
+        return updates, state
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
 
@@ -131,8 +137,47 @@ def strongly_typed(tree: Tree) -> Tree:
     return jax.tree.map(one, tree)
 
 
+def unshared(state: Tree, others: Tree = ()) -> Tree:
+    """Copies the arrays that a state has twice, or in common with other arguments; JAX cannot donate such."""
+    seen = {id(x) for x in jax.tree.leaves(others)}
+
+    def one(x: Any) -> Any:
+        is_shared = isinstance(x, jax.Array) and id(x) in seen
+        seen.add(id(x))
+        return jnp.copy(x) if is_shared else x
+
+    return jax.tree.map(one, state)
+
+
 class SummedByServer(metaclass=abc.ABCMeta):  # noqa: B024
     """States of an uplink whose sum over clients the server keeps; their classes `register` here."""
+
+
+def unless_lost(state: Tree, before: Tree, mean: Tree, axis_name: Any) -> Tree:
+    """The state of an uplink after a step; if the server sums it, the old one unless the mean is finite.
+
+    Args:
+      state: after the step.
+      before: the step.
+      mean: of the messages of all senders.
+      axis_name: of the senders. Beside another axis no device sees the whole mean, so the new state always counts.
+
+    Returns:
+      One of the two states.
+    """
+    if not nodes(state, SummedByServer) or _axis.others_than(axis_name):
+        return state
+    return tree.select(tree.all_finite(mean), state, before)
+
+
+class Message(metaclass=abc.ABCMeta):  # noqa: B024
+    """Nodes that stand for an array in a compressed form; their class `register`s here."""
+
+
+def refuse_messages(where: str, updates: Tree, what: str = "it is given a message of a compressor") -> None:
+    """Raises a `ValueError` if a tree holds compressed arrays."""
+    if nodes(updates, Message):
+        raise ValueError(f"{where}: {what}. Put compress.decoded() directly after the compressor.")
 
 
 def nodes(state: Tree, kind: type | tuple[type, ...]) -> list[Any]:

@@ -20,6 +20,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, _validate, availability, declare, messages, tree
+from jfed._distributed import _varying
 from jfed._training import _clock, _declaration, _keys, _optimizer
 from jfed._training._summands import protection_of
 from jfed.algorithms._round.buffered import Buffered, Returns, Schedule
@@ -166,8 +167,9 @@ def asynchronous(
     def init_fn(params: Tree) -> AsynchronousState:
         zero, zeros = jnp.zeros((), jnp.int32), jnp.zeros(concurrency, jnp.int32)
         free = Places(jnp.zeros(concurrency), jnp.zeros(concurrency, bool), zeros, zeros)
-        return AsynchronousState(inner.init(params), free, zero, zero)
+        return _optimizer.unshared(AsynchronousState(inner.init(params), free, zero, zero))
 
+    @_varying.on_any_types
     def round_fn(state: AsynchronousState, cohort: Cohort, key: jax.Array) -> tuple[AsynchronousState, dict]:
         timed = cohort.state if isinstance(cohort.state, _clock.Timed) else None
         cohort = cohort if timed is None else cohort._replace(state=timed.state)

@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, declare, tree
+from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._declaration import MODEL, UPDATE, wrapped
 from jfed.algorithms._declaring import declared, from_clients, to_clients
@@ -107,6 +108,7 @@ def fedmd(
 
     inner = [own(kind) for kind in kinds]
 
+    @_varying.on_any_types
     def round_fn(state: ByKind, cohort: Cohort, key: jax.Array) -> tuple[ByKind, dict]:
         rows = public_rows(key, public, public_size)
         parts = by_kind(cohort, kind_of)

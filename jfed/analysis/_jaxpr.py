@@ -17,7 +17,7 @@ REDUCES = SUMS | {"pmax", "pmin"}
 GATHERS = {"all_gather", "all_gather_invariant"}
 SCATTERS = {"reduce_scatter"}
 SENDS = {"ppermute"}
-NO_MESSAGES = {"axis_index", "pvary", "pcast", "preduced", "vary_unreduced_cast"}
+NO_MESSAGES = {"axis_index", "pvary", "pcast", "preduced", "vary_unreduced_cast", "jfed_invariant"}
 """Primitives that take the name of an axis and send nothing."""
 
 _LIBRARIES = [str(pathlib.Path(__file__).parents[1]), str(pathlib.Path(jax.__file__).parent)]

@@ -33,7 +33,7 @@ from jax import lax
 
 from jfed import _marks
 from jfed import tree as trees
-from jfed._axis import cut, joined, permute, uncut
+from jfed._axis import as_varying, cut, has_types, joined, names_of, others_than, permute, uncut, varying_axes
 from jfed._training import _optimizer
 from jfed.collectives import _buckets
 from jfed.collectives._call import countable, on_any_axes
@@ -47,6 +47,7 @@ from jfed.compress.message import decode, is_encoded, nodes
 from jfed.compress.words import named
 from jfed.core import Tree
 
+_GROUPS = 2**20  # above the number of any hop
 _EXACT: dict[Callable, Callable] = {  # for an all-gather, the all-reduce that ends with it
     ring_all_gather: ring_all_reduce,
     direct_all_gather: two_shot_all_reduce,
@@ -94,7 +95,8 @@ def two_shot(compressor: optax.GradientTransformation | str) -> AllReduce:
     """Compresses twice: each device adds up one chunk of n messages, and sends the sum compressed to all.
 
     All floating leaves are concatenated to one vector of float32 and cut into n chunks of equal length; shorter ones
-    are padded by one 0.
+    are padded by one 0. Beside a second axis, leaves share a vector only if `check_vma=True` shows that they vary along
+    the same axes, so that the copies of a whole array stay equal.
 
     Guarantees:
       * The error is the sum of n messages' errors and that of the compressed sum; it is unbiased if the compressor is.
@@ -271,7 +273,23 @@ def _over_vector(sum_vector: Callable) -> AllReduce:
         if floats:
             wide = jnp.promote_types(jnp.float32, jnp.result_type(*floats.values()))
             own = own_key(key, axis_name)
-            totals |= joined(lambda x: sum_vector(x, axis_name, own, round), optax.tree.cast(floats, wide))
+            for number, group in enumerate(_alike_on_other_axes(optax.tree.cast(floats, wide), axis_name)):
+                draws = (hop_key(own, _GROUPS + number), hop_round(round, _GROUPS + number)) if number else (own, round)
+                totals |= joined(lambda x, draws=draws: sum_vector(x, axis_name, *draws), as_varying(group, axis_name))
         return jax.tree.unflatten(structure, optax.tree.cast_like(list(totals.values()), leaves))
 
     return on_any_axes(all_reduce)
+
+
+def _alike_on_other_axes(leaves: dict[int, jax.Array], axis_name: str) -> list[dict[int, jax.Array]]:
+    """Groups the leaves that may share scales.
+
+    If a leaf that is whole along another axis shared one with a leaf that is split there, its copies would part.
+    Without varying types nothing tells the two apart, so each leaf is then a group of its own.
+    """
+    others = others_than(axis_name)
+    groups: dict[Any, dict[int, jax.Array]] = {}
+    for i, x in leaves.items():
+        kind = varying_axes(x) - set(names_of(axis_name)) if all(map(has_types, others)) else i
+        groups.setdefault(kind, {})[i] = x
+    return list(groups.values())

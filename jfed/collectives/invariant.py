@@ -4,13 +4,9 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-import jax
-import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis
+from jfed._distributed._varying import as_invariant
 from jfed.collectives._call import Axis
 from jfed.collectives.direct import dedicated_servers_all_reduce
 from jfed.core import Tree
@@ -21,6 +17,7 @@ def replicated(all_reduce: Callable[..., Tree]) -> Callable[..., Tree]:
 
     Nothing more is sent. The all-reduce must give all devices the same bits, as those of jfed do, also compressed.
 
+    >>> import jax, jax.numpy as jnp
     >>> from jfed import collectives, mesh
     >>> ring = replicated(collectives.ring_all_reduce)
     >>> specs = {"in_specs": jax.P("data"), "out_specs": jax.P()}
@@ -34,30 +31,12 @@ def replicated(all_reduce: Callable[..., Tree]) -> Callable[..., Tree]:
 
     @functools.wraps(all_reduce)
     def summed(x: Tree, axis_name: Axis, **options: Any) -> Tree:
-        total = all_reduce(x, axis_name, **options)
-        return _as_invariant(total, axis_name) if _axis.on_devices(axis_name) else total
+        return as_invariant(all_reduce(x, axis_name, **options), axis_name)
 
     return summed
 
 
-@functools.partial(jax.jit, static_argnums=1)
-def _as_invariant(tree: Tree, axis_name: Axis) -> Tree:
-    return jax.tree.map(functools.partial(_cast, axis_name=axis_name), tree)
-
-
-def _cast(x: jax.Array, axis_name: Axis) -> jax.Array:
-    (of_psum,) = jax.make_jaxpr(lambda x: lax.psum(x, axis_name))(x).out_avals
-    return x if of_psum == jax.typeof(x) else _invariant.bind(x, axis_name=axis_name, result=of_psum)
-
-
-def _transpose(cotangent: Any, _: Any, *, axis_name: Axis, result: Any) -> list[jax.Array]:
-    """One device gets the cotangent, and the transposed all-reduce passes it to all."""
-    whole = _axis.vary(ad.instantiate_zeros(cotangent), axis_name)
-    return [jnp.where(lax.axis_index(axis_name) == 0, whole, 0)]
-
-
-_invariant = Primitive("jfed_invariant")
-_invariant.def_abstract_eval(lambda x, *, axis_name, result: result)
-mlir.register_lowering(_invariant, lambda context, x, **_: [x])
-ad.deflinear2(_invariant, _transpose)
-batching.primitive_batchers[_invariant] = lambda xs, axes, *, axis_name, result: (_cast(xs[0], axis_name), axes[0])
+def behind_replicated(all_reduce: Callable[..., Tree]) -> Callable[..., Tree]:
+    """The all-reduce that `replicated` was given, and any other as it is."""
+    is_replicated = getattr(all_reduce, "__code__", None) is replicated(lax.psum).__code__
+    return all_reduce.__wrapped__ if is_replicated else all_reduce  # type: ignore[attr-defined]

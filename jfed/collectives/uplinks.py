@@ -23,7 +23,9 @@ from jax import lax
 
 from jfed import _marks
 from jfed._axis import permute, small
-from jfed.collectives import _buckets, _casts, _own, butterfly, direct, ring
+from jfed._distributed._varying import as_invariant
+from jfed._training import _optimizer
+from jfed.collectives import _buckets, _casts, _own, butterfly, direct, invariant, ring
 from jfed.collectives._call import Axis, countable
 from jfed.compress import _sharded
 from jfed.compress._wire import added, moved
@@ -43,6 +45,8 @@ def all_reduced(
     """Compresses each device's update by an uplink, and returns the mean over devices, as an optax transform.
 
     All devices get the same bits. Its `update` passes `key`, which is the device's own, and `round` on to the uplink.
+    With `check_vma=True` the mean is invariant, as `out_specs=P()` needs, if the all-reduce is `replicated`, such as
+    `replicated(lax.psum)`. A mean that is not finite leaves the estimates of `ef21` as they were, on all devices.
     With the extra argument `present`, [n] bool, it averages over those devices alone; the others must give zeros.
 
     Error feedback and momentum correction do not change how a message travels. For a cast to float16, devices agree on
@@ -71,7 +75,8 @@ def all_reduced(
     if not isinstance(uplink, optax.GradientTransformation):
         raise ValueError(f"all_reduced(uplink={uplink!r}): give a compressor, such as compress.top_k(0.01).")
     link = optax.with_extra_args_support(uplink)
-    all_reduce = _own.for_trees("all_reduced", all_reduce)
+    is_invariant = invariant.behind_replicated(all_reduce) is not all_reduce
+    all_reduce = _own.for_trees("all_reduced", invariant.behind_replicated(all_reduce))
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, present: Any = None, **extra_args: Any) -> tuple:
         buckets = extra_args.pop("_buckets", None)
@@ -95,7 +100,7 @@ def all_reduced(
         encode = functools.partial(link.update, updates, state, params, **extra_args)
         averaged = jax.eval_shape(lambda: encode(mean_over_senders=lambda tree: tree)[0])
         compresses_factors = any(nodes(node.payload) for node in nodes(averaged) if is_of_the_mean(node))
-        message, state = encode() if compresses_factors else encode(mean_over_senders=mean)
+        message, after = encode() if compresses_factors else encode(mean_over_senders=mean)
         parts, structure = jax.tree.flatten(message, is_leaf=is_encoded)
         if _gathering_sends_more(all_reduce, lax.axis_size(axis_name)):
             parts = _casts.as_linear(parts, axis_name)
@@ -112,7 +117,9 @@ def all_reduced(
             sums = _sum_in_buckets(others, axis_name, buckets, present)
         means |= jax.tree.map(lambda x: x / count, sums)
         like = jax.eval_shape(lambda: countable(decode(message)))
-        return optax.tree.cast_like(jax.tree.unflatten(structure, [means[i] for i in range(len(parts))]), like), state
+        result = optax.tree.cast_like(jax.tree.unflatten(structure, [means[i] for i in range(len(parts))]), like)
+        after = _optimizer.unless_lost(after, state, result, axis_name)
+        return as_invariant(result, axis_name) if is_invariant else result, after
 
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(link.init, update_fn))
 

@@ -17,12 +17,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _offload, _validate, mesh
+from jfed import _offload, _validate, mesh, tree
 from jfed._cpu import _cores
-from jfed._distributed import _closures, _explicit
+from jfed._distributed import _closures, _explicit, _varying
+from jfed._jax import compatibility
 from jfed._storage import _snapshots
 from jfed._training import _declaration, _needs, _undeclared
 from jfed._training._keys import of_round as keys_of_round
+from jfed._training._optimizer import unshared
 from jfed._user_code import _purity
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 from jfed.run import _in_python
@@ -109,12 +111,18 @@ def scan_rounds(
 
 
 def _scan_rounds(
-    shardings, algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples
+    shardings, algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples, retypes=True
 ):
     """Returns the state, the metrics of all rounds, the means of `metrics`, and the rounds completed."""
+    if retypes and compatibility.checks_types():
+        static = shardings, algorithm, sampler, metrics, report, rounds, every
+        rounds_fn = functools.partial(_scan_rounds, *static, retypes=False)
+        return _varying.on_each_device("scan_rounds", rounds_fn, population, state, key, start, examples)
 
     def one_round(state, t):
-        return sampled_round(algorithm, sampler, state, population, key, t)
+        after, log = sampled_round(algorithm, sampler, state, population, key, t)
+        _check_shapes(state, after)
+        return after, log
 
     def stretch(state, first):
         state, log = jax.lax.scan(one_round, state, first + jnp.arange(every))
@@ -127,6 +135,17 @@ def _scan_rounds(
     state, (log, evaluation) = jax.lax.scan(stretch, state, start + jnp.arange(0, rounds, every))
     log = jax.tree.map(lambda m: m.reshape(rounds, *m.shape[2:]), log)
     return *pinned(shardings, state, log), evaluation, start + rounds
+
+
+def _check_shapes(before: Tree, after: Tree) -> None:
+    """Raises a `ValueError` if a round changes the shapes of its state, which no compiled loop can carry."""
+    shapes = {path: jnp.shape(x) for path, x in tree.by_path(after).items()}
+    for path, x in tree.by_path(before).items():
+        if shapes.get(path, jnp.shape(x)) != jnp.shape(x):
+            raise ValueError(
+                f"round(state): it changes the shape of {path!r} from {jnp.shape(x)} to {shapes[path]}. Let that part "
+                "return a state like the one that it gets, or call the round in a loop of your own."
+            )
 
 
 def _evaluated(algorithm: Algorithm, metrics: Metrics, state: Tree, examples: Tree) -> dict:
@@ -230,18 +249,6 @@ def _program(state: Tree, donate: bool) -> Callable:
     if _offload.holds(state) or _snapshots.holds(state):
         return functools.partial(_loop_rounds, donate)
     return functools.partial(_scan_in_place if donate else _scan, beside_split_model(state))
-
-
-def unshared(state: Tree, others: Tree) -> Tree:
-    """Copies the arrays that a state has twice, or in common with other arguments; JAX cannot donate such."""
-    seen = {id(x) for x in jax.tree.leaves(others)}
-
-    def one(x: Any) -> Any:
-        is_shared = isinstance(x, jax.Array) and id(x) in seen
-        seen.add(id(x))
-        return jnp.copy(x) if is_shared else x
-
-    return jax.tree.map(one, state)
 
 
 def step(algorithm: Algorithm, state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, compress, statistics, tree
+from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._clock import next_to_finish
 from jfed.core import Algorithm, Tree
@@ -79,6 +80,7 @@ def vafl(
         own = {name: parts[f"party {name}"] for name in senders}
         return {"head": parts["head"]["head"], "parties": parts["head"]["parties"] | own}
 
+    @_varying.on_any_types
     def round_fn(state: VAFLState, batch: Tree, key: jax.Array) -> tuple[VAFLState, dict]:
         _, elapsed = next_to_finish(state.due, jnp.ones(len(seconds), bool))
         done = state.due <= elapsed * (1 + 1e-5)  # remainders of equal times differ in their last bits

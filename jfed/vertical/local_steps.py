@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, statistics
+from jfed._distributed import _varying
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.vertical.split import Split
@@ -41,6 +42,7 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
     _validate.at_least_one("fedbcd", "steps", steps, "5 is usual")
     optimizer = statistics.beside(_optimizer.transform_of("fedbcd", "optimizer", optimizer))
 
+    @_varying.on_any_types
     def round_fn(state: FedBCDState, batch: Tree, key: jax.Array) -> tuple[FedBCDState, dict]:
         sent = net.sent(state.params, batch, key)
         up = {name: messages["up"] for name, messages in sent.items()}

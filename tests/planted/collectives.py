@@ -12,7 +12,7 @@ FAULTS = [
     ),
     Fault(
         "cluster: a replicated sum has n times its gradient",
-        "jfed/collectives/invariant.py",
+        "jfed/_distributed/_varying.py",
         "== 0, whole, 0)",
         "== 0, whole, whole)",
         "tests/collectives/test_common.py -k gradient_of_psum",

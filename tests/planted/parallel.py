@@ -62,8 +62,8 @@ FAULTS = [
     Fault(
         "a copied value's gradient is not summed",
         "jfed/parallel/layers/conjugate.py",
-        "@_backward(lambda g, axis_name: summed(g, axis_name))",
-        "@_backward(lambda g, axis_name: g)",
+        "_transposes.split(_SUM, x, axis_name)",
+        "x",
         "tests/parallel/test_tensor.py",
     ),
     Fault(

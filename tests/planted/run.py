@@ -26,7 +26,7 @@ FAULTS = [
     ),
     Fault(
         "donation: an array that a state has twice is not copied",
-        "jfed/run/rounds.py",
+        "jfed/_training/_optimizer.py",
         "        seen.add(id(x))\n",
         "",
         "tests/run/test_client_state.py -k has_an_array_twice",

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jfed import _cpu, _machine, _stopwatch, _validate, tree
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
-from jfed._distributed import _closures, _explicit
+from jfed._distributed import _closures, _explicit, _varying
 from jfed._jax import compatibility, programs, unread
 from jfed._programs import _executables
 from jfed._user_code import _purity
@@ -52,6 +52,8 @@ def entered(round_fn: Callable) -> Callable:
     def outermost(*args: Any, **kwargs: Any) -> Any:
         before = _is_in_round.set(programs.is_compiling())
         try:
+            if compatibility.checks_types():
+                return _varying.on_each_device("round", functools.partial(round_fn, **kwargs), *args)
             return round_fn(*args, **kwargs)
         finally:
             _is_in_round.reset(before)
@@ -105,7 +107,13 @@ class Jitted:
         device = None if _signature(args) in self._uncut else _cpu_of(leaves)
         plan, results = (None, None) if device is None else self._planned(args, device)
         if plan is None:
-            return _executables.call(self._jitted, 0, *args, donated=self._donated(args))
+            try:
+                return _executables.call(self._jitted, 0, *args, donated=self._donated(args))
+            except Exception:
+                # A `vmap` over an explicit axis, such as one over seeds, splits arrays whose types did not show it.
+                if _validate.is_concrete(leaves) or _explicit.mesh_of(leaves) is None:
+                    raise
+                return _explicit.called(self._jitted, *args, specs=lambda found: _explicit.mirrored_specs(found, args))
         # An array that shares the memory of one of numpy's must not be given up.
         donated = self._donated(args)
         arrays = [x if isinstance(x, jax.Array) else jnp.array(x, copy=i in donated) for i, x in enumerate(leaves)]

@@ -30,7 +30,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._axis import permute, shifted
+from jfed._axis import permute, shifted, with_gradient
 from jfed.core import Tree
 from jfed.models._attention import Standard, attend, cudnn
 from jfed.parallel.layers.conjugate import exchanged, index, size
@@ -202,7 +202,7 @@ def _check_shapes(where: str, q: jax.Array, k: jax.Array, v: jax.Array) -> None:
 
 
 def _by_heads(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> jax.Array:
-    """`_attention` of arrays [b, t, N, D]. One device computes long sequences as all models do."""
+    """The attention of arrays [b, t, N, D]. One device computes long sequences as all models do."""
     if size(axis_name) > 1:
         return _in_a_ring(q, k, v, axis_name, layout)
     standard = Standard(q.shape[-1] ** -0.5, causal=True)
@@ -216,7 +216,8 @@ def _by_heads(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: 
 
 
 def _in_a_ring(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> jax.Array:
-    out = _attention(*(jnp.swapaxes(x, 1, 2) for x in (q, k, v)), axis_name, layout)
+    rules = functools.partial(_forward, layout=layout), functools.partial(_backward, layout=layout)
+    out = with_gradient(*rules, *(jnp.swapaxes(x, 1, 2) for x in (q, k, v)), axis_name=axis_name)
     return jnp.swapaxes(out, 1, 2)
 
 
@@ -226,7 +227,7 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _
     def visit(j: jax.Array, held: Tree, seen: _Seen) -> _Seen:
         return lax.cond(j <= i, *(functools.partial(_attend, part) for part in layout), seen, q, *held)
 
-    nothing = jnp.zeros(q.shape, jnp.float32)
+    nothing = jnp.zeros_like(q, jnp.float32)
     seen = _Seen(nothing, nothing[..., 0], jnp.full_like(nothing[..., 0], -jnp.inf))
     seen = _attend(_ALL, seen, q, k, v, causal=True)
     if s > 1:
@@ -235,7 +236,7 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _
     return out, (q, k, v, out, seen.top + jnp.log(seen.weight))
 
 
-def _backward(axis_name: Any, layout: _Layout, kept: tuple, g: jax.Array) -> tuple[jax.Array, ...]:
+def _backward(kept: tuple, g: jax.Array, axis_name: Any, layout: _Layout) -> tuple[jax.Array, ...]:
     q, k, v, out, logsumexp = kept
     s, i = size(axis_name), index(axis_name)
     along = jnp.sum(g.astype(jnp.float32) * out.astype(jnp.float32), axis=-1)
@@ -252,10 +253,6 @@ def _backward(axis_name: Any, layout: _Layout, kept: tuple, g: jax.Array) -> tup
         dq, dk, dv = _around(visit, moving, gradients, axis_name)
         gradients = shifted(dq.astype(q.dtype), axis_name), dk, dv
     return tuple(gradient.astype(x.dtype) for gradient, x in zip(gradients, (q, k, v), strict=True))
-
-
-_attention = jax.custom_vjp(lambda *given: _forward(*given)[0], nondiff_argnums=(3, 4))
-_attention.defvjp(_forward, _backward)
 
 
 def _around(visit: Callable, moving: Tree, carry: Tree, axis_name: Any) -> Tree:
@@ -288,7 +285,7 @@ def _attend(part: _Part | None, seen: _Seen, q: jax.Array, k: jax.Array, v: jax.
 def _gradients(part: _Part | None, moving: tuple, k: jax.Array, v: jax.Array, causal: bool = False) -> tuple:
     """Differentiates a block by q, k and v, each [b, N, t, D] float32; `moving` is (q, g, logsumexp, along)."""
     if part is None:
-        return (jnp.zeros(k.shape, jnp.float32),) * 3
+        return (jnp.zeros_like(k, jnp.float32),) * 3
     t, rows, columns = k.shape[2], _within(part.queries, k), _within(part.keys, k)
     q, g, logsumexp, along = (x[:, :, rows] for x in moving)
     k, v = k[:, :, columns], v[:, :, columns]

@@ -12,23 +12,28 @@ If all devices of the axis compute the same loss, each then gets the gradient of
     assembled    all-gather          own part            gather from the region
     exchanged    all-to-all          all-to-all back
 
-They run under `jfed.mesh.shard_map` and under `vmap(axis_name=)`; with `axis_name=None` there is one device, and each
-function is the identity. Their derivatives are again these functions, so reverse mode may be nested. Axes of `x` are
-counted from the first, not negative; n must divide a dimension that is split.
+They run under `jax.shard_map` with or without `check_vma`, under `pmap` and under `vmap(axis_name=)`, with the gradient
+inside the map or around it, in either mode and to any order. With `axis_name=None` there is one device, and each
+function is the identity. Axes of `x` are counted from the first, not negative; n must divide a dimension that is split.
+
+With `check_vma=True`, `copied` is `lax.pcast(to="varying")`, and the results of `summed` and `assembled` are invariant.
+`copied` and `sliced` then take a value for whole only if its type is invariant, so give them the sum of an all-reduce
+that is `collectives.replicated`, and gather by `assembled`.
 
 Source: Shoeybi et al. 2019 (arXiv:1909.08053), section 3; Korthikanti et al. 2022 (arXiv:2205.05198), section 4.
 
 Notation: n devices on the axis.
 """
 
-import functools
-from collections.abc import Callable
 from typing import Any
 
 import jax
 from jax import lax
 
-from jfed._axis import differing, on_devices
+from jfed import _axis
+from jfed._distributed._varying import as_invariant
+from jfed.core import Tree
+from jfed.parallel.layers import _transposes
 
 
 def size(axis_name: str | None) -> int:
@@ -41,23 +46,6 @@ def index(axis_name: str | None) -> jax.Array | int:
     return 0 if axis_name is None else lax.axis_index(axis_name)
 
 
-def _backward(derivative: Callable) -> Callable[[Callable], Callable[..., jax.Array]]:
-    """Gives `f(x, axis_name, ...)` the `derivative(gradient, axis_name, ...)`, and makes it the identity of no axis."""
-
-    def decorate(f: Callable) -> Callable[..., jax.Array]:
-        function = jax.custom_vjp(f, nondiff_argnums=tuple(range(1, f.__code__.co_argcount)))
-        function.defvjp(lambda *given: (function(*given), None), lambda *given: (derivative(given[-1], *given[:-2]),))
-
-        @functools.wraps(f)
-        def on_any_axis(x: jax.Array, axis_name: str | None, *axes: int, **named: int) -> jax.Array:
-            return x if axis_name is None else function(x, axis_name, *axes, **named)
-
-        return on_any_axis
-
-    return decorate
-
-
-@_backward(lambda g, axis_name: summed(g, axis_name))
 def copied(x: jax.Array, axis_name: str | None) -> jax.Array:
     """Identity on a value that all devices hold; sums its gradient over them.
 
@@ -65,20 +53,18 @@ def copied(x: jax.Array, axis_name: str | None) -> jax.Array:
     >>> print(jax.vmap(grad, (None, 0), axis_name="tensor")(jax.numpy.float32(2.0), jax.numpy.array([1.0, 3.0])))
     [4. 4.]
     """
-    return x
+    return x if axis_name is None else _transposes.split(_SUM, x, axis_name)
 
 
-@_backward(lambda g, axis_name: copied(g, axis_name))
 def summed(x: jax.Array, axis_name: str | None) -> jax.Array:
     """Sums over devices; the gradient, the same on all of them, passes unchanged.
 
     >>> print(jax.vmap(lambda x: summed(x, "tensor"), axis_name="tensor")(jax.numpy.array([1.0, 3.0])))
     [4. 4.]
     """
-    return lax.psum(x, axis_name)
+    return x if axis_name is None else _transposes.joined(_SUM, x, axis_name)
 
 
-@_backward(lambda g, axis_name, axis: scattered(g, axis_name, axis))
 def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """All-gathers along `axis` for computations that differ between devices; reduce-scatters gradients.
 
@@ -95,10 +81,9 @@ def gathered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.jit(jax.vmap(f, axis_name="tensor"))(x, w).T)
     [[4. 6.]]
     """
-    return lax.all_gather(x, axis_name, axis=axis, tiled=True)
+    return x if axis_name is None else lax.all_gather(x, axis_name, axis=axis, tiled=True)
 
 
-@_backward(lambda g, axis_name, axis: gathered(g, axis_name, axis))
 def scattered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """Reduce-scatters along `axis`; all-gathers gradients.
 
@@ -114,11 +99,12 @@ def scattered(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.vmap(lambda x: scattered(x, "tensor", 0), axis_name="tensor")(x).T)
     [[4. 6.]]
     """
+    if axis_name is None:
+        return x
     _share("scattered", x, axis_name, axis)
     return lax.psum_scatter(x, axis_name, scatter_dimension=axis, tiled=True)
 
 
-@_backward(lambda g, axis_name, axis: assembled(g, axis_name, axis))
 def sliced(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """Takes this device's part along `axis` of a value that all devices hold; all-gathers gradients.
 
@@ -134,11 +120,9 @@ def sliced(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.vmap(lambda x: sliced(x, "tensor", 0), axis_name="tensor")(x).T)
     [[1. 2.]]
     """
-    length = _share("sliced", x, axis_name, axis)
-    return lax.dynamic_slice_in_dim(x, lax.axis_index(axis_name) * length, length, axis)
+    return x if axis_name is None else _transposes.split(_CONCATENATION, x, axis_name, axis)
 
 
-@_backward(lambda g, axis_name, axis: sliced(g, axis_name, axis))
 def assembled(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     """All-gathers along `axis` for a computation that is the same on all devices; each keeps its part of the gradient.
 
@@ -154,10 +138,9 @@ def assembled(x: jax.Array, axis_name: str | None, axis: int) -> jax.Array:
     >>> print(jax.jit(jax.vmap(f, axis_name="tensor"))(jax.numpy.array([[1.0], [3.0]])).T)
     [[1. 3.]]
     """
-    return lax.all_gather(x, axis_name, axis=axis, tiled=True)
+    return x if axis_name is None else _transposes.joined(_CONCATENATION, x, axis_name, axis)
 
 
-@_backward(lambda g, axis_name, split, join: exchanged(g, axis_name, join, split))
 def exchanged(x: jax.Array, axis_name: str | None, split: int, join: int) -> jax.Array:
     """Exchanges parts all-to-all: splits one axis over devices and joins another.
 
@@ -177,9 +160,26 @@ def exchanged(x: jax.Array, axis_name: str | None, split: int, join: int) -> jax
     [[1. 3.]
      [2. 4.]]
     """
+    if axis_name is None:
+        return x
     _share("exchanged", x, axis_name, split)
-    x = x if on_devices(axis_name) else differing(x, axis_name)  # type: ignore[arg-type]  # never None here
-    return lax.all_to_all(x, axis_name, split, join, tiled=True)
+    if _axis.on_devices(axis_name):
+        return lax.all_to_all(x, axis_name, split, join, tiled=True)
+    received = lax.all_to_all(_axis.differing(x, axis_name), axis_name, split, join, tiled=True)
+    return _axis.differing(received, axis_name)  # for its gradient, which may be a constant too
+
+
+def _own_part(x: jax.Array, axis_name: Any, axis: int) -> jax.Array:
+    length = _share("sliced", x, axis_name, axis)
+    return lax.dynamic_slice_in_dim(x, lax.axis_index(axis_name) * length, length, axis)
+
+
+def _all_parts(x: Tree, axis_name: Any, axis: int) -> Tree:
+    return as_invariant(lax.all_gather(x, axis_name, axis=axis, tiled=True), axis_name)
+
+
+_SUM = _transposes.Pair(split=_axis.as_varying, join=lax.psum)
+_CONCATENATION = _transposes.Pair(split=_own_part, join=_all_parts)
 
 
 def _share(where: str, x: jax.Array, axis_name: Any, axis: int) -> int:

@@ -17,7 +17,6 @@ Wang et al. 2023 (doi:10.1145/3567955.3567959), products that overlap with their
 Notation: T tokens, K inputs, N outputs, H the width, V tokens in the vocabulary, n devices.
 """
 
-import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -32,7 +31,6 @@ from jfed.parallel.layers import conjugate
 from jfed.parallel.layers.layered import divides
 
 
-@jax.custom_vjp
 def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
     """`x @ kernel` in the dtype of x, accumulated in float32: [..., K] and [K, N] to [..., N] float32.
 
@@ -45,6 +43,11 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
     """
     if not jnp.issubdtype(x.dtype, jnp.floating):
         raise ValueError(f"product(x of dtype {x.dtype}): x must be floating; convert it, as x.astype(jnp.float32).")
+    return _product(*_axis.vary_alike(x, kernel))
+
+
+@jax.custom_vjp
+def _product(x: jax.Array, kernel: jax.Array) -> jax.Array:
     # XLA:CPU of jax 0.7 multiplies bfloat16 only as matrices.
     rows = x.reshape(-1, x.shape[-1])
     y = jnp.matmul(rows, kernel.astype(x.dtype), preferred_element_type=jnp.float32)
@@ -53,16 +56,23 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 def _kernel_gradient(x: jax.Array, g: jax.Array, kernel: jax.Array) -> jax.Array:
     x, g = x.reshape(-1, x.shape[-1]), g.reshape(-1, g.shape[-1])
-    return jnp.matmul(x.T, g, preferred_element_type=jnp.float32).astype(kernel.dtype)
+    return _matmul(x.T, g, like=kernel).astype(kernel.dtype)
 
 
 def _product_backward(given: tuple, g: jax.Array) -> tuple[jax.Array, jax.Array]:
     x, kernel = given
     g = g.astype(x.dtype)
-    return product(g, kernel.T).astype(x.dtype), _kernel_gradient(x, g, kernel)
+    rows = _matmul(g.reshape(-1, g.shape[-1]), kernel.T.astype(x.dtype), like=x.reshape(-1, x.shape[-1]))
+    return rows.reshape(x.shape).astype(x.dtype), _kernel_gradient(x, g, kernel)
 
 
-product.defvjp(lambda x, kernel: (product(x, kernel), (x, kernel)), _product_backward)
+def _matmul(a: jax.Array, b: jax.Array, *, like: jax.Array) -> jax.Array:
+    """A product of matrices in float32; on explicit axes it is split like the array whose gradient it is."""
+    sharding = jax.typeof(like).sharding if _axis.is_sharded_explicitly(a, b) else None
+    return jnp.matmul(a, b, preferred_element_type=jnp.float32, out_sharding=sharding)
+
+
+_product.defvjp(lambda x, kernel: (_product(x, kernel), (x, kernel)), _product_backward)
 
 
 def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax.Array:
@@ -84,7 +94,9 @@ def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax
     >>> print(y[0].T, y[1].T)
     [[0. 1.]] [[0. 1.]]
     """
-    return product(x, kernel) if axis_name is None else _gather_matmul(x, kernel, axis_name)
+    if axis_name is None:
+        return product(x, kernel)
+    return _axis.with_gradient(_ring_gather, _gather_matmul_backward, x, kernel, axis_name=axis_name)
 
 
 def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax.Array:
@@ -109,7 +121,7 @@ def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> ja
     if axis_name is None:
         return product(x, kernel).astype(x.dtype)
     divides("matmul_scatter", {axis_name: lax.axis_size(axis_name)}, axis_name, tokens=x.shape[-2])
-    return _matmul_scatter(x, kernel, axis_name)
+    return _axis.with_gradient(_ring_scatter, _matmul_scatter_backward, x, kernel, axis_name=axis_name)
 
 
 def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.Array, tuple]:
@@ -126,18 +138,14 @@ def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.A
     return y, (x_all, kernel)
 
 
-def _gather_matmul_backward(axis_name: str, given: tuple, g: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _gather_matmul_backward(given: tuple, g: jax.Array, axis_name: str) -> tuple[jax.Array, jax.Array]:
     x_all, kernel = given
     g = g.astype(x_all.dtype)
     return matmul_scatter(g, kernel.T, axis_name), _kernel_gradient(x_all, g, kernel)
 
 
-_gather_matmul = jax.custom_vjp(lambda *given: _ring_gather(*given)[0], nondiff_argnums=(2,))
-_gather_matmul.defvjp(_ring_gather, _gather_matmul_backward)
-
-
-@functools.partial(jax.custom_vjp, nondiff_argnums=(2,))
-def _matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str) -> jax.Array:
+def _ring_scatter(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.Array, tuple]:
+    """The sum of all devices' products for this device's tokens, and the factors of its own."""
     n, here, length = lax.axis_size(axis_name), lax.axis_index(axis_name), x.shape[-2] // lax.axis_size(axis_name)
     total: Any = None
     for i in range(n):
@@ -145,18 +153,13 @@ def _matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str) -> jax.Arra
         at = (here + n - 1 - i) % n * length  # n - 1 - i devices away from its destination
         y = product(lax.dynamic_slice_in_dim(x, at, length, x.ndim - 2), kernel)
         total = (y if came is None else y + came).astype(x.dtype)
-    return total
+    return total, (x, kernel)
 
 
-def _matmul_scatter_backward(axis_name: str, given: tuple, g: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _matmul_scatter_backward(given: tuple, g: jax.Array, axis_name: str) -> tuple[jax.Array, jax.Array]:
     x, kernel = given
     dx, (g_all, _) = _ring_gather(g, kernel.T, axis_name)
     return dx.astype(x.dtype), _kernel_gradient(x, g_all, kernel)
-
-
-_matmul_scatter.defvjp(
-    lambda x, kernel, axis_name: (_matmul_scatter(x, kernel, axis_name), (x, kernel)), _matmul_scatter_backward
-)
 
 
 class Layout(NamedTuple):

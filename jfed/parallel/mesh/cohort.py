@@ -150,13 +150,14 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
     each = P(tuple(axes))  # residuals differ between devices, and are stacked
 
     def mapped(f, in_specs, out_specs):
+        # `custom_vjp` would pass the defaults of `f` as further arrays, so it must have none.
         return _not_differentiated(
             meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=out_specs, axis_names=axes)(f)
         )
 
     @jax.custom_vjp
     def loss_fn(params, batch, key):
-        return mapped(loss, (specs, P(), P()), P())(params, batch, key)
+        return mapped(lambda *given: loss(*given), (specs, P(), P()), P())(params, batch, key)
 
     def forward(params, batch, key):
         def on_each_device(params, batch, key):
@@ -183,7 +184,7 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
 
 
 def _not_differentiated(f: Callable) -> Callable:
-    """`f` with an error if it is differentiated: JAX does not know the derivatives of conjugate collectives."""
+    """`f` with an error if it is differentiated, since its gradients are taken inside the map."""
 
     def refuse(*_):
         raise ValueError(

@@ -13,13 +13,15 @@ Notation: p devices, v chunks a device, l blocks a chunk, m microbatches of b ex
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
 
-from jfed import _machine, statistics
+from jfed import _axis, _machine, statistics
 from jfed._axis import shifted
 from jfed._jax import bodies
 from jfed.core import Tree
@@ -52,6 +54,7 @@ def run(
     Returns:
       A function of the initial state of `weights` (parts, blocks [v, l, ...]), a batch [m, b, ...], and the factor of
       each loss. Its loss is summed over examples on the device that has the last stage, and is 0 on the others.
+      Gradients are those of the device's own examples and stages, in any map; nothing is summed over devices.
     """
     slots = assigned(schedule)
     tables = schedule.op, schedule.chunk, schedule.microbatch, slots._replace(counts=())
@@ -64,10 +67,14 @@ def run(
     }
 
     def program(given: Any, batch: Tree, scale: float) -> tuple[jax.Array, Any]:
+        _check_batch(batch, schedule, axis_name)
         rank = lax.axis_index(axis_name)
-        state = weights.init(given, slots.counts[1] + 1)
+        # With types, JAX would otherwise sum the gradients of shared weights within ticks that other stages do not run.
+        own_axes = (axis_name, *sorted(_axis.varying_axes(batch) - {axis_name}))
+        given, batch = _axis.as_varying((given, batch), own_axes)
+        state = _axis.as_varying(weights.init(given, slots.counts[1] + 1), own_axes)
         parts = weights.forward(state, 0)[0]
-        h, phase, loss_dtype = _traced(functions, parts, read(batch, 0), p, recompute)
+        h, phase, losses = _traced(functions, parts, read(batch, 0), p, recompute)
         device = _Device(functions, weights, phase, batch, scale, _filled(h, fill))
 
         def tick_fn(carry: _Carry, row: tuple) -> tuple[_Carry, None]:
@@ -84,11 +91,57 @@ def run(
 
         kinds = zip((h, phase.kept, h, phase.waiting), slots.counts, strict=True)
         buffers = [_filled(shapes, fill, count + 1) for shapes, count in kinds]  # one slot is spare
-        start = _Carry._make([*buffers, state, jnp.zeros((), loss_dtype), device.silence, device.silence])
+        no_loss = _axis.typed_like(jnp.zeros((), wide_dtype(losses)), losses)
+        start = _Carry._make([*buffers, state, no_loss, device.silence, device.silence])
         end, _ = lax.scan(tick_fn, start, tables)
-        return end.loss, weights.result(end.weights)
+        return _not_transposed((end.loss, weights.result(end.weights)))
 
     return program
+
+
+def _check_batch(batch: Tree, schedule: Schedule, axis_name: str) -> None:
+    """Raises a `ValueError` unless the axis and the batch are those of the schedule; reads past an end are silent."""
+    devices, lengths = schedule.op.shape[1], {jnp.shape(x)[:1] for x in jax.tree.leaves(batch)}
+    if lax.axis_size(axis_name) != devices:
+        raise ValueError(
+            f"pipeline.run(schedule): it is for {devices} devices, and the axis {axis_name!r} has "
+            f"{lax.axis_size(axis_name)}. Make the schedule for as many."
+        )
+    if lengths not in ({(schedule.microbatches,)}, {(schedule.microbatches,), (1,)}, set()):  # all read a single row
+        raise ValueError(
+            f"pipeline.run(schedule): it has {schedule.microbatches} microbatches, and the leaves of the batch begin "
+            f"with the lengths {sorted(n for length in lengths for n in length)}. Reshape each to "
+            f"[{schedule.microbatches}, examples, ...]."
+        )
+
+
+@jax.custom_jvp
+def _not_transposed(results: Tree) -> Tree:
+    """The same results, with jfed's error in reverse mode instead of that of a `while_loop`."""
+    return results
+
+
+@_not_transposed.defjvp
+def _refusing_tangents(primals: tuple[Tree], tangents: tuple[Tree]) -> tuple[Tree, Tree]:
+    def one(x: Any) -> Any:
+        return x if x.dtype == jax.dtypes.float0 else _forward_only.bind(x)
+
+    return _not_transposed(*primals), jax.tree.map(one, *tangents)
+
+
+def _refuse_transpose(*_: Any) -> NoReturn:
+    raise ValueError(
+        "pipeline.run: its schedule contains the backward pass, so jax.grad cannot go through it. Use the gradients "
+        "that its program returns."
+    )
+
+
+_forward_only = Primitive("jfed_pipeline_tangent")
+_forward_only.def_impl(lambda x: x)
+_forward_only.def_abstract_eval(lambda x: x)
+mlir.register_lowering(_forward_only, lambda context, x: [x])
+ad.deflinear2(_forward_only, _refuse_transpose)
+batching.defvectorized(_forward_only)
 
 
 class _Device(NamedTuple):
@@ -209,7 +262,7 @@ def _learned(device: _Device, tick: _Tick, carry: _Carry, found: list) -> _Carry
 
 
 def _traced(functions: Functions, parts: Parts, batch: Tree, devices: int, recompute: bool) -> tuple[Tree, Phases, Any]:
-    """Returns the shapes of activations between stages, the phases of a chunk, and the dtype to add losses up in."""
+    """Returns the shapes of activations between stages, the phases of a chunk, and the type of the losses."""
 
     def stage(blocks: list, h: Tree) -> Tree:
         for block in blocks:
@@ -225,7 +278,7 @@ def _traced(functions: Functions, parts: Parts, batch: Tree, devices: int, recom
         _refuse_permutes(stage, chunk, sample)
         _refuse_permutes(functions.leave, parts.leave, sample, batch)
     losses = jax.eval_shape(lambda h: functions.leave(parts.leave, h, batch), sample)
-    return sample, phases(stage, chunk, sample, recompute=recompute), wide_dtype(losses)
+    return sample, phases(stage, chunk, sample, recompute=recompute), losses
 
 
 def _chunk(parts: Parts, chunk: jax.Array | int) -> list:
@@ -266,6 +319,7 @@ def _one_of(conditions: list[jax.Array], functions: list[Callable], carry: Any) 
 
 def _filled(shapes: Tree, fill: float, *slots: int) -> Tree:
     def one(x: jax.ShapeDtypeStruct) -> jax.Array:
-        return jnp.full((*slots, *x.shape), fill if jnp.issubdtype(x.dtype, jnp.floating) else 0, x.dtype)
+        value = fill if jnp.issubdtype(x.dtype, jnp.floating) else 0
+        return _axis.typed_like(jnp.full((*slots, *x.shape), value, x.dtype), x)
 
     return jax.tree.map(one, shapes)

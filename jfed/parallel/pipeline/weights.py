@@ -26,6 +26,7 @@ import numpy as np
 import optax
 from jax import lax
 
+from jfed._axis import typed_like
 from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Parts
@@ -65,7 +66,7 @@ def accumulated() -> Weights:
 
     def init_fn(parts: Parts, slots: int) -> tuple[Parts, Parts]:
         del slots
-        return parts, wide(zeros(parts))
+        return parts, jax.tree.map(typed_like, wide(zeros(parts)), parts)
 
     def learn_fn(state: tuple[Parts, Parts], gradient: Gradient) -> tuple[Parts, Parts]:
         parts, total = state
@@ -95,7 +96,7 @@ def stashed(optimizer: optax.GradientTransformation, summed: Callable) -> Weight
     def init_fn(given: tuple[Parts, Parts], slots: int) -> tuple:
         parts, states = given
         seen = (parts.enter, parts.blocks)  # a head's forward and backward passes are of one tick
-        return parts, states, zeros(seen, (slots,))
+        return parts, states, jax.tree.map(typed_like, zeros(seen, (slots,)), seen)
 
     def forward_fn(state: tuple, slot: jax.Array) -> tuple[Parts, tuple]:
         parts, states, stash = state

@@ -1,0 +1,188 @@
+"""Runs code that is written for one device inside a `jax.shard_map` with `check_vma=True`.
+
+There each array's type says along which axes it differs between devices. A loop whose carry starts from zeros is
+refused, and the gradient of a shared model is summed over devices that train separately. So a function is traced
+without these types, and its program is then run with every value cast to one that varies.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
+from jax.interpreters import ad, batching, mlir
+
+from jfed import _axis
+from jfed._jax import bodies, compatibility, operations, programs
+from jfed._programs import _dependence
+from jfed.core import Tree
+from jfed.tree import select
+
+_Axis = str | tuple[str, ...]
+
+
+def on_any_types(round_fn: Callable) -> Callable:
+    """Lets a round that is not compiled by itself run in such a `shard_map`."""
+
+    @functools.wraps(round_fn)
+    def call(*args: Tree, **kwargs: Tree) -> Tree:
+        if compatibility.checks_types():
+            return on_each_device("round", functools.partial(round_fn, **kwargs), *args)
+        return round_fn(*args, **kwargs)
+
+    return call
+
+
+def on_each_device(where: str, function: Callable, *args: Tree) -> Tree:
+    """Calls a function of arrays; a result varies along the axes of those arguments and constants that it reads."""
+    leaves = jax.tree.leaves(args)
+    program, structure = _traced(function, *args)
+    manual = jax.sharding.get_abstract_mesh().manual_axes
+    named = {getattr(effect, "name", None) for effect in program.effects}  # by collectives and `axis_index`
+    if used := [name for name in manual if name in named]:
+        return _with_own_types(where, function, args, used[0])
+    operands = [*program.consts, *leaves]
+    axes = tuple(name for name in manual if name in _axis.varying_axes(operands))
+    results = _run(axes, program, *leaves)
+    jaxpr = program.jaxpr
+    whole = programs.built([*jaxpr.constvars, *jaxpr.invars], jaxpr.eqns, jaxpr.outvars, jaxpr, {})
+    for name in axes:
+        reads = _dependence.dependent(whole.jaxpr, [_axis.varies(x, name) for x in operands], {})
+        results = [x if varies else as_invariant(x, name) for x, varies in zip(results, reads, strict=True)]
+    return jax.tree.unflatten(structure, results)
+
+
+def _traced(function: Callable, *args: Tree) -> tuple[ClosedJaxpr, Any]:
+    """The program of a function without varying types, and the structure of its results."""
+    with compatibility.without_types():
+        program, results = jax.make_jaxpr(function, return_shape=True)(*jax.tree.map(_without_type, args))
+    return program, jax.tree.structure(results)
+
+
+def _without_type(x: Any) -> jax.ShapeDtypeStruct:
+    aval = jax.typeof(x)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+
+
+def _with_own_types(where: str, function: Callable, args: tuple, axis: str) -> Tree:
+    """Calls a function that communicates, since the gradient of a user's `lax.psum` is right only with types."""
+    try:
+        return function(*args)
+    except TypeError as error:
+        raise ValueError(
+            f"{where}: its loss or another part uses the axis {axis!r}, which a shard_map with check_vma=True does not "
+            "allow here. Take jfed.mesh.shard_map, and communicate through jfed.parallel.conjugate."
+        ) from error
+
+
+def _run(axes: tuple[str, ...], program: ClosedJaxpr, *operands: Any) -> list:
+    """The results of a program in which all values vary along some axes."""
+
+    def varying(values: Sequence) -> list:
+        return [x if not axes or jax.typeof(x).dtype == jax.dtypes.float0 else _axis.vary(x, axes) for x in values]
+
+    def rule(eqn: JaxprEqn, operands: list) -> list:
+        return varying(_results(functools.partial(_run, axes), eqn, varying(operands)))
+
+    return varying(programs.run(program, *operands, rule=rule))
+
+
+def _results(run: Callable[..., list], eqn: JaxprEqn, operands: list) -> list:
+    """The results of an operation, whose bodies `run` computes."""
+    match bodies.of(eqn):
+        case bodies.Checkpoint() as checkpoint:
+            return checkpoint.around(functools.partial(run, checkpoint.body))(*operands)
+        case bodies.CustomDerivative() as call:
+            return _with_derivative(run, eqn, call, operands)
+        case bodies.Once() as call:
+            return run(call.body, *operands)
+        case bodies.Scan() as loop:
+            return _scanned(run, loop, *loop.parts(operands))
+        case bodies.While() as loop:
+            return _repeated(run, loop, *loop.parts(operands))
+        case bodies.Cond() as cond if cond.by_platform:
+            branches = {name or "default": functools.partial(run, body) for name, body in cond.by_platform.items()}
+            return lax.platform_dependent(*operands[1:], **branches)
+        case bodies.Cond() as cond:
+            return lax.switch(operands[0], [functools.partial(run, body) for body in cond.bodies], *operands[1:])
+    if operations.kind(eqn) & operations.Kind.PLACEMENT and jax.sharding.get_abstract_mesh().are_all_axes_manual:
+        return operands  # which says nothing there, and takes no varying array
+    return programs.bound(eqn, operands)
+
+
+def _with_derivative(run: Callable[..., list], eqn: JaxprEqn, call: bodies.CustomDerivative, operands: list) -> list:
+    """A call with a custom derivative, whose rule is traced and run like the rest of the program."""
+
+    def original(*operands: Any) -> list:
+        return programs.bound(eqn, operands)
+
+    def typed(function: Callable, *args: Tree) -> Tree:
+        program, structure = _traced(function, *args)
+        return jax.tree.unflatten(structure, run(program, *jax.tree.leaves(args)))
+
+    def jvp(operands: tuple, tangents: tuple) -> tuple:
+        return typed(functools.partial(jax.jvp, original), operands, tangents)
+
+    def backward(operands: tuple, cotangents: list) -> tuple:
+        return typed(lambda operands, cotangents: jax.vjp(original, *operands)[1](cotangents), operands, cotangents)
+
+    if isinstance(call, bodies.CustomJvp):
+        forward_mode = jax.custom_jvp(lambda *operands: run(call.body, *operands))
+        forward_mode.defjvp(jvp)
+        return forward_mode(*operands)
+    reverse_mode = jax.custom_vjp(lambda *operands: run(call.body, *operands))
+    reverse_mode.defvjp(lambda *operands: (run(call.body, *operands), operands), backward)
+    return reverse_mode(*operands)
+
+
+def _scanned(run: Callable[..., list], loop: bodies.Scan, constants: list, carry: list, sequences: list) -> list:
+    def step(carry: list, rows: list) -> tuple[list, list]:
+        results = run(loop.body, *constants, *carry, *rows)
+        return results[: len(carry)], results[len(carry) :]
+
+    carry, stacks = lax.scan(step, carry, sequences, **loop.options)
+    return [*carry, *stacks]
+
+
+def _repeated(run: Callable[..., list], loop: bodies.While, of_test: list, of_body: list, carry: list) -> list:
+    """A loop of `vmap` has a test for each row, and keeps the rows that are done."""
+
+    def goes_on(carry: list) -> jax.Array:
+        return run(loop.test, *of_test, *carry)[0]
+
+    def step(carry: list) -> list:
+        after = run(loop.body, *of_body, *carry)
+        return select(goes_on(carry), after, carry) if loop.test.out_avals[0].shape else after
+
+    return lax.while_loop(lambda carry: jnp.any(goes_on(carry)), step, carry)
+
+
+def as_invariant(tree: Tree, axis_name: _Axis) -> Tree:
+    """Declares that all devices of the axis hold the same bits; it sends nothing."""
+    return _as_invariant(tree, axis_name) if _axis.has_types(axis_name) else tree
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _as_invariant(tree: Tree, axis_name: _Axis) -> Tree:
+    return jax.tree.map(functools.partial(_cast, axis_name=axis_name), tree)
+
+
+def _cast(x: jax.Array, axis_name: _Axis) -> jax.Array:
+    result = compatibility.without_varying(jax.typeof(x), _axis.names_of(axis_name))
+    return x if result == jax.typeof(x) else _invariant.bind(x, axis_name=axis_name, result=result)
+
+
+def _transpose(cotangent: Any, _: Any, *, axis_name: _Axis, result: Any) -> list[jax.Array]:
+    """One device gets the cotangent, and the transposed all-reduce passes it to all."""
+    whole = _axis.vary(ad.instantiate_zeros(cotangent), axis_name)
+    return [jnp.where(lax.axis_index(axis_name) == 0, whole, 0)]
+
+
+_invariant = Primitive("jfed_invariant")
+_invariant.def_abstract_eval(lambda x, *, axis_name, result: result)
+mlir.register_lowering(_invariant, lambda context, x, **_: [x])
+ad.deflinear2(_invariant, _transpose)
+batching.primitive_batchers[_invariant] = lambda xs, axes, *, axis_name, result: (_cast(xs[0], axis_name), axes[0])
