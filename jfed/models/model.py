@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jfed import _cpu, _marks, _origins
 from jfed._programs import _head
 from jfed.core import Tree
-from jfed.models._from_flax import _flax, _flax_head, _flax_layers, _flax_losses
+from jfed.models._from_flax import _fixed_arrays, _flax, _flax_head, _flax_layers, _flax_losses
 from jfed.models._from_flax._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
 from jfed.models._from_flax._initial import without_compiling
 from jfed.models._inner import labels, methods
@@ -37,7 +37,8 @@ def from_nnx(
     `params` is a plain nested dict of the module's `nnx.Param` leaves (keys are strings), and of its running statistics
     (`nnx.BatchStat`, as in BatchNorm), each in a `jfed.statistics.Running` node. Every `apply` rebuilds the random
     streams from its key. With a key the module runs in `train()` mode, without one in `eval()` mode; an argument
-    `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too.
+    `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too. Other arrays and
+    variables, such as a table of positions, are constants: those that `make(nnx.Rngs(0))` has.
 
     In a round a CPU computes all but small models by jfed's kernels, equal up to rounding; `with_cpu_kernels`
     does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
@@ -72,13 +73,13 @@ def from_nnx(
             "module; write from_nnx(lambda rngs: MyModule(rngs=rngs))."
         )
     sources = _flax_losses.sources_of("from_nnx", losses, takes_types=True)
-    module = nnx.eval_shape(lambda: make(nnx.Rngs(0)))  # allocates nothing and starts no backend
+    fixed = _fixed_arrays.FixedArrays(make)
+    module = nnx.eval_shape(fixed.module)  # allocates nothing and starts no backend
     use_linear(module)
     tell_nnx_layers(module)
     graphdef, state = nnx.split(module)
     leaves = tuple(nnx.to_flat_state(state))
-    for path, leaf in leaves:
-        _refuse_other_state(nnx, path, leaf)
+    has_fixed = any(_fixed_arrays.is_fixed(leaf) for _, leaf in leaves)
 
     def init_fn(key: jax.Array) -> Tree:
         return plain_params(nnx.state(make(nnx.Rngs(key)), nnx.Any(nnx.Param, nnx.BatchStat)))
@@ -88,12 +89,15 @@ def from_nnx(
     ) -> _Pass:
         stream_key = jax.random.key(0) if key is None else key
         state: dict = {}
+        constants = fixed.values() if has_fixed else {}
         for i, (path, leaf) in enumerate(leaves):
             value: Any
             if isinstance(leaf, nnx.RngKey):
                 value = jax.random.fold_in(stream_key, i)
             elif isinstance(leaf, nnx.RngCount):
                 value = jnp.zeros((), jnp.uint32)
+            elif path in constants:
+                value = constants[path]
             else:
                 value = functools.reduce(lambda tree, name: tree[str(name)], path, params)
             _insert(state, path, jax.lax.stop_gradient(value.value) if is_running(value) else value)
@@ -111,6 +115,8 @@ def from_nnx(
             out = labels.labelled(
                 "", "output", _flax_losses.call_nnx(sources, module, forward, training=key is not None)
             )
+        if has_fixed:
+            _fixed_arrays.warn_of_changes(module, constants, lambda copy: copy(*args, **forward.keywords))
         out = methods.prediction("from_nnx", out, output)
         features = _flax_head.kept_in_nnx(watched, head) if head else None
         return _Pass(features, out, plain_params(nnx.state(module, nnx.BatchStat)))
@@ -280,20 +286,11 @@ def _measured(
     return measure((features, out), old, jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(new)))
 
 
-def _refuse_other_state(nnx: Any, path: tuple, leaf: Any) -> None:
-    if not isinstance(leaf, nnx.Param | nnx.BatchStat | nnx.RngKey | nnx.RngCount):
-        raise ValueError(
-            f"from_nnx: {'.'.join(map(str, path))} is a {type(leaf).__name__}, which is not part of params and would "
-            "be lost; make it an nnx.Param, or compute it in __call__. Sow an auxiliary loss there, and name it "
-            "by losses=."
-        )
-
-
 def plain_params(state: Any) -> Tree:
     """Converts an NNX state to a plain nested dict of arrays, with running statistics in their nodes."""
     nnx, params = _flax.package("nnx"), {}
     for path, leaf in nnx.to_flat_state(state):
-        value = leaf.get_value() if hasattr(leaf, "get_value") else leaf.value
+        value = _fixed_arrays.value_of(leaf)
         _insert(params, [str(name) for name in path], Running(value) if isinstance(leaf, nnx.BatchStat) else value)
     return params
 

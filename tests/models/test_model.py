@@ -9,7 +9,7 @@ import pytest
 from flax import linen, nnx
 from helpers.float64 import enable_x64
 
-from jfed import models
+from jfed import messages, models
 from jfed.models import Model, from_linen, from_nnx, from_pair
 
 KEY = jax.random.key(0)
@@ -144,7 +144,56 @@ def test_dropout_follows_the_key_differs_between_layers_and_stops_without_a_key(
 
 class Buffered(nnx.Module):
     def __init__(self, rngs: nnx.Rngs):
-        self.buffer = nnx.Variable(jnp.ones(3))
+        self.table, self.order, self.is_on = jnp.sin(jnp.arange(3.0)), np.array([2, 0, 1]), jnp.array(True)
+        self.buffer, self.calls = nnx.Variable(jnp.full(3, 2.0)), nnx.Variable(jnp.zeros((), int))
+        self.head = nnx.Linear(3, 2, rngs=rngs)
+
+    def __call__(self, x):
+        return self.head(jnp.where(self.is_on, x[:, self.order] * self.buffer[...][None] + self.table[None], 0))
+
+
+class Counting(Buffered):
+    def __call__(self, x):
+        self.calls[...] += 1
+        return super().__call__(x)
+
+
+def test_a_module_with_fixed_arrays_has_the_gradient_that_flax_gives_it():
+    key, x = jax.random.key(1), jnp.arange(6.0).reshape(2, 3)
+    model = from_nnx(Buffered)
+    found = jax.jit(jax.grad(lambda params: jnp.sin(model.apply(params, x, key)).sum()))(model.init(key))
+    expected = nnx.grad(lambda module: jnp.sin(module(x)).sum())(Buffered(nnx.Rngs(key)))
+    assert set(found) == {"head"}
+    np.testing.assert_allclose(found["head"]["kernel"], expected["head"]["kernel"][...], rtol=1e-5)
+
+
+class Checkpointed(Buffered):
+    @nnx.remat
+    def __call__(self, x):
+        return x * self.buffer[...][None] + self.table[None]
+
+
+def test_a_fixed_array_that_a_checkpoint_only_reads_does_not_warn():
+    model = from_nnx(Checkpointed)
+    found = model.apply(model.init(jax.random.key(0)), jnp.ones((1, 3)))
+    np.testing.assert_allclose(found[0], 2 + np.sin(np.arange(3.0)), rtol=1e-6)
+
+
+def test_a_fixed_copy_of_a_parameter_is_refused():
+    class Anchored(Buffered):
+        def __init__(self, rngs):
+            super().__init__(rngs)
+            self.anchor = nnx.Variable(self.head.kernel[...])
+
+    model = from_nnx(Anchored)
+    with pytest.raises(ValueError, match="anchor is made of the first value of a parameter"):
+        model.apply(model.init(jax.random.key(1)), jnp.ones((1, 3)))
+
+
+def test_a_change_of_a_fixed_array_warns_that_it_is_lost():
+    model = from_nnx(Counting)
+    with pytest.warns(messages.DoubtfulTraining, match="changes calls, which is not part of params"):
+        model.apply(model.init(jax.random.key(0)), jnp.ones((2, 3)))
 
 
 class LinenBuffered(linen.Module):
@@ -154,8 +203,6 @@ class LinenBuffered(linen.Module):
 
 
 def test_other_state_is_refused_with_the_cure():
-    with pytest.raises(ValueError, match=r"buffer is a Variable.*make it an nnx\.Param"):
-        from_nnx(Buffered)
     with pytest.raises(ValueError, match=r"collections \['cache'\].*make them parameters"):
         from_linen(LinenBuffered(), jnp.ones((1, 3)))
 

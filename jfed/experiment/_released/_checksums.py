@@ -90,9 +90,9 @@ def _parts(value: Any) -> Sequence[Any]:
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
     if value.__module__ == "jfed.models.model" and value.__name__ == "run":
-        # Likewise without what the adapters of flax hold for `output=None`, `losses=None` and other methods.
+        # Likewise without what the adapters of flax hold for `output=None`, `losses=None`, methods and fixed arrays.
         held = closure_of(value)
-        left_out = ("run", "sample") if held["output"] is not None else ("run", "sample", "output")
+        left_out = ("run", "sample", "fixed", "has_fixed", *(["output"] if held["output"] is None else []))
         return [x for name, x in held.items() if name not in left_out and x is not _flax_losses.DEFAULT]
     parts: list[Any] = [x for x in (value.__defaults__, _former_defaults(value)) if x]
     is_of_jfed = value.__globals__.get("__name__", "").startswith("jfed.")
