@@ -4,6 +4,7 @@ Client i of a round draws from `fold_in(round's key, i)`. The round's other stre
 numbers above any client's id. `NO_CLIENT` is the id of an empty slot where the number of clients is not known.
 """
 
+import abc
 import itertools
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +17,7 @@ from jfed.core import Cohort, Shared, Tree
 SERVER, UPLINK, NO_CLIENT, CLOCK, STOPWATCH, PUBLIC, TEACH, DOWNLINK, NOISE, ADAPTERS, EXCHANGES, INVITATIONS, GRID = (
     2**31 - i for i in range(1, 14)
 )
-OWN_NOISE = GRID - 1
+OWN_NOISE, LINKS = GRID - 1, GRID - 2
 
 
 def of_round(key: jax.Array, t: jax.Array | int) -> jax.Array:
@@ -104,3 +105,16 @@ def with_own_keys(state: Tree, key: jax.Array) -> Tree:
         return held
 
     return jax.tree.map(one, state)
+
+
+class Seeded(metaclass=abc.ABCMeta):  # noqa: B024
+    """States whose link draws from a fixed seed unless it is passed a `key`; their classes `register` here."""
+
+
+def for_seeded(state: Tree, key: Callable[[], jax.Array]) -> dict[str, jax.Array]:
+    """The extra argument by which such links in a client's or worker's optimizer draw from its `key()` of this step.
+
+    It is empty for other optimizers, whose programs then gain no operation.
+    """
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, Seeded))
+    return {"key": jax.random.fold_in(portable(key()), LINKS)} if any(isinstance(x, Seeded) for x in nodes) else {}

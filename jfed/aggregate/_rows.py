@@ -36,6 +36,11 @@ def with_traits(
     return aggregator
 
 
+def check_stack(stack: Tree) -> None:
+    """Raises a `ValueError` if a compressor before the aggregator has packed the rows."""
+    _optimizer.refuse_messages("aggregator.update(stack)", stack)
+
+
 def traits(aggregator: optax.GradientTransformation) -> Traits:
     """The traits of an aggregator, also within an `optax.chain`; a user's own link has none of them."""
     each = [_marks.of(update).traits or Traits() for update in _optimizer.links(aggregator)] or [Traits()]
@@ -62,6 +67,7 @@ def stateless(rule: Callable[..., Tree]) -> optax.GradientTransformationExtraArg
     """
 
     def update_fn(stack, state, params=None, *, weights, ids=None, **extra_args):
+        check_stack(stack)
         aggregate = rule(stack, weights, slots(weights) if ids is None else ids)
         if isinstance(aggregate, Filtered):
             aggregate, kept = aggregate

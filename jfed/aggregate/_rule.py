@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
-from jfed.aggregate._rows import Traits, slots, tell_left_out, with_traits
+from jfed._training import _chains
+from jfed.aggregate._rows import Traits, check_stack, slots, tell_left_out, with_traits
 from jfed.aggregate.coordinates import median
 from jfed.core import Tree
 
@@ -41,10 +42,10 @@ class Round:
         return jnp.sum(self.present, dtype=jnp.int32)
 
     def key_for(self, where: str) -> jax.Array:
-        """The key, which a random rule needs."""
+        """The key, which a random rule needs; each rule in a chain or a partition gets its own."""
         if self.key is None:
             raise ValueError(f"{where}(key=None): it draws random numbers; pass update a jax.random.key.")
-        return self.key
+        return _chains.own_key(self.key)
 
 
 class Decision(NamedTuple):
@@ -72,6 +73,7 @@ def robust(
     def update_fn(
         stack: Tree, state: Tree, params: Tree = None, *, weights: jax.Array, **given: Any
     ) -> tuple[Tree, Tree]:
+        check_stack(stack)
         ids = slots(weights) if given.get("ids") is None else jnp.asarray(given["ids"])
         seen = Round(tree.trained(stack), weights, ids, params, given.get("key"), given.get("round", 0))
         decision = decide(seen, state)

@@ -17,7 +17,18 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _origins, _validate, tree
-from jfed.aggregate._rows import alike, check_number, combine, malicious_among, slots, traits, wide, with_traits
+from jfed._training import _chains
+from jfed.aggregate._rows import (
+    alike,
+    check_number,
+    check_stack,
+    combine,
+    malicious_among,
+    slots,
+    traits,
+    wide,
+    with_traits,
+)
 from jfed.core import Tree
 
 Attack = Callable[[Tree, jax.Array, jax.Array, jax.Array, jax.Array | None], Tree]
@@ -61,8 +72,9 @@ def attacked(
     inner, has_state = optax.with_extra_args_support(aggregator), isinstance(attack, optax.GradientTransformation)
 
     def update_fn(stack, state, params=None, *, weights, ids=None, key=None, **extra_args):
+        check_stack(stack)
         ids = slots(weights) if ids is None else ids
-        attack_key, inner_key = (None, None) if key is None else jax.random.split(key)
+        attack_key, inner_key = (None, None) if key is None else jax.random.split(_chains.own_key(key))
         present, malicious = weights > 0, malicious_among(is_malicious, ids, extra_args.get("round"))
         if has_state:
             roles = {"malicious": present & malicious, "honest": present & ~malicious, "ids": ids, "key": attack_key}

@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _origins, _validate, tree
-from jfed._training import _keys
-from jfed.aggregate._rows import mixed, shares, slots, telling_of_members, traits, with_traits
+from jfed._training import _chains, _keys
+from jfed.aggregate._rows import check_stack, mixed, shares, slots, telling_of_members, traits, with_traits
 from jfed.core import Tree
 
 _FEW = 4  # clients in a bucket, up to which reading their rows is quicker than a product with all rows
@@ -51,10 +51,11 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
         )
 
     def update_fn(stack, state, params=None, *, weights, ids=None, key=None, **extra_args):
+        check_stack(stack)
         if key is None:
             raise ValueError("bucketing(key=None): buckets are random; pass update a jax.random.key.")
         ids = slots(weights) if ids is None else ids
-        bucket_key, inner_key = jax.random.split(key)
+        bucket_key, inner_key = jax.random.split(_chains.own_key(key))
         members = _buckets(bucket_key, weights > 0, ids, size)
         each = jnp.sum(members, axis=1, dtype=float)
         parts = jax.vmap(shares)(members.astype(float))

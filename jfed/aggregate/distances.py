@@ -20,6 +20,7 @@ from jfed.aggregate._rows import (
     Filtered,
     Traits,
     alike,
+    check_stack,
     combine,
     distances,
     distances_to_combined,
@@ -120,6 +121,7 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
     _validate.at_least_one("centred_clipping", "iterations", iterations, "1 is usual, 3 where messages change fast")
 
     def update_fn(stack, state, params=None, *, weights, **extra_args):
+        check_stack(stack)
         each, trained = alike(weights), tree.trained(stack)
 
         def iteration(_, v: Tree) -> Tree:

@@ -11,7 +11,7 @@ import optax
 
 from jfed import _origins, _validate, tree
 from jfed.aggregate import _pairs
-from jfed.aggregate._rows import alike, mixed, slots, telling_of_members, traits, with_traits
+from jfed.aggregate._rows import alike, check_stack, mixed, slots, telling_of_members, traits, with_traits
 from jfed.aggregate._rule import lowest
 from jfed.core import Tree
 
@@ -35,6 +35,7 @@ def nnm(aggregator: optax.GradientTransformation, byzantine: int) -> optax.Gradi
     def update_fn(
         stack: Tree, state: Tree, params: Tree = None, *, weights: jax.Array, ids: Any = None, **extra_args: Any
     ) -> tuple[Tree, Tree]:
+        check_stack(stack)
         ids, present, trained = slots(weights) if ids is None else ids, weights > 0, tree.trained(stack)
         squares = _pairs.squared_distances(trained, present)
         itself_first = jnp.where(jnp.eye(present.size, dtype=bool), -1.0, squares)

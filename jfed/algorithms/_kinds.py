@@ -78,15 +78,16 @@ def train(loss: Callable, optimizer, params: Tree, key, x, target, epochs: int, 
     optimizer = statistics.beside(optimizer)
     steps = x.shape[0] // batch
 
-    def step(carry, rows):
+    def step(key, carry, rows):
         params, state = carry
         value, gradient = jax.value_and_grad(loss)(params, x[rows], target[rows])
-        updates, state = optimizer.update(tree.without_running(gradient), state, params, value=value)
+        own_key = _keys.for_seeded(state, lambda: jax.random.fold_in(key, rows[0]))  # no other step has this row
+        updates, state = optimizer.update(tree.without_running(gradient), state, params, value=value, **own_key)
         return (optax.apply_updates(params, updates), state), None
 
     def epoch(carry, key):
         order = jax.random.permutation(key, x.shape[0]).reshape(steps, batch)
-        return jax.lax.scan(step, carry, order)
+        return jax.lax.scan(lambda carry, rows: step(key, carry, rows), carry, order)
 
     state = _keys.with_own_keys(optimizer.init(params), key)
     (params, _), _ = jax.lax.scan(epoch, (params, state), jax.random.split(key, epochs))

@@ -104,8 +104,7 @@ def _server(
     _validate.within(name, "b2", b2, 0.0, 1.0, "0.99 is usual")
 
     def init_fn(params: Tree) -> Tree:
-        zeros = jax.tree.map(jnp.zeros_like, params)
-        return {"m": zeros, "v": zeros}
+        return {moment: jax.tree.map(jnp.zeros_like, params) for moment in ("m", "v")}
 
     def update_fn(delta: Tree, state: Tree, params: Tree = None, *, round: jax.Array, **extra_args: Any):
         # Rounds without reports count, too: another counter in the state would shut out checkpoints without one.

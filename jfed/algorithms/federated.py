@@ -165,7 +165,8 @@ def _combination(
         return aggregator
     if aggregator is not None:
         rule = _optimizer.transform_of("federated", "aggregator", aggregator)
-        return Aggregated(rule, traits(aggregator).skips_empty_rounds)
+        takes_mean = any(traits(link).is_mean for link in _optimizer.links(aggregator))
+        return Aggregated(rule, traits(aggregator).skips_empty_rounds, takes_mean)
     if summed_as is None:
         return Mean(normalise_by)
     if summed_as.normalise_by is not None and normalise_by is not None:

@@ -1,12 +1,17 @@
-"""The nodes of a message."""
+"""The nodes of a message.
+
+Its arrays are packed codes and positions, which optax's links would treat as numbers. So a node refuses to be taken
+apart by them.
+"""
 
 import dataclasses
-import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
+import jax.numpy as jnp
 
+from jfed._training import _chains, _optimizer
 from jfed.core import Tree
 
 
@@ -52,7 +57,6 @@ class Decoder(NamedTuple):
     packed: tuple[tuple[str, Any], ...] = ()
 
 
-@functools.partial(jax.tree_util.register_dataclass, data_fields=["payload", "rest"], meta_fields=["decoder", "bound"])
 @dataclasses.dataclass(frozen=True)
 class Encoded:
     """The message of one array.
@@ -68,6 +72,63 @@ class Encoded:
     rest: dict[str, jax.Array]
     decoder: Decoder
     bound: Bound | None = None
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name in ("dtype", "shape", "ndim", "size", "astype", "__jax_array__"):
+            self._refuse_optax()
+        raise AttributeError(f"a message has no attribute {name!r}; compress.decode(message) returns its arrays.")
+
+    def _refuse_arithmetic(self, *_: Any) -> NoReturn:
+        self._refuse_optax()
+        raise TypeError(f"a message of {self.decoder.name} is no array; compress.decode(message) returns its arrays.")
+
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __neg__ = __pow__ = _refuse_arithmetic
+
+    def _refuse_optax(self) -> None:
+        handler = _chains.handler(__name__)
+        if handler is not None:
+            _refuse(handler, self)
+
+
+def _flatten(node: Encoded) -> tuple[tuple, tuple]:
+    handler = _chains.handler(__name__)
+    if handler is not None and handler.is_link and not handler.only_reads and not _stays_valid(node, handler.name):
+        _refuse(handler, node)
+    return (node.payload, node.rest), (node.decoder, node.bound)
+
+
+def _flatten_with_keys(node: Encoded) -> tuple[tuple, tuple]:
+    children, static = _flatten(node)
+    return tuple(zip(map(jax.tree_util.GetAttrKey, ("payload", "rest")), children, strict=True)), static
+
+
+def _stays_valid(node: Encoded, link: str) -> bool:
+    """Whether a link of optax does to the arrays of a node what it would do to the values that they stand for."""
+    if link in ("masked", "partition", "conditionally_transform"):
+        return True
+    if link in (
+        "MultiSteps",
+        "conditionally_mask",
+        "set_to_zero",
+    ):
+        return node.decoder.name != "sign"  # they set all arrays to zero, and a sign has no code for 0
+    if link == "zero_nans":
+        return bool(node.payload) or any(jnp.result_type(x) == jnp.float32 for x in jax.tree.leaves(node.rest))
+    return link in ("scale", "scale_by_schedule") and node.decoder.linear and not node.rest
+
+
+def _refuse(handler: _chains.Handler, node: Encoded) -> NoReturn:
+    raise ValueError(
+        f"optax.{handler.name} is given a message of {node.decoder.name}, and needs the values that it stands for. Put "
+        "compress.decoded() directly after the compressor, as in optax.chain(compressor, compress.decoded()); in an "
+        "uplink, put the compressor last."
+    )
+
+
+_optimizer.Message.register(Encoded)
+jax.tree_util.register_pytree_with_keys(
+    Encoded, _flatten_with_keys, lambda static, children: Encoded(*children, *static), _flatten
+)
 
 
 def is_encoded(node: Any) -> bool:

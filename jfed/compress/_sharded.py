@@ -18,6 +18,7 @@ import optax
 from jax.sharding import PartitionSpec
 
 from jfed import _marks, _validate
+from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed.compress import _groups
 from jfed.compress._encoded import Encoded, is_encoded, nodes
@@ -38,7 +39,10 @@ def on_any_axes(transform: _Transform) -> _Transform:
     """Lets a transform take arrays on explicit axes; its state and its decoded results are split like its input."""
 
     def init_fn(params: Tree) -> Tree:
-        return _explicit.called(transform.init, params, specs=lambda state: _explicit.mirrored_specs(state, params))
+        state = _explicit.called(transform.init, params, specs=lambda state: _explicit.mirrored_specs(state, params))
+        # XLA cannot donate an array of one device to a step that returns it on explicit axes.
+        is_placed = _validate.is_concrete(params) and _explicit.mesh_of(params) is not None
+        return meshes.onto(state, meshes.of(params)) if is_placed else state
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         if _explicit.mesh_of((updates, state, params)) is None:
@@ -102,8 +106,8 @@ def _may_be_sharded(updates: Tree) -> bool:
     """Whether arrays are traced on several devices, among which the compiler may split them."""
     if _validate.is_concrete(updates):
         return False
-    meshes = _explicit.meshes_of(updates)
-    return any(mesh.shape[name] > 1 for mesh in meshes for name in (*mesh.auto_axes, *mesh.explicit_axes))
+    around = _explicit.meshes_of(updates)
+    return any(mesh.shape[name] > 1 for mesh in around for name in (*mesh.auto_axes, *mesh.explicit_axes))
 
 
 def _remember(message: Tree, updates: Tree, unpacked: Tree) -> None:

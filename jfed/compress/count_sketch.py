@@ -85,7 +85,7 @@ def fetch_sgd(
 
     def init_fn(params: Tree) -> FetchState:
         empty = jax.tree.map(jnp.zeros_like, sketched(params, params))
-        return FetchState(empty, empty)
+        return FetchState(empty, jax.tree.map(jnp.zeros_like, empty))
 
     def update_fn(updates, state, params=None, **extra_args):
         del extra_args

@@ -11,7 +11,7 @@ import optax
 
 from jfed import _origins, _validate, tree
 from jfed._distributed import _explicit
-from jfed._training import _optimizer
+from jfed._training import _chains, _optimizer
 from jfed._training._influence import OwnNoise
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
@@ -56,10 +56,11 @@ def error_feedback(
         return FeedbackState(_zeros(params), compressor.init(params))
 
     def update_fn(updates, state, params=None, **extra_args):
+        updates = decode(updates)
         whole = jax.tree.map(
             lambda g, e: g + (decay * e if jnp.issubdtype(e.dtype, jnp.floating) else e), updates, state.residual
         )
-        message, inner = compressor.update(whole, state.compressor, params, **extra_args)
+        message, inner = compressor.update(_to_send(whole, updates), state.compressor, params, **extra_args)
         _check("error_feedback", message, inner, refuse)
         return message, FeedbackState(_left(whole, decode(message), state.residual), inner)
 
@@ -81,9 +82,14 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
     """Compresses the difference between the gradient and the server's estimate of it (EF21).
 
     Source: Richtarik et al. 2021 (arXiv:2106.05203). It sends C(g - known), which both sides add to `known`. The server
-    needs the sum of all messages so far: put `ef21_server` before its optimizer. A gradient that is not finite would
-    stay in that sum. `federated` drops such updates; elsewhere use `optax.apply_if_finite`. Arguments and errors are
-    those of `error_feedback`. In `federated`, a client drawn twice in a round takes part once.
+    needs the sum of all messages so far: put `ef21_server` before its optimizer. Arguments and errors are those of
+    `error_feedback`. In `federated`, a client drawn twice in a round takes part once.
+
+    `federated` drops an update that is not finite. In `parallel` and in `collectives.all_reduced` such a step changes
+    no worker's estimate, unless the model is split over a second axis. Put `optax.apply_if_finite` around the optimizer
+    and its `ef21_server`, so that the server's stays too.
+
+    The server's sum must be that of the messages, so a robust aggregator or `privacy.gaussian` warns.
     """
     compressor = _optimizer.transform_of("ef21", "compressor", compressor)
 
@@ -91,7 +97,8 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
         return EF21State(_zeros(params), compressor.init(params))
 
     def update_fn(updates, state, params=None, **extra_args):
-        change = jax.tree.map(jnp.subtract, updates, state.known)
+        updates = decode(updates)
+        change = _to_send(jax.tree.map(jnp.subtract, updates, state.known), updates)
         message, inner = compressor.update(change, state.compressor, params, **extra_args)
         _check("ef21", message, inner, refuse)
         known = jax.tree.map(lambda k, m: (k + m).astype(k.dtype), state.known, decode(message))
@@ -119,7 +126,7 @@ def ef21_server(total_weight: float | None = None) -> optax.GradientTransformati
                 "ef21_server(total_weight=...).update(weight=None): pass weight=, the sum over clients that reported."
             )
         share = 1.0 if total_weight is None else weight / total_weight
-        known = jax.tree.map(lambda k, u: (k + share * u).astype(k.dtype), state, updates)
+        known = jax.tree.map(lambda k, u: (k + share * u).astype(k.dtype), state, decode(updates))
         return known, known
 
     return optax.GradientTransformationExtraArgs(_zeros, update_fn)
@@ -156,9 +163,10 @@ def momentum_correction(
         return MomentumState(_zeros(params), _zeros(params), compressor.init(params))
 
     def update_fn(updates, state, params=None, **extra_args):
+        updates = decode(updates)
         u = jax.tree.map(lambda u, g: momentum * u + g, state.velocity, updates)
         v = jax.tree.map(jnp.add, state.residual, u)
-        message, inner = compressor.update(v, state.compressor, params, **extra_args)
+        message, inner = compressor.update(_to_send(v, updates), state.compressor, params, **extra_args)
         _check("momentum_correction", message, inner, refuse)
         sent = decode(message)
         u = jax.tree.map(lambda u, s, old: jnp.where(jnp.isfinite(u), jnp.where(s != 0, 0, u), old), u, sent, state[0])
@@ -175,6 +183,12 @@ def _zeros(params: Tree) -> Tree:
         return _explicit.zeros_like(p, tree.wide_dtype(p) if floating else jnp.result_type(p))
 
     return jax.tree.map(one, params)
+
+
+def _to_send(sums: Tree, updates: Tree) -> Tree:
+    """The sums, which are more precise than updates in 16 bits unless optax forbids it; the state keeps the rest."""
+    is_narrow = any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(updates))
+    return optax.tree.cast_like(sums, updates) if is_narrow and _chains.must_keep_dtypes() else sums
 
 
 def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:

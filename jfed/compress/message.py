@@ -26,12 +26,16 @@ import optax
 
 from jfed import _machine, _marks, _noise, _origins
 from jfed import tree as _tree
+from jfed._distributed import _explicit
+from jfed._training import _chains, _optimizer
 from jfed.compress import _sharded, seeds
 from jfed.compress._encoded import Bound, Decoder, Encoded, is_encoded, nodes
 from jfed.core import Tree
 from jfed.statistics import is_running
 
 _STACKED = 2**22  # size of an array up to which a copy takes a GPU much less time than the launches of a search
+_PERMUTING = "rand_k", "random_k", "perm_k", "rotate"  # each makes other numbers of a seed than any other compressor
+_INTEGERS = "codes", "positions", "seed", "first"  # in the `rest` of jfed's own compressors
 
 
 class Source(NamedTuple):
@@ -82,6 +86,13 @@ _compiled = functools.partial(jax.jit, inline=True)
 
 @_compiled
 def _restored(node: Encoded) -> jax.Array:
+    is_own = str(getattr(node.decoder.function, "__module__", "")).startswith("jfed.")
+    for name in _INTEGERS if is_own else ():
+        if any(jnp.issubdtype(x.dtype, jnp.floating) for x in jax.tree.leaves(node.rest.get(name))):
+            raise ValueError(
+                f"decode(message of {node.decoder.name}): a link has computed with its {name} as with numbers. Put "
+                "compress.decoded() directly after the compressor; in an uplink, put the compressor last."
+            )
     return node.decoder.function(decode(node.payload), node.rest, *node.decoder.settings)
 
 
@@ -146,7 +157,8 @@ def operator(
 
     `encode` maps an array and its `Source` to `Encoded`. If it `draws` random numbers of the sender, `update` reads
     `key`; if it `shares` random numbers with all senders, `round`. A hash of the update and the parameters replaces
-    the one that is missing; see also `seeded`.
+    the one that is missing; see also `seeded`. Each link of a chain, and each group of `optax.partition`, draws
+    independently.
 
     Packing is optional: `rest = {"places": places}` costs 32 bits a position. The decoder is not sent. Define its
     function at the top level, and pass shapes as its hashable settings. Error feedback needs `contraction=True`, and an
@@ -192,14 +204,27 @@ def operator(
         return message
 
     def update_fn(updates, state, params=None, *, key=None, round=None, **extra_args):
+        is_shared = round is not None
         if draws and key is None:
             key = seeds.of_inputs(name, (updates, params))
+        elif shares and not is_shared and key is not None:  # both, since a loop may repeat either
+            round = (seeds.checksum((updates, params)) ^ _noise.words(_chains.own_key(key))).sum(dtype=jnp.uint32)
+        if shares and round is None:
+            round = seeds.of_inputs(name, (updates, params), missing="round")[0]
+        generator = name if name in _PERMUTING else "uniform"
+        if draws and name in _PERMUTING:  # it sends its seed, which must not give away the key of any noise before it
+            key = _chains.own_key(key)
+        elif draws:
+            key = _chains.own_key(key, generator)
+        if shares:
+            round = seeds.own_round(round, generator)
         source = _KeepingAxes if extra_args.get("keeps_axes") else Source
         source = _RoundedInSum if extra_args.get("rounds_in_sum") else source
-        if shares and round is None:
-            message = _not_linear(compressed(updates, key, seeds.of_inputs(name, (updates, params))[0], source))
-        else:
-            message = compressed(updates, key, round, source)
+        message = compressed(updates, key, round, source)
+        if shares and not is_shared:
+            message = _not_linear(message)
+        if is_encoded(message) and message.decoder.name == "over_tree":
+            _check_unmasked()
         # Arrays that are sent unchanged are not converted: JAX would cut numpy's int64 to 32 bits.
         return jax.tree.map(lambda x, sent: sent if is_encoded(sent) else x, updates, message, is_leaf=_as_one), state
 
@@ -235,7 +260,7 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
 
     `over_tree(top_k(0.01))` keeps the largest hundredth of the model's numbers, in whichever leaves they are;
     `over_tree(scaled_sign())` has one scale for the model. The message is a single node instead of a tree, so
-    `optax.masked` must be inside of `over_tree`, not around it.
+    under `optax.masked` it needs `decoded()` inside the mask.
 
     >>> from jfed import compress
     >>> largest = over_tree(compress.top_k(0.25))
@@ -257,6 +282,7 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
         return jnp.concatenate([x.reshape(-1).astype(dtype) for x in leaves])
 
     def update_fn(updates, state, params=None, **extra_args):
+        _check_unmasked()
         flat, state = chain.update(vector(updates), state, None if params is None else vector(params), **extra_args)
         leaves, structure = jax.tree.flatten(updates, is_leaf=is_running)
         like = tuple(None if is_running(x) else (x.shape, jnp.dtype(x.dtype).name) for x in leaves)
@@ -267,6 +293,16 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
     return _sharded.on_any_axes(
         optax.GradientTransformationExtraArgs(lambda params: chain.init(vector(params)), update_fn)
     )
+
+
+def _check_unmasked() -> None:
+    """Raises a `ValueError` if `optax.masked` would get the message of a whole tree, which is a single node."""
+    wrappers = _sharded, seeds, _explicit, _optimizer
+    if _chains.ends_a_mask((__name__, "jfed.compress.feedback", *(module.__name__ for module in wrappers))):
+        raise ValueError(
+            "over_tree(...): its message is one node, which optax.masked and optax.partition cannot put into the tree. "
+            "End the masked chain with compress.decoded(), or compress each array by itself."
+        )
 
 
 def _unravel(payload, rest, structure, like):

@@ -25,6 +25,7 @@ from jfed._distributed import _explicit
 from jfed.compress import _sharded
 from jfed.compress._wire import own_key, two_shots
 from jfed.compress.feedback import FeedbackState, error_feedback
+from jfed.compress.message import decode
 from jfed.compress.sign import scaled_sign
 from jfed.core import Tree
 
@@ -97,11 +98,10 @@ def one_bit_adam(
                 "one_bit_adam: this model keeps running statistics, which one bit cannot hold; take a model that "
                 "normalises by groups or layers."
             )
-        zeros = jax.tree.map(lambda x: _explicit.zeros_like(x, tree.wide_dtype(x)), params)
-        chunks = cut(ravel_pytree(zeros)[0], _workers(axis_name))
-        return OneBitAdamState(
-            jnp.zeros((), jnp.int32), zeros, zeros, jax.vmap(feedback.init)(chunks), feedback.init(chunks[0])
-        )
+        mu, nu = (jax.tree.map(lambda x: _explicit.zeros_like(x, tree.wide_dtype(x)), params) for _ in range(2))
+        chunks = cut(ravel_pytree(mu)[0], _workers(axis_name))
+        errors = jax.vmap(feedback.init)(chunks), feedback.init(chunks[0])
+        return OneBitAdamState(jnp.zeros((), jnp.int32), mu, nu, *errors)
 
     def warm_up(g: Tree, state: OneBitAdamState, key):
         """Updates both moments with the mean gradient, as Adam."""
@@ -120,6 +120,7 @@ def one_bit_adam(
 
     def update_fn(updates, state, params=None, *, key=None, **extra_args):
         del params, extra_args
+        updates = decode(updates)
         g = jax.tree.map(lambda g, m: g.astype(m.dtype), updates, state.mu)
         key = key if axis_name is None else own_key(key, axis_name)
         stages = _varying(warm_up, axis_name), _varying(compress, axis_name)

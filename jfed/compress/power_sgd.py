@@ -6,6 +6,7 @@ Notation of the paper: M a matrix [n, m], P [n, r], Q [m, r], r the rank.
 import functools
 import math
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -15,10 +16,11 @@ from jax import lax
 
 from jfed import _origins, _validate, messages, tree
 from jfed.compress import _sharded
-from jfed.compress.message import Decoder, Encoded
+from jfed.compress.message import Decoder, Encoded, decode
 from jfed.core import Tree
 from jfed.statistics import is_running
 
+_SHARDINGS = "out_sharding", "optimizer_sharding", "sharding_names"  # in the metadata of NNX, by its version
 _WIDEST_WINDOW = 7  # of usual convolutions
 
 
@@ -105,6 +107,7 @@ def post_compression_momentum(momentum: float = 0.9) -> optax.GradientTransforma
     trace = optax.trace(momentum)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None) -> tuple[Tree, Tree]:
+        updates = decode(updates)
         m, state = trace.update(updates, state, params)
         return jax.tree.map(jnp.add, updates, m), state
 
@@ -186,7 +189,20 @@ def _first_q(params: Tree, rank: int, seed: int, columns: slice) -> Tree:
             return ()
         return jnp.asarray(draw.normal(size=(math.prod(x.shape[columns]), rank)), tree.wide_dtype(x))
 
-    return jax.tree.map(first, params, is_leaf=is_running)
+    return jax.tree.map(_whole, jax.tree.map(first, params, is_leaf=is_running), is_leaf=_is_variable)
+
+
+def _is_variable(node: Any) -> bool:
+    """Whether a node is a variable of flax's NNX, which holds an array and says how that is split."""
+    return hasattr(node, "get_metadata")
+
+
+def _whole(node: Any) -> Any:
+    """Q is whole on each device, but its variable has been copied from that of the matrix."""
+    for name in _SHARDINGS if _is_variable(node) else ():
+        if node.get_metadata().get(name):
+            node.set_metadata(**node.get_metadata() | {name: (None, None)})
+    return node
 
 
 @functools.cache

@@ -17,6 +17,7 @@ from jax.flatten_util import ravel_pytree
 
 from jfed import _origins, _validate, tree
 from jfed.compress import _select, _sharded
+from jfed.compress.message import decode
 from jfed.compress.sparse import threshold
 from jfed.core import Tree
 
@@ -84,6 +85,9 @@ def prune(
 
     def update_fn(updates, state, params=None):
         _with_params("prune", params)
+        updates = decode(updates)
+        if jax.tree.map(jnp.shape, updates) != jax.tree.map(jnp.shape, params):
+            raise ValueError("prune(...): its updates have other shapes than the weights; put it last in an optimizer.")
         chosen = jax.tree.leaves(which(params))
         after = jax.tree.map(lambda w, u, kept: jnp.where(kept, w + u, 0), params, updates, state.kept)
         weights, _ = ravel_pytree([x for x, yes in zip(jax.tree.leaves(after), chosen, strict=True) if yes])
@@ -115,7 +119,7 @@ def frozen_zeros(*, which: Callable[[Tree], Tree] = kernels) -> optax.GradientTr
 
     def update_fn(updates, params):
         _with_params("frozen_zeros", params)
-        return jax.tree.map(one, updates, params, which(params))
+        return jax.tree.map(one, decode(updates), params, which(params))
 
     return optax.stateless(update_fn)
 
@@ -134,7 +138,6 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
 
     Of `params`, the pruned model, only the structure and the numbers of nonzeros are kept. `which` is that of `prune`.
 
-    >>> from jfed.compress import decode
     >>> link = nonzeros({"w": jnp.array([[0.0, 2.0], [0.0, 0.0]])})
     >>> change = {"w": jnp.array([[0.0, 0.5], [0.0, 0.0]])}
     >>> message, _ = link.update(change, link.init(change))
@@ -148,6 +151,7 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
         links.append(optax.identity() if room == x.size else threshold(0.0, capacity=max(room, 1) / x.size))
 
     def update_fn(updates, params):
+        updates = decode(updates)
         if jax.tree.structure(updates) != structure:
             raise ValueError(
                 f"nonzeros(params).update({jax.tree.structure(updates)}): it was made for {structure}; make it of the "

@@ -9,7 +9,7 @@ import optax
 from jax import lax
 
 from jfed import _noise, _origins, messages
-from jfed._training import _optimizer
+from jfed._training import _chains, _keys, _optimizer
 from jfed.core import Tree
 
 
@@ -20,13 +20,17 @@ class SeededState(NamedTuple):
     inner: Tree  # state of the transform
 
 
+_keys.Seeded.register(SeededState)
+
+
 @_origins.recorded
 def seeded(
     transform: optax.GradientTransformation, seed: int = 0, *, axis_name: str | None = None
 ) -> optax.GradientTransformationExtraArgs:
     """Counts steps, and passes a new `key` and `round` to the random compressors in a transform at each.
 
-    Step t has the key `fold_in(key(seed), t)` and the round t. A `key` or `round` that the loop passes comes first.
+    Step t has the key `fold_in(key(seed), t)` and the round t. A `key` or `round` that the loop passes comes first. In
+    the optimizer of a client, peer or local worker, jfed passes it the key of that one's step.
 
     Args:
       transform: a compressor, or a chain with some.
@@ -58,10 +62,25 @@ def seeded(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def of_inputs(name: str, inputs: Tree) -> jax.Array:
-    """A seed [2] uint32 for a compressor that lacks an extra argument. It has no state that could count steps."""
-    _say(name)
+def of_inputs(name: str, inputs: Tree, missing: str = "key") -> jax.Array:
+    """A seed [2] uint32 for a compressor that lacks an extra argument. It has no state that could count steps.
+
+    Args:
+      name: of the compressor.
+      inputs: its updates and parameters.
+      missing: the name of that argument, for a note.
+
+    Returns:
+      A hash of the inputs.
+    """
+    _say(name, missing)
     return checksum(inputs)
+
+
+def own_round(round: jax.Array | int, generator: str) -> jax.Array | int:
+    """The round from which the calling link draws what senders share; as `_chains.own_key` is to a key."""
+    earlier = _chains.earlier_draws(f"shared {generator}")
+    return _noise.scramble(_noise.scramble(jnp.asarray(round, jnp.uint32)) + earlier) if earlier else round
 
 
 @functools.partial(jax.jit, inline=True)
@@ -76,8 +95,8 @@ def checksum(tree: Tree) -> jax.Array:
 
 
 @functools.cache
-def _say(name: str) -> None:
+def _say(name: str, missing: str) -> None:
     messages.note(
-        f"{name} is passed no key or round, so the update and the parameters are its seed. Wrap it in "
+        f"{name} is passed no {missing}=, so the update and the parameters are its seed. Wrap it in "
         "compress.seeded(...) to draw anew when these repeat."
     )

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, tree
+from jfed._distributed import _varying
 from jfed._training import _clock, _keys, _optimizer
 from jfed.availability import Duration
 from jfed.availability.stragglers import exponential
@@ -105,6 +106,7 @@ def ad_psgd(
         read = jax.tree.map(jnp.array, models)  # a copy, so that a state may be donated
         return PairsState(models, inner, read, undrawn, zeros, jnp.zeros((), jnp.int32))
 
+    @_varying.on_any_types
     def round_fn(state: PairsState, cohort: Cohort, key: jax.Array) -> tuple[PairsState, dict]:
         key = _keys.portable(key)
         clients, arrives = by_peer("ad_psgd", cohort, n)
@@ -174,7 +176,8 @@ def _average_then_descend(
         x, g = tree.put(x, jnp.where(sound, i, now.due.shape[0]), measured), tree.without_running(g)
     mean = jax.tree.map(lambda x: ((x[i] + x[j]) / 2).astype(x.dtype), x)
     own_state = _keys.with_own_keys(tree.take(inner, i), key)
-    updates, after = optimizer.update(g, own_state, mean, round=now.round, value=loss)
+    own_key = _keys.for_seeded(own_state, lambda: key)
+    updates, after = optimizer.update(g, own_state, mean, round=now.round, value=loss, **own_key)
     own, after = tree.select(sound, (plus(mean, updates), after), (mean, tree.take(inner, i)))
     return x, mean, own, after
 

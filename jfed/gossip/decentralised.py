@@ -222,7 +222,8 @@ def _descent(
 
     def one(i: jax.Array, g: Tree, s: Tree, p: Tree, value: jax.Array) -> tuple[Tree, Tree]:
         s = _keys.with_own_keys(s, jax.random.fold_in(key, i))
-        return optimizer.update(g, s, p, round=state.round, value=value)
+        own_key = _keys.for_seeded(s, lambda: jax.random.fold_in(key, i))
+        return optimizer.update(g, s, p, round=state.round, value=value, **own_key)
 
     def descend(direction: Tree) -> tuple[Tree, Tree]:
         updates, after = jax.vmap(one)(jnp.arange(losses.shape[0]), direction, state.optimizer, z, losses)

@@ -161,7 +161,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: B
 
         sums = sums_of(shared._replace(epoch=epoch), client, carry.params, batch)
         carry = carry._replace(loss=_terms.with_batch(carry.loss, sums), examples=carry.examples + sums.examples)
-        return _descend(optimizer, shared, client, carry, sums, epoch, last=t + 1 >= client.steps)
+        return _descend(optimizer, shared, client, carry, sums, epoch, t, last=t + 1 >= client.steps)
 
     local_steps = _marks.LocalSteps(
         batch_size=batching.size, shuffles=batching.is_plain, batching=None if batching.is_plain else batching
@@ -221,7 +221,7 @@ def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epoc
 
         def end_of_pass(carry):
             last = t + chunks >= client.steps  # no further pass is completed
-            carry = _descend(optimizer, shared, client, carry, carry.so_far, t // chunks, last=last)
+            carry = _descend(optimizer, shared, client, carry, carry.so_far, t // chunks, t, last=last)
             return carry._replace(so_far=_nothing(shared))
 
         return jax.lax.cond((t + 1) % chunks == 0, end_of_pass, lambda c: c, carry)
@@ -350,12 +350,14 @@ def _descend(
     carry: Carry,
     sums: Sums,
     epoch: jax.Array,
+    t: jax.Array,
     *,
     last: jax.Array,
 ) -> Carry:
     """One step of the client optimizer along the mean gradient of a batch or a pass."""
     _optimizer.check_precision(carry.params)
     further = {"last": last} if accumulates(carry.optimizer) else {}
+    further |= _keys.for_seeded(carry.optimizer, lambda: jax.random.fold_in(_keys.of_client(shared, client), t))
     updates, state = optimizer.update(
         _mean(shared, sums, carry.params),
         carry.optimizer,

@@ -26,7 +26,7 @@ import optax
 
 from jfed import _machine, _origins, _validate, tree
 from jfed._jax import compatibility
-from jfed._training import _keys, _secrets
+from jfed._training import _chains, _keys, _secrets
 from jfed._training._influence import OwnNoise, with_noise
 from jfed.core import Cohort, Shared, Summation, Tree
 
@@ -39,6 +39,7 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
     client differs by at most 2 `clip`, so the guarantee of T rounds is
     `privacy.epsilon(noise=noise / 2, rounds=T, delta=...)`. Methods that send more than an update, such as SCAFFOLD and
     q-FedAvg, warn that it does not hold, as does error feedback around it, which sends the noise back; put it before.
+    It must also come before `rand_k` and `rotate` in other groups, whose messages hold a seed that is made of the key.
 
     The noise has standard deviation `noise` times `clip`, the largest norm of an update. An update that is not finite
     counts as zeros, since the server would notice its absence.
@@ -47,12 +48,18 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
     _validate.at_least_zero("local_gaussian", "noise", noise, "privacy.noise_for computes it from epsilon")
 
     def update_fn(
-        updates: Tree, state: Tree, params: Tree = None, *, key: jax.Array, **extra: Any
+        updates: Tree, state: Tree, params: Tree = None, *, key: jax.Array | None = None, **extra: Any
     ) -> tuple[Tree, Tree]:
         del params, extra
+        if key is None:
+            raise ValueError(
+                "local_gaussian(...).update(key=None): its noise needs a key. Pass key=, a secret one that is new for "
+                "each client and step."
+            )
         clipped, length = clip_to("local_gaussian", updates, clip)
         clipped = tree.select(jnp.isfinite(length), clipped, tree.zeros(clipped))
-        drawn = normal(state.key if isinstance(state, _secrets.SecretNoise) else key, clipped, noise * clip)
+        key = state.key if isinstance(state, _secrets.SecretNoise) else _chains.own_key(key)
+        drawn = normal(key, clipped, noise * clip)
         noisy = jax.tree.map(lambda u, c, e: (c + e).astype(u.dtype), updates, clipped, drawn)
         return with_noise(noisy, "local", noise), state
 

@@ -100,3 +100,17 @@ def test_seeded_gives_each_step_and_sender_its_own_key_and_yields_to_the_loop():
 
 def test_messages_without_a_round_do_not_claim_to_add_up():
     assert not jax.eval_shape(compress.random_k(0.5).update, X, optax.EmptyState())[0].decoder.linear
+
+
+def test_power_sgd_takes_a_matrix_that_is_split_by_columns():
+    devices = mesh_axes.mesh_of("explicit", model=4)
+    optimizer = optax.chain(compress.error_feedback(compress.power_sgd(1)), compress.decoded())
+    w = mesh_axes.put(jnp.ones((8, 8)), devices, None, "model")
+    updates, _ = jax.jit(optimizer.update, donate_argnums=1)(w, optimizer.init(w))
+    mesh_axes.assert_close(updates, w)
+
+    with jax.set_mesh(devices):
+        by_columns = nnx.with_partitioning(nnx.initializers.ones, (None, "model"))
+        net = nnx.Linear(8, 8, kernel_init=by_columns, rngs=nnx.Rngs(0))
+        state = nnx.Optimizer(net, optimizer, wrt=nnx.Param).opt_state
+    assert (8, 1) in [x.shape for x in jax.tree.leaves(state)]

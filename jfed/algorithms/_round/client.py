@@ -342,7 +342,13 @@ def _compressed(side: ClientSide, update: Tree, state: Tree, shared: Shared, cli
         state = _secrets.lent(state, jax.random.fold_in(client.state["secret"], _keys.OWN_NOISE))
     message = update
     if side.uplink is not None:
+        structure = jax.tree.structure(state)
         message, state = side.uplink.update(update, state, like, **extra_args)
+        if jax.tree.structure(state) != structure:  # type: ignore[operator]
+            raise ValueError(
+                "federated(uplink=...): a link changes the structure of its state, as it does if it follows a "
+                "compressor. Put the compressor last."
+            )
     return message, _secrets.taken_back(state) if has_secret else state
 
 

@@ -46,6 +46,10 @@ class Combination:
         clients.drawn.check(None, side.work)
         return {}
 
+    def distortion(self) -> tuple[str, str] | None:
+        """How the mean differs from that of the messages, in a way that `shortened` does not tell; and a fix."""
+        return None
+
     def shortened(
         self, side: ClientSide, message: Tree, shared: Shared, client: Cohort
     ) -> tuple[jax.Array | None, Cohort]:

@@ -70,6 +70,12 @@ class Encoded(Combination):
         without_secret = _secrets.deployed(shared, shared.key)  # since the rows travel
         return {"summation": Static(self.summed_as), "summed": self.summed_as.prepare(state, without_secret, clients)}
 
+    def distortion(self) -> tuple[str, str] | None:
+        """Noise for clients clips their messages, and only a `Protection` tells them by how much."""
+        if not self.summed_as.apart or self.protection.scale is not None:
+            return None
+        return "its summation clips them", "Take error_feedback, or the summed_as of privacy.mechanism"
+
     def shortened(
         self, side: ClientSide, message: Tree, shared: Shared, client: Cohort
     ) -> tuple[jax.Array | None, Cohort]:

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _validate, messages, tree
 from jfed._training import _keys, _optimizer
 from jfed.algorithms._round import client
 from jfed.algorithms._round.client import ClientSide, Trained
@@ -90,18 +90,33 @@ def first_state(parts: Parts, params: Tree) -> FederatedState:
         return shared._replace(extra=parts.broadcast(parts.server.init(params), shared, clients))
 
     all_clients = client.first_states(parts.side, params, shared_with)
-    return FederatedState(
+    state = FederatedState(
         params=params,
         aggregator=_optimizer.strongly_typed(parts.combination.init(parts.side, params)),
         server=_optimizer.strongly_typed(parts.server.init(params)),
         **all_clients,
         round=jnp.zeros((), jnp.int32),
     )
+    _warn_if_sums_part(parts, state)
+    return _optimizer.unshared(state)
 
 
 def knows_model(state: Tree) -> bool:
     """Whether clients have the model from a function around the method, which also counts its bytes."""
     return isinstance(state, FederatedState) and bool(jax.tree.leaves(state.known))
+
+
+def _warn_if_sums_part(parts: Parts, state: FederatedState) -> None:
+    """Warns if clients add up their messages, as in EF21, and the server will not have the same sum."""
+    if not _optimizer.nodes(state.uplink, _optimizer.SummedByServer):
+        return
+    fault = parts.combination.distortion()
+    kept = {x.shape for x in jax.tree.leaves((state.server, state.aggregator))}
+    if not kept or (kept == {()} and any(x.ndim for x in jax.tree.leaves(state.params))):  # at most a count of steps
+        fault = "it keeps no sum", "Give server=optax.chain(compress.ef21_server(), optax.sgd(1.0))"
+    if fault is not None:
+        what = f"federated(uplink=ef21(...)): the server must add up the messages as they were sent, but {fault[0]}"
+        messages.warn(messages.DoubtfulTraining, what, fault[1])
 
 
 def _broadcast(parts: Parts, state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[Shared, Cohort]:
@@ -126,10 +141,23 @@ def _step(parts: Parts, state: FederatedState, trained: Trained, combined: Combi
         server, numbers = server
         may_have_reports = readable.get("reports", 1) > 0
         metrics["server"] = {name: jnp.where(may_have_reports, x, jnp.nan) for name, x in numbers.items()}
+    _check_step(updates, state.params)
     after = optax.apply_updates(state.params, updates), server
     if combined.steps is not None:
         after = tree.select(combined.steps, after, (state.params, state.server))
     return *after, metrics
+
+
+def _check_step(updates: Tree, params: Tree) -> None:
+    """Raises a `ValueError` if a step would be broadcast into the model, as the rows of all clients would."""
+    steps = tree.by_path(updates)
+    for path, x in tree.by_path(params).items():
+        if path in steps and jnp.ndim(steps[path]) > x.ndim:
+            raise ValueError(
+                f"federated(aggregator, server): the step{f' at {path!r}' if path else ''} has the shape "
+                f"{jnp.shape(steps[path])}, and the model {x.shape}. Let the aggregator combine every leaf, as "
+                "optax.partition({'robust': aggregate.median(), 'others': aggregate.mean()}, labels) does."
+            )
 
 
 def _remember(parts: Parts, state: FederatedState, trained: Trained, combined: Combined) -> tuple[Tree, Tree]:

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import tree
+from jfed import messages, tree
 from jfed.algorithms._round.client import ClientSide, Received, Trained, warn_if_cut
 from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import Cohort, Shared, Tree
@@ -30,10 +30,16 @@ class Aggregated(Stacked):
     Attributes:
       aggregator: maps the stack to its aggregate.
       skips_empty_rounds: whether its state stays without messages, so that the old one need not be kept.
+      is_mean: whether it combines the rows by their weighted mean.
     """
 
     aggregator: optax.GradientTransformationExtraArgs
     skips_empty_rounds: bool = False
+    is_mean: bool = False
+
+    def distortion(self) -> tuple[str, str] | None:
+        """Any rule but the mean has one."""
+        return None if self.is_mean else ("its aggregator takes no mean", "Take error_feedback, or no aggregator")
 
     def init(self, side: ClientSide, params: Tree) -> Tree:
         """The aggregator's state, for one decoded message."""
@@ -43,11 +49,22 @@ class Aggregated(Stacked):
         """Applies the aggregator; the server steps if a client has reported."""
         of_clients = {"weights": trained.kept["weight"], "ids": trained.clients.ids}
         mean, after = self.aggregator.update(trained.kept["message"], state, params, **of_clients, **trained.of_round())
+        _warn_if_by_slot(after, state)
         warn_if_cut("federated(aggregator)", "state", after, state)
         after, has_reports = in_dtypes(after, state), trained.added["reports"] > 0
         if not self.skips_empty_rounds:
             after = tree.select(has_reports, after, state)
         return Combined(like_model(side, mean, trained), after, {}, trained.totals(), steps=has_reports)
+
+
+def _warn_if_by_slot(after: Tree, state: Tree) -> None:
+    if list(map(jnp.shape, jax.tree.leaves(after))) != list(map(jnp.shape, jax.tree.leaves(state))):
+        messages.warn(
+            messages.DoubtfulTraining,
+            "federated(aggregator=...): a link before the rule keeps a state for each slot of the cohort, whichever "
+            "client is in it",
+            "Give that link as uplink=, whose state belongs to the client, or put it after the rule",
+        )
 
 
 def one_message(side: ClientSide, params: Tree) -> Tree:

@@ -71,7 +71,7 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     key = jax.eval_shape(lambda: jax.random.key(0, impl="threefry2x32"))
     shapes, structure = jax.tree.flatten((request.params, microbatch, key))
     if request.microbatches > 1 and _marks.of(request.loss).made_of is None:
-        _workers.refuse_sum("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
+        _workers.check_mean("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
     total = _workers.total_of("on_mesh", request.loss)
     with _vocabulary.is_split(request.size("tensor") > 1):
         program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)

@@ -69,7 +69,8 @@ class Local(NamedTuple):
         def one_step(carry: tuple[Tree, Tree], part: tuple[jax.Array, Tree]) -> tuple[tuple[Tree, Tree], jax.Array]:
             (local, state), (t, batch) = carry, part
             value, gradient = self.gradient_of(local, batch, jax.random.fold_in(turn.own_key, t))
-            updates, state = self.inner.update(gradient, state, local, value=value)
+            own_key = _keys.for_seeded(state, lambda: jax.random.fold_in(turn.own_key, t))
+            updates, state = self.inner.update(gradient, state, local, value=value, **own_key)
             after = (_optimizer.stepped(local, updates), state), value
             if turn.completed is None:
                 return after

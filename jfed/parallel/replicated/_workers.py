@@ -23,7 +23,7 @@ from jfed._training import _keys, _optimizer
 from jfed.collectives import _buckets, _own, all_reduced, compressed, dedicated_servers_all_reduce
 from jfed.compress.words import named
 from jfed.core import Tree
-from jfed.tree import ratio, sum_and_gradient, wide, zeros
+from jfed.tree import has_running, ratio, sum_and_gradient, wide, zeros
 
 
 class Workers(NamedTuple):
@@ -219,8 +219,10 @@ def _by_uplink(where: str, workers: Workers, all_reduce: Callable | None, uplink
     ) -> tuple:
         own = jax.random.fold_in(key, lax.axis_index(workers.axis_name))
         given = {"key": own, "round": round, "present": present} | ({"_buckets": buckets} if buckets else {})
-        mean, state = link.update(tree, _keys.with_own_keys(state, own), params, **given)
-        return mean, lax.pmean(number, workers.axis_name), state
+        mean, after = link.update(tree, _keys.with_own_keys(state, own), params, **given)
+        if all_reduce is None:  # `averaged` does not see the uplink's state
+            after = _optimizer.unless_lost(after, state, mean, workers.axis_name)
+        return mean, lax.pmean(number, workers.axis_name), after
 
     return Mean(link.init, update_by_link)
 
@@ -336,6 +338,21 @@ def _check_loss(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
         )
     else:
         refuse_sum(where, loss, params, batch, key, parts)
+
+
+def check_mean(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.Array, parts: int) -> None:
+    """Checks a loss whose microbatches are batches of their own: one number must be a plain mean over examples."""
+    refuse_sum(where, loss, params, batch, key, parts)
+    loss = _unfilled(loss)
+    returned = jax.eval_shape(loss, params, batch, key)
+    is_one_number = isinstance(returned, jax.ShapeDtypeStruct) and returned.shape == ()
+    if is_one_number and not has_running(params) and influence_each_other(loss, params, batch, key):
+        messages.warn(
+            messages.DoubtfulTraining,
+            f"{where}(loss=...): it is no mean over its examples, so {parts} microbatches do not have the gradient of "
+            "the whole batch",
+            "Return a pair (total, count), such as the sum over tokens and their number, or one loss for each example",
+        )
 
 
 def refuse_sum(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.Array, parts: int) -> None:
