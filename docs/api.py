@@ -24,7 +24,7 @@ TOPICS = {
     "Distributed training": (
         "cluster mesh parallel parallel.replicated parallel.mesh parallel.schedules parallel.hybrid parallel.server "
         "parallel.layers parallel.layers.layered parallel.layers.networks parallel.layers.tensor "
-        "parallel.layers.conjugate"
+        "parallel.layers.conjugate parallel.pipeline"
     ),
     "Collectives and their costs": (
         "collectives collectives.compressed collectives.cost analysis analysis.count analysis.network analysis.lint "
@@ -89,7 +89,8 @@ def entries(room: str) -> list[str]:
         value = values[name]
         own_name = getattr(value, "__name__", name)
         is_alias = own_name != name and values.get(own_name) is value
-        return not is_alias and not any(part.get(name) is value for part in parts)
+        is_repeated = name.isupper() and any(offered(other).get(name) is value for other in ROOMS[: ROOMS.index(room)])
+        return not is_alias and not is_repeated and not any(part.get(name) is value for part in parts)
 
     first = FIRST.get(room, "").split()
     others = [name for name in values if name not in first and is_listed(name)]

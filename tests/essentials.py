@@ -24,6 +24,12 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "privacy/test_sensitivity.py": ["privacy/sensitivity a_client_moves_the_release"],
     "test_local.py": ["local"],
     "compress/test_common.py": ["compress/common within_its_bounds a_sharded_array on_a_manual_axis"],
+    "helpers/own_maps.py": [
+        "parallel/own_maps a_part_has a_pipeline_has",
+        "collectives/own_maps",
+        "run/own_maps own_run",
+    ],
+    "compress/test_chains.py": ["compress/chains after_a_compressor draw_independently"],
     "reduces.py": ["collectives/common"],
     "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
     "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],
