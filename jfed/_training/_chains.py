@@ -6,15 +6,17 @@ calls that are in progress while a step is traced.
 """
 
 import functools
+import inspect
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import jax
 import optax
 
-from jfed._training import _keys
+from jfed._training import _keys, _optimizer
+from jfed.core import Tree
 
 _JAX = "jax", "jaxlib", "contextlib"  # the packages through which a call of JAX passes
 _DRAWS = "draws of jfed"  # among the locals of the outermost chain, so that the record ends with its call
@@ -53,22 +55,42 @@ def _finished_links() -> dict[types.CodeType, str]:
     }
 
 
-def ends_a_mask(passing: tuple[str, ...]) -> bool:
+def meets_a_mask(passing: tuple[str, ...]) -> bool:
     """Whether `optax.masked` gets the result of the calling link, and will look for the leaves of its mask there.
 
-    `passing` names the modules whose functions return what a link within them has returned.
+    The link may end the masked chain, or come before it. `passing` names the modules whose functions return what a
+    link within them has returned.
     """
     masked = optax.masked(optax.identity(), True).update.__code__
     for frame in _callers():
         module = frame.f_globals.get("__name__", "")
         if frame.f_code is masked:
-            return not jax.tree_util.treedef_is_leaf(jax.tree.structure(frame.f_locals["mask_tree"]))
+            return _is_tree(frame.f_locals["mask_tree"])
         if _finished_links().get(frame.f_code) == "new_state":
-            if len(frame.f_locals["new_state"]) + 1 < len(frame.f_locals["state"]):
-                return False
+            if following := _following_links(frame):
+                return _has_a_mask(following[0])
         elif module not in (__name__, *passing) and module.partition(".")[0] not in _JAX:
             return False
     return False
+
+
+def _following_links(chain: types.FrameType) -> list[Callable]:
+    """The `update` of each link after the one that a call of `optax.chain` or `optax.named_chain` is running."""
+    variables = chain.f_locals
+    parts = variables["update_fns"] if "update_fns" in variables else [part for _, part in variables["transforms"]]
+    return [link for part in parts[len(variables["new_state"]) + 1 :] for link in _optimizer.links(part)]
+
+
+def _has_a_mask(link: Callable) -> bool:
+    """Whether a link is `optax.masked` or `optax.partition` with a tree, and not with a function or a single label."""
+    if not inspect.isfunction(link) or not link.__module__.startswith("optax."):
+        return False
+    variables = inspect.getclosurevars(link).nonlocals
+    return _is_tree(variables.get("mask", variables.get("param_labels", True)))
+
+
+def _is_tree(mask: Tree) -> bool:
+    return not jax.tree_util.treedef_is_leaf(jax.tree.structure(mask))
 
 
 def must_keep_dtypes() -> bool:
@@ -83,6 +105,7 @@ class Handler(NamedTuple):
     name: str  # of the transform, or else of the function
     is_link: bool  # False for a helper that other code has called, such as `optax.apply_updates`
     only_reads: bool  # it lists the leaves or compares the structure, and builds no tree of other arrays
+    is_identity: bool = False  # it is `optax.scale(1)`
 
 
 def handler(below: str) -> Handler | None:
@@ -101,7 +124,9 @@ def handler(below: str) -> Handler | None:
         owner, *inner = function.split(".")
         only_reads = entry in ("leaves", "tree_leaves", "structure", "tree_structure")
         if any("update" in name for name in inner):
-            return Handler(owner, is_link=True, only_reads=only_reads)
+            factor = frame.f_locals.get("step_size") if owner == "scale" else None
+            is_identity = isinstance(factor, int | float) and factor == 1
+            return Handler(owner, is_link=True, only_reads=only_reads, is_identity=is_identity)
         helper = Handler(owner, is_link=False, only_reads=only_reads)
     return helper
 

@@ -92,9 +92,15 @@ class Encoded:
 
 def _flatten(node: Encoded) -> tuple[tuple, tuple]:
     handler = _chains.handler(__name__)
+    if handler is not None and handler.is_identity:  # it gets no array, since a factor of 1.0 would make codes floats
+        return (), (node,)
     if handler is not None and handler.is_link and not handler.only_reads and not _stays_valid(node, handler.name):
         _refuse(handler, node)
     return (node.payload, node.rest), (node.decoder, node.bound)
+
+
+def _unflatten(static: tuple, children: Any) -> Encoded:
+    return Encoded(*children, *static) if children else static[0]
 
 
 def _flatten_with_keys(node: Encoded) -> tuple[tuple, tuple]:
@@ -106,11 +112,7 @@ def _stays_valid(node: Encoded, link: str) -> bool:
     """Whether a link of optax does to the arrays of a node what it would do to the values that they stand for."""
     if link in ("masked", "partition", "conditionally_transform"):
         return True
-    if link in (
-        "MultiSteps",
-        "conditionally_mask",
-        "set_to_zero",
-    ):
+    if link in ("MultiSteps", "conditionally_mask", "set_to_zero"):
         return node.decoder.name != "sign"  # they set all arrays to zero, and a sign has no code for 0
     if link == "zero_nans":
         return bool(node.payload) or any(jnp.result_type(x) == jnp.float32 for x in jax.tree.leaves(node.rest))
@@ -126,9 +128,7 @@ def _refuse(handler: _chains.Handler, node: Encoded) -> NoReturn:
 
 
 _optimizer.Message.register(Encoded)
-jax.tree_util.register_pytree_with_keys(
-    Encoded, _flatten_with_keys, lambda static, children: Encoded(*children, *static), _flatten
-)
+jax.tree_util.register_pytree_with_keys(Encoded, _flatten_with_keys, _unflatten, _flatten)
 
 
 def is_encoded(node: Any) -> bool:

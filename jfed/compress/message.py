@@ -298,10 +298,10 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
 def _check_unmasked() -> None:
     """Raises a `ValueError` if `optax.masked` would get the message of a whole tree, which is a single node."""
     wrappers = _sharded, seeds, _explicit, _optimizer
-    if _chains.ends_a_mask((__name__, "jfed.compress.feedback", *(module.__name__ for module in wrappers))):
+    if _chains.meets_a_mask((__name__, "jfed.compress.feedback", *(module.__name__ for module in wrappers))):
         raise ValueError(
-            "over_tree(...): its message is one node, which optax.masked and optax.partition cannot put into the tree. "
-            "End the masked chain with compress.decoded(), or compress each array by itself."
+            "over_tree(...): its message is one node, which optax.masked and optax.partition cannot take apart. "
+            "Put compress.decoded() directly after it, or compress each array by itself."
         )
 
 

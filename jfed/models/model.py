@@ -74,7 +74,7 @@ def from_nnx(
         )
     sources = _flax_losses.sources_of("from_nnx", losses, takes_types=True)
     fixed = _fixed_arrays.FixedArrays(make)
-    module = nnx.eval_shape(fixed.module)  # allocates nothing and starts no backend
+    module = fixed.abstract_module()
     use_linear(module)
     tell_nnx_layers(module)
     graphdef, state = nnx.split(module)

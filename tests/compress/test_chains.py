@@ -49,6 +49,13 @@ def test_a_users_link_that_scales_packed_positions_is_refused_when_they_are_deco
         updated(optax.chain(compress.top_k(0.25), halved, compress.decoded()), MATRIX)
 
 
+@pytest.mark.parametrize("one", [1, 1.0])
+def test_a_factor_of_one_leaves_a_message_as_it_is(one):
+    compressor = optax.chain(compress.top_k(0.25), compress.quantize(4))
+    found = updated(optax.chain(compressor, optax.scale(one)), MATRIX)
+    np.testing.assert_array_equal(compress.decode(found)["w"], compress.decode(updated(compressor, MATRIX))["w"])
+
+
 def test_a_sketch_may_be_scaled():
     sketch = compress.count_sketch(3, 8)
     scaled = updated(optax.chain(sketch, optax.scale(0.5), compress.decoded()), MATRIX)
@@ -57,9 +64,11 @@ def test_a_sketch_may_be_scaled():
 
 def test_a_message_of_the_whole_tree_must_be_decoded_within_its_mask():
     whole = compress.over_tree(compress.top_k(0.25))
-    for inner in whole, optax.chain(whole, compress.natural()), compress.error_feedback(whole):
-        with pytest.raises(ValueError, match=r"over_tree.*End the masked chain with compress\.decoded"):
-            updated(optax.masked(inner, {"w": True}), MATRIX)
+    inners = whole, optax.chain(whole, compress.natural()), compress.error_feedback(whole)
+    before = optax.named_chain(("whole", whole), ("masked", optax.masked(compress.natural(), {"w": True})))
+    for link in *(optax.masked(inner, {"w": True}) for inner in inners), before:
+        with pytest.raises(ValueError, match=r"over_tree.*optax\.masked.*compress\.decoded"):
+            updated(link, MATRIX)
     found = updated(optax.masked(optax.chain(whole, compress.decoded()), {"w": True}), MATRIX)
     assert np.count_nonzero(found["w"]) == 12
 
@@ -130,7 +139,12 @@ def test_a_seeded_optimizer_of_workers_draws_for_each_of_them_and_keeps_its_coun
 
 def test_a_link_draws_the_same_however_often_it_is_traced():
     both = optax.chain(drawing("local_gaussian"), drawing("local_gaussian"))
-    traced_twice = optax.MultiSteps(both, 1).gradient_transformation()
+
+    def update(*args, **extra_args):
+        jax.eval_shape(lambda: both.update(*args, **extra_args))
+        return both.update(*args, **extra_args)
+
+    traced_twice = optax.chain(optax.GradientTransformationExtraArgs(both.init, update))
     assert_close(updated(traced_twice, EQUAL), updated(both, EQUAL))
 
 
@@ -187,6 +201,12 @@ def test_a_link_with_state_before_an_aggregator_warns_and_cannot_be_scanned():
     with pytest.warns(messages.DoubtfulTraining, match="a state for each slot"), jax.numpy_rank_promotion("allow"):
         with pytest.raises(ValueError, match="changes the shape of 'aggregator/0/trace'"):
             traced_rounds(aggregator=optax.chain(optax.trace(0.9), aggregate.median()))
+
+
+def test_a_conditional_link_before_an_aggregator_is_refused():
+    accumulating = optax.MultiSteps(optax.identity(), 2).gradient_transformation()
+    with pytest.raises(ValueError, match="a state for each slot.*uplink="), jax.numpy_rank_promotion("allow"):
+        traced_rounds(aggregator=optax.chain(accumulating, aggregate.median()))
 
 
 def test_a_server_that_returns_a_message_is_refused():

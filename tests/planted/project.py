@@ -83,8 +83,8 @@ FAULTS = [
     Fault(
         "manual: the reference lists aliases",
         "docs/api.py",
-        "return not is_alias and not any(",
-        "return not any(",
+        "return not is_alias and not is_repeated",
+        "return not is_repeated",
         "tests/test_readme.py -k list_of_public_names",
     ),
     Fault(

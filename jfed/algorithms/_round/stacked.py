@@ -14,6 +14,12 @@ from jfed.algorithms._round.client import ClientSide, Received, Trained, warn_if
 from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import Cohort, Shared, Tree
 
+_BY_SLOT = (
+    "federated(aggregator=...): a link before the rule keeps a state for each slot of the cohort, whichever client is "
+    "in it"
+)
+_AS_UPLINK = "Give that link as uplink=, whose state belongs to the client, or put it after the rule"
+
 
 class Stacked(Combination):
     """Keeps `"message"` and `"weight"` of each client, leaves [C, ...]; a subclass says what becomes of them."""
@@ -48,7 +54,13 @@ class Aggregated(Stacked):
     def combine(self, side: ClientSide, state: Tree, params: Tree, trained: Trained) -> Combined:
         """Applies the aggregator; the server steps if a client has reported."""
         of_clients = {"weights": trained.kept["weight"], "ids": trained.clients.ids}
-        mean, after = self.aggregator.update(trained.kept["message"], state, params, **of_clients, **trained.of_round())
+        stack, extra_args = trained.kept["message"], of_clients | trained.of_round()
+        try:
+            mean, after = self.aggregator.update(stack, state, params, **extra_args)
+        except TypeError as error:
+            if not self._takes_state_by_slot(stack, params, extra_args):
+                raise
+            raise ValueError(f"{_BY_SLOT}. {_AS_UPLINK}.") from error
         _warn_if_by_slot(after, state)
         warn_if_cut("federated(aggregator)", "state", after, state)
         after, has_reports = in_dtypes(after, state), trained.added["reports"] > 0
@@ -56,15 +68,18 @@ class Aggregated(Stacked):
             after = tree.select(has_reports, after, state)
         return Combined(like_model(side, mean, trained), after, {}, trained.totals(), steps=has_reports)
 
+    def _takes_state_by_slot(self, stack: Tree, params: Tree, extra_args: dict) -> bool:
+        """Whether the aggregator runs if its state is made for the whole stack, as `optax.MultiSteps` needs it."""
+        try:
+            jax.eval_shape(lambda: self.aggregator.update(stack, self.aggregator.init(stack), params, **extra_args))
+        except Exception:
+            return False
+        return True
+
 
 def _warn_if_by_slot(after: Tree, state: Tree) -> None:
     if list(map(jnp.shape, jax.tree.leaves(after))) != list(map(jnp.shape, jax.tree.leaves(state))):
-        messages.warn(
-            messages.DoubtfulTraining,
-            "federated(aggregator=...): a link before the rule keeps a state for each slot of the cohort, whichever "
-            "client is in it",
-            "Give that link as uplink=, whose state belongs to the client, or put it after the rule",
-        )
+        messages.warn(messages.DoubtfulTraining, _BY_SLOT, _AS_UPLINK)
 
 
 def one_message(side: ClientSide, params: Tree) -> Tree:

@@ -28,11 +28,17 @@ class FixedArrays:
         nnx = _flax.package("nnx")
         module = self._make(nnx.Rngs(0 if key is None else key))
         in_state = {path for path, _ in nnx.to_flat_state(nnx.state(module))}
-        for path, node in list(nnx.iter_graph(module)):
-            attributes = vars(node) if isinstance(node, nnx.Module) else {}
-            for name, value in list(attributes.items()):
-                if isinstance(value, jax.Array) and (*path, name) not in in_state:
-                    setattr(node, name, nnx.data(value))
+        for path, node, name, value in _attributes(module):
+            if isinstance(value, jax.Array) and path not in in_state:
+                setattr(node, name, nnx.data(value))
+        return module
+
+    def abstract_module(self) -> Any:
+        """The module without any number; it allocates nothing and starts no backend."""
+        module = _flax.package("nnx").eval_shape(self.module)
+        for _, node, name, value in _attributes(module):
+            if isinstance(value, jax.ShapeDtypeStruct):  # which older versions of flax leave out of the state
+                vars(node)[name] = np.zeros(0)
         return module
 
     def values(self) -> dict[tuple, Any]:
@@ -61,6 +67,13 @@ class FixedArrays:
             arrays = jax.jit(lambda key: programs.run(program, key)[: len(paths)])(key)
         on_host = (x if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else np.asarray(x) for x in arrays)
         return of_numpy, dict(zip(paths, on_host, strict=True))
+
+
+def _attributes(module: Any) -> list[tuple[tuple, Any, str, Any]]:
+    """The path, owner, name and value of each attribute of a module and of its submodules."""
+    nnx = _flax.package("nnx")
+    owners = [(path, node) for path, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
+    return [((*path, name), node, name, value) for path, node in owners for name, value in vars(node).items()]
 
 
 def _check_draws(program: Jaxpr, paths: list[tuple]) -> None:
