@@ -12,7 +12,7 @@ import quadratic
 from methods import as_masked_integers
 from problem import PARAMS, POPULATION, SIZES, cohort_of
 
-from jfed import aggregate, algorithms, compress, local, run, sampling
+from jfed import aggregate, algorithms, compress, local, messages, run, sampling
 from jfed.algorithms import compressed_downlink, fedadam, fedavg, federated, fedsgd
 from jfed.clients import vectorised
 from jfed.core import Population, make_cohort
@@ -289,3 +289,22 @@ def test_an_uplink_that_looks_at_params_finds_them_in_the_shape_of_the_message()
         for method in (algorithms.scaffold(WORK, num_clients=12, uplink=uplink) for uplink in (decays, None))
     )
     problem.close(found, jax.tree.map(lambda w, w_0: w - 0.5 * w_0, plain, PARAMS))
+
+
+def trace_with_uplink(change, **options):
+    method = federated(WORK, uplink=optax.stateless(lambda update, params: change(update)), **options)
+    jax.eval_shape(lambda: method.round(method.init(PARAMS), cohort_of([0, 1], WORK), KEY))
+
+
+def test_a_message_that_does_not_decode_to_the_shapes_of_the_model_is_named():
+    with pytest.raises(ValueError, match=r"uplink.*shape \(.*\) decodes to shape .*compress.operator"):
+        trace_with_uplink(functools.partial(jax.tree.map, jnp.ravel))
+    with pytest.raises(ValueError, match=r"uplink.*2 arrays decodes to 1"):
+        trace_with_uplink(lambda update: update["b"])
+
+
+def test_a_message_that_is_broadcast_into_the_model_warns_unless_the_server_decodes_it():
+    means = functools.partial(jax.tree.map, jnp.mean)
+    trace_with_uplink(means, server=optax.stateless(lambda mean, params: jax.tree.map(jnp.full_like, params, mean)))
+    with pytest.warns(messages.DoubtfulTraining, match=r"decodes to shape \(\), and is broadcast"):
+        trace_with_uplink(means)

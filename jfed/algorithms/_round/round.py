@@ -20,6 +20,8 @@ from jfed.algorithms._round.client import ClientSide, Trained
 from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import ClientMap, Cohort, Shared, Traffic, Tree
 
+_DECLARE_MESSAGE = 'Declare its message by compress.operator, as in "Your own compressor" of docs/compression.md'
+
 
 class FederatedState(NamedTuple):
     """State of a federated method between rounds.
@@ -135,14 +137,23 @@ def _broadcast(parts: Parts, state: FederatedState, cohort: Cohort, key: jax.Arr
 def _step(parts: Parts, state: FederatedState, trained: Trained, combined: Combined) -> tuple[Tree, Tree, dict]:
     """The model and the server optimizer's state after its step, and the metrics that it has added."""
     readable = trained.of_round() | {"extra": trained.shared.extra} | combined.readable
-    updates, server = parts.server.update(combined.mean, state.server, state.params, **readable)
     metrics = {}
-    if isinstance(server, WithMetrics):
-        server, numbers = server
-        may_have_reports = readable.get("reports", 1) > 0
-        metrics["server"] = {name: jnp.where(may_have_reports, x, jnp.nan) for name, x in numbers.items()}
-    _check_step(updates, state.params)
-    after = optax.apply_updates(state.params, updates), server
+    try:
+        updates, server = parts.server.update(combined.mean, state.server, state.params, **readable)
+        if isinstance(server, WithMetrics):
+            server, numbers = server
+            may_have_reports = readable.get("reports", 1) > 0
+            metrics["server"] = {name: jnp.where(may_have_reports, x, jnp.nan) for name, x in numbers.items()}
+        _check_step(updates, state.params)
+        params = optax.apply_updates(state.params, updates)
+    except (TypeError, ValueError) as error:
+        misfit = _misfit(parts.side, trained)
+        if misfit and _steps_without_uplink(parts, state, trained, readable):
+            raise ValueError(f"{misfit}. {_DECLARE_MESSAGE}.") from error
+        raise
+    if parts.side.uplink is not None:
+        _warn_if_broadcast(parts.side, trained, updates, params=state.params)
+    after = params, server
     if combined.steps is not None:
         after = tree.select(combined.steps, after, (state.params, state.server))
     return *after, metrics
@@ -158,6 +169,44 @@ def _check_step(updates: Tree, params: Tree) -> None:
                 f"{jnp.shape(steps[path])}, and the model {x.shape}. Let the aggregator combine every leaf, as "
                 "optax.partition({'robust': aggregate.median(), 'others': aggregate.mean()}, labels) does."
             )
+
+
+def _warn_if_broadcast(side: ClientSide, trained: Trained, updates: Tree, *, params: Tree) -> None:
+    """Warns if a step has the wrong shapes of the uplink's message; a server may also decode that message itself."""
+    if _shapes(updates) != _shapes(params) and (misfit := _misfit(side, trained)):
+        messages.warn(messages.DoubtfulTraining, f"{misfit}, and is broadcast into the model", _DECLARE_MESSAGE)
+
+
+def _misfit(side: ClientSide, trained: Trained) -> str:
+    """Says how the uplink's message decodes to other arrays than the update that it stands for; "" if it does not."""
+    if side.uplink is None:
+        return ""
+    given = _shapes(jax.eval_shape(side.decoded_model, trained.shared))
+    decoded = _shapes(jax.eval_shape(side.decoded, trained.message, trained.shared))
+    if len(given) != len(decoded):
+        return f"federated(uplink=...): the message of {len(given)} arrays decodes to {len(decoded)}"
+    for shape, decoded_shape in zip(given, decoded, strict=True):
+        if shape != decoded_shape:
+            return f"federated(uplink=...): the message of an array of shape {shape} decodes to shape {decoded_shape}"
+    return ""
+
+
+def _steps_without_uplink(parts: Parts, state: FederatedState, trained: Trained, readable: dict) -> bool:
+    """Whether the server could step along an update that no uplink has changed."""
+
+    def stepped() -> Tree:
+        update = parts.side.decoded_model(trained.shared)
+        return optax.apply_updates(state.params, parts.server.update(update, state.server, state.params, **readable)[0])
+
+    try:
+        jax.eval_shape(stepped)
+    except Exception:
+        return False
+    return True
+
+
+def _shapes(arrays: Tree) -> list[tuple[int, ...]]:
+    return [jnp.shape(x) for x in jax.tree.leaves(arrays)]
 
 
 def _remember(parts: Parts, state: FederatedState, trained: Trained, combined: Combined) -> tuple[Tree, Tree]:
