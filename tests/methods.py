@@ -1,6 +1,7 @@
 """Every method, ready for the tests that hold for all of them. A new method joins by one row of METHODS."""
 
 import functools
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -295,6 +296,23 @@ def on_graph(make, *model):
     return ON_GRAPH, functools.partial(made, num_clients=12)
 
 
+def on_any_cohort(make):
+    """A method that needs all clients, without its round's warning: the laws also hold for the few in `IDS`."""
+
+    @functools.wraps(make)
+    def quiet(work, **options):
+        method = make(work, **options)
+
+        def round_fn(state, cohort, key):
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", ".* needs all clients")
+                return method.round(state, cohort, key)
+
+        return wrapped(method, round=round_fn)
+
+    return quiet
+
+
 def first_order(make, **given):
     return local.gradient(problem.loss, chunk_size=5), functools.partial(make, num_clients=12, step_size=0.1, **given)
 
@@ -373,11 +391,11 @@ METHODS = {
     "compressed_gd": first_order(algorithms.compressed_gd, uplink="top_k:2+error_feedback"),
     "diana": first_order(algorithms.diana, uplink="rand_k:2"),
     "adiana": first_order(algorithms.adiana, uplink="rand_k:2", constants=problems.Constants(1.0, np.ones(12), 0.1)),
-    "marina": first_order(algorithms.marina, uplink="perm_k"),
+    "marina": first_order(on_any_cohort(algorithms.marina), uplink="perm_k"),
     "dasha": first_order(algorithms.dasha, uplink="rand_k:0.9"),
     "ef21": first_order(algorithms.ef21, uplink="top_k:2"),
     "ef21_p": first_order(algorithms.ef21_p, uplink="rand_k:2", downlink="top_k:2"),
-    "scaffnew": first_order(algorithms.scaffnew, probability=0.3),
+    "scaffnew": first_order(on_any_cohort(algorithms.scaffnew), probability=0.3),
     "fedosd": (WORK, functools.partial(algorithms.fedosd, stages=LEAVING)),
     "fedsr": on_net(algorithms.fedsr, problem.NET, num_clients=12),
     "fed_ga": on_net(algorithms.fed_ga, problem.NET, rounds=4, num_clients=12),

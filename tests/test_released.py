@@ -6,6 +6,7 @@ import importlib
 import json
 import re
 import shutil
+import warnings
 import zipfile
 from pathlib import Path
 
@@ -300,6 +301,7 @@ def resumed(folder, release, **changes):
             return comparisons.compare(folder, **changes)
     if (folder.name, release) == ("personal", "3ddd1f5"):
         with pytest.warns(messages.DoubtfulComparison, match="the runs of fedrep have no epoch"):
+            warnings.filterwarnings("ignore", "fedrep.* the shared layers never train")
             return comparisons.compare(folder, **changes)
     return comparisons.compare(folder, strict=True, accept_changes=folder.name == "forget", **changes)
 

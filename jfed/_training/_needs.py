@@ -43,12 +43,18 @@ def check_mean(where: str, summed_as: Summation | None, normalise_by: float | No
 
 
 def warn_of_downlink(declaration: Declaration) -> None:
-    """Says that a method without a server has no downlink to compress."""
+    """Says that a method without a server has no downlink to compress, or that a method on gradients may diverge."""
     if not declaration.has_server:
         messages.warn(
             messages.Notice,
             f"compressed_downlink({declaration.name}): no server sends it a model, so it trains without a downlink",
             "Give the downlink to the other methods only",
+        )
+    elif any(getattr(_marks.of(call.function).method, "gradients", False) for call in declaration.calls):
+        messages.warn(
+            messages.Notice,
+            f"compressed_downlink({declaration.name}): it has no theorem for a compressed downlink, and may diverge",
+            "Take ef21_p, which has one",
         )
 
 
@@ -103,11 +109,16 @@ def warn_of_absence(algorithm: Algorithm, size: jax.Array | np.ndarray, metrics:
         return
     size, reports, dropped = jax.device_get(counts)
     if np.min(reports + dropped) < np.count_nonzero(size):
-        messages.warn(
-            messages.DoubtfulTraining,
-            f"{declaration.name} needs all clients in each round, and some are absent, so it may miss the optimum",
-            "Let all take part, without dropout, a deadline, or stages that leave some out; or take another method",
-        )
+        warn_that_some_are_absent(declaration)
+
+
+def warn_that_some_are_absent(declaration: Declaration) -> None:
+    """The warning of a method that needs all clients; its round and a run give the same, so that it shows once."""
+    messages.warn(
+        messages.DoubtfulTraining,
+        f"{declaration.name} needs all clients in each round, and some are absent, so it may miss the optimum",
+        "Let all take part, without dropout, a deadline, or stages that leave some out; or take another method",
+    )
 
 
 def _is_mean(aggregator: object) -> bool:

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, messages, tree
+from jfed import _marks, _validate, declare, messages, tree
 from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -223,7 +223,28 @@ def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: i
         return gradient(shared, client, params, batch)
 
     phased = remade("fedrep", work, gradient=gradient_fn, optimizer=in_turn)
-    return _partially_local("fedrep", phased, is_local, num_clients, options)
+    method = _partially_local("fedrep", phased, is_local, num_clients, options)
+
+    def init_fn(params: Tree) -> FederatedState:
+        _warn_if_only_head_trains(work, head_epochs)
+        return method.init(params)
+
+    return method._replace(init=init_fn)
+
+
+def _warn_if_only_head_trains(work: ClientWork, head_epochs: int) -> None:
+    """This is no refusal, since a sampler may give clients more steps than their work has."""
+    batch_size = _marks.of(work.steps).local_steps.batch_size
+    if batch_size is None:
+        return
+    with jax.ensure_compile_time_eval():
+        epochs = work.steps(jnp.asarray(batch_size))  # a client of one batch takes a step in each epoch
+    if _validate.is_concrete((epochs, head_epochs)) and int(epochs) <= int(head_epochs):
+        messages.warn(
+            messages.DoubtfulTraining,
+            f"fedrep(head_epochs={head_epochs}): its work has epochs={int(epochs)}, so the shared layers never train",
+            f"Give the work epochs={int(head_epochs) + 1}",
+        )
 
 
 def _beside_statistics(params: Tree) -> list[str]:

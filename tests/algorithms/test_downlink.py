@@ -6,8 +6,8 @@ import problem
 import pytest
 from problem import PARAMS, POPULATION, cohort_of
 
-from jfed import compress, local, run, sampling, tree
-from jfed.algorithms import compressed_downlink, fedavg, federated, fedper, fetchsgd, fine_tune, ifca
+from jfed import compress, local, messages, run, sampling, tree
+from jfed.algorithms import compressed_downlink, diana, ef21_p, fedavg, federated, fedper, fetchsgd, fine_tune, ifca
 from jfed.clients import vectorised
 
 WORK = local.sgd(problem.loss, optax.sgd(0.2), batch_size=4)
@@ -143,3 +143,11 @@ def test_both_ways_compressed_still_learn():
 
     assert loss(state.model.params) < loss(exact.params) + 0.05 < loss(PARAMS)
     assert np.asarray(metrics["traffic"].up).max() == (1 + 2 + 4) + (1 + 1 + 4)  # signs, bitmap or index, mean
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_method_on_gradients_says_that_it_has_no_theorem_for_a_downlink():
+    options = {"num_clients": 12, "step_size": 0.1}
+    jax.eval_shape(ef21_p(SMALL, downlink="top_k:0.5", **options).init, PARAMS)
+    with pytest.warns(messages.Notice, match="no theorem for a compressed downlink"):
+        jax.eval_shape(compressed_downlink(diana(SMALL, **options), "top_k:0.5", num_clients=12).init, PARAMS)

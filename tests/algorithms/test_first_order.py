@@ -14,7 +14,7 @@ import pytest
 from helpers.cases import cases
 from helpers.float64 import enable_x64
 
-from jfed import algorithms, clients, compress, core, local, problems, run, sampling
+from jfed import algorithms, clients, compress, core, local, messages, problems, run, sampling
 
 N, D, K, ROUNDS, MU = 4, 6, 2, 50, 0.05
 W = D / K - 1
@@ -315,3 +315,20 @@ def test_what_a_theorem_does_not_cover_is_refused(name, given, words):
 def test_a_work_that_takes_local_steps_is_refused():
     with pytest.raises(ValueError, match="needs gradients"):
         algorithms.diana(local.full_batch(LOGISTIC.loss, optax.sgd(0.1)), num_clients=N, step_size=0.1)
+
+
+@pytest.mark.parametrize("name", cases("diana", "marina", further=sorted(LINKS.keys() - {"diana", "marina"})))
+@pytest.mark.filterwarnings("error")
+def test_a_round_warns_of_a_smaller_cohort_than_the_method_or_its_theorem_needs(name):
+    work = local.gradient(LOGISTIC.loss)
+    given = {"constants": LOGISTIC.constants, "client_map": clients.vectorised()} | LINKS[name]
+    method = getattr(algorithms, name)(work, num_clients=N, **given)
+
+    def trace(size):
+        cohort = core.make_cohort(LOGISTIC.population, np.arange(size), steps=work.steps)
+        jax.eval_shape(lambda: method.round(method.init(LOGISTIC.init()), cohort, jax.random.key(0)))
+
+    trace(N)
+    words = "needs all clients" if name in ("marina", "scaffnew") else f"theorem is for all {N} clients"
+    with pytest.warns(messages.JfedWarning, match=words):
+        trace(N - 1)

@@ -1,5 +1,7 @@
 """Methods in which clients have models of their own."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -7,7 +9,7 @@ import problem
 import pytest
 from problem import PARAMS, cohort_of
 
-from jfed import local
+from jfed import local, messages
 from jfed.algorithms import apfl, ditto, fedper, fedrep, pfedme
 
 pytestmark = pytest.mark.slow  # further cases; test_papers has each method against its algorithm
@@ -71,3 +73,11 @@ def test_in_fedrep_momentum_does_not_move_the_part_that_rests():
     heads = cohort_of([3], work)._replace(steps=jnp.ones(1, jnp.int32))
     first, _ = algorithm.round(algorithm.init(PARAMS), heads, jax.random.fold_in(KEY, 0))
     problem.close(algorithm.personal(both, 3)["b"], algorithm.personal(first, 3)["b"], tolerance=1e-7)
+
+
+@pytest.mark.parametrize("make", [functools.partial(local.sgd, batch_size=4), local.full_batch])
+def test_fedrep_warns_if_its_work_has_no_epoch_for_the_shared_layers(make):
+    work = make(problem.loss, optax.sgd(0.1), epochs=2)
+    jax.eval_shape(fedrep(work, is_local=is_bias, head_epochs=1, **ALL).init, PARAMS)
+    with pytest.warns(messages.DoubtfulTraining, match="never train. Give the work epochs=3"):
+        jax.eval_shape(fedrep(work, is_local=is_bias, head_epochs=2, **ALL).init, PARAMS)

@@ -8,9 +8,10 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, compress, declare, messages, tree
+from jfed._training import _declaration, _needs
 from jfed.algorithms.builder import Server
 from jfed.compress.words import link_of
-from jfed.core import Tree
+from jfed.core import Algorithm, Cohort, Tree
 from jfed.problems import Constants
 
 StepSize = float | jax.Array | Literal["theory"]
@@ -22,14 +23,30 @@ TRACKING: dict[str, Any] = {"equal_weights": True, "needs_mean": True}
 
 def declared(name: str, paper: str, **usual: Any) -> Callable:
     """Declares a method on gradients whose theorem takes all clients."""
-
-    def check(cohort: int | None, num_clients: int, step_size: StepSize) -> None:
-        if cohort not in (None, num_clients) and isinstance(step_size, str):
-            what = f"compare(cohort={cohort}): the step size of {name} is that of its theorem for all clients"
-            messages.warn(messages.Notice, what, "Tune step_multiple, also below 1")
-
     usual = {"step_size": "theory"} | usual
-    return declare.method(name, paper=paper, usual=usual, check=check, gradients=True)
+    return declare.method(name, paper=paper, usual=usual, gradients=True)
+
+
+def for_all_clients(method: Algorithm, step_size: StepSize, num_clients: int) -> Algorithm:
+    """The same method, whose round warns of a cohort below `num_clients` if it or its step size needs all clients."""
+    declaration = _declaration.of(method)
+    if not (declaration.needs_all or isinstance(step_size, str)):
+        return method
+
+    def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
+        slots = len(cohort.ids)
+        if slots < num_clients and declaration.needs_all:
+            _needs.warn_that_some_are_absent(declaration)
+        elif slots < num_clients:
+            messages.warn(
+                messages.Notice,
+                f"{declaration.name}(step_size='theory'): its theorem is for all {num_clients} clients, and a round "
+                f"has at most {slots}",
+                "Tune step_multiple, also below 1",
+            )
+        return method.round(state, cohort, key)
+
+    return _declaration.wrapped(method, round=round_fn)
 
 
 def step_size_of(

@@ -106,4 +106,5 @@ def adiana(
 
     options |= {"down": down, "begin": lambda got, client: got}
     options |= {"state": first, "memory": _theory.zeros, "up": up, "update": update}
-    return build(work, name="adiana", gradients=2, num_clients=num_clients, **_theory.TRACKING, **options)
+    method = build(work, name="adiana", gradients=2, num_clients=num_clients, **_theory.TRACKING, **options)
+    return _theory.for_all_clients(method, step_size, num_clients)

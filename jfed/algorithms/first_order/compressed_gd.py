@@ -54,4 +54,5 @@ def compressed_gd(
         return _theory.stepped(x, gamma(x), mean, state)
 
     options |= {"num_clients": num_clients, "uplink": None if uplink is None else link}
-    return build(work, name="compressed_gd", gradients=1, update=update, equal_weights=True, **options)
+    method = build(work, name="compressed_gd", gradients=1, update=update, equal_weights=True, **options)
+    return _theory.for_all_clients(method, step_size, num_clients)

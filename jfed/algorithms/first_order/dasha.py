@@ -79,4 +79,5 @@ def dasha(
         return _theory.stepped(x, gamma(x), estimate, estimate)
 
     options |= {"state": _theory.zeros, "memory": memory, "up": up, "update": update}
-    return build(work, name="dasha", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
+    method = build(work, name="dasha", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
+    return _theory.for_all_clients(method, step_size, num_clients)

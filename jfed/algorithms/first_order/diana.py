@@ -55,7 +55,8 @@ def diana(
         return 1 / (10 * known.L_max * math.sqrt(1 + of_mean) * (2 + omega))
 
     gamma = _theory.step_size_of("diana", step_size, step_multiple, constants, theorem)
-    return _shifted("diana", work, link, gamma, shift_rate, num_clients, options)
+    method = _shifted("diana", work, link, gamma, shift_rate, num_clients, options)
+    return _theory.for_all_clients(method, step_size, num_clients)
 
 
 def _shifted(

@@ -63,7 +63,8 @@ def ef21(
         return _theory.stepped(x, gamma(x), estimate, estimate)
 
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update}
-    return build(work, name="ef21", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
+    method = build(work, name="ef21", gradients=1, num_clients=num_clients, **_theory.TRACKING, **options)
+    return _theory.for_all_clients(method, step_size, num_clients)
 
 
 def ef21_step_size(constants: Constants, delta: float) -> float:

@@ -64,4 +64,5 @@ def ef21_p(
 
     gamma = _theory.step_size_of("ef21_p", step_size, step_multiple, constants, theorem)
     method = _shifted("ef21_p", work, link, gamma, shift_rate, num_clients, options)
+    method = _theory.for_all_clients(method, step_size, num_clients)
     return method if down is None else compressed_downlink(method, down, num_clients=num_clients)

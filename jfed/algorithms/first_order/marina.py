@@ -83,4 +83,4 @@ def marina(
     options |= {"state": _theory.zeros, "memory": _theory.zeros, "up": up, "update": update, "nbytes": nbytes}
     method = build(work, name="marina", gradients=1, num_clients=num_clients, equal_weights=True, **options)
     # Its estimate is no mean of the clients' states, so a robust aggregator does not bias it.
-    return declared(method, needs_mean=True, needs_all=True)
+    return _theory.for_all_clients(declared(method, needs_mean=True, needs_all=True), step_size, num_clients)

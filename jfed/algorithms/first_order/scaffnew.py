@@ -88,4 +88,4 @@ def scaffnew(
     options |= {"memory": memory, "up": up, "update": update}
     options["uplink"] = None if uplink is None else _theory.compressor("scaffnew", uplink, num_clients)
     method = build(work, name="scaffnew", gradients=local_steps, num_clients=num_clients, **_theory.TRACKING, **options)
-    return needing_all(method)
+    return _theory.for_all_clients(needing_all(method), step_size, num_clients)

@@ -173,8 +173,6 @@ def _unprotected(label: str, setting: str, routed: Routed, workloads: Workloads)
         **workload.fields_of_cell(),
     )
     _check_warmup(cell)
-    if declared.gradients and "downlink" in cell.links - _by_name.takes(cell.method):
-        messages.note(f"{label} has no theorem for a compressed downlink, and may diverge with one. See ef21_p.")
     cell = _with_stage_ends(_with_threat(_with_own_lists(cell), routed))
     return cell, {name: x for name, x in of_user.items() if routed.is_option(name)}
 
