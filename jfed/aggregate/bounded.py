@@ -9,7 +9,7 @@ import optax
 
 from jfed import _origins, _validate
 from jfed.aggregate._rows import Traits, alike, combine, norms, shares, sum_of_signs
-from jfed.aggregate._rule import Decision, Round, clipping_factors, median_of, robust, with_noise
+from jfed.aggregate._rule import Decision, Round, clipping_factors, median_of, robust, warn_of_too_few, with_noise
 from jfed.core import Tree
 
 
@@ -64,6 +64,7 @@ def rlr(threshold: float) -> optax.GradientTransformationExtraArgs:
     _validate.at_least_zero("rlr", "threshold", threshold, "take more than the attackers of a round, such as 4 of 10")
 
     def decide(seen: Round, state: Tree) -> Decision:
+        warn_of_too_few("rlr", "threshold", threshold, seen.weights, "reverses every coordinate")
         mean, votes = combine(seen.stack, shares(seen.weights)), sum_of_signs(seen.stack, seen.present)
         return Decision(jax.tree.map(lambda x, vote: jnp.where(jnp.abs(vote) < threshold, -x, x), mean, votes))
 

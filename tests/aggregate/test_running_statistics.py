@@ -30,7 +30,7 @@ AGGREGATORS = {
     "fltrust": aggregate.fltrust(local.full_batch(problem.loss, optax.sgd(0.3)), plain.ROOT),
     "foolsgold": aggregate.foolsgold(plain.CLIENTS, max_norm=0.3),
     "norm_clipping": aggregate.norm_clipping(noise=0.1),
-    "rlr": aggregate.rlr(20),
+    "rlr": aggregate.rlr(14),
     "nnm": aggregate.nnm(aggregate.median(), 3),
     "free_riders": incentives.without_free_riders(aggregate.median(), num_clients=plain.CLIENTS),
     **{
