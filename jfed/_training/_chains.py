@@ -67,11 +67,32 @@ def meets_a_mask(passing: tuple[str, ...]) -> bool:
         if frame.f_code is masked:
             return _is_tree(frame.f_locals["mask_tree"])
         if _finished_links().get(frame.f_code) == "new_state":
-            if following := _following_links(frame):
+            if following := [link for link in _following_links(frame) if _code(link) not in _keeping_nodes()]:
                 return _has_a_mask(following[0])
         elif module not in (__name__, *passing) and module.partition(".")[0] not in _JAX:
             return False
     return False
+
+
+def meets_a_rate() -> bool:
+    """Whether a later link of a chain multiplies the result of the calling link, as an optimizer does by its rate."""
+    chains = (frame for frame in _callers() if _finished_links().get(frame.f_code) == "new_state")
+    return any(_code(link) in _scaling() for frame in chains for link in _following_links(frame))
+
+
+@functools.cache
+def _scaling() -> set[types.CodeType]:
+    return {optax.scale(1.0).update.__code__, optax.scale_by_schedule(optax.constant_schedule(1.0)).update.__code__}
+
+
+@functools.cache
+def _keeping_nodes() -> set[types.CodeType]:
+    """The code of the links that may return a message with its nodes."""
+    return _scaling() | {optax.zero_nans().update.__code__, optax.set_to_zero().update.__code__}
+
+
+def _code(link: Callable) -> types.CodeType | None:
+    return getattr(link, "__code__", None)
 
 
 def _following_links(chain: types.FrameType) -> list[Callable]:

@@ -137,6 +137,11 @@ def strongly_typed(tree: Tree) -> Tree:
     return jax.tree.map(one, tree)
 
 
+def for_each(states: Tree, count: int) -> Tree:
+    """States with leaves [count, ...]; a single number that a user has set, such as an injected rate, is repeated."""
+    return jax.tree.map(lambda x: x if jnp.ndim(x) else jnp.full(count, x, jnp.result_type(x)), states)
+
+
 def unshared(state: Tree, others: Tree = ()) -> Tree:
     """Copies the arrays that a state has twice, or in common with other arguments; JAX cannot donate such."""
     seen = {id(x) for x in jax.tree.leaves(others)}

@@ -110,7 +110,9 @@ def _flatten_with_keys(node: Encoded) -> tuple[tuple, tuple]:
 
 def _stays_valid(node: Encoded, link: str) -> bool:
     """Whether a link of optax does to the arrays of a node what it would do to the values that they stand for."""
-    if link in ("masked", "partition", "conditionally_transform"):
+    if link in ("masked", "partition"):  # a function has made a mask or labels of the arrays within the node
+        return not any(isinstance(x, bool | str) for x in jax.tree.leaves((node.payload, node.rest)))
+    if link == "conditionally_transform":
         return True
     if link in ("MultiSteps", "conditionally_mask", "set_to_zero"):
         return node.decoder.name != "sign"  # they set all arrays to zero, and a sign has no code for 0

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import optax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _origins, _validate, tree
+from jfed import _axis, _origins, _validate, messages, tree
+from jfed._training import _chains
 from jfed.compress import _select, _sharded
 from jfed.compress.message import decode
 from jfed.compress.sparse import threshold
@@ -88,6 +89,12 @@ def prune(
         updates = decode(updates)
         if jax.tree.map(jnp.shape, updates) != jax.tree.map(jnp.shape, params):
             raise ValueError("prune(...): its updates have other shapes than the weights; put it last in an optimizer.")
+        if _chains.meets_a_rate():
+            messages.warn(
+                messages.DoubtfulTraining,
+                "prune(...): a later link scales its steps, so the pruned weights do not become zero",
+                "Put it last, as in optax.chain(optax.sgd(1.0), prune(0.5))",
+            )
         chosen = jax.tree.leaves(which(params))
         after = jax.tree.map(lambda w, u, kept: jnp.where(kept, w + u, 0), params, updates, state.kept)
         weights, _ = ravel_pytree([x for x, yes in zip(jax.tree.leaves(after), chosen, strict=True) if yes])
@@ -100,7 +107,8 @@ def prune(
             new = unravel(before & stay)
             return jax.tree.unflatten(structure, [new.get(i, mask) for i, mask in enumerate(masks)])
 
-        kept = jax.lax.cond(state.count % every == 0, anew, lambda kept: kept, state.kept)
+        first = _axis.typed_like(state.kept, (weights, state.count))
+        kept = jax.lax.cond(state.count % every == 0, anew, lambda kept: kept, first)
         updates = jax.tree.map(lambda w, u, k: jnp.where(k, u, -w).astype(u.dtype), params, updates, kept)
         return updates, PruneState(state.count + 1, kept)
 

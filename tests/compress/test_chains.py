@@ -7,9 +7,9 @@ import optax
 import pytest
 from helpers import random_chains
 from helpers.cases import cases
-from helpers.mesh_axes import assert_close
+from helpers.mesh_axes import assert_close, mesh_of
 
-from jfed import aggregate, algorithms, compress, core, local, messages, parallel, privacy, run, sampling
+from jfed import aggregate, algorithms, compress, core, local, messages, models, parallel, privacy, run, sampling
 
 KEY, D = jax.random.key(0), 4096
 MATRIX = {"w": jnp.asarray(np.random.default_rng(0).normal(size=(6, 8)), jnp.float32)}
@@ -19,7 +19,7 @@ def updated(transform, updates, **extra_args):
     return transform.update(updates, transform.init(updates), updates, **{"key": KEY, "round": 3} | extra_args)[0]
 
 
-@pytest.mark.parametrize("seed", cases(*range(3), further=range(3, 300)))
+@pytest.mark.parametrize("seed", cases(*range(3), further=[*range(3, 300), 2000, 2225]))
 def test_a_random_chain_equals_its_twin_on_decoded_arrays_or_is_refused(seed):
     kind, text = random_chains.outcome(seed)
     assert kind in ("right", "refused"), text
@@ -60,6 +60,26 @@ def test_a_sketch_may_be_scaled():
     sketch = compress.count_sketch(3, 8)
     scaled = updated(optax.chain(sketch, optax.scale(0.5), compress.decoded()), MATRIX)
     assert_close(scaled["w"], compress.decode(updated(sketch, MATRIX))["w"] / 2)
+
+
+@pytest.mark.parametrize(
+    "grouped",
+    [
+        optax.masked(compress.quantize(4), lambda params: jax.tree.map(lambda x: x.ndim > 1, params)),
+        optax.partition({"a": compress.quantize(4)}, lambda params: jax.tree.map(lambda x: "a", params)),
+    ],
+)
+def test_a_function_that_masks_the_arrays_of_a_message_is_refused(grouped):
+    with pytest.raises(ValueError, match=r"is given a message of top_k.* compress\.decoded\(\)"):
+        jax.eval_shape(lambda: updated(optax.chain(compress.top_k(0.25), grouped), MATRIX))
+
+
+@pytest.mark.parametrize("rate", [1.0, optax.constant_schedule(1.0)])
+def test_pruning_before_the_rate_warns_with_a_fix_that_works(rate):
+    with pytest.warns(messages.DoubtfulTraining, match="Put it last"):
+        jax.eval_shape(lambda: updated(optax.chain(optax.chain(compress.prune(0.5)), optax.sgd(rate)), MATRIX))
+    step = jax.jit(lambda: updated(optax.chain(optax.sgd(rate), optax.scale(0.5), compress.prune(0.5)), MATRIX))()
+    assert np.mean(MATRIX["w"] + step["w"] == 0) == 0.5
 
 
 def test_a_message_of_the_whole_tree_must_be_decoded_within_its_mask():
@@ -207,6 +227,31 @@ def test_a_conditional_link_before_an_aggregator_is_refused():
     accumulating = optax.MultiSteps(optax.identity(), 2).gradient_transformation()
     with pytest.raises(ValueError, match="a state for each slot.*uplink="), jax.numpy_rank_promotion("allow"):
         traced_rounds(aggregator=optax.chain(accumulating, aggregate.median()))
+
+
+SGD = optax.inject_hyperparams(optax.sgd)(learning_rate=0.1)
+LINE = models.from_pair(lambda key: jnp.ones((3, 2)), lambda w, x: x @ w)
+STRATEGIES = {
+    "zero1": lambda: parallel.zero1(models.cross_entropy(LINE), SGD, workers=2),
+    "zero2": lambda: parallel.zero2(models.cross_entropy(LINE), SGD, workers=mesh_of("automatic", data=2)),
+    "local_sgd": lambda: parallel.local_sgd(models.cross_entropy(LINE), SGD, workers=2, steps=1),
+    "on_mesh": lambda: parallel.on_mesh(LINE, SGD, mesh=mesh_of("automatic", data=2), fully_sharded=True),
+}
+
+
+@pytest.mark.parametrize("name", cases("zero1", "on_mesh", further=["zero2", "local_sgd"]))
+def test_an_injected_rate_can_be_set_between_rounds(name):
+    method, batch = STRATEGIES[name](), {"x": MATRIX["w"][:4, :3], "y": jnp.arange(4) % 2}
+    state = method.init(LINE.init(KEY))
+    if name == "on_mesh":
+        with pytest.raises(AttributeError, match="unpacked.*with_values"):
+            state.optimizer.hyperparams  # noqa: B018
+        changed = optax.tree.set(state.optimizer.unpacked(), learning_rate=0.7)
+        state = state._replace(optimizer=state.optimizer.with_values(changed))
+    else:
+        state = optax.tree.set(state, learning_rate=0.7)
+    gradient = jax.grad(lambda w: models.cross_entropy(LINE)(w, batch, KEY).mean())(LINE.init(KEY))
+    assert_close(method.params(jax.jit(method.round)(state, batch, KEY)[0]), 1 - 0.7 * gradient)
 
 
 def test_a_server_that_returns_a_message_is_refused():

@@ -70,10 +70,12 @@ class Aggregated(Stacked):
 
     def _takes_state_by_slot(self, stack: Tree, params: Tree, extra_args: dict) -> bool:
         """Whether the aggregator runs if its state is made for the whole stack, as `optax.MultiSteps` needs it."""
+        state = None
         try:
-            jax.eval_shape(lambda: self.aggregator.update(stack, self.aggregator.init(stack), params, **extra_args))
-        except Exception:
-            return False
+            state = jax.eval_shape(self.aggregator.init, stack)
+            jax.eval_shape(lambda state: self.aggregator.update(stack, state, params, **extra_args), state)
+        except Exception as error:
+            return state is not None and isinstance(error, ValueError)  # a later link refuses something else
         return True
 
 

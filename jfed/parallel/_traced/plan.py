@@ -21,7 +21,7 @@ from jfed.parallel._traced.request import Request, another_mesh, check_batch, ch
 from jfed.parallel._traced.splits import Split, can_split, local, local_shape
 from jfed.parallel._traced.stacks import Rows
 from jfed.parallel._traced.state import Layout, Place, even_split
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses
 
 _CLOSED = (*tracing.ELEMENTARY, bodies.CustomDerivative)  # in a loss, which is yet to be differentiated
 
@@ -71,8 +71,8 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     key = jax.eval_shape(lambda: jax.random.key(0, impl="threefry2x32"))
     shapes, structure = jax.tree.flatten((request.params, microbatch, key))
     if request.microbatches > 1 and _marks.of(request.loss).made_of is None:
-        _workers.check_mean("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
-    total = _workers.total_of("on_mesh", request.loss)
+        _losses.check_mean("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
+    total = _losses.total_of("on_mesh", request.loss)
     with _vocabulary.is_split(request.size("tensor") > 1):
         program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
     opened = passes.inline(program, _CLOSED)

@@ -14,7 +14,7 @@ from jfed.models import _vocabulary
 from jfed.models.losses import cross_entropy
 from jfed.parallel._traced import tensor, tracing
 from jfed.parallel._traced.training import shapes_of
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses
 
 _AXES = ("tensor", "model")
 
@@ -71,4 +71,4 @@ def stacked_vectors(loss: Callable, params: Tree, batch: Tree) -> list[str]:
 
 def _program(where: str, loss: Callable, params: Tree, batch: Tree) -> ClosedJaxpr:
     with _vocabulary.is_split(True):
-        return tracing.traced(_workers.total_of(where, loss), [params, shapes_of(batch), jax.random.key(0)])
+        return tracing.traced(_losses.total_of(where, loss), [params, shapes_of(batch), jax.random.key(0)])

@@ -9,7 +9,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -260,6 +260,12 @@ class Shards(trees.Packed):
     def with_values(self, tree: Tree) -> "Shards":
         """Another tree of these types, packed in the same way."""
         return self.layout.packed(tree)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"on_mesh keeps this tree in shards, which have no attribute {name!r}. Read it from tree = "
+            "shards.unpacked(), and put shards.with_values(tree) into the state after a change."
+        )
 
 
 class Held(NamedTuple):

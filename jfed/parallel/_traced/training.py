@@ -63,7 +63,7 @@ def algorithm(request: planning.Request) -> Algorithm:
     def init_fn(params: Tree) -> State:
         if odd := _placement.unlike(params, request.params):
             raise ValueError(f"on_mesh: init was given params with {odd}; give those of model.init.")
-        if shapes_of(params) != request.params:
+        if jax.tree.leaves(shapes_of(params)) != jax.tree.leaves(request.params):
             raise ValueError(
                 "on_mesh: init was given params with other dtypes than those of model.init. Give on_mesh a model that "
                 "has these, such as model._replace(init=lambda key: params)."

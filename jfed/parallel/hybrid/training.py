@@ -22,7 +22,7 @@ from jfed.parallel._elementwise import check_elementwise
 from jfed.parallel.hybrid.models import Dense, HybridModel, HybridParams, Scheme, Turns, dense_layers, in_parts
 from jfed.parallel.layers.layered import divides
 from jfed.parallel.mesh._placement import placed
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses, _workers
 from jfed.tree import wide
 
 
@@ -190,10 +190,10 @@ def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
     why = f"the axis {method.team.axis_name!r} has {n} workers, which must divide it"
     cut = f", and each worker's share is taken in {divisor} parts" if divisor > 1 else ""
     _workers.check_length(where, batch, n * divisor, why + cut)
-    _workers.check_rows(where, "features", method.model.features, state.features, batch["x"], n)
+    _losses.check_rows(where, "features", method.model.features, state.features, batch["x"], n)
     logits = jax.ShapeDtypeStruct((len(batch["x"]), state.dense[-1].bias.size), state.dense[-1].bias.dtype)
     parts = len(method.turns.collect)
-    _workers.check_rows(where, "loss", lambda _, given: method.loss(*given), (), (logits, batch["y"]), parts)
+    _losses.check_rows(where, "loss", lambda _, given: method.loss(*given), (), (logits, batch["y"]), parts)
 
 
 def _check_layers(where: str, params: HybridParams, axis_name: Any, n: int) -> None:

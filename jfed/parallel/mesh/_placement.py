@@ -18,7 +18,8 @@ from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
-from jfed.parallel.replicated._workers import check_length, check_rows
+from jfed.parallel.replicated._losses import check_rows
+from jfed.parallel.replicated._workers import check_length
 from jfed.parallel.schedules import Schedule, check, one_f_one_b
 from jfed.tree import wide
 

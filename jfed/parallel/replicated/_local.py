@@ -17,7 +17,7 @@ from jfed._training import _keys, _optimizer
 from jfed._training._declaration import Declaration
 from jfed.analysis.overlap import LOCAL_STEPS
 from jfed.core import Tree
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses, _workers
 
 Completed = Callable[[jax.Array], Any]
 """`round -> [n]`, the local steps that each worker completes in it; 0: the worker is absent."""
@@ -159,4 +159,4 @@ def checked(
         statistics.beside(_optimizer.transform_of(where, name, given))
         for name, given in (("inner", inner), ("outer", outer))
     )
-    return Local(where, team, _workers.loss_and_gradient(where, loss), checked_inner, checked_outer, steps, completed)
+    return Local(where, team, _losses.loss_and_gradient(where, loss), checked_inner, checked_outer, steps, completed)

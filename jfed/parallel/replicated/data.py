@@ -27,7 +27,7 @@ from jfed._jax import passes
 from jfed._training import _optimizer
 from jfed.collectives import _buckets
 from jfed.core import Algorithm, Population, Tree
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses, _workers
 
 
 @has_rows_for_workers("uplink")
@@ -106,7 +106,7 @@ def data_parallel(
     team = _workers.of(where, workers)
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     mean = _workers.mean(where, team, all_reduce, uplink)
-    one = _workers.total_and_gradient(where, loss)
+    one = _losses.total_and_gradient(where, loss)
 
     def init_fn(params: Tree) -> DataParallelState:
         params = _workers.placed(team, params)
@@ -120,7 +120,7 @@ def data_parallel(
         own_key = jax.random.fold_in(loss_key, lax.axis_index(team.axis_name))
         total, gradient = accumulated(one, params)(params, parts, own_key)
         total = total._replace(count=lax.pmean(total.count, team.axis_name))
-        value, gradient = _workers.over_count(total, gradient, params)
+        value, gradient = _losses.over_count(total, gradient, params)
 
         def program() -> ClosedJaxpr:
             return passes.flat(lambda: accumulated(one, params)(params, parts, own_key)[1])
@@ -143,12 +143,12 @@ def accumulated(loss_and_gradient: Callable, like: Tree) -> Callable:
     averaged; those of a loss with a count stay sums in float32, as are loss and count.
     """
 
-    def gradient_fn(params: Tree, parts: Tree, key: jax.Array) -> tuple[_workers.Total, Tree]:
+    def gradient_fn(params: Tree, parts: Tree, key: jax.Array) -> tuple[_losses.Total, Tree]:
         (m,) = {x.shape[0] for x in jax.tree.leaves(parts)}
         value, gradient = _workers.added_up(
             lambda part: loss_and_gradient(params, part[0], jax.random.fold_in(key, part[1])), (parts, jnp.arange(m))
         )
-        if m == 1 or (isinstance(value, _workers.Total) and value.count is not None):
+        if m == 1 or (isinstance(value, _losses.Total) and value.count is not None):
             return value, gradient
         return jax.tree.map(lambda x: x / m, value), jax.tree.map(lambda g, p: (g / m).astype(p.dtype), gradient, like)
 

@@ -32,7 +32,7 @@ from jfed._jax import passes, programs
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses, _workers
 from jfed.parallel.replicated.data import accumulated
 from jfed.tree import wide, with_running, without_running
 
@@ -172,7 +172,7 @@ def _zero(
         _validate.positive(where, "clip_norm", clip_norm, "1 is usual; None clips nothing")
     reduce_scatter = _reduce_scatter if reduce_scatter is None else reduce_scatter
     all_gather = _all_gather if all_gather is None else all_gather
-    one = _workers.total_and_gradient(where, loss)
+    one = _losses.total_and_gradient(where, loss)
 
     def scattered(gradient: Tree) -> Tree:
         shares = jax.tree.map(lambda g: _shares(g, team), gradient)
@@ -201,7 +201,7 @@ def _zero(
         else:
             value, gradient = accumulated(one, params)(params, parts, key)
             gradient = scattered(gradient)
-        value, gradient = _workers.over_count(lax.pmean(value, team.axis_name), gradient, mine)
+        value, gradient = _losses.over_count(lax.pmean(value, team.axis_name), gradient, mine)
         gradient = gradient if clip_norm is None else clipped(gradient)
         updates, state = statistics.beside(_of_shares(optimizer, params, team)).update(
             gradient, state, mine, value=value

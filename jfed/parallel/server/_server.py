@@ -19,7 +19,7 @@ from jfed import _validate, mesh, statistics, tree
 from jfed._training import _keys, _optimizer
 from jfed.core import Tree
 from jfed.parallel.pipeline.weights import read, written
-from jfed.parallel.replicated import _workers
+from jfed.parallel.replicated import _losses
 
 
 class Server(NamedTuple):
@@ -156,7 +156,7 @@ def gradient_of(where, loss, batch):
     A worker's i-th batch is drawn from the run's seed, its number and i, so it depends neither on the order of arrivals
     nor on the process. Compiled alone, the function gives the same bits everywhere.
     """
-    value_and_gradient = _workers.loss_and_gradient(where, loss)
+    value_and_gradient = _losses.loss_and_gradient(where, loss)
 
     def gradient_fn(params, examples, seed, worker, iteration):
         key = jax.random.fold_in(jax.random.fold_in(jax.random.key(seed), worker), iteration)
