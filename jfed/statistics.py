@@ -17,6 +17,7 @@ import optax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
+from jfed import _axis
 from jfed._jax import bodies, compatibility, dataflow
 from jfed._programs import _pruning
 from jfed.core import Tree
@@ -58,7 +59,7 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
 
     A model calls it in training, so that the gradient of any loss updates its running statistics. It has no
     forward-mode derivative. The methods of jfed average the gradients of several calls; in a training loop of your own,
-    `vjp` does that.
+    `vjp` does that. In `jax.shard_map`, statistics that several devices share get the mean of their gradients.
 
     Args:
       output: the model's predictions.
@@ -75,12 +76,22 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     return output
 
 
-def _measure_forward(output: Tree, old: Tree, new: Tree) -> tuple[Tree, Tree]:
+def _measure_forward(output: Tree, old: Tree, new: Tree) -> tuple[Tree, tuple[Tree, Tree]]:
     # Second derivatives are those of the loss alone.
-    return output, jax.lax.stop_gradient(jax.tree.map(lambda o, n: (o - n).astype(jnp.result_type(o)), old, new))
+    change = jax.lax.stop_gradient(jax.tree.map(lambda o, n: (o - n).astype(jnp.result_type(o)), old, new))
+    if not _axis.varying_axes(change):
+        return output, (change, None)
+    return output, (jax.tree.map(_mean_over_devices, change, old), jax.tree.map(jnp.zeros_like, new))
 
 
-def _measure_backward(change: Tree, output: Tree) -> tuple[Tree, Tree, Tree]:
+def _mean_over_devices(change: jax.Array, old: jax.Array) -> jax.Array:
+    """Statistics that the devices of a `shard_map` share move by the mean of their changes."""
+    axes = _axis.varying_axes(change) - _axis.varying_axes(old)
+    return jax.lax.pmean(change, tuple(sorted(axes))) if axes else change
+
+
+def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree, Tree, Tree]:
+    change, typed_zeros = residuals
     if _counts_passes.value:  # a layer that a pass does not use has no change
         change = jax.tree.map(lambda x: jnp.where(jnp.any(x != 0), jnp.ones_like(x), x), change)
     if _labels_changes.value:
@@ -88,7 +99,7 @@ def _measure_backward(change: Tree, output: Tree) -> tuple[Tree, Tree, Tree]:
         # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
         if compatibility.takes_absent_gradients():
             return output, change, None
-    return output, change, jax.tree.map(jnp.zeros_like, change)
+    return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
 
 
 measure.defvjp(_measure_forward, _measure_backward)

@@ -6,8 +6,8 @@ without these types, and its program is then run with every value cast to one th
 """
 
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
@@ -15,31 +15,41 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis
+from jfed import _axis, _validate
 from jfed._jax import bodies, compatibility, operations, programs
 from jfed._programs import _dependence
 from jfed.core import Tree
 from jfed.tree import select
 
 _Axis = str | tuple[str, ...]
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
-def on_any_types(round_fn: Callable) -> Callable:
-    """Lets a round that is not compiled by itself run in such a `shard_map`."""
+class _AxisError(ValueError):
+    """A part uses an axis of the map. Each part around it raises this again, so the user reads the name they called."""
 
-    @functools.wraps(round_fn)
-    def call(*args: Tree, **kwargs: Tree) -> Tree:
+
+def named_on_any_types(function: _Function) -> _Function:
+    """`on_any_types` for a public function, whose errors have its name."""
+    return on_any_types(function, function.__name__)
+
+
+def on_any_types(function: _Function, where: str = "round") -> _Function:
+    """Lets a function run in such a `shard_map`, such as a round that is not compiled by itself."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Tree:
         if compatibility.checks_types():
-            return on_each_device("round", functools.partial(round_fn, **kwargs), *args)
-        return round_fn(*args, **kwargs)
+            return on_each_device(where, lambda kwargs, *args: function(*args, **kwargs), kwargs, *args)
+        return function(*args, **kwargs)
 
-    return call
+    return cast(_Function, call)
 
 
-def on_each_device(where: str, function: Callable, *args: Tree) -> Tree:
-    """Calls a function of arrays; a result varies along the axes of those arguments and constants that it reads."""
-    leaves = jax.tree.leaves(args)
-    program, structure = _traced(function, *args)
+def on_each_device(where: str, function: Callable, *args: Any) -> Tree:
+    """Calls a function that returns arrays; each varies along the axes of the arguments and constants that it reads."""
+    leaves = [x for x in jax.tree.leaves(args) if isinstance(x, jax.core.Tracer)]
+    program, structure = _traced(lambda *untyped: function(*_with_tracers(args, iter(untyped))), *leaves)
     manual = jax.sharding.get_abstract_mesh().manual_axes
     named = {getattr(effect, "name", None) for effect in program.effects}  # by collectives and `axis_index`
     if used := [name for name in manual if name in named]:
@@ -53,6 +63,15 @@ def on_each_device(where: str, function: Callable, *args: Tree) -> Tree:
         reads = _dependence.dependent(whole.jaxpr, [_axis.varies(x, name) for x in operands], {})
         results = [x if varies else as_invariant(x, name) for x, varies in zip(results, reads, strict=True)]
     return jax.tree.unflatten(structure, results)
+
+
+def _with_tracers(args: tuple, tracers: Iterator) -> list:
+    """Replaces the tracers in some arguments; one that has none stays the same object."""
+
+    def replaced(x: Any) -> Any:
+        return next(tracers) if isinstance(x, jax.core.Tracer) else x
+
+    return [x if _validate.is_concrete(x) else jax.tree.map(replaced, x) for x in args]
 
 
 def _traced(function: Callable, *args: Tree) -> tuple[ClosedJaxpr, Any]:
@@ -71,8 +90,8 @@ def _with_own_types(where: str, function: Callable, args: tuple, axis: str) -> T
     """Calls a function that communicates, since the gradient of a user's `lax.psum` is right only with types."""
     try:
         return function(*args)
-    except TypeError as error:
-        raise ValueError(
+    except (TypeError, AssertionError, _AxisError) as error:  # JAX asserts that a collective has no axis of `vmap`
+        raise _AxisError(
             f"{where}: its loss or another part uses the axis {axis!r}, which a shard_map with check_vma=True does not "
             "allow here. Take jfed.mesh.shard_map, and communicate through jfed.parallel.conjugate."
         ) from error
@@ -108,6 +127,8 @@ def _results(run: Callable[..., list], eqn: JaxprEqn, operands: list) -> list:
             return lax.platform_dependent(*operands[1:], **branches)
         case bodies.Cond() as cond:
             return lax.switch(operands[0], [functools.partial(run, body) for body in cond.bodies], *operands[1:])
+    if eqn.primitive is lax.psum_p and all(isinstance(axis, int) for axis in eqn.params["axes"]):
+        return [jnp.sum(x, eqn.params["axes"], dtype=x.dtype) for x in operands]  # of `vmap`; its transpose has no type
     if operations.kind(eqn) & operations.Kind.PLACEMENT and jax.sharding.get_abstract_mesh().are_all_axes_manual:
         return operands  # which says nothing there, and takes no varying array
     return programs.bound(eqn, operands)

@@ -75,7 +75,8 @@ def of_loss(loss: Loss) -> Gradient:
             if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
                 raise ValueError(
                     f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained; "
-                    "params must be floating, so keep counters elsewhere, and train models.lora of a quantised model."
+                    "params must be floating. Keep fixed arrays outside them, as models.from_nnx, from_linen and "
+                    "from_equinox do, store counters as floats, and train models.lora of a quantised model."
                 )
 
         def sums_of(params: Tree, examples: Tree, real: jax.Array, key: jax.Array) -> tuple[Sums, _terms.Terms]:

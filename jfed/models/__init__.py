@@ -3,6 +3,7 @@
 from jfed import _moved
 from jfed.models.conv import conv2d
 from jfed.models.dense import linear
+from jfed.models.equinox_modules import from_equinox
 from jfed.models.heads import DenseHead, dense_head, with_dense_head
 from jfed.models.images import fedavg_cnn, lenet_gn, logistic_regression, mlp, two_nn
 from jfed.models.inner_layers import Layer, Layers
@@ -59,6 +60,7 @@ __all__ = [
     "fast_convolutions",
     "fedavg_cnn",
     "fedproto_cnn",
+    "from_equinox",
     "from_linen",
     "from_nnx",
     "from_pair",

@@ -5,6 +5,7 @@ from jfed.core import Tree
 from jfed.models import parts
 from jfed.models.conv import conv2d as conv2d
 from jfed.models.dense import linear as linear
+from jfed.models.equinox_modules import from_equinox as from_equinox
 from jfed.models.heads import DenseHead as DenseHead
 from jfed.models.heads import dense_head as dense_head
 from jfed.models.heads import with_dense_head as with_dense_head
@@ -87,8 +88,8 @@ import os
 __all__ = [
     "Classified", "DenseHead", "Layer", "Layers", "Model", "Part", "Pretrained", "adapters", "binary_cross_entropy",
     "binary_metrics", "chain", "char_gru", "char_lstm", "classifier", "classify", "complete", "conv2d", "cross_entropy",
-    "cross_entropy_of", "dense_head", "embed", "fast_convolutions", "fedavg_cnn", "fedproto_cnn", "from_linen",
-    "from_nnx", "from_pair", "from_state_dict", "from_timm", "from_torch", "from_torchvision", "generate",
+    "cross_entropy_of", "dense_head", "embed", "fast_convolutions", "fedavg_cnn", "fedproto_cnn", "from_equinox",
+    "from_linen", "from_nnx", "from_pair", "from_state_dict", "from_timm", "from_torch", "from_torchvision", "generate",
     "heterofl_cnn", "lenet5", "lenet_gn", "linear", "load_adapter", "logistic_regression", "lora", "max_pool",
     "metrics", "mixed_precision", "mlp", "mobilenet_v2", "next_word_metrics", "one_of", "only", "pfllib_cnn",
     "pretrained", "projected", "rematerialised", "resnet", "resnet10", "resnet18", "resnet20", "resnet32", "resnet34",

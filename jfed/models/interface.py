@@ -8,8 +8,8 @@ statistics instead of those of the batch.
 If examples of a batch influence each other in training, as in batch normalisation, `apply` takes a fourth argument
 `real`, [B] bool, which excludes the padding rows of a short batch. Losses of `jfed.models` pass it on.
 
-Adapters make models of flax NNX modules (`from_nnx`), of flax Linen modules (`from_linen`), or of two functions
-(`from_pair`, or `Model(init, apply)` itself).
+Adapters make models of flax NNX modules (`from_nnx`), of flax Linen modules (`from_linen`), of Equinox modules
+(`from_equinox`), or of two functions (`from_pair`, or `Model(init, apply)` itself).
 
 A classifier is a `Model` that knows its head, the layer that turns features into logits, and so offers
 `features_and_logits` and `is_head`. All classifiers of jfed do. The head of any other model is its last dense layer,

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from jfed import _cpu, _marks, _origins
 from jfed._programs import _head
 from jfed.core import Tree
+from jfed.models import _buffers
 from jfed.models._from_flax import _fixed_arrays, _flax, _flax_head, _flax_layers, _flax_losses
 from jfed.models._from_flax._flax import begin_trace, counting, linen_layers_told, tell_nnx_layers
 from jfed.models._from_flax._initial import without_compiling
@@ -38,7 +39,8 @@ def from_nnx(
     (`nnx.BatchStat`, as in BatchNorm), each in a `jfed.statistics.Running` node. Every `apply` rebuilds the random
     streams from its key. With a key the module runs in `train()` mode, without one in `eval()` mode; an argument
     `train`, `training`, `is_training` or `deterministic` of its `__call__` is set too. Other arrays and
-    variables, such as a table of positions, are constants: those that `make(nnx.Rngs(0))` has.
+    variables, such as a table of positions, are constants: those that `make(nnx.Rngs(0))` has. Flags and counters
+    among the statistics are floats in `params`, and the module gets them rounded.
 
     In a round a CPU computes all but small models by jfed's kernels, equal up to rounding; `with_cpu_kernels`
     does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
@@ -82,7 +84,7 @@ def from_nnx(
     has_fixed = any(_fixed_arrays.is_fixed(leaf) for _, leaf in leaves)
 
     def init_fn(key: jax.Array) -> Tree:
-        return plain_params(nnx.state(make(nnx.Rngs(key)), nnx.Any(nnx.Param, nnx.BatchStat)))
+        return _with_float_statistics(plain_params(nnx.state(make(nnx.Rngs(key)), nnx.Any(nnx.Param, nnx.BatchStat))))
 
     def run(
         params: Tree, x: Tree, key: jax.Array | None, head: str | None, request: methods.Request | None = None
@@ -100,7 +102,9 @@ def from_nnx(
                 value = constants[path]
             else:
                 value = functools.reduce(lambda tree, name: tree[str(name)], path, params)
-            _insert(state, path, jax.lax.stop_gradient(value.value) if is_running(value) else value)
+            if is_running(value):
+                value = _buffers.rounded_like(jax.lax.stop_gradient(value.value), _fixed_arrays.value_of(leaf))
+            _insert(state, path, value)
         module = nnx.merge(graphdef, state, copy=True)
         module.eval() if key is None else module.train()
         begin_trace(module)
@@ -116,7 +120,7 @@ def from_nnx(
                 "", "output", _flax_losses.call_nnx(sources, module, forward, training=key is not None)
             )
         if has_fixed:
-            _fixed_arrays.warn_of_changes(module, constants, lambda copy: copy(*args, **forward.keywords))
+            fixed.check_call(module, constants, lambda copy: copy(*args, **forward.keywords))
         out = methods.prediction("from_nnx", out, output)
         features = _flax_head.kept_in_nnx(watched, head) if head else None
         return _Pass(features, out, plain_params(nnx.state(module, nnx.BatchStat)))
@@ -142,7 +146,9 @@ def from_linen(
 
     With a key the module trains: the stream `"dropout"` gets the key, and other streams get keys made from it. Without
     a key it evaluates. An argument of the module's `__call__`, or a boolean field, named `train`, `training`,
-    `is_training`, `deterministic` or `use_running_average` is set accordingly.
+    `is_training`, `deterministic` or `use_running_average` is set accordingly. Other collections of variables than
+    "params" and "batch_stats" are constants: those that `jax.random.key(0)` initialises. Flags and counters among the
+    statistics are floats in `params`, and the module gets them rounded.
 
     In a round a CPU computes all but small models by jfed's kernels, equal up to rounding; `with_cpu_kernels`
     does that for a loop of your own. Elsewhere XLA computes, and can export the model and count its operations.
@@ -192,18 +198,22 @@ def from_linen(
     if losses is None and "losses" in collections:
         losses = "losses"
     sources = _flax_losses.sources_of("from_linen", losses, takes_types=False)
-    if others := sorted(collections.keys() - {"params", "batch_stats", *(source.collection for source in sources)}):
+    others = collections.keys() - {"params", "batch_stats", *(source.collection for source in sources)}
+    if sown := [name for name in sorted(others) if not _needs_collection(trained, sample, collections, name)]:
         raise ValueError(
-            f"from_linen({type(module).__name__}): the module makes the collections {others}, which are neither "
+            f"from_linen({type(module).__name__}): the module makes the collections {sown}, which are neither "
             "parameters nor running statistics and would be lost. If it sows auxiliary losses there, name them as in "
-            f"losses={others[0]!r}; otherwise make them parameters, or compute them in __call__."
+            f"losses={sown[0]!r}; otherwise sow into 'intermediates'."
         )
+    fixed = _fixed_arrays.FixedCollections(variables_from, {name: collections[name] for name in others})
     has_statistics = "batch_stats" in collections
 
     def init_fn(key: jax.Array) -> Tree:
         variables = variables_from(key)
         params = variables.get("params", {})
-        return {"params": params, "batch_stats": Running(variables["batch_stats"])} if has_statistics else params
+        if not has_statistics:
+            return params
+        return {"params": params, "batch_stats": Running(_buffers.as_floats(variables["batch_stats"]))}
 
     def run(
         params: Tree, x: Tree, key: jax.Array | None, head: str | None, request: methods.Request | None = None
@@ -213,7 +223,7 @@ def from_linen(
             _flax_losses.announce(sources)
         variables = {"params": params}
         if has_statistics:
-            old = jax.lax.stop_gradient(params["batch_stats"].value)
+            old = _buffers.rounded_like(jax.lax.stop_gradient(params["batch_stats"].value), collections["batch_stats"])
             variables = {"params": params["params"], "batch_stats": old}
         called = evaluated if key is None else trained
         if request is None:
@@ -222,15 +232,17 @@ def from_linen(
         else:
             forward = functools.partial(run, params, sample, key, None)
             args, named = (), {"method": _flax_layers.linen_method(request, key is not None, forward)}
-        named = named | {"mutable": [_flax_head.COLLECTION, *(source.collection for source in sources)]}
+        named = named | {"mutable": [_flax_head.COLLECTION, *(source.collection for source in sources), *others]}
         if key is not None:  # flax draws from "params" for all other streams
             named |= {"rngs": {"dropout": key, "params": jax.random.fold_in(key, 0)}}
             named["mutable"].append("batch_stats")
         measures = has_statistics and key is not None
         with linen_layers_told() if measures else contextlib.nullcontext():
             with _flax_head.watched_in_linen(head), _flax_layers.labelled_in_linen(), labels.within(params):
-                out, changed = called.apply(variables, *args, **named)
+                out, changed = called.apply(variables | fixed.collections(), *args, **named)
                 out = labels.labelled("", "output", out)
+        if others and has_losses:
+            fixed.check_call(lambda constants: called.apply(variables | constants, *args, **named)[1])
         if has_losses:
             _flax_losses.report_linen(sources, changed)
         out = methods.prediction("from_linen", out, None if request else output)
@@ -243,6 +255,27 @@ def from_linen(
         return _head.with_inputs(model, sample)
     head = _flax_head.checked("from_linen", head, shapes)
     return with_head(model, functools.partial(_measured, run_fn, head), f"params/{head}" if has_statistics else head)
+
+
+def _needs_collection(module: Any, sample: Tree, shapes: dict[str, Tree], name: str) -> bool:
+    """Whether a Linen module has variables in a collection; it runs without one into which it only sows."""
+    errors = _flax.package("errors")
+    args, named = _flax.inputs(module, sample)
+    others = {other: variables for other, variables in shapes.items() if other != name}
+
+    def forward(variables: dict[str, Tree]) -> None:
+        rngs = {"dropout": jax.random.key(0), "params": jax.random.key(0)}
+        module.apply(variables, *args, **named, **_flax.mode(module, training=True), rngs=rngs, mutable=list(others))
+
+    try:
+        jax.eval_shape(forward, others)
+    except (errors.ScopeCollectionNotFound, errors.ScopeVariableNotFoundError):
+        return True
+    return False
+
+
+def _with_float_statistics(params: Tree) -> Tree:
+    return jax.tree.map(lambda x: _buffers.as_floats(x) if is_running(x) else x, params, is_leaf=is_running)
 
 
 class _Pass(NamedTuple):
@@ -282,6 +315,7 @@ def _measured(
     with counting(real):
         features, out, new = run(params, x, key, head)
     old, new = ([n.value for n in jax.tree.leaves(t, is_leaf=is_running) if is_running(n)] for t in (params, new))
+    new = _buffers.as_floats(new)
     labels.statistics(old, new)
     return measure((features, out), old, jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(new)))
 

@@ -2,14 +2,16 @@
 
 from typing import NamedTuple
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import linen, nnx
 from helpers.float64 import enable_x64
 
-from jfed import messages, models
+from jfed import algorithms, data, local, messages, models, sampling, tree
 from jfed.models import Model, from_linen, from_nnx, from_pair
 
 KEY = jax.random.key(0)
@@ -197,14 +199,73 @@ def test_a_change_of_a_fixed_array_warns_that_it_is_lost():
 
 
 class LinenBuffered(linen.Module):
+    counts_in: str = ""
+
     @linen.compact
     def __call__(self, x):
-        return x * self.variable("cache", "scale", jnp.ones, ()).value
+        order = self.variable("constants", "order", lambda: jnp.array([2, 0, 1])).value
+        table, is_on = self.variable("constants", "pair", lambda: (jnp.sin(jnp.arange(3.0)), jnp.array(True))).value
+        if self.counts_in:
+            calls = self.variable(self.counts_in, "calls", jnp.zeros, (), int)
+            x = x + jnp.arange(9.0)[calls.value]
+            if self.is_mutable_collection(self.counts_in) and not self.is_initializing():
+                calls.value += 1
+        return linen.Dense(2)(jnp.where(is_on, x[:, order] + table[None], 0))
 
 
-def test_other_state_is_refused_with_the_cure():
-    with pytest.raises(ValueError, match=r"collections \['cache'\].*make them parameters"):
-        from_linen(LinenBuffered(), jnp.ones((1, 3)))
+def test_a_linen_module_with_constants_has_the_gradient_that_flax_gives_it():
+    module, x = LinenBuffered(), jnp.arange(6.0).reshape(2, 3)
+    model, variables = from_linen(module, x), module.init(KEY, x)
+    found = jax.jit(jax.grad(lambda params: jnp.sin(model.apply(params, x, KEY)).sum()))(model.init(KEY))
+    expected = jax.grad(lambda w: jnp.sin(module.apply(variables | {"params": w}, x)).sum())(variables["params"])
+    chex.assert_trees_all_close(found, expected, rtol=1e-5)
+
+
+def test_a_change_of_a_constant_of_linen_warns_that_it_is_lost():
+    model = from_linen(LinenBuffered("cache"), jnp.ones((1, 3)))
+    with pytest.warns(messages.DoubtfulTraining, match="changes cache.calls, which is not part of params"):
+        jax.eval_shape(model.apply, model.init(KEY), jnp.ones((2, 3)), KEY)
+
+
+class CountingInStatistics(nnx.Module):
+    def __init__(self, rngs):
+        self.calls, self.head = nnx.BatchStat(jnp.zeros((), int)), nnx.Linear(3, 2, rngs=rngs)
+
+    def __call__(self, x):
+        x = x + jnp.arange(9.0)[self.calls[...]]
+        self.calls[...] += 1
+        return self.head(x)
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: from_nnx(CountingInStatistics), lambda: from_linen(LinenBuffered("batch_stats"), jnp.ones((1, 3)))]
+)
+def test_a_counter_among_the_statistics_becomes_the_mean_of_the_clients_steps(make):
+    model = make()
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
+    population = data.population({"x": jnp.ones((8, 3)), "y": jnp.zeros(8, int)}, [2, 6])
+    method = algorithms.fedavg(work)
+    state, _ = method.round(method.init(model.init(KEY)), sampling.full(steps=work.steps)(population, KEY, 0), KEY)
+    (calls,) = jax.tree.leaves(tree.untrained(state.params))
+    assert calls == (2 * 1 + 6 * 3) / 8
+
+    def predictions(count):
+        counted = jax.tree.map(lambda x: x if x.ndim else jnp.float32(count), state.params)
+        return jax.jit(model.apply)(counted, jnp.ones((1, 3)))
+
+    assert np.all(predictions(2.9) == predictions(3)) and np.all(predictions(2.9) != predictions(2))
+
+
+class LinenSowing(linen.Module):
+    @linen.compact
+    def __call__(self, x):
+        self.sow("penalties", "size", jnp.sum(x), reduce_fn=jnp.add, init_fn=lambda: 0.0)
+        return x
+
+
+def test_a_sown_collection_is_refused_with_the_cure():
+    with pytest.raises(ValueError, match=r"collections \['penalties'\].*losses='penalties'"):
+        from_linen(LinenSowing(), jnp.ones((1, 3)))
 
 
 def test_a_module_in_place_of_its_maker_is_refused_with_the_cure():

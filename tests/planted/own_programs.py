@@ -89,4 +89,32 @@ FAULTS = [
         "state",
         f"{_CHAINS} -k after_a_batch_with_a_nan",
     ),
+    Fault(
+        "buffers: padding rows count in the BatchNorm of Equinox",
+        "jfed/models/equinox_modules.py",
+        "real * (rows / jnp.sum(real))",
+        "jnp.ones(rows)",
+        "tests/models/test_equinox_modules.py -k short_last_batch",
+    ),
+    Fault(
+        "buffers: the state of Equinox is never updated",
+        "jfed/models/equinox_modules.py",
+        "measure(out, old, _buffers.as_floats(new))",
+        "out",
+        "tests/models/test_equinox_modules.py -k short_last_batch",
+    ),
+    Fault(
+        "own maps: shared running statistics move by the sum over devices",
+        "jfed/statistics.py",
+        "jax.lax.pmean(change",
+        "jax.lax.psum(change",
+        "tests/models/test_equinox_modules.py -k move_by_their_mean",
+    ),
+    Fault(
+        "buffers: an averaged counter is cut off, and not rounded",
+        "jfed/models/_buffers.py",
+        "jnp.round(x).astype",
+        "x.astype",
+        "tests/models/test_model.py -k a_counter_among",
+    ),
 ]

@@ -190,7 +190,7 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None)
     if not hasattr(model, "init"):
         raise ValueError(
             f"compare(model): a {type(model).__name__} is no model of jfed; give a name such as 'two_nn', or wrap it "
-            "with models.from_nnx, from_linen, from_torch or from_pair."
+            "with models.from_nnx, from_linen, from_equinox, from_torch or from_pair."
         )
     if plan.lora is not None:
         frozen = model.params if isinstance(model, models.Pretrained) else model.init(jax.random.key(0))

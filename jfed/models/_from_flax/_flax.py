@@ -35,7 +35,7 @@ _IN_TRAINING = {
 
 
 def package(name: str) -> Any:
-    """Imports `flax.nnx` or `flax.linen`; an `ImportError` if flax is missing or does not suit the installed jax."""
+    """Imports a module of flax, such as `nnx`; an `ImportError` if flax is missing or does not suit JAX."""
     try:
         return importlib.import_module(f"flax.{name}")
     except (ImportError, AttributeError) as error:  # flax looks for names that jax no longer has
@@ -182,7 +182,13 @@ def linen_layers_told() -> Iterator[None]:
 
 def _keeps_statistics(layer: Any) -> bool:
     """Whether the layer has running statistics of its own, and not only those of a layer inside it."""
-    return any(not isinstance(value, Mapping) for value in layer.variables.get("batch_stats", {}).values())
+    own = [value for value in layer.variables.get("batch_stats", {}).values() if not isinstance(value, Mapping)]
+    return _has_floats(own)
+
+
+def _has_floats(statistics: Tree) -> bool:
+    """False for mere flags and counters, which need no mask of rows."""
+    return any(jnp.issubdtype(jnp.result_type(x), jnp.inexact) for x in jax.tree.leaves(statistics))
 
 
 # NNX: the classes of layers are replaced.
@@ -207,7 +213,8 @@ def _measuring(module: Any) -> list[Any]:
     """Lists the layers that have running statistics of their own."""
     nnx = package("nnx")
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
-    return [layer for layer in layers if any(isinstance(value, nnx.BatchStat) for value in vars(layer).values())]
+    own = ([value for value in vars(layer).values() if isinstance(value, nnx.BatchStat)] for layer in layers)
+    return [layer for layer, statistics in zip(layers, own, strict=True) if _has_floats(statistics)]
 
 
 @functools.cache

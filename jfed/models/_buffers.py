@@ -1,0 +1,128 @@
+"""The arrays of a module that no gradient trains, for the adapters of flax and Equinox.
+
+Fixed arrays, such as a table or an order, are constants of the model and not part of `params`. Flags and counters among
+running statistics are stored as floats, since clients average them, and the module gets them rounded.
+"""
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Jaxpr
+
+from jfed import messages
+from jfed._jax import dataflow, passes, programs
+from jfed.core import Tree
+
+
+class Constants:
+    """Makes the fixed arrays of a module once, from `jax.random.key(0)` and without its parameters.
+
+    Args:
+      where: the adapter, for messages.
+      make: `key -> (fixed arrays by their paths, parameters)`.
+      place: where the module should keep an array that has to follow its parameters.
+    """
+
+    def __init__(self, where: str, make: Callable[[jax.Array], tuple[dict[tuple, Any], Tree]], place: str):
+        self._where, self._make, self._place = where, make, place
+
+    def values(self) -> dict[tuple, Any]:
+        """Each array by its path; those of numpy stay so, since the module may need their values while it is traced."""
+        of_numpy, of_jax = self._on_host
+        return of_numpy | {path: jnp.asarray(x) for path, x in of_jax.items()}
+
+    def warn_of_changes(self, given: Mapping[tuple, Any], after_call: Callable[..., list], advice: str) -> None:
+        """Warns if a call changes one of the fixed arrays of a module.
+
+        Args:
+          given: the arrays that a call has replaced; transformations also replace those that they only read.
+          after_call: from these arrays to those that the module has after a call.
+          advice: a further fix.
+        """
+        program = passes.flat(after_call, *given.values()).jaxpr
+        for path, before, after in zip(given, program.invars, program.outvars, strict=True):
+            if after is not before:
+                messages.warn(
+                    messages.DoubtfulTraining,
+                    f"{self._where}: the module changes {_name(path)}, which is not part of params, so each call "
+                    "starts from its first value",
+                    f"Keep it in {self._place} if the model depends on it, or {advice}",
+                )
+
+    @functools.cached_property
+    def _on_host(self) -> tuple[dict[tuple, np.ndarray], dict[tuple, Any]]:
+        """The arrays that the module has of numpy, and the others; on the host they belong to no mesh."""
+        of_numpy: dict[tuple, np.ndarray] = {}
+        paths: list[tuple] = []
+
+        def arrays_and_params(key: jax.Array) -> tuple[list[jax.Array], list[jax.Array]]:
+            arrays, params = self._make(key)
+            of_numpy.update({path: x for path, x in arrays.items() if isinstance(x, np.ndarray)})
+            paths[:] = [path for path in arrays if path not in of_numpy]
+            return [arrays[path] for path in paths], jax.tree.leaves(params)
+
+        with jax.core.eval_context():
+            key = jax.random.key(0)
+            program = passes.flat(arrays_and_params, key)
+            self._check_draws(program.jaxpr, paths)
+            arrays = jax.jit(lambda key: programs.run(program, key)[: len(paths)])(key)
+        on_host = (x if _is_key(x) else np.asarray(x) for x in arrays)
+        return of_numpy, dict(zip(paths, on_host, strict=True))
+
+    def _check_draws(self, program: Jaxpr, paths: list[tuple]) -> None:
+        """Refuses a fixed array that shares random numbers with a parameter; the program returns the former first."""
+
+        def draws_for(results: list) -> set[int]:
+            return {id(eqn) for eqn in dataflow.used(program.eqns, results) if eqn.primitive.name == "random_bits"}
+
+        of_params = draws_for(program.outvars[len(paths) :])
+        for path, result in zip(paths, program.outvars, strict=False):
+            if draws_for([result]) & of_params:
+                raise ValueError(
+                    f"{self._where}: {_name(path)} is made of the first value of a parameter, but is not part of "
+                    f"params and would not follow it; keep it in {self._place}, or compute it in __call__."
+                )
+            if draws_for([result]):
+                messages.note(f"{_name(path)} is no parameter, so it is drawn from the seed 0, whatever the key.")
+
+
+def as_floats(statistics: Tree) -> Tree:
+    """Running statistics with floats in place of their flags and counters."""
+    return jax.tree.map(lambda x: jnp.asarray(x, float) if _is_discrete(x) else x, statistics)
+
+
+def rounded_like(statistics: Tree, shapes: Tree) -> Tree:
+    """Undoes `as_floats`, given the module's own statistics or their shapes."""
+
+    def one(x: jax.Array, like: Any) -> jax.Array:
+        return jnp.round(x).astype(like.dtype) if _is_discrete(like) and not _is_discrete(x) else x
+
+    if not any(map(_is_discrete, jax.tree.leaves(shapes))):
+        return statistics
+    return jax.tree.map(one, statistics, shapes)
+
+
+def names_in(path: tuple) -> tuple[str, ...]:
+    """The path of a leaf, as `jax.tree.leaves_with_path` gives it, as names."""
+    return tuple(jax.tree_util.keystr((entry,), simple=True) for entry in path)
+
+
+def by_names(tree: Tree) -> dict[tuple, Any]:
+    """The leaves of a tree by the names in their paths."""
+    return {names_in(path): x for path, x in jax.tree.leaves_with_path(tree)}
+
+
+def _is_discrete(x: Any) -> bool:
+    return hasattr(x, "dtype") and not _is_key(x) and not jnp.issubdtype(x.dtype, jnp.inexact)
+
+
+def _is_key(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+
+
+def _name(path: tuple) -> str:
+    return ".".join(map(str, path))
