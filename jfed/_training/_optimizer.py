@@ -47,7 +47,7 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         try:
-            updates, state = optimizer.update(updates, state, params, **extra_args)
+            returned = optimizer.update(updates, state, params, **extra_args)
         except (TypeError, ValueError, AttributeError) as error:
             if not _ASKS_FOR_MORE.match(str(error)):
                 raise
@@ -56,6 +56,9 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
                 f"{where}({name}): it needs other arguments than {given} ({error}); take another optimizer, such as "
                 "optax.sgd(0.1) or optax.adam(0.001)."
             ) from error
+        if not isinstance(returned, tuple | list) or len(returned) != 2:
+            raise ValueError(f"{where}({name}): its update returns no pair. End it with `return updates, state`.")
+        updates, state = returned
         if name in _OPTIMIZERS:
             refuse_messages(f"{where}({name})", updates, "it returns a message of a compressor, and not a step")
         return updates, state

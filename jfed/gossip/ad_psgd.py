@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import _validate, declare, messages, tree
 from jfed._distributed import _varying
 from jfed._training import _clock, _keys, _optimizer
 from jfed.availability import Duration
@@ -98,6 +98,12 @@ def ad_psgd(
     duration = exponential(1.0) if duration is None else duration
     optimizer = optimizer_of("ad_psgd", optimizer)
     client_map = vectorised() if client_map is None else client_map
+    if work.by_example:
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            "ad_psgd(work with DP-SGD): a fast peer trains several times in a round, so no epsilon by rounds holds",
+            "Take dpsgd",
+        )
 
     def init_fn(params: Tree) -> PairsState:
         models, inner = of_each_peer(params, optimizer, n)

@@ -14,11 +14,12 @@ float32 or better, also for a model in half precision.
 Notation: W the mixing matrix, x a peer's model, u its update, c its correction.
 """
 
+import jax
 import optax
 
 from jfed import declare, tree
-from jfed._training._declaration import needing_all
-from jfed.core import Algorithm, ClientWork
+from jfed._training import _declaration, _needs
+from jfed.core import Algorithm, ClientWork, Cohort, Tree
 from jfed.gossip.decentralised import minus, plus, with_options
 from jfed.gossip.topology import graph, lazy, measures, ring
 
@@ -64,4 +65,11 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
         # Running statistics are measured and mixed, and need no correction.
         return optax.tree.cast_like(new, x), optimizer, tree.without_running({"correction": correction, "update": u})
 
-    return needing_all(with_options("d2", work, topology, options, step=step, memory=memory))
+    method = _declaration.needing_all(with_options("d2", work, topology, options, step=step, memory=memory))
+
+    def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
+        if cohort.ids.shape[0] < graph.peers(topology):
+            _needs.warn_that_some_are_absent(_declaration.of(method))
+        return method.round(state, cohort, key)
+
+    return _declaration.wrapped(method, round=round_fn)

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
-from jfed import _marks, _origins, _validate, shuffle, statistics, tree
+from jfed import _marks, _origins, _validate, messages, shuffle, statistics, tree
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _linked, _optimizer
 from jfed._xla_cpu import after
@@ -123,6 +124,8 @@ def sgd(
         # Padding rows would count, and DP-SGD would not bound the influence of an example.
         if influence_each_other(lambda params, x, key: augment(key, x), (), x, key):
             raise ValueError("sgd(augment=...): it mixes the examples of a batch; do that in a loss that takes `real`.")
+        if has_x and getattr(examples.get("y"), "ndim", 0) > 2:
+            _warn_if_masks_stay(augment, x)
         augmented = augment(key, x)
         return batch._replace(examples={**examples, "x": augmented} if has_x else augmented)
 
@@ -138,6 +141,25 @@ def sgd(
         return viewing._replace(remake=lambda change: augmenting(work.remake(change)))
 
     return augmenting(plain)
+
+
+def _warn_if_masks_stay(augment: Callable, x: Tree) -> None:
+    """Warns if one bright pixel of a black image ends up elsewhere, in examples whose labels are masks."""
+    if getattr(x, "ndim", 0) < 3:
+        return
+    images = np.zeros((16, *x.shape[1:]), x.dtype)
+    images[:, x.shape[1] // 4, x.shape[2] // 4] = 255 if x.dtype == np.uint8 else 1
+    with jax.ensure_compile_time_eval():
+        after = augment(jax.random.key(0), jnp.asarray(images))
+    if not _validate.is_concrete(after):
+        return
+    after = np.asarray(after)
+    if after.shape != images.shape or np.any(after.reshape(16, -1).max(1) > after[images > 0].reshape(16, -1).max(1)):
+        messages.warn(
+            messages.DoubtfulTraining,
+            "sgd(augment): it moves the pixels of the images, and their masks stay where they are",
+            "Choose one such as colour_jitter, or augment both in your loss",
+        )
 
 
 def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: Batching, epochs: int) -> ClientWork:

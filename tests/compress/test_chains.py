@@ -254,6 +254,12 @@ def test_an_injected_rate_can_be_set_between_rounds(name):
     assert_close(method.params(jax.jit(method.round)(state, batch, KEY)[0]), 1 - 0.7 * gradient)
 
 
+def test_a_link_that_returns_no_state_is_refused():
+    link = optax.GradientTransformation(lambda params: (), lambda updates, state, params=None: updates)
+    with pytest.raises(ValueError, match=r"federated\(uplink\): its update returns no pair"):
+        jax.eval_shape(lambda: random_chains.trained("uplink", link, MATRIX))
+
+
 def test_a_server_that_returns_a_message_is_refused():
     with pytest.raises(ValueError, match=r"federated\(server\): it returns a message"):
         traced_rounds(server=optax.chain(optax.sgd(1.0), compress.top_k(0.5)))

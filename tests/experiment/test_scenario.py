@@ -8,7 +8,6 @@ from helpers.small_comparisons import TEST, TRAIN, Y, caption_of, cells_of
 from jfed import data, messages, models
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import contents, reading
-from jfed.experiment.training import _checks
 
 DOMAINS = data.population(TRAIN | {"id": np.arange(240)}, [60] * 4)  # domain i has the ids from 60 i
 
@@ -130,13 +129,6 @@ def test_neither_tuning_nor_a_server_sees_what_any_seed_holds_out_or_forgets():
 def test_a_scenario_that_cannot_run_is_refused_with_a_fix(values, words):
     with pytest.raises(ValueError, match=words):
         cell_of(**values)
-
-
-def test_an_augmentation_that_moves_images_off_their_masks_is_warned_of():
-    images = data.population({"x": np.zeros((4, 8, 8, 3), np.float32), "y": np.full((4, 8, 8), 2)}, [4])
-    with pytest.warns(messages.DoubtfulTraining, match="masks stay"):
-        _checks._check_augment(cell_of(train=images, augment="flip"), images)
-    assert not _checks._moves_pixels(lambda key, x: x / 2 + 0.1, images.examples["x"])
 
 
 def series(tmp_path, days, form="2024-01-{:02}", **options):

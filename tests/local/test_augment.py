@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import algorithms, clients, data, local, privacy, sampling
+from jfed import algorithms, clients, data, local, messages, privacy, sampling
 from jfed.core import Cohort, Shared
 
 KEY = jax.random.key(0)
@@ -99,3 +99,18 @@ def test_an_augmentation_that_cannot_apply_is_refused(augment, examples, message
     shared = Shared(jnp.ones(2), jax.tree.map(jnp.asarray, examples), KEY, jnp.int32(0))
     with pytest.raises(ValueError, match=message):
         local.sgd(loss, optax.sgd(0.1), batch_size=4, augment=augment).whole(shared, client(), shared.params)
+
+
+def test_an_augmentation_that_moves_pixels_beside_masks_warns():
+    population = data.population({"x": np.ones((2, 8, 8, 1), np.float32), "y": np.zeros((2, 8, 8), int)}, [2])
+
+    def traced(augment):
+        work = local.sgd(lambda w, rows, key: w * rows["x"].sum((1, 2, 3)), optax.sgd(1), batch_size=2, augment=augment)
+        method, cohort = algorithms.fedavg(work), sampling.full(steps=work.steps)(population, jax.random.key(0), 0)
+        with messages.collected() as doubts:
+            jax.eval_shape(method.round, method.init(jnp.zeros(())), cohort, jax.random.key(0))
+        return doubts
+
+    assert not traced(lambda key, x: x / 2 + 0.1)
+    with pytest.warns(messages.DoubtfulTraining, match="masks stay"):
+        traced(data.augment.crop_flip())

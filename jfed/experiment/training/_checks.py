@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import jax
@@ -294,19 +294,3 @@ def _check_augment(cell: Cell, population: Population) -> None:
                 "compare(augment): colour_jitter clips floats to [0, 1], and these images have others",
                 "Give them unstandardised, with standardise=True",
             )
-        if np.ndim(population.examples.get("y", 0)) > 2 and _moves_pixels(augment, population.examples["x"]):
-            messages.warn(
-                messages.DoubtfulTraining,
-                "compare(augment): it moves the pixels of the images, and their masks stay where they are",
-                "Choose one such as colour_jitter, or augment both in your loss",
-            )
-
-
-def _moves_pixels(augment: Callable, x: jax.Array) -> bool:
-    """Whether one bright pixel of a black image ends up elsewhere."""
-    images = np.zeros((16, *x.shape[1:]), x.dtype)
-    images[:, x.shape[1] // 4, x.shape[2] // 4] = 255 if x.dtype == np.uint8 else 1
-    after = np.asarray(augment(jax.random.key(0), jnp.asarray(images)))
-    return after.shape != images.shape or bool(
-        np.any(after.reshape(16, -1).max(1) > after[images > 0].reshape(16, -1).max(1))
-    )
