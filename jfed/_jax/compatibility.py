@@ -246,7 +246,11 @@ def wrap_transposes_of_maps(block: Callable[[frozenset], contextlib.AbstractCont
 
         rules[primitive] = transpose
 
-    wrap(shard_map.shard_map_p, lambda *_, **parameters: frozenset(manual_axes(parameters)))
+    maps = [shard_map.shard_map_p]
+    if hasattr(ad, "vjp_node"):  # in 0.12, a twin that keeps the rule which it found at the first gradient
+        maps.append(ad.vjp_node(shard_map.shard_map_p))
+    for primitive in maps:
+        wrap(primitive, lambda *_, **parameters: frozenset(manual_axes(parameters)))
     if hasattr(pxla, "xla_pmap_p"):  # until 0.10; later a `pmap` is a `shard_map`
         wrap(pxla.xla_pmap_p, lambda parameters, *_: frozenset([parameters["axis_name"]]))
 

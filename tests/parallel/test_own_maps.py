@@ -1,6 +1,8 @@
 """In any map of a user, each layer gives the values and gradients of one device, wherever the gradient is taken."""
 
 import functools
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -84,6 +86,24 @@ def vocabulary():
     return Part(split, plain, [normal(8, H), normal(H, 8)], [ROWS, COLUMNS], WHOLE, WHOLE, tokens)
 
 
+def dense_layers():
+    def split(layers, x):
+        return parallel.dense_layers(layers, conjugate.copied(x, "model"), jnp.tanh, "model")
+
+    def plain(layers, x):
+        return jnp.tanh(x @ layers[0].kernel + layers[0].bias[None]) @ layers[1].kernel + layers[1].bias[None]
+
+    layers = [parallel.Dense(normal(H, 8), normal(8)), parallel.Dense(normal(8, H), normal(H))]
+    return Part(split, plain, layers, [parallel.Dense(COLUMNS, ROWS)] * 2, WHOLE, WHOLE, normal(B, H))
+
+
+def places():
+    def split(w, x):
+        return x @ whole_kernel(w) * conjugate.index("model") / conjugate.size("model")
+
+    return Part(split, lambda w, x: x @ w * (np.arange(T) // 2 / 4)[None, :, None], normal(H, H), ALL, TOKENS, TOKENS)
+
+
 def renamed(specs, axis):
     return jax.tree.map(lambda spec: P(*("model" if name == axis else None for name in spec)), specs)
 
@@ -140,6 +160,8 @@ PARTS = {
     "split layers": lambda: mlp(tensor.SPLIT, TOKENS),
     "overlapped layers": lambda: mlp(tensor.OVERLAPPED, TOKENS),
     "vocabulary": vocabulary,
+    "dense layers": dense_layers,
+    "index and size": places,
     "ring attention": lambda: attention(parallel.ring_attention),
     "zigzag attention": lambda: attention(parallel.zigzag_attention),
     "all-to-all attention": lambda: attention(parallel.all_to_all_attention),
@@ -218,6 +240,22 @@ def test_a_gradient_inside_the_map_can_be_differentiated_around_it(name, kind):
 def test_a_step_runs_without_jit(name, gradient):
     part = PARTS[name]()
     assert_close(GRADIENTS[gradient](part, MAPS["shard_map"])(part.params, part.x), on_one_device(name), 2e-4)
+
+
+AFTER_ANOTHER_GRADIENT = """
+import jax, jax.numpy as jnp
+from jfed import mesh
+from jfed.parallel import conjugate
+
+mapped = mesh.shard_map(mesh=mesh.make(4, ["model"]), in_specs=(jax.P(), jax.P("model")), out_specs=jax.P("model"))
+for product in jnp.multiply, lambda w, x: conjugate.copied(w, "model") * x:
+    print(jax.jit(jax.grad(lambda w: mapped(product)(w, jnp.ones(4)).sum()))(1.0))
+"""
+
+
+def test_a_gradient_around_a_map_is_right_if_the_process_has_taken_one_without_layers_before():
+    done = subprocess.run([sys.executable, "-c", AFTER_ANOTHER_GRADIENT], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["4.0", "4.0"]
 
 
 def test_layers_without_an_axis_take_a_batch_that_is_split_over_an_explicit_axis():
