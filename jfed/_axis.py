@@ -73,8 +73,8 @@ def vary_alike(*trees: Tree) -> list[Tree]:
     return functools.reduce(vary, sorted(varying_axes(trees)), list(trees))
 
 
-def typed_like(x: jax.Array, like: Tree) -> jax.Array:
-    """Lets a new array, such as the zeros of a carry, vary along the axes of other arrays or of their shapes."""
+def typed_like(x: Tree, like: Tree) -> Tree:
+    """Lets new arrays, such as the zeros of a carry, vary along the axes of other arrays or of their shapes."""
     return functools.reduce(vary, sorted(varying_axes(like)), x)
 
 

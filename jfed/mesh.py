@@ -15,7 +15,7 @@ import functools
 import math
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import jax
 import jax.numpy as jnp
@@ -152,6 +152,7 @@ def devices_along(where: str, mesh: Mesh, axis: str) -> int:
     """Returns the number of devices of a mesh along an axis, or raises a `ValueError` for the function `where`."""
     if axis not in mesh.axis_names:
         raise ValueError(f"{where}(axis={axis!r}): the mesh has axes {mesh.axis_names}; name one of them.")
+    _explicit.check_free(where, mesh, [axis])
     return mesh.shape[axis]
 
 
@@ -173,6 +174,7 @@ def shard_map(
 
         @functools.wraps(f)
         def mapped(*args: Tree) -> Tree:
+            _explicit.check_free("jfed.mesh.shard_map", mesh, _axes_in((in_specs, out_specs)))
             around = _explicit.here(mesh)
             if around.manual_axes:
                 return on(mesh=around, axis_names=names - set(around.manual_axes))(*_split(args, in_specs, around))
@@ -181,6 +183,13 @@ def shard_map(
         return _marks.in_place_of(outermost, mapped)
 
     return decorated
+
+
+def _axes_in(specs: Tree) -> Iterator[str]:
+    """The names of the axes over which some `PartitionSpec`s split arrays."""
+    for spec in jax.tree.leaves(specs):
+        if isinstance(spec, PartitionSpec):
+            yield from jax.tree.leaves(tuple(spec))
 
 
 def _summing_map(f: Callable, mesh: Mesh, names: Sequence[str] | None, **specs: Tree) -> Callable:

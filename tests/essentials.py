@@ -28,6 +28,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
         "parallel/own_maps a_part_has a_pipeline_has",
         "collectives/own_maps",
         "run/own_maps own_run",
+        "own_maps own_examples",
     ],
     "compress/test_chains.py": ["compress/chains after_a_compressor draw_independently"],
     "reduces.py": ["collectives/common"],

@@ -7,7 +7,7 @@ A user's function that is written for explicit axes cannot be traced so, and kee
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, cast
 
 import jax
@@ -46,6 +46,19 @@ def free(mesh: Any) -> Any:
     types = {name: kind for name, kind in zip(mesh.axis_names, mesh.axis_types, strict=True) if name not in taken}
     devices = mesh.devices[tuple(0 if name in taken else slice(None) for name in mesh.axis_names)]
     return Mesh(devices, tuple(types), axis_types=tuple(types.values())) if types else mesh
+
+
+def check_free(where: str, mesh: Any, axes: Iterable[str]) -> None:
+    """Raises a `ValueError` if a map around this call leaves no devices along these axes of a mesh to split over."""
+    around = jax.sharding.get_abstract_mesh()
+    if not around.manual_axes:
+        return
+    is_other_mesh = not mesh.shape.items() <= around.shape.items()
+    if is_other_mesh or any(name in around.manual_axes and mesh.shape[name] > 1 for name in axes):
+        raise ValueError(
+            f"{where}(mesh={dict(mesh.shape)}): it runs inside a shard_map or pmap over {around.manual_axes}, which "
+            "leaves it no devices to split over. Call it outside that map, or take jax.vmap in place of the map."
+        )
 
 
 def _given(mesh: AbstractMesh | None) -> Mesh | None:
@@ -143,7 +156,12 @@ def takes_mesh(factory: _Function) -> _Function:
 
     def inner(argument: Any) -> Any:
         is_record = "mesh" in getattr(argument, "_fields", ())
-        return argument._replace(mesh=automatic(argument.mesh)) if is_record else free(automatic(argument))
+        if is_record:
+            return argument._replace(mesh=automatic(argument.mesh))
+        left = free(automatic(argument))
+        if isinstance(left, Mesh):
+            check_free(factory.__name__, left, left.axis_names)
+        return left
 
     @functools.wraps(factory)
     def make(*args: Any, **kwargs: Any) -> Any:

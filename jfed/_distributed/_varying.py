@@ -25,7 +25,7 @@ _Axis = str | tuple[str, ...]
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
-class _AxisError(ValueError):
+class _UsedAxisError(ValueError):
     """A part uses an axis of the map. Each part around it raises this again, so the user reads the name they called."""
 
 
@@ -90,8 +90,8 @@ def _with_own_types(where: str, function: Callable, args: tuple, axis: str) -> T
     """Calls a function that communicates, since the gradient of a user's `lax.psum` is right only with types."""
     try:
         return function(*args)
-    except (TypeError, AssertionError, _AxisError) as error:  # JAX asserts that a collective has no axis of `vmap`
-        raise _AxisError(
+    except (TypeError, AssertionError, _UsedAxisError) as error:  # JAX asserts at a sum over an axis of `vmap`
+        raise _UsedAxisError(
             f"{where}: its loss or another part uses the axis {axis!r}, which a shard_map with check_vma=True does not "
             "allow here. Take jfed.mesh.shard_map, and communicate through jfed.parallel.conjugate."
         ) from error

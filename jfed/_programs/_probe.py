@@ -53,8 +53,9 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     """
     if _marks.of(function).independent:  # which saves a second for a deep model
         return False
-    shapes = jax.eval_shape(lambda *given: given, params, batch, rest)
-    return _fixed.once(function, ("influence", _fixed.kinds(shapes)), lambda: _influence(function, *shapes))
+    with compatibility.without_types():  # the probe runs outside a `shard_map` around this call
+        shapes = jax.eval_shape(lambda *given: given, params, batch, rest)
+        return _fixed.once(function, ("influence", _fixed.kinds(shapes)), lambda: _influence(function, *shapes))
 
 
 def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tuple) -> bool:

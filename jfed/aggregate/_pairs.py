@@ -9,7 +9,7 @@ Notation: C slots, m clients present.
 import jax
 import jax.numpy as jnp
 
-from jfed import tree
+from jfed import _axis, tree
 from jfed.aggregate._columns import Operation, apply
 from jfed.aggregate._rows import origin
 from jfed.core import Tree
@@ -53,7 +53,7 @@ def squared_distances(stack: Tree, present: jax.Array, products: jax.Array | Non
         return products, *most_central(products), looks + 1
 
     products = gram(stack) if products is None else products
-    first = products, *most_central(products), jnp.int32(0)
+    first = _axis.typed_like((products, *most_central(products), jnp.int32(0)), (products, present))
     products, *_ = jax.lax.while_loop(lambda found: found[2] & (found[3] < middle), recentred, first)
     return _squares(products)
 

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _origins, _validate, tree
+from jfed import _axis, _machine, _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, alike, combine, inner_products
 from jfed.aggregate._rule import (
@@ -61,7 +61,7 @@ def bulyan(byzantine: int) -> optax.GradientTransformationExtraArgs:
         winners = seen.count - 2 * tolerated
         # A GPU's host would wait in each turn of a loop whose length is computed.
         turns, step = (seen.present.size, in_time) if _machine.host_runs_loops() else (winners, remove_winner)
-        chosen = seen.present & ~jax.lax.fori_loop(0, turns, step, seen.present)
+        chosen = seen.present & ~jax.lax.fori_loop(0, turns, step, _axis.typed_like(seen.present, (squares, seen.ids)))
         return Decision(mean_around_median(seen.stack, chosen, seen.count - 4 * tolerated), chosen)
 
     return robust(decide, Traits(filters=True))

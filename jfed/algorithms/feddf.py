@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import declare, tree
+from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._declaration import wrapped
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
@@ -85,6 +86,7 @@ def feddf(
 
     inner = [own(kind) for kind in kinds]
 
+    @_varying.on_any_types
     def round_fn(state: ByKind, cohort: Cohort, key: jax.Array) -> tuple[ByKind, dict]:
         parts = by_kind(cohort, kind_of)
         rounds = [a.round(s, part, key) for a, s, part in zip(inner, state.kinds, parts, strict=True)]

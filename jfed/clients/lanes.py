@@ -16,6 +16,8 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _machine, _origins, _validate, tree
+from jfed._distributed import _varying
+from jfed._jax import compatibility
 from jfed._training import _choices
 from jfed.clients import _accelerators, _shared_weights
 from jfed.clients._accelerators import TURNS, repeat
@@ -46,7 +48,9 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     if width != "auto":
         _validate.at_least_one("lanes", "width", width, "a good start is 16, and 'auto' goes by the model")
 
-    def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
+    def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
+        if retypes and compatibility.checks_types():
+            return _varying.on_each_device("lanes", lanes(width), work, shared, clients, False)
         count = clients.ids.shape[0]
         lane_count = min(suitable(work, shared, clients, 1)[1] if width == "auto" else width, count)
         if lane_count == 1 or (width == "auto" and _machine.on_accelerator()):
@@ -142,6 +146,8 @@ def waves(width: int) -> ClientMap:
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         with _choices.convolutions(_choices.of_job(work, shared).convolutions):
+            if compatibility.checks_types():
+                return _varying.on_each_device("waves", trained, work, shared, clients)
             return trained(work, shared, clients)
 
     def trained(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
@@ -229,7 +235,9 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
     if max_steps is not None:
         _validate.at_least_one("vectorised", "max_steps", max_steps, "leave it out to run every client to its end")
 
-    def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
+    def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
+        if retypes and compatibility.checks_types():
+            return _varying.on_each_device("vectorised", vectorised(max_steps=max_steps), work, shared, clients, False)
         if max_steps is not None and _validate.is_concrete(clients.steps):
             longest = int(jnp.max(clients.steps, initial=0))
             if longest > max_steps:

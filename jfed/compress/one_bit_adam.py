@@ -20,7 +20,7 @@ from jax import lax
 from jax.flatten_util import ravel_pytree
 
 from jfed import _origins, _validate, tree
-from jfed._axis import cut, differing
+from jfed._axis import cut, differing, names_of, typed_like, varying_axes
 from jfed._distributed import _explicit
 from jfed.compress import _sharded
 from jfed.compress._wire import own_key, two_shots
@@ -124,7 +124,7 @@ def one_bit_adam(
         g = jax.tree.map(lambda g, m: g.astype(m.dtype), updates, state.mu)
         key = key if axis_name is None else own_key(key, axis_name)
         stages = _varying(warm_up, axis_name), _varying(compress, axis_name)
-        mu, nu, worker, server = lax.cond(state.count < warmup, *stages, g, state, key)
+        mu, nu, worker, server = lax.cond(state.count < warmup, *stages, *_alike(g, state, axis_name), key)
         count = optax.safe_increment(state.count)
         m_scale, v_scale = 1 - b1**count, 1 - b2 ** jnp.minimum(count, warmup)
         step = jax.tree.map(
@@ -141,6 +141,18 @@ def one_bit_adam(
 def _varying(stage: Callable, axis_name: str | None) -> Callable:
     """Gives a stage's results a varying type, since `lax.cond` needs equal types and the stages' would differ."""
     return stage if axis_name is None else lambda *args: differing(stage(*args), axis_name)
+
+
+def _alike(g: Tree, state: OneBitAdamState, axis_name: str | None) -> tuple[Tree, OneBitAdamState]:
+    """Gives both one varying type. Leaves share a message, which would make the copies of a whole leaf differ."""
+    own = () if axis_name is None else names_of(axis_name)
+    pairs = zip(jax.tree.leaves(g), jax.tree.leaves(state.mu), strict=True)
+    if len({varying_axes(pair).difference(own) for pair in pairs}) > 1:
+        raise ValueError(
+            "one_bit_adam: it compresses all leaves as one vector, but they are split over different mesh axes. "
+            "Give split and whole leaves a one_bit_adam each, with optax.partition."
+        )
+    return typed_like((g, state), (g, state))
 
 
 def _workers(axis_name: str | None) -> int:

@@ -143,7 +143,7 @@ def _received(
             sign = jnp.where(slot < other, jnp.uint32(1), jnp.uint32(2**32 - 1))
             return message + jnp.where(sends & receives[other][receiver], sign, jnp.uint32(0))[:, None] * words
 
-        message = mixer.receive(lax.fori_loop(0, slots - 1, add, fixed), slot, round)
+        message = mixer.receive(lax.fori_loop(0, slots - 1, add, _axis.typed_like(fixed, key)), slot, round)
         return jnp.where(receives[slot][:, None], message, jnp.uint32(0))
 
     return [of_slot(slot) for slot in range(slots)]

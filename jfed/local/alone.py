@@ -7,9 +7,11 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _machine, _validate
+from jfed._distributed import _varying
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 
+@_varying.named_on_any_types
 def train(
     work: ClientWork,
     params: Tree,
@@ -46,6 +48,7 @@ def train(
     return jax.tree.map(jnp.subtract, params, change)
 
 
+@_varying.named_on_any_types
 def pseudo_gradient(work: ClientWork, shared: Shared, size: jax.Array | int | None = None) -> Tree:
     """Runs a work for a single client outside a cohort.
 

@@ -22,7 +22,8 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cpu, _machine, _validate, messages, tree
-from jfed._distributed import _explicit
+from jfed._distributed import _explicit, _varying
+from jfed._jax import compatibility
 from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
 from jfed._programs._probe import influence_each_other
@@ -38,6 +39,7 @@ Metrics = Callable[..., dict[str, tuple[jax.Array, jax.Array]]]
 
 
 @_explicit.on_given_mesh
+@_varying.named_on_any_types
 def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int = 256) -> dict[str, jax.Array]:
     """Evaluates a model on a set of examples: the mean of each metric, exact for a short last batch too.
 
@@ -67,11 +69,14 @@ def _evaluate(metrics: Traced, batch_size: int, params: Tree, examples: Tree) ->
         place = i * batch_size + jnp.arange(batch_size)
         return _add(sums, metrics, params, examples, jnp.minimum(place, size - 1), place < size)
 
-    sums = _first_sums("evaluate", metrics)
-    return _means(jax.lax.fori_loop(0, -(-size // batch_size), step, sums))
+    sums, first = _first_sums("evaluate", metrics), 0
+    if compatibility.checks_types():  # the metrics communicate, and the first batch gives the sums their types
+        sums, first = step(jnp.int32(0), sums), 1
+    return _means(jax.lax.fori_loop(first, -(-size // batch_size), step, sums))
 
 
 @_explicit.on_given_mesh
+@_varying.named_on_any_types
 def evaluate_clients(
     metrics: Metrics,
     params: Tree,
@@ -198,6 +203,7 @@ def evaluate_peers(
 
 
 @_explicit.on_given_mesh
+@_varying.named_on_any_types
 def evaluate_adapted(
     metrics: Metrics,
     work: ClientWork,

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _cpu, _machine, _validate, tree
-from jfed._distributed import _explicit
+from jfed._distributed import _explicit, _varying
 from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
 from jfed._training import _labels, _linked
@@ -49,6 +49,7 @@ def score(metrics: Any, model: Any, params: Tree, examples: Tree, *, batch_size:
     return score_clients(metrics, model, params, Population(examples, *sizes), batch_size=batch_size, pooled=True)
 
 
+@_varying.named_on_any_types
 def score_clients(
     metrics: Any,
     model: Any,

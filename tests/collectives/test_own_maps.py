@@ -1,4 +1,4 @@
-"""In any map of a user, an all-reduce is as right as `lax.psum`, also beside a second axis."""
+"""In any map of a user, a collective is as right as that of `lax`, also beside a second axis."""
 
 import functools
 
@@ -103,3 +103,97 @@ def test_a_replicated_ring_gathers_messages_along_the_ring():
     )
     program = str(jax.make_jaxpr(mapped)(TREE))
     assert "ppermute" in program and "all_gather[" not in program
+
+
+def by_leaf(collective):
+    return lambda tree, axis_name: jax.tree.map(lambda x: collective(x, axis_name), tree)
+
+
+GATHERS = {
+    "ring gather": collectives.ring_all_gather,
+    "direct gather": collectives.direct_all_gather,
+    "doubling gather": collectives.doubling_all_gather,
+    "hierarchical gather": collectives.hierarchical_all_gather,
+}
+SCATTERS = {
+    "ring scatter": collectives.ring_reduce_scatter,
+    "direct scatter": collectives.direct_reduce_scatter,
+    "halving scatter": collectives.halving_reduce_scatter,
+}
+SERVED = {"dedicated servers": collectives.dedicated_servers_all_reduce}
+OTHERS = GATHERS | SCATTERS | SERVED
+
+
+def sum_of_workers(x, axis_name):
+    is_worker = lax.axis_index(axis_name) < 3
+    return lax.psum(x * is_worker, axis_name) * is_worker
+
+
+OF_LAX = dict.fromkeys(GATHERS, lax.all_gather) | dict.fromkeys(SCATTERS, lax.psum_scatter)
+OF_LAX |= dict.fromkeys(SERVED, sum_of_workers)
+WHOLE_NUMBERS = np.random.default_rng(0).integers(-4, 4, (16, 6))
+FLOATS = {"bias": np.float32(WHOLE_NUMBERS / 3), "kernel": np.float32(WHOLE_NUMBERS / 5), "shared": TREE["bias"]}
+FURTHER = {"half": WHOLE_NUMBERS.astype(jnp.bfloat16), "int": np.int32(WHOLE_NUMBERS), "bytes": np.int8(WHOLE_NUMBERS)}
+
+
+def exchanged(kind, collective):
+    """What each device receives, and the gradients around the map and inside it."""
+    specs = {name: SPECS[name] for name in FLOATS}
+
+    def received(floats, further):
+        return jax.tree.map(lambda x: x.reshape(-1, x.shape[-1]), collective((floats, further), "data"))
+
+    def inside(floats, further):
+        return jax.grad(lambda floats: loss(received(floats, further)[0]))(floats)
+
+    each = specs | {"shared": P("data")}, P("data")
+    mapped = MAPS[kind](received, SIZES, in_specs=(specs, P("data")), out_specs=each)
+    of_floats = MAPS[kind](inside, SIZES, in_specs=(specs, P("data")), out_specs=specs)
+    around = jax.grad(lambda *trees: loss(mapped(*trees)[0]))
+    return jax.jit(lambda *trees: (mapped(*trees), around(*trees), of_floats(*trees)))(FLOATS, FURTHER)
+
+
+@pytest.mark.parametrize("kind", cases("shard_map", further=OTHER_MAPS))
+@pytest.mark.parametrize("name", cases("halving scatter", further=[x for x in OTHERS if x != "halving scatter"]))
+def test_a_gather_or_scatter_has_the_values_dtypes_and_gradients_of_lax(name, kind):
+    found, expected = exchanged(kind, OTHERS[name]), exchanged(kind, by_leaf(OF_LAX[name]))
+    assert jax.tree.map(jnp.result_type, found) == jax.tree.map(jnp.result_type, expected)
+    assert_close(found, expected)
+
+
+def one_bit_adam():
+    return compress.one_bit_adam(0.1, warmup=1, axis_name="data")
+
+
+LINKS = {
+    "one_bit_adam": lambda: optax.partition(dict.fromkeys(MATRICES, one_bit_adam()), {x: x for x in MATRICES}),
+    "power_sgd": lambda: compress.error_feedback(compress.power_sgd(1, axis_name="data")),
+    "seeded": lambda: compress.seeded(compress.quantize(2, rounding="stochastic"), axis_name="data"),
+    "averaged": lambda: optax.chain(compress.error_feedback(compress.top_k(0.5)), compressed.averaged("data")),
+}
+MATRICES = {"whole": np.float32(np.random.default_rng(1).normal(size=(16, 4)))}
+MATRICES["split"] = np.float32(np.random.default_rng(2).normal(size=(16, 8)))
+OF_MATRICES = {"whole": P("data"), "split": P("data", "model")}
+
+
+def second_update(link, gradient):
+    _, state = link.update(gradient, link.init(gradient))
+    return compress.decode(link.update(gradient, state)[0])
+
+
+@pytest.mark.parametrize("kind", cases("shard_map", further=OTHER_MAPS))
+@pytest.mark.parametrize("name", cases("one_bit_adam", further=list(LINKS)[1:]))
+def test_a_link_with_an_axis_updates_each_leaf_as_it_does_without_a_second_axis(name, kind):
+    def update(gradient):
+        return second_update(LINKS[name](), gradient)
+
+    found = jax.jit(MAPS[kind](update, SIZES, in_specs=(OF_MATRICES,), out_specs=OF_MATRICES))(MATRICES)
+    alone = jax.jit(MAPS["vmap"](update, {"data": 4}, in_specs=(P("data"),), out_specs=P("data")))
+    left, right = (alone(MATRICES | {"split": half}) for half in np.split(MATRICES["split"], 2, axis=1))
+    assert_close(found, {"whole": left["whole"], "split": np.hstack([left["split"], right["split"]])}, 1e-4)
+
+
+def test_one_bit_adam_refuses_to_join_whole_and_split_leaves():
+    update = functools.partial(second_update, one_bit_adam())
+    with pytest.raises(ValueError, match=r"one_bit_adam: .* different mesh axes.* optax\.partition"):
+        jax.eval_shape(MAPS["shard_map"](update, SIZES, in_specs=(OF_MATRICES,), out_specs=OF_MATRICES), MATRICES)

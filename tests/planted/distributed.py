@@ -62,8 +62,8 @@ FAULTS = [
     Fault(
         "cluster: workers count an axis that is taken",
         "jfed/_distributed/_explicit.py",
-        "else free(automatic(argument))",
-        "else automatic(argument)",
+        "left = free(automatic(argument))",
+        "left = automatic(argument)",
         "tests/test_explicit.py -k same[zero1-automatic]",
     ),
 ]

@@ -41,6 +41,13 @@ FAULTS = [
         "tests/run/test_own_maps.py -k stays_invariant",
     ),
     Fault(
+        "own maps: an asynchronous worker sums its gradient over the runs of all devices",
+        "jfed/parallel/server/asynchronous.py",
+        "    @_varying.on_any_types\n",
+        "",
+        "tests/test_own_maps.py -k sums_no_gradient",
+    ),
+    Fault(
         "chains: all links draw from the key of the chain",
         "jfed/_training/_chains.py",
         "return places.index(place)",

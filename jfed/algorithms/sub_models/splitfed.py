@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import declare, local, shuffle, tree
+from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._declaration import UPDATE, Message, Round, wrapped
 from jfed.algorithms._declaring import declared, model_of
@@ -79,6 +80,7 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
     both = side_by_side(parties=optimizer, head=optimizer)
     work = local.sgd(net.loss, both, batch_size=batch_size, epochs=epochs)
 
+    @_varying.on_any_types
     def train_all(state: SplitFedState, cohort: Cohort, key: jax.Array) -> tuple[SplitFedState, dict]:
         shared = Shared(state.params, cohort.examples, _keys.portable(key), state.round)
         drawn = _keys.of_each(jax.random.bits, jax.random.fold_in(shared.key, _keys.SERVER), cohort.ids)

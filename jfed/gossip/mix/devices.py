@@ -145,11 +145,15 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
 
             return jax.tree.map(one, tree)
 
+        def constrained(spec: PartitionSpec, tree: Tree) -> Tree:
+            _explicit.check_free("on_mesh", mesh, [axis])
+            return lax.with_sharding_constraint(tree, NamedSharding(_explicit.here(mesh), spec))
+
         def everywhere(tree: Tree) -> Tree:
-            return lax.with_sharding_constraint(tree, NamedSharding(_explicit.here(mesh), alike))
+            return constrained(alike, tree)
 
         def apart(tree: Tree) -> Tree:
-            return lax.with_sharding_constraint(tree, NamedSharding(_explicit.here(mesh), split))
+            return constrained(split, tree)
 
         @meshes.shard_map(mesh=mesh, in_specs=split, out_specs=alike)
         def average(tree: Tree) -> Tree:

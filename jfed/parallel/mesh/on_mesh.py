@@ -173,6 +173,11 @@ def on_mesh(
         _validate.parts(where, model=model)
         if stacked:
             raise ValueError(f"{where}(stacked=True): only a parallel.Layered has stacked blocks. Leave it out.")
+        if taken := jax.sharding.get_abstract_mesh().manual_axes:
+            raise ValueError(
+                f"{where}(model): only a parallel.Layered trains inside a shard_map, here over {taken}. Call it "
+                "outside that map, or take jax.vmap in place of the map."
+            )
         request = plan.Request(
             params=training.shapes_of(jax.eval_shape(model.init, jax.random.key(0))),
             frozen=frozen.declared(model),

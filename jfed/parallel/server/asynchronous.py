@@ -26,6 +26,7 @@ import optax
 
 from jfed import _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
+from jfed._distributed import _varying
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.server import _server
@@ -119,6 +120,7 @@ def asynchronous(
             round=jnp.zeros((), jnp.int32),
         )
 
+    @_varying.on_any_types
     def round_fn(state: State, examples: Tree, key: jax.Array) -> tuple[State, dict]:
         state = jax.tree.map(jnp.asarray, state)  # a state from the host has numpy arrays, without `at`
         seed = jnp.where(state.round == 0, _server.seed_of(key), state.seed)
