@@ -14,7 +14,7 @@ import peer_methods
 import problem
 import pytest
 from helpers.cases import cases
-from helpers.mesh_axes import assert_close, mesh_of
+from helpers.mesh_axes import assert_close, mesh_of, put
 from helpers.own_maps import MAPS
 from helpers.random_chains import COMPRESSORS
 from jax import P, lax
@@ -218,6 +218,7 @@ PARTS = {
     "private_examples": lambda key, w, x: local.train(
         privacy.private_examples(WORK, clip=1.0, noise=0.1, batch_size=2), w, x, key
     ),
+    "invert": lambda key, w, x: privacy.attacks.invert(x, lambda image: image[0] @ w[0], (1, 8, 4, 6), key, steps=8),
     "splitfed_v2": splitfed,
     "hybrid": hybrid,
     "asynchronous": functools.partial(stepped, asynchronous),
@@ -269,6 +270,19 @@ TABLE += [(name, kind) for name in KINDS for kind in MAPS if kind != "shard_map"
 def test_each_device_has_the_result_of_its_own_examples(name, kind):
     found = jax.jit(on_each(MAPS[kind], PARTS[name], "x"))(INPUTS["x"])
     assert_close(found, one_by_one(PARTS[name], "x"), 1e-4)
+
+
+SPLIT = ["evaluate_clients", "evaluate_adapted", "score", "train", "data_parallel", "zero1", "diloco", "asynchronous"]
+
+
+@pytest.mark.parametrize("name", cases("evaluate", further=SPLIT))
+def test_a_part_takes_examples_that_are_split_over_an_explicit_axis(name):
+    part, devices = functools.partial(called, PARTS[name], 0), mesh_of("explicit", data=2)
+    expected = jax.jit(part)(FIRST["w"], FIRST["x"])
+    with jax.set_mesh(devices):
+        w, x = put(FIRST["w"], devices), put(FIRST["x"], devices, "data")
+        assert_close(jax.jit(part)(w, x), expected, 1e-4)
+        assert_close(part(w, x), expected, 1e-4)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed import _axis, _validate
+from jfed._distributed import _explicit
 from jfed._jax import bodies, compatibility, operations, programs
 from jfed._programs import _dependence
 from jfed.core import Tree
@@ -35,13 +36,21 @@ def named_on_any_types(function: _Function) -> _Function:
 
 
 def on_any_types(function: _Function, where: str = "round") -> _Function:
-    """Lets a function run in such a `shard_map`, such as a round that is not compiled by itself."""
+    """Lets a function run in such a `shard_map`, and on arrays that are split over explicit axes."""
+
+    def applied(kwargs: dict, *args: Any) -> Tree:
+        return function(*args, **kwargs)
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Tree:
         if compatibility.checks_types():
-            return on_each_device(where, lambda kwargs, *args: function(*args, **kwargs), kwargs, *args)
-        return function(*args, **kwargs)
+            return on_each_device(where, applied, kwargs, *args)
+        try:
+            return function(*args, **kwargs)
+        except Exception:  # what can be traced with the user's types keeps them
+            if not any(any(_explicit.spec_of(x)) for x in jax.tree.leaves((args, kwargs))):
+                raise
+        return _explicit.called(applied, kwargs, *args)
 
     return cast(_Function, call)
 

@@ -21,6 +21,7 @@ import optax
 from jax import lax
 
 from jfed import _machine, _moved, _validate, tree
+from jfed._distributed import _varying
 from jfed.core import Tree
 
 
@@ -76,6 +77,7 @@ def imprinted(kernel: jax.Array, bias: jax.Array) -> jax.Array:
     return jnp.where(filled[:, None], between[0] / jnp.where(filled, between[1], 1.0)[:, None], 0.0)
 
 
+@_varying.named_on_any_types
 def invert(
     observed: Tree,
     simulate: Callable[[jax.Array], Tree],
