@@ -116,6 +116,16 @@ def called(function: Callable, *args: Tree, specs: Callable[[Tree], Tree] | None
     return _or_else(lambda: _with_types(mesh, function, args, specs), lambda: function(*args))
 
 
+def called_if_needed(function: Callable, *args: Tree) -> Tree:
+    """`called` for a function that fails on arrays split over explicit axes; one that does not keeps their types."""
+    try:
+        return function(*args)
+    except Exception:
+        if not any(any(spec_of(x)) for x in jax.tree.leaves(args)):
+            raise
+    return called(function, *args)
+
+
 def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Callable | None = None) -> _Function:
     """Makes a function compute with automatic axes if it is called on an explicit mesh that jfed was given.
 

@@ -45,12 +45,7 @@ def on_any_types(function: _Function, where: str = "round") -> _Function:
     def call(*args: Any, **kwargs: Any) -> Tree:
         if compatibility.checks_types():
             return on_each_device(where, applied, kwargs, *args)
-        try:
-            return function(*args, **kwargs)
-        except Exception:  # what can be traced with the user's types keeps them
-            if not any(any(_explicit.spec_of(x)) for x in jax.tree.leaves((args, kwargs))):
-                raise
-        return _explicit.called(applied, kwargs, *args)
+        return _explicit.called_if_needed(applied, kwargs, *args)
 
     return cast(_Function, call)
 

@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _marks, _validate
+from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.aggregate._columns import Operation, apply
 from jfed.core import Tree
@@ -33,7 +34,19 @@ def with_traits(
 ) -> optax.GradientTransformationExtraArgs:
     """Notes traits on an aggregator's `update`."""
     _marks.add(aggregator.update, traits=given)
-    return aggregator
+    return on_any_axes(aggregator)
+
+
+def on_any_axes(aggregator: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
+    """Lets an aggregator take a stack that is split over explicit axes."""
+
+    def applied(extra_args: dict[str, Any], *args: Tree) -> tuple[Tree, Tree]:
+        return aggregator.update(*args, **extra_args)
+
+    def update_fn(*args: Tree, **extra_args: Any) -> tuple[Tree, Tree]:
+        return _explicit.called_if_needed(applied, extra_args, *args)
+
+    return aggregator._replace(update=_marks.in_place_of(aggregator.update, update_fn))
 
 
 def check_stack(stack: Tree) -> None:
@@ -74,7 +87,7 @@ def stateless(rule: Callable[..., Tree]) -> optax.GradientTransformationExtraArg
             tell_left_out(extra_args, (weights > 0) & ~kept)
         return optax.tree.cast_like(aggregate, stack), state
 
-    return optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn)
+    return on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
 
 
 def tell_left_out(extra_args: dict[str, Any], flags: jax.Array) -> None:

@@ -24,12 +24,13 @@ from jfed.aggregate._rows import (
     combine,
     distances,
     distances_to_combined,
+    on_any_axes,
     shares,
     stateless,
     wide,
     with_traits,
 )
-from jfed.aggregate._rule import lowest, with_statistics
+from jfed.aggregate._rule import lowest, warn_of_too_few, with_statistics
 from jfed.core import Tree
 
 
@@ -129,7 +130,8 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
             stays = 1.0 - jnp.sum(part)
             return jax.tree.map(lambda v, moved: stays * v + moved, v, combine(trained, part))
 
-        v = jax.lax.fori_loop(0, iterations, iteration, tree.trained(state.centre))
+        first = _axis.typed_like(tree.trained(state.centre), (trained, each, state, radius))
+        v = jax.lax.fori_loop(0, iterations, iteration, first)
         aggregate = tree.select(jnp.any(weights > 0), v, jax.tree.map(jnp.zeros_like, v))
         aggregate = with_statistics(aggregate, stack, weights)
         return optax.tree.cast_like(aggregate, stack), ClippingState(tree.merged(v, state.centre))
@@ -137,7 +139,7 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
     def init_fn(params: Tree) -> ClippingState:
         return ClippingState(jax.tree.map(jnp.zeros_like, wide(params)))
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
 
 
 @_origins.recorded
@@ -182,6 +184,8 @@ def _nearest(where: str, byzantine: int, keep: int) -> optax.GradientTransformat
     _validate.at_least_one(where, "keep", keep, "a good start is the number of honest clients")
 
     def rule(stack: Tree, weights: jax.Array, ids: jax.Array) -> Filtered:
+        if byzantine:
+            warn_of_too_few("multi_krum", "keep", keep, weights, "leaves out none")
         present = weights > 0
         squares = _pairs.squared_distances(tree.trained(stack), present)
         kept = lowest(_pairs.krum_scores(squares, present, byzantine), present, ids, keep)

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _origins, _validate, tree
+from jfed import _axis, _machine, _origins, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, combine, norms, products_and_norms, shares
 from jfed.aggregate._rule import Decision, Round, check_like_model, clipping_factors, robust
@@ -33,7 +33,8 @@ def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> op
 
     Args:
       work: the server's training, usually the work of an honest client.
-      examples: the root data set, leaves [E, ...]; the paper takes 100 examples.
+      examples: the root data set, leaves [E, ...]; the paper takes 100 examples. No noise covers them, so under
+        differential privacy they must be public, and not those of clients.
       steps: the server's local steps. The paper gives it as many as a client. By default it takes `work.steps(E)`,
         which with epochs over few examples is far fewer, and slows learning as much.
 
@@ -159,7 +160,7 @@ def _added(history: Tree, ids: jax.Array, factors: jax.Array, stack: Tree) -> Tr
         rows = tree.take(history, ids[slot]), tree.wide(tree.take(stack, slot))
         return tree.put(history, ids[slot], jax.tree.map(lambda old, x: old + factors[slot] * x, *rows))
 
-    return jax.lax.fori_loop(0, ids.size, add_slot, history)
+    return jax.lax.fori_loop(0, ids.size, add_slot, _axis.typed_like(history, (ids, factors, stack)))
 
 
 def _learning_rates(cosines: jax.Array, present: jax.Array, ids: jax.Array) -> jax.Array:

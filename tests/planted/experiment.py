@@ -109,11 +109,11 @@ FAULTS = [
         "tests/poisoning/test_reports.py -k futile",
     ),
     Fault(
-        "futile: a default threshold is not checked",
-        "jfed/experiment/_attacks/factories.py",
-        "return chosen | dict(",
-        "return dict(",
-        "tests/poisoning/test_reports.py -k futile",
+        "futile: a threshold above the messages of a round passes",
+        "jfed/aggregate/_rule.py",
+        "float(count) > received:",
+        "float(count) > 2 * received:",
+        "tests/aggregate/test_defences.py -k more_messages",
     ),
     Fault(
         "labels: an attack aims at the place of a class",

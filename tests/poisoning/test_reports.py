@@ -42,10 +42,7 @@ def test_a_run_is_evaluated_when_its_attack_ends(values, every):
     [
         ({"attack": "backdoor", "cohort": 2, "attack_start": 1, "attack_end": 3}, "44 % of runs", {"cohort": 6}),
         ({"attack": "dba", "attackers": [0, 1, 4, 5]}, "2 of the trigger's 4 parts", {"attackers": 4}),
-        ({"aggregator": "rlr:7"}, "Use threshold=3", {"aggregator": "rlr:threshold=3"}),
-        ({"aggregator": "bucketing:3+rlr", "attackers": 2}, "with threshold=3", {"aggregator": "bucketing:3+rlr:1"}),
         ({"attack": "alie", "attackers": 2}, "z is 0, so", {"attack": "alie:z=1.5"}),
-        ({"aggregator": "bucketing+multi_krum:keep=4"}, "gets 3 messages", {"aggregator": "multi_krum:keep=4"}),
         (
             {
                 "attack": "backdoor",
@@ -124,3 +121,8 @@ def test_messages_that_overflow_are_shown_as_dropped_and_not_as_passed(tmp_path)
 def test_a_table_says_that_no_evaluation_falls_on_the_end_of_the_attack(tmp_path):
     result = compared(["fedavg"], tmp_path, **IMAGES, attack="backdoor", attack_end=3)
     assert "No evaluation falls on the end of the attack" in result.table()
+
+
+def test_a_comparison_passes_on_that_a_default_threshold_exceeds_the_buckets(tmp_path):
+    with pytest.raises(ValueError, match=r"rlr\(threshold=3\): it gets at most 2 messages"):
+        compared(["fedavg"], tmp_path, **IMAGES, aggregator="bucketing:3+rlr", attackers=2)

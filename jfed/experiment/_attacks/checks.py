@@ -1,4 +1,4 @@
-"""Refuses attacks that do not fit a cell, and warns of attacks and defences that would not do what their names say.
+"""Refuses attacks that do not fit a cell, and warns of attacks that would not do what their names say.
 
 Notation: N clients, m of them in a round; f attackers in a round.
 """
@@ -14,14 +14,13 @@ import numpy as np
 from jfed import _validate, aggregate, poisoning
 from jfed.core import Tree
 from jfed.experiment import _spelling, registry
-from jfed.experiment._attacks.factories import arguments_of_rule, attack_of, chosen_for_attack, last_rule
+from jfed.experiment._attacks.factories import attack_of, chosen_for_attack
 from jfed.experiment._attacks.threat_model import Threat, numbers_of, rounds_of
 from jfed.experiment._by_name import Values
 from jfed.messages import DoubtfulComparison, warn
 
 _RARE = 0.1  # the probability of a run without an attack, above which it is worth a warning
 _FAINT = 0.1  # of the range of the pixels, the least change that shows
-_AMONG_MESSAGES = {aggregate.multi_krum: "keep", aggregate.rlr: "threshold"}
 
 
 def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
@@ -33,8 +32,6 @@ def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
       is_uniform: whether its sampler draws `cohort` clients uniformly.
     """
     attack, numbers = attack_of(threat, values), numbers_of(threat, values)
-    if is_uniform and (last := last_rule(threat, values, numbers.cohort)):
-        _warn_of_too_few(*last, arguments_of_rule(*last, threat, numbers))
     if attack is None:
         return
     start, end = rounds_of(threat, values)
@@ -158,17 +155,4 @@ def _warn_of_no_shift(attack: str, chosen: Values) -> None:
             f"compare(attack={attack!r}): with so few attackers in a round the paper's z is {chosen['z']:.2g}, so they "
             "send about the honest mean",
             "Give a larger one, as in alie:z=1.5, or take more attackers.",
-        )
-
-
-def _warn_of_too_few(rule: str, messages: int, arguments: Values) -> None:
-    """Warns if the `arguments` of a rule count more messages than the `messages` that it gets in a round."""
-    name = _AMONG_MESSAGES.get(registry.found("aggregator", rule).function)
-    count = arguments.get(name or "", 0)
-    if count > messages:
-        warn(
-            DoubtfulComparison,
-            f"compare(aggregator={rule!r}): it gets {messages} messages a round, and treats all alike with "
-            f"{name}={count}",
-            f"Use {name}={max(messages // 2, 1)}, or a larger cohort.",
         )

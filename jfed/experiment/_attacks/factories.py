@@ -159,23 +159,6 @@ def chosen_for_attack(text: str, threat: Threat, numbers: Numbers) -> Values:
     return _needed("attack", text, {}, _usual_for_attacks(threat, numbers))
 
 
-def arguments_of_rule(rule: str, messages: int, threat: Threat, numbers: Numbers) -> Values:
-    """The arguments that the name of a rule gives, and the usual values of those that it leaves out.
-
-    Args:
-      rule: the name with its arguments.
-      messages: that the rule gets in a round.
-      threat: of the cell.
-      numbers: of its attackers.
-
-    Returns:
-      The values by name.
-    """
-    function, unnamed, named = registry.found("aggregator", rule)
-    chosen = _needed("aggregator", rule, {}, _usual_for_rule(rule, threat, numbers, messages))
-    return chosen | dict(zip(_by_name.named(function), unnamed, strict=False)) | named
-
-
 def _usual_for_attacks(threat: Threat, numbers: Numbers) -> Values:
     if not threat.knows_cohort:
         return {"epsilon": 0.1}
