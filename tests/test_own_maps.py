@@ -273,6 +273,7 @@ def test_each_device_has_the_result_of_its_own_examples(name, kind):
 
 
 SPLIT = ["evaluate_clients", "evaluate_adapted", "score", "train", "data_parallel", "zero1", "diloco", "asynchronous"]
+SPLIT += ["median", "geometric_median", "centred_clipping", "krum", "bulyan", "foolsgold"]
 
 
 @pytest.mark.parametrize("name", cases("evaluate", further=SPLIT))
